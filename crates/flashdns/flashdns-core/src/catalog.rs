@@ -121,7 +121,8 @@ struct Owner {
     /// Records of the keys that sign the zone.
     keys: Vec<RrSet>,
     stored: Vec<RrSet>,
-    host: Option<Host>,
+    /// One for each network that the machine is in.
+    hosts: Vec<Host>,
     /// Hosts whose address this name is the reverse name of, by network, with their TTL.
     pointers: Pointers,
 }
@@ -404,25 +405,34 @@ impl Catalog {
 
     /// Sets or removes the running machine that has a name, and the reverse names of its addresses.
     pub fn set_host(&mut self, name: &DnsName, host: Option<Host>) {
-        let old = self.owners.get(name).and_then(|owner| owner.host.clone());
-        if old == host {
+        self.set_hosts(name, host.into_iter().collect());
+    }
+
+    /// [`Self::set_host`] for a machine that is in several networks.
+    pub fn set_hosts(&mut self, name: &DnsName, hosts: Vec<Host>) {
+        let old = self
+            .owners
+            .get(name)
+            .map(|owner| owner.hosts.clone())
+            .unwrap_or_default();
+        if old == hosts {
             return;
         }
-        if let Some(host) = &old {
+        for host in &old {
             for address in &host.addresses {
                 self.edit_pointer(host.network, *address, |pointers| {
                     pointers.remove(&(host.network, name.clone()));
                 });
             }
         }
-        if let Some(host) = &host {
+        for host in &hosts {
             for address in &host.addresses {
                 self.edit_pointer(host.network, *address, |pointers| {
                     pointers.insert((host.network, name.clone()), host.ttl_s);
                 });
             }
         }
-        self.edit(name, |owner| owner.host = host);
+        self.edit(name, |owner| owner.hosts = hosts);
     }
 
     fn edit_pointer(&mut self, network: u16, address: IpAddr, change: impl FnOnce(&mut Pointers)) {
@@ -541,7 +551,7 @@ impl Owner {
             && self.fixed.is_empty()
             && self.defaults.is_empty()
             && self.keys.is_empty()
-            && self.host.is_none()
+            && self.hosts.is_empty()
             && self.pointers.is_empty()
     }
 
@@ -552,7 +562,7 @@ impl Owner {
 
     /// Networks of their own in which a host has the name, or its address.
     fn networks(&self) -> BTreeSet<u16> {
-        let hosts = self.host.iter().map(|host| host.network);
+        let hosts = self.hosts.iter().map(|host| host.network);
         let all = hosts.chain(self.pointers.keys().map(|(network, _)| *network));
         all.filter(|network| *network > 0).collect()
     }
@@ -568,7 +578,7 @@ impl Owner {
                 sets.extend(stored.iter().find(|set| set.rtype() == Rtype::SOA).cloned());
             }
         }
-        let host = self.host.iter().filter(|host| host.network == network);
+        let host = self.hosts.iter().filter(|host| host.network == network);
         sets.extend(host.flat_map(Host::records));
         let pointers = self.pointers.iter().filter(|((of, _), _)| *of == network);
         if let Some(ttl_s) = pointers.clone().map(|(_, ttl_s)| *ttl_s).min() {
@@ -643,6 +653,19 @@ mod tests {
         catalog.set_host(&name("web.p.d"), None);
         assert_eq!(catalog.snapshot(1).names(), 0);
         assert!(catalog.owners.is_empty());
+    }
+
+    #[test]
+    fn a_host_in_two_networks_shows_everybody_only_its_shared_address() {
+        let (mut both, mut shared) = (Catalog::new(), Catalog::new());
+        let private = host(&["10.9.0.5"]).map(|host| Host { network: 7, ..host });
+        let web = name("web.p.d");
+        both.set_hosts(&web, private.into_iter().chain(host(&["10.0.0.1"])).collect());
+        shared.set_host(&web, host(&["10.0.0.1"]));
+        assert_eq!(both.owners[&web].records(), shared.owners[&web].records());
+        assert_eq!(both.owners[&web].networks(), BTreeSet::from([7]));
+        both.set_host(&web, None);
+        assert!(!both.owners.contains_key(&web));
     }
 
     #[test]

@@ -29,6 +29,8 @@ pub(crate) enum VmError {
     Migration(#[from] MigrationError),
     #[error("{0}")]
     Spec(String),
+    #[error("the guest has not released NIC {0}, which is disconnected; a reboot removes it")]
+    NicKept(u8),
     #[error("the hypervisor process exited unexpectedly")]
     Vanished,
     #[error("{0}")]

@@ -22,6 +22,7 @@ pub(crate) fn of(spec: &VmSpec, media: &[Option<Medium>]) -> Result<Hardware, Vm
         _ => BootDevice::Disk,
     };
     Ok(Hardware {
+        nics: Vec::new(),
         firmware: match (settings.has_uefi(), settings.has_secure_boot()) {
             (_, true) => Firmware::SecureBoot,
             (true, false) => Firmware::Uefi,

@@ -25,7 +25,7 @@ use crate::volume_reconciler::VolumeReconciler;
 /// Version of the protocol spoken here.
 const PROTOCOL: u32 = 1;
 /// What it can do on a routed network.
-const WHERE_ROUTED: [&str; 2] = ["security_groups", "networks"];
+const WHERE_ROUTED: [&str; 3] = [plasmavmc_client::nics::FEATURE, "security_groups", "networks"];
 /// What this agent can do beyond the first protocol.
 const FEATURES: &[&str] = &[
     plasmavmc_client::guest::FEATURE,

@@ -21,6 +21,7 @@ mod disk_loan;
 mod guest;
 mod hotplug;
 mod migration;
+mod nics;
 mod peer;
 mod power;
 mod rbd;
@@ -34,8 +35,8 @@ use std::time::Duration;
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, Meter, Observed, Power, Restart, VmSpec, VmState, Volume};
 use plasmavmc_hypervisor::{
-    Adopted, DiskSpec, Ended, Hypervisor, HypervisorError, Machine, MachineId, MachineInfo, MachineSpec,
-    RunState, VolumeDisk, cpu_time_ms,
+    Adopted, DiskSpec, Ended, Hardware, Hypervisor, HypervisorError, Machine, MachineId, MachineInfo,
+    MachineSpec, RunState, VolumeDisk, cpu_time_ms,
 };
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -307,11 +308,8 @@ impl VmTask {
                     if self.progress.running.is_none() {
                         self.save_running(Running::inherited(spec))?;
                     }
-                    let guest = self.guest(wanted)?;
-                    self.node
-                        .network
-                        .attach(&guest, &spec.security_groups, true)
-                        .await?;
+                    let ports = self.ports(wanted)?;
+                    self.node.network.attach_all(&ports, true).await?;
                 }
                 self.open_console(&*machine).await;
                 self.machine = Some(machine);
@@ -483,7 +481,7 @@ impl VmTask {
             self.node.may_start_movable(&self.id)?;
         }
         self.report(wanted, VmState::Preparing, String::new());
-        let guest = self.guest(wanted)?;
+        let ports = self.ports(wanted)?;
         let node = self.node.clone();
         let fetched = async {
             Ok((
@@ -515,8 +513,7 @@ impl VmTask {
             self.node.may_start_movable(&self.id)?;
         }
         let volumes = self.ready_volumes(&spec.volumes).await?;
-        let groups = &spec.security_groups;
-        let attachment = self.node.network.attach(&guest, groups, false).await?;
+        let (attachment, nics) = self.node.network.attach_all(&ports, false).await?;
         self.node.fail_points.reach("agent.start.network").await;
         self.report(wanted, VmState::Starting, String::new());
         let all_disks = (
@@ -526,7 +523,10 @@ impl VmTask {
         );
         let machine_spec = MachineSpec {
             rescue,
-            hardware: hardware::of(spec, &media)?,
+            hardware: Hardware {
+                nics,
+                ..hardware::of(spec, &media)?
+            },
             ..machine_spec(
                 (&self.id, wanted, spec),
                 all_disks,

@@ -66,6 +66,9 @@ pub struct Hardware {
     pub boot_order: Vec<BootDevice>,
     /// Its CD-ROM drives, and what they hold at its start.
     pub cdroms: Vec<Option<Medium>>,
+    /// The secondary NICs that it starts with.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub nics: Vec<crate::SecondaryNic>,
 }
 
 impl Hardware {

@@ -333,6 +333,33 @@ pub trait Machine: Send + Sync + fmt::Debug {
         None
     }
 
+    /// The secondary NICs that the guest has, including those that it has been asked to release.
+    ///
+    /// # Errors
+    /// When the monitor does not answer.
+    fn nics(&mut self) -> BoxFuture<'_, Result<Vec<crate::NicId>, HypervisorError>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+    /// Hot-plugs a secondary NIC.
+    ///
+    /// # Errors
+    /// When the backend cannot, or the guest has no place for it.
+    fn plug_nic<'a>(&'a mut self, _: &'a crate::SecondaryNic) -> BoxFuture<'a, Result<(), HypervisorError>> {
+        Box::pin(async {
+            Err(HypervisorError::Unsupported {
+                hypervisor: "this hypervisor",
+                what: "hot-plug a NIC; use `kvm`".to_owned(),
+            })
+        })
+    }
+    /// Disconnects a secondary NIC and asks the guest to release it, without waiting for that.
+    ///
+    /// # Errors
+    /// When the monitor does not answer.
+    fn unplug_nic(&mut self, _: crate::NicId) -> BoxFuture<'_, Result<(), HypervisorError>> {
+        Box::pin(async { Ok(()) })
+    }
+
     /// What the guest has now, where the backend can change that.
     ///
     /// # Errors

@@ -63,6 +63,6 @@ pub use registry::{Host, HypervisorRegistry};
 pub use serial::ConsoleStream;
 pub use size::{HotplugLimits, MachineSize};
 pub use spec::{
-    DiskId, DiskSpec, Forward, ImageFormat, MachineId, MachineSpec, NetBackend, NicSpec, PluggedDisk,
-    VolumeDisk,
+    DiskId, DiskSpec, Forward, ImageFormat, MachineId, MachineSpec, NetBackend, NicId, NicSpec, PluggedDisk,
+    SecondaryNic, VolumeDisk,
 };

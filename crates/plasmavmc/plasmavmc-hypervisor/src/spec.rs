@@ -238,6 +238,52 @@ pub struct NicSpec {
     pub backend: NetBackend,
 }
 
+/// Identifies a secondary NIC of a machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NicId {
+    /// Its number, from 1.
+    pub index: u8,
+    /// Tells apart NICs that had the same index.
+    pub serial: u64,
+}
+
+/// A further network card, which can be hot-plugged.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SecondaryNic {
+    /// Its identity.
+    pub id: NicId,
+    /// MAC address, six hexadecimal pairs.
+    pub mac: String,
+    /// The name of an existing single-queue tap device.
+    pub tap: String,
+}
+
+impl SecondaryNic {
+    pub(crate) fn validate(&self) -> Result<(), HypervisorError> {
+        if self.id.index == 0 {
+            return Err(HypervisorError::Invalid(
+                "a secondary NIC with index 0".to_owned(),
+            ));
+        }
+        validate_nic(&self.mac, Some(&self.tap))
+    }
+}
+
+fn validate_nic(mac: &str, tap: Option<&str>) -> Result<(), HypervisorError> {
+    let pairs: Vec<&str> = mac.split(':').collect();
+    let hex = |p: &&str| p.len() == 2 && p.bytes().all(|b| b.is_ascii_hexdigit());
+    if pairs.len() != 6 || !pairs.iter().all(hex) {
+        return Err(HypervisorError::Invalid(format!("MAC address `{mac}`")));
+    }
+    let plain = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
+    match tap {
+        Some(tap) if tap.is_empty() || tap.len() > 15 || !tap.bytes().all(plain) => {
+            Err(HypervisorError::Invalid(format!("tap device `{tap}`")))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Everything that a backend needs to start a machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineSpec {
@@ -308,7 +354,8 @@ impl MachineSpec {
         if !self.hardware.is_default() {
             return Err(HypervisorError::Unsupported {
                 hypervisor,
-                what: "emulate firmware, CD-ROM drives or devices other than virtio; use `kvm`".to_owned(),
+                what: "emulate firmware, CD-ROM drives, several NICs or devices other than virtio; use `kvm`"
+                    .to_owned(),
             });
         }
         if self.volumes.is_empty() && self.boot_volume.is_none() && self.rescue.is_none() {
@@ -350,19 +397,13 @@ impl MachineSpec {
             return invalid(format!("path of volume {} is not absolute", volume.id));
         }
         if let Some(nic) = &self.nic {
-            let pairs: Vec<&str> = nic.mac.split(':').collect();
-            let hex = |p: &&str| p.len() == 2 && p.bytes().all(|b| b.is_ascii_hexdigit());
-            if pairs.len() != 6 || !pairs.iter().all(hex) {
-                return invalid(format!("MAC address `{}`", nic.mac));
-            }
-            if let NetBackend::Tap { ifname } = &nic.backend {
-                let plain = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
-                if ifname.is_empty() || ifname.len() > 15 || !ifname.bytes().all(plain) {
-                    return invalid(format!("tap device `{ifname}`"));
-                }
-            }
+            let tap = match &nic.backend {
+                NetBackend::Tap { ifname } => Some(ifname.as_str()),
+                NetBackend::User { .. } => None,
+            };
+            validate_nic(&nic.mac, tap)?;
         }
-        Ok(())
+        self.hardware.nics.iter().try_for_each(SecondaryNic::validate)
     }
 }
 

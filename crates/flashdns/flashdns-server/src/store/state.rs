@@ -454,8 +454,8 @@ impl State {
             let running = self.entries.within(prefix.as_bytes());
             let running = running.filter_map(|entry| self.read(&entry.key, &entry.value).ok());
             names.extend(running.filter_map(|content| match content {
-                Content::Host(name, host) => Some(Listed {
-                    data: host.records().into(),
+                Content::Host(name, hosts) => Some(Listed {
+                    data: hosts.first().map(Host::records).unwrap_or_default().into(),
                     name,
                     is_vm: true,
                 }),
@@ -807,7 +807,7 @@ impl State {
         let read = self.read(key, value);
         match read {
             Ok(Content::Records(name, sets)) => self.set_records(key, &name, sets),
-            Ok(Content::Host(name, host)) => self.catalog.set_host(&name, Some(host)),
+            Ok(Content::Host(name, hosts)) => self.catalog.set_hosts(&name, hosts),
             Err(error) => {
                 self.withdraw(key);
                 return Err(error);
@@ -830,7 +830,15 @@ impl State {
                     ttl_s: published.ttl_s,
                     network: published.network,
                 };
-                Ok(Content::Host(name, host))
+                let secondary = names::secondary_nics(value).into_iter().map(|nic| Host {
+                    addresses: nic.addresses,
+                    ttl_s: published.ttl_s,
+                    network: nic.network,
+                });
+                Ok(Content::Host(
+                    name,
+                    std::iter::once(host).chain(secondary).collect(),
+                ))
             }
         }
     }
@@ -902,7 +910,7 @@ fn lock(journal: &Mutex<Journal>) -> MutexGuard<'_, Journal> {
 
 enum Content {
     Records(DnsName, Vec<RrSet>),
-    Host(DnsName, Host),
+    Host(DnsName, Vec<Host>),
 }
 
 fn mark(value: &[u8]) -> Result<i64, EntryError> {

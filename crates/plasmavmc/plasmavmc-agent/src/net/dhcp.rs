@@ -104,9 +104,16 @@ fn answer(request: &Message, guest: &Guest, mtu: u16) -> Option<Message> {
     options.insert(DhcpOption::AddressLeaseTime(LEASE_S));
     options.insert(DhcpOption::SubnetMask(mask(guest.prefix)));
     options.insert(DhcpOption::InterfaceMtu(mtu));
-    options.insert(DhcpOption::Router(vec![guest.gateway]));
-    // The agent relays to the node's resolver: guests never need a route to it.
-    options.insert(DhcpOption::DomainNameServer(vec![guest.gateway]));
+    let ranges = &guest.options.secondary_ranges;
+    if guest.options.index == 0 {
+        options.insert(DhcpOption::Router(vec![guest.gateway]));
+        // The agent relays to the node's resolver: guests never need a route to it.
+        options.insert(DhcpOption::DomainNameServer(vec![guest.gateway]));
+    } else if !ranges.is_empty() {
+        // A secondary NIC leads only to its own network.
+        let routes = ranges.iter().map(|range| (*range, guest.gateway));
+        options.insert(DhcpOption::ClasslessStaticRoute(routes.collect()));
+    }
     options.insert(DhcpOption::Hostname(guest.hostname.clone()));
     if !guest.search_domain.is_empty() {
         options.insert(DhcpOption::DomainName(guest.search_domain.clone()));
@@ -172,6 +179,24 @@ mod tests {
             kind(answer(&request(MessageType::Request, &guest.mac, &other), &guest)),
             Some(MessageType::Nak)
         );
+    }
+
+    #[test]
+    fn only_the_primary_nic_gets_a_default_route() {
+        let mut guest = guest("vm");
+        let range = "10.244.0.0/16".parse().unwrap();
+        guest.options.secondary_ranges.push(range);
+        let routes = |guest: &Guest| {
+            let offer = answer(&request(MessageType::Discover, &guest.mac, &[]), guest).unwrap();
+            [OptionCode::Router, OptionCode::ClasslessStaticRoute].map(|code| offer.opts().get(code).cloned())
+        };
+        assert_eq!(
+            routes(&guest),
+            [Some(DhcpOption::Router(vec![guest.gateway])), None]
+        );
+        guest.options.index = 1;
+        let to_range = DhcpOption::ClasslessStaticRoute(vec![(range, guest.gateway)]);
+        assert_eq!(routes(&guest), [None, Some(to_range)]);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The DNS relay of one tap device: passes a guest's queries to the node's resolvers.
 //!
-//! Messages are not parsed. Each gets a header that identifies the guest.
+//! Messages are not parsed beyond their response code. Each gets a header that identifies the guest.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -22,6 +22,10 @@ const MAX_QUESTIONS: usize = 32;
 const MAX_CONNECTIONS: usize = 8;
 const CONNECTION_LIMIT: Duration = Duration::from_secs(30);
 const MAX_QUESTION: usize = 4096;
+/// Response codes (RFC 1035, section 4.1.1).
+const NOERROR: u8 = 0;
+const NXDOMAIN: u8 = 3;
+const REFUSED: u8 = 5;
 
 /// Where a guest's questions go, and what is said of it there.
 #[derive(Debug, Clone)]
@@ -31,6 +35,8 @@ pub(super) struct Relay {
     network: u16,
     gateway: Ipv4Addr,
     address: Ipv4Addr,
+    /// The private networks of the VM's other NICs.
+    other_networks: Vec<u16>,
 }
 
 impl Relay {
@@ -42,10 +48,29 @@ impl Relay {
             network: guest.network,
             gateway: guest.gateway,
             address: guest.address,
+            other_networks: (guest.nics.iter().map(|nic| nic.network))
+                .filter(|network| *network > 0 && *network != guest.network)
+                .collect(),
         }
     }
 
-    fn header(&self, from: SocketAddr, is_connection: bool) -> Vec<u8> {
+    /// Asks as a guest of this NIC's network. A name that is unknown there is looked up in the VM's other networks.
+    async fn resolve(&self, from: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+        let message = |network| [&self.header(from, network, false)[..], query].concat();
+        let code = |response: &[u8]| response.get(3).map(|flags| flags & 0xf);
+        let response = self.resolvers.query(&message(self.network), false).await?;
+        if matches!(code(&response), Some(NXDOMAIN | REFUSED)) {
+            for network in &self.other_networks {
+                let other = self.resolvers.query(&message(*network), false).await?;
+                if code(&other) == Some(NOERROR) {
+                    return Ok(other);
+                }
+            }
+        }
+        Ok(response)
+    }
+
+    fn header(&self, from: SocketAddr, network: u16, is_connection: bool) -> Vec<u8> {
         let guest = match from {
             SocketAddr::V4(from) => from,
             // The resolver knows a guest by its IPv4 address.
@@ -53,7 +78,7 @@ impl Relay {
         };
         let origin = Origin {
             project: self.project.clone(),
-            network: self.network,
+            network,
             guest,
             gateway: self.gateway,
         };
@@ -83,8 +108,7 @@ pub(super) async fn serve_udp(socket: UdpSocket, relay: Relay) -> io::Result<()>
         tokio::select! {
             received = socket.recv_from(&mut buffer), if running.len() < MAX_QUESTIONS => match received {
                 Ok((n, from)) => {
-                    let mut question = relay.header(from, false);
-                    question.extend_from_slice(buffer.get(..n).unwrap_or_default());
+                    let question = buffer.get(..n).unwrap_or_default().to_vec();
                     running.push(relay_datagram(&socket, &relay, question, from));
                 }
                 Err(error) => {
@@ -105,7 +129,7 @@ async fn relay_datagram(
     message: Vec<u8>,
     from: SocketAddr,
 ) -> io::Result<()> {
-    let response = relay.resolvers.query(&message, false).await?;
+    let response = relay.resolve(from, &message).await?;
     socket.send_to(&response, from).await.map(drop)
 }
 
@@ -137,7 +161,7 @@ pub(super) async fn serve_tcp(listener: TcpListener, relay: Relay) -> io::Result
         tokio::select! {
             accepted = listener.accept(), if running.len() < MAX_CONNECTIONS => match accepted {
                 Ok((guest, from)) => {
-                    let relayed = relay_connection(guest, &relay, relay.header(from, true));
+                    let relayed = relay_connection(guest, &relay, relay.header(from, relay.network, true));
                     running.push(tokio::time::timeout(CONNECTION_LIMIT, relayed));
                 }
                 Err(error) => {
@@ -208,7 +232,7 @@ mod tests {
             client.write_all(b"long question").await.unwrap();
             let (mut server, _) = upstream_tcp.accept().await.unwrap();
             let mut long = [0; 13];
-            let header = relay.header(client.local_addr().unwrap(), true);
+            let header = relay.header(client.local_addr().unwrap(), relay.network, true);
             let mut heard = vec![0; header.len() + long.len()];
             server.read_exact(&mut heard).await.unwrap();
             assert_eq!(parts(&heard).1, b"long question");

@@ -8,7 +8,7 @@ use plasmavmc_hypervisor::{MachineId, NicSpec};
 
 use super::error::NetError;
 use super::layout;
-use super::port::{PortOptions, port_id};
+use super::port::{NicSummary, PortOptions, port_id};
 
 /// Maximum size of user data (EC2 allows 16 KiB; cloud-init reads more).
 const MAX_USER_DATA: usize = 64 << 10;
@@ -52,6 +52,8 @@ pub(crate) struct Guest {
     pub(crate) multiqueue: bool,
     pub(crate) ipv6: Option<Ipv6Addr>,
     pub(crate) options: PortOptions,
+    /// All NICs of its VM, if that has several.
+    pub(crate) nics: Vec<NicSummary>,
 }
 
 impl Guest {
@@ -108,7 +110,8 @@ impl Guest {
                 && matches!(spec.hypervisor.as_str(), "" | "kvm"),
             revision: spec.guest_data_revision,
             standby: false,
-            gateway_mac: None,
+            // The same on every node, so that it survives a migration. That of NIC 0 travels with the guest.
+            gateway_mac: (options.index > 0).then_some([0xfe, 0x54, 0, 0, 0, options.index]),
             hostname: spec.hostname.clone(),
             project: spec.project.clone(),
             ssh_keys: spec.ssh_keys.clone(),
@@ -126,6 +129,10 @@ impl Guest {
             network: u16::try_from(nic.network).map_err(|_| invalid("network", &nic.network.to_string()))?,
             ipv6: ipv6.transpose()?,
             options,
+            nics: (spec.nic.iter().chain(&spec.secondary_nics))
+                .filter(|_| !spec.secondary_nics.is_empty())
+                .filter_map(NicSummary::of)
+                .collect(),
         })
     }
 
@@ -188,6 +195,7 @@ pub(crate) mod tests {
             network: 0,
             ipv6: None,
             options: PortOptions::default(),
+            nics: Vec::new(),
         }
     }
 

@@ -26,18 +26,19 @@ pub(super) struct Link {
 }
 
 /// The MTU of a tap.
-const ETHERNET_MTU: u16 = 1500;
+pub(super) const ETHERNET_MTU: u16 = 1500;
 
-/// The largest packet of a guest in `network` that reaches the other machines whole.
-pub(super) fn guest_mtu(link: Option<&Link>, network: u16) -> u16 {
-    let Some(link) = link else { return ETHERNET_MTU };
+/// The largest packet of a guest in `network` that reaches the other machines whole, up to `wanted`.
+pub(super) fn guest_mtu(link: Option<&Link>, network: u16, wanted: Option<u16>) -> u16 {
+    let wanted = wanted.unwrap_or(ETHERNET_MTU);
+    let Some(link) = link else { return wanted };
     // VXLAN adds an IP, a UDP, a VXLAN and an Ethernet header.
     let overhead = match (network, link.address) {
         (0, _) => 0,
         (_, IpAddr::V4(_)) => 50,
         (_, IpAddr::V6(_)) => 70,
     };
-    u16::try_from(link.mtu.saturating_sub(overhead)).map_or(ETHERNET_MTU, |mtu| mtu.min(ETHERNET_MTU))
+    u16::try_from(link.mtu.saturating_sub(overhead)).map_or(wanted, |mtu| mtu.min(wanted))
 }
 
 async fn link_mtu(netlink: &Handle, index: u32) -> Result<u32, NetError> {
@@ -136,6 +137,7 @@ mod tests {
                     mtu,
                 }),
                 network,
+                None,
             )
         };
         assert_eq!(
@@ -146,6 +148,10 @@ mod tests {
             [mtu("192.0.2.1", 1500, 7), mtu("2001:db8::1", 1500, 7)],
             [1450, 1430]
         );
-        assert_eq!([mtu("192.0.2.1", 9000, 7), guest_mtu(None, 7)], [1500, 1500]);
+        assert_eq!(
+            [mtu("192.0.2.1", 9000, 7), guest_mtu(None, 7, None)],
+            [1500, 1500]
+        );
+        assert_eq!(guest_mtu(None, 7, Some(9000)), 9000);
     }
 }

@@ -110,7 +110,7 @@ fn ec2(guest: &Guest) -> Files {
         ("local-hostname".to_owned(), guest.hostname.clone()),
         ("local-ipv4".to_owned(), address.clone()),
         ("mac".to_owned(), mac.clone()),
-        (format!("{nic}/device-number"), "0".to_owned()),
+        (format!("{nic}/device-number"), guest.options.index.to_string()),
         (format!("{nic}/local-ipv4s"), address),
         (format!("{nic}/mac"), mac),
         (
@@ -118,6 +118,18 @@ fn ec2(guest: &Guest) -> Files {
             format!("{network}/{prefix}"),
         ),
     ];
+    for other in guest.nics.iter().filter(|other| other.mac != guest.mac_text()) {
+        let nic = format!("network/interfaces/macs/{}", other.mac);
+        values.extend([
+            (format!("{nic}/device-number"), other.index.to_string()),
+            (format!("{nic}/local-ipv4s"), other.address.addr().to_string()),
+            (format!("{nic}/mac"), other.mac.clone()),
+            (
+                format!("{nic}/subnet-ipv4-cidr-block"),
+                other.address.trunc().to_string(),
+            ),
+        ]);
+    }
     if !guest.ssh_keys.is_empty() {
         // All keys are in entry 0, one per line: many clients read no other.
         let keys = guest.ssh_keys.iter().flat_map(|key| [key.trim(), "\n"]);
@@ -141,11 +153,22 @@ fn openstack(guest: &Guest) -> Files {
         "launch_index": 0,
         "public_keys": keys.collect::<BTreeMap<_, _>>(),
     });
-    let network_data = json!({
-        "links": [{ "id": "net0", "type": "phy", "ethernet_mac_address": guest.mac_text() }],
-        "networks": [{ "id": "network0", "link": "net0", "type": "ipv4_dhcp" }],
-        "services": [],
-    });
+    let mut macs: BTreeMap<u32, String> = guest
+        .nics
+        .iter()
+        .map(|nic| (nic.index, nic.mac.clone()))
+        .collect();
+    macs.insert(guest.options.index.into(), guest.mac_text());
+    let (links, networks): (Vec<_>, Vec<_>) = (macs.iter())
+        .map(|(index, mac)| {
+            let link = format!("net{index}");
+            (
+                json!({ "id": link, "type": "phy", "ethernet_mac_address": mac }),
+                json!({ "id": format!("network{index}"), "link": link, "type": "ipv4_dhcp" }),
+            )
+        })
+        .unzip();
+    let network_data = json!({ "links": links, "networks": networks, "services": [] });
     let mut files = Files::from([
         ("meta_data.json".into(), meta_data.to_string().into()),
         ("network_data.json".into(), network_data.to_string().into()),

@@ -1,5 +1,6 @@
 //! How guests reach the world: routed over taps where the agent may, else QEMU's user network.
 
+mod allowed;
 mod announce;
 mod dhcp;
 mod dns;
@@ -11,6 +12,7 @@ mod host_firewall;
 #[cfg(test)]
 mod host_tests;
 mod identity;
+mod iproute;
 mod ipv6;
 #[cfg(test)]
 mod isolation_tests;
@@ -19,11 +21,13 @@ mod layout;
 mod metadata;
 mod own;
 mod port;
+mod ports;
 mod resolvers;
 mod restore;
 mod routed;
 mod rules;
 mod seed;
+mod shaping;
 mod sysctl;
 mod table;
 mod tunnel;
@@ -40,6 +44,8 @@ use crate::config::{AgentConfig, NetworkPreference};
 pub(crate) use error::NetError;
 pub(crate) use guest::{Attachment, Guest};
 pub(crate) use host_firewall::HostFinding;
+pub(crate) use port::port_id;
+pub(crate) use ports::Port;
 use resolvers::Resolvers;
 pub(crate) use restore::restore_host;
 use routed::Routed;
@@ -106,12 +112,7 @@ impl Network {
 
     /// Makes everything that the guest's network card needs; done again it changes nothing.
     /// `groups` are ids of security groups; `running` says that the guest runs already (after a restart of the agent).
-    pub(crate) async fn attach(
-        &self,
-        guest: &Guest,
-        groups: &[String],
-        running: bool,
-    ) -> Result<Attachment, NetError> {
+    async fn attach(&self, guest: &Guest, groups: &[String], running: bool) -> Result<Attachment, NetError> {
         match self {
             Self::Routed(routed) => {
                 // One that runs already is left in peace.
@@ -119,8 +120,8 @@ impl Network {
                     own::check_addresses(guest.subnet())?;
                     guest.ipv6.map_or(Ok(()), ipv6::check_addresses)?;
                 }
-                let mut attachment = routed.attach(guest, groups).await?;
-                if !running {
+                let mut attachment = routed.attach_port(guest, groups).await?;
+                if !running && guest.options.index == 0 {
                     // cloud-init needs only the metadata service, so a guest is not kept from starting for lack of the drive.
                     match seed::make(&routed.seeds, guest, guest.seed_syntax).await {
                         Ok(drive) => attachment.seed = Some(drive),
@@ -132,16 +133,6 @@ impl Network {
                 Ok(attachment)
             }
             Self::User(user) => user.attach(guest, running).await,
-        }
-    }
-
-    /// Serves a running guest its changed name, keys and user data. Its NoCloud drive is rewritten at its next start.
-    pub(crate) async fn update_metadata(&self, guest: &Guest, groups: &[String]) -> Result<(), NetError> {
-        match self {
-            Self::Routed(routed) if routed.has_other_metadata(guest).await => {
-                routed.attach(guest, groups).await.map(drop)
-            }
-            Self::Routed(_) | Self::User(_) => Ok(()),
         }
     }
 
@@ -214,7 +205,7 @@ impl Network {
     /// Packets of or to a guest that were dropped, by reason.
     pub(crate) fn drops(&self, id: &MachineId) -> BTreeMap<&'static str, u64> {
         match self {
-            Self::Routed(routed) => routed.drops(id),
+            Self::Routed(routed) => routed.drops_of_all(id),
             Self::User(_) => BTreeMap::new(),
         }
     }
@@ -222,7 +213,7 @@ impl Network {
     /// Bytes that a guest has received and sent since its network card was made; none are counted in QEMU's user network.
     pub(crate) fn traffic(&self, id: &MachineId) -> (u64, u64) {
         match self {
-            Self::Routed(_) => routed::traffic(id),
+            Self::Routed(routed) => routed.traffic_of_all(id),
             Self::User(_) => (0, 0),
         }
     }
@@ -235,11 +226,11 @@ impl Network {
         }
     }
 
-    /// Removes it all; nothing of it need be there.
+    /// Removes all ports of a VM, given that of NIC 0. None of them need exist.
     pub(crate) async fn detach(&self, id: &MachineId) -> Result<(), NetError> {
         match self {
             Self::Routed(routed) => {
-                routed.detach(id).await?;
+                routed.detach_all(id).await?;
                 seed::remove(&routed.seeds, id).map_err(|source| NetError::Io {
                     action: "remove the seed drive",
                     source,

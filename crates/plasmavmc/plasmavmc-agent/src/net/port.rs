@@ -2,11 +2,12 @@
 
 use ipnet::Ipv4Net;
 use plasmavmc_client::agent::Nic;
-use plasmavmc_core::nic::{AddressRange, MAX_NICS, MTU_RANGE};
+use plasmavmc_core::nic::{AddressRange, MAX_NICS, MTU_RANGE, MacAddress};
 use plasmavmc_hypervisor::MachineId;
 
 use super::error::NetError;
 use super::guest::parse_mac;
+use super::shaping::Rates;
 
 /// The validated settings of a NIC besides its network and addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -29,7 +30,43 @@ pub(crate) struct PortOptions {
     pub(crate) egress_bits_per_second: u64,
 }
 
+/// What each port of a VM knows about all its NICs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct NicSummary {
+    pub(crate) index: u32,
+    pub(crate) mac: String,
+    /// The number of its private network; 0 for the shared network.
+    pub(crate) network: u16,
+    pub(crate) address: Ipv4Net,
+    pub(crate) has_ipv6: bool,
+}
+
+impl NicSummary {
+    /// `None` for a NIC that is invalid, which its own port reports.
+    pub(super) fn of(nic: &Nic) -> Option<Self> {
+        Some(Self {
+            index: nic.index,
+            mac: nic.mac.parse::<MacAddress>().ok()?.to_string(),
+            network: nic.network.try_into().ok()?,
+            address: Ipv4Net::new(nic.address.parse().ok()?, nic.prefix_length.try_into().ok()?).ok()?,
+            has_ipv6: !nic.ipv6_address.is_empty(),
+        })
+    }
+}
+
 impl PortOptions {
+    pub(super) const fn rates(&self) -> Rates {
+        Rates {
+            to_guest: self.ingress_bits_per_second,
+            from_guest: self.egress_bits_per_second,
+        }
+    }
+
+    /// Whether the node routes anything for it besides its own address and subnet.
+    pub(super) const fn has_routes(&self) -> bool {
+        !(self.allowed.is_empty() && self.secondary_ranges.is_empty())
+    }
+
     pub(super) fn from_nic(nic: &Nic) -> Result<Self, NetError> {
         let invalid = |what: &str, value: &str| NetError::Invalid(format!("{what} `{value}`"));
         let range = |text: &String| {

@@ -47,6 +47,12 @@ async fn undo(netlink: &Handle, changes: &Changes) -> Result<(), NetError> {
     }
     let name = table::name_of(&changes.node);
     let mut devices = Table::open(name.clone()).await?.strangers();
+    let shapers: Vec<String> = devices.iter().map(|tap| super::shaping::device(tap)).collect();
+    devices.extend(
+        shapers
+            .into_iter()
+            .filter(|name| name.len() < nix::libc::IFNAMSIZ),
+    );
     if let Some(route) = &changes.route {
         devices.extend(
             host::interfaces()

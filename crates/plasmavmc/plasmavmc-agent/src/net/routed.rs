@@ -167,7 +167,8 @@ impl State {
 #[derive(Debug)]
 pub(crate) struct Routed {
     pub(super) hub: Option<crate::hub_client::CurrentHub>,
-    netlink: Handle,
+    pub(super) ports: super::ports::PortState,
+    pub(super) netlink: Handle,
     resolvers: Resolvers,
     /// Directory of the guests' seed drives.
     pub(super) seeds: std::path::PathBuf,
@@ -276,6 +277,7 @@ impl Routed {
         };
         let routed = Self {
             hub: None,
+            ports: Default::default(),
             netlink,
             resolvers,
             seeds: seed::directory(data_dir),
@@ -399,14 +401,12 @@ impl Routed {
         self.make_tap(&tap, guest.multiqueue).await?;
         let made = async {
             state.host.forward_for_guests().await?;
-            self.configure(&tap, guest).await?;
+            let link = state.tunnels.as_ref().map(Tunnels::link);
+            let mtu = lan::guest_mtu(link, guest.network, guest.options.mtu);
+            self.configure(&tap, guest, mtu).await?;
             let State { ipv6, host, .. } = &mut *state;
             ipv6.configure(host, &tap, guest).await?;
-            let mut now = self.serve(
-                &tap,
-                guest,
-                lan::guest_mtu(state.tunnels.as_ref().map(Tunnels::link), guest.network),
-            )?;
+            let mut now = self.serve(&tap, guest, mtu)?;
             now.groups = groups.to_vec();
             state.attached.insert(guest.id.clone(), now);
             // Before the guest is started; one that runs already has the rules of before until now.
@@ -420,11 +420,10 @@ impl Routed {
         Ok(attachment)
     }
 
-    /// Whether the guest's services are missing, or serve another name or revision.
-    pub(super) async fn has_other_metadata(&self, guest: &Guest) -> bool {
+    /// The device that leads to a network's guests on other nodes.
+    pub(super) async fn peer_device(&self, network: u16) -> Option<String> {
         let state = self.state.lock().await;
-        let served = state.attached.get(&guest.id).map(|attached| &attached.guest);
-        served.is_none_or(|served| (&served.hostname, served.revision) != (&guest.hostname, guest.revision))
+        state.tunnels.as_ref().map(|tunnels| tunnels.device(network))
     }
 
     /// Puts a guest that is attached into other security groups.
@@ -508,7 +507,7 @@ impl Routed {
         })
     }
 
-    async fn delete_tap(&self, tap: &str) -> Result<(), NetError> {
+    pub(super) async fn delete_tap(&self, tap: &str) -> Result<(), NetError> {
         let Some(index) = self.index(tap).await? else {
             return Ok(());
         };
@@ -532,7 +531,7 @@ impl Routed {
             })
     }
 
-    async fn configure(&self, tap: &str, guest: &Guest) -> Result<(), NetError> {
+    async fn configure(&self, tap: &str, guest: &Guest, mtu: u16) -> Result<(), NetError> {
         let index = self.index(tap).await?.ok_or_else(|| missing(tap))?;
         if let Some(mac) = guest.gateway_mac {
             let same = LinkUnspec::new_with_index(index).address(mac.to_vec()).build();
@@ -543,7 +542,9 @@ impl Routed {
         // answered by this machine, which routes to them.
         write_sysctl(&format!("net/ipv4/conf/{tap}/proxy_arp"), "1")?;
         write_sysctl(&forwarding_setting(tap), "1")?;
-        let up = LinkUnspec::new_with_index(index).up().build();
+        // Without an MTU of its own the tap takes full frames, for guests that ignore the one that DHCP announces.
+        let mtu = guest.options.mtu.map_or(lan::ETHERNET_MTU, |_| mtu);
+        let up = LinkUnspec::new_with_index(index).mtu(mtu.into()).up().build();
         self.netlink
             .link()
             .set(up)
@@ -637,7 +638,7 @@ impl Routed {
         })
     }
 
-    fn spawn<F>(&self, name: &'static str, stop: &CancellationToken, service: F)
+    pub(super) fn spawn<F>(&self, name: &'static str, stop: &CancellationToken, service: F)
     where
         F: Future<Output = io::Result<()>> + Send + 'static,
     {

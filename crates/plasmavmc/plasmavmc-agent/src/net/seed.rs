@@ -10,6 +10,7 @@ use tokio::process::Command;
 
 use super::error::SeedError;
 use super::guest::{Guest, Syntax};
+use super::port::NicSummary;
 
 const LIMIT: Duration = Duration::from_secs(20);
 /// For a guest without user data: cloud-init takes an empty file for a mistake.
@@ -80,8 +81,28 @@ fn drive_user_data(guest: &Guest) -> Vec<u8> {
 
 /// The `network-config` file: what cloud-init does by itself where it is given none.
 pub(crate) fn network_config(guest: &Guest) -> String {
+    if !guest.nics.is_empty() {
+        let nics: Vec<String> = guest.nics.iter().map(nic_config).collect();
+        return format!("version: 2\nethernets:\n{}", nics.concat());
+    }
     let mac = guest.mac_text();
     format!("version: 2\nethernets:\n  net0:\n    match: {{macaddress: \"{mac}\"}}\n    dhcp4: true\n")
+}
+
+fn nic_config(nic: &NicSummary) -> String {
+    let NicSummary { index, mac, .. } = nic;
+    let mut text = format!("  net{index}:\n    match: {{macaddress: \"{mac}\"}}\n    dhcp4: true\n");
+    if nic.has_ipv6 {
+        text += "    dhcp6: true\n";
+    }
+    if *index > 0 {
+        // The DHCP server of a LAN may offer a second default route. And the NIC may be gone at a later boot.
+        text += &format!(
+            "    dhcp4-overrides: {{route-metric: {}}}\n    optional: true\n",
+            2000 + index
+        );
+    }
+    text
 }
 
 /// Makes the drive, labelled `cidata`. Whole or not at all.
@@ -97,6 +118,10 @@ pub(crate) async fn make(folder: &Path, guest: &Guest, syntax: Syntax) -> Result
         };
         fs::write(files.join("meta-data"), meta_data)?;
         fs::write(files.join("user-data"), drive_user_data(guest))?;
+        // Without it, cloud-init configures only the first NIC.
+        if !guest.nics.is_empty() {
+            fs::write(files.join("network-config"), network_config(guest))?;
+        }
         let run = Command::new("genisoimage")
             .args(["-quiet", "-volid", "cidata", "-joliet", "-rock", "-output"])
             .arg(&part)

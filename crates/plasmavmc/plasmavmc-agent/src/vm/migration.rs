@@ -26,7 +26,7 @@ use super::{Next, VmTask, machine_spec, power_generation};
 use crate::command::StopOutcome;
 use crate::error::{MigrationError, VmError};
 use crate::journal::{Incoming, Progress, Running};
-use crate::net::{Attachment, Guest};
+use crate::net::{Attachment, Port};
 use crate::node::Node;
 use crate::{disks, fencing};
 
@@ -68,18 +68,6 @@ fn comes(wanted: &Assignment, epoch: u64) -> bool {
 impl VmTask {
     pub(super) fn port(&self) -> MachineId {
         self.progress.port(&self.id)
-    }
-
-    pub(super) fn guest(&self, wanted: &Assignment) -> Result<Guest, VmError> {
-        let spec = wanted
-            .spec
-            .as_ref()
-            .ok_or_else(|| VmError::Spec("the assignment has no specification".into()))?;
-        Ok(Guest {
-            id: self.port(),
-            standby: wanted.migrate_in.is_some(),
-            ..Guest::from_spec(&self.id, spec)?
-        })
     }
 
     /// The migration status to report.
@@ -322,7 +310,7 @@ impl VmTask {
         let waiting = Listener::open(&self.node.config).await;
         let address = waiting.as_ref().ok().and_then(|waiting| waiting.address().ok());
         let listening = self.arrival(wanted, address.unwrap_or_default());
-        let guest = self.guest(wanted)?;
+        let ports = self.ports(wanted)?;
         let node = self.node.clone();
         let mut command = None;
         let coming = async {
@@ -345,7 +333,7 @@ impl VmTask {
                 hypervisor,
             };
             taking
-                .take_in(waiting.map_err(MigrationError::from)?, &from.node, guest)
+                .take_in(waiting.map_err(MigrationError::from)?, &from.node, ports)
                 .await
         };
         let taken = tokio::select! {
@@ -422,8 +410,9 @@ impl VmTask {
             claimed.push(self.node.volumes.claim(volume).await?);
         }
         self.node.fail_points.reach("agent.migrate.claimed").await;
-        let guest = self.guest(wanted)?;
-        self.node.network.route(&guest).await?;
+        for port in self.ports(wanted)? {
+            self.node.network.route(&port.guest).await?;
+        }
         if let Some(machine) = self.machine.as_mut().filter(|_| !wanted.paused)
             && machine.status().await? != RunState::PoweredOff
         {
@@ -491,9 +480,9 @@ struct Taken {
 }
 
 impl Taking<'_> {
-    async fn take_in(&self, waiting: Listener, from: &str, guest: Guest) -> Result<Taken, VmError> {
+    async fn take_in(&self, waiting: Listener, from: &str, ports: Vec<Port>) -> Result<Taken, VmError> {
         let (mut source, greeting) = waiting.accept(self.node.identity.as_ref(), from).await?;
-        match self.load((waiting, from), &mut source, &greeting, guest).await {
+        match self.load((waiting, from), &mut source, &greeting, ports).await {
             Ok(machine) => Ok(Taken {
                 machine,
                 source,
@@ -522,7 +511,7 @@ impl Taking<'_> {
         (waiting, from): (Listener, &str),
         source: &mut Source,
         greeting: &Handshake,
-        guest: Guest,
+        mut ports: Vec<Port>,
     ) -> Result<Option<Box<dyn Machine>>, VmError> {
         self.is_awaited(greeting)?;
         self.node.history.import(self.id, &greeting.usage_history);
@@ -534,18 +523,12 @@ impl Taking<'_> {
         let Some(portrait) = &greeting.portrait else {
             return Ok(None);
         };
-        let guest = Guest {
-            gateway_mac: greeting.gateway_mac,
-            ..guest
-        };
-        let groups = self
-            .wanted
-            .spec
-            .as_ref()
-            .map(|spec| spec.security_groups.as_slice());
-        let groups = groups.unwrap_or_default();
-        let attachment = self.node.network.attach(&guest, groups, false).await?;
-        let spec = self.spec(attachment, greeting.running.as_ref())?;
+        if let Some(primary) = ports.first_mut() {
+            primary.guest.gateway_mac = greeting.gateway_mac;
+        }
+        let (attachment, nics) = self.node.network.attach_all(&ports, false).await?;
+        let mut spec = self.spec(attachment, greeting.running.as_ref())?;
+        spec.hardware.nics = nics;
         let (mut machine, mut stream) = self.hypervisor.receive(&spec, portrait).await?;
         self.node.fail_points.reach("agent.migrate.waiting").await;
         if self.overlay.is_none() {

@@ -1,4 +1,4 @@
-//! Applies changes of a VM to its running guest: metadata, fencing, and growth. The rest waits for the next start.
+//! Applies changes of a VM to its running guest: NICs, metadata, fencing, and growth. The rest waits for the next start.
 //!
 //! A change that fails is reported and tried again at every poll. It does not fail the VM, whose guest runs on.
 
@@ -67,8 +67,9 @@ impl VmTask {
             .running
             .clone()
             .unwrap_or_else(|| Running::inherited(spec));
+        let patient = self.live_changes.error.is_empty();
         let outcomes = [
-            self.update_metadata(wanted, spec).await,
+            Box::pin(self.reconcile_nics(wanted, patient)).await,
             self.update_fencing(spec, &mut running),
             self.grow(spec, &mut running).await,
         ];
@@ -87,15 +88,6 @@ impl VmTask {
             }
         };
         Ok(())
-    }
-
-    async fn update_metadata(&self, wanted: &Assignment, spec: &VmSpec) -> Result<(), VmError> {
-        let guest = self.guest(wanted)?;
-        Ok(self
-            .node
-            .network
-            .update_metadata(&guest, &spec.security_groups)
-            .await?)
     }
 
     /// The guard reads the machine's record, so that is written before the control plane hears of it.

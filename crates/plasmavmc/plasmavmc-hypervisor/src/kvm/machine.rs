@@ -160,6 +160,12 @@ impl KvmMachine {
         self.qmp.execute(name, arguments, COMMAND_LIMIT).await
     }
 
+    /// Gives QEMU an open file under a name, which the next command that takes a descriptor consumes.
+    pub(super) async fn pass_file(&mut self, name: &str, file: &fs::File) -> Result<(), HypervisorError> {
+        self.qmp.send_file(file, COMMAND_LIMIT).await?;
+        self.ask("getfd", json!({ "fdname": name })).await.map(drop)
+    }
+
     async fn query(&mut self) -> Result<RunState, HypervisorError> {
         if !self.process.is_alive() {
             return Ok(RunState::Gone);
@@ -345,6 +351,21 @@ impl Machine for KvmMachine {
 
     fn layers(&mut self) -> Option<&mut dyn super::layers::LiveLayers> {
         Some(self)
+    }
+
+    fn nics(&mut self) -> BoxFuture<'_, Result<Vec<crate::NicId>, HypervisorError>> {
+        Box::pin(self.plugged_nics())
+    }
+
+    fn plug_nic<'a>(
+        &'a mut self,
+        nic: &'a crate::SecondaryNic,
+    ) -> BoxFuture<'a, Result<(), HypervisorError>> {
+        Box::pin(self.add_nic(nic))
+    }
+
+    fn unplug_nic(&mut self, id: crate::NicId) -> BoxFuture<'_, Result<(), HypervisorError>> {
+        Box::pin(self.remove_nic(id))
     }
 
     fn size(&mut self) -> BoxFuture<'_, Result<Option<crate::MachineSize>, HypervisorError>> {

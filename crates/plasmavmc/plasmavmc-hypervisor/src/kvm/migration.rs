@@ -21,10 +21,10 @@ use super::machine::KvmMachine;
 use super::mirror::MIRROR;
 use super::profile::GuestProfile;
 use super::resize::Topology;
-use super::volumes::volume_of;
+use super::volumes::{root_ports, volume_of};
 use crate::folders::timed_out;
 use crate::serial::{connect, listen};
-use crate::{ConsoleStream, DiskId, HypervisorError, MachineSpec, Passage, Portrait};
+use crate::{ConsoleStream, DiskId, HypervisorError, MachineSpec, NicId, Passage, Portrait};
 
 /// Sockets in the machines' folders.
 const OUT: &str = "out.sock";
@@ -64,6 +64,9 @@ pub(super) struct Guise {
     /// It has a guest agent channel; guests that an earlier version has started have none.
     #[serde(default)]
     pub(super) guest_agent: bool,
+    /// Secondary NICs and the ports that they are plugged into.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) nics: Vec<(NicId, String)>,
 }
 
 impl Portrait {
@@ -85,7 +88,9 @@ impl Guise {
             let fits = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.');
             (1..=40).contains(&word.len()) && word.bytes().all(fits)
         };
-        if !plain(&guise.board) || !guise.disks.iter().all(|(_, port)| plain(port)) {
+        let nic_ports = guise.nics.iter().map(|(_, port)| port);
+        let mut ports = guise.disks.iter().map(|(_, port)| port).chain(nic_ports);
+        if !plain(&guise.board) || !ports.all(|port| plain(port)) {
             return Err(invalid("it contains invalid values".to_owned()));
         }
         Ok(guise)
@@ -109,6 +114,14 @@ impl Guise {
             let text = format!("volume {id} is being detached from the guest; try again");
             return Err(HypervisorError::Invalid(text));
         }
+        let is_wanted = |id: &NicId| spec.hardware.nics.iter().any(|nic| nic.id == *id);
+        if let Some((id, _)) = self.nics.iter().find(|(id, _)| !is_wanted(id)) {
+            let text = format!(
+                "the guest has not released NIC {} yet; try again, or reboot the VM",
+                id.index
+            );
+            return Err(HypervisorError::Invalid(text));
+        }
         if self.seed_cdrom && !spec.has_seed_cdrom() {
             let text =
                 "the guest's NoCloud drive cannot be created on this node; install the package genisoimage";
@@ -124,6 +137,10 @@ impl Guise {
         }
         fitted.hardware.cdroms = cdrom::for_incoming(&spec.hardware.cdroms, &self.media)?;
         fitted.volumes.retain(|volume| self.port_of(&volume.id).is_ok());
+        fitted
+            .hardware
+            .nics
+            .retain(|nic| self.nics.iter().any(|(id, _)| *id == nic.id));
         Ok(fitted)
     }
 }
@@ -154,6 +171,7 @@ impl KvmMachine {
         let guise = Guise {
             board: board.trim_end_matches("-machine").to_owned(),
             disks,
+            nics: super::nics::plugged(&buses),
             guest_agent: self.has_agent_channel().await?,
             screen: self.ask("query-vnc", json!({})).await?["enabled"] == true,
             seed_cdrom: self.spec().has_seed_cdrom(),
@@ -239,22 +257,9 @@ impl KvmMachine {
 
 /// The volumes that the guest has, and their ports.
 fn plugged(buses: &Value) -> Vec<(DiskId, String)> {
-    let ports = buses.as_array().into_iter().flatten();
-    let ports = ports.filter_map(|bus| bus.get("devices")?.as_array()).flatten();
-    let mut found = Vec::new();
-    for port in ports {
-        let (Some(name), Some(devices)) = (
-            port.get("qdev_id").and_then(Value::as_str),
-            port.pointer("/pci_bridge/devices").and_then(Value::as_array),
-        ) else {
-            continue;
-        };
-        let names = devices
-            .iter()
-            .filter_map(|device| device.get("qdev_id")?.as_str());
-        found.extend(names.filter_map(|id| Some((volume_of(id, 'd')?, name.to_owned()))));
-    }
-    found
+    let disks =
+        root_ports(buses).filter_map(|(port, device)| Some((volume_of(device?, 'd')?, port.to_owned())));
+    disks.collect()
 }
 
 fn read(told: &Value) -> Passage {

@@ -20,6 +20,7 @@ pub mod layers;
 mod machine;
 mod migration;
 mod mirror;
+mod nics;
 pub mod probe;
 mod profile;
 mod qmp;

@@ -5,10 +5,14 @@
 //! (at most [`MAX_EVENTS`], the oldest go first: every event only says "look again").
 
 use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{self, IoSlice};
+use std::os::fd::AsRawFd;
 use std::time::Duration;
 
+use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use serde_json::{Value, json};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Interest};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
@@ -88,6 +92,28 @@ impl Qmp {
         timeout(limit, exchange)
             .await
             .map_err(|_| timed_out("a monitor command", limit))?
+    }
+
+    /// Sends a file descriptor for the next `getfd`. It travels with a space, which the monitor's parser skips.
+    pub(crate) async fn send_file(&mut self, file: &File, limit: Duration) -> Result<(), HypervisorError> {
+        let stream = self.stream.get_ref();
+        let sent = stream.async_io(Interest::WRITABLE, || {
+            let descriptors = [file.as_raw_fd()];
+            let rights = [ControlMessage::ScmRights(&descriptors)];
+            sendmsg::<()>(
+                stream.as_raw_fd(),
+                &[IoSlice::new(b" ")],
+                &rights,
+                MsgFlags::MSG_NOSIGNAL,
+                None,
+            )
+            .map_err(io::Error::from)
+        });
+        let sent = timeout(limit, sent)
+            .await
+            .map_err(|_| timed_out("a monitor command", limit))?;
+        sent.map(drop)
+            .map_err(|error| monitor(format!("send a file descriptor: {error}")))
     }
 
     /// Name of the next event. `None`: the connection is closed. Safe to drop and call again.

@@ -17,7 +17,7 @@ use crate::{DiskId, HypervisorError, PluggedDisk, VolumeDisk};
 const NAME_CHARS: usize = 27;
 const BASE_32: &[u8; 32] = b"0123456789abcdefghijklmnopqrstuv";
 /// QEMU's words for a device that the guest has been asked for and has not let go of.
-const ASKED_ALREADY: &str = "already in the process of unplug";
+pub(super) const ASKED_ALREADY: &str = "already in the process of unplug";
 /// And for a node whose device has gone from the guest a moment ago.
 const STILL_HELD: &str = "is in use";
 
@@ -63,6 +63,23 @@ pub(super) fn device(id: &DiskId, port: &str) -> Value {
     json!({
         "driver": "virtio-blk-pci", "id": device_name(id), "drive": node_name(id), "bus": port,
         "serial": id.serial(),
+    })
+}
+
+/// The root ports in the reply to `query-pci`, each with the id of its device (empty if that has none).
+pub(super) fn root_ports(buses: &Value) -> impl Iterator<Item = (&str, Option<&str>)> {
+    let buses = buses.as_array().into_iter().flatten();
+    let devices = buses.filter_map(|bus| bus.get("devices")?.as_array()).flatten();
+    devices.filter_map(|port| {
+        let name = port
+            .get("qdev_id")?
+            .as_str()
+            .filter(|name| name.starts_with("rp"))?;
+        let device = port.pointer("/pci_bridge/devices/0");
+        Some((
+            name,
+            device.map(|device| device["qdev_id"].as_str().unwrap_or_default()),
+        ))
     })
 }
 
@@ -117,16 +134,7 @@ impl KvmMachine {
     /// A root port that nothing is plugged into.
     async fn free_port(&mut self) -> Result<String, HypervisorError> {
         let buses = self.ask("query-pci", json!({})).await?;
-        let devices = buses.as_array().into_iter().flatten();
-        let mut devices = devices.filter_map(|bus| bus.get("devices")?.as_array()).flatten();
-        let free = devices.find_map(|device| {
-            let port = device
-                .get("qdev_id")?
-                .as_str()
-                .filter(|port| port.starts_with("rp"))?;
-            let plugged = device.pointer("/pci_bridge/devices").and_then(Value::as_array);
-            plugged.is_none_or(Vec::is_empty).then(|| port.to_owned())
-        });
+        let free = root_ports(&buses).find_map(|(port, device)| device.is_none().then(|| port.to_owned()));
         free.ok_or_else(|| HypervisorError::Monitor("the guest has no free port for another disk".to_owned()))
     }
 

@@ -6,7 +6,7 @@ use crate::kvm::sandbox::Access;
 use crate::{AcceleratorKind, Boot, HypervisorError};
 
 /// Root ports of the machine; what is not used at start is free for hot-plug.
-pub(super) const ROOT_PORTS: usize = 16;
+pub(in crate::kvm) const ROOT_PORTS: usize = 16;
 
 pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     match launch.board {

@@ -11,7 +11,7 @@ use crate::{DiskSpec, HypervisorError};
 
 /// The first root port that is free for volumes: those before it are the root disk's, the seed's, the network card's and
 /// the random numbers'.
-const VOLUME_PORT: usize = 4;
+pub(super) const VOLUME_PORT: usize = 4;
 
 /// The guest's own root disk, and in a rescue the one that takes its place.
 pub(super) fn add_root(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {

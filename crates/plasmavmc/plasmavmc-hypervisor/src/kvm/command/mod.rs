@@ -21,6 +21,8 @@ use std::path::Path;
 
 use serde_json::Value;
 
+pub(super) use self::board::ROOT_PORTS;
+pub(super) use self::net::VHOST_NET;
 use super::migration::Guise;
 use super::profile::{IOTHREAD, Profile};
 use super::sandbox::{Access, Grant};
@@ -99,6 +101,7 @@ impl<'a> Launch<'a> {
         net::add(&mut launch)?;
         launch.add_rng();
         disks::add_volumes(&mut launch)?;
+        net::add_secondary(&mut launch)?;
         guest::add(&mut launch);
         health::add(&mut launch);
         console::add(&mut launch)?;

@@ -1,12 +1,14 @@
-//! The network card and its backend.
+//! The network cards and their backends.
 
 use std::fs::File;
 use std::io;
 
-use super::Launch;
+use super::disks::VOLUME_PORT;
+use super::{Board, Launch, ROOT_PORTS};
+use crate::kvm::nics;
 use crate::{Forward, HypervisorError, NetBackend, tap};
 
-const VHOST_NET: &str = "/dev/vhost-net";
+pub(in crate::kvm) const VHOST_NET: &str = "/dev/vhost-net";
 
 pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     let Some(nic) = &launch.spec.nic else {
@@ -16,8 +18,9 @@ pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
         launch.profile.guest.net_queues = 1;
         launch.profile.guest.vhost_net = false;
     }
+    let wanted = launch.profile.guest.net_queues.max(1);
     let (netdev, queues) = match &nic.backend {
-        NetBackend::Tap { ifname } => tap_backend(launch, ifname)?,
+        NetBackend::Tap { ifname } => tap_backend(launch, "net0", ifname, wanted)?,
         NetBackend::User { forwards, outbound } => (user_backend(forwards, *outbound), 1),
     };
     launch.profile.guest.net_queues = queues;
@@ -36,18 +39,51 @@ pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     Ok(())
 }
 
+/// Each takes its preferred port unless a volume has it; those of an incoming guest take the ports that they have.
+pub(super) fn add_secondary(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
+    let spec = launch.spec;
+    let preferred: Vec<String> = spec
+        .hardware
+        .nics
+        .iter()
+        .map(|nic| nics::preferred_port(nic.id))
+        .collect();
+    let free = (VOLUME_PORT + spec.volumes.len()..ROOT_PORTS).map(|port| launch.board.bus(port));
+    let (kept, mut spare): (Vec<String>, Vec<String>) = free.partition(|port| preferred.contains(port));
+    for (nic, preferred) in spec.hardware.nics.iter().zip(preferred) {
+        let port = match launch.board {
+            Board::Q35(Some(source)) => source
+                .nics
+                .iter()
+                .find(|(id, _)| *id == nic.id)
+                .map(|(_, port)| port.clone()),
+            _ if kept.contains(&preferred) => Some(preferred),
+            _ => spare.pop(),
+        };
+        let port = port.ok_or_else(nics::no_free_port)?;
+        let (netdev, _) = tap_backend(launch, &nics::netdev_id(nic.id), &nic.tap, 1)?;
+        launch.add(&["-netdev", &netdev]);
+        launch.device(nics::device(nic, &port, spec.hardware.e1000));
+    }
+    Ok(())
+}
+
 /// The backend's option, and its number of queues.
-fn tap_backend(launch: &mut Launch<'_>, ifname: &str) -> Result<(String, u32), HypervisorError> {
-    let wanted = launch.profile.guest.net_queues.max(1);
+fn tap_backend(
+    launch: &mut Launch<'_>,
+    id: &str,
+    ifname: &str,
+    wanted: u32,
+) -> Result<(String, u32), HypervisorError> {
     let taps =
         tap::open_queues(ifname, wanted).map_err(HypervisorError::io("open the tap device", ifname))?;
     let queues = u32::try_from(taps.len()).unwrap_or(wanted);
-    if queues != wanted && matches!(launch.board, super::Board::Q35(Some(_))) {
+    if queues != wanted && matches!(launch.board, Board::Q35(Some(_))) {
         let text = format!("the guest has {wanted} network queues, but its tap device here has one");
         return Err(HypervisorError::Invalid(text));
     }
     let plural = if queues > 1 { "s" } else { "" };
-    let mut option = format!("tap,id=net0,fd{plural}={}", launch.inherit(taps));
+    let mut option = format!("tap,id={id},fd{plural}={}", launch.inherit(taps));
     if launch.profile.guest.vhost_net {
         let open = |_| File::options().read(true).write(true).open(VHOST_NET);
         let workers: io::Result<Vec<File>> = (0..queues).map(open).collect();

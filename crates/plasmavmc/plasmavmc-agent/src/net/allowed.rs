@@ -1,0 +1,245 @@
+//! Routes a port's allowed addresses to it while its guest answers for them.
+//!
+//! Several guests may be allowed one virtual IP, and only they know which of them has it now. So the port is probed with ARP:
+//! for each virtual IP, and for the guest's own address on behalf of its ranges. An answer or a gratuitous ARP adds the
+//! route, and unanswered probes remove it. A guest that is still migrating here is paused, and so gets no routes.
+
+use std::io::{self, Read};
+use std::net::Ipv4Addr;
+use std::os::fd::AsRawFd;
+use std::time::Duration;
+
+use ipnet::Ipv4Net;
+use nix::ifaddrs::getifaddrs;
+use nix::net::if_::if_nametoindex;
+use rtnetlink::packet_route::route::{RouteMessage, RouteProtocol, RouteScope};
+use rtnetlink::{Handle, RouteMessageBuilder};
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::io::unix::AsyncFd;
+use tokio::time::MissedTickBehavior;
+
+use super::guest::Guest;
+use super::{announce, iproute, layout};
+
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// Unanswered probes after which a route is removed.
+const MAX_MISSES: u32 = 3;
+/// How many probes long a virtual IP is announced after it has come: its last node answers for it until it notices.
+const ANNOUNCEMENTS: u32 = MAX_MISSES + 3;
+/// Pause after each frame, so that a flood of them costs little.
+const READ_PAUSE: Duration = Duration::from_millis(2);
+/// Marks these routes, for [`flush`].
+const ROUTE_PROTOCOL: u8 = 72;
+/// The route to other nodes yields to a guest's route to the same range.
+const REMOTE_METRIC: u32 = 1024;
+const MAIN_TABLE: u32 = 254;
+const ETHERTYPE_ARP: u16 = 0x0806;
+/// Where an Ethernet frame with ARP has its sender's IPv4 address.
+const SENDER: std::ops::Range<usize> = 28..32;
+
+/// One allowed address or range.
+#[derive(Debug)]
+struct Target {
+    range: Ipv4Net,
+    /// The address that the guest must answer for.
+    probed: Ipv4Addr,
+    /// Probes since the last answer; `None` while there is no route.
+    misses: Option<u32>,
+    announcements_left: u32,
+}
+
+/// The task of one port.
+#[derive(Debug)]
+pub(super) struct Follower {
+    netlink: Handle,
+    socket: AsyncFd<Socket>,
+    tap_index: u32,
+    tap_mac: [u8; 6],
+    gateway: Ipv4Addr,
+    table: u32,
+    targets: Vec<Target>,
+    secondary_ranges: Vec<Ipv4Net>,
+    /// The device that leads to the network's guests on other nodes.
+    peers: Option<String>,
+}
+
+/// Removes the routes of a port's follower, which must have been stopped. The network's other ports restore those that they share.
+pub(super) async fn flush(tap: &str, network: u16) {
+    let mut script = format!("route flush table all proto {ROUTE_PROTOCOL} dev {tap}\n");
+    if network > 0 {
+        let table = layout::mark(network);
+        script += &format!("route flush table {table} proto {ROUTE_PROTOCOL} metric {REMOTE_METRIC}\n");
+    }
+    iproute::try_all("ip", &script).await;
+}
+
+/// An ARP request (RFC 826) from the gateway.
+fn probe(mac: [u8; 6], gateway: Ipv4Addr, address: Ipv4Addr) -> Vec<u8> {
+    let ethernet = [&[0xff; 6][..], &mac, &ETHERTYPE_ARP.to_be_bytes()].concat();
+    let head = [0, 1, 8, 0, 6, 4, 0, 1];
+    [
+        &ethernet[..],
+        &head,
+        &mac,
+        &gateway.octets(),
+        &[0; 6],
+        &address.octets(),
+    ]
+    .concat()
+}
+
+/// The sender of the next ARP frame.
+async fn next_sender(socket: &AsyncFd<Socket>) -> Option<Ipv4Addr> {
+    let mut frame = [0; 64];
+    let read = socket.async_io(tokio::io::Interest::READABLE, |mut socket| {
+        socket.read(&mut frame)
+    });
+    let length = read.await.ok()?;
+    let sender: [u8; 4] = frame.get(..length)?.get(SENDER)?.try_into().ok()?;
+    Some(sender.into())
+}
+
+impl Follower {
+    pub(super) fn open(netlink: Handle, tap: &str, guest: &Guest, peers: Option<String>) -> io::Result<Self> {
+        let link = getifaddrs()?
+            .filter(|entry| entry.interface_name == tap)
+            .find_map(|entry| entry.address?.as_link_addr().copied());
+        let missing = || io::Error::new(io::ErrorKind::NotFound, format!("`{tap}` has no MAC address"));
+        let link = link.ok_or_else(missing)?;
+        let protocol = Protocol::from(i32::from(ETHERTYPE_ARP.to_be()));
+        let socket = Socket::new(Domain::PACKET, Type::RAW, Some(protocol))?;
+        socket.set_nonblocking(true)?;
+        nix::sys::socket::bind(socket.as_raw_fd(), &link)?;
+        // Until it was bound, it heard every device.
+        for _ in 0..4096 {
+            if (&socket).read(&mut [0; 1]).is_err() {
+                break;
+            }
+        }
+        let targets = guest.options.allowed.iter().map(|range| Target {
+            range: *range,
+            probed: if range.prefix_len() == 32 {
+                range.addr()
+            } else {
+                guest.address
+            },
+            misses: None,
+            announcements_left: 0,
+        });
+        Ok(Self {
+            netlink,
+            socket: AsyncFd::new(socket)?,
+            tap_index: if_nametoindex(tap)?,
+            tap_mac: link.addr().ok_or_else(missing)?,
+            gateway: guest.gateway,
+            table: match guest.network {
+                0 => MAIN_TABLE,
+                private => layout::mark(private),
+            },
+            targets: targets.collect(),
+            secondary_ranges: guest.options.secondary_ranges.clone(),
+            peers,
+        })
+    }
+
+    /// Runs until it is dropped.
+    pub(super) async fn run(mut self) -> io::Result<()> {
+        let mut ticks = tokio::time::interval(PROBE_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                _ = ticks.tick() => self.tick().await,
+                sender = next_sender(&self.socket) => {
+                    if let Some(sender) = sender {
+                        self.heard(sender).await;
+                    }
+                    tokio::time::sleep(READ_PAUSE).await;
+                }
+            }
+        }
+    }
+
+    async fn heard(&mut self, sender: Ipv4Addr) {
+        let mut targets = std::mem::take(&mut self.targets);
+        for target in &mut targets {
+            if target.probed != sender || target.misses == Some(0) {
+                continue;
+            }
+            // Once per probe, not only at first: another port of this node may have had the route meanwhile.
+            self.add(self.route_to_guest(target)).await;
+            if target.misses.replace(0).is_none() {
+                tracing::info!(range = %target.range, "the guest has an allowed address");
+                target.announcements_left = ANNOUNCEMENTS;
+            }
+            if let Some(device) = &self.peers
+                && target.announcements_left > 0
+                && target.range.prefix_len() == 32
+            {
+                target.announcements_left -= 1;
+                if let Err(error) = announce::announce(device, sender) {
+                    tracing::warn!(%error, device, %sender, "cannot announce a virtual IP");
+                }
+            }
+        }
+        self.targets = targets;
+    }
+
+    async fn tick(&mut self) {
+        let mut targets = std::mem::take(&mut self.targets);
+        for target in &mut targets {
+            if target.misses == Some(MAX_MISSES) {
+                target.misses = None;
+                // It fails if another port has taken the route over.
+                let deleted = self
+                    .netlink
+                    .route()
+                    .del(self.route_to_guest(target))
+                    .execute()
+                    .await;
+                tracing::info!(range = %target.range, deleted = deleted.is_ok(), "the guest gave up an allowed address");
+            }
+            target.misses = target.misses.map(|misses| misses + 1);
+            // It fails while no guest has the tap open.
+            let _ = self
+                .socket
+                .get_ref()
+                .send(&probe(self.tap_mac, self.gateway, target.probed));
+        }
+        self.targets = targets;
+        // The device may have been created again.
+        let Some(peers) = self
+            .peers
+            .as_deref()
+            .and_then(|device| if_nametoindex(device).ok())
+        else {
+            return;
+        };
+        for range in &self.secondary_ranges {
+            let route = self.route(*range, peers).scope(RouteScope::Link);
+            self.add(route.priority(REMOTE_METRIC).build()).await;
+        }
+    }
+
+    fn route(&self, range: Ipv4Net, device: u32) -> RouteMessageBuilder<Ipv4Addr> {
+        RouteMessageBuilder::<Ipv4Addr>::new()
+            .destination_prefix(range.addr(), range.prefix_len())
+            .output_interface(device)
+            .protocol(RouteProtocol::Other(ROUTE_PROTOCOL))
+            .table_id(self.table)
+    }
+
+    fn route_to_guest(&self, target: &Target) -> RouteMessage {
+        let route = self.route(target.range, self.tap_index);
+        if target.range.prefix_len() == 32 {
+            route.scope(RouteScope::Link).build()
+        } else {
+            route.gateway(target.probed).onlink().build()
+        }
+    }
+
+    async fn add(&self, route: RouteMessage) {
+        if let Err(error) = self.netlink.route().add(route).replace().execute().await {
+            tracing::warn!(%error, "cannot add the route to an allowed address; retrying");
+        }
+    }
+}

@@ -1,0 +1,253 @@
+//! All ports of a VM: one for each NIC. Each is attached on its own, and gets its rate limits and the routes to its allowed
+//! addresses on top of that.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use plasmavmc_core::nic::MAX_NICS;
+use plasmavmc_hypervisor::{MachineId, NetBackend, NicId, NicSpec, SecondaryNic};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::port::port_id;
+use super::routed::{self, Routed, tap_name};
+use super::{Attachment, Guest, NetError, Network, allowed, shaping};
+
+/// A port with the ids of its security groups.
+#[derive(Debug, Clone)]
+pub(crate) struct Port {
+    pub(crate) guest: Guest,
+    pub(crate) groups: Vec<String>,
+}
+
+impl Port {
+    pub(crate) const fn nic_id(&self) -> NicId {
+        NicId {
+            index: self.guest.options.index,
+            serial: self.guest.options.serial,
+        }
+    }
+
+    fn secondary_nic(&self, nic: &NicSpec) -> Result<SecondaryNic, NetError> {
+        let NetBackend::Tap { ifname } = &nic.backend else {
+            return Err(NetError::Invalid(
+                "several NICs need routed networking".to_owned(),
+            ));
+        };
+        Ok(SecondaryNic {
+            id: self.nic_id(),
+            mac: nic.mac.clone(),
+            tap: ifname.clone(),
+        })
+    }
+}
+
+/// A port whose options are in effect.
+#[derive(Debug)]
+struct Applied {
+    guest: Guest,
+    /// Stops the task that routes its allowed addresses.
+    _routes: DropGuard,
+}
+
+/// What this process has set up above the ports' attachments.
+#[derive(Debug, Default)]
+pub(super) struct PortState {
+    applied: Mutex<BTreeMap<MachineId, Applied>>,
+    /// By the port of NIC 0: the bytes that its VM's removed NICs had received and sent.
+    removed_traffic: Mutex<BTreeMap<MachineId, (u64, u64)>>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn has_tap(port: &MachineId) -> bool {
+    nix::net::if_::if_nametoindex(tap_name(port).as_str()).is_ok()
+}
+
+/// The ports of a VM's secondary NICs that exist on this host.
+fn secondary_ports(routed: &Routed, primary: &MachineId) -> Vec<MachineId> {
+    let all = (1..MAX_NICS).map(|index| port_id(primary, index));
+    all.filter(|port| lock(&routed.ports.applied).contains_key(port) || has_tap(port))
+        .collect()
+}
+
+impl Routed {
+    /// Attaches a port and applies its options. Done again, it changes what has changed.
+    pub(super) async fn attach_port(&self, guest: &Guest, groups: &[String]) -> Result<Attachment, NetError> {
+        let (tap, existed) = (tap_name(&guest.id), has_tap(&guest.id));
+        let attachment = self.attach(guest, groups).await?;
+        let before = lock(&self.ports.applied).remove(&guest.id).filter(|_| existed);
+        let options = &guest.options;
+        let before = match before {
+            Some(mut applied) if applied.guest.options == *options => {
+                applied.guest = guest.clone();
+                lock(&self.ports.applied).insert(guest.id.clone(), applied);
+                return Ok(attachment);
+            }
+            other => other.map(|applied| applied.guest.options),
+        };
+        // A tap that this process has not set up may have anything.
+        if before
+            .as_ref()
+            .map_or(existed, |before| before.rates() != options.rates())
+        {
+            shaping::clear(&tap).await;
+        }
+        if before.as_ref().map_or(existed, |before| before.has_routes()) {
+            allowed::flush(&tap, guest.network).await;
+        }
+        shaping::apply(&tap, options.rates()).await?;
+        let stop = CancellationToken::new();
+        if options.has_routes() {
+            let follower = allowed::Follower::open(
+                self.netlink.clone(),
+                &tap,
+                guest,
+                self.peer_device(guest.network).await,
+            );
+            let follower = follower.map_err(|source| NetError::Io {
+                action: "watch the guest's allowed addresses",
+                source,
+            })?;
+            self.spawn("allowed addresses", &stop, follower.run());
+        }
+        let applied = Applied {
+            guest: guest.clone(),
+            _routes: stop.drop_guard(),
+        };
+        lock(&self.ports.applied).insert(guest.id.clone(), applied);
+        Ok(attachment)
+    }
+
+    async fn detach_port(&self, port: &MachineId) -> Result<(), NetError> {
+        lock(&self.ports.applied).remove(port);
+        self.detach(port).await?;
+        if has_tap(port) {
+            // It belongs to another agent of this host.
+            return Ok(());
+        }
+        self.delete_tap(&shaping::device(&tap_name(port))).await
+    }
+
+    async fn detach_secondary(&self, primary: &MachineId, port: &MachineId) -> Result<(), NetError> {
+        let (received, sent) = routed::traffic(port);
+        self.detach_port(port).await?;
+        let mut removed = lock(&self.ports.removed_traffic);
+        let sum = removed.entry(primary.clone()).or_default();
+        *sum = (sum.0 + received, sum.1 + sent);
+        Ok(())
+    }
+
+    /// Removes all ports of a VM.
+    pub(super) async fn detach_all(&self, primary: &MachineId) -> Result<(), NetError> {
+        for port in secondary_ports(self, primary) {
+            self.detach_port(&port).await?;
+        }
+        lock(&self.ports.removed_traffic).remove(primary);
+        self.detach_port(primary).await
+    }
+
+    /// Bytes that a guest has received and sent through all its NICs.
+    pub(super) fn traffic_of_all(&self, primary: &MachineId) -> (u64, u64) {
+        let removed = lock(&self.ports.removed_traffic).get(primary).copied();
+        let secondary = secondary_ports(self, primary);
+        let counted = secondary.iter().chain([primary]).map(routed::traffic);
+        counted.fold(removed.unwrap_or_default(), |sum, one| {
+            (sum.0 + one.0, sum.1 + one.1)
+        })
+    }
+
+    /// Dropped packets of all NICs of a guest, by reason.
+    pub(super) fn drops_of_all(&self, primary: &MachineId) -> BTreeMap<&'static str, u64> {
+        let mut all = self.drops(primary);
+        for (reason, count) in secondary_ports(self, primary)
+            .iter()
+            .flat_map(|port| self.drops(port))
+        {
+            *all.entry(reason).or_default() += count;
+        }
+        all
+    }
+
+    /// Whether a port is set up as `guest`, apart from what matters only when a guest starts or arrives.
+    fn is_current(&self, guest: &Guest) -> bool {
+        lock(&self.ports.applied).get(&guest.id).is_some_and(|applied| {
+            let same_start = Guest {
+                standby: guest.standby,
+                gateway_mac: guest.gateway_mac,
+                multiqueue: guest.multiqueue,
+                ..applied.guest.clone()
+            };
+            same_start == *guest
+        })
+    }
+}
+
+impl Network {
+    /// Attaches the ports of a VM, NIC 0 first. `running` says that its guest runs already.
+    pub(crate) async fn attach_all(
+        &self,
+        ports: &[Port],
+        running: bool,
+    ) -> Result<(Attachment, Vec<SecondaryNic>), NetError> {
+        let (primary, others) = ports
+            .split_first()
+            .ok_or_else(|| NetError::Invalid("it has no network interface".to_owned()))?;
+        let attachment = self.attach(&primary.guest, &primary.groups, running).await?;
+        let mut secondary = Vec::new();
+        for port in others {
+            let attached = self.attach(&port.guest, &port.groups, running).await?;
+            secondary.push(port.secondary_nic(&attached.nic)?);
+        }
+        Ok((attachment, secondary))
+    }
+
+    /// Makes a running guest's ports these, and returns its secondary NICs. Its NoCloud drive is rewritten at its next start.
+    pub(crate) async fn update_all(
+        &self,
+        primary: &MachineId,
+        ports: &[Port],
+    ) -> Result<Vec<SecondaryNic>, NetError> {
+        let Self::Routed(routed) = self else {
+            return Ok(Vec::new());
+        };
+        for port in secondary_ports(routed, primary) {
+            let serial = lock(&routed.ports.applied)
+                .get(&port)
+                .map(|applied| applied.guest.options.serial);
+            let is_wanted = |wanted: &Port| {
+                wanted.guest.id == port && serial.is_none_or(|serial| serial == wanted.guest.options.serial)
+            };
+            if !ports.iter().any(is_wanted) {
+                routed.detach_secondary(primary, &port).await?;
+            }
+        }
+        let mut secondary = Vec::new();
+        for port in ports {
+            let guest = &port.guest;
+            if routed.is_current(guest) {
+                routed.regroup(&guest.id, &port.groups).await?;
+            } else {
+                let is_new = guest.options.index > 0 && !has_tap(&guest.id);
+                self.attach(guest, &port.groups, !is_new).await?;
+            }
+            if guest.options.index > 0 {
+                secondary.push(SecondaryNic {
+                    id: port.nic_id(),
+                    mac: guest.mac_text(),
+                    tap: tap_name(&guest.id),
+                });
+            }
+        }
+        Ok(secondary)
+    }
+
+    /// Removes the port of one secondary NIC. Its traffic still counts for its VM.
+    pub(crate) async fn detach_nic(&self, primary: &MachineId, index: u8) -> Result<(), NetError> {
+        match self {
+            Self::Routed(routed) => routed.detach_secondary(primary, &port_id(primary, index)).await,
+            Self::User(_) => Ok(()),
+        }
+    }
+}

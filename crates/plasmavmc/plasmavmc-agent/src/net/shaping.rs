@@ -1,0 +1,72 @@
+//! Rate limits of a port, as token buckets (`tc-tbf(8)`).
+//!
+//! Linux can only queue what a device sends. So the tap's own queue limits the traffic to the guest, and the traffic from the
+//! guest passes through an `ifb` device with a second queue.
+
+use super::error::NetError;
+use super::iproute;
+use super::sysctl::write_sysctl;
+
+/// How long a packet may wait in the queue.
+const LATENCY: &str = "50ms";
+/// The bucket holds what the rate allows in a hundredth of a second, and at least two jumbo frames.
+const BURSTS_PER_SECOND: u64 = 100;
+const MIN_BURST_BYTES: u64 = 18_200;
+
+/// The limits in bits per second; 0 for none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Rates {
+    pub(super) to_guest: u64,
+    pub(super) from_guest: u64,
+}
+
+/// The `ifb` device of a tap.
+pub(super) fn device(tap: &str) -> String {
+    format!("hvi{}", tap.get(2..).unwrap_or(tap))
+}
+
+fn bucket(device: &str, bits_per_second: u64) -> String {
+    let burst = (bits_per_second / 8 / BURSTS_PER_SECOND).max(MIN_BURST_BYTES);
+    format!("qdisc replace dev {device} root tbf rate {bits_per_second}bit burst {burst} latency {LATENCY}\n")
+}
+
+/// Removes a tap's limits, if it has any.
+pub(super) async fn clear(tap: &str) {
+    iproute::try_all(
+        "tc",
+        &format!("qdisc del dev {tap} root\nqdisc del dev {tap} ingress\n"),
+    )
+    .await;
+    let ifb = device(tap);
+    if nix::net::if_::if_nametoindex(ifb.as_str()).is_ok() {
+        iproute::try_all("ip", &format!("link del {ifb}\n")).await;
+    }
+}
+
+/// Limits a tap that has no limits, or these.
+pub(super) async fn apply(tap: &str, rates: Rates) -> Result<(), NetError> {
+    let mut script = String::new();
+    if rates.to_guest > 0 {
+        script += &bucket(tap, rates.to_guest);
+    }
+    if rates.from_guest > 0 {
+        let ifb = device(tap);
+        if nix::net::if_::if_nametoindex(ifb.as_str()).is_err() {
+            iproute::run("ip", &format!("link add {ifb} type ifb\n")).await?;
+        }
+        if let Err(error) = write_sysctl(&format!("net/ipv6/conf/{ifb}/disable_ipv6"), "1") {
+            tracing::debug!(%error, ifb, "IPv6 stays on");
+        }
+        iproute::run("ip", &format!("link set {ifb} up\n")).await?;
+        script += &bucket(&ifb, rates.from_guest);
+        script += &format!(
+            "qdisc replace dev {tap} ingress\n\
+             filter replace dev {tap} ingress protocol all prio 1 handle 800::1 u32 match u32 0 0 \
+             action mirred egress redirect dev {ifb}\n"
+        );
+    }
+    if script.is_empty() {
+        return Ok(());
+    }
+    iproute::run("tc", &script).await
+}

@@ -1,0 +1,69 @@
+//! Keeps a running guest's ports and secondary NICs as its assignment has them.
+
+use std::time::Duration;
+
+use plasmavmc_client::agent::Assignment;
+use plasmavmc_hypervisor::NicId;
+use tokio::time::Instant;
+
+use super::VmTask;
+use crate::error::VmError;
+use crate::net::{Guest, Port, port_id};
+
+/// How long a step waits for the guest to release a NIC. After that the task reports it and asks again at every poll.
+const UNPLUG_WAIT: Duration = Duration::from_secs(8);
+const UNPLUG_POLL: Duration = Duration::from_millis(100);
+
+impl VmTask {
+    /// The ports of all NICs, NIC 0 first.
+    pub(super) fn ports(&self, wanted: &Assignment) -> Result<Vec<Port>, VmError> {
+        let spec = wanted.spec.as_ref();
+        let spec = spec.ok_or_else(|| VmError::Spec("the assignment has no specification".into()))?;
+        let mut guests = vec![(Guest::from_spec(&self.id, spec)?, &spec.security_groups)];
+        for nic in &spec.secondary_nics {
+            guests.push((Guest::from_nic(&self.id, spec, nic)?, &nic.security_groups));
+        }
+        let ports = guests.into_iter().map(|(guest, groups)| Port {
+            guest: Guest {
+                id: port_id(&self.port(), guest.options.index),
+                standby: wanted.migrate_in.is_some(),
+                ..guest
+            },
+            groups: groups.clone(),
+        });
+        Ok(ports.collect())
+    }
+
+    /// Unplugs the NICs that are no longer wanted, updates the ports, and plugs the missing NICs.
+    pub(super) async fn reconcile_nics(&mut self, wanted: &Assignment, patient: bool) -> Result<(), VmError> {
+        let (ports, primary) = (self.ports(wanted)?, self.port());
+        let Some(machine) = self.machine.as_mut() else {
+            return Ok(());
+        };
+        let network = &self.node.network;
+        let is_stale = |id: &NicId| !ports.iter().any(|port| port.nic_id() == *id);
+        let mut present = machine.nics().await?;
+        let stale: Vec<NicId> = present.iter().copied().filter(is_stale).collect();
+        for id in stale {
+            let unplugged = machine.unplug_nic(id).await;
+            network.detach_nic(&primary, id.index).await?;
+            unplugged?;
+        }
+        let secondary = network.update_all(&primary, &ports).await?;
+        let deadline = Instant::now() + if patient { UNPLUG_WAIT } else { Duration::ZERO };
+        while present.iter().any(is_stale) && Instant::now() < deadline {
+            tokio::time::sleep(UNPLUG_POLL).await;
+            present = machine.nics().await?;
+        }
+        for nic in &secondary {
+            if !present.iter().any(|id| id.index == nic.id.index) {
+                machine.plug_nic(nic).await?;
+                tracing::info!(vm = %self.id, index = nic.id.index, "plugged a NIC");
+            }
+        }
+        match present.into_iter().find(is_stale) {
+            None => Ok(()),
+            Some(id) => Err(VmError::NicKept(id.index)),
+        }
+    }
+}

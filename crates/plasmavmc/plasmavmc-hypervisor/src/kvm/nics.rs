@@ -1,0 +1,117 @@
+//! The secondary NICs of a QEMU guest. They share the hot-plug ports with its volumes.
+//!
+//! QEMU is the only record of which NICs a running guest has, so every step can be repeated after a crash.
+
+use std::fs::File;
+
+use serde_json::{Value, json};
+
+use super::command::{ROOT_PORTS, VHOST_NET};
+use super::machine::KvmMachine;
+use super::volumes::{ASKED_ALREADY, root_ports};
+use crate::{HypervisorError, NicId, SecondaryNic, tap};
+
+fn device_id(id: NicId) -> String {
+    format!("nic{}-{}", id.index, id.serial)
+}
+
+fn nic_of(device_id: &str) -> Option<NicId> {
+    let (index, serial) = device_id.strip_prefix("nic")?.split_once('-')?;
+    Some(NicId {
+        index: index.parse().ok()?,
+        serial: serial.parse().ok()?,
+    })
+}
+
+pub(super) fn netdev_id(id: NicId) -> String {
+    format!("net{}", id.index)
+}
+
+/// The port that a NIC takes if it is free. Guests name interfaces after their port, so it depends only on the index.
+pub(super) fn preferred_port(id: NicId) -> String {
+    format!("rp{}", ROOT_PORTS.saturating_sub(id.index.into()))
+}
+
+pub(super) fn no_free_port() -> HypervisorError {
+    HypervisorError::Invalid("the guest has no free port for another NIC".to_owned())
+}
+
+/// The 82574L takes the place of the e1000, which is not a PCIe device and cannot be hot-plugged here.
+pub(super) fn device(nic: &SecondaryNic, port: &str, e1000: bool) -> Value {
+    json!({
+        "driver": if e1000 { "e1000e" } else { "virtio-net-pci" },
+        "id": device_id(nic.id), "netdev": netdev_id(nic.id), "mac": nic.mac, "bus": port, "romfile": "",
+    })
+}
+
+/// The NICs in the reply to `query-pci`, with their ports.
+pub(super) fn plugged(buses: &Value) -> Vec<(NicId, String)> {
+    let nics = root_ports(buses).filter_map(|(port, device)| Some((nic_of(device?)?, port.to_owned())));
+    nics.collect()
+}
+
+impl KvmMachine {
+    pub(super) async fn plugged_nics(&mut self) -> Result<Vec<NicId>, HypervisorError> {
+        let buses = self.ask("query-pci", json!({})).await?;
+        Ok(plugged(&buses).into_iter().map(|(id, _)| id).collect())
+    }
+
+    pub(super) async fn add_nic(&mut self, nic: &SecondaryNic) -> Result<(), HypervisorError> {
+        nic.validate()?;
+        self.expect_guest("get a NIC").await?;
+        let buses = self.ask("query-pci", json!({})).await?;
+        if plugged(&buses).iter().any(|(id, _)| id.index == nic.id.index) {
+            return Err(HypervisorError::Invalid(format!(
+                "the guest already has a NIC {}",
+                nic.id.index
+            )));
+        }
+        let free: Vec<String> = root_ports(&buses)
+            .filter_map(|(port, device)| device.is_none().then(|| port.to_owned()))
+            .collect();
+        let preferred = preferred_port(nic.id);
+        let port = free.iter().find(|port| **port == preferred).or(free.last());
+        let port = port.ok_or_else(no_free_port)?;
+
+        let netdev = json!({ "id": netdev_id(nic.id) });
+        // It exists only if an earlier attempt was cut off.
+        let _ = self.ask("netdev_del", netdev.clone()).await;
+        let queues =
+            tap::open_queues(&nic.tap, 1).map_err(HypervisorError::io("open the tap device", &nic.tap))?;
+        let mut backend = json!({ "type": "tap", "id": netdev_id(nic.id), "fd": "nic-tap" });
+        for queue in queues {
+            self.pass_file("nic-tap", &queue).await?;
+        }
+        let e1000 = self.spec().hardware.e1000;
+        if self.profile().guest.vhost_net && !e1000 {
+            let worker = File::options().read(true).write(true).open(VHOST_NET);
+            let worker = worker.map_err(HypervisorError::io("open", VHOST_NET))?;
+            self.pass_file("nic-vhost", &worker).await?;
+            backend["vhost"] = true.into();
+            backend["vhostfd"] = "nic-vhost".into();
+        }
+        self.ask("netdev_add", backend).await?;
+        let added = self.ask("device_add", device(nic, port, e1000)).await;
+        if added.is_err() {
+            // The first error is the one that matters.
+            let _ = self.ask("netdev_del", netdev).await;
+        }
+        added.map(drop)
+    }
+
+    pub(super) async fn remove_nic(&mut self, id: NicId) -> Result<(), HypervisorError> {
+        // The link goes down first, whatever the guest does about the request below.
+        match self.ask("netdev_del", json!({ "id": netdev_id(id) })).await {
+            Err(HypervisorError::Monitor(why)) if why.contains("not found") => {}
+            closed => drop(closed?),
+        }
+        match self.ask("device_del", json!({ "id": device_id(id) })).await {
+            Err(HypervisorError::Monitor(why))
+                if why.contains(ASKED_ALREADY) || why.contains("not found") =>
+            {
+                Ok(())
+            }
+            asked => asked.map(drop),
+        }
+    }
+}
