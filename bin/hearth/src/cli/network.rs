@@ -18,6 +18,18 @@ pub(crate) enum Network {
     },
     /// Delete an unused network
     Delete { name: Name },
+    /// Show which rule or missing route allows or drops a packet, without sending it
+    Trace {
+        /// Sender: a VM, a NIC as VM/INDEX, an IP address, or `outside`
+        from: String,
+        /// Receiver, in the same forms
+        to: String,
+        /// One protocol and port: tcp:443, udp:53, icmp, icmpv6, gre or proto:47
+        traffic: String,
+        /// Use IPv6 (implied by an IPv6 address and by icmpv6)
+        #[arg(long, short = '6')]
+        ipv6: bool,
+    },
 }
 
 #[derive(Subcommand)]
@@ -54,10 +66,11 @@ pub(crate) enum SecurityGroup {
 /// Rules of a security group: each traffic with each other side.
 #[derive(Args)]
 pub(crate) struct Rules {
-    /// Incoming traffic to allow: tcp:22, 22/tcp, tcp:80,443, udp:8000-8100, tcp, udp, icmp or any (repeatable)
+    /// Incoming traffic to allow: tcp:22, 22/tcp, tcp:80,443, udp:8000-8100, tcp, udp, icmp, icmpv6, any,
+    /// or an IP protocol such as gre or proto:47 (repeatable)
     #[arg(long, value_name = "TRAFFIC")]
     pub(crate) ingress: Vec<String>,
-    /// Source: a CIDR such as 192.0.2.0/24, a security group, `outside` (anything but a VM) or `anyone`
+    /// Source: a CIDR such as 192.0.2.0/24 or 2001:db8::/32, a security group, `outside` (anything but a VM) or `anyone`
     /// (repeatable; default: `anyone`)
     #[arg(long, value_name = "PEER", requires = "ingress")]
     pub(crate) from: Vec<String>,

@@ -25,6 +25,7 @@ mod man;
 mod metal;
 mod metrics;
 mod network;
+mod network_trace;
 mod node;
 pub(crate) mod op;
 mod orphan;

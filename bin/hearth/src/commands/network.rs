@@ -25,6 +25,20 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             let network = NetworkCreate { name, subnet };
             show(env, &client.create_network(&project, &network).await?)
         }
+        Command::Trace {
+            from,
+            to,
+            traffic,
+            ipv6,
+        } => {
+            let mut packet = plasmavmc_client::trace::TraceRequest::new(from, to, traffic);
+            packet.ipv6 = ipv6;
+            super::network_trace::show(
+                env,
+                &packet.traffic,
+                &client.trace_packet(&project, &packet).await?,
+            )
+        }
         Command::Delete { name } => {
             client.delete_network(&project, &name).await?;
             note(format!("deleted the network `{name}`"));

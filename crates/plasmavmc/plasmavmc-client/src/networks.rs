@@ -20,6 +20,10 @@ pub struct NetworkConfig {
     /// IPv4 subnet from /16 to /29. It may overlap the networks of other projects.
     #[schema(example = "10.0.0.0/24")]
     pub subnet: String,
+    /// Makes the network dual-stack: a /64 within `fd00::/8`, or `auto` for a random one. Cannot be changed later.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(example = "auto")]
+    pub ipv6_subnet: Option<String>,
     /// The MTU that DHCP announces. Default: 1500, or less if the link between the nodes needs it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1280, maximum = 9000)]
@@ -62,6 +66,12 @@ pub struct NetworkDetails {
     /// The basic fields.
     #[serde(flatten)]
     pub network: Network,
+    /// IPv6 subnet of a dual-stack network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ipv6_subnet: Option<String>,
+    /// IPv6 address of its gateway and DNS resolver.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ipv6_gateway: Option<String>,
     /// The MTU that DHCP announces; omitted for the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u16>,
@@ -74,6 +84,8 @@ impl From<Network> for NetworkDetails {
     fn from(network: Network) -> Self {
         Self {
             network,
+            ipv6_subnet: None,
+            ipv6_gateway: None,
             mtu: None,
             secondary_ranges: Vec::new(),
         }

@@ -11,10 +11,11 @@ pub struct SecurityRule {
     /// `ingress` or `egress`.
     #[schema(example = "ingress")]
     pub direction: String,
-    /// Protocol and ports: `tcp:22`, `udp:8000-8100`, `tcp`, `udp`, `icmp` or `any`.
+    /// Protocol and ports: `tcp:22`, `udp:8000-8100`, `tcp`, `udp`, `icmp`, `icmpv6`, `any`, or an IP protocol such as
+    /// `gre` or `proto:47`.
     #[schema(example = "tcp:22")]
     pub traffic: String,
-    /// Source or destination: an IPv4 network, a security group of the project, `outside` (anything but VMs) or
+    /// Source or destination: an IPv4 or IPv6 network, a security group of the project, `outside` (anything but VMs) or
     /// `anyone` (including other projects' VMs).
     #[schema(example = "192.0.2.0/24")]
     pub peer: String,

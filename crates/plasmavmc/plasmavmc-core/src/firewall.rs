@@ -135,6 +135,9 @@ impl SecurityRule {
 }
 
 impl Traffic {
+    /// ICMP over IPv6.
+    pub const ICMPV6: Self = Self::Protocol(protocol::ICMPV6);
+
     /// The IP protocol number; `None` for every protocol.
     #[must_use]
     pub const fn protocol(self) -> Option<u8> {

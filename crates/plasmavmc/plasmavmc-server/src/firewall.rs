@@ -4,7 +4,7 @@
 //! It may be behind, by as much as a watch takes: then a VM that was just created is not yet known to its friends.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use chainfire_client::{KeyValue, ListWatchUpdate, WatchEvent};
 use hearth_service::tasks::{Tasks, chain};
 use hearth_types::{Name, ProjectId};
 use plasmavmc_client::agent;
-use plasmavmc_core::{DEFAULT_GROUP, Direction, Network, Peer, SecurityRule, Traffic};
+use plasmavmc_core::{DEFAULT_GROUP, Direction, Network, Peer, SecurityRule, Subnet6, Traffic};
 use tokio::sync::watch;
 
 use crate::store::records::{ClaimRecord, Record, SecurityGroupRecord, VmRecord};
@@ -35,22 +35,30 @@ pub(crate) struct FirewallBook {
     /// Number of the last change; 0: nothing is known yet.
     changes: watch::Sender<u64>,
     routed: Network,
+    routed6: Option<Subnet6>,
     user: Network,
 }
 
 #[derive(Debug, Default)]
 struct Inner {
     /// By the claim's key: projects may have the same addresses.
-    claims: BTreeMap<Vec<u8>, Vec<GroupId>>,
+    claims: BTreeMap<Vec<u8>, Membership>,
     groups: BTreeMap<GroupId, Entry>,
     change: u64,
+}
+
+/// The addresses of a claim, and the groups that they are in.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Membership {
+    addresses: Vec<IpAddr>,
+    groups: Vec<GroupId>,
 }
 
 #[derive(Debug, Default)]
 struct Entry {
     /// `None`: there is no record of it.
     rules: Option<BTreeSet<SecurityRule>>,
-    members: BTreeSet<Ipv4Addr>,
+    members: BTreeSet<IpAddr>,
     /// Number of the change that it is of.
     change: u64,
 }
@@ -100,8 +108,14 @@ impl Inner {
             self.entry(&group).rules = Some(rules.unwrap_or_default());
         } else if let Some(address) = keys::last::<Ipv4Addr>(&kv.key) {
             let claim = readable::<ClaimRecord>(kv);
-            let groups = claim.map_or_else(Vec::new, |claim| ids(claim.project_id, &claim.security_groups));
-            self.claim(&kv.key, address, groups);
+            let membership = claim.map(|claim| Membership {
+                addresses: [IpAddr::V4(address)]
+                    .into_iter()
+                    .chain(claim.ipv6.map(IpAddr::V6))
+                    .collect(),
+                groups: ids(claim.project_id, &claim.security_groups),
+            });
+            self.claim(&kv.key, membership.unwrap_or_default());
         }
     }
 
@@ -109,25 +123,27 @@ impl Inner {
         if let Some(group) = group_of(key) {
             self.entry(&group).rules = None;
             self.drop_if_empty(&group);
-        } else if let Some(address) = keys::last::<Ipv4Addr>(key) {
-            self.claim(key, address, Vec::new());
+        } else {
+            self.claim(key, Membership::default());
         }
     }
 
-    /// An address is in these groups from now on, and in no others.
-    fn claim(&mut self, key: &[u8], address: Ipv4Addr, groups: Vec<GroupId>) {
+    /// Replaces the membership of a claim.
+    fn claim(&mut self, key: &[u8], after: Membership) {
         let before = self.claims.remove(key).unwrap_or_default();
-        if before != groups {
-            for group in &before {
-                self.entry(group).members.remove(&address);
+        if before != after {
+            for group in &before.groups {
+                for address in &before.addresses {
+                    self.entry(group).members.remove(address);
+                }
                 self.drop_if_empty(group);
             }
-            for group in &groups {
-                self.entry(group).members.insert(address);
+            for group in &after.groups {
+                self.entry(group).members.extend(&after.addresses);
             }
         }
-        if !groups.is_empty() {
-            self.claims.insert(key.to_vec(), groups);
+        if !after.groups.is_empty() {
+            self.claims.insert(key.to_vec(), after);
         }
     }
 
@@ -158,11 +174,12 @@ impl Inner {
 }
 
 impl FirewallBook {
-    pub(crate) fn new(routed: Network, user: Network) -> Self {
+    pub(crate) fn new(routed: Network, routed6: Option<Subnet6>, user: Network) -> Self {
         Self {
             inner: Arc::default(),
             changes: watch::Sender::new(0),
             routed,
+            routed6,
             user,
         }
     }
@@ -278,6 +295,10 @@ impl FirewallBook {
         Some(agent::Firewall {
             groups,
             removed_groups,
+            shared_ranges: [self.routed.to_string()]
+                .into_iter()
+                .chain(self.routed6.map(String::from))
+                .collect(),
             ..agent::Firewall::default()
         })
     }
@@ -297,8 +318,8 @@ impl FirewallBook {
             members: members
                 .into_iter()
                 .flatten()
-                .filter(|address| !self.user.contains(**address))
-                .map(Ipv4Addr::to_string)
+                .filter(|address| !matches!(address, IpAddr::V4(address) if self.user.contains(*address)))
+                .map(IpAddr::to_string)
                 .collect(),
         }
     }

@@ -165,9 +165,9 @@ impl Network {
         matches!(self, Self::Routed(_))
     }
 
-    /// Whether dual-stack guests can run here.
+    /// Whether the node takes VMs of dual-stack networks. In user mode, those of the shared network get only IPv4.
     pub(crate) fn has_ipv6(&self) -> bool {
-        self.has_firewall() && ipv6::is_available()
+        !self.has_firewall() || ipv6::is_available()
     }
 
     /// Whether a guest can be cut off from other hosts: by a security group, or because none has outbound access.

@@ -17,6 +17,8 @@ use crate::protocol::{ICMP, ICMPV6, TCP, UDP};
 use crate::{Direction, Peer, SecurityRule, Subnet6, Traffic};
 pub use topology::{Port, Segment, Topology};
 
+/// The UDP port of the tunnels between nodes.
+pub const TUNNEL_PORT: u16 = 14789;
 /// The address of the metadata service.
 pub const METADATA: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
 /// The IPv6 metadata services of EC2 and GCE, where a node may itself be a guest.
@@ -186,6 +188,26 @@ struct Flow<'a> {
     port: Option<u16>,
 }
 
+/// Of the NICs that two VMs have, the pair that a packet between them uses: the first in one network, or else the first of
+/// each, which has the default route.
+#[must_use]
+pub fn choose<'a>(
+    senders: &[Endpoint<'a>],
+    receivers: &[Endpoint<'a>],
+) -> Option<(Endpoint<'a>, Endpoint<'a>)> {
+    let mut pairs = senders
+        .iter()
+        .flat_map(|from| receivers.iter().map(|to| (*from, *to)));
+    let first = pairs.clone().next();
+    let adjacent = pairs.find(|pair| match *pair {
+        (Endpoint::Port(from), Endpoint::Port(to)) => from.segment == to.segment,
+        (Endpoint::Port(port), Endpoint::Address(address))
+        | (Endpoint::Address(address), Endpoint::Port(port)) => port.is_neighbor(address),
+        (Endpoint::Address(_), Endpoint::Address(_)) => false,
+    });
+    adjacent.or(first)
+}
+
 /// Whether the packet is IPv6.
 fn family(packet: &Packet<'_>, protocol: u8) -> Result<bool, TraceError> {
     let of = |end| match end {
@@ -329,8 +351,12 @@ impl Flow<'_> {
     }
 
     fn is_reserved(&self, sender: &Port) -> bool {
-        let listed = |port| self.topology.reserved.contains(&(self.protocol, port));
-        !sender.is_neighbor(self.to.address) && self.port.is_some_and(listed)
+        let reserved = match (self.protocol, self.port) {
+            (UDP, Some(TUNNEL_PORT)) => true,
+            (TCP | UDP, Some(port)) => port == self.topology.resolver_port && port != 53,
+            _ => false,
+        };
+        reserved && !sender.is_neighbor(self.to.address)
     }
 
     fn outbound(&self, sender: &Port) -> (Verdict, String) {

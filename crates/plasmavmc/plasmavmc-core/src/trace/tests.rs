@@ -54,7 +54,7 @@ fn topology() -> Topology {
             group("db", &["ingress tcp:5432 web", "ingress gre 0.0.0.0/0"]),
         ]
         .into(),
-        reserved: vec![(UDP, 14789)],
+        resolver_port: 5300,
     }
 }
 

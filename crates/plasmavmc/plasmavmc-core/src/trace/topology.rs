@@ -51,8 +51,8 @@ pub struct Topology {
     pub ports: Vec<Port>,
     /// The rules of the project's security groups.
     pub groups: BTreeMap<Name, Vec<SecurityRule>>,
-    /// Protocols and ports of the cluster's own traffic, which guests cannot send beyond their subnet.
-    pub reserved: Vec<(u8, u16)>,
+    /// The port of the cluster's name servers, which guests cannot use beyond their subnet unless it is 53.
+    pub resolver_port: u16,
 }
 
 impl Port {
@@ -101,10 +101,11 @@ impl Topology {
         owner.or_else(|| ports.find(|port| nearby(port) && port.allows(address)))
     }
 
-    /// Whether `address` is the own address of a member of `group`.
+    /// Whether `address` is the own address or a virtual IP of a member of `group`.
     pub(super) fn is_member(&self, group: &Name, address: IpAddr) -> bool {
         let mut ports = self.ports.iter();
-        ports.any(|port| port.groups.contains(group) && port.owns(address))
+        let has = |port: &Port| port.owns(address) || port.allowed.contains(&IpNet::from(address));
+        ports.any(|port| port.groups.contains(group) && has(port))
     }
 }
 

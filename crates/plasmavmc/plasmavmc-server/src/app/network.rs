@@ -9,7 +9,7 @@ use plasmavmc_core::Network;
 
 use super::once::{Once, RequestKey};
 use super::vm::{invalid, now_ms};
-use super::{App, Scope, network_update, nic, wire};
+use super::{App, Scope, network_ipv6, network_update, nic, wire};
 use crate::store::network::Number;
 use crate::store::records::{NetworkOptions, NetworkRecord, VmNetwork};
 use crate::store::requests::Along;
@@ -72,7 +72,9 @@ pub(crate) async fn create(
         .parse()
         .map_err(|error: hearth_types::NameError| invalid(error.to_string()))?;
     let subnet = subnet(app, &request.subnet)?;
-    let options = NetworkOptions {
+    let requested6 = request.ipv6_subnet.as_deref();
+    let mut options = NetworkOptions {
+        ipv6: network_ipv6::subnet(app, requested6)?,
         mtu: nic::draft::mtu(request.mtu.unwrap_or(0))?,
         secondary_ranges: network_update::secondary_ranges(app, subnet, &request.secondary_ranges)?,
     };
@@ -90,6 +92,7 @@ pub(crate) async fn create(
         }
         let mut networks = scope.store.networks(scope.project.id).await?;
         let known = &networks.value.networks;
+        options.ipv6 = network_ipv6::or_existing(options.ipv6, requested6, known.get(&name));
         if let Some(known) = known.get(&name) {
             // One that is there already as it is asked for is as good as a new one.
             if known.subnet == subnet && known.options == options {
@@ -115,6 +118,7 @@ pub(crate) async fn create(
             let message = format!("{subnet} overlaps network `{other}` ({})", known.subnet);
             return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another subnet"));
         }
+        network_ipv6::check_free(options.ipv6, known)?;
         if known.len() >= MAX_NETWORKS {
             let message = format!(
                 "project `{}` has reached its limit of {MAX_NETWORKS} networks",

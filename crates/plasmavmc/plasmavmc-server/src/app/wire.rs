@@ -312,6 +312,8 @@ pub(crate) fn network(name: &Name, network: &NetworkRecord, vms: Vec<String>) ->
         created_at: rfc3339(network.created_at_ms),
     });
     details.mtu = network.options.mtu;
+    details.ipv6_subnet = network.options.ipv6.map(String::from);
+    details.ipv6_gateway = network.options.ipv6.map(|subnet| subnet.gateway().to_string());
     details.secondary_ranges = network
         .options
         .secondary_ranges

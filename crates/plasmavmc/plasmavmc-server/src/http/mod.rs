@@ -22,6 +22,7 @@ mod projects;
 mod response;
 mod security;
 mod snapshots;
+mod trace;
 mod vm_create;
 mod vm_update;
 mod vms;
@@ -107,6 +108,7 @@ fn routes() -> OpenApiRouter<App> {
         .routes(routes!(networks::get, networks::update, networks::delete))
         .routes(routes!(nics::list, nics::add))
         .routes(routes!(nics::get, nics::update, nics::remove))
+        .routes(routes!(trace::get))
         .routes(routes!(security::create, security::list))
         .routes(routes!(security::get, security::delete))
         .routes(routes!(security::change_rules))

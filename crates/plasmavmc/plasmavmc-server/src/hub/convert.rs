@@ -229,7 +229,7 @@ pub(crate) fn in_parts(assignments: Vec<Assignment>, max_bytes: usize) -> Vec<Ve
 pub(crate) fn firewall_parts(all: agent::Firewall, max_bytes: usize) -> Vec<agent::Firewall> {
     /// What they take at most, ids included.
     const GROUP: usize = 128;
-    const MEMBER: usize = 17;
+    const MEMBER: usize = 41;
     const RULE: usize = 160;
     let (mut parts, mut bytes) = (
         vec![agent::Firewall {

@@ -130,7 +130,7 @@ impl Hub {
             store,
             authorizer,
             images,
-            firewall: FirewallBook::new(config.routed_network, config.user_network),
+            firewall: FirewallBook::new(config.routed_network, config.routed_network6, config.user_network),
             config,
             server,
             reach,

@@ -190,6 +190,7 @@ impl<'a> Plan<'a> {
         }
         let claim = ClaimRecord {
             security_groups: BTreeSet::new(),
+            ipv6: None,
             ..address_claim(&vm)
         };
         self.add(creating(&keys::vm_name(self.project_id, &vm.name), &claim)?);
@@ -416,6 +417,9 @@ impl<'a> Plan<'a> {
             (vm.placed.address, revision) = (new, 0);
             self.restart(vm, "its address has changed");
         }
+        let mut port = vm.primary_port();
+        port.derive_ipv6(port.options.ipv6.map(plasmavmc_core::Subnet6::of));
+        vm.set_port(port);
         let key = keys::address(number, vm.placed.address);
         self.change.guards.push(unchanged(&key, revision));
         self.change.writes.push(encode(&key, &address_claim(vm))?);

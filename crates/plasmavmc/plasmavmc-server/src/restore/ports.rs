@@ -61,6 +61,7 @@ fn network(nic: &Nic, address: Ipv4Addr) -> Option<VmNetwork> {
         number: nic.network.try_into().ok()?,
         subnet: format!("{base}/{}", nic.prefix_length).parse().ok()?,
         options: NetworkOptions {
+            ipv6: nic.ipv6_address.parse().ok().map(plasmavmc_core::Subnet6::of),
             mtu: mtu(nic.network_mtu),
             secondary_ranges: ranges.collect::<Option<_>>()?,
         },

@@ -86,6 +86,15 @@ impl Port {
         self.network.as_ref().map(|network| network.number)
     }
 
+    /// Sets its IPv6 address from its IPv4 address and its network. `shared` is the IPv6 subnet of the shared network.
+    pub(crate) fn derive_ipv6(&mut self, shared: Option<plasmavmc_core::Subnet6>) {
+        let subnet = self
+            .network
+            .as_ref()
+            .map_or(shared, |network| network.options.ipv6);
+        self.options.ipv6 = subnet.map(|subnet| subnet.address_for(self.address));
+    }
+
     /// The addresses that its DNS records have.
     pub(crate) fn addresses(&self) -> Vec<IpAddr> {
         let ipv4 = Some(self.address).filter(|address| !address.is_unspecified());
@@ -129,6 +138,7 @@ impl Port {
         let needs = [
             (!self.security_groups.is_empty(), SECURITY_GROUPS),
             (self.network.is_some(), NETWORKS),
+            (self.options.ipv6.is_some(), "ipv6"),
             (has_options || self.options_request().is_some(), nics::FEATURE),
         ];
         let needed = needs.into_iter().filter(|(needed, _)| *needed);

@@ -29,6 +29,7 @@ fn plain_claim(project_id: ProjectId, vm: VmId) -> ClaimRecord {
         request_sha256: None,
         security_groups: BTreeSet::new(),
         holders: BTreeMap::new(),
+        ipv6: None,
     }
 }
 
@@ -36,6 +37,7 @@ fn plain_claim(project_id: ProjectId, vm: VmId) -> ClaimRecord {
 pub(crate) fn address_claim(project: ProjectId, vm: VmId, port: &Port) -> ClaimRecord {
     ClaimRecord {
         security_groups: port.security_groups.clone(),
+        ipv6: port.options.ipv6,
         ..plain_claim(project, vm)
     }
 }

@@ -433,11 +433,14 @@ pub(crate) struct ClaimRecord {
     /// Of a virtual IP: the VMs that may use it, with their security groups. `vm` is the first of them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) holders: BTreeMap<VmId, BTreeSet<Name>>,
+    /// Of the IPv4 address of a dual-stack NIC: its IPv6 address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) ipv6: Option<std::net::Ipv6Addr>,
 }
 
 impl Record for ClaimRecord {
     fn version(&self) -> u32 {
-        if self.holders.is_empty() {
+        if self.holders.is_empty() && self.ipv6.is_none() {
             self.version
         } else {
             NEWEST_VERSION
@@ -583,6 +586,8 @@ pub(crate) struct NetworkOptions {
     pub(crate) mtu: Option<u16>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) secondary_ranges: Vec<Network>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) ipv6: Option<plasmavmc_core::Subnet6>,
 }
 
 impl NetworkOptions {
@@ -649,6 +654,8 @@ impl Record for NumberRecord {
 /// A security group. The default group has a record once its rules were changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SecurityGroupRecord {
+    /// Always [`VERSION`]; the rules decide what is written.
+    #[serde(skip_deserializing, default = "base_version")]
     pub(crate) version: u32,
     pub(crate) name: Name,
     pub(crate) rules: BTreeSet<SecurityRule>,
@@ -657,7 +664,11 @@ pub(crate) struct SecurityGroupRecord {
 
 impl Record for SecurityGroupRecord {
     fn version(&self) -> u32 {
-        self.version
+        if self.rules.iter().all(SecurityRule::is_basic) {
+            self.version
+        } else {
+            NEWEST_VERSION
+        }
     }
 }
 

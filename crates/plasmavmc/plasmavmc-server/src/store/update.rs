@@ -244,6 +244,7 @@ pub(crate) fn renaming(before: &VmView, after: &VmRecord) -> Result<Along, Store
         request_sha256: None,
         security_groups: Default::default(),
         holders: Default::default(),
+        ipv6: None,
     };
     let mut writes = vec![
         Op::delete(keys::vm_name(old.project_id, &old.name)),

@@ -355,6 +355,7 @@ fn creation_txn(creation: &Creation<'_>) -> Result<Txn, StoreError> {
         request_sha256: None,
         security_groups: BTreeSet::new(),
         holders: BTreeMap::new(),
+        ipv6: None,
     };
     let assign = power::assignment_of(vm);
     let vm_key = keys::vm(vm.project_id, vm.id);

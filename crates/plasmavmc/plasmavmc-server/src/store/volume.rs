@@ -131,6 +131,7 @@ fn claim_of(record: &VolumeRecord) -> ClaimRecord {
         vm: VmId::from_uuid(*record.id.as_uuid()),
         request_sha256: None,
         holders: Default::default(),
+        ipv6: None,
         security_groups: Default::default(),
     }
 }

@@ -42,6 +42,7 @@ mod scale;
 mod security;
 mod snapshots;
 mod takeover;
+mod trace;
 mod update;
 mod volume_crash;
 mod volumes;

@@ -22,6 +22,7 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         | "get_node_metrics"
         | "scrape_project_metrics"
         | "scrape_cluster_metrics" => ("", None),
+        "trace_packet" => ("?from=a&to=b&traffic=none", None),
         "explain_creation" => ("", Some(r#"{"name": "x", "image": "none"}"#)),
         "create_vm_snapshot" | "clone_vm" => ("", Some(r#"{"name": "x"}"#)),
         "list_vm_snapshots" | "get_vm_snapshot" | "delete_vm_snapshot" | "roll_back_vm" => ("", None),
@@ -303,6 +304,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         publish_image    401         401         403         403         403         404-project 404-image
         unpublish_image  401         401         403         403         403         404-project 404-image
         scrape_project_metrics 401         401         200         200         200         404-project 200
+        trace_packet     401         401         400         400         400         404-project 400
         list_networks    401         401         200         200         200         404-project 200
         create_network   401         401         403         400         400         404-project 400
         get_network      401         401         404-network 404-network 404-network 404-project 404-network

@@ -160,7 +160,7 @@ async fn what_cannot_be_is_refused_and_says_why() {
         group("X", &[]),
         group("outside", &[]),
         group("a", &["sideways tcp:80 anyone"]),
-        group("a", &["ingress sctp anyone"]),
+        group("a", &["ingress quic anyone"]),
         group("a", &["ingress tcp:80 10.0.0.1/8"]),
         group("a", &["ingress tcp:80 ghost"]),
         group("default", &["ingress any anyone"]),
@@ -208,8 +208,8 @@ async fn what_cannot_be_is_refused_and_says_why() {
         the name `X` has the character `X`; use a-z, 0-9 and -
         `outside` is a reserved word in security group rules; choose another name
         invalid direction `sideways`; use `ingress` or `egress`
-        invalid traffic `sctp`; use `tcp:22`, `udp:8000-8100`, `tcp`, `udp`, `icmp` or `any`
-        invalid peer `10.0.0.1/8`; use a network such as `192.0.2.0/24`, a security group, `outside` or `anyone`
+        invalid traffic `quic`; use `tcp:22`, `udp:8000-8100`, `tcp`, `udp`, `icmp`, `icmpv6`, `any`, or an IP protocol such as `gre` or `proto:47`
+        invalid peer `10.0.0.1/8`; use a network such as `192.0.2.0/24` or `2001:db8::/32`, a security group, `outside` or `anyone`
         security group `ghost` not found in project `default`; list security groups with `hearth security-group list`, or create one with `hearth security-group create`
         project `default` already has a security group `default` with different rules; choose another name, or add rules with `hearth security-group allow default`
         security group `ghost` not found in project `default`; list security groups with `hearth security-group list`, or create one with `hearth security-group create`

@@ -180,13 +180,15 @@ impl Draft {
         self.guards
             .guards
             .extend(stays.into_iter().flat_map(|stays| stays.guards));
-        let port = Port {
+        let mut port = Port {
             index,
             network,
             address: request.address.unwrap_or(Ipv4Addr::UNSPECIFIED),
             security_groups,
             options,
         };
+        // Placement must know that it is dual-stack; `assign` sets the final address.
+        port.derive_ipv6(app.config().routed_network6);
         check_addresses(app, &port)?;
         self.ports.push(port);
         Ok(())
@@ -208,6 +210,8 @@ impl Draft {
             if port.address.is_unspecified() {
                 port.address = free_address(app, scope, &port, vm.placed.network_mode).await?;
             }
+            let is_routed = vm.placed.network_mode == NetworkMode::Routed;
+            port.derive_ipv6(app.config().routed_network6.filter(|_| is_routed));
             vm.set_port(port);
         }
         Ok(self.guards)
