@@ -1,0 +1,60 @@
+package api
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+)
+
+func serve(t *testing.T, handler http.HandlerFunc) *Client {
+	firstRetryDelay = 0
+	server := httptest.NewServer(handler)
+	t.Cleanup(server.Close)
+	return &Client{HTTP: server.Client(), URLs: URLsAt(server.URL), Token: func(context.Context) (string, error) { return "key", nil }}
+}
+
+func TestARetryRepeatsTheKeyAndTheBody(t *testing.T) {
+	var seen []string
+	client := serve(t, func(w http.ResponseWriter, r *http.Request) {
+		body, _ := io.ReadAll(r.Body)
+		seen = append(seen, r.Header.Get("Idempotency-Key")+" "+string(body))
+		if len(seen) == 1 {
+			w.WriteHeader(http.StatusServiceUnavailable)
+		}
+		fmt.Fprint(w, "{}")
+	})
+	for range 2 {
+		if _, err := client.ImportProjectImage(t.Context(), "p", "i", "", &Upload{strings.NewReader("disk"), 4}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if len(seen) != 3 || seen[0] != seen[1] || seen[1] == seen[2] || !strings.HasSuffix(seen[1], " disk") {
+		t.Fatalf("requests: %q", seen)
+	}
+}
+
+func TestOnlyHearthSaysNotFound(t *testing.T) {
+	for body, expected := range map[string]bool{`{"error":{"kind":"not_found"}}`: true, "<h1>Not Found</h1>": false} {
+		client := serve(t, func(w http.ResponseWriter, _ *http.Request) { http.Error(w, body, http.StatusNotFound) })
+		if _, err := client.GetProject(t.Context(), "p"); err == nil || IsNotFound(err) != expected {
+			t.Errorf("%s: %v", body, err)
+		}
+	}
+}
+
+func TestListsFollowTheirPagesAndNamesStayOneSegment(t *testing.T) {
+	client := serve(t, func(w http.ResponseWriter, r *http.Request) {
+		pages := map[string]string{
+			"/v1/projects/a%2Fb/vms":              `{"items":[{}],"next_page_token":"t"}`,
+			"/v1/projects/a%2Fb/vms?page_token=t": `{"items":[{},{}]}`,
+		}
+		fmt.Fprint(w, pages[r.RequestURI])
+	})
+	if vms, err := client.AllVms(t.Context(), "a/b"); len(vms) != 3 {
+		t.Fatal(vms, err)
+	}
+}

@@ -1,0 +1,722 @@
+// Code generated from used.txt and openapi/*.json by "go generate". DO NOT EDIT.
+
+package api
+
+import "context"
+
+// CreateProject calls POST /v1/projects.
+func (c *Client) CreateProject(ctx context.Context, body NewProject) (*ProjectView, error) {
+	return call[ProjectView](ctx, c, request{service: "aegis", method: "POST", path: []string{"v1", "projects"}, body: body})
+}
+
+// GetProject calls GET /v1/projects/{project}.
+func (c *Client) GetProject(ctx context.Context, project string) (*ProjectView, error) {
+	return call[ProjectView](ctx, c, request{service: "aegis", method: "GET", path: []string{"v1", "projects", project}})
+}
+
+// MoveProject calls PATCH /v1/projects/{project}.
+func (c *Client) MoveProject(ctx context.Context, project string, body ProjectMove) (*ProjectView, error) {
+	return call[ProjectView](ctx, c, request{service: "aegis", method: "PATCH", path: []string{"v1", "projects", project}, body: body})
+}
+
+// DeleteProject calls DELETE /v1/projects/{project}.
+func (c *Client) DeleteProject(ctx context.Context, project string) error {
+	return c.do(ctx, request{service: "aegis", method: "DELETE", path: []string{"v1", "projects", project}}, nil)
+}
+
+// CreateBinding calls POST /v1/bindings.
+func (c *Client) CreateBinding(ctx context.Context, body NewBinding) (*BindingView, error) {
+	return call[BindingView](ctx, c, request{service: "aegis", method: "POST", path: []string{"v1", "bindings"}, body: body})
+}
+
+// ListBindings calls GET /v1/bindings.
+func (c *Client) ListBindings(ctx context.Context, on string, pageToken string) (*PageBindingView, error) {
+	return call[PageBindingView](ctx, c, request{service: "aegis", method: "GET", path: []string{"v1", "bindings"}, query: map[string]string{"on": on, "page_token": pageToken}})
+}
+
+// DeleteBinding calls DELETE /v1/bindings/{binding}.
+func (c *Client) DeleteBinding(ctx context.Context, binding string) error {
+	return c.do(ctx, request{service: "aegis", method: "DELETE", path: []string{"v1", "bindings", binding}}, nil)
+}
+
+type BindingView struct {
+	ID        string     `json:"id"`
+	Subject   string     `json:"subject"`
+	Role      string     `json:"role"`
+	On        string     `json:"on"`
+	Condition *Condition `json:"condition,omitzero"`
+}
+
+type Condition struct {
+	Hours      *ConditionHours   `json:"hours,omitzero"`
+	MFAWithinS *int64            `json:"mfa_within_s,omitzero"`
+	NamePrefix *string           `json:"name_prefix,omitzero"`
+	Networks   []string          `json:"networks,omitzero"`
+	NotAfterS  *int64            `json:"not_after_s,omitzero"`
+	NotBeforeS *int64            `json:"not_before_s,omitzero"`
+	NotTags    map[string]string `json:"not_tags,omitzero"`
+	Tags       map[string]string `json:"tags,omitzero"`
+}
+
+type ConditionHours struct {
+	From  int64 `json:"from"`
+	Until int64 `json:"until"`
+}
+
+type NewBinding struct {
+	Subject   string     `json:"subject"`
+	Role      string     `json:"role"`
+	On        string     `json:"on"`
+	Condition *Condition `json:"condition,omitzero"`
+}
+
+type NewProject struct {
+	Name         string  `json:"name"`
+	Organisation *string `json:"organisation,omitzero"`
+	Folder       *string `json:"folder,omitzero"`
+}
+
+type PageBindingView struct {
+	Items         []PageBindingViewItems `json:"items"`
+	NextPageToken *string                `json:"next_page_token,omitzero"`
+}
+
+type PageBindingViewItems struct {
+	ID        string     `json:"id"`
+	Subject   string     `json:"subject"`
+	Role      string     `json:"role"`
+	On        string     `json:"on"`
+	Condition *Condition `json:"condition,omitzero"`
+}
+
+type ProjectMove struct {
+	Organisation *string `json:"organisation,omitzero"`
+	Folder       *string `json:"folder,omitzero"`
+}
+
+type ProjectView struct {
+	ID           string  `json:"id"`
+	Name         string  `json:"name"`
+	Organisation string  `json:"organisation"`
+	Folder       *string `json:"folder,omitzero"`
+}
+
+// GetOperation calls GET /v1/projects/{project}/operations/{operation}.
+func (c *Client) GetOperation(ctx context.Context, project string, operation string) (*Operation, error) {
+	return call[Operation](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "operations", operation}})
+}
+
+// ListProjectImages calls GET /v1/projects/{project}/images.
+func (c *Client) ListProjectImages(ctx context.Context, project string, pageToken string) (*ProjectImageList, error) {
+	return call[ProjectImageList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "images"}, query: map[string]string{"page_token": pageToken}})
+}
+
+// ImportProjectImage calls PUT /v1/projects/{project}/images/{name}.
+func (c *Client) ImportProjectImage(ctx context.Context, project string, name string, sha256 string, upload *Upload) (*ProjectImage, error) {
+	return call[ProjectImage](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "projects", project, "images", name}, query: map[string]string{"sha256": sha256}, upload: upload})
+}
+
+// DeleteProjectImage calls DELETE /v1/projects/{project}/images/{name}.
+func (c *Client) DeleteProjectImage(ctx context.Context, project string, name string) error {
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "images", name}}, nil)
+}
+
+// DeleteImage calls DELETE /v1/images/{name}.
+func (c *Client) DeleteImage(ctx context.Context, name string) error {
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "images", name}}, nil)
+}
+
+// PublishImage calls POST /v1/projects/{project}/images/{name}/publish.
+func (c *Client) PublishImage(ctx context.Context, project string, name string) (*ProjectImage, error) {
+	return call[ProjectImage](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "images", name, "publish"}})
+}
+
+// UnpublishImage calls POST /v1/projects/{project}/images/{name}/unpublish.
+func (c *Client) UnpublishImage(ctx context.Context, project string, name string) (*ProjectImage, error) {
+	return call[ProjectImage](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "images", name, "unpublish"}})
+}
+
+// CreateVM calls POST /v1/projects/{project}/vms.
+func (c *Client) CreateVM(ctx context.Context, project string, body VmCreate) (*Vm, error) {
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "vms"}, body: body})
+}
+
+// GetVM calls GET /v1/projects/{project}/vms/{vm}.
+func (c *Client) GetVM(ctx context.Context, project string, vm string) (*Vm, error) {
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "vms", vm}})
+}
+
+// ListVms calls GET /v1/projects/{project}/vms.
+func (c *Client) ListVms(ctx context.Context, project string, pageToken string) (*VmList, error) {
+	return call[VmList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "vms"}, query: map[string]string{"page_token": pageToken}})
+}
+
+// UpdateVM calls PATCH /v1/projects/{project}/vms/{vm}.
+func (c *Client) UpdateVM(ctx context.Context, project string, vm string, body VmUpdate) (*Vm, error) {
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "vms", vm}, body: body})
+}
+
+// DeleteVM calls DELETE /v1/projects/{project}/vms/{vm}.
+func (c *Client) DeleteVM(ctx context.Context, project string, vm string) (*Vm, error) {
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "vms", vm}})
+}
+
+// StartVM calls POST /v1/projects/{project}/vms/{vm}/start.
+func (c *Client) StartVM(ctx context.Context, project string, vm string) (*Vm, error) {
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "vms", vm, "start"}})
+}
+
+// StopVM calls POST /v1/projects/{project}/vms/{vm}/stop.
+func (c *Client) StopVM(ctx context.Context, project string, vm string, body VmStop) (*Vm, error) {
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "vms", vm, "stop"}, body: body})
+}
+
+// RebootVM calls POST /v1/projects/{project}/vms/{vm}/reboot.
+func (c *Client) RebootVM(ctx context.Context, project string, vm string, body VmReboot) (*Vm, error) {
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "vms", vm, "reboot"}, body: body})
+}
+
+// SetVMSecurityGroups calls PUT /v1/projects/{project}/vms/{vm}/security-groups.
+func (c *Client) SetVMSecurityGroups(ctx context.Context, project string, vm string, body VmSecurityGroups) (*Vm, error) {
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "projects", project, "vms", vm, "security-groups"}, body: body})
+}
+
+// InsertCdrom calls PUT /v1/projects/{project}/vms/{vm}/cdroms/{drive}.
+func (c *Client) InsertCdrom(ctx context.Context, project string, vm string, drive string, body CdromInsert) (*Vm, error) {
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "projects", project, "vms", vm, "cdroms", drive}, body: body})
+}
+
+// EjectCdrom calls DELETE /v1/projects/{project}/vms/{vm}/cdroms/{drive}.
+func (c *Client) EjectCdrom(ctx context.Context, project string, vm string, drive string) (*Vm, error) {
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "vms", vm, "cdroms", drive}})
+}
+
+// CreateVolume calls POST /v1/projects/{project}/volumes.
+func (c *Client) CreateVolume(ctx context.Context, project string, body VolumeCreate) (*Volume, error) {
+	return call[Volume](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "volumes"}, body: body})
+}
+
+// GetVolume calls GET /v1/projects/{project}/volumes/{volume}.
+func (c *Client) GetVolume(ctx context.Context, project string, volume string) (*Volume, error) {
+	return call[Volume](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "volumes", volume}})
+}
+
+// ListVolumes calls GET /v1/projects/{project}/volumes.
+func (c *Client) ListVolumes(ctx context.Context, project string, pageToken string) (*VolumeList, error) {
+	return call[VolumeList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "volumes"}, query: map[string]string{"page_token": pageToken}})
+}
+
+// ResizeVolume calls POST /v1/projects/{project}/volumes/{volume}/resize.
+func (c *Client) ResizeVolume(ctx context.Context, project string, volume string, body VolumeResize) (*Volume, error) {
+	return call[Volume](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "volumes", volume, "resize"}, body: body})
+}
+
+// DeleteVolume calls DELETE /v1/projects/{project}/volumes/{volume}.
+func (c *Client) DeleteVolume(ctx context.Context, project string, volume string) (*Volume, error) {
+	return call[Volume](ctx, c, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "volumes", volume}})
+}
+
+// AttachVolume calls POST /v1/projects/{project}/volumes/{volume}/attach.
+func (c *Client) AttachVolume(ctx context.Context, project string, volume string, body VolumeAttach) (*Volume, error) {
+	return call[Volume](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "volumes", volume, "attach"}, body: body})
+}
+
+// DetachVolume calls POST /v1/projects/{project}/volumes/{volume}/detach.
+func (c *Client) DetachVolume(ctx context.Context, project string, volume string) (*Volume, error) {
+	return call[Volume](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "volumes", volume, "detach"}})
+}
+
+// CreateNetwork calls POST /v1/projects/{project}/networks.
+func (c *Client) CreateNetwork(ctx context.Context, project string, body NetworkCreate) (*Network, error) {
+	return call[Network](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "networks"}, body: body})
+}
+
+// GetNetwork calls GET /v1/projects/{project}/networks/{network}.
+func (c *Client) GetNetwork(ctx context.Context, project string, network string) (*Network, error) {
+	return call[Network](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "networks", network}})
+}
+
+// ListNetworks calls GET /v1/projects/{project}/networks.
+func (c *Client) ListNetworks(ctx context.Context, project string) (*NetworkList, error) {
+	return call[NetworkList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "networks"}})
+}
+
+// DeleteNetwork calls DELETE /v1/projects/{project}/networks/{network}.
+func (c *Client) DeleteNetwork(ctx context.Context, project string, network string) error {
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "networks", network}}, nil)
+}
+
+// CreateSecurityGroup calls POST /v1/projects/{project}/security-groups.
+func (c *Client) CreateSecurityGroup(ctx context.Context, project string, body SecurityGroupCreate) (*SecurityGroup, error) {
+	return call[SecurityGroup](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "security-groups"}, body: body})
+}
+
+// GetSecurityGroup calls GET /v1/projects/{project}/security-groups/{group}.
+func (c *Client) GetSecurityGroup(ctx context.Context, project string, group string) (*SecurityGroup, error) {
+	return call[SecurityGroup](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "security-groups", group}})
+}
+
+// ChangeSecurityRules calls POST /v1/projects/{project}/security-groups/{group}/rules.
+func (c *Client) ChangeSecurityRules(ctx context.Context, project string, group string, body SecurityRulesChange) (*SecurityGroup, error) {
+	return call[SecurityGroup](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "security-groups", group, "rules"}, body: body})
+}
+
+// DeleteSecurityGroup calls DELETE /v1/projects/{project}/security-groups/{group}.
+func (c *Client) DeleteSecurityGroup(ctx context.Context, project string, group string) error {
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "security-groups", group}}, nil)
+}
+
+// CreateGroup calls POST /v1/projects/{project}/groups.
+func (c *Client) CreateGroup(ctx context.Context, project string, body GroupCreate) (*Group, error) {
+	return call[Group](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "groups"}, body: body})
+}
+
+// GetGroup calls GET /v1/projects/{project}/groups/{group}.
+func (c *Client) GetGroup(ctx context.Context, project string, group string) (*Group, error) {
+	return call[Group](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "groups", group}})
+}
+
+// DeleteGroup calls DELETE /v1/projects/{project}/groups/{group}.
+func (c *Client) DeleteGroup(ctx context.Context, project string, group string) error {
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "groups", group}}, nil)
+}
+
+// GetQuota calls GET /v1/projects/{project}/quota.
+func (c *Client) GetQuota(ctx context.Context, project string) (*Quota, error) {
+	return call[Quota](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "quota"}})
+}
+
+// SetQuota calls PUT /v1/projects/{project}/quota.
+func (c *Client) SetQuota(ctx context.Context, project string, body QuotaLimits) (*Quota, error) {
+	return call[Quota](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "projects", project, "quota"}, body: body})
+}
+
+// ListBackupSchedules calls GET /v1/projects/{project}/backup-schedules.
+func (c *Client) ListBackupSchedules(ctx context.Context, project string) (*BackupScheduleList, error) {
+	return call[BackupScheduleList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "backup-schedules"}})
+}
+
+type BackupSchedule struct {
+	Name string `json:"name"`
+}
+
+type BackupScheduleList struct {
+	Items []BackupSchedule `json:"items"`
+}
+
+type Cdrom struct {
+	Drive int64  `json:"drive"`
+	Image string `json:"image"`
+}
+
+type CdromInsert struct {
+	Image string `json:"image"`
+}
+
+type Group struct {
+	Name   string `json:"name"`
+	Rule   string `json:"rule"`
+	Strict bool   `json:"strict"`
+}
+
+type GroupCreate struct {
+	Name   string `json:"name"`
+	Rule   string `json:"rule"`
+	Strict *bool  `json:"strict,omitzero"`
+}
+
+type ImageSource struct {
+	SHA256 string `json:"sha256"`
+}
+
+type Network struct {
+	Name    string `json:"name"`
+	Subnet  string `json:"subnet"`
+	Gateway string `json:"gateway"`
+}
+
+type NetworkCreate struct {
+	Name   string `json:"name"`
+	Subnet string `json:"subnet"`
+}
+
+type NetworkList struct {
+	Items []Network `json:"items"`
+}
+
+type Operation struct {
+	ID    string  `json:"id"`
+	State string  `json:"state"`
+	Error *string `json:"error,omitzero"`
+}
+
+type PendingChange struct {
+	Field string `json:"field"`
+}
+
+type ProjectImage struct {
+	ID               string       `json:"id"`
+	Name             string       `json:"name"`
+	Public           bool         `json:"public"`
+	Format           string       `json:"format"`
+	Kind             *string      `json:"kind,omitzero"`
+	SHA256           string       `json:"sha256"`
+	Source           *ImageSource `json:"source,omitzero"`
+	SizeBytes        int64        `json:"size_bytes"`
+	VirtualSizeBytes int64        `json:"virtual_size_bytes"`
+	Warnings         []string     `json:"warnings,omitzero"`
+}
+
+type ProjectImageList struct {
+	Items         []ProjectImage `json:"items"`
+	NextPageToken *string        `json:"next_page_token,omitzero"`
+}
+
+type Quota struct {
+	Limits QuotaLimits `json:"limits"`
+}
+
+type QuotaLimits struct {
+	Vms         *int64 `json:"vms,omitzero"`
+	Vcpus       *int64 `json:"vcpus,omitzero"`
+	MemoryBytes *int64 `json:"memory_bytes,omitzero"`
+	DiskBytes   *int64 `json:"disk_bytes,omitzero"`
+	Volumes     *int64 `json:"volumes,omitzero"`
+	VolumeBytes *int64 `json:"volume_bytes,omitzero"`
+}
+
+type SecurityGroup struct {
+	Name  string         `json:"name"`
+	Rules []SecurityRule `json:"rules"`
+}
+
+type SecurityGroupCreate struct {
+	Name         string         `json:"name"`
+	Rules        []SecurityRule `json:"rules,omitzero"`
+	ClosedEgress *bool          `json:"closed_egress,omitzero"`
+}
+
+type SecurityRule struct {
+	Direction string `json:"direction"`
+	Traffic   string `json:"traffic"`
+	Peer      string `json:"peer"`
+}
+
+type SecurityRulesChange struct {
+	Add    []SecurityRule `json:"add,omitzero"`
+	Remove []SecurityRule `json:"remove,omitzero"`
+}
+
+type Vm struct {
+	ID             string            `json:"id"`
+	Name           string            `json:"name"`
+	Image          string            `json:"image"`
+	ImageID        string            `json:"image_id"`
+	BootVolume     *string           `json:"boot_volume,omitzero"`
+	Vcpus          int64             `json:"vcpus"`
+	MemoryBytes    int64             `json:"memory_bytes"`
+	DiskBytes      int64             `json:"disk_bytes"`
+	Network        *string           `json:"network,omitzero"`
+	SecurityGroups []string          `json:"security_groups,omitzero"`
+	Groups         []string          `json:"groups,omitzero"`
+	Labels         map[string]string `json:"labels,omitzero"`
+	HA             *bool             `json:"ha,omitzero"`
+	Restart        *string           `json:"restart,omitzero"`
+	Hypervisor     *string           `json:"hypervisor,omitzero"`
+	Cdroms         []Cdrom           `json:"cdroms,omitzero"`
+	Settings       *VmSettings       `json:"settings,omitzero"`
+	DesiredPower   string            `json:"desired_power"`
+	State          string            `json:"state"`
+	Node           *string           `json:"node,omitzero"`
+	Address        *string           `json:"address,omitzero"`
+	DNSName        string            `json:"dns_name"`
+	Operation      *string           `json:"operation,omitzero"`
+	Pending        []PendingChange   `json:"pending,omitzero"`
+}
+
+type VmCreate struct {
+	Name           string            `json:"name"`
+	Image          *string           `json:"image,omitzero"`
+	BootVolume     *string           `json:"boot_volume,omitzero"`
+	Vcpus          *int64            `json:"vcpus,omitzero"`
+	MemoryBytes    *int64            `json:"memory_bytes,omitzero"`
+	DiskBytes      *int64            `json:"disk_bytes,omitzero"`
+	VolumeClass    *string           `json:"volume_class,omitzero"`
+	Network        *string           `json:"network,omitzero"`
+	SecurityGroups []string          `json:"security_groups,omitzero"`
+	Groups         []string          `json:"groups,omitzero"`
+	Labels         map[string]string `json:"labels,omitzero"`
+	SSHKeys        []string          `json:"ssh_keys,omitzero"`
+	UserData       *string           `json:"user_data,omitzero"`
+	UserDataBase64 *string           `json:"user_data_base64,omitzero"`
+	HA             *bool             `json:"ha,omitzero"`
+	Restart        *string           `json:"restart,omitzero"`
+	Start          *bool             `json:"start,omitzero"`
+	Hypervisor     *string           `json:"hypervisor,omitzero"`
+	NodeSelector   map[string]string `json:"node_selector,omitzero"`
+	Cdroms         []string          `json:"cdroms,omitzero"`
+	Settings       *VmSettings       `json:"settings,omitzero"`
+}
+
+type VmList struct {
+	Items         []Vm    `json:"items"`
+	NextPageToken *string `json:"next_page_token,omitzero"`
+}
+
+type VmReboot struct {
+}
+
+type VmSecurityGroups struct {
+	Groups []string `json:"groups"`
+}
+
+type VmSettings struct {
+	Firmware           *string  `json:"firmware,omitzero"`
+	SecureBoot         *bool    `json:"secure_boot,omitzero"`
+	TPM                *bool    `json:"tpm,omitzero"`
+	OS                 *string  `json:"os,omitzero"`
+	DiskBus            *string  `json:"disk_bus,omitzero"`
+	NICModel           *string  `json:"nic_model,omitzero"`
+	BootOrder          []string `json:"boot_order,omitzero"`
+	CPUModel           *string  `json:"cpu_model,omitzero"`
+	MachineType        *string  `json:"machine_type,omitzero"`
+	MaxVcpus           *int64   `json:"max_vcpus,omitzero"`
+	MaxMemoryBytes     *int64   `json:"max_memory_bytes,omitzero"`
+	DeletionProtection *bool    `json:"deletion_protection,omitzero"`
+}
+
+type VmStop struct {
+}
+
+type VmUpdate struct {
+	Name           *string            `json:"name,omitzero"`
+	Vcpus          *int64             `json:"vcpus,omitzero"`
+	MemoryBytes    *int64             `json:"memory_bytes,omitzero"`
+	DiskBytes      *int64             `json:"disk_bytes,omitzero"`
+	Labels         map[string]*string `json:"labels,omitzero"`
+	SSHKeys        []string           `json:"ssh_keys,omitzero"`
+	UserData       *string            `json:"user_data,omitzero"`
+	UserDataBase64 *string            `json:"user_data_base64,omitzero"`
+	HA             *bool              `json:"ha,omitzero"`
+	Restart        *string            `json:"restart,omitzero"`
+	Settings       map[string]any     `json:"settings,omitzero"`
+}
+
+type Volume struct {
+	ID        string  `json:"id"`
+	Name      string  `json:"name"`
+	SizeBytes int64   `json:"size_bytes"`
+	Class     string  `json:"class"`
+	Node      *string `json:"node,omitzero"`
+	Image     *string `json:"image,omitzero"`
+	Source    *string `json:"source,omitzero"`
+	Snapshot  *bool   `json:"snapshot,omitzero"`
+	Serial    string  `json:"serial"`
+	State     string  `json:"state"`
+	VM        *string `json:"vm,omitzero"`
+	Operation *string `json:"operation,omitzero"`
+}
+
+type VolumeAttach struct {
+	VM string `json:"vm"`
+}
+
+type VolumeCreate struct {
+	Name      string  `json:"name"`
+	SizeBytes *int64  `json:"size_bytes,omitzero"`
+	Class     *string `json:"class,omitzero"`
+	Node      *string `json:"node,omitzero"`
+	Image     *string `json:"image,omitzero"`
+	Source    *string `json:"source,omitzero"`
+	Snapshot  *bool   `json:"snapshot,omitzero"`
+}
+
+type VolumeList struct {
+	Items         []Volume `json:"items"`
+	NextPageToken *string  `json:"next_page_token,omitzero"`
+}
+
+type VolumeResize struct {
+	SizeBytes int64 `json:"size_bytes"`
+}
+
+// CreateZone calls POST /v1/zones.
+func (c *Client) CreateZone(ctx context.Context, body NewZone) (*Zone, error) {
+	return call[Zone](ctx, c, request{service: "flashdns", method: "POST", path: []string{"v1", "zones"}, body: body})
+}
+
+// GetZone calls GET /v1/zones/{zone}.
+func (c *Client) GetZone(ctx context.Context, zone string) (*Zone, error) {
+	return call[Zone](ctx, c, request{service: "flashdns", method: "GET", path: []string{"v1", "zones", zone}})
+}
+
+// ListZones calls GET /v1/zones.
+func (c *Client) ListZones(ctx context.Context, pageToken string) (*ZoneList, error) {
+	return call[ZoneList](ctx, c, request{service: "flashdns", method: "GET", path: []string{"v1", "zones"}, query: map[string]string{"page_token": pageToken}})
+}
+
+// UpdateZone calls PATCH /v1/zones/{zone}.
+func (c *Client) UpdateZone(ctx context.Context, zone string, body ZoneUpdate) (*Zone, error) {
+	return call[Zone](ctx, c, request{service: "flashdns", method: "PATCH", path: []string{"v1", "zones", zone}, body: body})
+}
+
+// DeleteZone calls DELETE /v1/zones/{zone}.
+func (c *Client) DeleteZone(ctx context.Context, zone string) error {
+	return c.do(ctx, request{service: "flashdns", method: "DELETE", path: []string{"v1", "zones", zone}}, nil)
+}
+
+// GetSigning calls GET /v1/zones/{zone}/dnssec.
+func (c *Client) GetSigning(ctx context.Context, zone string) (*SignedZone, error) {
+	return call[SignedZone](ctx, c, request{service: "flashdns", method: "GET", path: []string{"v1", "zones", zone, "dnssec"}})
+}
+
+// SignZone calls POST /v1/zones/{zone}/dnssec.
+func (c *Client) SignZone(ctx context.Context, zone string) (*SignedZone, error) {
+	return call[SignedZone](ctx, c, request{service: "flashdns", method: "POST", path: []string{"v1", "zones", zone, "dnssec"}})
+}
+
+// UnsignZone calls DELETE /v1/zones/{zone}/dnssec.
+func (c *Client) UnsignZone(ctx context.Context, zone string) error {
+	return c.do(ctx, request{service: "flashdns", method: "DELETE", path: []string{"v1", "zones", zone, "dnssec"}}, nil)
+}
+
+// ChangeRecords calls POST /v1/zones/{zone}/changes.
+func (c *Client) ChangeRecords(ctx context.Context, zone string, body RecordChanges) (*ChangeResult, error) {
+	return call[ChangeResult](ctx, c, request{service: "flashdns", method: "POST", path: []string{"v1", "zones", zone, "changes"}, body: body})
+}
+
+// GetRecordSet calls GET /v1/zones/{zone}/records/{name}/{type}.
+func (c *Client) GetRecordSet(ctx context.Context, zone string, name string, kind string) (*RecordSet, error) {
+	return call[RecordSet](ctx, c, request{service: "flashdns", method: "GET", path: []string{"v1", "zones", zone, "records", name, kind}})
+}
+
+type ChangeResult struct {
+}
+
+type NewZone struct {
+	Name        string      `json:"name"`
+	Project     *string     `json:"project,omitzero"`
+	Nameservers []string    `json:"nameservers,omitzero"`
+	Options     *ZoneUpdate `json:"options,omitzero"`
+}
+
+type PrimaryDetails struct {
+	Visibility    string   `json:"visibility"`
+	AllowTransfer []string `json:"allow_transfer"`
+	TransferKeys  []string `json:"transfer_keys"`
+	Notify        []string `json:"notify"`
+	NotifyKey     *string  `json:"notify_key,omitzero"`
+}
+
+type Record struct {
+	Data string  `json:"data"`
+	TTLS int64   `json:"ttl_s"`
+	VM   *string `json:"vm,omitzero"`
+}
+
+type RecordChange struct {
+	Action string   `json:"action"`
+	Name   string   `json:"name"`
+	Type   string   `json:"type"`
+	TTLS   *int64   `json:"ttl_s,omitzero"`
+	Data   []string `json:"data,omitzero"`
+	VM     *string  `json:"vm,omitzero"`
+}
+
+type RecordChanges struct {
+	Changes []RecordChange `json:"changes"`
+}
+
+type RecordSet struct {
+	Records []Record `json:"records"`
+}
+
+type SignedZone struct {
+	Keys    []SigningKey `json:"keys"`
+	Leaving bool         `json:"leaving"`
+}
+
+type SigningKey struct {
+	DS *string `json:"ds,omitzero"`
+}
+
+type Zone struct {
+	ID      *string         `json:"id,omitzero"`
+	Name    string          `json:"name"`
+	Project *string         `json:"project,omitzero"`
+	Primary *PrimaryDetails `json:"primary,omitzero"`
+	Signed  *bool           `json:"signed,omitzero"`
+}
+
+type ZoneList struct {
+	Zones         []Zone  `json:"zones"`
+	NextPageToken *string `json:"next_page_token,omitzero"`
+}
+
+type ZoneUpdate struct {
+	Visibility    *string  `json:"visibility,omitzero"`
+	AllowTransfer []string `json:"allow_transfer,omitzero"`
+	TransferKeys  []string `json:"transfer_keys,omitzero"`
+	Notify        []string `json:"notify,omitzero"`
+	NotifyKey     *string  `json:"notify_key,omitzero"`
+}
+
+// CreateDatabase calls POST /v1/databases.
+func (c *Client) CreateDatabase(ctx context.Context, body DatabaseCreate) (*DatabaseDetail, error) {
+	return call[DatabaseDetail](ctx, c, request{service: "flaredb", method: "POST", path: []string{"v1", "databases"}, body: body})
+}
+
+// GetDatabase calls GET /v1/databases/{name}.
+func (c *Client) GetDatabase(ctx context.Context, name string) (*DatabaseDetail, error) {
+	return call[DatabaseDetail](ctx, c, request{service: "flaredb", method: "GET", path: []string{"v1", "databases", name}})
+}
+
+// ListDatabases calls GET /v1/databases.
+func (c *Client) ListDatabases(ctx context.Context, pageToken string) (*DatabaseList, error) {
+	return call[DatabaseList](ctx, c, request{service: "flaredb", method: "GET", path: []string{"v1", "databases"}, query: map[string]string{"page_token": pageToken}})
+}
+
+// UpdateDatabase calls PATCH /v1/databases/{name}.
+func (c *Client) UpdateDatabase(ctx context.Context, name string, body DatabaseUpdate) (*DatabaseDetail, error) {
+	return call[DatabaseDetail](ctx, c, request{service: "flaredb", method: "PATCH", path: []string{"v1", "databases", name}, body: body})
+}
+
+// DeleteDatabase calls DELETE /v1/databases/{name}.
+func (c *Client) DeleteDatabase(ctx context.Context, name string) error {
+	return c.do(ctx, request{service: "flaredb", method: "DELETE", path: []string{"v1", "databases", name}}, nil)
+}
+
+type DatabaseCreate struct {
+	Name        string  `json:"name"`
+	Project     *string `json:"project,omitzero"`
+	QuotaBytes  *int64  `json:"quota_bytes,omitzero"`
+	QuotaRPS    *int64  `json:"quota_rps,omitzero"`
+	GCLifeTimeS *int64  `json:"gc_life_time_s,omitzero"`
+}
+
+type DatabaseDetail struct {
+	Database    DatabaseView `json:"database"`
+	GCLifeTimeS *int64       `json:"gc_life_time_s,omitzero"`
+	PD          []string     `json:"pd"`
+}
+
+type DatabaseList struct {
+	Items         []DatabaseView `json:"items"`
+	NextPageToken *string        `json:"next_page_token,omitzero"`
+}
+
+type DatabaseUpdate struct {
+	Project     *string `json:"project,omitzero"`
+	QuotaBytes  *int64  `json:"quota_bytes,omitzero"`
+	QuotaRPS    *int64  `json:"quota_rps,omitzero"`
+	GCLifeTimeS *int64  `json:"gc_life_time_s,omitzero"`
+}
+
+type DatabaseView struct {
+	Name       string  `json:"name"`
+	Project    *string `json:"project,omitzero"`
+	State      string  `json:"state"`
+	Keyspace   int64   `json:"keyspace"`
+	QuotaBytes *int64  `json:"quota_bytes,omitzero"`
+	QuotaRPS   *int64  `json:"quota_rps,omitzero"`
+}

@@ -1,0 +1,190 @@
+package provider
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/hashicorp/terraform-plugin-framework-validators/setvalidator"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema/stringdefault"
+
+	"hearth/terraform/internal/api"
+)
+
+var dnsZones = &kind[dnsZone, *dnsZone]{
+	name: "dns_zone", description: "A primary DNS zone.", lookup: []string{"project", "name"},
+	attributes: attributes{
+		"id":             computed("What selects the zone: its name, or `NAME@PROJECT` for a private zone.", stableUnlessPrivacyChanges),
+		"project":        projectAttribute,
+		"name":           text(required, "Domain name.", equivalent(plainDomain), replaces),
+		"visibility":     visibilityAttribute(),
+		"nameservers":    nameserversAttribute(),
+		"allow_transfer": textSet(optional, "Networks that may transfer the zone without a key."),
+		"transfer_keys":  textSet(optional, "TSIG keys that may transfer the zone."),
+		"notify":         textSet(optional, "Secondaries that get a NOTIFY after each change."),
+		"notify_key":     text(optional, "The TSIG key that signs NOTIFY messages."),
+		"dnssec":         flag(false, "Sign the zone."),
+		"ds_records":     textList(readOnly, "Data of the DS records for the parent zone.", stableUnless("dnssec")),
+	},
+}
+
+func visibilityAttribute() schema.Attribute {
+	attribute := oneOf(text(optional, "Who gets answers. Default: `public`."), "private", "public", "shared")
+	attribute.Computed, attribute.Default = true, stringdefault.StaticString("public")
+	return attribute
+}
+
+func nameserversAttribute() schema.Attribute {
+	attribute := textSet(chosen, "Host names of its NS records. Default: the cluster's name server.")
+	attribute.Validators = append(attribute.Validators, setvalidator.SizeAtLeast(1))
+	return attribute
+}
+
+func stableUnlessPrivacyChanges(c *change) {
+	if c.plan["visibility"].IsKnown() && (textIn(c.plan, "visibility") == "private") == (textIn(c.state, "visibility") == "private") {
+		stable(c)
+	}
+}
+
+type dnsZone struct {
+	inProject
+	Visibility    string   `tfsdk:"visibility"`
+	Nameservers   []string `tfsdk:"nameservers"`
+	AllowTransfer []string `tfsdk:"allow_transfer"`
+	TransferKeys  []string `tfsdk:"transfer_keys"`
+	Notify        []string `tfsdk:"notify"`
+	NotifyKey     *string  `tfsdk:"notify_key"`
+	DNSSEC        bool     `tfsdk:"dnssec"`
+	DSRecords     []string `tfsdk:"ds_records"`
+}
+
+// plainDomain is a domain name or a zone's ID in lower case, without the name's trailing dot.
+func plainDomain(name string) string {
+	return strings.TrimSuffix(strings.Replace(strings.ToLower(name), ".@", "@", 1), ".")
+}
+
+// exactZone does not fall back from a public zone that is gone to a private one of the same name, as the API does.
+func (s *session) exactZone(ctx context.Context, id string) (*api.Zone, error) {
+	found, err := s.GetZone(ctx, id)
+	if err == nil && plainDomain(zoneID(found)) != plainDomain(id) {
+		return nil, api.NotFound("there is no zone %q; a zone of that name has the ID %q", id, zoneID(found))
+	}
+	return found, err
+}
+
+func zoneID(zone *api.Zone) string { return plainDomain(cmp.Or(value(zone.ID), zone.Name)) }
+
+func (z *dnsZone) locate(id string) error {
+	z.ID = &id
+	return nil
+}
+
+func (z *dnsZone) options() api.ZoneUpdate {
+	return api.ZoneUpdate{
+		AllowTransfer: orEmpty(z.AllowTransfer), TransferKeys: orEmpty(z.TransferKeys), Notify: orEmpty(z.Notify),
+		NotifyKey: ptr(value(z.NotifyKey)),
+	}
+}
+
+func (z *dnsZone) create(ctx context.Context, s *session) error {
+	options := z.options()
+	options.Visibility = &z.Visibility
+	created, err := s.CreateZone(ctx, api.NewZone{
+		Name: z.Name, Project: ptr(s.project(&z.Project)), Nameservers: z.Nameservers, Options: &options,
+	})
+	if err != nil {
+		return err
+	}
+	z.ID = ptr(zoneID(created))
+	if z.DNSSEC {
+		_, err = s.SignZone(ctx, *z.ID)
+	}
+	return err
+}
+
+func (z *dnsZone) find(ctx context.Context, s *session) (*api.Zone, error) {
+	if z.ID != nil {
+		return s.exactZone(ctx, *z.ID)
+	}
+	private := plainDomain(z.Name) + "@" + s.project(&z.Project)
+	if z.Visibility == "private" {
+		return s.exactZone(ctx, private)
+	}
+	found, err := s.exactZone(ctx, z.Name)
+	// A data source has no visibility, and finds either.
+	if z.Visibility == "" && api.IsNotFound(err) {
+		return s.exactZone(ctx, private)
+	}
+	return found, err
+}
+
+func (z *dnsZone) read(ctx context.Context, s *session) error {
+	found, err := z.find(ctx, s)
+	if err != nil {
+		return err
+	}
+	primary, id := found.Primary, zoneID(found)
+	if primary == nil {
+		return fmt.Errorf("%s is a built-in or secondary zone; give its name to hearth_dns_record directly", id)
+	}
+	if z.ID != nil && z.Project != nil && differs(z.Project, found.Project) {
+		return api.NotFound("the zone %q now belongs to another project", id)
+	}
+	z.ID, z.Name, z.Project, z.Visibility = &id, plainDomain(found.Name), found.Project, primary.Visibility
+	z.AllowTransfer, z.TransferKeys = nonEmpty(primary.AllowTransfer), nonEmpty(primary.TransferKeys)
+	z.Notify, z.NotifyKey = nonEmpty(primary.Notify), primary.NotifyKey
+	servers, err := s.GetRecordSet(ctx, id, found.Name, "NS")
+	if err != nil && !api.IsNotFound(err) {
+		return err
+	}
+	z.Nameservers = convert(value(servers).Records, func(record api.Record) string { return plainDomain(record.Data) })
+	z.DNSSEC, z.DSRecords = false, []string{}
+	if !value(found.Signed) {
+		return nil
+	}
+	signing, err := s.GetSigning(ctx, id)
+	if err != nil {
+		return fmt.Errorf("cannot read the DNSSEC status: %v", err)
+	}
+	z.DNSSEC = !signing.Leaving
+	for _, key := range signing.Keys {
+		if key.DS != nil && z.DNSSEC {
+			z.DSRecords = append(z.DSRecords, *key.DS)
+		}
+	}
+	return nil
+}
+
+func (z *dnsZone) update(ctx context.Context, s *session, old *dnsZone) error {
+	options := z.options()
+	options.Visibility = changed(&z.Visibility, &old.Visibility)
+	z.ID = old.ID
+	if differs(options, old.options()) {
+		updated, err := s.UpdateZone(ctx, *z.ID, options)
+		if err != nil {
+			return err
+		}
+		z.ID = ptr(zoneID(updated))
+	}
+	if z.Nameservers != nil && differs(z.Nameservers, old.Nameservers) {
+		hosts := convert(z.Nameservers, func(host string) string { return plainDomain(host) + "." })
+		change := api.RecordChange{Action: "set", Name: z.Name, Type: "NS", Data: hosts}
+		if _, err := s.ChangeRecords(ctx, *z.ID, api.RecordChanges{Changes: []api.RecordChange{change}}); err != nil {
+			return err
+		}
+	}
+	if z.DNSSEC && !old.DNSSEC {
+		_, err := s.SignZone(ctx, *z.ID)
+		return err
+	}
+	if old.DNSSEC && !z.DNSSEC {
+		s.diagnostics.AddWarning("Zone "+z.Name+" stays signed for now",
+			"It is unsigned after the DS records have been removed from the parent zone and that has been confirmed. See docs/guides/dns.md.")
+		return s.UnsignZone(ctx, *z.ID)
+	}
+	return nil
+}
+
+func (z *dnsZone) delete(ctx context.Context, s *session) error { return s.DeleteZone(ctx, *z.ID) }

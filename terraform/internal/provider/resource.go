@@ -1,0 +1,263 @@
+package provider
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"strings"
+	"time"
+
+	"github.com/hashicorp/terraform-plugin-framework/diag"
+	"github.com/hashicorp/terraform-plugin-framework/resource"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
+	"github.com/hashicorp/terraform-plugin-framework/tfsdk"
+	"github.com/hashicorp/terraform-plugin-go/tftypes"
+
+	"hearth/terraform/internal/api"
+)
+
+// How long after a project's creation a service may not know it yet.
+const projectPropagation = 10 * time.Second
+
+// An object is the model M of a resource. Attributes that are null or unknown are nil in it.
+type object[M any] interface {
+	*M
+	base() *common
+	// create sets the ID as soon as the resource exists, so that a later failure leaves it in the state as tainted.
+	create(context.Context, *session) error
+	// read overwrites what the API reports. Without an ID it looks the resource up by name. It replaces fields and never
+	// writes through their pointers, because it is also called on copies.
+	read(context.Context, *session) error
+	update(ctx context.Context, s *session, old *M) error
+	delete(context.Context, *session) error
+	// locate fills in what read needs, from the ID given to `import`.
+	locate(id string) error
+}
+
+// common has the attributes of every resource.
+type common struct {
+	ID       *string   `tfsdk:"id"`
+	Timeouts *timeouts `tfsdk:"timeouts"`
+}
+
+func (c *common) base() *common { return c }
+
+// inProject has the attributes of a resource that is named within a project.
+type inProject struct {
+	common
+	Project *string `tfsdk:"project"`
+	Name    string  `tfsdk:"name"`
+}
+
+func (p *inProject) locate(id string) error {
+	parts := strings.Split(id, "/")
+	if len(parts) > 2 {
+		return errors.New("expected PROJECT/NAME or NAME")
+	}
+	if len(parts) == 2 {
+		p.Project = &parts[0]
+	}
+	p.Name = parts[len(parts)-1]
+	return nil
+}
+
+// found sets the ID of a resource that the API identifies by name alone.
+func (p *inProject) found() { p.ID = ptr(*p.Project + "/" + p.Name) }
+
+// A session is one call of Terraform to a resource.
+type session struct {
+	*cluster
+	diagnostics *diag.Diagnostics
+}
+
+// project returns an object's project, which it sets to the default if there is none.
+func (s *session) project(field **string) string {
+	if *field == nil {
+		*field = ptr(s.defaultProject)
+	}
+	return **field
+}
+
+// A kind is a type of resource.
+type kind[M any, P object[M]] struct {
+	name, description string
+	attributes        attributes
+	// lookup names the arguments of its data source.
+	lookup []string
+	// writeOnly names the attributes that the API does not report.
+	writeOnly []string
+	// preexists tells whether creation takes over something that is always there.
+	preexists func(*M) bool
+}
+
+func (k *kind[M, P]) schema() schema.Schema {
+	all := attributes{"id": computed("Identifier.", stable), "timeouts": timeoutsAttribute}
+	maps.Copy(all, k.attributes)
+	return schema.Schema{Description: k.description, Attributes: all}
+}
+
+func (k *kind[M, P]) resource() resource.Resource { return &managed[M, P]{kind: k} }
+
+// decode returns the model of a plan or state.
+func (k *kind[M, P]) decode(ctx context.Context, raw tftypes.Value, diagnostics *diag.Diagnostics) P {
+	model := new(M)
+	diagnostics.Append(tfsdk.State{Schema: k.schema(), Raw: unknownAsNull(raw)}.Get(ctx, model)...)
+	return model
+}
+
+func (k *kind[M, P]) encode(ctx context.Context, model P, diagnostics *diag.Diagnostics) tftypes.Value {
+	state := tfsdk.State{Schema: k.schema()}
+	diagnostics.Append(state.Set(ctx, model)...)
+	return state.Raw
+}
+
+// failed reports err, if there is one.
+func (k *kind[M, P]) failed(ctx context.Context, verb string, err error, diagnostics *diag.Diagnostics) bool {
+	if err != nil {
+		detail := err.Error()
+		if errors.Is(ctx.Err(), context.DeadlineExceeded) {
+			detail += "\n\nThe timeout has passed, and the cluster may still complete the change. Raise it with `timeouts`."
+		}
+		diagnostics.AddError(fmt.Sprintf("Cannot %s hearth_%s", verb, k.name), detail)
+	}
+	return diagnostics.HasError()
+}
+
+// managed adapts a kind to the plugin framework.
+type managed[M any, P object[M]] struct {
+	*kind[M, P]
+	cluster *cluster
+}
+
+func (r *managed[M, P]) Metadata(_ context.Context, _ resource.MetadataRequest, response *resource.MetadataResponse) {
+	response.TypeName = "hearth_" + r.name
+}
+
+func (r *managed[M, P]) Schema(_ context.Context, _ resource.SchemaRequest, response *resource.SchemaResponse) {
+	response.Schema = r.schema()
+}
+
+func (r *managed[M, P]) Configure(_ context.Context, request resource.ConfigureRequest, _ *resource.ConfigureResponse) {
+	r.cluster, _ = request.ProviderData.(*cluster)
+}
+
+// ModifyPlan drops an update in which only computed attributes would change: the configuration was merely respelled.
+func (r *managed[M, P]) ModifyPlan(_ context.Context, request resource.ModifyPlanRequest, response *resource.ModifyPlanResponse) {
+	if request.State.Raw.IsNull() || request.Plan.Raw.IsNull() {
+		return
+	}
+	config, state := fields(request.Config.Raw), fields(request.State.Raw)
+	for name, planned := range fields(request.Plan.Raw) {
+		if !planned.Equal(state[name]) && (planned.IsKnown() || !config[name].IsNull()) {
+			return
+		}
+	}
+	response.Plan.Raw = request.State.Raw
+}
+
+func (r *managed[M, P]) Create(ctx context.Context, request resource.CreateRequest, response *resource.CreateResponse) {
+	diagnostics := &response.Diagnostics
+	model, s := r.decode(ctx, request.Plan.Raw, diagnostics), &session{r.cluster, diagnostics}
+	if diagnostics.HasError() {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, model.base().Timeouts.of("create"))
+	defer cancel()
+	err := r.create(ctx, s, model)
+	if err == nil {
+		err = model.read(ctx, s)
+	}
+	if model.base().ID != nil {
+		response.State.Raw = r.applied(ctx, request.Config.Raw, request.Plan.Raw, model, response.Private, diagnostics)
+	}
+	r.failed(ctx, "create", err, diagnostics)
+}
+
+func (r *managed[M, P]) create(ctx context.Context, s *session, model P) error {
+	// Several API calls succeed if an identical resource exists. Terraform would then destroy what it did not create.
+	if r.preexists == nil || !r.preexists(model) {
+		existing := *model
+		if err := P(&existing).read(ctx, s); err == nil {
+			return errors.New("it already exists; import it, or choose another name")
+		} else if !api.IsNotFound(err) {
+			return err
+		}
+	}
+	for {
+		err := model.create(ctx, s)
+		created := s.projectCreated.Load()
+		if !api.IsNotFound(err) || model.base().ID != nil || created == nil || time.Since(*created) > projectPropagation {
+			return err
+		}
+		time.Sleep(pollInterval)
+	}
+}
+
+func (r *managed[M, P]) Read(ctx context.Context, request resource.ReadRequest, response *resource.ReadResponse) {
+	diagnostics := &response.Diagnostics
+	model := r.decode(ctx, request.State.Raw, diagnostics)
+	if diagnostics.HasError() {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, model.base().Timeouts.of("read"))
+	defer cancel()
+	if err := model.read(ctx, &session{r.cluster, diagnostics}); api.IsNotFound(err) {
+		response.State.RemoveResource(ctx)
+	} else if !r.failed(ctx, "read", err, diagnostics) {
+		response.State.Raw = r.refreshed(ctx, request.State.Raw, model, response.Private, diagnostics)
+	}
+}
+
+func (r *managed[M, P]) Update(ctx context.Context, request resource.UpdateRequest, response *resource.UpdateResponse) {
+	diagnostics := &response.Diagnostics
+	model, old := r.decode(ctx, request.Plan.Raw, diagnostics), r.decode(ctx, request.State.Raw, diagnostics)
+	if diagnostics.HasError() {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, model.base().Timeouts.of("update"))
+	defer cancel()
+	s := &session{r.cluster, diagnostics}
+	err := model.update(ctx, s, old)
+	if err == nil {
+		err = model.read(ctx, s)
+	}
+	if !r.failed(ctx, "update", err, diagnostics) {
+		response.State.Raw = r.applied(ctx, request.Config.Raw, request.Plan.Raw, model, response.Private, diagnostics)
+		diagnostics.Append(response.Private.SetKey(ctx, importedKey, nil)...)
+	}
+}
+
+func (r *managed[M, P]) Delete(ctx context.Context, request resource.DeleteRequest, response *resource.DeleteResponse) {
+	diagnostics := &response.Diagnostics
+	model, s := r.decode(ctx, request.State.Raw, diagnostics), &session{r.cluster, diagnostics}
+	if diagnostics.HasError() {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, model.base().Timeouts.of("delete"))
+	defer cancel()
+	// The API deletes by name, and since the plan the name may have passed to another resource.
+	err := model.read(ctx, s)
+	if err == nil {
+		err = model.delete(ctx, s)
+	}
+	if !api.IsNotFound(err) {
+		r.failed(ctx, "delete", err, diagnostics)
+	}
+}
+
+func (r *managed[M, P]) ImportState(ctx context.Context, request resource.ImportStateRequest, response *resource.ImportStateResponse) {
+	diagnostics, model := &response.Diagnostics, P(new(M))
+	ctx, cancel := context.WithTimeout(ctx, model.base().Timeouts.of("read"))
+	defer cancel()
+	err := model.locate(request.ID)
+	if err != nil {
+		err = fmt.Errorf("invalid ID %q: %w", request.ID, err)
+	} else {
+		err = model.read(ctx, &session{r.cluster, diagnostics})
+	}
+	if !r.failed(ctx, "import", err, diagnostics) {
+		response.State.Raw = r.encode(ctx, model, diagnostics)
+		diagnostics.Append(response.Private.SetKey(ctx, importedKey, []byte("true"))...)
+	}
+}

@@ -1,0 +1,222 @@
+package provider
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	"github.com/hashicorp/terraform-plugin-framework-validators/stringvalidator"
+	"github.com/hashicorp/terraform-plugin-framework/path"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
+
+	"hearth/terraform/internal/api"
+)
+
+var vms = &kind[vm, *vm]{
+	name: "vm", description: "A virtual machine.", lookup: []string{"project", "name"},
+	writeOnly: []string{"ssh_keys", "user_data", "user_data_base64", "volume_class", "node_selector", "reboot_after_update"},
+	attributes: attributes{
+		"project":          projectAttribute,
+		"name":             text(required, "Name, unique in the project."),
+		"image":            conflicting(text(optional, "Name or ID of the image.", equivalent(imageLabel), orID("image_id"), replaces), "boot_volume"),
+		"boot_volume":      text(optional, "Name of a volume to boot from instead. It outlives the VM.", replaces),
+		"vcpus":            number(chosen, "Virtual CPUs."),
+		"memory":           byteSize(chosen, "Memory."),
+		"disk_size":        byteSize(chosen, "Size of the root disk, which can only grow. Default: the image's."),
+		"volume_class":     oneOf(text(optional, "`shared` or `rbd` puts the root disk on a volume.", replacesUnlessImported), "shared", "rbd"),
+		"cdroms":           textList(optional, "Names of the ISO images in the CD-ROM drives."),
+		"network":          text(optional, "Its network. Default: the one shared by all projects.", replaces),
+		"security_groups":  textSet(optional, "Security groups. Default: the project's `default` group."),
+		"placement_groups": textSet(optional, "Placement groups.", replaces),
+		"node_selector":    textMap(optional, "Labels that its node must have.", replacesUnlessImported),
+		"hypervisor":       text(chosen, "Hypervisor. Default: `kvm`.", replaces),
+		"labels":           textMap(optional, "Labels."),
+		"ssh_keys":         textList(optional, "SSH public keys."),
+		"user_data":        secret("cloud-init user data."),
+		"user_data_base64": checked(secret("User data in Base64, which may be compressed with gzip."),
+			stringvalidator.ConflictsWith(path.MatchRoot("user_data"))),
+		"ha":                  flag(false, "Restart it on another node if its node is lost."),
+		"restart_policy":      oneOf(text(chosen, "When a guest that exits is restarted."), "on-failure", "always", "never"),
+		"running":             flag(true, "Whether it is powered on."),
+		"reboot_after_update": boolean(optional, "Reboot it when an update cannot be applied to the running guest."),
+		"deletion_protection": flag(false, "Refuse to delete it."),
+		"firmware":            oneOf(text(chosen, "Firmware."), "bios", "uefi"),
+		"secure_boot":         boolean(chosen, "UEFI Secure Boot."),
+		"tpm":                 boolean(chosen, "An emulated TPM 2.0."),
+		"os":                  oneOf(text(chosen, "The guest's operating system."), "linux", "windows", "other"),
+		"disk_bus":            oneOf(text(chosen, "Bus of the root disk."), "virtio", "sata"),
+		"nic_model":           oneOf(text(chosen, "Model of the network card."), "virtio", "e1000"),
+		"boot_order":          textList(chosen, "`disk` and `cdrom`, in order."),
+		"cpu_model":           text(chosen, "CPU model."),
+		"machine_type":        text(chosen, "QEMU's machine type."),
+		"max_vcpus":           number(chosen, "Most vCPUs that the running guest can get by hot-plug."),
+		"max_memory":          byteSize(chosen, "Most memory that the running guest can get by hot-plug."),
+		"image_id":            computed("ID of the image that it was created from.", stable),
+		"address":             computed("IPv4 address.", stable),
+		"dns_name":            computed("DNS name, which resolves while it runs.", stableUnless("name")),
+		"node":                computed("The node that it is placed on."),
+		"state":               computed("Current state."),
+		"pending_changes":     textList(readOnly, "Fields whose change takes effect at the next reboot."),
+	},
+}
+
+func secret(description string) schema.StringAttribute {
+	attribute := text(optional, description)
+	attribute.Sensitive = true
+	return attribute
+}
+
+type vm struct {
+	inProject
+	hardware
+	Image             *string           `tfsdk:"image"`
+	BootVolume        *string           `tfsdk:"boot_volume"`
+	Vcpus             *int64            `tfsdk:"vcpus"`
+	Memory            *string           `tfsdk:"memory"`
+	DiskSize          *string           `tfsdk:"disk_size"`
+	VolumeClass       *string           `tfsdk:"volume_class"`
+	Cdroms            []string          `tfsdk:"cdroms"`
+	Network           *string           `tfsdk:"network"`
+	SecurityGroups    []string          `tfsdk:"security_groups"`
+	PlacementGroups   []string          `tfsdk:"placement_groups"`
+	NodeSelector      map[string]string `tfsdk:"node_selector"`
+	Hypervisor        *string           `tfsdk:"hypervisor"`
+	Labels            map[string]string `tfsdk:"labels"`
+	SSHKeys           []string          `tfsdk:"ssh_keys"`
+	UserData          *string           `tfsdk:"user_data"`
+	UserDataBase64    *string           `tfsdk:"user_data_base64"`
+	HA                bool              `tfsdk:"ha"`
+	RestartPolicy     *string           `tfsdk:"restart_policy"`
+	Running           bool              `tfsdk:"running"`
+	RebootAfterUpdate *bool             `tfsdk:"reboot_after_update"`
+	ImageID           *string           `tfsdk:"image_id"`
+	Address           *string           `tfsdk:"address"`
+	DNSName           *string           `tfsdk:"dns_name"`
+	Node              *string           `tfsdk:"node"`
+	State             *string           `tfsdk:"state"`
+	PendingChanges    []string          `tfsdk:"pending_changes"`
+}
+
+// hardware is the API's `settings`.
+type hardware struct {
+	DeletionProtection bool     `tfsdk:"deletion_protection"`
+	Firmware           *string  `tfsdk:"firmware"`
+	SecureBoot         *bool    `tfsdk:"secure_boot"`
+	TPM                *bool    `tfsdk:"tpm"`
+	OS                 *string  `tfsdk:"os"`
+	DiskBus            *string  `tfsdk:"disk_bus"`
+	NICModel           *string  `tfsdk:"nic_model"`
+	BootOrder          []string `tfsdk:"boot_order"`
+	CPUModel           *string  `tfsdk:"cpu_model"`
+	MachineType        *string  `tfsdk:"machine_type"`
+	MaxVcpus           *int64   `tfsdk:"max_vcpus"`
+	MaxMemory          *string  `tfsdk:"max_memory"`
+}
+
+func (h *hardware) settings() *api.VmSettings {
+	return &api.VmSettings{
+		DeletionProtection: &h.DeletionProtection, Firmware: h.Firmware, SecureBoot: h.SecureBoot, TPM: h.TPM, OS: h.OS,
+		DiskBus: h.DiskBus, NICModel: h.NICModel, BootOrder: h.BootOrder, CPUModel: h.CPUModel, MachineType: h.MachineType,
+		MaxVcpus: h.MaxVcpus, MaxMemoryBytes: toBytes(h.MaxMemory),
+	}
+}
+
+func hardwareOf(s api.VmSettings) hardware {
+	return hardware{
+		DeletionProtection: value(s.DeletionProtection), Firmware: s.Firmware, SecureBoot: s.SecureBoot, TPM: s.TPM, OS: s.OS,
+		DiskBus: s.DiskBus, NICModel: s.NICModel, BootOrder: s.BootOrder, CPUModel: s.CPUModel, MachineType: s.MachineType,
+		MaxVcpus: s.MaxVcpus, MaxMemory: fromBytes(s.MaxMemoryBytes),
+	}
+}
+
+// findVm returns the VM with the ID, or without one that of the name. With an ID the name only saves a search.
+func (s *session) findVm(ctx context.Context, project, name, id string) (*api.Vm, error) {
+	if name != "" || id == "" {
+		found, err := s.GetVM(ctx, project, name)
+		if id == "" || (err == nil && found.ID == id) || (err != nil && !api.IsNotFound(err)) {
+			return found, err
+		}
+	}
+	all, err := s.AllVms(ctx, project)
+	if err != nil {
+		return nil, err
+	}
+	if at := slices.IndexFunc(all, func(vm api.Vm) bool { return vm.ID == id }); at >= 0 {
+		return &all[at], nil
+	}
+	return nil, api.NotFound("the project %q has no VM with the ID %s", project, id)
+}
+
+// referencedVm accepts a name or an ID.
+func (s *session) referencedVm(ctx context.Context, project, reference string) (*api.Vm, error) {
+	if isID(reference) {
+		return s.findVm(ctx, project, "", reference)
+	}
+	return s.GetVM(ctx, project, reference)
+}
+
+func (v *vm) create(ctx context.Context, s *session) error {
+	project := s.project(&v.Project)
+	image, err := s.imageName(ctx, project, v.Image)
+	if err != nil {
+		return err
+	}
+	created, err := s.CreateVM(ctx, project, api.VmCreate{
+		Name: v.Name, Image: image, BootVolume: v.BootVolume, VolumeClass: v.VolumeClass, Cdroms: v.Cdroms,
+		Vcpus: v.Vcpus, MemoryBytes: toBytes(v.Memory), DiskBytes: toBytes(v.DiskSize), Settings: v.settings(),
+		Network: v.Network, SecurityGroups: v.SecurityGroups, Groups: v.PlacementGroups, NodeSelector: v.NodeSelector,
+		Labels: v.Labels, SSHKeys: v.SSHKeys, UserData: v.UserData, UserDataBase64: v.UserDataBase64,
+		Hypervisor: v.Hypervisor, HA: &v.HA, Restart: v.RestartPolicy, Start: &v.Running,
+	})
+	if err != nil {
+		return err
+	}
+	v.ID = &created.ID
+	return s.await(ctx, project, created.Operation)
+}
+
+func (v *vm) read(ctx context.Context, s *session) error {
+	found, err := s.findVm(ctx, s.project(&v.Project), v.Name, value(v.ID))
+	if err != nil {
+		return err
+	}
+	v.ID, v.Name, v.hardware = &found.ID, found.Name, hardwareOf(value(found.Settings))
+	// The API also reports a root disk with a `volume_class` as a boot volume. At an import only its name tells them apart.
+	hasOwnRoot := found.BootVolume == nil ||
+		(v.BootVolume == nil && (v.Image != nil || v.VolumeClass != nil || *found.BootVolume == found.Name))
+	v.Image, v.ImageID, v.BootVolume = nil, &found.ImageID, found.BootVolume
+	if hasOwnRoot {
+		v.Image, v.BootVolume = nonZero(found.Image), nil
+	}
+	v.Vcpus, v.Memory, v.DiskSize = &found.Vcpus, fromBytes(&found.MemoryBytes), fromBytes(&found.DiskBytes)
+	v.Network, v.SecurityGroups, v.PlacementGroups = found.Network, withoutDefault(found.SecurityGroups), nonEmpty(found.Groups)
+	v.Hypervisor, v.HA, v.RestartPolicy = found.Hypervisor, value(found.HA), ptr(cmp.Or(value(found.Restart), "on-failure"))
+	v.Labels, v.Cdroms = nil, nil
+	if len(found.Labels) > 0 {
+		v.Labels = found.Labels
+	}
+	for _, cdrom := range found.Cdroms {
+		for int64(len(v.Cdroms)) < cdrom.Drive-1 {
+			v.Cdroms = append(v.Cdroms, "")
+		}
+		v.Cdroms = append(v.Cdroms, cdrom.Image)
+	}
+	v.Running = found.DesiredPower == "on" && found.State != "stopped"
+	v.Address, v.DNSName, v.Node, v.State = found.Address, &found.DNSName, found.Node, &found.State
+	v.PendingChanges = orEmpty(pendingFields(found))
+	return nil
+}
+
+func pendingFields(vm *api.Vm) []string {
+	return convert(vm.Pending, func(change api.PendingChange) string { return change.Field })
+}
+
+func (v *vm) delete(ctx context.Context, s *session) error {
+	if _, err := s.DeleteVM(ctx, *v.Project, v.Name); err != nil {
+		return err
+	}
+	return awaitGone(ctx, func() (string, error) {
+		err := v.read(ctx, s)
+		return value(v.State), err
+	})
+}

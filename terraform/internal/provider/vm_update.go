@@ -1,0 +1,102 @@
+package provider
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"strings"
+
+	"hearth/terraform/internal/api"
+)
+
+// update stops the VM first and starts it last, so that it boots with all changes.
+func (v *vm) update(ctx context.Context, s *session, old *vm) error {
+	project := *v.Project
+	now, err := s.findVm(ctx, project, old.Name, *old.ID)
+	// step makes a change and waits for it, unless an earlier one has failed.
+	step := func(isNeeded bool, change func() (*api.Vm, error)) {
+		if isNeeded && err == nil {
+			if now, err = change(); err == nil {
+				err = s.await(ctx, project, now.Operation)
+			}
+		}
+	}
+	step(old.Running && !v.Running, func() (*api.Vm, error) { return s.StopVM(ctx, project, now.Name, api.VmStop{}) })
+	if err == nil && differs(v.SecurityGroups, old.SecurityGroups) {
+		// This starts no operation.
+		_, err = s.SetVMSecurityGroups(ctx, project, now.Name, api.VmSecurityGroups{Groups: orEmpty(v.SecurityGroups)})
+	}
+	patch := v.patch(old)
+	step(differs(patch, api.VmUpdate{}), func() (*api.Vm, error) { return s.UpdateVM(ctx, project, now.Name, patch) })
+	for index := range max(len(v.Cdroms), len(old.Cdroms)) {
+		drive, image := fmt.Sprint(index+1), itemAt(v.Cdroms, index)
+		step(image != itemAt(old.Cdroms, index), func() (*api.Vm, error) {
+			if image == "" {
+				return s.EjectCdrom(ctx, project, now.Name, drive)
+			}
+			return s.InsertCdrom(ctx, project, now.Name, drive, api.CdromInsert{Image: image})
+		})
+	}
+	step(v.Running && !old.Running, func() (*api.Vm, error) { return s.StartVM(ctx, project, now.Name) })
+	if err == nil {
+		now, err = s.GetVM(ctx, project, now.Name)
+	}
+	if err != nil || len(now.Pending) == 0 {
+		return err
+	}
+	if !value(v.RebootAfterUpdate) {
+		s.diagnostics.AddWarning("VM "+v.Name+" needs a reboot", fmt.Sprintf(
+			"These changes take effect when it is rebooted: %s. Run `hearth vm reboot %s`, or set `reboot_after_update`.",
+			strings.Join(pendingFields(now), ", "), v.Name))
+		return nil
+	}
+	step(v.Running, func() (*api.Vm, error) { return s.RebootVM(ctx, project, now.Name, api.VmReboot{}) })
+	return err
+}
+
+func itemAt(list []string, index int) string {
+	if index < len(list) {
+		return list[index]
+	}
+	return ""
+}
+
+// patch has only what has changed.
+func (v *vm) patch(old *vm) api.VmUpdate {
+	patch := api.VmUpdate{
+		Name: changed(&v.Name, &old.Name), HA: changed(&v.HA, &old.HA), Restart: changed(v.RestartPolicy, old.RestartPolicy),
+		Vcpus: changed(v.Vcpus, old.Vcpus), MemoryBytes: toBytes(changed(v.Memory, old.Memory)),
+		DiskBytes: toBytes(changed(v.DiskSize, old.DiskSize)),
+	}
+	if differs(v.SSHKeys, old.SSHKeys) {
+		patch.SSHKeys = orEmpty(v.SSHKeys)
+	}
+	if differs(v.UserData, old.UserData) || differs(v.UserDataBase64, old.UserDataBase64) {
+		if patch.UserDataBase64 = v.UserDataBase64; v.UserDataBase64 == nil {
+			patch.UserData = ptr(value(v.UserData))
+		}
+	}
+	if !maps.Equal(v.Labels, old.Labels) {
+		patch.Labels = map[string]*string{}
+		for key := range old.Labels {
+			patch.Labels[strings.ToLower(key)] = nil
+		}
+		for key, label := range v.Labels {
+			patch.Labels[strings.ToLower(key)] = &label
+		}
+	}
+	settings, before := asMap(v.settings()), asMap(old.settings())
+	maps.DeleteFunc(settings, func(name string, setting any) bool { return !differs(setting, before[name]) })
+	if len(settings) > 0 {
+		patch.Settings = settings
+	}
+	return patch
+}
+
+func asMap(settings *api.VmSettings) (all map[string]any) {
+	// Neither call can fail for a struct of plain fields.
+	encoded, _ := json.Marshal(settings)
+	_ = json.Unmarshal(encoded, &all)
+	return all
+}

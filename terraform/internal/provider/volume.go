@@ -1,0 +1,91 @@
+package provider
+
+import (
+	"context"
+	"slices"
+
+	"hearth/terraform/internal/api"
+)
+
+var volumes = &kind[volume, *volume]{
+	name: "volume", description: "A persistent disk, or a snapshot of one.", lookup: []string{"project", "name"},
+	attributes: attributes{
+		"project":  projectAttribute,
+		"name":     nameAttribute,
+		"size":     byteSize(chosen, "Size, which can only grow. Default: that of the image or source."),
+		"class":    oneOf(text(chosen, "Storage class. Default: `local`.", replaces), "local", "shared", "rbd"),
+		"node":     text(chosen, "Node of a local volume. Default: the one with the most free space.", replaces),
+		"image":    conflicting(text(chosen, "Name of an image to copy.", equivalent(imageLabel), replaces), "source"),
+		"source":   text(chosen, "Name of a volume or snapshot to copy.", replaces),
+		"snapshot": flag(false, "Make it a read-only snapshot of `source`.", replaces),
+		"serial":   computed("A guest finds the disk at `/dev/disk/by-id/virtio-SERIAL`.", stable),
+	},
+}
+
+type volume struct {
+	inProject
+	Size     *string `tfsdk:"size"`
+	Class    *string `tfsdk:"class"`
+	Node     *string `tfsdk:"node"`
+	Image    *string `tfsdk:"image"`
+	Source   *string `tfsdk:"source"`
+	Snapshot bool    `tfsdk:"snapshot"`
+	Serial   *string `tfsdk:"serial"`
+}
+
+// referencedVolume accepts a name or an ID.
+func (s *session) referencedVolume(ctx context.Context, project, reference string) (*api.Volume, error) {
+	if !isID(reference) {
+		return s.GetVolume(ctx, project, reference)
+	}
+	all, err := s.AllVolumes(ctx, project)
+	if err != nil {
+		return nil, err
+	}
+	if at := slices.IndexFunc(all, func(volume api.Volume) bool { return volume.ID == reference }); at >= 0 {
+		return &all[at], nil
+	}
+	return nil, api.NotFound("the project %q has no volume with the ID %s", project, reference)
+}
+
+func (v *volume) create(ctx context.Context, s *session) error {
+	created, err := s.CreateVolume(ctx, s.project(&v.Project), api.VolumeCreate{
+		Name: v.Name, SizeBytes: toBytes(v.Size), Class: v.Class, Node: v.Node, Image: v.Image, Source: v.Source, Snapshot: &v.Snapshot,
+	})
+	if err != nil {
+		return err
+	}
+	v.ID = &created.ID
+	return s.await(ctx, *v.Project, created.Operation)
+}
+
+func (v *volume) read(ctx context.Context, s *session) error {
+	found, err := s.GetVolume(ctx, s.project(&v.Project), v.Name)
+	if err != nil {
+		return err
+	}
+	if v.ID != nil && *v.ID != found.ID {
+		return api.NotFound("the volume %q has been deleted and created again", v.Name)
+	}
+	v.ID, v.Size, v.Class, v.Node = &found.ID, fromBytes(&found.SizeBytes), &found.Class, found.Node
+	v.Image, v.Source, v.Snapshot, v.Serial = found.Image, found.Source, value(found.Snapshot), &found.Serial
+	return nil
+}
+
+func (v *volume) update(ctx context.Context, s *session, old *volume) error {
+	if changed(v.Size, old.Size) == nil {
+		return nil
+	}
+	resized, err := s.ResizeVolume(ctx, *v.Project, v.Name, api.VolumeResize{SizeBytes: *toBytes(v.Size)})
+	if err != nil {
+		return err
+	}
+	return s.await(ctx, *v.Project, resized.Operation)
+}
+
+func (v *volume) delete(ctx context.Context, s *session) error {
+	if _, err := s.DeleteVolume(ctx, *v.Project, v.Name); err != nil {
+		return err
+	}
+	return awaitGone(ctx, func() (string, error) { return "deleting", v.read(ctx, s) })
+}
