@@ -2,7 +2,7 @@
 # shellcheck shell=bash
 
 readonly TOOLS=${XDG_CACHE_HOME:-$HOME/.cache}/hearth/tools
-readonly VERSIONS=(cargo-nextest=0.9.132 cargo-deny=0.19.0 ruff=0.16.9 go=1.26.3 weed=4.18 oauth2-proxy=7.15.1 npm=20)
+readonly VERSIONS=(cargo-nextest=0.9.132 cargo-deny=0.19.0 ruff=0.16.9 go=1.26.3 weed=4.18 oauth2-proxy=7.15.1 npm=20 tofu=1.11.5)
 readonly FULL_VERSIONS=(kube-apiserver=1.34.3 gitea=1.25.5)
 
 # install_tool NAME VERSION PREFIX : conda-forge's build where micromamba is at hand, else from the tool's own registry.
@@ -12,6 +12,7 @@ install_tool() {
   go) package=go-nocgo ;;
   weed) package=seaweedfs ;;
   npm) package=nodejs ;;
+  tofu) package=opentofu ;;
   kube-apiserver) package=kubernetes-server ;;
   esac
   if command -v micromamba >/dev/null && micromamba create --quiet --yes --prefix "$3" -c conda-forge "$package=$2" >&2; then

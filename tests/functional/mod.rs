@@ -30,6 +30,7 @@ pub(crate) mod restore;
 mod server_hardware;
 pub(crate) mod single_service;
 pub(crate) mod snapshots;
+mod terraform;
 pub(crate) mod tunnels;
 pub(crate) mod upgrade;
 pub(crate) mod vm_update;

@@ -76,7 +76,7 @@ fn table(platform: &Platform, keys: &[String]) -> Result<()> {
     for (method, path, body) in MANAGEMENT {
         untried.remove(&(method.to_owned(), path));
         let url = format!("{GATEWAY}{}", path.replace("{name}", "shop"));
-        let more = ["-HContent-Type:application/json", "-d", body];
+        let more = ["-d", body];
         for key in keys {
             let (status, body) = https_with(platform, method, &url, Some(key), &more)?;
             ensure!(status == 403, "{method} {path}: {status} instead of 403: {body}");

@@ -1,0 +1,181 @@
+# Every resource and data source. Many values are spelled differently from how the API reports them.
+# With `changed`, each attribute that differs must be updated in place.
+
+terraform {
+  required_providers {
+    hearth = { source = "hearth.internal/hearth/hearth" }
+  }
+}
+
+variable "changed" { default = false }
+variable "image_file" { type = string }
+variable "image_url" { type = string }
+variable "image_url_sha256" { type = string }
+
+locals {
+  project = hearth_project.shop.name
+}
+
+resource "hearth_project" "shop" {
+  name = "shop"
+}
+
+resource "hearth_role_binding" "ada" {
+  subject   = "user/ada"
+  role      = "viewer"
+  scope     = "project/${local.project}"
+  condition = { networks = ["127.0.0.0/8"] }
+}
+
+resource "hearth_quota" "shop" {
+  project = local.project
+  vms     = var.changed ? 5 : 4
+  memory  = var.changed ? null : "4096MiB"
+}
+
+resource "hearth_image" "os" {
+  project     = local.project
+  name        = "os-1.0"
+  source_file = var.image_file
+}
+
+resource "hearth_image" "blank" {
+  project    = local.project
+  name       = "blank"
+  source_url = var.image_url
+  sha256     = var.image_url_sha256
+  public     = var.changed
+}
+
+resource "hearth_network" "backend" {
+  project = local.project
+  name    = "backend"
+  subnet  = "10.0.0.0/24"
+}
+
+resource "hearth_security_group" "web" {
+  project = local.project
+  name    = "web"
+  rules = [
+    { direction = "ingress", traffic = var.changed ? "80,443/tcp" : "TCP:80", peer = "anyone" },
+    { direction = "ingress", traffic = "tcp:22", peer = "192.0.2.7" },
+  ]
+}
+
+resource "hearth_placement_group" "spread" {
+  project = local.project
+  name    = "spread"
+  policy  = "anti-affinity"
+}
+
+resource "hearth_vm" "web" {
+  project          = local.project
+  name             = "web"
+  image            = hearth_image.os.id
+  memory           = "0.125GiB"
+  security_groups  = [hearth_security_group.web.name]
+  placement_groups = [hearth_placement_group.spread.name]
+  labels           = var.changed ? { role = "web", note = "{{ 6 * 7 }}" } : { Role = "web", old = "yes" }
+  user_data        = "#cloud-config\n# a secret\n"
+}
+
+resource "hearth_vm" "spare" {
+  project         = local.project
+  name            = var.changed ? "standby" : "spare"
+  image           = hearth_image.os.name
+  running         = false
+  vcpus           = var.changed ? 2 : 1
+  memory          = var.changed ? "256MiB" : "128MiB"
+  disk_size       = var.changed ? "1GiB" : null
+  network         = hearth_network.backend.name
+  security_groups = var.changed ? [hearth_security_group.web.name] : null
+  restart_policy  = var.changed ? "always" : null
+  max_vcpus       = var.changed ? 4 : null
+}
+
+resource "hearth_volume" "data" {
+  project = local.project
+  name    = "data"
+  size    = var.changed ? "32M" : "16M"
+}
+
+resource "hearth_volume_attachment" "data" {
+  project = local.project
+  volume  = hearth_volume.data.id
+  vm      = hearth_vm.spare.id
+}
+
+resource "hearth_dns_zone" "shop" {
+  project     = local.project
+  name        = "Shop.example."
+  nameservers = var.changed ? ["ns1.example.net", "ns2.example.net"] : ["ns1.example.net."]
+  notify      = var.changed ? ["192.0.2.53"] : []
+  dnssec      = var.changed
+}
+
+resource "hearth_dns_record" "mail" {
+  zone   = hearth_dns_zone.shop.id
+  name   = "@"
+  type   = "MX"
+  ttl    = var.changed ? 60 : null
+  values = ["10 Mail.example.net."]
+}
+
+resource "hearth_dns_record" "text" {
+  zone   = hearth_dns_zone.shop.id
+  name   = "note"
+  type   = "txt"
+  values = var.changed ? ["v=spf1 -all"] : ["say \"grüß\"", format("%0300d", 1)]
+}
+
+resource "hearth_dns_record" "www" {
+  zone = hearth_dns_zone.shop.id
+  name = "www"
+  type = "A"
+  vm   = hearth_vm.web.name
+}
+
+resource "hearth_database" "orders" {
+  project    = local.project
+  name       = "orders"
+  quota_size = var.changed ? null : "1GB"
+  quota_rps  = var.changed ? 500 : null
+}
+
+data "hearth_project" "shop" { name = local.project }
+data "hearth_image" "tiny" { name = "tiny" }
+data "hearth_database" "orders" { name = hearth_database.orders.name }
+data "hearth_dns_zone" "shop" { name = hearth_dns_zone.shop.id }
+
+data "hearth_vm" "web" {
+  project = local.project
+  name    = hearth_vm.web.name
+}
+
+data "hearth_vms" "web" {
+  project = local.project
+  labels  = { role = data.hearth_vm.web.labels.role }
+}
+
+data "hearth_volume" "data" {
+  project = local.project
+  name    = hearth_volume.data.name
+}
+
+data "hearth_network" "backend" {
+  project = local.project
+  name    = hearth_network.backend.name
+}
+
+output "data_sources" {
+  value = {
+    project  = data.hearth_project.shop.id == hearth_project.shop.id
+    image    = data.hearth_image.tiny.public && data.hearth_image.tiny.sha256 == filesha256(var.image_file)
+    database = data.hearth_database.orders.project == "shop"
+    zone     = data.hearth_dns_zone.shop.project == "shop"
+    vm       = data.hearth_vm.web.memory == "128MiB"
+    vms      = one(data.hearth_vms.web.vms).address == hearth_vm.web.address
+    volume   = data.hearth_volume.data.serial == hearth_volume.data.serial
+    network  = data.hearth_network.backend.gateway == "10.0.0.1"
+  }
+}

@@ -1,0 +1,28 @@
+# None of these can be created by an operator of the project `shop`.
+
+terraform {
+  required_providers {
+    hearth = { source = "hearth.internal/hearth/hearth" }
+  }
+}
+
+# The API would accept this, because it is identical to the existing network.
+resource "hearth_network" "taken" {
+  name   = "backend"
+  subnet = "10.0.0.0/24"
+}
+
+resource "hearth_image" "corrupt" {
+  name        = "corrupt"
+  source_file = "main.tf"
+  sha256      = sha256("something else")
+}
+
+resource "hearth_image" "unverified" {
+  name       = "unverified"
+  source_url = "http://127.0.0.1/disk.img"
+}
+
+resource "hearth_quota" "forbidden" {
+  vms = 100
+}

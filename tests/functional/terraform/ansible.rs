@@ -1,0 +1,62 @@
+//! `hearth inventory` as Ansible's inventory script.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
+use anyhow::{Result, ensure};
+use hearth_tests::{Cmd, Platform, program};
+use serde_json::json;
+
+const WEB: &str = "web.shop.hearth.internal";
+
+pub(super) fn reads_the_inventory(platform: &Platform) -> Result<()> {
+    let own = platform.json(&format!("inventory --project shop --host {WEB}"))?;
+    ensure!(own["hearth_name"] == "web", "{own}");
+    if Cmd::new("sh")
+        .arg("-c")
+        .arg("command -v ansible-inventory")
+        .ok()
+        .is_err()
+    {
+        test_env::skip("`ansible-inventory` is not on PATH; Debian's package is ansible-core");
+        return Ok(());
+    }
+    let home = platform.sandbox().path();
+    let script = home.join("hearth.sh");
+    let hearth = program("hearth")?;
+    fs::write(
+        &script,
+        format!(
+            "#!/bin/sh\nexec '{}' inventory --all-projects \"$@\"\n",
+            hearth.display()
+        ),
+    )?;
+    fs::set_permissions(&script, fs::Permissions::from_mode(0o755))?;
+    let ansible = |name: &str| {
+        Cmd::new(name)
+            .arg("-i")
+            .arg(&script)
+            .env("HOME", home)
+            .env("LC_ALL", "C.UTF-8")
+            .env("HEARTH_CONFIG", home.join("root.toml"))
+            .limit_s(300)
+    };
+    let output = ansible("ansible-inventory").arg("--list").ok()?;
+    ensure!(!output.stderr.contains("WARNING"), "{output}");
+    let listed = output.json()?;
+    ensure!(
+        listed["project_shop"]["hosts"] == json!(["standby.shop.hearth.internal", WEB]),
+        "{listed}"
+    );
+    ensure!(listed["label_role_web"]["hosts"] == json!([WEB]), "{listed}");
+    let address = &platform.json("vm show web --project shop")?["address"];
+    ensure!(
+        listed["_meta"]["hostvars"][WEB]["ansible_host"] == *address,
+        "{listed}"
+    );
+    // `debug` runs on the control node. The label must arrive as text, not as 42.
+    let debug = ansible("ansible")
+        .words("state_running -m debug -a")
+        .arg("msg={{ hearth_labels.note }}");
+    debug.ok()?.says(&["{{ 6 * 7 }}"]).map(drop)
+}

@@ -1,0 +1,305 @@
+//! The Terraform provider with OpenTofu, and the inventory with Ansible, against a cluster.
+
+mod ansible;
+mod refusals;
+mod tofu;
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::fs;
+use std::io::{BufRead, BufReader, Write as _};
+use std::net::TcpListener;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::leaks::Traces;
+use hearth_tests::{Cmd, Platform, root, store, wait};
+use serde_json::{Value, json};
+
+use self::tofu::Tofu;
+
+const MAIN: &str = include_str!("../../compat/terraform/main.tf");
+
+/// Every resource of main.tf, with its ID for an import. That of the binding is looked up.
+const RESOURCES: &[(&str, &str)] = &[
+    ("hearth_database.orders", "orders"),
+    ("hearth_dns_record.mail", "shop.example/@/MX"),
+    ("hearth_dns_record.text", "shop.example/note.shop.example/TXT"),
+    ("hearth_dns_record.www", "shop.example/www/A"),
+    ("hearth_dns_zone.shop", "shop.example"),
+    ("hearth_image.blank", "shop/blank"),
+    ("hearth_image.os", "shop/os-1.0"),
+    ("hearth_network.backend", "shop/backend"),
+    ("hearth_placement_group.spread", "shop/spread"),
+    ("hearth_project.shop", "shop"),
+    ("hearth_quota.shop", "shop"),
+    ("hearth_role_binding.ada", "project/shop/BINDING"),
+    ("hearth_security_group.web", "shop/web"),
+    ("hearth_vm.spare", "shop/standby"),
+    ("hearth_vm.web", "shop/web"),
+    ("hearth_volume.data", "shop/data"),
+    ("hearth_volume_attachment.data", "shop/data"),
+];
+
+/// The kinds of keys that outlive their resources.
+const HISTORY: [&str; 2] = ["operations", "requests"];
+
+/// Among them, that the generated client matches the OpenAPI documents.
+#[test]
+fn the_providers_unit_tests_pass() -> Result<()> {
+    if tofu::has_go() {
+        tofu::go("test -buildvcs=false -vet=off -count=1 ./internal/api ./internal/generate ./internal/size")
+            .ok()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn opentofu_applies_changes_repairs_imports_and_destroys() -> Result<()> {
+    let Some(mirror) = tofu::install()? else {
+        return Ok(());
+    };
+    Platform::scenario(&[store::NEED], |platform| {
+        platform.up("--nodes 1 --no-first-vm")?;
+        platform.hearth("iam user create ada --no-password").ok()?;
+        let before = Traces::of(platform)?;
+        let variables = variables(platform)?;
+        let files = [("main.tf", MAIN), ("images.auto.tfvars.json", variables.as_str())];
+        let first = Tofu::init(platform, &mirror, "first", &files)?;
+        is_documented(&first).context("documentation")?;
+        create(platform, &first).context("creating")?;
+        change(platform, &first).context("changing in place")?;
+        ansible::reads_the_inventory(platform).context("Ansible")?;
+        repair(platform, &first).context("repairing drift")?;
+        refusals::are_clear(platform, &mirror).context("refusals")?;
+        let second = Tofu::init(platform, &mirror, "second", &files)?;
+        import(platform, &second).context("importing")?;
+        destroy(platform, &second).context("destroying")?;
+        before.are_all(platform, 60)
+    })
+}
+
+/// The images: `tiny` as a file, and an empty disk from a server that answers one request.
+fn variables(platform: &Platform) -> Result<String> {
+    let disk = platform.sandbox().path().join("blank.qcow2");
+    Cmd::new("qemu-img")
+        .words("create -f qcow2")
+        .arg(&disk)
+        .arg("8M")
+        .ok()?;
+    let sum = Cmd::new("sha256sum").arg(&disk).ok()?.stdout;
+    let (listener, content) = (TcpListener::bind("127.0.0.1:0")?, fs::read(&disk)?);
+    let url = format!("http://{}/blank.qcow2", listener.local_addr()?);
+    std::thread::spawn(move || -> std::io::Result<()> {
+        let (mut stream, _) = listener.accept()?;
+        for line in BufReader::new(&stream).lines() {
+            if line?.is_empty() {
+                break;
+            }
+        }
+        write!(
+            stream,
+            "HTTP/1.0 200 OK\r\nContent-Length: {}\r\n\r\n",
+            content.len()
+        )?;
+        stream.write_all(&content)
+    });
+    let sha256 = sum.split(' ').next();
+    Ok(json!({"image_file": platform.image(), "image_url": url, "image_url_sha256": sha256}).to_string())
+}
+
+/// The guide has a section for each resource that names all of its attributes, and main.tf uses each resource.
+fn is_documented(tofu: &Tofu<'_>) -> Result<()> {
+    let guide = fs::read_to_string(root().join("docs/guides/terraform.md"))?;
+    let schemas = tofu.json("providers schema -json")?;
+    let resources =
+        schemas["provider_schemas"]["hearth.internal/hearth/hearth"]["resource_schemas"].as_object();
+    for (name, schema) in resources.context("no resources")? {
+        ensure!(
+            MAIN.contains(&format!("resource \"{name}\"")),
+            "{name} is not tested"
+        );
+        let (_, rest) = guide
+            .split_once(&format!("### {name}\n"))
+            .with_context(|| format!("no {name}"))?;
+        let section = rest.split("\n##").next().unwrap_or_default();
+        for attribute in schema["block"]["attributes"]
+            .as_object()
+            .context("no attributes")?
+            .keys()
+        {
+            let is_common = ["id", "project", "timeouts"].contains(&attribute.as_str());
+            ensure!(
+                is_common || section.contains(&format!("`{attribute}`")),
+                "no {name}.{attribute}"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the plan had these actions and no others.
+fn expect(actions: &BTreeMap<String, String>, expected: &[(&str, &str)]) -> Result<()> {
+    let mut all = BTreeMap::new();
+    for (action, resources) in expected {
+        let resources = resources.split_whitespace();
+        all.extend(resources.map(|resource| (format!("hearth_{resource}"), (*action).to_owned())));
+    }
+    ensure!(*actions == all, "planned {actions:#?}, expected {all:#?}");
+    Ok(())
+}
+
+/// Checks values in the JSON of CLI commands, each at its JSON pointer.
+fn shows(platform: &Platform, checks: &[(&str, &str, Value)]) -> Result<()> {
+    for (command, pointer, expected) in checks {
+        let shown = platform.json(&format!("--project shop {command}"))?;
+        ensure!(
+            shown.pointer(pointer) == Some(expected),
+            "`{command}` lacks {expected} at {pointer}: {shown}"
+        );
+    }
+    Ok(())
+}
+
+fn create(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
+    let actions = tofu.converge()?;
+    ensure!(
+        actions.keys().eq(RESOURCES.iter().map(|(address, _)| address)),
+        "{actions:?}"
+    );
+    let checks = tofu.json("output -json data_sources")?;
+    ensure!(
+        checks
+            .as_object()
+            .context("no output")?
+            .values()
+            .all(|holds| holds == true),
+        "{checks}"
+    );
+    shows(
+        platform,
+        &[
+            ("vm show web", "/state", json!("running")),
+            ("vm show web", "/labels", json!({"role": "web", "old": "yes"})),
+            ("vm show spare", "/volumes", json!(["data"])),
+            ("quota show", "/limits/memory_bytes", json!(4_u64 << 30)),
+            ("db show orders", "/quota_bytes", json!(1 << 30)),
+        ],
+    )
+}
+
+fn change(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
+    tofu.write("changed.auto.tfvars", "changed = true")?;
+    let updated = "database.orders dns_record.mail dns_record.text dns_zone.shop image.blank quota.shop \
+        security_group.web vm.spare vm.web volume.data";
+    expect(&tofu.converge()?, &[("update", updated)])?;
+    is_changed(platform)
+}
+
+fn is_changed(platform: &Platform) -> Result<()> {
+    shows(
+        platform,
+        &[
+            (
+                "vm show web",
+                "/labels",
+                json!({"role": "web", "note": "{{ 6 * 7 }}"}),
+            ),
+            ("vm show standby", "/vcpus", json!(2)),
+            ("vm show standby", "/disk_bytes", json!(1 << 30)),
+            ("vm show standby", "/security_groups", json!(["web"])),
+            ("vm show standby", "/settings/max_vcpus", json!(4)),
+            ("volume show data", "/size_bytes", json!(32 << 20)),
+            ("volume show data", "/vm", json!("standby")),
+            ("image show blank", "/public", json!(true)),
+            ("security-group show web", "/rules/2/traffic", json!("tcp:443")),
+            ("dns zone show shop.example", "/signed", json!(true)),
+            (
+                "dns record list shop.example note",
+                "/0/data",
+                json!("\"v=spf1 -all\""),
+            ),
+            ("db show orders", "/quota_bytes", Value::Null),
+            ("db show orders", "/quota_rps", json!(500)),
+        ],
+    )
+}
+
+fn repair(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
+    for command in [
+        "vm update web --label extra=1 --wait",
+        "volume detach data --wait",
+        "vm update standby --name renamed --cpus 1 --wait",
+        "security-group allow web --ingress tcp:23 --from anyone",
+        "dns record delete shop.example note TXT",
+        "db delete orders",
+    ] {
+        platform.hearth("--project shop").words(command).ok()?;
+    }
+    // The provider must refresh the session, and leave one that the CLI can use.
+    let context = platform.sandbox().path().join("root.toml");
+    let text = fs::read_to_string(&context)?;
+    let expiry = text
+        .lines()
+        .find(|line| line.starts_with("expires_at"))
+        .context("no session")?;
+    fs::write(&context, text.replace(expiry, "expires_at = 0"))?;
+    expect(
+        &tofu.converge()?,
+        &[
+            ("update", "vm.web vm.spare security_group.web"),
+            ("create", "volume_attachment.data dns_record.text database.orders"),
+        ],
+    )?;
+    let text = fs::read_to_string(&context)?;
+    let expiry = text
+        .lines()
+        .find(|line| line.starts_with("expires_at"))
+        .context("no session")?;
+    ensure!(expiry != "expires_at = 0", "the session was not refreshed");
+    fs::write(&context, text.replace(expiry, "expires_at = 0"))?;
+    is_changed(platform)
+}
+
+fn import(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
+    let bindings = platform.json("iam binding list --on project/shop")?;
+    let binding = bindings[0]["id"].as_str().context("no binding")?;
+    let mut blocks = String::new();
+    for (address, id) in RESOURCES {
+        let id = id.replace("BINDING", binding);
+        writeln!(blocks, "import {{\n  to = {address}\n  id = \"{id}\"\n}}")?;
+    }
+    tofu.write("imports.tf", &blocks)?;
+    tofu.write("changed.auto.tfvars", "changed = true")?;
+    let mut actions = tofu.converge()?;
+    ensure!(actions.len() == RESOURCES.len(), "{actions:?}");
+    actions.retain(|_, action| action != "import");
+    // These have attributes that the API does not report, or that it spells differently.
+    let updated = "image.blank image.os vm.web security_group.web dns_record.mail dns_zone.shop";
+    expect(&actions, &[("update", updated)])?;
+    is_changed(platform)
+}
+
+fn destroy(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
+    let project = platform.json("vm show web --project shop")?["project_id"].clone();
+    let project = project.as_str().context("no project")?;
+    let keys_of_project = || -> Result<Vec<String>> {
+        let mut keys = [store::keys("/plasmavmc/")?, store::keys("/flashdns/")?].concat();
+        keys.retain(|key| key.contains(project) || key.contains("shop"));
+        keys.retain(|key| !HISTORY.contains(&key.split('/').nth(3).unwrap_or_default()));
+        Ok(keys)
+    };
+    ensure!(keys_of_project()?.len() > 10, "the project's keys are not found");
+    tofu.command("destroy -auto-approve").ok()?;
+    for listing in ["project list", "image list", "db list", "dns zone list"] {
+        wait::until_ok(listing, 30, || {
+            let listed = platform.json(listing)?.to_string();
+            ensure!(!listed.contains("shop") && !listed.contains("blank"), "{listed}");
+            Ok(())
+        })?;
+    }
+    wait::until_ok("the project's keys are gone", 30, || {
+        let left = keys_of_project()?;
+        ensure!(left.is_empty(), "{left:#?}");
+        Ok(())
+    })
+}

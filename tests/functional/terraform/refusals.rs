@@ -1,0 +1,36 @@
+//! What the provider refuses, signed in with an API key at the cluster's API address.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::Platform;
+
+use super::tofu::Tofu;
+
+const REFUSED: &str = include_str!("../../compat/terraform/refused/main.tf");
+
+pub(super) fn are_clear(platform: &Platform, mirror: &Path) -> Result<()> {
+    let key = platform.json("iam key create terraform --role operator --on project/shop")?;
+    let secret = key["secret"].as_str().context("no secret")?;
+    let tofu = Tofu::init(platform, mirror, "refused", &[("main.tf", REFUSED)])?;
+    let apply = || {
+        tofu.command("apply -auto-approve")
+            .env("HEARTH_URL", "https://127.0.0.1:8440")
+            .env("HEARTH_CA_FILE", platform.data().join("pki/ca.crt"))
+            .env("HEARTH_PROJECT", "shop")
+    };
+    apply().refused()?.says(&["`url` needs `api_key`"])?;
+    let mut output = apply().env("HEARTH_API_KEY", secret).refused()?;
+    // OpenTofu wraps the lines of a diagnostic.
+    output.stderr = output.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
+    output.says(&[
+        "it already exists; import it",
+        "nothing was uploaded",
+        "is not HTTPS; set `sha256`",
+        "you may not do `vmc.quota.set`",
+        "Hint: an administrator can grant you the role",
+    ])?;
+    let state = tofu.json("show -json")?;
+    ensure!(state["values"]["root_module"]["resources"].is_null(), "{state}");
+    Ok(())
+}

@@ -1,0 +1,115 @@
+//! OpenTofu in a directory of its own, with the provider in a filesystem mirror and no registry.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Cmd, Platform, root};
+use serde_json::Value;
+
+/// Builds the provider into a mirror. This needs the machine's network, so it comes before the sandbox.
+pub(super) fn install() -> Result<Option<PathBuf>> {
+    if Cmd::new("tofu").arg("-version").run().is_err() {
+        test_env::skip("`tofu` is not on PATH; ./test installs it with micromamba");
+        return Ok(None);
+    }
+    if !has_go() {
+        return Ok(None);
+    }
+    let mirror = Path::new(env!("CARGO_TARGET_TMPDIR")).join("terraform-mirror");
+    let script = Cmd::new(root().join("terraform/install.sh"));
+    script.arg(&mirror).limit_s(1100).ok()?;
+    Ok(Some(mirror))
+}
+
+pub(super) fn go(words: &str) -> Cmd {
+    Cmd::new("go")
+        .words(words)
+        .dir(&root().join("terraform"))
+        .limit_s(1100)
+}
+
+pub(super) fn has_go() -> bool {
+    let listed = go("list -buildvcs=false -deps .").ok();
+    if let Err(error) = &listed {
+        test_env::skip(format_args!(
+            "the provider needs Go 1.25 and its module proxy ({error:.300})"
+        ));
+    }
+    listed.is_ok()
+}
+
+pub(super) struct Tofu<'a> {
+    platform: &'a Platform,
+    pub(super) directory: PathBuf,
+}
+
+impl<'a> Tofu<'a> {
+    /// Initializes a working directory with these files.
+    pub(super) fn init(
+        platform: &'a Platform,
+        mirror: &Path,
+        name: &str,
+        files: &[(&str, &str)],
+    ) -> Result<Self> {
+        let directory = platform.sandbox().path().join(name);
+        fs::create_dir(&directory)?;
+        let installation = format!(
+            "provider_installation {{\n  filesystem_mirror {{\n    path = \"{}\"\n  }}\n}}\n",
+            mirror.display()
+        );
+        let tofu = Self { platform, directory };
+        tofu.write("tofurc", &installation)?;
+        files.iter().try_for_each(|(name, text)| tofu.write(name, text))?;
+        tofu.command("init").ok()?;
+        Ok(tofu)
+    }
+
+    pub(super) fn write(&self, name: &str, text: &str) -> Result<()> {
+        Ok(fs::write(self.directory.join(name), text)?)
+    }
+
+    /// `tofu` with the CLI's context of the administrator.
+    pub(super) fn command(&self, words: &str) -> Cmd {
+        let home = self.platform.sandbox().path();
+        Cmd::new("tofu")
+            .words(words)
+            .arg("-no-color")
+            .dir(&self.directory)
+            .env("HOME", home)
+            .env("HEARTH_CONFIG", home.join("root.toml"))
+            .env("TF_CLI_CONFIG_FILE", self.directory.join("tofurc"))
+            .env("TF_INPUT", "0")
+            .limit_s(600)
+    }
+
+    pub(super) fn json(&self, words: &str) -> Result<Value> {
+        self.command(words).ok()?.json()
+    }
+
+    /// Applies a plan, and checks that the next one is empty. Returns the actions, such as `update`, by resource.
+    pub(super) fn converge(&self) -> Result<BTreeMap<String, String>> {
+        let shown = self.command("plan -out=plan").ok()?;
+        ensure!(
+            !shown.stdout.contains("a secret"),
+            "the plan shows user data: {shown}"
+        );
+        let plan = self.command("apply -json plan").ok()?;
+        let mut actions = BTreeMap::new();
+        for line in plan.stdout.lines() {
+            let event: Value = serde_json::from_str(line)?;
+            if event["type"] == "planned_change" {
+                let change = &event["change"];
+                let address = change["resource"]["addr"].as_str().context("no address")?;
+                let action = change["action"].as_str().context("no action")?;
+                actions.insert(address.to_owned(), action.to_owned());
+            }
+        }
+        actions.retain(|_, action| action != "read");
+        self.command("plan -detailed-exitcode")
+            .ok()
+            .context("the next plan is not empty")?;
+        Ok(actions)
+    }
+}
