@@ -17,6 +17,7 @@ pub(crate) mod inventory;
 pub(crate) mod metal;
 pub(crate) mod monitoring;
 pub(crate) mod network;
+pub(crate) mod nic;
 pub(crate) mod node;
 pub(crate) mod orphan;
 pub(crate) mod quota;

@@ -15,6 +15,25 @@ pub(crate) enum Network {
         /// IPv4 subnet, /16 to /29
         #[arg(long, value_name = "CIDR")]
         subnet: String,
+        /// MTU that DHCP announces, 1280 to 9000 (default: 1500, or less if the link between the nodes needs it)
+        #[arg(long)]
+        mtu: Option<u16>,
+        /// A further range that NICs take allowed addresses from, such as a pod range (repeatable)
+        #[arg(long, value_name = "CIDR")]
+        secondary_range: Vec<String>,
+    },
+    /// Change a private network, also for its running VMs
+    Update {
+        name: Name,
+        /// MTU that DHCP announces, 1280 to 9000; 0 restores the default
+        #[arg(long)]
+        mtu: Option<u16>,
+        /// Replace the secondary ranges (repeatable)
+        #[arg(long, value_name = "CIDR")]
+        secondary_range: Vec<String>,
+        /// Remove all secondary ranges
+        #[arg(long, conflicts_with = "secondary_range")]
+        clear_secondary_ranges: bool,
     },
     /// Delete an unused network
     Delete { name: Name },

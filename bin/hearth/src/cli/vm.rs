@@ -109,6 +109,9 @@ pub(crate) enum Vm {
         #[command(flatten)]
         wait: Wait,
     },
+    /// Manage network interfaces (NICs)
+    #[command(subcommand)]
+    Nic(super::nic::Nic),
     /// Insert or eject a CD
     #[command(subcommand)]
     Cdrom(super::vm_hardware::Cdrom),
@@ -221,6 +224,8 @@ pub(crate) struct VmCreate {
     /// Security group (repeatable; default: the project's default group)
     #[arg(long)]
     pub(crate) security_group: Vec<String>,
+    #[command(flatten)]
+    pub(crate) nics: super::nic::CreateNics,
     /// Require a node label (repeatable)
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     pub(crate) node_label: Vec<(String, String)>,

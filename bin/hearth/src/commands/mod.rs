@@ -26,6 +26,7 @@ mod metal;
 mod metrics;
 mod network;
 mod network_trace;
+mod nic;
 mod node;
 pub(crate) mod op;
 mod orphan;

@@ -1,7 +1,8 @@
 //! Networks of a project's own.
 
 use anyhow::Result;
-use plasmavmc_client::types::{Network, NetworkCreate};
+use plasmavmc_client::networks::{NetworkConfig, NetworkDetails, NetworkUpdate};
+use plasmavmc_client::types::Network;
 
 use super::Env;
 use crate::cli::Network as Command;
@@ -20,10 +21,29 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let project = env.context.project(env.global.project.as_ref())?;
     match command {
         Command::List => env.out.list(&client.list_networks(&project).await?.items),
-        Command::Show { name } => show(env, &client.get_network(&project, &name).await?),
-        Command::Create { name, subnet } => {
-            let network = NetworkCreate { name, subnet };
-            show(env, &client.create_network(&project, &network).await?)
+        Command::Show { name } => show(env, &client.get_network_details(&project, &name).await?),
+        Command::Create {
+            name,
+            subnet,
+            mtu,
+            secondary_range,
+        } => {
+            let mut network = NetworkConfig::default();
+            (network.name, network.subnet) = (name, subnet);
+            (network.mtu, network.secondary_ranges) = (mtu, secondary_range);
+            show(env, &client.create_network_from(&project, &network).await?)
+        }
+        Command::Update {
+            name,
+            mtu,
+            secondary_range,
+            clear_secondary_ranges,
+        } => {
+            let mut update = NetworkUpdate::default();
+            update.mtu = mtu;
+            update.secondary_ranges =
+                Some(secondary_range).filter(|ranges| clear_secondary_ranges || !ranges.is_empty());
+            show(env, &client.update_network(&project, &name, &update).await?)
         }
         Command::Trace {
             from,
@@ -47,11 +67,13 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     }
 }
 
-fn show(env: &Env, network: &Network) -> Result<()> {
+fn show(env: &Env, network: &NetworkDetails) -> Result<()> {
     let people = [
         ("name", network.name.to_string()),
         ("subnet", network.subnet.clone()),
         ("gateway", network.gateway.clone()),
+        ("mtu", network.mtu.map(|mtu| mtu.to_string()).unwrap_or_default()),
+        ("secondary ranges", network.secondary_ranges.join(", ")),
         ("vms", network.vms.join(", ")),
         ("created", network.created_at.clone()),
     ];

@@ -138,6 +138,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             settle(env, &client, vm, &wait).await
         }
         Command::Delete { name, wait } => delete(&client, &project, &existing(&name)?, &wait).await,
+        Command::Nic(command) => super::nic::run(env, &client, &project, command).await,
         Command::Cdrom(command) => super::cdrom::run(env, &client, &project, command).await,
         Command::Vnc { name, port } => tunnels::vnc(&client, &project, &existing(&name)?, port).await,
         Command::Backup {
@@ -263,6 +264,7 @@ async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: CreateAr
     request.groups = args.group;
     request.security_groups = args.security_group;
     request.network = args.network;
+    request.nics = args.nics.into_requests();
     request.architecture = args.architecture;
     request.features = args.feature;
     request.one_numa_cell = args.one_numa_cell;
@@ -521,6 +523,7 @@ fn show_with_guest(env: &Env, vm: &VmDetails, guest: Option<GuestInfo>) -> Resul
         ("created", vm.created_at.clone()),
         ("started", vm.started_at.clone().unwrap_or_default()),
     ];
+    people.extend(super::nic::rows(&vm.nics));
     people.extend(vm_settings::rows(&vm.settings));
     people.extend(crate::host_features::vm_rows(&vm.platform));
     people.extend(super::vm_update::rows(vm));

@@ -28,6 +28,8 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         "list_vm_snapshots" | "get_vm_snapshot" | "delete_vm_snapshot" | "roll_back_vm" => ("", None),
         "create_group" => ("", Some(r#"{"name": "X", "rule": "apart"}"#)),
         "create_network" => ("", Some(r#"{"name": "X", "subnet": "10.0.0.0/24"}"#)),
+        "add_nic" | "update_nic" | "update_network" => ("", Some("{}")),
+        "list_nics" | "get_nic" | "remove_nic" => ("", None),
         "create_security_group" => ("", Some(r#"{"name": "X"}"#)),
         "change_security_rules" => ("", Some("{}")),
         "set_vm_security_groups" => ("", Some(r#"{"groups": []}"#)),
@@ -218,6 +220,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
                     .replace("{schedule}", "ghost")
                     .replace("{volume}", "ghost")
                     .replace("{network}", "ghost")
+                    .replace("{index}", "1")
                     .replace("{pid}", "1")
                     .replace("{node}", "ghost")
                     .replace("{orphan}", "ghost")

@@ -1,0 +1,217 @@
+//! Arguments of `hearth vm nic`, and the NIC options of `hearth vm create`.
+
+use std::net::Ipv4Addr;
+
+use clap::{Args, Subcommand};
+use plasmavmc_client::nics::{AllowedAddress, NicCreate};
+
+use super::Wait;
+
+const RATE_UNITS: [(&str, u64); 4] = [
+    ("Gbit", 1_000_000_000),
+    ("Mbit", 1_000_000),
+    ("kbit", 1000),
+    ("bit", 1),
+];
+
+#[derive(Subcommand)]
+pub(crate) enum Nic {
+    /// List a VM's NICs
+    List { vm: String },
+    /// Show a NIC
+    Show { vm: String, index: u8 },
+    /// Add a NIC; a running guest gets it by hot-plug
+    Add {
+        vm: String,
+        /// Network (default: the network that all projects share)
+        #[arg(long)]
+        network: Option<String>,
+        /// Number of the NIC, 1 to 7 (default: the lowest free one)
+        #[arg(long, value_name = "N")]
+        index: Option<u8>,
+        /// IPv4 address (default: a free one)
+        #[arg(long, value_name = "IP")]
+        address: Option<Ipv4Addr>,
+        /// MAC address (default: a generated one)
+        #[arg(long)]
+        mac: Option<String>,
+        #[command(flatten)]
+        options: NicOptions,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Change a NIC; a list that is given replaces the present one
+    Update {
+        vm: String,
+        index: u8,
+        #[command(flatten)]
+        options: NicOptions,
+        /// Remove all allowed addresses
+        #[arg(long, conflicts_with = "allow_address")]
+        clear_allowed_addresses: bool,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Remove a secondary NIC; a running guest loses it by hot-unplug
+    Remove {
+        vm: String,
+        index: u8,
+        #[command(flatten)]
+        wait: Wait,
+    },
+}
+
+#[derive(Args)]
+pub(crate) struct NicOptions {
+    /// Security group (repeatable)
+    #[arg(long)]
+    pub(crate) security_group: Vec<String>,
+    /// Also allow this virtual IP or routed range, optionally with a virtual MAC address (repeatable)
+    #[arg(long, value_name = "IP|CIDR[@MAC]", value_parser = allowed_address)]
+    pub(crate) allow_address: Vec<AllowedAddress>,
+    /// MTU that DHCP announces, 1280 to 9000; 0 for that of the network
+    #[arg(long)]
+    pub(crate) mtu: Option<u16>,
+    /// Limit the traffic to the guest, such as 100Mbit; `none` for no limit
+    #[arg(long, value_name = "RATE", value_parser = rate)]
+    pub(crate) ingress_limit: Option<u64>,
+    /// Limit the traffic from the guest
+    #[arg(long, value_name = "RATE", value_parser = rate)]
+    pub(crate) egress_limit: Option<u64>,
+}
+
+#[derive(Args)]
+pub(crate) struct CreateNics {
+    /// IPv4 address of the primary NIC (default: a free one)
+    #[arg(long, value_name = "IP")]
+    address: Option<Ipv4Addr>,
+    /// MAC address of the primary NIC (default: a generated one)
+    #[arg(long)]
+    mac: Option<String>,
+    /// A further NIC, with the options of `hearth vm nic add`: network=back,address=10.0.0.5 (repeatable; index=0 configures
+    /// the primary NIC)
+    #[arg(long, value_name = "KEY=VALUE,...", value_parser = nic)]
+    nic: Vec<NicCreate>,
+}
+
+impl CreateNics {
+    /// The request's `nics`. The server refuses a primary NIC that is given twice.
+    pub(crate) fn into_requests(mut self) -> Vec<NicCreate> {
+        if self.address.is_none() && self.mac.is_none() {
+            return self.nic;
+        }
+        let is_open = |nic: &NicCreate| nic.index == Some(0) && nic.address.is_none() && nic.mac.is_none();
+        let given = self.nic.iter().position(is_open);
+        let mut primary = given.map(|at| self.nic.remove(at)).unwrap_or_default();
+        (primary.index, primary.address, primary.mac) = (Some(0), self.address, self.mac);
+        self.nic.insert(0, primary);
+        self.nic
+    }
+}
+
+fn allowed_address(text: &str) -> Result<AllowedAddress, String> {
+    match text.split_once('@') {
+        None => Ok(AllowedAddress::new(text.to_owned(), None)),
+        Some((_, "")) => Err("the MAC address after `@` is missing".to_owned()),
+        Some((address, mac)) => Ok(AllowedAddress::new(address.to_owned(), Some(mac.to_owned()))),
+    }
+}
+
+/// Bits per second; 0 for no limit. The unit is required, because other tools count in bytes.
+fn rate(text: &str) -> Result<u64, String> {
+    if matches!(text, "none" | "0") {
+        return Ok(0);
+    }
+    let lower = text.to_ascii_lowercase();
+    let lower = lower.strip_suffix("/s").unwrap_or(&lower);
+    let bits = RATE_UNITS.iter().find_map(|(unit, factor)| {
+        let number: u64 = lower.strip_suffix(&unit.to_ascii_lowercase())?.parse().ok()?;
+        number.checked_mul(*factor)
+    });
+    bits.ok_or_else(|| "write a whole number with kbit, Mbit or Gbit, such as 100Mbit, or `none`".to_owned())
+}
+
+/// The inverse of [`rate`].
+pub(crate) fn rate_text(bits_per_second: u64) -> String {
+    let mut units = RATE_UNITS.into_iter();
+    let (unit, factor) = units
+        .find(|(_, factor)| bits_per_second.is_multiple_of(*factor))
+        .unwrap_or(("bit", 1));
+    format!("{}{unit}", bits_per_second / factor)
+}
+
+fn nic(text: &str) -> Result<NicCreate, String> {
+    fn once<T>(field: &mut Option<T>, value: Result<T, impl ToString>) -> Result<(), String> {
+        match field.replace(value.map_err(|error| error.to_string())?) {
+            None => Ok(()),
+            Some(_) => Err("it is given twice".to_owned()),
+        }
+    }
+    let mut nic = NicCreate::default();
+    // An empty text is a NIC in the shared network.
+    for item in text.split_terminator(',') {
+        let (key, value) = item.split_once('=').unwrap_or(("network", item));
+        let set = match key {
+            "network" => once(&mut nic.network, value.parse::<String>()),
+            "index" => once(&mut nic.index, value.parse::<u8>()),
+            "address" => once(&mut nic.address, value.parse::<Ipv4Addr>()),
+            "mac" => once(&mut nic.mac, value.parse::<String>()),
+            "mtu" => once(&mut nic.mtu, value.parse::<u16>()),
+            "ingress-limit" => once(&mut nic.ingress_bits_per_second, rate(value)),
+            "egress-limit" => once(&mut nic.egress_bits_per_second, rate(value)),
+            "security-group" => {
+                nic.security_groups.push(value.to_owned());
+                Ok(())
+            }
+            "allow-address" => allowed_address(value).map(|allowed| nic.allowed_addresses.push(allowed)),
+            _ => Err("unknown key; use network, index, address, mac, security-group, allow-address, mtu, ingress-limit or \
+                      egress-limit"
+                .to_owned()),
+        };
+        set.map_err(|why| format!("`{key}`: {why}"))?;
+    }
+    Ok(nic)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rates_need_a_unit_in_bits() {
+        assert_eq!(
+            [rate("100Mbit"), rate("1gbit/s"), rate("none")],
+            [Ok(100_000_000), Ok(1_000_000_000), Ok(0)]
+        );
+        for bad in ["", "100", "100MB", "1.5Gbit", "-1Mbit", "99999999999999Gbit"] {
+            assert!(rate(bad).is_err(), "{bad}");
+        }
+        assert_eq!(
+            [rate_text(1_500_000_000), rate_text(64_001)],
+            ["1500Mbit", "64001bit"]
+        );
+    }
+
+    #[test]
+    fn a_nic_is_a_list_of_known_keys() {
+        let parsed = nic(
+            "back,security-group=a,security-group=b,allow-address=10.0.0.9@00:00:5e:00:01:01,egress-limit=1Mbit",
+        );
+        assert_eq!(
+            serde_json::json!(parsed.unwrap()),
+            serde_json::json!({
+                "network": "back", "security_groups": ["a", "b"], "egress_bits_per_second": 1_000_000,
+                "allowed_addresses": [{"address": "10.0.0.9", "mac": "00:00:5e:00:01:01"}],
+            })
+        );
+        for bad in [
+            "ip=10.0.0.5",
+            "network=a,network=b",
+            "mtu=big",
+            "address=10.0.0",
+            "a,,b",
+        ] {
+            assert!(nic(bad).is_err(), "{bad}");
+        }
+    }
+}

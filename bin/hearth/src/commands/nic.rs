@@ -1,0 +1,128 @@
+//! `hearth vm nic`.
+
+use anyhow::Result;
+use hearth_types::Name;
+use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::nics::{Nic, NicCreate, NicUpdate};
+
+use super::Env;
+use super::vm::{existing, settle};
+use crate::cli::nic::{Nic as Command, rate_text};
+use crate::output::Row;
+
+fn network(nic: &Nic) -> String {
+    nic.network.clone().unwrap_or_else(|| "(shared)".to_owned())
+}
+
+fn addresses(nic: &Nic) -> String {
+    let ipv4 = nic.address.map(|address| address.to_string());
+    let all: Vec<String> = ipv4
+        .into_iter()
+        .chain(nic.ipv6_address.map(|address| address.to_string()))
+        .collect();
+    if all.is_empty() {
+        "-".to_owned()
+    } else {
+        all.join(",")
+    }
+}
+
+impl Row for Nic {
+    const HEADER: &'static [&'static str] = &["index", "network", "mac", "address", "security groups"];
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.index.to_string(),
+            network(self),
+            self.mac.clone(),
+            addresses(self),
+            self.security_groups.join(","),
+        ]
+    }
+}
+
+/// The rows of `hearth vm show`.
+pub(super) fn rows(nics: &[Nic]) -> impl Iterator<Item = (&'static str, String)> {
+    nics.iter().map(|nic| {
+        (
+            "nic",
+            format!("{}: {} {} {}", nic.index, network(nic), nic.mac, addresses(nic)),
+        )
+    })
+}
+
+fn show(env: &Env, nic: &Nic) -> Result<()> {
+    let allowed = nic.allowed_addresses.iter().map(|allowed| match &allowed.mac {
+        Some(mac) => format!("{}@{mac}", allowed.address),
+        None => allowed.address.clone(),
+    });
+    let limit = |rate: Option<u64>| rate.map(rate_text).unwrap_or_default();
+    let people = [
+        ("index", nic.index.to_string()),
+        ("network", network(nic)),
+        ("mac", nic.mac.clone()),
+        ("address", addresses(nic)),
+        ("security groups", nic.security_groups.join(", ")),
+        ("allowed addresses", allowed.collect::<Vec<_>>().join(", ")),
+        ("mtu", nic.mtu.map(|mtu| mtu.to_string()).unwrap_or_default()),
+        ("ingress limit", limit(nic.ingress_bits_per_second)),
+        ("egress limit", limit(nic.egress_bits_per_second)),
+    ];
+    env.out.one(nic, &people)
+}
+
+pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, command: Command) -> Result<()> {
+    let (vm, wait) = match command {
+        Command::List { vm } => {
+            return env
+                .out
+                .list(&client.list_nics(project, &existing(&vm)?).await?.items);
+        }
+        Command::Show { vm, index } => {
+            return show(env, &client.get_nic(project, &existing(&vm)?, index).await?);
+        }
+        Command::Add {
+            vm,
+            network,
+            index,
+            address,
+            mac,
+            options,
+            wait,
+        } => {
+            let mut nic = NicCreate::default();
+            (nic.index, nic.network, nic.address, nic.mac) = (index, network, address, mac);
+            nic.security_groups = options.security_group;
+            nic.allowed_addresses = options.allow_address;
+            nic.mtu = options.mtu.filter(|mtu| *mtu > 0);
+            nic.ingress_bits_per_second = options.ingress_limit;
+            nic.egress_bits_per_second = options.egress_limit;
+            (client.add_nic(project, &existing(&vm)?, &nic).await?, wait)
+        }
+        Command::Update {
+            vm,
+            index,
+            options,
+            clear_allowed_addresses,
+            wait,
+        } => {
+            let mut update = NicUpdate::default();
+            update.security_groups = Some(options.security_group).filter(|groups| !groups.is_empty());
+            update.allowed_addresses =
+                Some(options.allow_address).filter(|allowed| clear_allowed_addresses || !allowed.is_empty());
+            update.mtu = options.mtu;
+            update.ingress_bits_per_second = options.ingress_limit;
+            update.egress_bits_per_second = options.egress_limit;
+            (
+                client
+                    .update_nic(project, &existing(&vm)?, index, &update)
+                    .await?,
+                wait,
+            )
+        }
+        Command::Remove { vm, index, wait } => {
+            (client.remove_nic(project, &existing(&vm)?, index).await?, wait)
+        }
+    };
+    settle(env, client, vm, &wait).await
+}
