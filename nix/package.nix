@@ -17,6 +17,7 @@ rustPlatform.buildRustPackage {
       ../Cargo.lock
       ../Cargo.toml
       ../bin
+      ../console/dist
       ../crates
       ../docs/dependencies.md
       ../images

@@ -78,6 +78,18 @@ install_npm_tools() {
   export NODE_PATH=$prefix/node_modules
 }
 
+# The web console's packages, where its build and its browser test look for them.
+install_console_packages() {
+  local stamp=console/node_modules/.installed-lock.json
+  if ! command -v npm >/dev/null || cmp -s console/package-lock.json "$stamp"; then return 0; fi
+  echo "installing the console's packages into console/node_modules" >&2
+  if (cd console && npm ci --no-audit --no-fund --loglevel error >&2); then
+    cp console/package-lock.json "$stamp"
+  else
+    echo "warning: the console's packages could not be installed; they need Node.js 20.19 or later" >&2
+  fi
+}
+
 # install_tools [full] : installs what is missing and puts it on PATH. A check whose tool is missing is skipped by name, or fails.
 install_tools() {
   local tool name version prefix tools=("${VERSIONS[@]}")
@@ -97,5 +109,6 @@ install_tools() {
   done
   install_openapi_tools
   install_npm_tools
+  install_console_packages
   [ "${1:-}" != full ] || install_scim_tester
 }

@@ -7,6 +7,7 @@ pub(crate) mod baseline;
 pub(crate) mod ceph;
 pub(crate) mod chainfire;
 pub(crate) mod cloud_image;
+mod console;
 pub(crate) mod disasters;
 mod etcd_tools;
 pub(crate) mod first_start;

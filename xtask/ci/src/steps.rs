@@ -106,6 +106,7 @@ pub(crate) fn all(options: &Options, target: &Path) -> Vec<Step> {
         let deny = "cargo deny --locked --log-level error check bans licenses sources";
         steps.push(step("deny", Lane::Background, deny));
         steps.push(step("lint", Lane::Background, "scripts/lint"));
+        steps.push(step("console", Lane::Background, "scripts/check-console"));
         steps.extend(SIMULATIONS.map(|(name, system, standard, many)| {
             let seeds = if full { many } else { standard };
             Step {
@@ -169,7 +170,7 @@ mod tests {
     /// A step that is taken out of a level shows up here.
     #[test]
     fn each_level_has_its_steps() {
-        let checks = "test clippy deny lint sim sim-chainfire sim-flaredb sim-stores sim-fence";
+        let checks = "test clippy deny lint console sim sim-chainfire sim-flaredb sim-stores sim-fence";
         assert_eq!(names(&steps(Level::Quick)), "fmt build tidy test clippy");
         assert_eq!(names(&steps(Level::Standard)), format!("fmt build tidy {checks}"));
         assert_eq!(

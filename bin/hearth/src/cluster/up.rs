@@ -280,6 +280,7 @@ fn summary(layout: &Layout, vm: Option<&Vm>) -> Result<()> {
         )
     });
     let services = [
+        ("api", "web console", api.clone()),
         ("api", "API", api),
         ("aegis", "identity", layout.url(roles::AEGIS)),
         ("plasmavmc", "virtual machines", layout.url(roles::PLASMAVMC)),
@@ -308,7 +309,7 @@ fn summary(layout: &Layout, vm: Option<&Vm>) -> Result<()> {
         let address = vm.address.map_or_else(|| "-".to_owned(), |a| a.to_string());
         rows.push(("first VM", format!("{} at {address}, {}", vm.name, vm.dns_name)));
         rows.push((
-            "console",
+            "serial console",
             format!("hearth vm console {} (exit with Ctrl-])", vm.name),
         ));
         rows.push(("DNS lookup", format!("dig @127.0.0.1 -p {dns} {}", vm.dns_name)));

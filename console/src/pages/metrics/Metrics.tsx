@@ -1,0 +1,113 @@
+import { keepPreviousData, useQuery } from '@tanstack/react-query';
+import { ChartLine } from 'lucide-react';
+import { useMemo, useState } from 'react';
+import type { Vmc } from '../../api/client';
+import { Card, EmptyState, Loaded, RadioGroup } from '../../kit';
+import { formatBytes } from '../../lib/format';
+import { Graph, type GraphProps } from './Graph';
+import './metrics.css';
+
+type Point = Vmc['MetricPoint'];
+
+interface Chart extends Omit<GraphProps, 'data'> {
+  title: string;
+  values: (point: Point) => (number | null | undefined)[];
+}
+
+const rate = (bytes: number) => `${formatBytes(bytes)}/s`;
+
+const CHARTS: Chart[] = [
+  {
+    title: 'CPU',
+    labels: ['Used'],
+    format: (percent) => `${Number(percent.toFixed(1))}%`,
+    values: ({ cpus, cpus_used }) => [cpus && cpus_used != null ? (100 * cpus_used) / cpus : null],
+  },
+  {
+    title: 'Memory',
+    labels: ['Used on the host'],
+    format: formatBytes,
+    binary: true,
+    values: (point) => [point.memory_used_bytes],
+  },
+  {
+    title: 'Disk',
+    labels: ['Read', 'Written'],
+    format: rate,
+    binary: true,
+    values: (point) => [point.disk_read_bytes_per_s, point.disk_written_bytes_per_s],
+  },
+  {
+    title: 'Network',
+    labels: ['Received', 'Sent'],
+    format: rate,
+    binary: true,
+    values: (point) => [point.network_receive_bytes_per_s, point.network_transmit_bytes_per_s],
+  },
+];
+
+const RANGES = [
+  { value: '3600', label: '1 hour' },
+  { value: '86400', label: '1 day' },
+  { value: '604800', label: '1 week' },
+];
+
+/** The graphs of a VM or a node. */
+export function Metrics({
+  queryKey,
+  load,
+}: {
+  queryKey: unknown[];
+  load: (since_s: number) => Promise<Vmc['MetricHistory']>;
+}) {
+  const [range, setRange] = useState('3600');
+  const query = useQuery({
+    queryKey: [...queryKey, 'metrics', range],
+    queryFn: () => load(Number(range)),
+    placeholderData: keepPreviousData,
+  });
+  return (
+    <>
+      <RadioGroup label="Time range" options={RANGES} value={range} onChange={setRange} />
+      <Loaded query={query}>
+        {(history) =>
+          history.points.length < 2 ? (
+            <Card>
+              <EmptyState
+                icon={ChartLine}
+                title="Not enough samples yet"
+                description={`This range has one point every ${history.step_s} seconds.`}
+              />
+            </Card>
+          ) : (
+            <div className="graphs">
+              {CHARTS.map((chart) => (
+                <ChartCard key={chart.title} chart={chart} history={history} />
+              ))}
+            </div>
+          )
+        }
+      </Loaded>
+    </>
+  );
+}
+
+function ChartCard({ chart, history: { points, step_s } }: { chart: Chart; history: Vmc['MetricHistory'] }) {
+  const data = useMemo((): GraphProps['data'] => {
+    // An empty point after each gap breaks the line there.
+    const all = points.flatMap((point, index): Point[] =>
+      (points[index + 1]?.time_s ?? 0) > point.time_s + 2 * step_s
+        ? [point, { time_s: point.time_s + step_s }]
+        : [point],
+    );
+    return [
+      all.map((point) => point.time_s),
+      ...chart.labels.map((_, index) => all.map((point) => chart.values(point)[index] ?? null)),
+    ];
+  }, [chart, points, step_s]);
+  return (
+    <Card title={chart.title}>
+      <Graph data={data} labels={chart.labels} format={chart.format} binary={chart.binary} />
+    </Card>
+  );
+}

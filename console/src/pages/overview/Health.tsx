@@ -1,0 +1,107 @@
+import { useQuery } from '@tanstack/react-query';
+import { useEffect, useState } from 'react';
+import { monitor, unwrap } from '../../api/client';
+import { Badge, ErrorNotice, Link, Message, Notice } from '../../kit';
+import { plural, sentence } from '../../lib/format';
+import { vmPage, type Vm } from '../vms/vm';
+import { isDenied, pollUnlessDenied } from './polling';
+
+/** The monitor waits up to 20 seconds for a machine that is silent, so a late report is itself a sign of trouble. */
+const LATE_MS = 3000;
+const MAX_SHOWN = 4;
+
+export function useHealth() {
+  const { data, error, isFetching } = useQuery({
+    queryKey: ['overview', 'health'],
+    queryFn: () => unwrap(monitor.GET('/v1/monitoring/health')),
+    ...pollUnlessDenied,
+  });
+  const [isLate, setLate] = useState(false);
+  useEffect(() => {
+    const timer = setTimeout(() => setLate(isFetching), isFetching ? LATE_MS : 0);
+    return () => clearTimeout(timer);
+  }, [isFetching]);
+  return { report: error ? undefined : data, error: isDenied(error) ? null : error, isLate };
+}
+
+type Health = ReturnType<typeof useHealth>;
+
+export function HealthBadge({ health: { report, error, isLate } }: { health: Health }) {
+  if (error)
+    return (
+      <Badge tone="danger" dot>
+        Health unknown
+      </Badge>
+    );
+  if (report && !report.healthy)
+    return (
+      <Badge tone="danger" dot>
+        Unhealthy
+      </Badge>
+    );
+  if (isLate)
+    return (
+      <Badge tone="warning" busy>
+        Waiting for nodes to respond
+      </Badge>
+    );
+  if (!report) return null;
+  const warnings = report.findings.length;
+  return (
+    <Badge tone={warnings ? 'warning' : 'success'} dot>
+      {warnings ? `Healthy, ${plural(warnings, 'warning')}` : 'Healthy'}
+    </Badge>
+  );
+}
+
+/** Failed VMs and critical findings; warnings are folded away. */
+export function Alerts({ health: { report, error }, vms }: { health: Health; vms: Vm[] }) {
+  const failed = vms.filter(({ state }) => state === 'failed' || state === 'unknown');
+  const findings = (severity: string) =>
+    (report?.findings ?? [])
+      .filter((finding) => finding.severity === severity)
+      .map(({ node, cause, fix }, index) => (
+        <Notice
+          key={index}
+          tone={severity === 'critical' ? 'danger' : 'warning'}
+          title={
+            <>
+              {node && `${node}: `}
+              <Message text={node ? cause : sentence(cause)} />
+            </>
+          }
+        >
+          <Message text={sentence(fix)} />
+        </Notice>
+      ));
+  const urgent = [
+    ...findings('critical'),
+    ...failed.slice(0, 100).map((vm) => (
+      <Notice
+        key={vm.id}
+        tone="danger"
+        title={
+          <>
+            VM <Link to={vmPage(vm)}>{vm.name}</Link> {vm.state === 'failed' ? 'has failed' : 'is in an unknown state'}
+          </>
+        }
+      >
+        {vm.state_reason && <Message text={sentence(vm.state_reason)} />}
+      </Notice>
+    )),
+  ];
+  const all = [...urgent, ...findings('warning')];
+  const shown = Math.min(urgent.length, MAX_SHOWN);
+  return (
+    <section className="alerts" aria-label="Alerts" aria-live="polite">
+      <ErrorNotice error={error} title="Cannot check the cluster's health" />
+      {all.slice(0, shown)}
+      {all.length > shown && (
+        <details className="advanced">
+          <summary>{plural(all.length - shown, shown ? 'more alert' : 'warning')}</summary>
+          <div className="alerts">{all.slice(shown)}</div>
+        </details>
+      )}
+    </section>
+  );
+}

@@ -1,0 +1,161 @@
+import { useQuery } from '@tanstack/react-query';
+import { Server } from 'lucide-react';
+import { listAll, vmc, type Monitor, type Vmc } from '../../api/client';
+import { Badge, Card, EmptyState, ErrorText, Link, Meter, Section, type Tone } from '../../kit';
+import { formatBytes, plural } from '../../lib/format';
+import { vmPage, type Vm } from '../vms/vm';
+import { stateName, stateTone } from '../vms/VmState';
+import { POLL_MS } from './polling';
+
+type MapVm = Pick<Vm, 'id' | 'name' | 'project' | 'state' | 'moving_to' | 'paused'>;
+
+const MAX_TILES = 24;
+const TONE_ORDER: Tone[] = ['danger', 'warning', 'info', 'success', 'neutral'];
+
+interface NodeMapProps {
+  nodes: Vmc['Node'][];
+  report?: Monitor['HealthReport'];
+  /** The current project's VMs, which are newer than what was polled. */
+  liveVms: Vm[];
+}
+
+export function NodeMap({ nodes, report, liveVms }: NodeMapProps) {
+  const live = new Map(liveVms.map((vm) => [vm.id, vm]));
+  // Larger clusters are polled less often, so that an open overview costs them about the same.
+  const load = nodes.length / 8 + nodes.reduce((total, node) => total + node.vms, 0) / 500;
+  const interval = 2 * POLL_MS * Math.ceil(load || 1);
+  const withoutVms = report?.nodes.filter(({ name }) => !nodes.some((node) => node.name === name)) ?? [];
+  return (
+    <Section title="Nodes" actions={<Legend />}>
+      <div className="node-map">
+        {nodes.map((node) => (
+          <NodeCard key={node.name} {...{ node, report, live, interval }} />
+        ))}
+        {withoutVms.map(({ name, state, roles }) => (
+          <div key={name} className="card node" role="group" aria-label={name}>
+            <div className="node-header">
+              <h3>{name}</h3>
+              <Badge tone={state === 'up' ? 'success' : 'danger'} dot>
+                {state}
+              </Badge>
+            </div>
+            <small>{roles.join(', ')}</small>
+          </div>
+        ))}
+      </div>
+    </Section>
+  );
+}
+
+/** The monitor notices a failure sooner than the node's lease expires. */
+function nodeStatus(node: Vmc['Node'], report?: Monitor['HealthReport']): [string, Tone] {
+  const machine = report?.nodes.find(({ name }) => name === node.name);
+  if (node.state === 'down' || machine?.state === 'down') return ['down', 'danger'];
+  const agent = report?.nodes.flatMap(({ processes }) => processes).find(({ name }) => name === `agent-${node.name}`);
+  if (agent && !agent.ready) return ['agent down', 'danger'];
+  if (report?.findings.some((finding) => finding.node === node.name && finding.severity === 'critical'))
+    return ['degraded', 'danger'];
+  if (node.draining) return ['draining', 'warning'];
+  return node.schedulable ? ['ready', 'success'] : ['cordoned', 'warning'];
+}
+
+function NodeCard({
+  node,
+  report,
+  live,
+  interval,
+}: {
+  node: Vmc['Node'];
+  report?: Monitor['HealthReport'];
+  live: Map<string, Vm>;
+  interval: number;
+}) {
+  const { data, error } = useQuery({
+    queryKey: ['overview', 'node-vms', node.name],
+    queryFn: () =>
+      listAll((query) => vmc.GET('/v1/nodes/{node}/vms', { params: { path: { node: node.name }, query } })),
+    refetchInterval: interval,
+  });
+  const [status, tone] = nodeStatus(node, report);
+  return (
+    <div className="card node" data-tone={tone} role="group" aria-label={node.name}>
+      <div className="node-header">
+        <Server size={16} aria-hidden />
+        <h3>
+          <Link to={`/nodes/${node.name}`}>{node.name}</Link>
+        </h3>
+        <Badge tone={tone} dot>
+          {status}
+        </Badge>
+      </div>
+      <Meter
+        label="vCPUs"
+        value={node.vcpus_claimed}
+        max={node.vcpus}
+        text={`${node.vcpus_claimed} of ${node.vcpus}`}
+      />
+      <Meter
+        label="Memory"
+        value={node.memory_bytes_claimed}
+        max={node.memory_bytes}
+        text={`${formatBytes(node.memory_bytes_claimed)} of ${formatBytes(node.memory_bytes)}`}
+      />
+      {error ? <ErrorText error={error} /> : data && <Tiles vms={data.map((vm) => live.get(vm.id) ?? vm)} />}
+    </div>
+  );
+}
+
+/** A project's VMs by node. */
+export function ProjectMap({ vms }: { vms: Vm[] }) {
+  const nodes = [...new Set(vms.map((vm) => vm.node))].sort();
+  if (nodes.length === 0)
+    return (
+      <Card>
+        <EmptyState icon={Server} title="No VMs yet" />
+      </Card>
+    );
+  return (
+    <div className="node-map">
+      {nodes.map((node) => (
+        <div key={node ?? ''} className="card node">
+          <h3>{node ?? 'Not placed'}</h3>
+          <Tiles vms={vms.filter((vm) => vm.node === node)} />
+        </div>
+      ))}
+    </div>
+  );
+}
+
+/** VMs in trouble come first, so that they are never among those left out. */
+function Tiles({ vms }: { vms: MapVm[] }) {
+  const sorted = vms.toSorted((a, b) => TONE_ORDER.indexOf(stateTone(a)) - TONE_ORDER.indexOf(stateTone(b)));
+  return (
+    <div className="tiles">
+      {sorted.slice(0, MAX_TILES).map((vm) => (
+        <Link
+          key={vm.id}
+          to={vmPage(vm)}
+          className={`tile ${stateTone(vm)}`}
+          title={`${vm.project}/${vm.name}: ${stateName(vm)}`}
+          aria-label={`${vm.name}, ${stateName(vm)}`}
+        >
+          <span className="dot" />
+          <span>{vm.name}</span>
+        </Link>
+      ))}
+      {vms.length > MAX_TILES && <small>and {plural(vms.length - MAX_TILES, 'more VM')}</small>}
+      {vms.length === 0 && <small>No VMs</small>}
+    </div>
+  );
+}
+
+function Legend() {
+  return Object.entries({ success: 'running', info: 'changing', neutral: 'stopped', danger: 'failed' }).map(
+    ([tone, label]) => (
+      <small key={tone} className={`legend ${tone}`} aria-hidden>
+        <span className="dot" />
+        {label}
+      </small>
+    ),
+  );
+}

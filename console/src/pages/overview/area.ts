@@ -1,0 +1,12 @@
+import { LayoutDashboard } from 'lucide-react';
+import type { Area } from '../../app/area';
+
+export default {
+  pages: [
+    {
+      path: '/',
+      load: async () => (await import('./Overview')).Overview,
+      nav: { section: 'Home', label: 'Overview', icon: LayoutDashboard, order: 0 },
+    },
+  ],
+} satisfies Area;

@@ -1,0 +1,13 @@
+import { isKind } from '../../api/errors';
+
+/** Short enough for a failure to show within 5 seconds. */
+export const POLL_MS = 1500;
+
+export const isDenied = (error: unknown) => isKind(error, 'permission_denied') || isKind(error, 'not_found');
+
+/** Query options that poll quickly, but do not repeat a request that was denied. */
+export const pollUnlessDenied = {
+  retry: false,
+  refetchOnWindowFocus: false,
+  refetchInterval: ({ state }: { state: { error: unknown } }) => !isDenied(state.error) && POLL_MS,
+};

@@ -1,0 +1,94 @@
+import { useQuery } from '@tanstack/react-query';
+import { unwrap, vmc } from '../../api/client';
+import { Card, Copyable, Labels, Link, Loaded, Message, Properties, Time, useCan } from '../../kit';
+import { formatBytes, sentence } from '../../lib/format';
+import { Placement, useExplanation } from './Placement';
+import { about, type Vm } from './vm';
+
+const onOff = (value?: boolean | null) => (value ? 'On' : 'Off');
+
+export function Summary({ vm }: { vm: Vm }) {
+  const { settings, platform } = vm;
+  const seesNodes = useCan('root')('vmc.node.list');
+  const canExplain = useCan()('vmc.vm.create');
+  const firmware = [
+    (settings?.firmware ?? 'bios').toUpperCase(),
+    settings?.secure_boot && 'Secure Boot',
+    settings?.tpm && 'TPM 2.0',
+  ];
+  return (
+    <div className="vm-summary">
+      <Card title="Details">
+        <Properties
+          items={[
+            ['Address', vm.address && <Copyable text={vm.address} />],
+            ['DNS name', <Copyable text={vm.dns_name} />],
+            ['Image', vm.image],
+            ['Node', vm.node && seesNodes ? <Link to={`/nodes/${vm.node}`}>{vm.node}</Link> : vm.node],
+            !!vm.moving_to && ['Migrating to', vm.moving_to],
+            ['Labels', <Labels labels={vm.labels} />],
+            ['Created', <Time value={vm.created_at} />],
+            ['Last started', <Time value={vm.started_at} />],
+            ['ID', <Copyable text={vm.id} />],
+          ]}
+        />
+      </Card>
+      <Card title="Configuration">
+        <Properties
+          items={[
+            ['vCPUs', [vm.vcpus, platform?.cpu_model].filter(Boolean).join(' × ')],
+            ['Memory', formatBytes(vm.memory_bytes)],
+            ['Root disk', formatBytes(vm.disk_bytes)],
+            ['Firmware', firmware.filter(Boolean).join(', ')],
+            [
+              'Machine',
+              [platform?.machine_type, vm.accelerator === 'tcg' ? 'emulated' : vm.accelerator?.toUpperCase()]
+                .filter(Boolean)
+                .join(', '),
+            ],
+            ['Restart policy', vm.restart ?? 'on-failure'],
+            ['High availability', onOff(vm.ha)],
+            ['Deletion protection', onOff(settings?.deletion_protection)],
+            !!vm.groups?.length && ['Placement groups', vm.groups.join(', ')],
+          ]}
+        />
+      </Card>
+      {vm.state === 'running' && <Guest vm={vm} />}
+      {canExplain && <PlacementCard vm={vm} />}
+    </div>
+  );
+}
+
+function Guest({ vm }: { vm: Vm }) {
+  const query = useQuery({
+    queryKey: ['vm', vm.id, 'guest'],
+    queryFn: () => unwrap(vmc.GET('/v1/projects/{project}/vms/{vm}/guest', about(vm))),
+  });
+  return (
+    <Card title="Guest">
+      <Loaded query={query}>
+        {(guest) => (
+          <Properties
+            items={[
+              ['Boot', guest.boot_failure ?? guest.boot],
+              ['Guest agent', guest.agent.replace('_', ' ')],
+              ['Host name', guest.hostname],
+              ['Operating system', guest.os_name],
+              ['Kernel', guest.kernel],
+            ]}
+          />
+        )}
+      </Loaded>
+    </Card>
+  );
+}
+
+function PlacementCard({ vm }: { vm: Vm }) {
+  const query = useExplanation(vm);
+  const failover = query.data?.restart_elsewhere;
+  return (
+    <Card title="Placement" description={failover && <Message text={sentence(failover)} />}>
+      <Loaded query={query}>{(explanation) => <Placement explanation={explanation} />}</Loaded>
+    </Card>
+  );
+}

@@ -1,0 +1,15 @@
+import { Server } from 'lucide-react';
+import type { Area } from '../../app/area';
+
+export default {
+  pages: [
+    {
+      path: '/projects/$project/vms',
+      load: async () => (await import('./VmList')).VmList,
+      nav: { section: 'Compute', label: 'Virtual machines', icon: Server, order: 10 },
+    },
+    { path: '/projects/$project/new-vm', load: async () => (await import('./CreateVm')).CreateVm },
+    { path: '/projects/$project/vms/$vm', load: async () => (await import('./VmDetail')).VmDetail },
+  ],
+  commands: [{ label: 'Create VM', to: '/projects/$project/new-vm' }],
+} satisfies Area;

@@ -1,0 +1,108 @@
+import { useQuery } from '@tanstack/react-query';
+import { useState } from 'react';
+import { listAll, vmc } from '../../api/client';
+import { Checkbox, ConfirmDialog, FormDialog, NameField, SelectField, useForm, useGo } from '../../kit';
+import { flag } from '../../lib/command';
+import { formatBytes, plural } from '../../lib/format';
+import { imagesQuery, isIso, names } from './queries';
+import { about, command, track, vmPage, type Vm } from './vm';
+
+export interface VmDialogProps {
+  vm: Vm;
+  onClose: () => void;
+}
+
+export function useSnapshots(vm: Vm) {
+  return useQuery({
+    queryKey: ['vm', vm.id, 'snapshots'],
+    queryFn: () =>
+      listAll((query) =>
+        vmc.GET('/v1/projects/{project}/vms/{vm}/snapshots', { params: { ...about(vm).params, query } }),
+      ),
+  });
+}
+
+export function DeleteDialog({ vm, onClose }: VmDialogProps) {
+  const go = useGo();
+  const snapshots = useSnapshots(vm).data;
+  async function submit() {
+    await track(vm, `Delete ${vm.name}`, vmc.DELETE('/v1/projects/{project}/vms/{vm}', about(vm)));
+    go(`/projects/${vm.project}/vms`);
+  }
+  return (
+    <ConfirmDialog
+      title={`Delete ${vm.name}?`}
+      description="Its backups are kept. Volumes that were created separately are detached and kept."
+      loses={[
+        vm.boot_volume
+          ? `Its boot volume ${vm.boot_volume}, if that was created with the VM`
+          : `Its root disk (${formatBytes(vm.disk_bytes)}) and all data on it`,
+        snapshots
+          ? snapshots.length > 0 && `${plural(snapshots.length, 'snapshot')}: ${names(snapshots).join(', ')}`
+          : 'Its snapshots',
+        `The DNS name ${vm.dns_name}${vm.address ? ` and the address ${vm.address}` : ''}`,
+      ]}
+      typeToConfirm={vm.name}
+      submitLabel="Delete VM"
+      cli={command(vm, 'vm', 'delete', vm.name)}
+      onSubmit={submit}
+      onClose={onClose}
+    />
+  );
+}
+
+export function CloneDialog({ vm, snapshot, onClose }: VmDialogProps & { snapshot?: string }) {
+  const go = useGo();
+  const { values, bind } = useForm({ name: `${vm.name.slice(0, 58)}-copy`, start: true });
+  async function submit() {
+    await track(
+      vm,
+      `Clone ${vm.name}`,
+      vmc.POST('/v1/projects/{project}/vms/{vm}/clone', { ...about(vm), body: { ...values, snapshot } }),
+    );
+    go(vmPage({ ...vm, name: values.name }));
+  }
+  return (
+    <FormDialog
+      title={snapshot ? `Clone snapshot ${snapshot}` : `Clone ${vm.name}`}
+      description="The clone gets its own disks and address, and does not depend on its source."
+      submitLabel="Clone"
+      cli={command(vm, 'vm', 'clone', vm.name, values.name, flag('snapshot', snapshot), !values.start && '--no-start')}
+      onSubmit={submit}
+      onClose={onClose}
+    >
+      <NameField {...bind('name')} />
+      <Checkbox label="Start the clone" {...bind('start')} />
+    </FormDialog>
+  );
+}
+
+export function RescueDialog({ vm, onClose }: VmDialogProps) {
+  const images = useQuery(imagesQuery(vm.project)).data?.filter((image) => !isIso(image));
+  const [image, setImage] = useState('');
+  return (
+    <FormDialog
+      title={`Rescue ${vm.name}`}
+      description="The VM shuts down and boots another image, with its root disk as a second disk."
+      submitLabel="Reboot into rescue"
+      cli={command(vm, 'vm', 'rescue', vm.name, flag('image', image))}
+      onSubmit={() =>
+        track(
+          vm,
+          `Rescue ${vm.name}`,
+          vmc.POST('/v1/projects/{project}/vms/{vm}/rescue', { ...about(vm), body: { image } }),
+        )
+      }
+      onClose={onClose}
+    >
+      <SelectField
+        label="Rescue image"
+        placeholder="Choose an image"
+        required
+        options={names(images)}
+        value={image}
+        onChange={setImage}
+      />
+    </FormDialog>
+  );
+}

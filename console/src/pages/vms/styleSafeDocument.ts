@@ -1,0 +1,36 @@
+/**
+ * A `document` for xterm.js, whose `<style>` elements and `style` attributes the content security policy forbids.
+ * The same rules are applied through the CSS object model, which it allows.
+ */
+export function createStyleSafeDocument() {
+  const sheets: CSSStyleSheet[] = [];
+
+  function createElement(tag: string): HTMLElement {
+    if (tag === 'style') {
+      const sheet = new CSSStyleSheet();
+      sheets.push(sheet);
+      document.adoptedStyleSheets = [...document.adoptedStyleSheets, sheet];
+      return Object.defineProperty(document.createElement('template'), 'textContent', {
+        set: (css: string) => sheet.replaceSync(css),
+      });
+    }
+    return Object.assign(document.createElement(tag), { setAttribute });
+  }
+
+  return {
+    document: new Proxy(document, {
+      get(target, key) {
+        const value: unknown = key === 'createElement' ? createElement : Reflect.get(target, key);
+        return typeof value === 'function' ? value.bind(target) : value;
+      },
+    }),
+    dispose() {
+      document.adoptedStyleSheets = document.adoptedStyleSheets.filter((sheet) => !sheets.includes(sheet));
+    },
+  };
+}
+
+function setAttribute(this: HTMLElement, name: string, value: string) {
+  if (name === 'style') this.style.cssText = value;
+  else Element.prototype.setAttribute.call(this, name, value);
+}

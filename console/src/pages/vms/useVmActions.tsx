@@ -1,0 +1,78 @@
+import {
+  ArrowRightLeft,
+  Copy,
+  LifeBuoy,
+  Pause,
+  Pencil,
+  Play,
+  Power,
+  RotateCw,
+  Square,
+  SquareTerminal,
+  Trash2,
+  Zap,
+} from 'lucide-react';
+import type { ComponentType } from 'react';
+import { vmc } from '../../api/client';
+import { openDialog, useGo, type Action } from '../../kit';
+import { CloneDialog, DeleteDialog, RescueDialog, type VmDialogProps } from './dialogs';
+import { EditDialog } from './EditDialog';
+import { MigrateDialog } from './MigrateDialog';
+import { PowerDialog, type PowerChange } from './PowerDialog';
+import { about, track, vmPage, type Vm } from './vm';
+
+/** Returns a function that lists what can be done to a VM: the usual actions, and the rest. */
+export function useVmActions() {
+  const go = useGo();
+  return (vm: Vm) => {
+    const isOn = vm.desired_power === 'on';
+    const isRunning = vm.state === 'running';
+    const open = (Dialog: ComponentType<VmDialogProps>) => () =>
+      openDialog((close) => <Dialog vm={vm} onClose={close} />);
+    const power = (change: PowerChange) => ({
+      permission: 'vmc.vm.stop',
+      run: () => openDialog((close) => <PowerDialog vm={vm} change={change} onClose={close} />),
+    });
+    const post = (title: string, verb: 'start' | 'pause' | 'resume') => () =>
+      track(vm, `${title} ${vm.name}`, vmc.POST(`/v1/projects/{project}/vms/{vm}/${verb}`, about(vm)));
+    const main: (Action | false)[] = [
+      isRunning && {
+        label: 'Open console',
+        icon: SquareTerminal,
+        permission: 'vmc.vm.console',
+        run: () => go(`${vmPage(vm)}?tab=console`),
+      },
+      (!isOn || vm.state === 'failed') && {
+        label: 'Start',
+        icon: Play,
+        permission: 'vmc.vm.start',
+        run: post('Start', 'start'),
+      },
+      !!vm.desired_paused && { label: 'Resume', icon: Play, permission: 'vmc.vm.start', run: post('Resume', 'resume') },
+      isOn && { label: 'Stop', icon: Square, ...power('stop') },
+      { label: 'Edit', icon: Pencil, permission: 'vmc.vm.update', run: open(EditDialog) },
+    ];
+    const more: (Action | false)[] = [
+      isRunning && { label: 'Reboot', icon: RotateCw, ...power('reboot') },
+      isRunning &&
+        !vm.desired_paused && { label: 'Pause', icon: Pause, permission: 'vmc.vm.stop', run: post('Pause', 'pause') },
+      isRunning && { label: 'Reset', icon: Zap, ...power('reset') },
+      vm.state !== 'stopped' && { label: 'Power off', icon: Power, ...power('powerOff') },
+      { label: 'Migrate', icon: ArrowRightLeft, permission: 'vmc.vm.start', run: open(MigrateDialog) },
+      { label: 'Clone', icon: Copy, permission: 'vmc.vm.create', run: open(CloneDialog) },
+      vm.rescue_image
+        ? { label: 'Leave rescue mode', icon: LifeBuoy, ...power('unrescue'), permission: 'vmc.vm.create' }
+        : { label: 'Rescue', icon: LifeBuoy, permission: 'vmc.vm.create', run: open(RescueDialog) },
+      {
+        label: 'Delete',
+        icon: Trash2,
+        danger: true,
+        separated: true,
+        permission: 'vmc.vm.delete',
+        disabled: !!vm.settings?.deletion_protection && 'Deletion protection is on',
+        run: open(DeleteDialog),
+      },
+    ];
+    return { main: main.filter((action) => !!action), more };
+  };
+}

@@ -1,0 +1,26 @@
+import { trackOperation } from '../../api/operations';
+import { unwrap, type Vmc } from '../../api/client';
+import { cli, flag } from '../../lib/command';
+
+export type Vm = Vmc['Vm'];
+
+type VmName = Pick<Vm, 'project' | 'name'>;
+
+/** The console's page of a VM. */
+export const vmPage = ({ project, name }: VmName) => `/projects/${project}/vms/${name}`;
+
+/** The options of an API call about a VM. */
+export const about = ({ project, name }: VmName) => ({ params: { path: { project, vm: name } } });
+
+/** A command in the VM's project. */
+export const command = ({ project }: Pick<Vm, 'project'>, ...words: Parameters<typeof cli>) =>
+  cli(...words, flag('project', project));
+
+/** Sends a request, then follows the operation that it started in a toast. */
+export async function track(
+  { project }: Pick<Vm, 'project'>,
+  title: string,
+  call: Promise<{ data?: { operation?: string | null } }>,
+) {
+  trackOperation(project, (await unwrap(call)).operation, title);
+}

@@ -1,0 +1,137 @@
+// A browser and the CLI, both pointed at a running cluster. tests/functional/console.rs starts the cluster.
+import assert from 'node:assert/strict';
+import { execFile } from 'node:child_process';
+import { existsSync } from 'node:fs';
+import { mkdir, readFile } from 'node:fs/promises';
+import { delimiter, join } from 'node:path';
+import { promisify } from 'node:util';
+import axe from 'axe-core';
+import { chromium } from 'playwright-core';
+
+const TIMEOUT_MS = 90_000;
+
+/** Markup that sets `window.injected` if it is ever treated as HTML. */
+export const MARKUP = '<script>window.injected=1</script><img src=x onerror="window.injected=1">';
+
+function variable(name) {
+  assert(process.env[name], `${name} is not set`);
+  return process.env[name];
+}
+
+/** `prepare` is called with each new browser context. */
+export async function start(prepare = async () => {}) {
+  const executablePath = variable('PATH')
+    .split(delimiter)
+    .map((directory) => join(directory, 'chromium'))
+    .find(existsSync);
+  assert(executablePath, 'chromium is not on PATH');
+  const browser = await chromium.launch({
+    executablePath,
+    args: ['--disable-gpu', '--disable-quic', '--ignore-certificate-errors'],
+  });
+  const credentials = await readFile(join(variable('HEARTH_DATA_DIR'), 'admin-credentials'), 'utf8');
+  const t = {
+    url: variable('CONSOLE_URL'),
+    hearthPath: variable('CONSOLE_HEARTH'),
+    imageFile: variable('HEARTH_TINY_IMAGE'),
+    scratch: variable('CONSOLE_SCRATCH'),
+    screenshots: variable('CONSOLE_SCREENSHOTS'),
+    dataDirectory: variable('HEARTH_DATA_DIR'),
+    admin: { username: /username: (.*)/.exec(credentials)[1], password: /password: (.*)/.exec(credentials)[1] },
+    project: 'default',
+    full: process.env.HEARTH_TEST_LEVEL === 'full',
+    /** Uncaught exceptions, violations of the content security policy, and markup that became elements. */
+    problems: [],
+    close: () => browser.close(),
+
+    /** A page with its own cookies. */
+    async newPage() {
+      const context = await browser.newContext({
+        baseURL: t.url,
+        ignoreHTTPSErrors: true,
+        viewport: { width: 1360, height: 900 },
+        reducedMotion: 'reduce',
+      });
+      context.setDefaultTimeout(TIMEOUT_MS);
+      await prepare(context);
+      const page = await context.newPage();
+      page.on('pageerror', (error) => t.problems.push(`${page.url()}: ${error.stack}`));
+      page.on(
+        'console',
+        (message) =>
+          /Content Security Policy/i.test(message.text()) && t.problems.push(`${page.url()}: ${message.text()}`),
+      );
+      page.on(
+        'request',
+        (request) =>
+          request.url().endsWith('/x') &&
+          request.resourceType() === 'image' &&
+          t.problems.push(`${page.url()}: markup was rendered`),
+      );
+      return page;
+    },
+
+    /** Opens a page of the console, without a reload if the console is already open, and waits for its data. */
+    async open(path, page = t.page) {
+      if (page.url().startsWith(`${t.url}/console/`)) {
+        await page.evaluate((target) => {
+          document.querySelector('h1')?.setAttribute('data-previous', '');
+          const isSamePage = window.location.pathname === target.split('?')[0];
+          if (isSamePage) document.querySelector('h1')?.removeAttribute('data-previous');
+          window.history.pushState(null, '', target);
+        }, `/console${path}`);
+      } else {
+        await page.goto(`/console${path}`);
+      }
+      await page.locator('h1:not([data-previous]):visible').waitFor();
+      await page.waitForFunction(() => !document.querySelector('.skeleton'));
+    },
+
+    async signIn({ username, password }, page = t.page) {
+      await page.getByLabel('Username').fill(username);
+      await page.getByLabel('Password').fill(password);
+      await page.getByRole('button', { name: 'Sign in', exact: true }).click();
+      await page.getByRole('button', { name: `Account: ${username}` }).waitFor();
+    },
+
+    /** Runs the CLI as the administrator and returns its output. A last argument `{ input }` is its standard input. */
+    async hearth(...args) {
+      const { input = '' } = typeof args.at(-1) === 'object' ? args.pop() : {};
+      const running = promisify(execFile)(t.hearthPath, args, { maxBuffer: 64 << 20 });
+      running.child.stdin.on('error', () => {}).end(input);
+      return (await running).stdout;
+    },
+
+    json: async (...args) => JSON.parse(await t.hearth('-o', 'json', ...args)),
+
+    /** Serious and critical findings of axe. */
+    async axe(page = t.page) {
+      if (!(await page.evaluate(() => 'axe' in window))) await page.evaluate(axe.source);
+      const { violations } = await page.evaluate(() => window.axe.run({ resultTypes: ['violations'] }));
+      return violations
+        .filter(({ impact }) => impact === 'serious' || impact === 'critical')
+        .map(({ id, nodes }) => `${page.url()}: ${id}: ${nodes[0].html} ${nodes[0].failureSummary}`);
+    },
+
+    async screenshot(name, page = t.page) {
+      await mkdir(t.screenshots, { recursive: true });
+      await page.screenshot({ path: join(t.screenshots, `${name.replace(/[^\w-]+/g, '-').replace(/^-/, '')}.png`) });
+    },
+
+    async step(name, body) {
+      const started = performance.now();
+      try {
+        await body();
+        assert.deepEqual(t.problems, []);
+        assert.equal(await t.page.evaluate(() => window.injected), undefined);
+      } catch (error) {
+        console.log(`FAILED: ${name}\n${await t.page.locator('body').innerText()}\n${t.problems.join('\n')}`);
+        await t.screenshot('failure');
+        throw error;
+      }
+      console.log(`ok: ${name} (${((performance.now() - started) / 1000).toFixed(1)} s)`);
+    },
+  };
+  t.page = await t.newPage();
+  return t;
+}
