@@ -44,6 +44,7 @@ install -m 644 "$image" "$own/images/tiny.qcow2"
 install -m 755 -t "$own" "$here/packaging/first-boot" "$here/packaging/start-units"
 install -D -m 644 -t "$root/usr/lib/systemd/system" "$here"/packaging/systemd/*
 install -D -m 644 -t "$root/usr/share/doc/hearth" "$here/README.md" "$here/packaging/copyright"
+install -m 644 "$here/console/dist/licenses.txt" "$root/usr/share/doc/hearth/console-licenses.txt"
 gzip -9n <"$here/CHANGELOG.md" >"$root/usr/share/doc/hearth/NEWS.gz"
 printf 'hearth (%s) unstable; urgency=medium\n\n  * NEWS.gz lists the changes.\n\n -- %s  %s\n' "$version" "$maintainer" \
   "$(date -u -R -d "@${SOURCE_DATE_EPOCH:-$(date +%s)}")" | gzip -9n >"$root/usr/share/doc/hearth/changelog.gz"
