@@ -1,5 +1,5 @@
 import { useQuery } from '@tanstack/react-query';
-import { useNavigate, useParams, useSearch } from '@tanstack/react-router';
+import { useNavigate, useParams, useRouter, useSearch } from '@tanstack/react-router';
 import { whoamiQuery } from '../api/queries';
 
 type Strings = Record<string, string | undefined>;
@@ -31,9 +31,6 @@ export function useSearchParam(name: string): [string, (value: string) => void] 
 
 /** Returns a function that opens a console path, which may have a query string. */
 export function useGo(): (to: string) => void {
-  const navigate = useNavigate();
-  return (target) => {
-    const [to, query] = target.split('?');
-    void navigate({ to, search: () => Object.fromEntries(new URLSearchParams(query)) });
-  };
+  const { history, basepath } = useRouter();
+  return (to) => history.push(basepath + to);
 }

@@ -9,5 +9,5 @@ export const isDenied = (error: unknown) => isKind(error, 'permission_denied') |
 export const pollUnlessDenied = {
   retry: false,
   refetchOnWindowFocus: false,
-  refetchInterval: ({ state }: { state: { error: unknown } }) => !isDenied(state.error) && POLL_MS,
+  refetchInterval: ({ state }: { state: { error: Error | null } }) => !isDenied(state.error) && POLL_MS,
 };

@@ -164,7 +164,7 @@ function CreateForm({
           </FieldRow>
         </Card>
         <Card title="Size">
-          <RadioGroup
+          <RadioGroup<string>
             label="Preset"
             options={SIZES}
             value={`${values.vcpus}/${values.memory}`}
