@@ -21,6 +21,7 @@ pub(crate) mod life_cycle;
 pub(crate) mod machines;
 pub(crate) mod main_job;
 pub(crate) mod metal;
+mod networking;
 pub(crate) mod nixos;
 pub(crate) mod old_data;
 pub(crate) mod openapi;

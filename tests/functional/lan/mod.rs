@@ -2,13 +2,15 @@
 //!
 //! The steps share one cluster. `HEARTH_TEST_STEPS=bridged,overlay` runs only those.
 
+mod nics;
+
 use anyhow::{Context, Result, ensure};
 use hearth_tests::lan::Lan;
 
 type Step = fn(&Lan<'_>) -> Result<()>;
 
 /// Each step deletes what it creates. One that cuts a machine's power goes last.
-const STEPS: &[(&str, Step)] = &[];
+const STEPS: &[(&str, Step)] = &[("nics", nics::step)];
 
 /// More words for `hearth up`.
 const UP: &str = "";

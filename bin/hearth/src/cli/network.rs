@@ -15,6 +15,9 @@ pub(crate) enum Network {
         /// IPv4 subnet, /16 to /29
         #[arg(long, value_name = "CIDR")]
         subnet: String,
+        /// Make the network dual-stack: a /64 within fd00::/8, or `auto` for a random one
+        #[arg(long, value_name = "CIDR|auto")]
+        ipv6_subnet: Option<String>,
         /// MTU that DHCP announces, 1280 to 9000 (default: 1500, or less if the link between the nodes needs it)
         #[arg(long)]
         mtu: Option<u16>,

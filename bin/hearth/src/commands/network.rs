@@ -25,11 +25,13 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Create {
             name,
             subnet,
+            ipv6_subnet,
             mtu,
             secondary_range,
         } => {
             let mut network = NetworkConfig::default();
             (network.name, network.subnet) = (name, subnet);
+            network.ipv6_subnet = ipv6_subnet;
             (network.mtu, network.secondary_ranges) = (mtu, secondary_range);
             show(env, &client.create_network_from(&project, &network).await?)
         }
@@ -72,6 +74,8 @@ fn show(env: &Env, network: &NetworkDetails) -> Result<()> {
         ("name", network.name.to_string()),
         ("subnet", network.subnet.clone()),
         ("gateway", network.gateway.clone()),
+        ("ipv6 subnet", network.ipv6_subnet.clone().unwrap_or_default()),
+        ("ipv6 gateway", network.ipv6_gateway.clone().unwrap_or_default()),
         ("mtu", network.mtu.map(|mtu| mtu.to_string()).unwrap_or_default()),
         ("secondary ranges", network.secondary_ranges.join(", ")),
         ("vms", network.vms.join(", ")),

@@ -21,6 +21,8 @@ mod layout;
 mod metadata;
 mod own;
 mod port;
+#[cfg(test)]
+mod port_tests;
 mod ports;
 mod resolvers;
 mod restore;

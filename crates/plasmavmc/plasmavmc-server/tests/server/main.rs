@@ -29,6 +29,7 @@ mod images;
 mod lifecycle;
 mod migration;
 mod networks;
+mod nics;
 mod openapi;
 mod operations;
 mod placement;

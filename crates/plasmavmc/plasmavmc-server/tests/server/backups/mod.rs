@@ -28,6 +28,7 @@ const NODE: Size = Size {
         "boot_volumes",
         "security_groups",
         "networks",
+        "nics",
         "empty_disk",
         "disk_transfer",
         "vm_update",

@@ -154,3 +154,36 @@ async fn a_cancelled_restore_leaves_no_vm_and_no_volume() {
     assert_eq!(it.ended(&job).await.error.unwrap(), "cancelled by root");
     assert_eq!(client.get_quota(project).await.unwrap(), used);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_vm_has_its_nics_and_the_addresses_that_are_free() {
+    let it = Fixture::start().await;
+    let (client, project, web) = (&it.client, &it.project, name("web"));
+    let back = body(json!({"name": "back", "subnet": "10.0.0.0/24"}));
+    client.create_network(project, &back).await.unwrap();
+    it.vm(json!({"name": "web"}), 1).await;
+    let nic = json!({"index": 3, "network": "back", "address": "10.0.0.5", "mac": "02:00:00:00:00:05", "mtu": 1400});
+    let original = client
+        .add_nic(project, &web, &body(nic))
+        .await
+        .unwrap()
+        .nics
+        .remove(1);
+    settled(client, project, "web").await;
+    let backup = it.back_up("web").await;
+
+    let job = it.restore(&backup, json!({"name": "copy"})).await.unwrap();
+    expect_test::expect![[r"
+        NIC 3 does not keep its address: 10.0.0.5 is already in use in that network
+        NIC 3 does not keep its MAC address: 02:00:00:00:00:05 is already in use in that network"]]
+    .assert_eq(&job.warnings.join("\n"));
+    it.done(&job).await;
+    let copy = client.get_nic(project, &name("copy"), 3).await.unwrap();
+    assert!(copy.address != original.address && copy.mac != original.mac);
+    assert_eq!((&copy.network, copy.mtu), (&original.network, Some(1400)));
+
+    client.delete_vm(project, &web).await.unwrap();
+    gone(client, project, "web").await;
+    it.done(&it.restore(&backup, json!({})).await.unwrap()).await;
+    assert_eq!(client.get_nic(project, &web, 3).await.unwrap(), original);
+}

@@ -1,0 +1,291 @@
+//! Allowed addresses and rate limits, with network namespaces for guests: their real network stacks are wired to the taps.
+
+use std::fs::File;
+use std::io::{Read, Write};
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use hearth_service::tasks::Tasks;
+use plasmavmc_hypervisor::tap;
+
+use super::guest::Guest;
+use super::guest::tests::guest;
+use super::isolation_tests::in_namespace;
+use super::port_id;
+use super::resolvers::tests::loopback;
+use super::routed::{Routed, tap_name};
+
+const VIRTUAL_MAC: [u8; 6] = [0, 0, 0x5e, 0, 1, 7];
+
+/// A process that is killed when the test ends.
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// A network namespace with one interface.
+struct Stack {
+    guest: Guest,
+    holder: Running,
+    /// Frames of more than 1000 bytes that it has received.
+    large_frames: Arc<AtomicUsize>,
+}
+
+fn host(script: &str) -> String {
+    let done = Command::new("sh").args(["-ec", script]).output().unwrap();
+    assert!(
+        done.status.success(),
+        "{script}: {}",
+        String::from_utf8_lossy(&done.stderr)
+    );
+    String::from_utf8(done.stdout).unwrap()
+}
+
+async fn until(what: &str, mut check: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !check() {
+        assert!(started.elapsed() < Duration::from_secs(60), "not in time: {what}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// Copies frames until the device is gone.
+fn pump(mut from: File, mut to: File, large_frames: Arc<AtomicUsize>) {
+    std::thread::spawn(move || {
+        let mut frame = [0; 2048];
+        while let Ok(length) = from.read(&mut frame) {
+            large_frames.fetch_add(usize::from(length > 1000), Ordering::Relaxed);
+            let _ = to.write_all(&frame[..length]);
+        }
+    });
+}
+
+impl Stack {
+    /// NIC 1 of a VM, in a private network with a pod range.
+    async fn start(routed: &Routed, last: u8, allowed: &[&str]) -> Self {
+        let mut guest = guest(&format!("vm{last}"));
+        guest.id = port_id(&guest.id, 1);
+        (guest.address, guest.gateway) = (Ipv4Addr::new(10, 0, 0, last), Ipv4Addr::new(10, 0, 0, 1));
+        (guest.mac, guest.prefix, guest.network) = ([2, 0, 0, 0, 0, last], 24, 1);
+        guest.options.index = 1;
+        guest.options.secondary_ranges = vec!["10.244.0.0/16".parse().unwrap()];
+        guest.options.allowed = allowed.iter().map(|range| range.parse().unwrap()).collect();
+        guest.options.allowed_macs = vec![VIRTUAL_MAC];
+        routed.attach_port(&guest, &[]).await.unwrap();
+
+        let holder = Running(
+            Command::new("unshare")
+                .args(["--net", "sleep", "300"])
+                .spawn()
+                .unwrap(),
+        );
+        let (pid, device) = (holder.0.id(), format!("guest{last}"));
+        let namespace = |of: &str| std::fs::read_link(format!("/proc/{of}/ns/net")).unwrap();
+        until("the namespace exists", || {
+            namespace(&pid.to_string()) != namespace("self")
+        })
+        .await;
+        let (inner, outer) = (
+            tap::open(&device).unwrap(),
+            tap::open(&tap_name(&guest.id)).unwrap(),
+        );
+        host(&format!(
+            "ip link set {device} netns {pid} name eth0 address {}",
+            guest.mac_text()
+        ));
+        let large_frames = Arc::new(AtomicUsize::new(0));
+        pump(
+            outer.try_clone().unwrap(),
+            inner.try_clone().unwrap(),
+            large_frames.clone(),
+        );
+        pump(inner, outer, Arc::default());
+        let stack = Self {
+            guest,
+            holder,
+            large_frames,
+        };
+        let up = "ip link set lo up; ip link set eth0 up";
+        assert!(stack.run(&format!(
+            "{up}; ip addr add 10.0.0.{last}/24 dev eth0; ip route add default via 10.0.0.1"
+        )));
+        stack
+    }
+
+    fn command(&self) -> Command {
+        let mut command = Command::new("nsenter");
+        command.args(["--net", "--target", &self.holder.0.id().to_string()]);
+        command
+    }
+
+    fn run(&self, script: &str) -> bool {
+        let mut command = self.command();
+        command.args(["sh", "-ec", script]).stdout(Stdio::null());
+        command.status().unwrap().success()
+    }
+
+    fn pings(&self, words: &str) -> bool {
+        self.run(&format!("ping -nq -c 1 -W 0.3 {words}"))
+    }
+
+    /// How many of 60 large packets, sent at once, reach `to`.
+    fn burst_to(&self, to: &Self) -> usize {
+        let before = to.large_frames.load(Ordering::Relaxed);
+        // Its exit code says whether the replies came.
+        self.run(&format!(
+            "ping -nq -c 60 -l 60 -s 1400 -W 0.3 {}",
+            to.guest.address
+        ));
+        to.large_frames.load(Ordering::Relaxed) - before
+    }
+
+    /// VRRP with a virtual MAC address, by unicast.
+    fn keepalived(&self, directory: &Path, peer: &Self, priority: u8) -> Running {
+        let (own, peer) = (self.guest.address, peer.guest.address);
+        let file = |kind: &str| directory.join(format!("{own}.{kind}"));
+        let config = format!(
+            "global_defs {{\n vrrp_version 3\n}}\nvrrp_instance web {{\n interface eth0\n virtual_router_id 7\n priority {priority}\n \
+             advert_int 0.2\n use_vmac\n vmac_xmit_base\n unicast_src_ip {own}\n unicast_peer {{\n  {peer}\n }}\n \
+             virtual_ipaddress {{\n  10.0.0.100/32\n }}\n}}\n"
+        );
+        std::fs::write(file("conf"), config).unwrap();
+        let mut command = self.command();
+        command.args([
+            "keepalived",
+            "--dont-fork",
+            "--log-console",
+            "--no-syslog",
+            "--vrrp",
+            "--use-file",
+        ]);
+        command
+            .arg(file("conf"))
+            .arg("--pid")
+            .arg(file("pid"))
+            .arg("--vrrp_pid")
+            .arg(file("vrrp"));
+        Running(command.spawn().unwrap())
+    }
+
+    fn has_virtual_ip(&self) -> bool {
+        self.run("ip addr | grep -qF 10.0.0.100/")
+    }
+}
+
+async fn open(directory: &Path, tasks: &Tasks) -> Routed {
+    let resolver = loopback("127.0.0.1:9".parse().unwrap());
+    Routed::open("node01", directory, resolver, tasks).await.unwrap()
+}
+
+fn routes() -> String {
+    host("ip -4 route show table all")
+}
+
+#[test]
+fn ranges_and_rate_limits_are_applied_and_removed() {
+    in_namespace("port_tests::ranges_and_rate_limits_inside");
+}
+
+#[test]
+fn keepalived_moves_a_virtual_ip() {
+    if Command::new("keepalived").arg("--version").output().is_err() {
+        return test_env::unsupported("no `keepalived`");
+    }
+    in_namespace("port_tests::keepalived_inside");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by `ranges_and_rate_limits_are_applied_and_removed` in a network namespace of its own"]
+async fn ranges_and_rate_limits_inside() {
+    let (directory, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
+    let routed = open(directory.path(), &tasks).await;
+    let mut node = Stack::start(&routed, 5, &["10.244.1.0/24"]).await;
+    let peer = Stack::start(&routed, 6, &[]).await;
+    assert!(node.run("ip addr add 10.244.1.7/32 dev lo; ip addr add 10.244.2.7/32 dev lo"));
+    until("the pod is reached", || peer.pings("10.244.1.7")).await;
+    assert!(!peer.pings("10.244.2.7") && !node.pings("-I 10.244.2.7 10.0.0.6"));
+    assert_eq!(routed.count_now().await[&tap_name(&node.guest.id)]["source"], 1);
+
+    // The bucket and the queue of the lowest rate hold about 13 such packets each.
+    for (to_guest, from_guest) in [(64_000, 0), (0, 64_000), (0, 0)] {
+        node.guest.options.ingress_bits_per_second = to_guest;
+        node.guest.options.egress_bits_per_second = from_guest;
+        routed.attach_port(&node.guest, &[]).await.unwrap();
+        let (mut limited, mut free) = ((&peer, &node), (&node, &peer));
+        if from_guest > 0 {
+            std::mem::swap(&mut limited, &mut free);
+        }
+        let passed = limited.0.burst_to(limited.1);
+        assert!(
+            passed > 0 && (passed < 40) == (to_guest + from_guest > 0),
+            "{passed}"
+        );
+        until("the other direction is not limited", || {
+            free.0.burst_to(free.1) >= 60
+        })
+        .await;
+    }
+
+    // An agent that comes back removes what its predecessor has set up.
+    node.guest.options.egress_bits_per_second = 1_000_000;
+    routed.attach_port(&node.guest, &[]).await.unwrap();
+    until("the range is routed", || routes().contains("10.244.1.0/24")).await;
+    assert!(host("tc qdisc").contains("tbf"));
+    tasks.stop("test");
+    assert!(tasks.finished(Duration::from_secs(20)).await);
+    drop(routed);
+    let tasks = Tasks::new();
+    let routed = open(directory.path(), &tasks).await;
+    node.guest.options.allowed.clear();
+    node.guest.options.egress_bits_per_second = 0;
+    routed.attach_port(&node.guest, &[]).await.unwrap();
+    assert!(!routes().contains("10.244.1.0/24") && !host("tc qdisc").contains("tbf"));
+
+    node.guest.options.egress_bits_per_second = 1_000_000;
+    for stack in [&node, &peer] {
+        routed.attach_port(&stack.guest, &[]).await.unwrap();
+    }
+    for stack in [&node, &peer] {
+        routed.detach_all(&stack.guest.instance).await.unwrap();
+    }
+    let left = host("ip -o link; ip rule; nft list tables");
+    assert!(
+        !left.contains(": hv") && !left.contains("fwmark") && !left.contains("inet hearth"),
+        "{left}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by `keepalived_moves_a_virtual_ip` in a network namespace of its own"]
+async fn keepalived_inside() {
+    let (directory, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
+    let routed = open(directory.path(), &tasks).await;
+    let first = Stack::start(&routed, 5, &["10.0.0.100/32"]).await;
+    let second = Stack::start(&routed, 6, &["10.0.0.100/32"]).await;
+    let client = Stack::start(&routed, 7, &[]).await;
+    let _daemons = [
+        first.keepalived(directory.path(), &second, 200),
+        second.keepalived(directory.path(), &first, 100),
+    ];
+    let is_master = |master: &Stack, backup: &Stack| {
+        let route = format!("10.0.0.100 dev {}", tap_name(&master.guest.id));
+        !backup.has_virtual_ip() && routes().contains(&route) && client.pings("10.0.0.100")
+    };
+    until("the first is the master", || is_master(&first, &second)).await;
+    assert!(host("ip neigh show 10.0.0.100").contains("00:00:5e:00:01:07"));
+    assert!(first.run("ip link set eth0 down"));
+    until("the second takes over", || is_master(&second, &first)).await;
+
+    // A guest that is not allowed the address cannot attract it.
+    assert!(client.run("ip addr add 10.0.0.100/32 dev eth0"));
+    assert!(second.run("ip link set eth0 down"));
+    until("the route is removed", || !routes().contains("10.0.0.100")).await;
+}

@@ -1,0 +1,76 @@
+//! Networking on one node, with two real guests that all steps share.
+
+pub(crate) mod nics;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::guest::Console;
+use hearth_tests::{Cmd, Need, Platform, leaks, store, wait};
+
+/// The running VMs `a` and `b`. NIC 0 of each is in the shared network. `a` also has NIC 1 in the private network `back`.
+struct Guests<'a> {
+    platform: &'a Platform,
+    a: Console,
+    b: Console,
+}
+
+type Step = fn(&mut Guests<'_>) -> Result<()>;
+
+/// Each step deletes what it creates, apart from NICs, and leaves both guests running and logged in.
+const STEPS: &[(&str, Step)] = &[("nics", nics::step)];
+
+const SETUP: [&str; 3] = [
+    "network create back --subnet 10.20.0.0/24 --mtu 1400",
+    "vm create a --image tiny --memory 96MiB --nic network=back,address=10.20.0.5,mac=02:00:00:00:20:05 --wait",
+    "vm create b --image tiny --memory 96MiB --wait",
+];
+
+/// The host's addresses, routes, routing rules, queues and nftables tables.
+fn host_network() -> Result<String> {
+    let script =
+        "ip -br address | sort; ip route show table all | sort; ip rule; tc qdisc; nft list tables | sort";
+    Ok(Cmd::new("sh").arg("-ec").arg(script).ok()?.stdout)
+}
+
+/// Waits until a guest's shell prints `expected` for `line`.
+pub(crate) fn prints(console: &mut Console, line: &str, expected: &str) -> Result<()> {
+    wait::until_ok(&format!("`{line}` prints `{expected}`"), 60, || {
+        let printed = console.run(line)?;
+        ensure!(printed.contains(expected), "it printed: {printed}");
+        Ok(())
+    })
+}
+
+#[test]
+fn two_guests_use_the_network_features() -> Result<()> {
+    let needs = [store::NEED, Need::Program("ping", "iputils-ping")];
+    Platform::scenario(&needs, |platform| {
+        platform.up("--no-first-vm")?;
+        let (traces, host) = (leaks::Traces::of(platform)?, host_network()?);
+        for command in SETUP {
+            platform.hearth(command).ok()?;
+        }
+        let console = |vm: &str| -> Result<Console> {
+            let mut console = Console::open(platform.hearth(&format!("vm console {vm}")))?;
+            console.log_in(vm)?;
+            Ok(console)
+        };
+        let mut guests = Guests {
+            platform,
+            a: console("a")?,
+            b: console("b")?,
+        };
+        for (name, step) in STEPS {
+            println!("step `{name}`");
+            step(&mut guests).with_context(|| format!("step `{name}`"))?;
+        }
+        for command in ["vm delete a --wait", "vm delete b --wait", "network delete back"] {
+            platform.hearth(command).ok()?;
+        }
+        traces.are_all(platform, 60)?;
+        wait::until_ok("the host's network is as before", 30, || {
+            let now = host_network()?;
+            ensure!(now == host, "before:\n{host}\nnow:\n{now}");
+            Ok(())
+        })
+    })
+}

@@ -1,0 +1,60 @@
+//! Secondary NICs: from the start and hot-plugged, with DHCP, DNS, security groups, a virtual IP and rate limits.
+
+use anyhow::{Result, ensure};
+use hearth_tests::Cmd;
+
+use super::{Guests, prints};
+
+/// Configures `eth1` by DHCP, and prints the address, MTU and router that it was offered.
+pub(crate) const DHCP: &str = "printf '#!/bin/sh\\n[ $1 = bound ] || exit 0\\nip addr add $ip/$mask dev eth1\\necho got $ip/$mtu/$router/\\n' \
+    >/tmp/d; chmod +x /tmp/d; ip link set eth1 up && udhcpc -i eth1 -O mtu -nq -t 3 -T 1 -s /tmp/d";
+
+/// A line that prints `up-0` if the address answers, and `up-1` if not.
+pub(crate) fn ping(address: &str) -> String {
+    format!("ping -c 1 -W 1 {address} >/dev/null; echo up-$?")
+}
+
+pub(super) fn step(guests: &mut Guests<'_>) -> Result<()> {
+    let Guests { platform, a, b } = guests;
+    let done = |words: &str| platform.hearth(&format!("{words} --wait")).ok();
+    prints(a, "cat /sys/class/net/eth1/address", "02:00:00:00:20:05")?;
+    prints(a, DHCP, "got 10.20.0.5/1400//")?;
+    prints(
+        a,
+        "wget -qO- http://169.254.169.254/nocloud/network-config",
+        "02:00:00:00:20:05",
+    )?;
+
+    let taken = platform.hearth("vm nic add b --network back --address 10.20.0.5");
+    taken.refused()?.says(&["10.20.0.5 is already in use"])?;
+    done("vm nic add b --network back --address 10.20.0.6 --mtu 1300")?;
+    prints(b, DHCP, "got 10.20.0.6/1300//")?;
+    prints(a, &ping("10.20.0.6"), "up-0")?;
+    prints(a, "nslookup 10.20.0.6", "b.default.hearth.internal")?;
+
+    platform.hearth("security-group create closed").ok()?;
+    done("vm nic update b 1 --security-group closed")?;
+    prints(a, &ping("10.20.0.6"), "up-1")?;
+    prints(a, &ping(&platform.address("b")?.to_string()), "up-0")?;
+    let in_use = platform.hearth("security-group delete closed").refused()?;
+    ensure!(in_use.stderr.contains("VM"), "{}", in_use.stderr);
+
+    done("vm nic update b 1 --security-group default --egress-limit 10Mbit")?;
+    platform.hearth("security-group delete closed").ok()?;
+    b.run("ip addr add 10.20.0.100/32 dev eth1")?;
+    prints(a, &ping("10.20.0.6"), "up-0")?;
+    ensure!(
+        a.run(&ping("10.20.0.100"))?.contains("up-1"),
+        "an address that is not allowed answers"
+    );
+    done("vm nic update b 1 --allow-address 10.20.0.100")?;
+    prints(a, &ping("10.20.0.100"), "up-0")?;
+    Cmd::new("tc").arg("qdisc").ok()?.says(&["rate 10Mbit"])?;
+
+    done("vm nic remove b 1")?;
+    prints(b, "ls /sys/class/net | xargs", "eth0 lo")?;
+    // Its addresses and its index are free again.
+    done("vm nic add b --network back --address 10.20.0.100 --ingress-limit 10Mbit --egress-limit 10Mbit")?;
+    prints(b, DHCP, "got 10.20.0.100/1400//")?;
+    prints(a, &ping("10.20.0.100"), "up-0")
+}
