@@ -24,7 +24,10 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
             "inventory",
         ],
     ),
-    ("Networking", &["network", "security-group", "dns"]),
+    (
+        "Networking",
+        &["network", "bridge", "overlay", "security-group", "dns"],
+    ),
     ("Data", &["db", "chainfire"]),
     ("Identity", &["project", "iam", "audit"]),
     ("Cluster", &["cluster", "node", "metal", "orphan"]),

@@ -1,6 +1,7 @@
 //! The command tree. Each resource has its arguments in a module of its own.
 
 pub(crate) mod backup;
+pub(crate) mod bridge;
 pub(crate) mod chainfire;
 pub(crate) mod cluster;
 pub(crate) mod cluster_backup;
@@ -172,6 +173,12 @@ pub(crate) enum Command {
     /// Manage private networks (VPCs)
     #[command(subcommand)]
     Network(Network),
+    /// Manage bridged networks, which put VMs on a LAN of the hosts
+    #[command(subcommand)]
+    Bridge(bridge::Bridge),
+    /// Show or encrypt the tunnels between nodes
+    #[command(subcommand)]
+    Overlay(bridge::Overlay),
     /// Manage security groups (ingress and egress rules)
     #[command(subcommand)]
     SecurityGroup(SecurityGroup),

@@ -4,6 +4,7 @@ mod audit;
 pub(crate) mod backup;
 mod backup_chain;
 mod backups;
+mod bridge;
 mod cdrom;
 mod chainfire;
 mod console;
@@ -30,6 +31,7 @@ mod nic;
 mod node;
 pub(crate) mod op;
 mod orphan;
+mod overlay;
 mod quota;
 mod rights;
 mod security;
@@ -135,6 +137,8 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Backup(command) => backup::run(&env, command).await,
         Command::Group(command) => group::run(&env, command).await,
         Command::Network(command) => network::run(&env, command).await,
+        Command::Bridge(command) => bridge::run(&env, command).await,
+        Command::Overlay(command) => overlay::run(&env, command).await,
         Command::SecurityGroup(command) => security::run(&env, command).await,
         Command::Quota(command) => quota::run(&env, command).await,
         Command::Chainfire(command) => chainfire::run(&env, command).await,

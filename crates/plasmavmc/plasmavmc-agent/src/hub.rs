@@ -152,6 +152,8 @@ impl Session<'_> {
         let (out, queue) = mpsc::channel(MAX_QUEUED);
         let mut changed = self.node.observations.subscribe();
         changed.mark_unchanged();
+        let mut host_network = self.node.network.host_status();
+        host_network.mark_unchanged();
         let mut worked = self.volumes.subscribe();
         let (mut sent, mut sent_results) = (BTreeMap::new(), BTreeMap::new());
         self.greet(&out, &mut sent).await?;
@@ -179,6 +181,7 @@ impl Session<'_> {
                 },
                 _ = changed.changed() => self.send_observations(&out, &mut sent).await?,
                 _ = worked.changed() => self.send_results(&out, &mut sent_results).await?,
+                Ok(()) = host_network.changed() => send(&out, agent_message::Kind::Status(self.node.status())).await?,
                 _ = status.tick() => send(&out, agent_message::Kind::Status(self.node.status())).await?,
             }
         }
@@ -308,6 +311,11 @@ impl Session<'_> {
             hub_message::Kind::Firewall(told) => {
                 if let Err(error) = self.node.network.firewall(told).await {
                     tracing::warn!(error = %chain(&error), "cannot apply all security groups; retrying");
+                }
+            }
+            hub_message::Kind::HostNetworks(wanted) => {
+                if let Err(error) = self.node.network.set_host_networks(wanted).await {
+                    tracing::warn!(error = %chain(&error), "cannot apply the bridged networks or the overlay; retrying");
                 }
             }
             hub_message::Kind::OpenTransfer(id) => {

@@ -180,6 +180,7 @@ impl Node {
                 .ok()
                 .and_then(|qemu| crate::host::info(&**qemu)),
             storage_classes: self.volumes.classes(),
+            network: (self.network.has_firewall()).then(|| self.network.host_status().borrow().clone()),
         }
     }
 }

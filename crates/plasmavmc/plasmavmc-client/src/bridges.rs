@@ -31,6 +31,9 @@ pub struct BridgedNetworkConfig {
     /// Addresses that Hearth assigns. Default: the LAN's DHCP server assigns them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub addresses: Option<BridgedAddresses>,
+    /// Let projects choose their NICs' MAC addresses. They can then impersonate any host of the LAN.
+    #[serde(default)]
+    pub custom_macs: bool,
     /// Offer the network to every project.
     #[serde(default)]
     pub all_projects: bool,
@@ -75,7 +78,7 @@ pub struct BridgedNetworkCreate {
 pub struct BridgedNetwork {
     /// Name, which VMs give as their `network`.
     pub name: String,
-    /// Its settings. A project sees only `vlan` and `addresses`.
+    /// Its settings. A project sees only `vlan`, `addresses` and `custom_macs`.
     pub config: BridgedNetworkConfig,
     /// Its state on each node that runs VMs. Empty for a project.
     #[serde(default)]

@@ -62,6 +62,9 @@ impl fmt::Display for Network {
 }
 
 impl Network {
+    /// Stands for a subnet that is not known: "this network" (RFC 1122).
+    pub const UNKNOWN: Self = Self { base: 0, prefix: 8 };
+
     /// Number of addresses, the network's own and the broadcast address included.
     const fn size(self) -> u32 {
         1 << (32 - self.prefix)

@@ -14,6 +14,7 @@ mod account;
 mod address;
 mod alloc;
 pub mod backup;
+pub mod bridge;
 pub mod edge;
 pub mod fence;
 mod firewall;

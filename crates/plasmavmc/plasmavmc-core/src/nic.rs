@@ -59,6 +59,18 @@ impl MacAddress {
         matches!(self.0, [0x52, 0x54, 1..=255, ..])
     }
 
+    /// The generated MAC address of a NIC on a bridged network: `0a:48` (locally administered) and four random bytes.
+    #[must_use]
+    pub const fn bridged([a, b, c, d]: [u8; 4]) -> Self {
+        Self([0x0a, 0x48, a, b, c, d])
+    }
+
+    /// Whether [`Self::bridged`] may produce it.
+    #[must_use]
+    pub const fn is_bridged(self) -> bool {
+        matches!(self.0, [0x0a, 0x48, ..])
+    }
+
     /// Its bytes.
     #[must_use]
     pub const fn octets(self) -> [u8; 6] {

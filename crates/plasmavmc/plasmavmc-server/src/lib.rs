@@ -20,6 +20,7 @@ mod copies;
 mod drain;
 mod edge;
 mod firewall;
+mod host_networks;
 mod http;
 mod hub;
 mod images;

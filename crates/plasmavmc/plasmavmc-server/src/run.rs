@@ -190,6 +190,11 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
         keeper.await;
         Ok(())
     });
+    let cache = hub.host_networks().clone().run(store.clone(), tasks.clone());
+    tasks.spawn("cache of host networks", Kind::Background, async move {
+        cache.await;
+        Ok(())
+    });
     let app = App::new(
         store,
         authorizer,

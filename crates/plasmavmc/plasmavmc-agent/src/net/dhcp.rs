@@ -64,7 +64,7 @@ pub(super) async fn serve(socket: UdpSocket, guest: Guest, mtu: u16) -> io::Resu
 }
 
 /// The answer to a request, if it deserves one.
-fn answer(request: &Message, guest: &Guest, mtu: u16) -> Option<Message> {
+pub(super) fn answer(request: &Message, guest: &Guest, mtu: u16) -> Option<Message> {
     if request.opcode() != Opcode::BootRequest || request.chaddr() != guest.mac {
         return None;
     }

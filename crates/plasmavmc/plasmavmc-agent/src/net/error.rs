@@ -15,6 +15,8 @@ pub(crate) enum NetError {
         "cannot reach the resolver {0}: it is on another host, and `hubs` has no `host:port` entry to relay through"
     )]
     Resolver(std::net::SocketAddr),
+    #[error("{0}")]
+    Host(String),
     #[error("nft: {0}")]
     Nft(String),
     #[error("cannot {action}")]

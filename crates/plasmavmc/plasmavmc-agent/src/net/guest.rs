@@ -48,6 +48,8 @@ pub(crate) struct Guest {
     pub(crate) search_domain: String,
     /// The number of its private network; 0 for the shared network.
     pub(crate) network: u16,
+    /// That network is a bridged one. Its address is unspecified until the LAN's DHCP server has assigned one.
+    pub(crate) bridged: bool,
     /// Its tap has several queues. Only QEMU's q35 guests can use them.
     pub(crate) multiqueue: bool,
     pub(crate) ipv6: Option<Ipv6Addr>,
@@ -116,9 +118,9 @@ impl Guest {
             project: spec.project.clone(),
             ssh_keys: spec.ssh_keys.clone(),
             user_data: spec.user_data.clone(),
-            // QEMU's q35 gets a CD-ROM, the other machine types a virtio disk.
+            // QEMU's q35 gets a CD-ROM, the other machine types and bridged guests a virtio disk.
             seed_syntax: match spec.hypervisor.as_str() {
-                "" | "kvm" => Syntax::Json,
+                "" | "kvm" if nic.bridged_network.is_empty() => Syntax::Json,
                 _ => Syntax::Yaml,
             },
             mac: parse_mac(&nic.mac).ok_or_else(|| invalid("MAC address", &nic.mac))?,
@@ -127,6 +129,7 @@ impl Guest {
             gateway,
             search_domain: nic.search_domain.clone(),
             network: u16::try_from(nic.network).map_err(|_| invalid("network", &nic.network.to_string()))?,
+            bridged: !nic.bridged_network.is_empty(),
             ipv6: ipv6.transpose()?,
             options,
             nics: (spec.nic.iter().chain(&spec.secondary_nics))
@@ -193,6 +196,7 @@ pub(crate) mod tests {
             gateway: Ipv4Addr::new(10, 77, 0, 1),
             search_domain: "default.hearth.internal".to_owned(),
             network: 0,
+            bridged: false,
             ipv6: None,
             options: PortOptions::default(),
             nics: Vec::new(),

@@ -1,11 +1,12 @@
 //! Guests of several machines reach each other, and the machines reach them, over the link that joins the machines:
 //! the guests' network is routed to that link, and each machine answers there for its own guests (proxy ARP). Nobody
-//! needs to be told where a guest is; the machines must share one link.
+//! needs to be told where a guest is; if the machines share no link, a tunnel takes its place.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use futures::TryStreamExt;
 use nix::net::if_::if_indextoname;
+use plasmavmc_client::agent::Overlay;
 use rtnetlink::packet_route::address::AddressAttribute;
 use rtnetlink::packet_route::link::LinkAttribute;
 use rtnetlink::packet_route::route::RouteScope;
@@ -13,7 +14,7 @@ use rtnetlink::{Handle, RouteMessageBuilder};
 
 use super::error::NetError;
 use super::host::{GuestRoute, Host, forwarding_setting};
-use super::layout;
+use super::{layout, overlay, wireguard};
 use crate::config::LanConfig;
 
 /// This machine's end of the link.
@@ -22,7 +23,11 @@ pub(super) struct Link {
     pub(super) index: u32,
     pub(super) name: String,
     pub(super) address: IpAddr,
+    pub(super) prefix: u8,
     pub(super) mtu: u32,
+    /// The shared network is tunneled too, not routed to the link.
+    pub(super) tunnels_shared: bool,
+    pub(super) encrypted: bool,
 }
 
 /// The MTU of a tap.
@@ -32,11 +37,12 @@ pub(super) const ETHERNET_MTU: u16 = 1500;
 pub(super) fn guest_mtu(link: Option<&Link>, network: u16, wanted: Option<u16>) -> u16 {
     let wanted = wanted.unwrap_or(ETHERNET_MTU);
     let Some(link) = link else { return wanted };
-    // VXLAN adds an IP, a UDP, a VXLAN and an Ethernet header.
-    let overhead = match (network, link.address) {
-        (0, _) => 0,
-        (_, IpAddr::V4(_)) => 50,
-        (_, IpAddr::V6(_)) => 70,
+    let overhead = if link.encrypted {
+        wireguard::overhead(link.address) + overlay::overhead(Ipv6Addr::UNSPECIFIED.into())
+    } else if network > 0 || link.tunnels_shared {
+        overlay::overhead(link.address)
+    } else {
+        0
     };
     u16::try_from(link.mtu.saturating_sub(overhead)).map_or(wanted, |mtu| mtu.min(wanted))
 }
@@ -82,7 +88,10 @@ async fn interface(netlink: &Handle, address: IpAddr) -> Result<Link, NetError> 
                     index,
                     name,
                     address,
+                    prefix: message.header.prefix_len,
                     mtu,
+                    tunnels_shared: false,
+                    encrypted: false,
                 });
             }
         }
@@ -93,8 +102,15 @@ async fn interface(netlink: &Handle, address: IpAddr) -> Result<Link, NetError> 
 }
 
 /// Sets the link up for guests. Done again it changes nothing.
-pub(super) async fn join(netlink: &Handle, host: &mut Host, lan: &LanConfig) -> Result<Link, NetError> {
-    let link = interface(netlink, lan.address).await?;
+pub(super) async fn join(
+    netlink: &Handle,
+    host: &mut Host,
+    lan: &LanConfig,
+    overlay: Option<&Overlay>,
+) -> Result<Link, NetError> {
+    let mut link = interface(netlink, lan.address).await?;
+    link.encrypted = overlay.is_some_and(|overlay| overlay.encrypted);
+    link.tunnels_shared = link.encrypted || overlay.is_some_and(|overlay| overlay.tunnel_shared);
     let name = &link.name;
     host.record_route(GuestRoute {
         network: lan.guests,
@@ -106,6 +122,9 @@ pub(super) async fn join(netlink: &Handle, host: &mut Host, lan: &LanConfig) -> 
     host.set(&format!("net/ipv4/conf/{name}/proxy_arp"), "1")?;
     // Else the kernel waits up to a second before it answers for somebody else.
     host.set(&format!("net/ipv4/neigh/{name}/proxy_delay"), "0")?;
+    if link.tunnels_shared {
+        return Ok(link);
+    }
     let route = RouteMessageBuilder::<Ipv4Addr>::new()
         .destination_prefix(lan.guests, lan.guests_prefix)
         .output_interface(link.index)
@@ -134,7 +153,10 @@ mod tests {
                     index: 2,
                     name,
                     address,
+                    prefix: 24,
                     mtu,
+                    tunnels_shared: false,
+                    encrypted: false,
                 }),
                 network,
                 None,

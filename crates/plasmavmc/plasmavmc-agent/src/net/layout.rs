@@ -4,6 +4,10 @@ use std::net::Ipv4Addr;
 
 /// UDP port of the VXLAN tunnels. Not the standard 4789, which other software on the host may use.
 pub(super) const TUNNEL_PORT: u16 = 14789;
+/// The device through which tunnels run when they are encrypted.
+pub(super) const WIREGUARD_DEVICE: &str = "hwg0";
+/// Its UDP port.
+pub(super) const WIREGUARD_PORT: u16 = 14790;
 /// Prefix of the tunnel device names.
 pub(super) const TUNNEL_PREFIX: &str = "hx";
 /// High bits of the marks and routing tables of private networks; other software uses small numbers.
@@ -23,9 +27,18 @@ pub(super) fn is_tunnel(interface: &str) -> bool {
         .is_some_and(|number| number.parse::<u16>().is_ok())
 }
 
-/// Whether an interface is a guest's tap or a tunnel.
+/// Whether an interface is one of those between a tap and a bridge of the host: `hb`, a letter and 12 hexadecimal digits.
+fn is_bridged_port(interface: &str) -> bool {
+    let id = interface.strip_prefix("hb").and_then(|rest| rest.get(1..));
+    id.is_some_and(|id| id.len() == 12 && id.bytes().all(|digit| digit.is_ascii_hexdigit()))
+}
+
+/// Whether an interface belongs to a guest's port or to the tunnels.
 pub(super) fn is_ours(interface: &str) -> bool {
-    interface.starts_with("hv") || is_tunnel(interface)
+    interface.starts_with("hv")
+        || is_tunnel(interface)
+        || is_bridged_port(interface)
+        || interface == WIREGUARD_DEVICE
 }
 
 /// The packet mark and routing table of a private network.

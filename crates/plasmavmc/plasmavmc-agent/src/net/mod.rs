@@ -2,6 +2,7 @@
 
 mod allowed;
 mod announce;
+mod bridged;
 mod dhcp;
 mod dns;
 mod error;
@@ -12,6 +13,7 @@ mod host_firewall;
 #[cfg(test)]
 mod host_tests;
 mod identity;
+mod ip;
 mod iproute;
 mod ipv6;
 #[cfg(test)]
@@ -19,6 +21,7 @@ mod isolation_tests;
 mod lan;
 mod layout;
 mod metadata;
+mod overlay;
 mod own;
 mod port;
 #[cfg(test)]
@@ -30,17 +33,20 @@ mod routed;
 mod rules;
 mod seed;
 mod shaping;
+mod stored;
 mod sysctl;
 mod table;
 mod tunnel;
 mod user;
+mod wireguard;
 
 use std::collections::BTreeMap;
 
 use hearth_service::tasks::{Tasks, chain};
 use hearth_service::tls::Identity;
-use plasmavmc_client::agent::Firewall;
+use plasmavmc_client::agent::{Firewall, HostNetworkStatus, HostNetworks};
 use plasmavmc_hypervisor::MachineId;
+use tokio::sync::watch;
 
 use crate::config::{AgentConfig, NetworkPreference};
 pub(crate) use error::NetError;
@@ -118,7 +124,7 @@ impl Network {
         match self {
             Self::Routed(routed) => {
                 // One that runs already is left in peace.
-                if guest.network > 0 && !running {
+                if guest.network > 0 && !guest.bridged && !running {
                     own::check_addresses(guest.subnet())?;
                     guest.ipv6.map_or(Ok(()), ipv6::check_addresses)?;
                 }
@@ -127,6 +133,8 @@ impl Network {
                     // cloud-init needs only the metadata service, so a guest is not kept from starting for lack of the drive.
                     match seed::make(&routed.seeds, guest, guest.seed_syntax).await {
                         Ok(drive) => attachment.seed = Some(drive),
+                        // A bridged guest has nothing else.
+                        Err(error) if guest.bridged => return Err(error.into()),
                         Err(error) => {
                             tracing::warn!(vm = %guest.instance, error = %chain(&error), "cannot create the guest's NoCloud drive");
                         }
@@ -159,6 +167,22 @@ impl Network {
         match self {
             Self::Routed(routed) => routed.firewall(told).await,
             Self::User(_) => Ok(()),
+        }
+    }
+
+    /// Takes over the control plane's bridged networks and overlay.
+    pub(crate) async fn set_host_networks(&self, wanted: HostNetworks) -> Result<(), NetError> {
+        match self {
+            Self::Routed(routed) => routed.set_host_networks(wanted).await,
+            Self::User(_) => Ok(()),
+        }
+    }
+
+    /// The state of the node's bridged networks and tunnels. In user mode there is none, and the channel is closed.
+    pub(crate) fn host_status(&self) -> watch::Receiver<HostNetworkStatus> {
+        match self {
+            Self::Routed(routed) => routed.host_status.clone(),
+            Self::User(_) => watch::channel(HostNetworkStatus::default()).1,
         }
     }
 

@@ -94,12 +94,12 @@ impl Routed {
         {
             shaping::clear(&tap).await;
         }
-        if before.as_ref().map_or(existed, |before| before.has_routes()) {
+        if !guest.bridged && before.as_ref().map_or(existed, |before| before.has_routes()) {
             allowed::flush(&tap, guest.network).await;
         }
         shaping::apply(&tap, options.rates()).await?;
         let stop = CancellationToken::new();
-        if options.has_routes() {
+        if options.has_routes() && !guest.bridged {
             let follower = allowed::Follower::open(
                 self.netlink.clone(),
                 &tap,

@@ -11,7 +11,7 @@ use super::error::NetError;
 use super::host::{self, Changes};
 use super::sysctl::{read_sysctl, write_sysctl};
 use super::table::{self, Table};
-use super::{layout, own};
+use super::{bridged, layout, overlay, own};
 
 /// Removes the agent's devices, routes and rules, and resets the kernel settings that it changed. Safe to repeat.
 /// The agent's guests must have stopped.
@@ -25,6 +25,11 @@ pub(crate) async fn restore_host(data_dir: &Path) -> Result<(), NetError> {
             undone = undo(&netlink, &changes) => undone?,
             () = connection => return Err(NetError::Io { action: "use netlink", source: std::io::ErrorKind::BrokenPipe.into() }),
         }
+        if changes.route.is_some() {
+            overlay::restore_host(&changes.node).await?;
+        }
+        // Last, because the changes above may be on an uplink's bridge.
+        bridged::restore_host(&changes.node, data_dir).await?;
     }
     match std::fs::remove_file(Changes::path(data_dir)) {
         Err(source) if source.kind() != std::io::ErrorKind::NotFound => Err(NetError::Io {

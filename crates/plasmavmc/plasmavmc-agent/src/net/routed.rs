@@ -3,6 +3,8 @@
 //! Nothing here is shared between taps, so several agents may work in one network namespace: devices
 //! are named after VM ids, sockets are bound to their device, and each node has its own nftables table.
 
+mod host_networks;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -14,16 +16,17 @@ use futures::TryStreamExt;
 use hearth_service::tasks::{Kind, Tasks, chain};
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
-use plasmavmc_client::agent::Firewall;
+use plasmavmc_client::agent::{Firewall, HostNetworkStatus};
 use plasmavmc_hypervisor::{MachineId, NetBackend, NicSpec, tap};
 use rtnetlink::packet_route::route::RouteScope;
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 use sha2::{Digest, Sha256};
 use socket2::Type;
 use tokio::net::{TcpListener, UdpSocket};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
+use super::bridged::{Bridged, Setup, Uplinks};
 use super::error::NetError;
 use super::groups::{self, Groups};
 use super::guest::{Attachment, Guest};
@@ -35,7 +38,7 @@ use super::sysctl::write_sysctl;
 use super::table::{self, Drops, Part, Table};
 use super::tunnel::{self, Tunnels};
 use super::{announce, dhcp, dns, identity, lan, layout, metadata, own, seed};
-use crate::config::LanConfig;
+use host_networks::HostState;
 
 /// Waiting connections of a guest's own services.
 const BACKLOG: i32 = 16;
@@ -72,6 +75,8 @@ struct State {
     groups: Groups,
     table: Table,
     host: Host,
+    bridged: Bridged,
+    host_networks: HostState,
     ipv6: Ipv6,
     /// The tables could not be made what they should be.
     behind: bool,
@@ -97,8 +102,11 @@ impl State {
             .filter(|guest| guest.network > 0)
             .map(|guest| (guest.network, guest.subnet()))
             .collect();
-        if let Some(tunnels) = self.tunnels.as_ref().filter(|_| !own.is_empty()) {
-            wanted.insert(Part::Link(tunnels.link().name.clone()), String::new());
+        let has_tunnels = |tunnels: &&Tunnels| {
+            !own.is_empty() || (tunnels.link().tunnels_shared && !self.attached.is_empty())
+        };
+        if let Some(tunnels) = self.tunnels.as_ref().filter(has_tunnels) {
+            wanted.insert(Part::Link(tunnels.underlay().to_owned()), String::new());
             for network in own.keys() {
                 let device = layout::tunnel_device(*network);
                 let text = tunnel::text(self.table.name(), &device, *network);
@@ -107,7 +115,9 @@ impl State {
         }
         // Should this be cut off in the middle, the next look goes on.
         self.behind = true;
-        let settled = self.settle_as(wanted, &own).await;
+        let bridged = self.bridged.settle(&self.groups).await;
+        self.report_leases();
+        let settled = self.settle_as(wanted, &own).await.and(bridged);
         self.behind = settled.is_err();
         settled
     }
@@ -130,6 +140,10 @@ impl State {
     }
 
     async fn regroup(&mut self, id: &MachineId, groups: &[String]) -> Result<(), NetError> {
+        if self.bridged.has(&tap_name(id)) {
+            self.bridged.regroup(&tap_name(id), groups);
+            return self.bridged.settle(&self.groups).await;
+        }
         match self.attached.get_mut(id) {
             Some(attached) if attached.groups != groups => attached.groups = groups.to_vec(),
             _ => return Ok(()),
@@ -153,7 +167,13 @@ impl State {
         if self.behind {
             self.settle().await?;
         }
-        if let Some(drops) = self.table.drops().await? {
+        let bridged = self.bridged.check(&self.groups).await.unwrap_or_else(|error| {
+            tracing::warn!(error = %chain(&error), "cannot check the bridged ports; retrying");
+            Drops::new()
+        });
+        self.report_leases();
+        if let Some(mut drops) = self.table.drops().await? {
+            drops.extend(bridged);
             return Ok(drops);
         }
         tracing::warn!("the guests' firewall rules were removed; restoring them");
@@ -169,6 +189,7 @@ pub(crate) struct Routed {
     pub(super) hub: Option<crate::hub_client::CurrentHub>,
     pub(super) ports: super::ports::PortState,
     pub(super) netlink: Handle,
+    pub(super) host_status: watch::Receiver<HostNetworkStatus>,
     resolvers: Resolvers,
     /// Directory of the guests' seed drives.
     pub(super) seeds: std::path::PathBuf,
@@ -265,6 +286,11 @@ impl Routed {
                 table.forget(&tap);
             }
         }
+        let setup = Setup::new(node, Uplinks::open(data_dir).await?);
+        let host_networks = HostState::open(node, data_dir, netlink.clone())?;
+        let host_status = host_networks.status.subscribe();
+        let (mut bridged, leases) = Bridged::open(node, data_dir, resolvers.ports(), tasks)?;
+        bridged.set_networks(&host_networks.wanted);
         let state = State {
             attached: BTreeMap::new(),
             routing: own::Rules::new(netlink.clone(), node),
@@ -272,11 +298,14 @@ impl Routed {
             groups: Groups::open(data_dir),
             table,
             host: Host::open(node, data_dir)?,
+            bridged,
+            host_networks,
             ipv6: Ipv6::new(netlink.clone(), node),
             behind: false,
         };
         let routed = Self {
             hub: None,
+            host_status,
             ports: Default::default(),
             netlink,
             resolvers,
@@ -288,15 +317,8 @@ impl Routed {
         routed.try_all(node).await?;
         routed.state.lock().await.host.forward_for_guests().await?;
         routed.keep_looking();
+        routed.follow_host_networks(setup, leases);
         Ok(routed)
-    }
-
-    /// Reaches the guests of other machines, and lets those reach the ones here.
-    pub(super) async fn join(&self, lan: &LanConfig) -> Result<(), NetError> {
-        let mut state = self.state.lock().await;
-        let link = lan::join(&self.netlink, &mut state.host, lan).await?;
-        state.tunnels = Some(Tunnels::new(self.netlink.clone(), link));
-        Ok(())
     }
 
     /// The range of the shared network, if this node knows it.
@@ -378,6 +400,9 @@ impl Routed {
 
     /// Makes the tap, its routes, its services and its rules. Done again it changes what has changed.
     pub(super) async fn attach(&self, guest: &Guest, groups: &[String]) -> Result<Attachment, NetError> {
+        if guest.bridged {
+            return self.attach_bridged(guest, groups).await;
+        }
         if guest.gateway.is_unspecified() {
             return Err(NetError::Invalid(
                 "it has no gateway, but this node uses routed networking".to_owned(),
@@ -434,6 +459,10 @@ impl Routed {
     /// Sends what is for the guest's address to its tap, whichever it went to before, and tells the other machines.
     pub(super) async fn route(&self, guest: &Guest) -> Result<(), NetError> {
         let tap = tap_name(&guest.id);
+        if guest.bridged {
+            self.state.lock().await.bridged.announce(&tap);
+            return Ok(());
+        }
         let index = self.index(&tap).await?.ok_or_else(|| missing(&tap))?;
         self.route_to(&tap, index, guest).await?;
         let mut state = self.state.lock().await;
@@ -456,11 +485,12 @@ impl Routed {
     pub(super) async fn detach(&self, id: &MachineId) -> Result<(), NetError> {
         let mut state = self.state.lock().await;
         let tap = tap_name(id);
-        if !state.attached.contains_key(id) && is_in_use(&tap)? {
+        if !state.attached.contains_key(id) && !state.bridged.has(&tap) && is_in_use(&tap)? {
             // Guests end before their taps: it is one of another agent of this machine.
             return Ok(());
         }
         self.delete_tap(&tap).await?;
+        state.bridged.detach(&tap).await?;
         state.table.forget(&tap);
         state.ipv6.forget(&tap);
         state.attached.remove(id);
@@ -477,6 +507,7 @@ impl Routed {
     #[cfg(test)]
     pub(super) async fn write_anew(&self) {
         let mut state = self.state.lock().await;
+        state.bridged.forget_rules();
         state.table.lost();
         state.settle().await.unwrap();
     }

@@ -1,28 +1,33 @@
-//! Networks of projects' own across machines: each is a VXLAN (RFC 7348) over the link that joins the machines. On it each
-//! machine answers for its own guests (proxy ARP), as on the link itself for those of the network that all projects share.
+//! Networks across machines: each is a VXLAN (RFC 7348). On it each machine answers for its own guests (proxy ARP), as it does on
+//! the cluster link for the shared network while that is not tunneled.
 //!
-//! VXLAN proves nobody: whoever is on the link can speak as any guest. Other links and guests are kept out by the rules.
+//! VXLAN authenticates nobody. Unless the overlay is encrypted, any host that can forge a node's address can speak as any guest.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::Ipv4Addr;
 
 use futures::TryStreamExt;
 use nix::net::if_::if_nametoindex;
 use rtnetlink::packet_route::link::LinkAttribute;
 use rtnetlink::packet_route::route::RouteScope;
-use rtnetlink::{Handle, LinkUnspec, LinkVxlan, RouteMessageBuilder};
+use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 
 use super::error::NetError;
 use super::ipv6::rules::TUNNEL_CALLS;
 use super::lan::Link;
-use super::layout::{Subnet, TUNNEL_PORT, TUNNEL_PREFIX, mark, tunnel_device};
+use super::layout::{Subnet, TUNNEL_PREFIX, mark, tunnel_device};
+use super::overlay::Transport;
 use super::sysctl::write_sysctl;
+
+/// The routing table of the shared network.
+const MAIN_TABLE: u32 = 254;
 
 /// The tunnels of one machine.
 #[derive(Debug)]
 pub(super) struct Tunnels {
     netlink: Handle,
     link: Link,
+    transport: Transport,
     /// Those that are there; `None`: an earlier agent may have left some.
     made: Option<BTreeMap<u16, Option<Subnet>>>,
 }
@@ -35,10 +40,11 @@ fn failed(action: &'static str) -> impl FnOnce(rtnetlink::Error) -> NetError {
 }
 
 impl Tunnels {
-    pub(super) fn new(netlink: Handle, link: Link) -> Self {
+    pub(super) fn new(netlink: Handle, link: Link, transport: Transport) -> Self {
         Self {
             netlink,
             link,
+            transport,
             made: None,
         }
     }
@@ -47,10 +53,15 @@ impl Tunnels {
         &self.link
     }
 
+    /// The device through which the tunnels' packets arrive.
+    pub(super) fn underlay(&self) -> &str {
+        &self.transport.device
+    }
+
     /// The device through which a network reaches the other nodes.
     pub(super) fn device(&self, network: u16) -> String {
         match network {
-            0 => self.link.name.clone(),
+            0 if !self.link.tunnels_shared => self.link.name.clone(),
             own => tunnel_device(own),
         }
     }
@@ -61,7 +72,9 @@ impl Tunnels {
             Some(made) => made,
             None => self.left().await?,
         };
-        let changed = self.change(&mut made, wanted, keep).await;
+        let mut wanted = wanted.clone();
+        wanted.extend(self.transport.shared.map(|subnet| (0, subnet)));
+        let changed = self.change(&mut made, &wanted, keep).await;
         self.made = Some(made);
         changed
     }
@@ -106,15 +119,20 @@ impl Tunnels {
 
     async fn make(&self, network: u16, (first, prefix): Subnet) -> Result<(), NetError> {
         let name = tunnel_device(network);
-        let index = match if_nametoindex(name.as_str()) {
-            Ok(index) => index,
-            Err(_) => self.add(network, &name).await?,
-        };
+        self.transport.connect(network).await?;
+        let index = if_nametoindex(name.as_str()).map_err(|error| NetError::Io {
+            action: "find the tunnel of a network",
+            source: error.into(),
+        })?;
         write_sysctl(&format!("net/ipv4/conf/{name}/forwarding"), "1")?;
         write_sysctl(&format!("net/ipv4/conf/{name}/proxy_arp"), "1")?;
         write_sysctl(&format!("net/ipv4/neigh/{name}/proxy_delay"), "0")?;
         // Who sends is looked up in the network's table, where this machine may have the same address for another guest.
         write_sysctl(&format!("net/ipv4/conf/{name}/src_valid_mark"), "1")?;
+        if network == 0 {
+            // Hosts and floating IPs reach guests through it, and the way back to them is another.
+            write_sysctl(&format!("net/ipv4/conf/{name}/rp_filter"), "2")?;
+        }
         let up = LinkUnspec::new_with_index(index).up().build();
         let up = self.netlink.link().set(up).execute().await;
         up.map_err(failed("bring up the tunnel of a network"))?;
@@ -128,35 +146,14 @@ impl Tunnels {
             .destination_prefix(first, prefix)
             .output_interface(index)
             .scope(RouteScope::Link)
-            .table_id(mark(network))
+            .table_id(if network == 0 { MAIN_TABLE } else { mark(network) })
             .build();
         let routed = self.netlink.route().add(route).replace().execute().await;
-        routed.map_err(failed("route to a network's guests on other machines"))
-    }
-
-    async fn add(&self, network: u16, name: &str) -> Result<u32, NetError> {
-        let tunnel = LinkVxlan::new(name, u32::from(network))
-            .dev(self.link.index)
-            .port(TUNNEL_PORT)
-            .ttl(1);
-        // Groups that stay on the link: RFC 2365, section 6.1, and RFC 4291, section 2.7.
-        let [high, low] = network.to_be_bytes();
-        let tunnel = match self.link.address {
-            IpAddr::V4(own) => tunnel.local(own).group(Ipv4Addr::new(239, 255, high, low)),
-            IpAddr::V6(own) => tunnel
-                .local6(own)
-                .group6(Ipv6Addr::new(0xff12, 0, 0, 0, 0, 0, 0x4848, network)),
-        };
-        let added = self.netlink.link().add(tunnel.build()).execute().await;
-        added.map_err(failed("create the tunnel of a network"))?;
-        // It is turned on again for a dual-stack network.
-        if let Err(error) = write_sysctl(&format!("net/ipv6/conf/{name}/disable_ipv6"), "1") {
-            tracing::debug!(%error, name, "IPv6 stays on");
+        routed.map_err(failed("route to a network's guests on other machines"))?;
+        if network == 0 {
+            self.transport.route_replies((first, prefix)).await?;
         }
-        if_nametoindex(name).map_err(|error| NetError::Io {
-            action: "find the tunnel of a network",
-            source: error.into(),
-        })
+        Ok(())
     }
 }
 

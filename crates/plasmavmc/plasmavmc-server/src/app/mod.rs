@@ -2,6 +2,7 @@
 
 pub(crate) mod act;
 pub(crate) mod backup;
+pub(crate) mod bridge;
 pub(crate) mod cdrom;
 pub(crate) mod clone;
 pub(crate) mod create;
@@ -29,6 +30,7 @@ pub(crate) mod node;
 pub(crate) mod once;
 pub(crate) mod operation;
 pub(crate) mod orphan;
+pub(crate) mod overlay;
 mod pending;
 pub(crate) mod platform;
 pub(crate) mod quota;

@@ -25,7 +25,7 @@ pub(super) fn missing(network: &str, project: &Name) -> ApiError {
         ErrorKind::NotFound,
         format!("network `{network}` not found in project `{project}`"),
     )
-    .hint("list networks with `hearth network list`, or create one with `hearth network create`")
+    .hint("list networks with `hearth network list` and `hearth bridge list`, or create one with `hearth network create`")
 }
 
 pub(super) fn busy(project: &Name) -> ApiError {
@@ -75,6 +75,7 @@ pub(crate) async fn create(
     let requested6 = request.ipv6_subnet.as_deref();
     let mut options = NetworkOptions {
         ipv6: network_ipv6::subnet(app, requested6)?,
+        bridge: None,
         mtu: nic::draft::mtu(request.mtu.unwrap_or(0))?,
         secondary_ranges: network_update::secondary_ranges(app, subnet, &request.secondary_ranges)?,
     };
@@ -240,7 +241,12 @@ pub(crate) async fn asked(
         .networks
         .iter()
         .find(|(name, _)| name.as_str() == asked);
-    let (name, record) = found.ok_or_else(|| missing(asked, &scope.project.name))?;
+    let Some((name, record)) = found else {
+        let bridged = nic::bridged::offered(scope, asked).await?;
+        return bridged
+            .map(Some)
+            .ok_or_else(|| missing(asked, &scope.project.name));
+    };
     let network = record.of_vm(name);
     let guard = Along {
         guards: vec![unchanged(&keys::networks(scope.project.id), networks.revision)],

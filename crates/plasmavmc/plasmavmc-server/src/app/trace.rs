@@ -33,8 +33,8 @@ fn port_name(view: &VmView, index: u8) -> String {
 }
 
 /// Whether Hearth's own routes and rules decide the fate of a NIC's packets.
-fn is_routed(view: &VmView, _port: &Port) -> bool {
-    view.record.value.placed.network_mode == NetworkMode::Routed
+fn is_routed(view: &VmView, port: &Port) -> bool {
+    view.record.value.placed.network_mode == NetworkMode::Routed && port.bridge().is_none()
 }
 
 fn port(view: &VmView, port: &Port, config: &PlasmaConfig) -> trace::Port {

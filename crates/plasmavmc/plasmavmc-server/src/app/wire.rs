@@ -128,7 +128,7 @@ fn basic_vm(view: &VmView, domain: &str) -> Vm {
         state_reason: reason(shown, seen, record.placed.node.as_str(), view.node_alive),
         node: Some(record.placed.node.to_string()),
         moving_to: record.migration.as_ref().map(|moving| moving.to.to_string()),
-        address: Some(record.placed.address.into()),
+        address: (!record.placed.address.is_unspecified()).then(|| record.placed.address.into()),
         dns_name: format!("{}.{}.{domain}", record.name, record.project),
         accelerator: seen
             .map(|seen| seen.accelerator.clone())

@@ -32,7 +32,7 @@ impl VmSummary {
     /// `None` for a VM that is being deleted.
     pub(crate) fn of(vm: &VmRecord) -> Option<Self> {
         let is_routed =
-            |port: &Port| vm.placed.network_mode == NetworkMode::Routed && !port.address.is_unspecified();
+            |port: &Port| vm.placed.network_mode == NetworkMode::Routed && port.bridge().is_none();
         let nic = |port: Port| {
             let nic = RoutedNic {
                 serial: port.options.serial,

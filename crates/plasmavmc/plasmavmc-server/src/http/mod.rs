@@ -10,6 +10,7 @@ mod document;
 mod edge;
 mod events;
 mod guest;
+mod host_networks;
 mod idempotency;
 mod images;
 mod metrics;
@@ -116,6 +117,7 @@ fn routes() -> OpenApiRouter<App> {
         .routes(routes!(projects::explain_creation))
         .routes(routes!(projects::explain_vm))
         .merge(edge::routes())
+        .merge(host_networks::routes())
         .merge(backups::routes())
         .merge(backup_targets::routes())
         .merge(backup_schedules::routes())

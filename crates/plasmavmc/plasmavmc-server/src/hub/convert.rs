@@ -80,6 +80,7 @@ pub(crate) fn node_record(
                 memory_bytes: cell.memory_bytes,
             })
             .collect(),
+        network: status.network.as_ref().map(super::host_network::node_network),
         host: status.host.as_ref().map(super::platform::host),
         images: status.images.iter().take(MAX_IMAGES).cloned().collect(),
         storage_classes: status

@@ -8,6 +8,7 @@ mod convert;
 mod dns;
 mod guest;
 mod holdings;
+mod host_network;
 mod identity;
 mod platform;
 mod ports;
@@ -43,6 +44,7 @@ use crate::config::PlasmaConfig;
 use crate::copies::Copies;
 use crate::edge::EdgeCache;
 use crate::firewall::FirewallBook;
+use crate::host_networks::HostNetworkCache;
 use crate::metrics::Metrics;
 use crate::store::Store;
 use crate::store::records::VmRecord;
@@ -75,6 +77,7 @@ struct Inner {
     reach: Reach,
     metrics: Metrics,
     firewall: FirewallBook,
+    host_networks: HostNetworkCache,
     edge: EdgeCache,
     tasks: Tasks,
     sessions: Mutex<HashMap<Name, Connected>>,
@@ -130,6 +133,7 @@ impl Hub {
             store,
             authorizer,
             images,
+            host_networks: HostNetworkCache::new(config.routed_network),
             firewall: FirewallBook::new(config.routed_network, config.routed_network6, config.user_network),
             config,
             server,
@@ -176,6 +180,11 @@ impl Hub {
     /// The cache from which sessions send agents their external addresses.
     pub(crate) fn edge(&self) -> &EdgeCache {
         &self.0.edge
+    }
+
+    /// The cache from which sessions send agents the bridged networks and the overlay.
+    pub(crate) fn host_networks(&self) -> &HostNetworkCache {
+        &self.0.host_networks
     }
 
     fn connected(&self, node: &Name) -> Result<Connected, ApiError> {

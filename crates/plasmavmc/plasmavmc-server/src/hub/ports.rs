@@ -35,6 +35,9 @@ pub(super) fn nic(vm: &VmRecord, port: &Port, config: &PlasmaConfig) -> Nic {
         gateway: if routed { gateway } else { String::new() },
         search_domain: format!("{}.{}", vm.project, config.domain),
         network: port.network_number().unwrap_or(0).into(),
+        bridged_network: (private.filter(|_| port.bridge().is_some()))
+            .map(|network| network.name.to_string())
+            .unwrap_or_default(),
         index: port.index.into(),
         serial: options.serial,
         security_groups: match port.index {

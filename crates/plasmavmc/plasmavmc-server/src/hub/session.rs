@@ -25,13 +25,16 @@ use plasmavmc_client::agent::{
     hub_message,
 };
 use plasmavmc_client::edge;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
 use super::convert::{self, Unusable};
+use super::host_network::Leases;
 use super::{Connected, Hub, ToAgent, lock, send};
 use crate::app::vm::now_ms;
 use crate::firewall::{GroupId, Told};
+use crate::host_networks::Current;
 use crate::store::observe::Observed;
 use crate::store::records::{AssignRecord, VolumeRecord};
 use crate::store::security::SECURITY_GROUPS;
@@ -106,6 +109,8 @@ struct Session {
     groups: BTreeMap<String, Vec<GroupId>>,
     /// What it was told of security groups.
     told_groups: Told,
+    host_networks: watch::Receiver<Current>,
+    leases: Leases,
     /// The plan of external addresses that was sent last.
     edge_plan: Option<agent::EdgePlan>,
 }
@@ -158,6 +163,8 @@ async fn talk(
             work_revision: 0,
             groups: BTreeMap::new(),
             told_groups: Told::new(),
+            host_networks: hub.0.host_networks.subscribe(),
+            leases: Leases::default(),
             edge_plan: None,
         };
         session.welcome(number, replaced).await?;
@@ -207,6 +214,15 @@ impl Session {
     /// Registers the node, makes this its session, and tells the agent everything.
     async fn welcome(&mut self, number: u64, replaced: &CancellationToken) -> Result<(), Ended> {
         let status = self.hello.status.clone().unwrap_or_default();
+        // Such an agent would send guests' traffic in the clear.
+        if status.network.is_none()
+            && status.network_mode == "routed"
+            && self.hub.0.store.overlay().await?.value.encrypted
+        {
+            return Err(Ended::Refused(
+                "the overlay is encrypted, and this agent cannot encrypt; upgrade it".to_owned(),
+            ));
+        }
         // The agent has reported its holdings before this session.
         self.hub.0.store.cluster(Some(&self.node)).await?;
         self.register(&status).await?;
@@ -234,6 +250,7 @@ impl Session {
             server: self.hub.0.server.clone(),
         };
         self.tell(hub_message::Kind::Welcome(welcome)).await?;
+        self.send_host_networks().await?;
         let assignments = self.hub.0.store.assignments(&self.node).await?;
         self.revision = assignments.revision;
         let mut all: Vec<_> = assignments
@@ -282,6 +299,24 @@ impl Session {
             }
         }
         Ok(())
+    }
+
+    /// Sends the bridged networks and the overlay, as soon as they are known, to an agent that has a use for them.
+    async fn send_host_networks(&mut self) -> Result<(), Ended> {
+        let current =
+            (self.host_networks.wait_for(Option::is_some).await.ok()).and_then(|current| current.clone());
+        let is_supported = self
+            .hello
+            .status
+            .as_ref()
+            .is_some_and(|status| status.network.is_some());
+        match current.filter(|_| is_supported) {
+            Some(current) => {
+                self.tell(hub_message::Kind::HostNetworks((*current).clone()))
+                    .await
+            }
+            None => Ok(()),
+        }
     }
 
     fn keeps_volumes(&self) -> bool {
@@ -436,6 +471,7 @@ impl Session {
                     WatchUpdate::Compacted { .. } => return Err(Ended::Compacted),
                 },
                 Ok(()) = edge.changed() => self.send_edge_plan().await?,
+                Ok(()) = self.host_networks.changed() => self.send_host_networks().await?,
                 // It cannot end before the hub does.
                 Ok(()) = firewall.changed() => self.tell_groups(false).await?,
             }
@@ -452,7 +488,7 @@ impl Session {
         Ok(self.hub.0.store.register_node(&self.node, &record).await?)
     }
 
-    async fn heard(&self, message: AgentMessage) -> Result<(), Ended> {
+    async fn heard(&mut self, message: AgentMessage) -> Result<(), Ended> {
         match message.kind {
             Some(agent_message::Kind::Inventory(inventory)) => {
                 for orphan in &inventory.orphans {
@@ -474,7 +510,14 @@ impl Session {
                     .set_edge_status(&self.node, record.as_ref())
                     .await?)
             }
-            Some(agent_message::Kind::Status(status)) => self.register(&status).await,
+            Some(agent_message::Kind::Status(status)) => {
+                self.register(&status).await?;
+                let network = status.network.unwrap_or_default();
+                Ok(self
+                    .leases
+                    .record(&self.hub.0.store, &self.node, &network)
+                    .await?)
+            }
             Some(agent_message::Kind::ActionResult(result)) => {
                 if let Some(waiter) = lock(&self.hub.0.acts).remove(&result.action_id) {
                     // Nobody may be waiting any more.

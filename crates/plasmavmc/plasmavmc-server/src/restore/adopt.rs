@@ -17,6 +17,7 @@ use super::spec::{NO_PROJECT, created_at_ms, default_name};
 use crate::app::vm::now_ms;
 use crate::config::PlasmaConfig;
 use crate::images::ImageFiles;
+use crate::store::bridge::BRIDGES;
 use crate::store::power::assignment_of;
 use crate::store::quota::{Basis, quota_op};
 use crate::store::records::{
@@ -24,7 +25,7 @@ use crate::store::records::{
     VERSION, VmNetwork, VmRecord, VmVolume, VolumeRecord,
 };
 use crate::store::requests::Along;
-use crate::store::security::address_claim;
+use crate::store::security::{address_claim, claim_address};
 use crate::store::volume::Born;
 use crate::store::{Store, Stored, encode, keys, unchanged};
 
@@ -281,6 +282,9 @@ impl<'a> Plan<'a> {
         let Some(held) = vm.network.clone() else {
             return Ok(());
         };
+        if held.options.bridge.is_some() {
+            return self.join_bridge(vm, &held).await;
+        }
         let key = keys::networks(self.project_id);
         let mut networks = self.store.networks(self.project_id).await?;
         self.change.guards.push(unchanged(&key, networks.revision));
@@ -349,6 +353,34 @@ impl<'a> Plan<'a> {
         Ok(())
     }
 
+    /// Finds the VM's bridged network, which only an administrator can create.
+    async fn join_bridge(&mut self, vm: &mut VmRecord, held: &VmNetwork) -> Result<(), ApiError> {
+        let bridges = self.store.bridges().await?;
+        self.change.guards.push(unchanged(BRIDGES, bridges.revision));
+        let bridge = bridges.value.networks.get(&held.name);
+        let bridge = bridge
+            .filter(|bridge| bridge.is_offered_to(self.project_id))
+            .ok_or_else(|| {
+                let message = format!(
+                    "its bridged network `{}` is not offered to project `{}`",
+                    held.name, self.project
+                );
+                refused(
+                    message,
+                    "offer it with `hearth bridge create` or `hearth bridge update`",
+                )
+            })?;
+        if bridge.number != held.number {
+            let key = keys::address(Some(held.number), vm.placed.address);
+            let holder = self.store.get::<ClaimRecord>(&key).await?;
+            let own = holder.filter(|holder| holder.value.vm == vm.id);
+            self.change.writes.extend(own.map(|_| Op::delete(key)));
+            self.restart(vm, "its bridged network was created anew");
+        }
+        vm.network = Some(bridge.of_vm(&held.name));
+        Ok(())
+    }
+
     /// Whether the VM's network has other orphans that are not of the project that adopts it.
     async fn shares_network_with_strangers(&self, vm: &VmRecord) -> Result<bool, ApiError> {
         let orphans = self.store.orphan_vms().await?;
@@ -403,7 +435,12 @@ impl<'a> Plan<'a> {
         if holder.is_some_and(|holder| holder.value.vm != vm.id) {
             self.store.check_all_reported().await?;
             let subnet = subnet_of(vm, config);
-            let free = subnet.choose(&self.store.taken_addresses(number).await?, rand::random());
+            let taken = self.store.taken_addresses(number).await?;
+            let free = match vm.primary_port().bridge().map(|bridge| &bridge.addresses) {
+                None => subnet.choose(&taken, rand::random()),
+                Some(Some(range)) => range.choose(&taken, rand::random()),
+                Some(None) => Some(Ipv4Addr::UNSPECIFIED),
+            };
             let full = || {
                 refused(
                     format!("its address and all others in {subnet} are in use"),
@@ -422,7 +459,7 @@ impl<'a> Plan<'a> {
         vm.set_port(port);
         let key = keys::address(number, vm.placed.address);
         self.change.guards.push(unchanged(&key, revision));
-        self.change.writes.push(encode(&key, &address_claim(vm))?);
+        self.change.writes.extend(claim_address(vm)?);
         Ok(())
     }
 

@@ -11,12 +11,12 @@ use uuid::Uuid;
 
 use super::spec::created_at_ms;
 use crate::app::wire::rfc3339;
+use crate::store::bridge::NO_PROJECT;
 use crate::store::node::no_claims;
-use crate::store::port::Port;
 use crate::store::port_claims::Claims;
 use crate::store::records::{AllocRecord, ClaimRecord, NumberRecord, Record, VERSION, VmRecord};
 use crate::store::requests::Along;
-use crate::store::security::address_claim;
+use crate::store::security::claim_address;
 use crate::store::vm::alloc_op;
 use crate::store::{Store, StoreError, Stored, encode, keys, unchanged};
 
@@ -167,12 +167,16 @@ impl Store {
         let mut change = self
             .claiming(&vm.placed.node, |alloc| alloc.restore(vm.id, vm.resources))
             .await?;
-        for number in vm.ports().iter().filter_map(Port::network_number) {
+        for port in vm.ports() {
+            let Some(number) = port.network_number() else {
+                continue;
+            };
+            let project = port.bridge().map_or(vm.project_id, |_| NO_PROJECT);
             let key = keys::network_number(number);
             let owner = self.get::<NumberRecord>(&key).await?;
             conflict |= owner
                 .as_ref()
-                .is_some_and(|owner| owner.value.project_id != vm.project_id);
+                .is_some_and(|owner| owner.value.project_id != project);
             change
                 .guards
                 .push(unchanged(&key, owner.map_or(0, |owner| owner.revision)));
@@ -195,7 +199,7 @@ impl Store {
         ]);
         change.writes.push(encode(&vm_key(vm.id), &orphan)?);
         if !conflict {
-            change.writes.push(encode(&address_key, &address_claim(vm))?);
+            change.writes.extend(claim_address(vm)?);
         } else if holder.is_some_and(|holder| holder.value.vm == vm.id) {
             change.writes.push(Op::delete(&address_key));
         }

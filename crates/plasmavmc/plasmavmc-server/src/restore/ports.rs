@@ -57,12 +57,16 @@ fn network(nic: &Nic, address: Ipv4Addr) -> Option<VmNetwork> {
     let base = Ipv4Addr::from_bits(address.to_bits() & mask);
     let ranges = nic.secondary_ranges.iter().map(|range| range.parse().ok());
     Some(VmNetwork {
-        name: format!("network-{}", nic.network).parse().ok()?,
+        name: match nic.bridged_network.as_str() {
+            "" => format!("network-{}", nic.network).parse().ok()?,
+            name => name.parse().ok()?,
+        },
         number: nic.network.try_into().ok()?,
         subnet: format!("{base}/{}", nic.prefix_length).parse().ok()?,
         options: NetworkOptions {
             ipv6: nic.ipv6_address.parse().ok().map(plasmavmc_core::Subnet6::of),
             mtu: mtu(nic.network_mtu),
+            bridge: (!nic.bridged_network.is_empty()).then(Default::default),
             secondary_ranges: ranges.collect::<Option<_>>()?,
         },
     })
@@ -81,12 +85,15 @@ impl Store {
         let networks = self.networks(project).await?;
         let same_place =
             (vm.network_number(), vm.placed.address) == (held.network_number(), held.placed.address);
-        if !(same_place && self.is_free(vm, &vm.primary_port()).await?) {
+        // A bridged port needs its MAC address wherever its network is now.
+        let is_bridged = vm.primary_port().bridge().is_some();
+        if !((same_place || is_bridged) && self.is_free(vm, &vm.primary_port()).await?) {
             let primary = &mut vm.nics.primary;
             if primary.mac.take().is_some() | !std::mem::take(&mut primary.allowed).is_empty() {
                 notes.push("NIC 0 lost its chosen MAC address and its allowed addresses".to_owned());
                 vm.boot_generation = vm.generation;
             }
+            vm.nics.primary.mac = is_bridged.then(|| MacAddress::bridged(rand::random()));
         }
         let mut groups: BTreeSet<Name> = BTreeSet::new();
         for mut port in std::mem::take(&mut vm.nics.secondary) {

@@ -4,6 +4,7 @@
 //! unknown (the connection broke) is answered by reading, never by hoping.
 
 pub(crate) mod backups;
+pub(crate) mod bridge;
 pub(crate) mod changes;
 pub(crate) mod edge;
 pub(crate) mod hold;
@@ -16,6 +17,7 @@ pub(crate) mod network;
 pub(crate) mod node;
 pub(crate) mod observe;
 pub(crate) mod operation;
+pub(crate) mod overlay;
 pub(crate) mod port;
 pub(crate) mod port_claims;
 pub(crate) mod power;

@@ -48,14 +48,17 @@ impl NodeSnapshot {
 }
 
 impl NodeSnapshot {
-    /// What it can do beside running guests: its agent's features, its accelerator, and `volumes:CLASS`.
+    /// What it can do beside running guests: its agent's features, its accelerator, `volumes:CLASS` and `bridge:NETWORK`.
     fn features(&self) -> BTreeSet<String> {
         let info = &self.info.value;
         let keeps = info.features.contains(VOLUMES);
         let classes = info.storage_classes.iter().filter(|_| keeps);
+        let bridges = info.network.iter().flat_map(|network| &network.bridges);
+        let bridges = bridges.filter(|bridge| bridge.error.is_none());
         classes
             .map(|class| volume_feature(*class))
             .chain(info.features.iter().cloned())
+            .chain(bridges.map(|bridge| super::bridge::feature(&bridge.name)))
             .chain([info.accelerator.clone()])
             .collect()
     }

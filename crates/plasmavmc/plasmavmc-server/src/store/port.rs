@@ -11,6 +11,7 @@ use plasmavmc_client::nics::{self, NicCreate};
 use plasmavmc_core::nic::{AllowedAddress, MacAddress};
 use serde::{Deserialize, Serialize};
 
+use super::bridge::{self, VmBridge};
 use super::network::NETWORKS;
 use super::records::{VmNetwork, VmRecord};
 use super::security::SECURITY_GROUPS;
@@ -86,6 +87,17 @@ impl Port {
         self.network.as_ref().map(|network| network.number)
     }
 
+    /// Its network, if that is a bridged one.
+    pub(crate) fn bridge(&self) -> Option<&VmBridge> {
+        self.network.as_ref()?.options.bridge.as_ref()
+    }
+
+    /// The network in which its DNS records are visible; 0 for everywhere.
+    pub(crate) fn dns_network(&self) -> u16 {
+        let private = self.network_number().filter(|_| self.bridge().is_none());
+        private.unwrap_or(0)
+    }
+
     /// Sets its IPv6 address from its IPv4 address and its network. `shared` is the IPv6 subnet of the shared network.
     pub(crate) fn derive_ipv6(&mut self, shared: Option<plasmavmc_core::Subnet6>) {
         let subnet = self
@@ -142,7 +154,12 @@ impl Port {
             (has_options || self.options_request().is_some(), nics::FEATURE),
         ];
         let needed = needs.into_iter().filter(|(needed, _)| *needed);
-        needed.map(|(_, feature)| feature.to_owned()).collect()
+        let bridged = self.network.as_ref().filter(|_| self.bridge().is_some());
+        let bridged = bridged.map(|network| bridge::feature(network.name.as_str()));
+        needed
+            .map(|(_, feature)| feature.to_owned())
+            .chain(bridged)
+            .collect()
     }
 }
 

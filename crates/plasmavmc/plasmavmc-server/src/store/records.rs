@@ -486,6 +486,9 @@ pub(crate) struct NodeRecord {
     /// Its QEMU and CPU.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) host: Option<plasmavmc_core::platform::Host>,
+    /// Its tunnels and bridged networks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) network: Option<super::overlay::NodeNetwork>,
 }
 
 impl NodeRecord {
@@ -588,6 +591,9 @@ pub(crate) struct NetworkOptions {
     pub(crate) secondary_ranges: Vec<Network>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) ipv6: Option<plasmavmc_core::Subnet6>,
+    /// Set if the network is a bridged one, not a private one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) bridge: Option<super::bridge::VmBridge>,
 }
 
 impl NetworkOptions {

@@ -34,6 +34,13 @@ pub(crate) fn address_claim(vm: &VmRecord) -> ClaimRecord {
     super::port_claims::address_claim(vm.project_id, vm.id, &vm.primary_port())
 }
 
+/// Writes that claim, unless NIC 0 has no address yet.
+pub(crate) fn claim_address(vm: &VmRecord) -> Result<Option<Op>, StoreError> {
+    let address = Some(vm.placed.address).filter(|address| !address.is_unspecified());
+    let key = address.map(|address| keys::address(vm.network_number(), address));
+    key.map(|key| encode(&key, &address_claim(vm))).transpose()
+}
+
 /// The guards that groups are there. The default group always is.
 pub(crate) fn present(project: ProjectId, groups: &BTreeSet<Name>) -> impl Iterator<Item = Compare> {
     groups

@@ -114,7 +114,7 @@ impl VmRecord {
             vm: self.id,
             addresses: self.primary_port().addresses(),
             ttl_s: DEFAULT_TTL_S,
-            network: self.network_number().unwrap_or(0),
+            network: self.primary_port().dns_network(),
         }
     }
 }
@@ -122,8 +122,13 @@ impl VmRecord {
 /// Writes the VM's DNS records.
 pub(super) fn publish(vm: &VmRecord) -> Result<Op, StoreError> {
     let name = vm.published_name();
+    // A bridged NIC has no address until the LAN's DHCP server assigns one.
+    if name.addresses.is_empty() {
+        return Ok(Op::delete(name.key()));
+    }
     let nics: Vec<PublishedNic> = (vm.nics.secondary.iter())
-        .map(|port| PublishedNic::new(port.network_number().unwrap_or(0), port.addresses()))
+        .map(|port| PublishedNic::new(port.dns_network(), port.addresses()))
+        .filter(|nic| nic.network != name.network && !nic.addresses.is_empty())
         .collect();
     let value = name.value_with(&nics).map_err(|error| StoreError::Damaged {
         key: name.key(),

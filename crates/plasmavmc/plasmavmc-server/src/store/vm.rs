@@ -11,7 +11,7 @@ use plasmavmc_core::{Phase, Reading, Usage};
 use super::quota::{Basis, quota_op};
 use super::records::{AllocRecord, ClaimRecord, ObservedRecord, QuotaRecord, VERSION, VmRecord};
 use super::requests::Along;
-use super::security::{address_claim, present};
+use super::security::{claim_address, present};
 use super::{Store, StoreError, Stored, decode, encode, keys, pairs, power, unchanged, while_doing};
 use crate::store::node::NodeSnapshot;
 
@@ -375,10 +375,10 @@ fn creation_txn(creation: &Creation<'_>) -> Result<Txn, StoreError> {
     let mut writes = vec![
         encode(&vm_key, vm)?,
         encode(&name_key, &claim)?,
-        encode(&address_key, &address_claim(vm))?,
         encode(&alloc_key, creation.alloc)?,
         encode(&keys::assign(node, vm.id), &assign)?,
     ];
+    writes.extend(claim_address(vm)?);
     writes.extend(basis_writes(
         vm.project_id,
         creation.basis,

@@ -13,6 +13,7 @@ use plasmavmc_core::nic::{
 };
 use plasmavmc_core::{Hypervisor, Network, NetworkMode};
 
+use super::bridged;
 use crate::app::create::choose_address;
 use crate::app::vm::invalid;
 use crate::app::{App, Scope, network, security};
@@ -207,7 +208,9 @@ impl Draft {
         vm: &mut VmRecord,
     ) -> Result<Along, ApiError> {
         for mut port in self.ports {
-            if port.address.is_unspecified() {
+            if let Some(bridge) = port.bridge().cloned() {
+                bridged::assign(scope, &mut port, &bridge).await?;
+            } else if port.address.is_unspecified() {
                 port.address = free_address(app, scope, &port, vm.placed.network_mode).await?;
             }
             let is_routed = vm.placed.network_mode == NetworkMode::Routed;
@@ -285,6 +288,9 @@ pub(super) async fn claim(
 
 /// Checks a port's chosen and allowed addresses against its network.
 pub(super) fn check_addresses(app: &App, port: &Port) -> Result<(), ApiError> {
+    if let Some(bridge) = port.bridge() {
+        return bridged::check(port, bridge);
+    }
     let private = port.network.as_ref();
     let subnet: Network = private.map_or(app.config().routed_network, |network| network.subnet);
     if port.options.fixed_address && !subnet.is_guest_address(port.address) {

@@ -1,5 +1,6 @@
 //! Listing, adding, changing and removing the NICs of a VM. Its node follows the record, also while the guest runs.
 
+pub(crate) mod bridged;
 pub(crate) mod copy;
 pub(crate) mod draft;
 

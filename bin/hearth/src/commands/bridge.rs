@@ -1,0 +1,221 @@
+//! `hearth bridge`: networks that put VMs on a LAN of the hosts.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use hearth_types::{ErrorKind, Name};
+use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::bridges::{BridgedNetwork, BridgedNetworkConfig, BridgedNetworkCreate};
+
+use super::Env;
+use crate::cli::bridge::{Bridge as Command, BridgeSettings};
+use crate::failure::fail;
+use crate::output::{Row, note};
+
+/// How long nodes may take to set a network up, or to roll it back.
+const SETUP_LIMIT: Duration = Duration::from_secs(90);
+const POLL: Duration = Duration::from_millis(250);
+
+fn interface(config: &BridgedNetworkConfig) -> String {
+    let uplink = config.uplink.as_ref().map(|uplink| format!("{uplink} (uplink)"));
+    uplink
+        .or_else(|| config.bridge.clone())
+        .unwrap_or_else(|| "-".to_owned())
+}
+
+fn vlan(config: &BridgedNetworkConfig) -> String {
+    config
+        .vlan
+        .map_or_else(|| "-".to_owned(), |vlan| vlan.to_string())
+}
+
+fn addresses(config: &BridgedNetworkConfig) -> String {
+    let range = config.addresses.as_ref().map(|addresses| addresses.range.clone());
+    range.unwrap_or_else(|| "LAN DHCP".to_owned())
+}
+
+fn projects(config: &BridgedNetworkConfig) -> String {
+    if config.all_projects {
+        "all".to_owned()
+    } else {
+        config.projects.join(", ")
+    }
+}
+
+fn count(network: &BridgedNetwork, state: &str) -> usize {
+    network.nodes.iter().filter(|node| node.state == state).count()
+}
+
+impl Row for BridgedNetwork {
+    const HEADER: &'static [&'static str] = &["name", "interface", "vlan", "addresses", "projects", "ready"];
+
+    fn cells(&self) -> Vec<String> {
+        let config = &self.config;
+        let ready = match self.nodes.len() {
+            0 => "-".to_owned(),
+            nodes => format!("{}/{nodes}", count(self, "ready")),
+        };
+        vec![
+            self.name.clone(),
+            interface(config),
+            vlan(config),
+            addresses(config),
+            projects(config),
+            ready,
+        ]
+    }
+}
+
+pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
+    let client = env.plasmavmc().await?;
+    let project = || env.context.project(env.global.project.as_ref());
+    match command {
+        Command::List => {
+            let list = match client.list_bridged_networks(env.global.project.as_ref()).await {
+                Err(error)
+                    if matches!(
+                        error.kind(),
+                        Some(ErrorKind::PermissionDenied | ErrorKind::NotFound)
+                    ) =>
+                {
+                    client.list_bridged_networks(Some(&project()?)).await?
+                }
+                list => list?,
+            };
+            env.out.list(&list.items)
+        }
+        Command::Show { name } => show(env, &client.get_bridged_network(&name).await?),
+        Command::Create { name, settings } => {
+            let mut network = BridgedNetworkCreate::default();
+            network.name = name.to_string();
+            if settings.allow_project.is_empty() && !settings.all_projects {
+                network.config.projects.push(project()?.to_string());
+            }
+            apply(settings, &mut network.config)?;
+            client.create_bridged_network(&network).await?;
+            wait(env, &client, &name).await
+        }
+        Command::Update {
+            name,
+            settings,
+            untagged,
+            lan_dhcp,
+        } => {
+            let mut config = client.get_bridged_network(&name).await?.config;
+            config.vlan.take_if(|_| untagged);
+            config.addresses.take_if(|_| lan_dhcp);
+            apply(settings, &mut config)?;
+            client.update_bridged_network(&name, &config).await?;
+            wait(env, &client, &name).await
+        }
+        Command::Delete { name } => {
+            client.delete_bridged_network(&name).await?;
+            note(format!("deleted the bridged network `{name}`"));
+            Ok(())
+        }
+    }
+}
+
+/// Replaces the settings that were given.
+fn apply(given: BridgeSettings, config: &mut BridgedNetworkConfig) -> Result<()> {
+    if given.bridge.is_some() || given.uplink.is_some() {
+        (config.bridge, config.uplink) = (given.bridge, given.uplink);
+    }
+    for pair in &given.node_interface {
+        let invalid = || {
+            fail(
+                ErrorKind::InvalidArgument,
+                format!("`{pair}` is not NODE=INTERFACE"),
+                "write it like node02=eno1",
+            )
+        };
+        match pair.split_once('=').ok_or_else(invalid)? {
+            (node, "") => config.node_interfaces.remove(node),
+            (node, interface) => config
+                .node_interfaces
+                .insert(node.to_owned(), interface.to_owned()),
+        };
+    }
+    if given.all_projects || !given.allow_project.is_empty() {
+        (config.all_projects, config.projects) = (given.all_projects, given.allow_project);
+    }
+    config.vlan = given.vlan.or(config.vlan);
+    config.custom_macs = given.custom_macs.unwrap_or(config.custom_macs);
+    if given.range.is_some() || given.subnet.is_some() || given.gateway.is_some() || !given.dns.is_empty() {
+        let mut addresses = config.addresses.take().unwrap_or_default();
+        addresses.range = given.range.unwrap_or(addresses.range);
+        addresses.subnet = given.subnet.unwrap_or(addresses.subnet);
+        addresses.gateway = given.gateway.or(addresses.gateway);
+        if !given.dns.is_empty() {
+            addresses.dns_servers = given.dns;
+        }
+        if addresses.range.is_empty() || addresses.subnet.is_empty() {
+            return Err(fail(
+                ErrorKind::InvalidArgument,
+                "assigning addresses needs both --range and --subnet",
+                "give both, or leave addresses to the LAN's DHCP server",
+            ));
+        }
+        config.addresses = Some(addresses);
+    }
+    Ok(())
+}
+
+/// Waits until every node has reported, and fails if the network is ready on none.
+async fn wait(env: &Env, client: &PlasmaClient, name: &Name) -> Result<()> {
+    let started = Instant::now();
+    let network = loop {
+        // The node that serves the request may be moving its own address.
+        match client.get_bridged_network(name).await {
+            Ok(network) if count(&network, "pending") == 0 => break network,
+            Err(error) if error.is_not_found() => return Err(error.into()),
+            last if started.elapsed() > SETUP_LIMIT => break last?,
+            _ => tokio::time::sleep(POLL).await,
+        }
+    };
+    show(env, &network)?;
+    if count(&network, "ready") == 0 {
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            format!("bridged network `{name}` is not ready on any node"),
+            format!(
+                "fix the cause and run `hearth bridge update {name}`, or remove it with `hearth bridge delete {name}`"
+            ),
+        ));
+    }
+    Ok(())
+}
+
+fn show(env: &Env, network: &BridgedNetwork) -> Result<()> {
+    let config = &network.config;
+    let mut fields = vec![
+        ("name", network.name.clone()),
+        ("interface", interface(config)),
+        ("vlan", vlan(config)),
+        ("addresses", addresses(config)),
+    ];
+    if let Some(addresses) = &config.addresses {
+        fields.extend([
+            ("subnet", addresses.subnet.clone()),
+            ("gateway", addresses.gateway.clone().unwrap_or_default()),
+            ("dns", addresses.dns_servers.join(", ")),
+        ]);
+    }
+    fields.extend([
+        ("custom macs", config.custom_macs.to_string()),
+        ("projects", projects(config)),
+        ("vms", network.vms.join(", ")),
+    ]);
+    for node in &network.nodes {
+        let mut state = node.state.clone();
+        state.extend(
+            config
+                .node_interfaces
+                .get(&node.node)
+                .map(|interface| format!(" ({interface})")),
+        );
+        state.extend(node.reason.as_ref().map(|reason| format!(": {reason}")));
+        fields.push((&node.node, state));
+    }
+    env.out.one(network, &fields)
+}

@@ -1,0 +1,74 @@
+//! `hearth overlay`: the tunnels between nodes.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use hearth_types::ErrorKind;
+use plasmavmc_client::overlay::{Overlay, OverlayUpdate};
+
+use super::Env;
+use crate::cli::bridge::Overlay as Command;
+use crate::failure::fail;
+
+/// How long nodes may take to turn encryption on.
+const SWITCH_LIMIT: Duration = Duration::from_secs(30);
+const POLL: Duration = Duration::from_millis(250);
+
+pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
+    let client = env.plasmavmc().await?;
+    let Command::Update {
+        encrypted,
+        always_tunnel,
+    } = command
+    else {
+        return show(env, &client.get_overlay().await?);
+    };
+    let mut update = OverlayUpdate::default();
+    (update.encrypted, update.always_tunnel) = (encrypted, always_tunnel);
+    let (mut overlay, started) = (client.update_overlay(&update).await?, Instant::now());
+    let is_late = |overlay: &Overlay| {
+        overlay.encrypted && overlay.nodes.iter().any(|node| node.transport != "wireguard")
+    };
+    while is_late(&overlay) && started.elapsed() < SWITCH_LIMIT {
+        tokio::time::sleep(POLL).await;
+        overlay = client.get_overlay().await?;
+    }
+    show(env, &overlay)?;
+    if is_late(&overlay) {
+        return Err(fail(
+            ErrorKind::Unavailable,
+            "encryption is on, but some nodes do not encrypt yet, and the others drop their guests' traffic",
+            "check those nodes with `hearth overlay show` and `hearth status`",
+        ));
+    }
+    Ok(())
+}
+
+fn show(env: &Env, overlay: &Overlay) -> Result<()> {
+    let shared = if overlay.shared_network_tunneled {
+        "tunneled"
+    } else {
+        "on the link"
+    };
+    let mut fields = vec![
+        ("encrypted", overlay.encrypted.to_string()),
+        ("always tunnel", overlay.always_tunnel.to_string()),
+        ("shared network", shared.to_owned()),
+    ];
+    for node in &overlay.nodes {
+        let mut state = node.transport.clone();
+        state.extend(node.address.as_ref().map(|address| format!(" from {address}")));
+        let unable = node
+            .cannot_encrypt
+            .as_ref()
+            .map(|reason| format!("cannot encrypt: {reason}"));
+        state.extend(
+            node.error
+                .clone()
+                .or(unable)
+                .map(|problem| format!("; {problem}")),
+        );
+        fields.push((&node.node, state));
+    }
+    env.out.one(overlay, &fields)
+}

@@ -1,0 +1,185 @@
+//! An interface's addresses and routes, in the form in which `ip` moves them to another one.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::net::error::NetError;
+use crate::net::ip;
+
+/// The arguments of `ip address` and `ip route`, without the device.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Addressing {
+    pub(super) addresses: Vec<String>,
+    /// Those without a gateway come first.
+    pub(super) routes: Vec<String>,
+    pub(super) gateways: BTreeSet<IpAddr>,
+}
+
+fn word(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
+fn items(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().into_iter().flatten()
+}
+
+/// ` NAME VALUE` for each of the JSON keys that the object has.
+fn options(object: &Value, keys: &[(&str, &str)]) -> String {
+    let present = keys
+        .iter()
+        .filter_map(|(key, name)| Some((name, object.get(key)?)));
+    present
+        .map(|(name, value)| format!(" {name} {}", word(value)))
+        .collect()
+}
+
+/// `None`: the kernel creates it by itself. `Err`: it cannot be moved.
+fn address(info: &Value) -> Result<Option<String>, String> {
+    let (local, is_v6) = (word(&info["local"]), info["family"] == "inet6");
+    let is_autoconfigured = is_v6 && info["dynamic"] == true && info["prefixlen"] != 128;
+    if is_autoconfigured || (is_v6 && info["scope"] == "link") {
+        return Ok(None);
+    }
+    if info["dynamic"] == true {
+        return Err(format!(
+            "its address {local} comes from a DHCP client, which would stop renewing it"
+        ));
+    }
+    let mut text = local + &options(info, &[("address", "peer")]) + "/" + &word(&info["prefixlen"]);
+    text += &options(
+        info,
+        &[
+            ("broadcast", "broadcast"),
+            ("scope", "scope"),
+            ("metric", "metric"),
+        ],
+    );
+    if info["noprefixroute"] == true {
+        text += " noprefixroute";
+    }
+    if is_v6 {
+        text += " nodad";
+    }
+    Ok(Some(text))
+}
+
+/// Like [`address`]. `everywhere` is the family's default prefix.
+fn route(route: &Value, everywhere: &str) -> Result<Option<String>, String> {
+    const OPTIONS: [(&str, &str); 8] = [
+        ("from", "from"),
+        ("gateway", "via"),
+        ("table", "table"),
+        ("protocol", "proto"),
+        ("scope", "scope"),
+        ("prefsrc", "src"),
+        ("metric", "metric"),
+        ("pref", "pref"),
+    ];
+    if route["protocol"] == "kernel" || route["protocol"] == "ra" {
+        return Ok(None);
+    }
+    let mut text = word(&route["dst"]).replace("default", everywhere);
+    let is_known = |key: &&String| {
+        ["dst", "dev", "flags", "metrics"].contains(&key.as_str())
+            || OPTIONS.iter().any(|(known, _)| known == key)
+    };
+    let mut keys = route.as_object().into_iter().flat_map(|route| route.keys());
+    if let Some(key) = keys.find(|key| !is_known(key)) {
+        return Err(format!(
+            "its route to {text} has the attribute `{key}`, which cannot be moved"
+        ));
+    }
+    text += &options(route, &OPTIONS);
+    for (name, value) in items(&route["metrics"]).filter_map(Value::as_object).flatten() {
+        text += &format!(" {name} {}", word(value));
+    }
+    if items(&route["flags"]).any(|flag| flag == "onlink") {
+        text += " onlink";
+    }
+    Ok(Some(text))
+}
+
+impl Addressing {
+    /// Reads them. The second value says why some cannot be moved.
+    pub(super) async fn of(device: &str) -> Result<(Self, Option<String>), NetError> {
+        let (mut found, mut obstacle) = (Self::default(), None);
+        let mut movable = |item: Result<Option<String>, String>| {
+            item.unwrap_or_else(|reason| {
+                obstacle = Some(reason);
+                None
+            })
+        };
+        for link in ip::list(&format!("ip -j address show dev {device}")).await? {
+            let addresses = items(&link["addr_info"]).filter_map(|info| movable(address(info)));
+            found.addresses.extend(addresses);
+        }
+        for (family, everywhere) in [("-4", "0.0.0.0/0"), ("-6", "::/0")] {
+            let all = ip::list(&format!("ip -j {family} route show table all")).await?;
+            let uses_it = |one: &&Value| {
+                one["dev"] == device || items(&one["nexthops"]).any(|hop| hop["dev"] == device)
+            };
+            for one in all.iter().filter(uses_it) {
+                found.routes.extend(movable(route(one, everywhere)));
+                found.gateways.extend(word(&one["gateway"]).parse::<IpAddr>());
+            }
+        }
+        found.routes.sort_by_key(|route| route.contains(" via "));
+        Ok((found, obstacle))
+    }
+
+    /// The commands that give the addresses to a device.
+    pub(super) fn add_addresses(&self, device: &str) -> String {
+        let lines = self.addresses.iter();
+        lines
+            .map(|one| format!("address replace {one} dev {device}\n"))
+            .collect()
+    }
+
+    /// The commands that give the routes to a device.
+    pub(super) fn add_routes(&self, device: &str) -> String {
+        // `append` leaves alone a route of another device to the same destination.
+        let lines = self.routes.iter();
+        lines
+            .map(|one| format!("route append {one} dev {device}\n"))
+            .collect()
+    }
+
+    /// The commands that take routes and addresses from a device.
+    pub(super) fn remove(&self, device: &str) -> String {
+        let routes = self
+            .routes
+            .iter()
+            .rev()
+            .map(|one| format!("route delete {one} dev {device}\n"));
+        let addresses = self
+            .addresses
+            .iter()
+            .rev()
+            .map(|one| format!("address delete {one} dev {device}\n"));
+        routes.chain(addresses).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn what_would_break_is_an_obstacle() {
+        let leased = json!({"family": "inet", "local": "192.0.2.5", "prefixlen": 24, "dynamic": true});
+        assert!(address(&leased).unwrap_err().contains("DHCP client"));
+        let slaac = json!({"family": "inet6", "local": "2001:db8::5", "prefixlen": 64, "dynamic": true});
+        assert_eq!(address(&slaac), Ok(None));
+        let multipath = json!({"dst": "default", "nexthops": []});
+        assert!(
+            route(&multipath, "::/0")
+                .unwrap_err()
+                .contains("::/0 has the attribute `nexthops`")
+        );
+    }
+}

@@ -1,0 +1,145 @@
+//! The devices between a guest's tap and the host's bridge.
+//!
+//! ```text
+//! tap ── filter bridge ── [VLAN device ──] inner veth ══ outer veth ── host bridge
+//! ```
+//!
+//! Only the filter bridge passes its frames to conntrack and the IP rules (br_netfilter), so the host's own bridge is unchanged.
+//! Frames cross the host bridge with their VLAN tag, so a VLAN needs no change of the uplink.
+
+use serde_json::Value;
+
+use crate::net::error::NetError;
+use crate::net::ip;
+use crate::net::sysctl::{read_sysctl, write_sysctl};
+
+const ETHERNET_MTU: u16 = 1500;
+
+/// The names of a port's devices; `layout::is_ours` knows their form.
+#[derive(Debug)]
+pub(super) struct Devices {
+    pub(super) filter: String,
+    pub(super) inner: String,
+    outer: String,
+    tagged: String,
+}
+
+impl Devices {
+    pub(super) fn of(tap: &str) -> Self {
+        let id = hex::encode(ip::digest::<6>(tap));
+        let [filter, inner, outer, tagged] = ['f', 'i', 'o', 'v'].map(|kind| format!("hb{kind}{id}"));
+        Self {
+            filter,
+            inner,
+            outer,
+            tagged,
+        }
+    }
+
+    /// The filter bridge's port towards the LAN.
+    pub(super) fn lan_port(&self, vlan: Option<u16>) -> &str {
+        if vlan.is_some() { &self.tagged } else { &self.inner }
+    }
+
+    /// Creates what is missing and connects the tap to `bridge`. Returns the bridge's MTU. The port's rules must be in place.
+    pub(super) async fn connect(&self, tap: &str, bridge: &str, vlan: Option<u16>) -> Result<u16, NetError> {
+        let Self {
+            filter,
+            inner,
+            outer,
+            tagged,
+        } = self;
+        let host = host_bridge(bridge).await?;
+        let mtu = host["mtu"].as_u64().and_then(|mtu| u16::try_from(mtu).ok());
+        let mtu = mtu.unwrap_or(ETHERNET_MTU);
+        let mut create = String::new();
+        if !ip::exists(filter) {
+            create += &format!("link add name {filter} type bridge nf_call_iptables 1 mcast_snooping 0\n");
+        }
+        if !ip::exists(inner) {
+            // A bridge without a fixed MAC address takes the lowest of its ports, which must not be this one.
+            let [a, b, c, d] = ip::digest(tap);
+            let mac = format!("fe:ff:{a:02x}:{b:02x}:{c:02x}:{d:02x}");
+            create += &format!(
+                "link add name {inner} mtu {mtu} type veth peer name {outer} address {mac} mtu {mtu}\n"
+            );
+        }
+        if let Some(vlan) = vlan.filter(|_| !ip::exists(tagged)) {
+            create += &format!("link add link {inner} name {tagged} type vlan id {vlan}\n");
+        }
+        ip::batch(&create).await?;
+        let port = self.lan_port(vlan);
+        for device in [tap, filter, inner, outer, port] {
+            let setting = format!("net/ipv6/conf/{device}/disable_ipv6");
+            if read_sysctl(&setting).is_some() {
+                write_sysctl(&setting, "1")?;
+            }
+        }
+        // Without `arp off`, the host would answer for its own addresses on these devices too.
+        ip::batch(&format!(
+            "link set dev {filter} arp off up\n\
+             link set dev {inner} arp off up\n\
+             link set dev {port} master {filter} up\n\
+             link set dev {tap} mtu {mtu} master {filter} up\n\
+             link set dev {outer} master {bridge} up\n"
+        ))
+        .await?;
+        let filters_vlans = host["linkinfo"]["info_data"]["vlan_filtering"] == 1;
+        if let Some(vlan) = vlan.filter(|_| filters_vlans) {
+            ip::run(&format!("bridge vlan add dev {outer} vid {vlan}"), "").await?;
+        }
+        Ok(mtu)
+    }
+
+    /// Whether the port is in `bridge`, according to a listing of all links. `ifreload` and the like may take it out.
+    pub(super) fn is_connected(&self, links: &[Value], bridge: &str) -> bool {
+        links
+            .iter()
+            .any(|link| link["ifname"] == self.outer.as_str() && link["master"] == bridge)
+    }
+
+    pub(super) async fn delete(&self) -> Result<(), NetError> {
+        // The peer and the VLAN device go with the veth.
+        ip::delete(&[&self.inner, &self.filter]).await
+    }
+}
+
+/// The details of a bridge of the host.
+pub(super) async fn host_bridge(name: &str) -> Result<Value, NetError> {
+    match ip::link(name).await? {
+        Some(link) if link["linkinfo"]["info_kind"] == "bridge" => Ok(link),
+        Some(_) => Err(NetError::Host(format!(
+            "`{name}` is not a Linux bridge; offer it with --uplink"
+        ))),
+        None => Err(NetError::Host(format!("the node has no bridge `{name}`"))),
+    }
+}
+
+/// Loads br_netfilter, without which security groups would not see bridged traffic.
+pub(super) async fn require_br_netfilter() -> Result<(), NetError> {
+    if read_sysctl("net/bridge/bridge-nf-call-iptables").is_some() {
+        return Ok(());
+    }
+    ip::run("modprobe br_netfilter", "").await.map_err(|error| {
+        NetError::Host(format!(
+            "security groups need the kernel module br_netfilter: {error}"
+        ))
+    })?;
+    // The module starts by passing the frames of all bridges to the host's firewall, which was not written for that.
+    for family in ["iptables", "ip6tables", "arptables"] {
+        write_sysctl(&format!("net/bridge/bridge-nf-call-{family}"), "0")?;
+    }
+    Ok(())
+}
+
+/// Checks that the kernel has 802.1Q devices.
+pub(super) async fn require_vlans(node: &str) -> Result<(), NetError> {
+    let Devices {
+        inner, outer, tagged, ..
+    } = Devices::of(node);
+    ip::delete(&[&inner]).await?;
+    ip::batch(&format!("link add name {inner} type veth peer name {outer}\n")).await?;
+    let created = ip::batch(&format!("link add link {inner} name {tagged} type vlan id 1\n")).await;
+    ip::delete(&[&inner]).await?;
+    created.map_err(|error| NetError::Host(format!("VLANs need the kernel module 8021q: {error}")))
+}

@@ -1,0 +1,198 @@
+//! DHCP on a bridged port: learns the lease of the LAN's server, or serves the address that the control plane has assigned.
+//!
+//! Both use a packet socket on the tap, which has no IP address. It sees the guest's frames before the rules, and frames to the
+//! guest after them.
+
+use std::io::{self, Read};
+use std::net::Ipv4Addr;
+use std::os::fd::AsRawFd;
+use std::time::Duration;
+
+use dhcproto::v4::{DhcpOption, Message, MessageType, Opcode, OptionCode};
+use dhcproto::{Decodable, Decoder, Encodable, Encoder};
+use nix::ifaddrs::getifaddrs;
+use nix::libc;
+use socket2::{Domain, Protocol, SockFilter, Socket, Type};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::mpsc;
+
+use super::rules::Lease;
+use crate::net::guest::Guest;
+
+const SERVER_PORT: u16 = 67;
+const CLIENT_PORT: u16 = 68;
+const ETHERNET_HEADER: usize = 14;
+const UDP_HEADER: usize = 8;
+const BROADCAST: [u8; 6] = [0xff; 6];
+/// The source of the agent's responses to broadcasts.
+const SERVER_MAC: [u8; 6] = [0xfe, 0xff, 0xff, 0xff, 0xff, 0xff];
+const MAX_FRAME: usize = 2048;
+const ERROR_PAUSE: Duration = Duration::from_millis(100);
+
+/// What the agent tells guests besides their address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Settings {
+    pub(super) gateway: Option<Ipv4Addr>,
+    pub(super) dns_servers: Vec<Ipv4Addr>,
+}
+
+/// A packet socket on a device. It receives nothing unless it has a protocol.
+fn packet_socket(device: &str, protocol: Option<Protocol>) -> io::Result<Socket> {
+    let address = getifaddrs()?
+        .filter(|entry| entry.interface_name == device)
+        .find_map(|entry| entry.address?.as_link_addr().copied());
+    let socket = Socket::new(Domain::PACKET, Type::RAW, protocol)?;
+    socket.set_nonblocking(true)?;
+    nix::sys::socket::bind(socket.as_raw_fd(), &address.ok_or(io::ErrorKind::NotFound)?)?;
+    Ok(socket)
+}
+
+/// A socket for the DHCP messages to the guest, or else for those from it.
+pub(super) fn socket(tap: &str, to_guest: bool) -> io::Result<AsyncFd<Socket>> {
+    const ETH_P_ALL: u16 = 3;
+    const PACKET_TYPE: u32 = 0xffff_f004;
+    let port = if to_guest { CLIENT_PORT } else { SERVER_PORT };
+    let (outgoing, incoming) = if to_guest { (0, 8) } else { (8, 0) };
+    // Classic BPF (`Documentation/networking/filter.rst`). The direction matters: a guest may send what looks like a lease.
+    let filter = [
+        SockFilter::new(0x20, 0, 0, PACKET_TYPE), // ld type
+        SockFilter::new(0x15, outgoing, incoming, libc::PACKET_OUTGOING.into()), // jeq
+        SockFilter::new(0x28, 0, 0, 12),          // ldh [EtherType]
+        SockFilter::new(0x15, 0, 6, 0x0800),      // jne drop
+        SockFilter::new(0x30, 0, 0, 23),          // ldb [IP protocol]
+        SockFilter::new(0x15, 0, 4, 17),          // jne drop
+        SockFilter::new(0xb1, 0, 0, 14),          // ldx IP header length
+        SockFilter::new(0x48, 0, 0, 16),          // ldh [destination port]
+        SockFilter::new(0x15, 0, 1, port.into()), // jne drop
+        SockFilter::new(0x06, 0, 0, u32::MAX),    // accept
+        SockFilter::new(0x06, 0, 0, 0),           // drop
+    ];
+    let socket = packet_socket(tap, Some(i32::from(ETH_P_ALL.to_be()).into()))?;
+    socket.attach_filter(&filter)?;
+    // Until it was bound and filtered, it received the frames of all devices.
+    while (&socket).read(&mut [0]).is_ok() {}
+    AsyncFd::new(socket)
+}
+
+/// The next message about this hardware address, with the frame's destination.
+async fn receive(socket: &AsyncFd<Socket>, mac: [u8; 6]) -> (Message, [u8; 6]) {
+    let mut frame = [0; MAX_FRAME];
+    loop {
+        let read = socket.async_io(Interest::READABLE, |mut socket| socket.read(&mut frame));
+        match read.await {
+            Ok(length) => match frame.get(..length).and_then(decode) {
+                Some(found) if found.0.chaddr() == mac => return found,
+                _ => tokio::task::yield_now().await,
+            },
+            // The device is down for a moment.
+            Err(_) => tokio::time::sleep(ERROR_PAUSE).await,
+        }
+    }
+}
+
+fn decode(frame: &[u8]) -> Option<(Message, [u8; 6])> {
+    let ip_header = usize::from(frame.get(ETHERNET_HEADER)? & 15) * 4;
+    let payload = frame.get(ETHERNET_HEADER + ip_header + UDP_HEADER..)?;
+    // `Message::chaddr` panics on a length above 16.
+    if payload.get(2) != Some(&6) {
+        return None;
+    }
+    let message = Message::decode(&mut Decoder::new(payload)).ok()?;
+    Some((message, *frame.first_chunk()?))
+}
+
+/// Reports the leases that the guest gets, until dropped.
+pub(super) async fn snoop(
+    socket: AsyncFd<Socket>,
+    tap: String,
+    mac: [u8; 6],
+    leases: mpsc::Sender<(String, Lease)>,
+) {
+    loop {
+        let (message, _) = receive(&socket, mac).await;
+        let is_ack =
+            message.opcode() == Opcode::BootReply && message.opts().msg_type() == Some(MessageType::Ack);
+        // The response to a DHCPINFORM has no lease time.
+        if let (true, Some(DhcpOption::AddressLeaseTime(seconds))) =
+            (is_ack, message.opts().get(OptionCode::AddressLeaseTime))
+            && !message.yiaddr().is_unspecified()
+        {
+            let lease = Lease {
+                address: message.yiaddr(),
+                expires_s: hearth_service::clock::now_s() + u64::from(*seconds),
+            };
+            if leases.send((tap.clone(), lease)).await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+/// Serves the guest its address, until dropped.
+pub(super) async fn serve(socket: AsyncFd<Socket>, mut guest: Guest, settings: Settings, mtu: u16) {
+    // The server's identifier. Renewals are sent there, and pass this socket before the rules drop them.
+    guest.gateway = settings.gateway.unwrap_or(guest.gateway);
+    loop {
+        let (request, destination) = receive(&socket, guest.mac).await;
+        let Some(mut response) = crate::net::dhcp::answer(&request, &guest, mtu) else {
+            continue;
+        };
+        let options = response.opts_mut();
+        options.remove(OptionCode::ClasslessStaticRoute);
+        if settings.gateway.is_none() {
+            options.remove(OptionCode::Router);
+        }
+        if options.remove(OptionCode::DomainNameServer).is_some() && !settings.dns_servers.is_empty() {
+            options.insert(DhcpOption::DomainNameServer(settings.dns_servers.clone()));
+        }
+        let from = if destination == BROADCAST {
+            SERVER_MAC
+        } else {
+            destination
+        };
+        let to = Some(request.ciaddr()).filter(|address| !address.is_unspecified());
+        let mut payload = Vec::new();
+        let encoded = response.encode(&mut Encoder::new(&mut payload));
+        let frame = frame(
+            (from, guest.gateway),
+            (guest.mac, to.unwrap_or(Ipv4Addr::BROADCAST)),
+            &payload,
+        );
+        if let Err(error) = encoded
+            .map_err(io::Error::other)
+            .and_then(|()| socket.get_ref().send(&frame))
+        {
+            tracing::debug!(%error, vm = %guest.id, "cannot send a DHCP response");
+        }
+    }
+}
+
+/// A UDP datagram from the server's port to the client's, in an Ethernet frame.
+pub(super) fn frame(from: ([u8; 6], Ipv4Addr), to: ([u8; 6], Ipv4Addr), payload: &[u8]) -> Vec<u8> {
+    let udp_length = u16::try_from(UDP_HEADER + payload.len()).unwrap_or(0);
+    let addresses = [from.1.octets(), to.1.octets()].concat();
+    let header = |checksum: [u8; 2]| {
+        let length = (20 + udp_length).to_be_bytes();
+        [
+            &[0x45, 0][..],
+            &length,
+            &[0, 0, 0, 0, 64, 17],
+            &checksum,
+            &addresses,
+        ]
+        .concat()
+    };
+    let ip = header(super::probe::checksum(&header([0, 0])));
+    let udp = [SERVER_PORT, CLIENT_PORT, udp_length, 0]
+        .map(u16::to_be_bytes)
+        .concat();
+    [&to.0[..], &from.0, &[8, 0], &ip, &udp, payload].concat()
+}
+
+/// Sends a RARP request (RFC 903) from `mac`, so that bridges and switches learn where it is now.
+pub(super) fn announce(device: &str, mac: [u8; 6]) -> io::Result<()> {
+    let header = [0x80, 0x35, 0, 1, 8, 0, 6, 4, 0, 3];
+    let frame = [&BROADCAST[..], &mac, &header, &mac, &[0; 4], &mac, &[0; 22]].concat();
+    packet_socket(device, None)?.send(&frame).map(drop)
+}

@@ -1,0 +1,365 @@
+//! Bridged ports: guests on a LAN of the host, behind the same anti-spoofing rules and security groups as routed ones.
+
+mod addressing;
+mod devices;
+mod dhcp;
+mod networks;
+mod probe;
+mod rules;
+mod uplink;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+
+use hearth_service::clock::now_s;
+use hearth_service::format::Format;
+use hearth_service::tasks::{Kind, Tasks};
+use plasmavmc_client::agent::{BridgedLease, HostNetworks};
+use plasmavmc_core::nic::MacAddress;
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::error::NetError;
+use super::groups::Groups;
+use super::guest::Guest;
+use super::table::{self, Drops};
+use super::{ip, stored};
+use devices::Devices;
+use networks::Networks;
+pub(super) use networks::Setup;
+pub(super) use rules::Lease;
+use rules::{Context, Port};
+pub(super) use uplink::Uplinks;
+
+const FILE: &str = "bridged-ports.json";
+const FORMAT: Format = Format::new("the record of bridged ports", 1);
+/// Learned leases that wait for the rules.
+const LEASE_QUEUE: usize = 64;
+
+/// The leases that ports learn, by tap. Each must be passed to [`Bridged::learn`].
+pub(super) type Leases = mpsc::Receiver<(String, Lease)>;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Record {
+    /// By tap.
+    ports: BTreeMap<String, Port>,
+}
+
+/// A port that this agent has attached.
+#[derive(Debug)]
+struct Served {
+    guest: Guest,
+    dhcp: Option<dhcp::Settings>,
+    _stop: DropGuard,
+}
+
+/// The node's bridged ports.
+#[derive(Debug)]
+pub(super) struct Bridged {
+    node: String,
+    path: PathBuf,
+    record: Record,
+    stored: Record,
+    served: BTreeMap<String, Served>,
+    networks: Networks,
+    context: Context,
+    /// The rules as last written, without counts. `None`: unknown.
+    written: Option<String>,
+    drops: Drops,
+    leases: mpsc::Sender<(String, Lease)>,
+    tasks: Tasks,
+}
+
+fn mac(octets: [u8; 6]) -> Result<MacAddress, NetError> {
+    let text = octets.map(|byte| format!("{byte:02x}")).join(":");
+    text.parse()
+        .map_err(|_| NetError::Invalid(format!("MAC address `{text}`")))
+}
+
+impl Bridged {
+    /// Takes over the ports of an earlier agent. Changes nothing.
+    pub(super) fn open(
+        node: &str,
+        data_dir: &Path,
+        resolver_ports: BTreeSet<u16>,
+        tasks: &Tasks,
+    ) -> Result<(Self, Leases), NetError> {
+        let path = data_dir.join(FILE);
+        let record: Record = stored::read(&path, FORMAT)?.unwrap_or_default();
+        let (leases, learned) = mpsc::channel(LEASE_QUEUE);
+        let bridged = Self {
+            node: node.to_owned(),
+            path,
+            written: record
+                .ports
+                .is_empty()
+                .then(|| rules::removal(&rules::table_name(node))),
+            stored: record.clone(),
+            record,
+            served: BTreeMap::new(),
+            networks: Networks::new(),
+            context: Context {
+                resolver_ports,
+                ..Context::default()
+            },
+            drops: Drops::new(),
+            leases,
+            tasks: tasks.clone(),
+        };
+        Ok((bridged, learned))
+    }
+
+    /// Takes over the control plane's networks; [`Self::settle`] applies them.
+    pub(super) fn set_networks(&mut self, sent: &HostNetworks) {
+        self.networks = networks::validated(&self.node, &sent.bridges);
+        let vms = self.networks.iter();
+        self.context.vms = vms
+            .map(|(number, network)| (*number, network.macs.clone()))
+            .collect();
+        self.context.shared_subnet = sent.shared_subnet.parse().ok();
+    }
+
+    pub(super) const fn networks(&self) -> &Networks {
+        &self.networks
+    }
+
+    pub(super) fn has(&self, tap: &str) -> bool {
+        self.record.ports.contains_key(tap)
+    }
+
+    /// Whether a port is on a network that the control plane does not know.
+    pub(super) fn has_unknown_ports(&self) -> bool {
+        let mut ports = self.record.ports.values();
+        ports.any(|port| !self.networks.contains_key(&port.network))
+    }
+
+    /// Makes a guest's rules, devices and DHCP service. Its tap must exist. Repeating it changes what differs.
+    pub(super) async fn attach(
+        &mut self,
+        tap: &str,
+        guest: &Guest,
+        ids: &[String],
+        groups: &Groups,
+    ) -> Result<(), NetError> {
+        let network = self.networks.get(&guest.network).cloned();
+        let network = network
+            .ok_or_else(|| NetError::Invalid("this node does not have its bridged network".to_owned()))?;
+        let mac_address = mac(guest.mac)?;
+        let before = self.record.ports.get(tap);
+        let before = before.filter(|port| (port.network, port.mac) == (guest.network, mac_address));
+        let allowed = guest.options.allowed.iter();
+        let port = Port {
+            network: guest.network,
+            vlan: network.vlan,
+            lan_dhcp: network.dhcp.is_none(),
+            mac: mac_address,
+            address: guest.address,
+            lease: before.and_then(|port| port.lease),
+            allowed: allowed
+                .filter_map(|range| range.to_string().parse().ok())
+                .collect(),
+            allowed_macs: guest
+                .options
+                .allowed_macs
+                .iter()
+                .copied()
+                .map(mac)
+                .collect::<Result<_, _>>()?,
+            groups: ids.to_vec(),
+        };
+        if before.is_none() {
+            self.served.remove(tap);
+            Devices::of(tap).delete().await?;
+        }
+        self.record.ports.insert(tap.to_owned(), port);
+        self.settle(groups).await?;
+        if self.served.get(tap).is_none_or(|served| served.guest != *guest) {
+            self.connect(tap, guest.clone()).await?;
+        }
+        Ok(())
+    }
+
+    /// Connects a port to its bridge, and starts its DHCP service anew.
+    async fn connect(&mut self, tap: &str, guest: Guest) -> Result<(), NetError> {
+        let Some(network) = self.networks.get(&guest.network) else {
+            return Ok(());
+        };
+        let bridge_mtu = Devices::of(tap)
+            .connect(tap, &network.bridge, network.vlan)
+            .await?;
+        let socket = dhcp::socket(tap, network.dhcp.is_none()).map_err(|source| NetError::Io {
+            action: "listen for DHCP on a bridged port",
+            source,
+        })?;
+        let mtu = guest.options.mtu.unwrap_or(bridge_mtu).min(bridge_mtu);
+        let (settings, served, name, leases) = (
+            network.dhcp.clone(),
+            guest.clone(),
+            tap.to_owned(),
+            self.leases.clone(),
+        );
+        let service = async move {
+            match settings {
+                Some(settings) => dhcp::serve(socket, served, settings, mtu).await,
+                None => dhcp::snoop(socket, name, served.mac, leases).await,
+            }
+        };
+        let stop = CancellationToken::new();
+        let (stopped, tasks) = (stop.clone(), self.tasks.clone());
+        self.tasks.spawn("DHCP (bridged)", Kind::Background, async move {
+            tokio::select! {
+                () = service => {}
+                () = stopped.cancelled() => {}
+                () = tasks.stopping() => {}
+            }
+            Ok(())
+        });
+        let served = Served {
+            guest,
+            dhcp: network.dhcp.clone(),
+            _stop: stop.drop_guard(),
+        };
+        self.served.insert(tap.to_owned(), served);
+        Ok(())
+    }
+
+    /// Changes a port's security groups, if it is one of these; [`Self::settle`] applies them.
+    pub(super) fn regroup(&mut self, tap: &str, ids: &[String]) {
+        if let Some(port) = self.record.ports.get_mut(tap) {
+            port.groups = ids.to_vec();
+        }
+    }
+
+    /// Lets a port use a leased address; [`Self::settle`] applies it.
+    pub(super) fn learn(&mut self, tap: &str, lease: Lease) {
+        if let Some(port) = self.record.ports.get_mut(tap).filter(|port| port.lan_dhcp) {
+            port.lease = Some(lease);
+        }
+    }
+
+    pub(super) fn leases(&self) -> Vec<BridgedLease> {
+        let leases = self.record.ports.values().filter_map(|port| {
+            Some(BridgedLease {
+                network: port.network.into(),
+                mac: port.mac.to_string(),
+                address: port.lease?.address.to_string(),
+            })
+        });
+        leases.collect()
+    }
+
+    /// Tells the LAN that a port's guest is here now.
+    pub(super) fn announce(&self, tap: &str) {
+        if let Some(port) = self.record.ports.get(tap)
+            && let Err(error) = dhcp::announce(Devices::of(tap).lan_port(port.vlan), port.mac.octets())
+        {
+            tracing::warn!(%error, tap, "cannot announce the guest's new location");
+        }
+    }
+
+    /// Deletes the devices of a port, if it is one of these; [`Self::settle`] removes its rules.
+    pub(super) async fn detach(&mut self, tap: &str) -> Result<(), NetError> {
+        if self.has(tap) {
+            Devices::of(tap).delete().await?;
+            self.record.ports.remove(tap);
+            self.served.remove(tap);
+        }
+        Ok(())
+    }
+
+    /// Stores the ports and writes their rules, if they have changed.
+    pub(super) async fn settle(&mut self, groups: &Groups) -> Result<(), NetError> {
+        let table = rules::table_name(&self.node);
+        let ports = &self.record.ports;
+        let mut stored = Ok(());
+        if self.stored != self.record {
+            stored = stored::write(&self.path, Some(&self.record).filter(|_| !ports.is_empty()));
+            if stored.is_ok() {
+                self.stored = self.record.clone();
+            }
+        }
+        let parts = groups.parts(ports.values().flat_map(|port| &port.groups));
+        self.context.groups = parts
+            .iter()
+            .map(|(part, text)| part.write(&table, text))
+            .collect();
+        let wanted = rules::script(&table, ports, &self.context, &Drops::new());
+        if self.written.as_ref() != Some(&wanted) {
+            self.written = None;
+            self.drops.extend(rules::drops(&table).await?);
+            self.drops.retain(|tap, _| ports.contains_key(tap));
+            table::apply(&rules::script(&table, ports, &self.context, &self.drops)).await?;
+            self.written = Some(wanted);
+        }
+        stored
+    }
+
+    /// Makes the next [`Self::settle`] write all rules.
+    #[cfg(test)]
+    pub(super) fn forget_rules(&mut self) {
+        self.written = None;
+    }
+
+    /// Expires leases, repairs what others have changed, and reads the counters of dropped packets.
+    pub(super) async fn check(&mut self, groups: &Groups) -> Result<Drops, NetError> {
+        if !self.record.ports.is_empty() {
+            let leases = self
+                .record
+                .ports
+                .values_mut()
+                .filter_map(|port| port.lease.as_mut());
+            for lease in leases.filter(|lease| lease.expires_s < now_s()) {
+                lease.address = Ipv4Addr::UNSPECIFIED;
+            }
+            let drops = rules::drops(&rules::table_name(&self.node)).await?;
+            let reasons: usize = rules::REASONS.iter().map(|(_, reasons)| reasons.len()).sum();
+            if drops.values().map(BTreeMap::len).sum::<usize>() != reasons * self.record.ports.len() {
+                self.written = None;
+            }
+            self.drops.extend(drops);
+        }
+        self.settle(groups).await?;
+        if !self.served.is_empty() {
+            self.reconnect().await?;
+        }
+        Ok(self.drops.clone())
+    }
+
+    /// Connects the ports again that have left their bridge, or whose DHCP settings have changed.
+    async fn reconnect(&mut self) -> Result<(), NetError> {
+        let links = ip::list("ip -j link show type veth").await?;
+        let stale = self.served.iter().filter(|(tap, served)| {
+            self.networks.get(&served.guest.network).is_some_and(|network| {
+                let is_connected = Devices::of(tap).is_connected(&links, &network.bridge);
+                ip::exists(&network.bridge) && (!is_connected || network.dhcp != served.dhcp)
+            })
+        });
+        let stale: Vec<(String, Guest)> = stale
+            .map(|(tap, served)| (tap.clone(), served.guest.clone()))
+            .collect();
+        for (tap, guest) in stale {
+            self.connect(&tap, guest).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Removes the ports of a stopped agent, and gives the uplinks their addresses back.
+pub(super) async fn restore_host(node: &str, data_dir: &Path) -> Result<(), NetError> {
+    let path = data_dir.join(FILE);
+    if let Some(record) = stored::read::<Record>(&path, FORMAT)? {
+        for tap in record.ports.keys() {
+            Devices::of(tap).delete().await?;
+            ip::delete(&[tap]).await?;
+        }
+        table::apply(&rules::removal(&rules::table_name(node))).await?;
+        stored::write::<Record>(&path, None)?;
+    }
+    let mut uplinks = Uplinks::open(data_dir).await?;
+    for interface in uplinks.interfaces() {
+        uplinks.release(&interface).await?;
+    }
+    Ok(())
+}

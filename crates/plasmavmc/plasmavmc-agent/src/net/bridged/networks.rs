@@ -1,0 +1,180 @@
+//! The bridged networks of this node: validates what the control plane sends, and prepares the host for each.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use hearth_service::tasks::chain;
+use plasmavmc_client::agent::{BridgeStatus, BridgedNetwork};
+use plasmavmc_core::bridge::{InterfaceName, VLAN_RANGE};
+use plasmavmc_core::nic::MacAddress;
+
+use super::uplink::{Uplinks, bridge_of};
+use super::{devices, dhcp};
+use crate::net::error::NetError;
+use crate::net::ip;
+
+/// A bridged network on this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::net) struct Network {
+    name: String,
+    generation: u64,
+    /// The host's bridge.
+    pub(super) bridge: String,
+    /// The interface that the agent puts into that bridge.
+    uplink: Option<String>,
+    pub(super) vlan: Option<u16>,
+    pub(super) dhcp: Option<dhcp::Settings>,
+    pub(super) macs: BTreeSet<MacAddress>,
+}
+
+/// By number.
+pub(in crate::net) type Networks = BTreeMap<u16, Network>;
+
+fn network(node: &str, sent: &BridgedNetwork) -> Option<(u16, Network)> {
+    let interface = sent.node_interfaces.get(node).unwrap_or(&sent.interface);
+    let interface = interface.parse::<InterfaceName>().ok()?.to_string();
+    let vlan = match u16::try_from(sent.vlan).ok()? {
+        0 => None,
+        vlan => Some(VLAN_RANGE.contains(&vlan).then_some(vlan)?),
+    };
+    let network = Network {
+        name: sent.name.clone(),
+        generation: sent.generation,
+        bridge: if sent.uplink {
+            bridge_of(&interface)
+        } else {
+            interface.clone()
+        },
+        uplink: sent.uplink.then_some(interface),
+        vlan,
+        dhcp: sent.dhcp.as_ref().map(|dhcp| dhcp::Settings {
+            gateway: dhcp.gateway.parse().ok(),
+            dns_servers: dhcp
+                .dns_servers
+                .iter()
+                .filter_map(|server| server.parse().ok())
+                .collect(),
+        }),
+        macs: sent.macs.iter().filter_map(|mac| mac.parse().ok()).collect(),
+    };
+    Some((sent.number.try_into().ok()?, network))
+}
+
+/// The valid ones of these networks.
+pub(super) fn validated(node: &str, sent: &[BridgedNetwork]) -> Networks {
+    let valid = sent.iter().filter_map(|sent| {
+        let valid = network(node, sent);
+        if valid.is_none() {
+            tracing::warn!(
+                network = sent.name,
+                "invalid bridged network; the server may be newer than this agent"
+            );
+        }
+        valid
+    });
+    valid.collect()
+}
+
+/// Prepares the host for bridged networks.
+#[derive(Debug)]
+pub(in crate::net) struct Setup {
+    node: String,
+    uplinks: Uplinks,
+    /// Failures that last until the network is updated, by number and generation: each attempt may interrupt the host's traffic.
+    failures: BTreeMap<(u16, u64), String>,
+    has_vlans: bool,
+}
+
+impl Setup {
+    pub(in crate::net) fn new(node: &str, uplinks: Uplinks) -> Self {
+        Self {
+            node: node.to_owned(),
+            uplinks,
+            failures: BTreeMap::new(),
+            has_vlans: false,
+        }
+    }
+
+    /// Makes the host fit these networks. Returns their states, and whether the host's addresses may have moved.
+    ///
+    /// While `has_unknown_ports`, no uplink is released: after a restore, guests may run on networks that the control plane lacks.
+    pub(in crate::net) async fn apply(
+        &mut self,
+        networks: &Networks,
+        peers: &[IpAddr],
+        has_unknown_ports: bool,
+    ) -> (Vec<BridgeStatus>, bool) {
+        let mut moved = false;
+        for interface in self.uplinks.interfaces() {
+            let is_used = networks
+                .values()
+                .any(|network| network.uplink.as_ref() == Some(&interface));
+            if !is_used && !has_unknown_ports {
+                moved = true;
+                if let Err(error) = self.uplinks.release(&interface).await {
+                    tracing::warn!(error = %chain(&error), interface, "cannot release an uplink; retrying");
+                }
+            }
+        }
+        let is_current = |key: &(u16, u64)| {
+            networks
+                .get(&key.0)
+                .is_some_and(|network| network.generation == key.1)
+        };
+        self.failures.retain(|key, _| is_current(key));
+        let mut states = Vec::new();
+        for (number, network) in networks {
+            let error = match self.failures.get(&(*number, network.generation)) {
+                Some(error) => Some(error.clone()),
+                None => self
+                    .prepare(*number, network, peers, &mut moved)
+                    .await
+                    .err()
+                    .map(|error| chain(&error)),
+            };
+            states.push(BridgeStatus {
+                number: (*number).into(),
+                name: network.name.clone(),
+                generation: network.generation,
+                error: error.unwrap_or_default(),
+            });
+        }
+        (states, moved)
+    }
+
+    async fn prepare(
+        &mut self,
+        number: u16,
+        network: &Network,
+        peers: &[IpAddr],
+        moved: &mut bool,
+    ) -> Result<(), NetError> {
+        let prepared = async {
+            devices::require_br_netfilter().await?;
+            if network.vlan.is_some() && !self.has_vlans {
+                devices::require_vlans(&self.node).await?;
+                self.has_vlans = true;
+            }
+            match &network.uplink {
+                Some(interface) if ip::exists(interface) && !self.uplinks.is_bridged(interface) => {
+                    *moved = true;
+                    self.uplinks.bridge(interface, peers).await
+                }
+                _ => Ok(()),
+            }
+        };
+        if let Err(error) = prepared.await {
+            tracing::warn!(error = %chain(&error), network = network.name, "cannot set up a bridged network");
+            self.failures.insert((number, network.generation), chain(&error));
+            return Err(error);
+        }
+        // An interface that is missing may still appear.
+        match &network.uplink {
+            Some(interface) if !ip::exists(interface) => {
+                Err(NetError::Host(format!("the node has no interface `{interface}`")))
+            }
+            Some(_) => Ok(()),
+            None => devices::host_bridge(&network.bridge).await.map(drop),
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Finds out whether the host reaches its neighbors through an interface.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::net::UdpSocket;
+
+use crate::net::error::NetError;
+use crate::net::ip;
+
+/// How long one round waits for a reply.
+const ROUND: Duration = Duration::from_secs(1);
+const ECHO_ID: [u8; 2] = [0x48, 0x48];
+
+/// How well the best of some hosts is reached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Reachability {
+    None,
+    /// By ARP or neighbor discovery.
+    Link,
+    /// By ping.
+    Ip,
+}
+
+/// The Internet checksum (RFC 1071).
+pub(super) fn checksum(bytes: &[u8]) -> [u8; 2] {
+    let words = bytes
+        .as_chunks::<2>()
+        .0
+        .iter()
+        .map(|word| u16::from_be_bytes(*word));
+    let sum = words.fold(0_u16, |sum, word| {
+        let (sum, carry) = sum.overflowing_add(word);
+        sum + u16::from(carry)
+    });
+    (!sum).to_be_bytes()
+}
+
+/// Ends when the host replies to one echo request.
+async fn ping(device: &str, host: IpAddr) -> io::Result<()> {
+    let (domain, protocol, request, reply) = match host {
+        IpAddr::V4(_) => (Domain::IPV4, Protocol::ICMPV4, 8, 0),
+        IpAddr::V6(_) => (Domain::IPV6, Protocol::ICMPV6, 128, 129),
+    };
+    let socket = Socket::new(domain, Type::RAW, Some(protocol))?;
+    socket.set_nonblocking(true)?;
+    socket.bind_device(Some(device.as_bytes()))?;
+    let socket = UdpSocket::from_std(socket.into())?;
+    let echo = |checksum: [u8; 2]| [[request, 0], checksum, ECHO_ID, [0, 1]].concat();
+    socket
+        .send_to(&echo(checksum(&echo([0, 0]))), SocketAddr::new(host, 0))
+        .await?;
+    let mut packet = [0_u8; 128];
+    loop {
+        let (_, from) = socket.recv_from(&mut packet).await?;
+        // A raw IPv4 socket delivers the IP header too.
+        let start = if host.is_ipv4() {
+            usize::from(packet[0] & 15) * 4
+        } else {
+            0
+        };
+        if from.ip() == host && packet.get(start) == Some(&reply) {
+            return Ok(());
+        }
+    }
+}
+
+/// The neighbors on a device that have a link-layer address, or only those that were confirmed just now.
+pub(super) async fn neighbors(device: &str, confirmed: bool) -> Result<BTreeSet<IpAddr>, NetError> {
+    let all = ip::list(&format!("ip -j neighbour show dev {device}")).await?;
+    let known = all.iter().filter(|entry| entry["lladdr"].is_string());
+    let known = known.filter(|entry| !confirmed || entry["state"][0] == "REACHABLE");
+    Ok(known
+        .filter_map(|entry| entry["dst"].as_str()?.parse().ok())
+        .collect())
+}
+
+/// One round of probes. It takes [`ROUND`] unless a ping is answered.
+pub(super) async fn probe(device: &str, hosts: &BTreeSet<IpAddr>) -> Result<Reachability, NetError> {
+    if hosts.is_empty() {
+        return Ok(Reachability::None);
+    }
+    let pings = hosts.iter().map(|host| Box::pin(ping(device, *host)));
+    let deadline = tokio::time::Instant::now() + ROUND;
+    if let Ok(Ok(_)) = tokio::time::timeout_at(deadline, futures::future::select_ok(pings)).await {
+        return Ok(Reachability::Ip);
+    }
+    tokio::time::sleep_until(deadline).await;
+    Ok(if neighbors(device, true).await?.is_disjoint(hosts) {
+        Reachability::None
+    } else {
+        Reachability::Link
+    })
+}

@@ -1,0 +1,259 @@
+//! The nftables rules of bridged ports: anti-spoofing in the family `bridge`, and security groups in `inet`.
+//!
+//! Both tables are replaced as a whole, in one transaction. That leaves connections alone, and counters are carried over.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use plasmavmc_core::Network;
+use plasmavmc_core::nic::{AddressRange, MacAddress};
+use serde::{Deserialize, Serialize};
+
+use super::devices::Devices;
+use crate::net::table::{self, Drops};
+use crate::net::{groups, layout};
+
+/// Reasons for dropped packets, by the family that counts them.
+pub(super) const REASONS: [(&str, &[&str]); 2] = [
+    ("bridge", &["mac", "arp", "ipv6", "ethertype", "source", "host"]),
+    (
+        "inet",
+        &["metadata", "dhcp_server", "dhcp_client", "egress", "ingress"],
+    ),
+];
+
+/// An address from the LAN's DHCP server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::net) struct Lease {
+    /// Unspecified once it has expired.
+    pub(super) address: Ipv4Addr,
+    pub(super) expires_s: u64,
+}
+
+/// All that a port's rules depend on. It is stored, so that a restarted agent keeps the rules of guests that it has not adopted yet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Port {
+    pub(super) network: u16,
+    pub(super) vlan: Option<u16>,
+    /// The LAN's DHCP server assigns its address, not the agent.
+    pub(super) lan_dhcp: bool,
+    pub(super) mac: MacAddress,
+    /// As the control plane knows it; a lease overrides it.
+    pub(super) address: Ipv4Addr,
+    pub(super) lease: Option<Lease>,
+    pub(super) allowed: Vec<AddressRange>,
+    pub(super) allowed_macs: Vec<MacAddress>,
+    pub(super) groups: Vec<String>,
+}
+
+/// What the rules of all ports depend on.
+#[derive(Debug, Default)]
+pub(super) struct Context {
+    /// The MAC addresses of all VMs, by network.
+    pub(super) vms: BTreeMap<u16, BTreeSet<MacAddress>>,
+    pub(super) shared_subnet: Option<Network>,
+    pub(super) resolver_ports: BTreeSet<u16>,
+    /// The script that creates the security groups' chains and sets.
+    pub(super) groups: String,
+}
+
+pub(super) fn table_name(node: &str) -> String {
+    // Node names have no dots, so this is no other node's table.
+    format!("{}.bridged", table::name_of(node))
+}
+
+pub(super) fn removal(table: &str) -> String {
+    REASONS
+        .map(|(family, _)| format!("add table {family} {table}\ndelete table {family} {table}\n"))
+        .concat()
+}
+
+fn join<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
+    let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
+    items.join(", ")
+}
+
+impl Port {
+    fn macs(&self) -> String {
+        join(self.allowed_macs.iter().chain([&self.mac]))
+    }
+
+    /// Chains for the frames from the guest, to the guest, and from either side to the filter bridge itself.
+    fn frame_chains(&self, tap: &str) -> String {
+        let macs = self.macs();
+        let address = self.lease.map_or(self.address, |lease| lease.address);
+        let address = Some(address.to_string()).filter(|_| !address.is_unspecified());
+        let own: String = (self.allowed.iter().map(ToString::to_string).chain(address))
+            .map(|own| format!("arp saddr ip {own} accept\nip saddr {own} accept\n"))
+            .collect();
+        // 0x8035 is RARP, with which a migrated guest is announced. A guest whose lease has expired may still ask for a new one.
+        format!(
+            "chain {tap}_from {{\n\
+             ether saddr != {{ {macs} }} counter name {tap}_mac drop\n\
+             ether type 0x8035 accept\n\
+             ether type ip6 counter name {tap}_ipv6 drop\n\
+             ether type != {{ ip, arp }} counter name {tap}_ethertype drop\n\
+             ether type arp @nh,0,48 != 0x000108000604 counter name {tap}_arp drop\n\
+             arp saddr ether != {{ {macs} }} counter name {tap}_arp drop\n\
+             {own}\
+             arp saddr ip 0.0.0.0 accept\n\
+             ether type arp counter name {tap}_arp drop\n\
+             ip daddr 255.255.255.255 udp sport 68 udp dport 67 accept\n\
+             counter name {tap}_source drop\n}}\n\
+             chain {tap}_to {{\n\
+             ether type != {{ ip, arp }} drop\n\
+             ether saddr {{ {macs} }} drop\n\
+             ether daddr != {{ {macs} }} ether daddr & 01:00:00:00:00:00 == 00:00:00:00:00:00 drop\n}}\n\
+             chain {tap}_local {{\n\
+             meta pkttype host counter name {tap}_host\n\
+             drop\n}}\n"
+        )
+    }
+
+    /// Chains for its IP packets: `_tracks` before conntrack, and `_passes` after it.
+    fn packet_chains(&self, tap: &str, context: &Context) -> String {
+        let (network, macs) = (self.network, self.macs());
+        let (to_server, from_server) = if self.lan_dhcp {
+            // Only for its own hardware address (`chaddr`), and not as a relay (`giaddr`).
+            let chaddr = hex::encode(self.mac.octets());
+            let own = format!("udp dport 67 @th,256,32 0 @th,288,48 0x{chaddr} accept\n");
+            (
+                own + &format!("udp dport 67 counter name {tap}_dhcp_client drop"),
+                "accept",
+            )
+        } else {
+            ("udp dport 67 drop".to_owned(), "drop")
+        };
+        // Nodes would take such packets for those of another node.
+        let resolvers = context.resolver_ports.iter().filter(|port| **port != 53);
+        let mut internal = vec![format!("udp dport {}", layout::TUNNEL_PORT)];
+        internal.extend(resolvers.map(|port| format!("meta l4proto {{ tcp, udp }} th dport {port}")));
+        internal.extend(context.shared_subnet.map(|subnet| format!("ip daddr {subnet}")));
+        let internal: String = (internal.iter())
+            .map(|packets| format!("{packets} counter name {tap}_egress drop\n"))
+            .collect();
+        let decide = |side: &str, peer: &str| {
+            let jumps = self.groups.iter().map(|id| {
+                let chain = format!("{}_{side}", groups::name_of(id));
+                format!("jump {chain}\nether {peer} != @vms_{network} jump {chain}_outside\n")
+            });
+            format!(
+                "ct direction reply accept\nct state related accept\n{}counter name {tap}_{side} drop\n",
+                jumps.collect::<String>()
+            )
+        };
+        format!(
+            "chain {tap}_tracks {{\nct zone set {network}\n}}\n\
+             chain {tap}_sends {{\n\
+             ip daddr 169.254.169.254 counter name {tap}_metadata drop\n\
+             udp sport 67 counter name {tap}_dhcp_server drop\n\
+             udp dport 68 counter name {tap}_dhcp_server drop\n\
+             {to_server}\n{internal}{}}}\n\
+             chain {tap}_passes {{\n\
+             ether saddr {{ {macs} }} goto {tap}_sends\n\
+             udp sport 67 udp dport 68 {from_server}\n{}}}\n",
+            decide("egress", "daddr"),
+            decide("ingress", "saddr"),
+        )
+    }
+}
+
+/// The script that replaces both tables. Counters start at `drops`.
+pub(super) fn script(
+    table: &str,
+    ports: &BTreeMap<String, Port>,
+    context: &Context,
+    drops: &Drops,
+) -> String {
+    if ports.is_empty() {
+        return removal(table);
+    }
+    let [mut frames, mut packets] = REASONS.map(|(_, reasons)| {
+        let mut counters = String::new();
+        for (tap, reason) in ports
+            .keys()
+            .flat_map(|tap| reasons.iter().map(move |reason| (tap, reason)))
+        {
+            let count = drops.get(tap).and_then(|drops| drops.get(reason)).unwrap_or(&0);
+            counters += &format!("counter {tap}_{reason} {{ packets {count} bytes 0 }}\n");
+        }
+        counters
+    });
+    let mut vms: BTreeMap<u16, BTreeSet<MacAddress>> = BTreeMap::new();
+    for port in ports.values() {
+        let known = || context.vms.get(&port.network).cloned().unwrap_or_default();
+        vms.entry(port.network).or_insert_with(known).insert(port.mac);
+    }
+    for (network, macs) in vms {
+        packets += &format!(
+            "set vms_{network} {{ type ether_addr; elements = {{ {} }} }}\n",
+            join(macs)
+        );
+    }
+    for (tap, port) in ports {
+        frames += &port.frame_chains(tap);
+        packets += &port.packet_chains(tap, context);
+    }
+    let each = |element: fn(&str, &Devices, Option<u16>) -> String| {
+        join(
+            ports
+                .iter()
+                .map(|(tap, port)| element(tap, &Devices::of(tap), port.vlan)),
+        )
+    };
+    let entering = each(|tap, devices, vlan| {
+        format!(
+            "\"{tap}\" : jump {tap}_from, \"{}\" : jump {tap}_to",
+            devices.lan_port(vlan)
+        )
+    });
+    let local = each(|tap, devices, vlan| {
+        format!(
+            "\"{tap}\" : jump {tap}_local, \"{}\" : drop",
+            devices.lan_port(vlan)
+        )
+    });
+    let tracked = each(|tap, devices, _| {
+        format!(
+            "\"{}\" : jump {tap}_tracks, \"{}\" : drop",
+            devices.filter, devices.inner
+        )
+    });
+    let passing = each(|tap, devices, _| format!("\"{}\" : jump {tap}_passes", devices.filter));
+    let filters = each(|_, devices, _| format!("\"{}\"", devices.filter));
+    // The NAT rules change nothing. They come first, and so keep the host's other NAT rules away from frames in transit.
+    format!(
+        "{}add table inet {table}\n{}\
+         table bridge {table} {{\n{frames}\
+         chain prerouting {{\ntype filter hook prerouting priority -300;\niifname vmap {{ {entering} }}\n}}\n\
+         chain input {{\ntype filter hook input priority 0;\niifname vmap {{ {local} }}\n}}\n}}\n\
+         table inet {table} {{\n{packets}\
+         chain prerouting {{\ntype filter hook prerouting priority raw;\niifname vmap {{ {tracked} }}\n}}\n\
+         chain forward {{\ntype filter hook forward priority 0;\niifname vmap {{ {passing} }}\n}}\n\
+         chain no_dnat {{\ntype nat hook prerouting priority -199;\n\
+         iifname {{ {filters} }} meta nfproto ipv4 dnat ip to ip daddr\n}}\n\
+         chain no_snat {{\ntype nat hook postrouting priority -199;\n\
+         oifname {{ {filters} }} meta nfproto ipv4 snat ip to ip saddr\n}}\n}}\n",
+        removal(table),
+        context.groups
+    )
+}
+
+/// Reads the counters. Ports whose rules were removed are missing or incomplete.
+pub(super) async fn drops(table: &str) -> Result<Drops, crate::net::NetError> {
+    let listed = table::run(&["-j", "list", "counters"], "").await?;
+    let listed = serde_json::from_slice(&listed.stdout)
+        .map_err(|error| crate::net::NetError::Nft(format!("cannot read the counters: {error}")))?;
+    let mut drops = Drops::new();
+    for counter in table::objects(&listed, "counter").filter(|counter| counter["table"] == table) {
+        let (tap, name) = table::text(counter, "name").split_once('_').unwrap_or_default();
+        let mut reasons = REASONS.iter().flat_map(|(_, reasons)| reasons.iter());
+        if let (Some(reason), Some(count)) = (
+            reasons.find(|reason| **reason == name),
+            counter["packets"].as_u64(),
+        ) {
+            drops.entry(tap.to_owned()).or_default().insert(reason, count);
+        }
+    }
+    Ok(drops)
+}

@@ -1,0 +1,320 @@
+//! Puts an interface of the host into a bridge, and takes it out again, without cutting off the host.
+//!
+//! ```text
+//! record (pending) ─> move ─> probe ─┬─ neighbors reply ─> record (done)
+//!                                    └─ they do not, or the agent dies or hangs ─> roll back
+//! ```
+//!
+//! A shell of its own does the move and the rollback, so that it outlives the agent. If both are killed, the next agent finds the
+//! pending record and rolls back.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use hearth_service::format::Format;
+use plasmavmc_hypervisor::host_boot_id;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::process::{Child, Command};
+use tokio::time::Instant;
+
+use super::addressing::Addressing;
+use super::probe::{self, Reachability};
+use crate::net::error::NetError;
+use crate::net::sysctl::{read_sysctl, write_sysctl};
+use crate::net::{ip, layout, stored};
+
+const FILE: &str = "uplinks.json";
+const FORMAT: Format = Format::new("the record of bridged uplinks", 1);
+/// How long the host may be without its neighbors.
+const PROBE_LIMIT: Duration = Duration::from_secs(if cfg!(test) { 3 } else { 15 });
+/// Most peers, and most other neighbors, that are probed.
+const MAX_PROBED: usize = 4;
+/// The settings that the bridge takes over.
+const SETTINGS: [(&str, &str); 6] = [
+    ("ipv4", "rp_filter"),
+    ("ipv4", "arp_ignore"),
+    ("ipv4", "arp_announce"),
+    ("ipv6", "disable_ipv6"),
+    ("ipv6", "accept_ra"),
+    ("ipv6", "autoconf"),
+];
+/// Runs `$1`, prints one line with its errors, and runs `$2` unless it reads `keep` within a minute.
+const GUARDED_CHANGE: &str = r#"trap '' PIPE HUP TERM
+errors=$(printf %s "$1" | ip -batch - 2>&1) && errors=done
+printf '%s\n' "$errors" | head -n 1
+[ "$(timeout -s KILL 60 head -n 1)" = keep ] || printf %s "$2" | ip -force -batch -"#;
+
+/// An interface in a bridge of ours.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Uplink {
+    addressing: Addressing,
+    was_up: bool,
+    /// It is being moved, in either direction.
+    pending: bool,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Record {
+    boot_id: String,
+    uplinks: BTreeMap<String, Uplink>,
+}
+
+/// The node's uplinks.
+#[derive(Debug)]
+pub(in crate::net) struct Uplinks {
+    path: PathBuf,
+    record: Record,
+}
+
+/// The name of an uplink's bridge.
+pub(super) fn bridge_of(interface: &str) -> String {
+    if interface.len() <= 11 {
+        format!("hbr-{interface}")
+    } else {
+        format!("hbr-{}", hex::encode(ip::digest::<5>(interface)))
+    }
+}
+
+impl Uplink {
+    /// The commands that undo the move from any of its steps. Some may fail.
+    fn rollback(&self, interface: &str) -> String {
+        let (addresses, routes) = (
+            self.addressing.add_addresses(interface),
+            self.addressing.add_routes(interface),
+        );
+        let (bridge, state) = (bridge_of(interface), if self.was_up { "up" } else { "down" });
+        format!("link set dev {interface} nomaster {state}\n{addresses}link delete dev {bridge}\n{routes}")
+    }
+}
+
+fn io_error(source: std::io::Error) -> NetError {
+    NetError::Io {
+        action: "run the shell that moves an uplink",
+        source,
+    }
+}
+
+/// Starts [`GUARDED_CHANGE`]. Closing its input rolls back.
+fn start_change(change: &str, rollback: &str) -> Result<Child, NetError> {
+    Command::new("sh")
+        .args(["-c", GUARDED_CHANGE, "hearth-uplink", change, rollback])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .process_group(0)
+        .spawn()
+        .map_err(io_error)
+}
+
+/// Why an interface must not be put into a bridge, apart from its addresses.
+async fn obstacle(interface: &str, link: &Value) -> Result<Option<String>, NetError> {
+    if let Some(master) = link["master"].as_str() {
+        return Ok(Some(format!(
+            "it is a port of `{master}`, which you can offer instead"
+        )));
+    }
+    if link["linkinfo"]["info_kind"] == "bridge" {
+        return Ok(Some("it is a bridge already".to_owned()));
+    }
+    if link["link_type"] != "ether" || layout::is_ours(interface) {
+        return Ok(Some("it is not an Ethernet interface of the host".to_owned()));
+    }
+    // No probe from the inside shows that connections from the outside still get through.
+    let rules = ip::run("nft --terse list ruleset", "").await?;
+    let mut tables = rules
+        .split("\n}\n")
+        .filter(|table| table.contains(&format!("\"{interface}\"")));
+    let name = |table: &str| table.split(" {").next().unwrap_or_default().trim().to_owned();
+    let foreign = tables.find(|table| !name(table).contains(" hearth_"));
+    Ok(foreign.map(|table| {
+        format!(
+            "the firewall's {} refers to it by name, and would not apply to the bridge",
+            name(table)
+        )
+    }))
+}
+
+/// Waits until the hosts are reached as well as before.
+async fn check_connectivity(
+    bridge: &str,
+    hosts: &BTreeSet<IpAddr>,
+    before: Reachability,
+) -> Result<(), NetError> {
+    let deadline = Instant::now() + PROBE_LIMIT;
+    while before > Reachability::None && probe::probe(bridge, hosts).await? < before {
+        if Instant::now() > deadline {
+            let hosts: Vec<String> = hosts.iter().map(ToString::to_string).collect();
+            return Err(NetError::Host(format!(
+                "the node no longer reached {}",
+                hosts.join(" or ")
+            )));
+        }
+    }
+    Ok(())
+}
+
+impl Uplinks {
+    /// Reads the record, and rolls back what an earlier agent has left half done.
+    pub(in crate::net) async fn open(data_dir: &Path) -> Result<Self, NetError> {
+        let path = data_dir.join(FILE);
+        let record = stored::read::<Record>(&path, FORMAT)?.filter(|record| record.boot_id == host_boot_id());
+        let record = record.unwrap_or_else(|| Record {
+            boot_id: host_boot_id(),
+            ..Record::default()
+        });
+        let mut uplinks = Self { path, record };
+        for (interface, uplink) in uplinks.record.uplinks.clone() {
+            if uplink.pending {
+                uplinks.roll_back(&interface, &uplink).await?;
+            }
+        }
+        Ok(uplinks)
+    }
+
+    fn write(&mut self, interface: &str, uplink: Option<Uplink>) -> Result<(), NetError> {
+        match uplink {
+            Some(uplink) => self.record.uplinks.insert(interface.to_owned(), uplink),
+            None => self.record.uplinks.remove(interface),
+        };
+        let record = Some(&self.record).filter(|record| !record.uplinks.is_empty());
+        stored::write(&self.path, record)
+    }
+
+    pub(in crate::net) fn interfaces(&self) -> Vec<String> {
+        self.record.uplinks.keys().cloned().collect()
+    }
+
+    pub(super) fn is_bridged(&self, interface: &str) -> bool {
+        let uplink = self.record.uplinks.get(interface);
+        uplink.is_some_and(|uplink| !uplink.pending) && ip::exists(&bridge_of(interface))
+    }
+
+    /// Puts an interface into its bridge, or leaves it as it was. `peers` are other nodes' addresses.
+    pub(super) async fn bridge(&mut self, interface: &str, peers: &[IpAddr]) -> Result<(), NetError> {
+        let bridge = bridge_of(interface);
+        let link = ip::link(interface).await?;
+        let link = link.ok_or_else(|| NetError::Host(format!("the node has no interface `{interface}`")))?;
+        let (addressing, unmovable) = Addressing::of(interface).await?;
+        let taken = ip::exists(&bridge).then(|| format!("a device `{bridge}` exists already"));
+        if let Some(reason) = obstacle(interface, &link).await?.or(unmovable).or(taken) {
+            return Err(NetError::Host(format!(
+                "`{interface}` cannot be an uplink: {reason}; create a bridge in the host's network configuration, and offer it with --bridge"
+            )));
+        }
+        let mut hosts = addressing.gateways.clone();
+        hosts.extend(peers.iter().take(MAX_PROBED));
+        hosts.extend(
+            probe::neighbors(interface, false)
+                .await?
+                .into_iter()
+                .take(MAX_PROBED),
+        );
+        let mut before = probe::probe(interface, &hosts).await?;
+        if before < Reachability::Ip {
+            before = before.max(probe::probe(interface, &hosts).await?);
+        }
+        let mut uplink = Uplink {
+            addressing,
+            was_up: link["flags"]
+                .as_array()
+                .is_some_and(|flags| flags.contains(&"UP".into())),
+            pending: true,
+        };
+        self.write(interface, Some(uplink.clone()))?;
+        let moved = async {
+            let mut change = start_move(interface, &link, &uplink).await?;
+            let mut outcome = finish_move(&mut change).await;
+            if outcome.is_ok() {
+                outcome = check_connectivity(&bridge, &hosts, before).await;
+            }
+            if let (Ok(()), Some(input)) = (&outcome, &mut change.stdin) {
+                outcome = input.write_all(b"keep\n").await.map_err(io_error);
+            }
+            change.wait().await.map_err(io_error)?;
+            outcome
+        };
+        if let Err(error) = moved.await {
+            self.roll_back(interface, &uplink).await?;
+            return Err(NetError::Host(format!(
+                "bridging `{interface}` was rolled back: {error}"
+            )));
+        }
+        tracing::info!(
+            interface,
+            bridge,
+            "moved the uplink's addresses and routes to its bridge"
+        );
+        uplink.pending = false;
+        self.write(interface, Some(uplink))
+    }
+
+    /// Gives an interface the addresses and routes that its bridge has now, and deletes the bridge.
+    pub(in crate::net) async fn release(&mut self, interface: &str) -> Result<(), NetError> {
+        let Some(mut uplink) = self.record.uplinks.get(interface).cloned() else {
+            return Ok(());
+        };
+        if self.is_bridged(interface) {
+            uplink.addressing = Addressing::of(&bridge_of(interface)).await?.0;
+            uplink.pending = true;
+            // A full disk must not keep the host from getting its network back.
+            if let Err(error) = self.write(interface, Some(uplink.clone())) {
+                tracing::warn!(%error, interface, "cannot record the release of an uplink");
+            }
+        }
+        self.roll_back(interface, &uplink).await
+    }
+
+    async fn roll_back(&mut self, interface: &str, uplink: &Uplink) -> Result<(), NetError> {
+        let bridge = bridge_of(interface);
+        if uplink.pending || ip::exists(&bridge) {
+            let mut change = start_change("", &uplink.rollback(interface))?;
+            change.wait().await.map_err(io_error)?;
+        }
+        if ip::exists(&bridge) {
+            return Err(NetError::Host(format!("cannot delete the bridge `{bridge}`")));
+        }
+        self.write(interface, None)
+    }
+}
+
+/// Creates the bridge, and starts moving the interface there.
+async fn start_move(interface: &str, link: &Value, uplink: &Uplink) -> Result<Child, NetError> {
+    let (bridge, addressing) = (bridge_of(interface), &uplink.addressing);
+    let (mac, mtu) = (link["address"].as_str().unwrap_or_default(), &link["mtu"]);
+    ip::batch(&format!(
+        "link add name {bridge} address {mac} mtu {mtu} type bridge mcast_snooping 0\n"
+    ))
+    .await?;
+    for (family, setting) in SETTINGS {
+        if let Some(value) = read_sysctl(&format!("net/{family}/conf/{interface}/{setting}")) {
+            write_sysctl(&format!("net/{family}/conf/{bridge}/{setting}"), &value)?;
+        }
+    }
+    // The bridge gets the addresses first: other devices' routes that have one as their source would go with its last copy.
+    let change = format!(
+        "link set dev {bridge} up\nlink set dev {interface} master {bridge} up\n{}{}{}",
+        addressing.add_addresses(&bridge),
+        addressing.remove(interface),
+        addressing.add_routes(&bridge)
+    );
+    start_change(&change, &uplink.rollback(interface))
+}
+
+async fn finish_move(change: &mut Child) -> Result<(), NetError> {
+    let mut line = String::new();
+    if let Some(output) = &mut change.stdout {
+        BufReader::new(output)
+            .read_line(&mut line)
+            .await
+            .map_err(io_error)?;
+    }
+    match line.trim() {
+        "done" => Ok(()),
+        error => Err(NetError::Host(format!("`ip` failed: {error}"))),
+    }
+}

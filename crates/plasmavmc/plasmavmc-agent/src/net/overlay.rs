@@ -1,0 +1,324 @@
+//! How tunnels reach the other nodes: by unicast to each, also by multicast while some agents know nothing else, or through WireGuard.
+//!
+//! When encryption is on and cannot be set up, tunnels reach nobody.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::{Path, PathBuf};
+
+use hearth_service::tasks::chain;
+use plasmavmc_client::agent::{HostNetworkStatus, Overlay, OverlayPeer};
+
+use super::error::NetError;
+use super::lan::Link;
+use super::layout::{Subnet, TUNNEL_PORT, WIREGUARD_DEVICE, mark, tunnel_device};
+use super::sysctl::write_sysctl;
+use super::{ip, table, wireguard};
+
+/// The VNI of the shared network; those of private networks are their numbers.
+const SHARED_VNI: u32 = 1 << 16;
+/// The priority of the routing rule for replies to other nodes, ahead of those of private networks.
+const REPLY_PRIORITY: u32 = 999;
+/// The forwarding entries of this address say where broadcasts go.
+const FLOOD: &str = "00:00:00:00:00:00";
+
+/// What carries the tunnels.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Transport {
+    /// The node's cluster address.
+    node: IpAddr,
+    /// The other nodes' cluster addresses.
+    nodes: BTreeSet<IpAddr>,
+    /// The device through which tunnels' packets arrive.
+    pub(super) device: String,
+    local: IpAddr,
+    remotes: BTreeSet<IpAddr>,
+    multicast: bool,
+    /// The largest packet inside a tunnel.
+    mtu: u32,
+    /// The shared network's subnet, if it is tunneled.
+    pub(super) shared: Option<Subnet>,
+}
+
+/// The bytes that VXLAN adds: an IP, a UDP, a VXLAN and an Ethernet header.
+pub(super) const fn overhead(local: IpAddr) -> u32 {
+    if local.is_ipv4() { 50 } else { 70 }
+}
+
+/// The MAC address of a node's tunnel.
+fn tunnel_mac(node: IpAddr, network: u16) -> String {
+    let bytes = ip::digest::<5>(&format!("{node} {network}"));
+    format!("02:{}", bytes.map(|byte| format!("{byte:02x}")).join(":"))
+}
+
+impl Transport {
+    /// Multicast on the link, which is all that older agents and servers know.
+    fn multicast(link: &Link) -> Self {
+        Self {
+            node: link.address,
+            nodes: BTreeSet::new(),
+            device: link.name.clone(),
+            local: link.address,
+            remotes: BTreeSet::new(),
+            multicast: true,
+            mtu: link.mtu.saturating_sub(overhead(link.address)),
+            shared: None,
+        }
+    }
+
+    /// A network's multicast group, which stays on the link: RFC 2365, section 6.1, and RFC 4291, section 2.7.
+    fn group(&self, network: u16) -> Option<IpAddr> {
+        let [high, low] = network.to_be_bytes();
+        (self.multicast && network > 0).then(|| match self.local {
+            IpAddr::V4(_) => Ipv4Addr::new(239, 255, high, low).into(),
+            IpAddr::V6(_) => Ipv6Addr::new(0xff12, 0, 0, 0, 0, 0, 0x4848, network).into(),
+        })
+    }
+
+    /// Creates a network's VXLAN device, or replaces it if it has another transport, and floods it to the other nodes.
+    pub(super) async fn connect(&self, network: u16) -> Result<(), NetError> {
+        let Self {
+            device, local, mtu, ..
+        } = self;
+        let (name, group) = (tunnel_device(network), self.group(network));
+        let is_bound = (group.is_some() || device == WIREGUARD_DEVICE) && ip::exists(device);
+        let existing = ip::link(&name).await?;
+        let fits = existing.as_ref().is_some_and(|link| {
+            let vxlan = &link["linkinfo"]["info_data"];
+            let address = |keys: [&str; 2]| {
+                keys.iter()
+                    .find_map(|key| vxlan[key].as_str()?.parse::<IpAddr>().ok())
+            };
+            address(["local", "local6"]) == Some(*local)
+                && address(["group", "group6"]) == group
+                && vxlan["link"].as_str() == is_bound.then_some(device.as_str())
+                && vxlan["ttl"] != 1
+        });
+        if !fits {
+            // The other nodes have its MAC address in their ARP caches.
+            let mac = existing.as_ref().and_then(|link| link["address"].as_str());
+            let mac = mac.map_or_else(|| tunnel_mac(self.node, network), str::to_owned);
+            let vni = if network == 0 { SHARED_VNI } else { network.into() };
+            let mut add = format!(
+                "link add name {name} address {mac} mtu {mtu} type vxlan id {vni} dstport {TUNNEL_PORT} local {local}"
+            );
+            add.extend(group.map(|group| format!(" group {group}")));
+            add.extend(is_bound.then(|| format!(" dev {device}")));
+            ip::delete(&[&name]).await?;
+            ip::batch(&(add + "\n")).await?;
+            // It is turned on again for a dual-stack network.
+            if let Err(error) = write_sysctl(&format!("net/ipv6/conf/{name}/disable_ipv6"), "1") {
+                tracing::debug!(%error, name, "IPv6 stays on");
+            }
+        }
+        let entries = ip::list(&format!("bridge -j fdb show dev {name}")).await?;
+        let entries = entries.iter().filter(|entry| entry["mac"] == FLOOD);
+        let flooded = entries.filter_map(|entry| entry["dst"].as_str()?.parse::<IpAddr>().ok());
+        let flooded: BTreeSet<IpAddr> = flooded.filter(|address| !address.is_multicast()).collect();
+        let added = self.remotes.difference(&flooded).map(|remote| ("append", remote));
+        let removed = flooded.difference(&self.remotes).map(|remote| ("delete", remote));
+        let changes = added
+            .chain(removed)
+            .map(|(verb, remote)| format!("fdb {verb} {FLOOD} dev {name} dst {remote}\n"));
+        ip::run("bridge -batch -", &changes.collect::<String>())
+            .await
+            .map(drop)
+    }
+
+    /// Sends what guests of the shared network send to other nodes through its tunnel too. The underlay may drop their addresses,
+    /// and does not encrypt.
+    pub(super) async fn route_replies(&self, (first, prefix): Subnet) -> Result<(), NetError> {
+        let (device, table) = (tunnel_device(0), mark(0));
+        let mut script = String::new();
+        for route in ip::list("ip -j -4 route show table all").await? {
+            let node = route["dst"].as_str().and_then(|node| node.parse::<IpAddr>().ok());
+            let is_ours = route["table"].as_str() == Some(&table.to_string());
+            let gone = node.filter(|node| is_ours && !self.nodes.contains(node));
+            script.extend(gone.map(|node| format!("route delete {node} table {table}\n")));
+        }
+        for node in self.nodes.iter().filter(|node| node.is_ipv4()) {
+            // Every node would answer ARP for it, as a proxy.
+            let mac = tunnel_mac(*node, 0);
+            script += &format!(
+                "neighbour replace {node} lladdr {mac} dev {device}\nroute replace {node} dev {device} table {table}\n"
+            );
+        }
+        if !has_reply_rule().await? {
+            script += &format!("rule add from {first}/{prefix} priority {REPLY_PRIORITY} table {table}\n");
+        }
+        ip::batch(&script).await
+    }
+
+    /// The script that admits tunnels' packets only from the other nodes, and only through the transport's device.
+    fn rules(&self, table: &str) -> String {
+        if self.multicast {
+            return removal(table);
+        }
+        let (device, family) = (&self.device, if self.local.is_ipv4() { "ip" } else { "ip6" });
+        let remotes: Vec<String> = self.remotes.iter().map(ToString::to_string).collect();
+        let [mut input, mut forward, mut output] = [const { String::new() }; 3];
+        if !remotes.is_empty() {
+            input = format!(
+                "udp dport {TUNNEL_PORT} iifname \"{device}\" {family} saddr {{ {} }} accept\n",
+                remotes.join(", ")
+            );
+        }
+        if device == WIREGUARD_DEVICE {
+            output = format!("udp dport {TUNNEL_PORT} oifname != \"{device}\" counter drop\n");
+            // In case the shared network has lost its route through the tunnel.
+            forward.extend(self.shared.map(|(first, prefix)| {
+ format!("iifname \"hv*\" oifname != \"hv*\" oifname != \"hx0\" ip daddr {first}/{prefix} counter drop\n") }));
+        }
+        format!(
+            "{}table inet {table} {{\n\
+             chain input {{\ntype filter hook input priority 0;\n{input}udp dport {TUNNEL_PORT} counter drop\n}}\n\
+             chain forward {{\ntype filter hook forward priority 0;\n{forward}}}\n\
+             chain output {{\ntype filter hook output priority 0;\n{output}}}\n}}\n",
+            removal(table)
+        )
+    }
+}
+
+fn table_name(node: &str) -> String {
+    format!("{}.overlay", table::name_of(node))
+}
+
+fn removal(table: &str) -> String {
+    format!("add table inet {table}\ndelete table inet {table}\n")
+}
+
+async fn has_reply_rule() -> Result<bool, NetError> {
+    let rules = ip::list(&format!("ip -j -4 rule show priority {REPLY_PRIORITY}")).await?;
+    Ok(rules
+        .iter()
+        .any(|rule| rule["table"].as_str() == Some(&mark(0).to_string())))
+}
+
+async fn delete_reply_rule() -> Result<(), NetError> {
+    if has_reply_rule().await? {
+        ip::batch(&format!(
+            "rule delete priority {REPLY_PRIORITY} table {}\n",
+            mark(0)
+        ))
+        .await?;
+    }
+    Ok(())
+}
+
+/// The node's end of the overlay.
+#[derive(Debug)]
+pub(super) struct Endpoint {
+    node: String,
+    data_dir: PathBuf,
+    /// Whether the kernel can encrypt; `None` until it was checked.
+    kernel: Option<Result<(), String>>,
+    /// The node's WireGuard key, or why it has none.
+    public_key: Result<String, String>,
+    /// The rules of the current transport, unless it needs none.
+    rules: Option<String>,
+    encrypted: bool,
+}
+
+impl Endpoint {
+    pub(super) fn new(node: &str, data_dir: &Path) -> Self {
+        Self {
+            node: node.to_owned(),
+            data_dir: data_dir.to_owned(),
+            kernel: None,
+            public_key: Err("it has no cluster address".to_owned()),
+            rules: None,
+            encrypted: false,
+        }
+    }
+
+    /// Finds the node's key. True if it has one now and had none before: `wg` may be installed at any time.
+    pub(super) async fn find_key(&mut self) -> bool {
+        if self.public_key.is_ok() {
+            return false;
+        }
+        if self.kernel.is_none() {
+            self.kernel = Some(wireguard::require_kernel().await.map_err(|error| chain(&error)));
+        }
+        self.public_key = match &self.kernel {
+            Some(Err(reason)) => Err(reason.clone()),
+            _ => wireguard::public_key(&self.data_dir)
+                .await
+                .map_err(|error| chain(&error)),
+        };
+        self.public_key.is_ok()
+    }
+
+    pub(super) fn report(&self, status: &mut HostNetworkStatus) {
+        status.public_key = self.public_key.clone().unwrap_or_default();
+        status.wireguard_missing = self.public_key.clone().err().unwrap_or_default();
+        status.encrypted = self.encrypted;
+    }
+
+    /// Sets up what the control plane asks for. The transport is safe to use even if that has failed.
+    pub(super) async fn apply(
+        &mut self,
+        link: &Link,
+        guests: Subnet,
+        overlay: Option<&Overlay>,
+    ) -> (Transport, Result<(), NetError>) {
+        let mut transport = Transport::multicast(link);
+        let Some(overlay) = overlay else {
+            return (transport, Ok(()));
+        };
+        let mut peers: Vec<OverlayPeer> = overlay.peers.clone();
+        peers.retain(|peer| peer.node != self.node);
+        let nodes = peers
+            .iter()
+            .filter_map(|peer| peer.address.parse::<IpAddr>().ok());
+        transport.nodes = nodes
+            .filter(|node| node.is_ipv4() == link.address.is_ipv4())
+            .collect();
+        transport.remotes = transport.nodes.clone();
+        transport.multicast = overlay.multicast && !link.encrypted;
+        transport.shared = link.tunnels_shared.then_some(guests);
+        let mut outcome = if overlay.encrypted {
+            let mtu = link.mtu.saturating_sub(wireguard::overhead(link.address));
+            WIREGUARD_DEVICE.clone_into(&mut transport.device);
+            transport.local = wireguard::address(&self.node).into();
+            transport.mtu = mtu.saturating_sub(overhead(transport.local));
+            let keyed = peers.iter().filter(|peer| !peer.public_key.is_empty());
+            transport.remotes = keyed.map(|peer| wireguard::address(&peer.node).into()).collect();
+            match &self.public_key {
+                Ok(_) => wireguard::configure(&self.node, &self.data_dir, mtu, &peers).await,
+                Err(reason) => Err(NetError::Host(format!("encryption is on, but {reason}"))),
+            }
+        } else {
+            ip::delete(&[WIREGUARD_DEVICE]).await
+        };
+        self.encrypted = overlay.encrypted && outcome.is_ok();
+        if overlay.encrypted && !self.encrypted {
+            transport.remotes.clear();
+        }
+        let rules = transport.rules(&table_name(&self.node));
+        outcome = outcome.and(table::apply(&rules).await);
+        self.rules = Some(rules).filter(|_| !transport.multicast);
+        if transport.shared.is_none() {
+            outcome = outcome.and(delete_reply_rule().await);
+        }
+        (transport, outcome)
+    }
+
+    /// Restores the rules if they were flushed.
+    pub(super) async fn check(&self) -> Result<(), NetError> {
+        let Some(rules) = &self.rules else {
+            return Ok(());
+        };
+        let listed = table::run(&["list", "chain", "inet", &table_name(&self.node), "input"], "").await?;
+        if String::from_utf8_lossy(&listed.stdout).contains("drop") {
+            return Ok(());
+        }
+        table::apply(rules).await
+    }
+}
+
+/// Removes what the overlay has added to the host, besides the tunnels.
+pub(super) async fn restore_host(node: &str) -> Result<(), NetError> {
+    ip::delete(&[WIREGUARD_DEVICE]).await?;
+    delete_reply_rule().await?;
+    table::apply(&removal(&table_name(node))).await
+}

@@ -1,0 +1,241 @@
+//! Applies the control plane's bridged networks and overlay to this node, and reports their state.
+//!
+//! The last message is stored, so that an agent that starts without a control plane keeps to it.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use hearth_service::format::Format;
+use hearth_service::tasks::{Kind, chain};
+use plasmavmc_client::agent::{HostNetworkStatus, HostNetworks};
+use plasmavmc_hypervisor::{NetBackend, NicSpec};
+use prost::Message;
+use rtnetlink::Handle;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Mutex, Notify, watch};
+
+use super::{LOOK, Routed, State, tap_name};
+use crate::config::LanConfig;
+use crate::net::bridged::{Leases, Setup};
+use crate::net::error::NetError;
+use crate::net::guest::{Attachment, Guest};
+use crate::net::overlay::Endpoint;
+use crate::net::tunnel::Tunnels;
+use crate::net::{lan, stored};
+
+const FILE: &str = "host-networks.json";
+const FORMAT: Format = Format::new("the record of bridged networks and the overlay", 1);
+
+#[derive(Serialize, Deserialize)]
+struct Record {
+    /// `HostNetworks`, in hexadecimal.
+    message: String,
+}
+
+/// What the control plane wants, and the node's end of the overlay.
+#[derive(Debug)]
+pub(super) struct HostState {
+    path: PathBuf,
+    netlink: Handle,
+    pub(super) wanted: HostNetworks,
+    lan: Option<LanConfig>,
+    endpoint: Endpoint,
+    /// The last attempt to set up the overlay has failed.
+    is_behind: bool,
+    pub(super) status: watch::Sender<HostNetworkStatus>,
+    changed: Arc<Notify>,
+}
+
+impl HostState {
+    pub(super) fn open(node: &str, data_dir: &Path, netlink: Handle) -> Result<Self, NetError> {
+        let path = data_dir.join(FILE);
+        // An unreadable record is an error: it may have asked for encryption.
+        let wanted = stored::read::<Record>(&path, FORMAT)?.map(|record| {
+            let bytes = hex::decode(record.message).ok();
+            let message = bytes.and_then(|bytes| HostNetworks::decode(bytes.as_slice()).ok());
+            message.ok_or_else(|| NetError::Host(format!("`{}` is corrupt; delete it", path.display())))
+        });
+        let (endpoint, mut status) = (Endpoint::new(node, data_dir), HostNetworkStatus::default());
+        endpoint.report(&mut status);
+        Ok(Self {
+            wanted: wanted.transpose()?.unwrap_or_default(),
+            path,
+            netlink,
+            lan: None,
+            endpoint,
+            is_behind: false,
+            status: watch::Sender::new(status),
+            changed: Arc::default(),
+        })
+    }
+
+    fn report(&self, change: impl FnOnce(&mut HostNetworkStatus)) {
+        self.status.send_if_modified(|status| {
+            let before = status.clone();
+            change(status);
+            *status != before
+        });
+    }
+
+    fn peers(&self) -> Vec<IpAddr> {
+        let peers = self.wanted.overlay.iter().flat_map(|overlay| &overlay.peers);
+        let peers = peers.filter_map(|peer| peer.address.parse().ok());
+        peers
+            .filter(|peer| self.lan.as_ref().is_none_or(|lan| lan.address != *peer))
+            .collect()
+    }
+}
+
+impl State {
+    /// Finds the cluster link and sets up the tunnels over it. Fails only if there is no link; other errors are reported.
+    async fn join(&mut self) -> Result<(), NetError> {
+        let host = &mut self.host_networks;
+        let Some(lan) = host.lan.clone() else {
+            return Ok(());
+        };
+        host.is_behind = true;
+        host.endpoint.find_key().await;
+        let overlay = host.wanted.overlay.as_ref();
+        let link = lan::join(&host.netlink, &mut self.host, &lan, overlay).await?;
+        let (transport, applied) = host
+            .endpoint
+            .apply(&link, (lan.guests, lan.guests_prefix), overlay)
+            .await;
+        let address = format!("{}/{}", link.address, link.prefix);
+        self.tunnels = Some(Tunnels::new(host.netlink.clone(), link, transport));
+        let error = applied.and(self.settle().await).err().map(|error| chain(&error));
+        let host = &mut self.host_networks;
+        host.is_behind = error.is_some();
+        if let Some(error) = error
+            .as_ref()
+            .filter(|error| **error != host.status.borrow().overlay_error)
+        {
+            tracing::warn!(error, "cannot set up the tunnels to other nodes; retrying");
+        }
+        host.report(|status| {
+            status.address = address;
+            status.overlay_error = error.unwrap_or_default();
+            host.endpoint.report(status);
+        });
+        Ok(())
+    }
+
+    /// Repairs the overlay. `moved` says that the cluster link may be another device now.
+    async fn check_overlay(&mut self, moved: bool) -> Result<(), NetError> {
+        let host = &mut self.host_networks;
+        if moved || host.is_behind || (host.lan.is_some() && host.endpoint.find_key().await) {
+            self.host.forward_for_guests().await?;
+            self.join().await?;
+        }
+        self.host_networks.endpoint.check().await
+    }
+
+    pub(super) fn report_leases(&self) {
+        self.host_networks
+            .report(|status| status.leases = self.bridged.leases());
+    }
+}
+
+/// Keeps the host fit for the bridged networks. Moving an uplink takes a while, so the state is not locked meanwhile.
+async fn follow_networks(state: &Mutex<State>, mut setup: Setup) {
+    let changed = state.lock().await.host_networks.changed.clone();
+    loop {
+        let (networks, peers, has_unknown_ports) = {
+            let state = state.lock().await;
+            (
+                state.bridged.networks().clone(),
+                state.host_networks.peers(),
+                state.bridged.has_unknown_ports(),
+            )
+        };
+        let (bridges, moved) = setup.apply(&networks, &peers, has_unknown_ports).await;
+        let mut state = state.lock().await;
+        if let Err(error) = state.check_overlay(moved).await {
+            tracing::warn!(error = %chain(&error), "cannot set up the link to other nodes; retrying");
+        }
+        state.host_networks.report(|status| status.bridges = bridges);
+        drop(state);
+        tokio::select! {
+            () = tokio::time::sleep(LOOK) => {}
+            () = changed.notified() => {}
+        }
+    }
+}
+
+async fn follow_leases(state: &Mutex<State>, mut leases: Leases) {
+    while let Some((tap, lease)) = leases.recv().await {
+        let mut state = state.lock().await;
+        state.bridged.learn(&tap, lease);
+        if let Err(error) = state.settle().await {
+            tracing::warn!(error = %chain(&error), tap, "cannot apply a DHCP lease; retrying");
+        }
+    }
+}
+
+impl Routed {
+    pub(super) fn follow_host_networks(&self, setup: Setup, leases: Leases) {
+        let (state, tasks) = (self.state.clone(), self.tasks.clone());
+        self.tasks
+            .spawn("bridged networks", Kind::Background, async move {
+                tokio::select! {
+                    () = follow_networks(&state, setup) => {}
+                    () = follow_leases(&state, leases) => {}
+                    () = tasks.stopping() => {}
+                }
+                Ok(())
+            });
+    }
+
+    /// Reaches the guests of other machines, and lets those reach the ones here.
+    pub(in crate::net) async fn join(&self, lan: &LanConfig) -> Result<(), NetError> {
+        let mut state = self.state.lock().await;
+        state.host_networks.lan = Some(lan.clone());
+        let joined = state.join().await;
+        if joined.is_err() {
+            state.host_networks.lan = None;
+        }
+        joined
+    }
+
+    /// Takes over the control plane's bridged networks and overlay. The overlay is in effect when this returns.
+    pub(in crate::net) async fn set_host_networks(&self, wanted: HostNetworks) -> Result<(), NetError> {
+        let mut state = self.state.lock().await;
+        let host = &mut state.host_networks;
+        if host.wanted == wanted {
+            return Ok(());
+        }
+        let record = Record {
+            message: hex::encode(wanted.encode_to_vec()),
+        };
+        let stored = stored::write(&host.path, Some(&record));
+        let has_other_overlay = host.wanted.overlay != wanted.overlay;
+        host.wanted = wanted.clone();
+        host.changed.notify_one();
+        state.bridged.set_networks(&wanted);
+        if has_other_overlay {
+            state.join().await?;
+        }
+        state.settle().await.and(stored)
+    }
+
+    /// [`Self::attach`] for a port on a bridged network. The guest has no metadata service there, only its NoCloud drive.
+    pub(super) async fn attach_bridged(
+        &self,
+        guest: &Guest,
+        groups: &[String],
+    ) -> Result<Attachment, NetError> {
+        let tap = tap_name(&guest.id);
+        let state = &mut *self.state.lock().await;
+        self.make_tap(&tap, guest.multiqueue).await?;
+        state.bridged.attach(&tap, guest, groups, &state.groups).await?;
+        Ok(Attachment {
+            nic: NicSpec {
+                mac: guest.mac_text(),
+                backend: NetBackend::Tap { ifname: tap },
+            },
+            seed: None,
+            seed_url: None,
+        })
+    }
+}

@@ -1,0 +1,40 @@
+//! Small versioned JSON files in the agent's data directory.
+
+use std::path::Path;
+use std::{fs, io};
+
+use hearth_service::format::Format;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::error::NetError;
+
+/// Reads a file, if it exists. One without the field `version` has version 1.
+pub(super) fn read<T: DeserializeOwned>(path: &Path, format: Format) -> Result<Option<T>, NetError> {
+    let read = || {
+        let fields: serde_json::Value = serde_json::from_slice(&fs::read(path)?)?;
+        let version = fields["version"].as_u64().unwrap_or(1);
+        format.check(path.display(), version).map_err(io::Error::other)?;
+        io::Result::Ok(serde_json::from_value(fields)?)
+    };
+    match read() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(NetError::Host(format!(
+            "cannot read `{}`: {error}",
+            path.display()
+        ))),
+        Ok(value) => Ok(Some(value)),
+    }
+}
+
+/// Replaces a file durably, or removes it.
+pub(super) fn write<T: Serialize>(path: &Path, value: Option<&T>) -> Result<(), NetError> {
+    let written = match value {
+        Some(value) => serde_json::to_vec(value)
+            .map_err(io::Error::other)
+            .and_then(|bytes| hearth_service::fs::write_atomic(path, &bytes, 0o600)),
+        None if path.exists() => fs::remove_file(path),
+        None => Ok(()),
+    };
+    written.map_err(|error| NetError::Host(format!("cannot write `{}`: {error}", path.display())))
+}

@@ -1,0 +1,127 @@
+//! The WireGuard device through which tunnels run when the overlay is encrypted.
+//!
+//! The private key is created on the node, and only `wg` ever reads it. Inside, nodes have IPv6 addresses that follow from their
+//! names, so that no route of the host is affected.
+
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::path::Path;
+
+use plasmavmc_client::agent::OverlayPeer;
+
+use super::error::NetError;
+use super::ip;
+use super::layout::{WIREGUARD_DEVICE as DEVICE, WIREGUARD_PORT};
+use super::sysctl::write_sysctl;
+
+const KEY_FILE: &str = "wireguard.key";
+/// A unique local /64 (RFC 4193).
+const PREFIX: u128 = 0xfd48_4848_4848_4848 << 64;
+
+/// A node's address inside WireGuard.
+pub(super) fn address(node: &str) -> Ipv6Addr {
+    Ipv6Addr::from_bits(PREFIX | u128::from(u64::from_be_bytes(ip::digest(node))))
+}
+
+/// The bytes that WireGuard adds to a packet between such addresses.
+pub(super) const fn overhead(underlay: IpAddr) -> u32 {
+    if underlay.is_ipv4() { 60 } else { 80 }
+}
+
+/// Checks that the kernel has WireGuard, and IPv6 for use inside it.
+pub(super) async fn require_kernel() -> Result<(), NetError> {
+    if !Path::new("/proc/sys/net/ipv6").exists() {
+        return Err(NetError::Host("the kernel has no IPv6".to_owned()));
+    }
+    if ip::exists(DEVICE) {
+        return Ok(());
+    }
+    let created = ip::batch(&format!("link add name {DEVICE} type wireguard\n")).await;
+    created.map_err(|_| NetError::Host("the kernel has no WireGuard".to_owned()))?;
+    ip::delete(&[DEVICE]).await
+}
+
+/// The node's public key. Creates the private one if there is none.
+pub(super) async fn public_key(data_dir: &Path) -> Result<String, NetError> {
+    let path = data_dir.join(KEY_FILE);
+    if !path.exists() {
+        let key = ip::run("wg genkey", "").await;
+        let key = key.map_err(|error| NetError::Host(format!("{error}; install wireguard-tools")))?;
+        hearth_service::fs::write_atomic(&path, key.as_bytes(), 0o600).map_err(|source| NetError::Io {
+            action: "store the WireGuard key",
+            source,
+        })?;
+    }
+    Ok(ip::run("wg pubkey", &private_key(data_dir)?)
+        .await?
+        .trim()
+        .to_owned())
+}
+
+fn private_key(data_dir: &Path) -> Result<String, NetError> {
+    std::fs::read_to_string(data_dir.join(KEY_FILE)).map_err(|source| NetError::Io {
+        action: "read the WireGuard key",
+        source,
+    })
+}
+
+/// A peer's section of the configuration. `None`: it has no valid key or address.
+fn section(peer: &OverlayPeer) -> Option<String> {
+    let key = peer.public_key.strip_suffix('=')?;
+    let is_base64 = |c: char| c.is_ascii_alphanumeric() || c == '+' || c == '/';
+    // The last character holds four bits only; `wg` would reject the whole configuration for any other.
+    let is_key = key.len() == 43
+        && key.chars().all(is_base64)
+        && key.ends_with(|c: char| "AEIMQUYcgkosw048".contains(c));
+    let endpoint = SocketAddr::new(peer.address.parse().ok()?, WIREGUARD_PORT);
+    let inside = address(&peer.node);
+    is_key.then(|| format!("[Peer]\nPublicKey = {key}=\nEndpoint = {endpoint}\nAllowedIPs = {inside}/128\n"))
+}
+
+/// Makes the device reach exactly these peers, without interrupting those that it has.
+pub(super) async fn configure(
+    node: &str,
+    data_dir: &Path,
+    mtu: u32,
+    peers: &[OverlayPeer],
+) -> Result<(), NetError> {
+    if !ip::exists(DEVICE) {
+        ip::batch(&format!("link add name {DEVICE} type wireguard\n")).await?;
+    }
+    let (key, own) = (private_key(data_dir)?, address(node));
+    let peers: String = peers.iter().filter_map(section).collect();
+    let config = format!(
+        "[Interface]\nPrivateKey = {}\nListenPort = {WIREGUARD_PORT}\n{peers}",
+        key.trim()
+    );
+    // `wg` quotes what it cannot parse, and errors are reported to the control plane.
+    let synced = ip::run(&format!("wg syncconf {DEVICE} /dev/stdin"), &config).await;
+    synced.map_err(|error| NetError::Host(error.to_string().replace(key.trim(), "KEY")))?;
+    write_sysctl(&format!("net/ipv6/conf/{DEVICE}/disable_ipv6"), "0")?;
+    ip::batch(&format!(
+        "link set dev {DEVICE} mtu {mtu} up\naddress replace {own}/64 dev {DEVICE} nodad\n"
+    ))
+    .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_keys_get_into_the_configuration() {
+        let peer = |key: &str| OverlayPeer {
+            node: "node02".to_owned(),
+            address: "2001:db8::2".to_owned(),
+            public_key: key.to_owned(),
+        };
+        let key = "A".repeat(43) + "=";
+        assert!(
+            section(&peer(&key))
+                .unwrap()
+                .contains("Endpoint = [2001:db8::2]:14790\n")
+        );
+        for invalid in ["", "A=", &key.replacen('A', "\n", 1), &key.replace("A=", "B=")] {
+            assert_eq!(section(&peer(invalid)), None, "{invalid:?}");
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! The values that describe a bridged network: a host's interface, a VLAN, and the addresses that Hearth assigns.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::Ipv4Addr;
+use std::ops::RangeInclusive;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::Network;
+
+/// Valid VLAN IDs (IEEE 802.1Q).
+pub const VLAN_RANGE: RangeInclusive<u16> = 1..=4094;
+/// Most DNS servers of a network; glibc uses no more.
+pub const MAX_DNS_SERVERS: usize = 3;
+/// Most addresses of a range.
+const MAX_RANGE: u32 = 1 << 16;
+
+/// A value that does not describe a bridged network. The text after the semicolon says what to do.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BridgeValueError {
+    /// Not an interface name, or one with unusual characters.
+    #[error(
+        "`{0:.40}` is not a valid interface name; use at most 15 letters, digits, dots, hyphens and underscores, as in vmbr0"
+    )]
+    Interface(String),
+    /// Not a subnet.
+    #[error("`{0:.40}` is not an IPv4 subnet from /8 to /30; write it like 192.0.2.0/24")]
+    Subnet(String),
+    /// Not an address.
+    #[error("`{0:.40}` is not a unicast IPv4 address; write it like 192.0.2.1")]
+    Address(String),
+    /// Not two addresses in order, or too far apart.
+    #[error("`{0:.40}` is not a range of at most 65536 addresses; write it like 192.0.2.100-192.0.2.199")]
+    Range(String),
+    /// An address that no host of the subnet can have.
+    #[error("{0} is not a host address of {1}; choose one inside the subnet")]
+    Outside(Ipv4Addr, Network),
+    /// The range contains the gateway.
+    #[error("the range contains the gateway {0}; choose a range without it")]
+    Gateway(Ipv4Addr),
+    /// Too many DNS servers.
+    #[error("a network has at most {MAX_DNS_SERVERS} DNS servers; remove some")]
+    DnsServers,
+}
+
+/// The name of a host's network interface. It is safe as a word of a command.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct InterfaceName(String);
+
+impl FromStr for InterfaceName {
+    type Err = BridgeValueError;
+
+    fn from_str(text: &str) -> Result<Self, BridgeValueError> {
+        let is_valid = text.len() <= 15
+            && text.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && text
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c));
+        let name = is_valid.then(|| Self(text.to_owned()));
+        name.ok_or_else(|| BridgeValueError::Interface(text.to_owned()))
+    }
+}
+
+impl TryFrom<String> for InterfaceName {
+    type Error = BridgeValueError;
+
+    fn try_from(text: String) -> Result<Self, BridgeValueError> {
+        text.parse()
+    }
+}
+
+impl From<InterfaceName> for String {
+    fn from(name: InterfaceName) -> Self {
+        name.0
+    }
+}
+
+impl fmt::Display for InterfaceName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// The addresses of a LAN that Hearth assigns to VMs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LanAddresses {
+    /// The LAN's subnet.
+    pub subnet: Network,
+    /// The first address for VMs.
+    pub first: Ipv4Addr,
+    /// The last one.
+    pub last: Ipv4Addr,
+    /// The LAN's router.
+    pub gateway: Option<Ipv4Addr>,
+    /// The guests' DNS servers.
+    pub dns_servers: Vec<Ipv4Addr>,
+}
+
+fn unicast(text: &str) -> Result<Ipv4Addr, BridgeValueError> {
+    let address = text.parse::<Ipv4Addr>().ok();
+    let address = address.filter(|address| matches!(address.octets(), [1..=126 | 128..=223, ..]));
+    address.ok_or_else(|| BridgeValueError::Address(text.to_owned()))
+}
+
+impl LanAddresses {
+    /// Validates what a user has written.
+    ///
+    /// # Errors
+    /// The first value that is wrong.
+    pub fn parse(
+        subnet: &str,
+        range: &str,
+        gateway: Option<&str>,
+        dns_servers: &[String],
+    ) -> Result<Self, BridgeValueError> {
+        let subnet: Network = subnet
+            .parse()
+            .map_err(|_| BridgeValueError::Subnet(subnet.to_owned()))?;
+        let host = |text: &str| {
+            let address = unicast(text)?;
+            let is_inside = |bits: u32| subnet.contains(Ipv4Addr::from_bits(bits));
+            // Neither the subnet's own address nor its broadcast address.
+            let is_host = is_inside(address.to_bits() - 1) && is_inside(address.to_bits() + 1);
+            is_host
+                .then_some(address)
+                .ok_or(BridgeValueError::Outside(address, subnet))
+        };
+        let invalid_range = || BridgeValueError::Range(range.to_owned());
+        let (first, last) = range.split_once('-').ok_or_else(invalid_range)?;
+        let (first, last) = (host(first)?, host(last)?);
+        if first > last || last.to_bits() - first.to_bits() >= MAX_RANGE {
+            return Err(invalid_range());
+        }
+        let gateway = gateway.map(host).transpose()?;
+        if let Some(gateway) = gateway.filter(|gateway| (first..=last).contains(gateway)) {
+            return Err(BridgeValueError::Gateway(gateway));
+        }
+        if dns_servers.len() > MAX_DNS_SERVERS {
+            return Err(BridgeValueError::DnsServers);
+        }
+        Ok(Self {
+            subnet,
+            first,
+            last,
+            gateway,
+            dns_servers: dns_servers
+                .iter()
+                .map(|server| unicast(server))
+                .collect::<Result<_, _>>()?,
+        })
+    }
+
+    /// Whether an address is in the range.
+    #[must_use]
+    pub fn contains(&self, address: Ipv4Addr) -> bool {
+        (self.first..=self.last).contains(&address)
+    }
+
+    /// The range as users write it.
+    #[must_use]
+    pub fn range(&self) -> String {
+        format!("{}-{}", self.first, self.last)
+    }
+
+    /// The first free address from the position that `random` selects, going round once.
+    #[must_use]
+    pub fn choose(&self, taken: &BTreeSet<Ipv4Addr>, random: u64) -> Option<Ipv4Addr> {
+        let first = self.first.to_bits();
+        let size = self.last.to_bits().checked_sub(first)? + 1;
+        let start = u32::try_from(random % u64::from(size)).ok()?;
+        let mut all = (0..size).map(|step| Ipv4Addr::from_bits(first + (start + step) % size));
+        all.find(|address| !taken.contains(address))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn interface_names_are_plain_words() {
+        for valid in ["vmbr0", "enp3s0f1.100", "br-lan_2"] {
+            assert_eq!(valid.parse::<InterfaceName>().unwrap().to_string(), valid);
+        }
+        for invalid in [
+            "",
+            "-a",
+            "..",
+            "a b",
+            "a\"",
+            "eth0\nlink",
+            "a/b",
+            "sixteen-letters1",
+        ] {
+            assert!(invalid.parse::<InterfaceName>().is_err(), "{invalid:?}");
+        }
+    }
+
+    #[test]
+    fn a_range_holds_only_hosts_of_its_subnet() {
+        for (range, gateway, error) in [
+            ("192.0.2.9", None, "is not a range"),
+            ("192.0.2.9-192.0.2.8", None, "is not a range"),
+            ("192.0.2.0-192.0.2.8", None, "192.0.2.0 is not a host address"),
+            ("192.0.2.9-192.0.2.255", None, "192.0.2.255 is not a host address"),
+            (
+                "192.0.2.8-192.0.2.9",
+                Some("192.0.3.1"),
+                "192.0.3.1 is not a host address",
+            ),
+            ("192.0.2.8-192.0.2.9", Some("192.0.2.9"), "contains the gateway"),
+            ("0.0.0.0-255.255.255.255", None, "is not a unicast"),
+        ] {
+            let refused = LanAddresses::parse("192.0.2.0/24", range, gateway, &[]).unwrap_err();
+            assert!(refused.to_string().contains(error), "{range}: {refused}");
+        }
+    }
+
+    #[test]
+    fn every_address_of_a_range_is_chosen_once() {
+        let addresses = LanAddresses::parse("192.0.2.0/24", "192.0.2.1-192.0.2.5", None, &[]).unwrap();
+        let mut taken = BTreeSet::new();
+        while let Some(address) = addresses.choose(&taken, u64::MAX - 1) {
+            assert!(addresses.contains(address) && taken.insert(address));
+        }
+        assert_eq!(taken.len(), 5);
+    }
+}

@@ -1,0 +1,164 @@
+//! `/v1/bridged-networks`, the bridged networks that a project may use, and `/v1/overlay`.
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use hearth_api::{Json, ListQuery, Pagination, Path};
+use hearth_service::error::ApiError;
+use iam_client::OpContext;
+use plasmavmc_client::bridges::{
+    BridgedNetwork, BridgedNetworkConfig, BridgedNetworkCreate, BridgedNetworkList,
+};
+use plasmavmc_client::overlay::{Overlay, OverlayUpdate};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::idempotency::KeyHeader;
+use super::response::{Page, page_of};
+use crate::app::once::RequestKey;
+use crate::app::{App, bridge, overlay};
+
+pub(super) fn routes() -> OpenApiRouter<App> {
+    OpenApiRouter::new()
+        .routes(routes!(create, list))
+        .routes(routes!(get, update, delete))
+        .routes(routes!(list_in_project))
+        .routes(routes!(get_overlay, update_overlay))
+}
+
+/// Create bridged network
+///
+/// The nodes set it up afterwards, and report their state in `nodes`. Creating an identical network again succeeds.
+#[utoipa::path(
+    post, path = "/v1/bridged-networks", operation_id = "create_bridged_network", tag = "networks",
+    params(KeyHeader),
+    request_body = BridgedNetworkCreate,
+    responses((status = 200, body = BridgedNetwork))
+)]
+async fn create(
+    ctx: OpContext,
+    State(app): State<App>,
+    key: RequestKey,
+    Json(request): Json<BridgedNetworkCreate>,
+) -> Result<Json<BridgedNetwork>, ApiError> {
+    bridge::create(&app, &ctx, &request, &key).await.map(Json)
+}
+
+/// List bridged networks
+#[utoipa::path(
+    get, path = "/v1/bridged-networks", operation_id = "list_bridged_networks", tag = "networks",
+    params(Pagination),
+    responses((status = 200, body = BridgedNetworkList))
+)]
+async fn list(
+    ctx: OpContext,
+    State(app): State<App>,
+    ListQuery { page, .. }: ListQuery,
+) -> Result<Json<Page<BridgedNetwork>>, ApiError> {
+    Ok(page_of(&page, bridge::list(&app, &ctx).await?, |item| {
+        item.name.clone()
+    }))
+}
+
+/// List a project's bridged networks
+///
+/// Those that are offered to it, without the hosts' details.
+#[utoipa::path(
+    get, path = "/v1/projects/{project}/bridged-networks", operation_id = "list_project_bridged_networks", tag = "networks",
+    params(("project" = String, Path, description = "Name of the project"), Pagination),
+    responses((status = 200, body = BridgedNetworkList))
+)]
+async fn list_in_project(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(project): Path<String>,
+    ListQuery { page, .. }: ListQuery,
+) -> Result<Json<Page<BridgedNetwork>>, ApiError> {
+    let all = bridge::list_in_project(&app, &ctx, &project).await?;
+    Ok(page_of(&page, all, |item| item.name.clone()))
+}
+
+/// Get bridged network
+///
+/// Includes the names of its VMs.
+#[utoipa::path(
+    get, path = "/v1/bridged-networks/{network}", operation_id = "get_bridged_network", tag = "networks",
+    params(("network" = String, Path, description = "Name of the bridged network")),
+    responses((status = 200, body = BridgedNetwork))
+)]
+async fn get(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(network): Path<String>,
+) -> Result<Json<BridgedNetwork>, ApiError> {
+    bridge::get(&app, &ctx, &network).await.map(Json)
+}
+
+/// Update bridged network
+///
+/// Replaces its settings. While it has VMs, its interface, VLAN and subnet cannot change, and its range can only grow. Nodes on
+/// which the setup has failed try again.
+#[utoipa::path(
+    put, path = "/v1/bridged-networks/{network}", operation_id = "update_bridged_network", tag = "networks",
+    params(("network" = String, Path, description = "Name of the bridged network"), KeyHeader),
+    request_body = BridgedNetworkConfig,
+    responses((status = 200, body = BridgedNetwork))
+)]
+async fn update(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(network): Path<String>,
+    key: RequestKey,
+    Json(config): Json<BridgedNetworkConfig>,
+) -> Result<Json<BridgedNetwork>, ApiError> {
+    bridge::update(&app, &ctx, &network, &config, &key)
+        .await
+        .map(Json)
+}
+
+/// Delete bridged network
+///
+/// The network must have no VMs. The nodes undo their changes afterwards.
+#[utoipa::path(
+    delete, path = "/v1/bridged-networks/{network}", operation_id = "delete_bridged_network", tag = "networks",
+    params(("network" = String, Path, description = "Name of the bridged network"), KeyHeader),
+    responses((status = 204, description = "Deleted"))
+)]
+async fn delete(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(network): Path<String>,
+    key: RequestKey,
+) -> Result<StatusCode, ApiError> {
+    bridge::delete(&app, &ctx, &network, &key)
+        .await
+        .map(|()| StatusCode::NO_CONTENT)
+}
+
+/// Get overlay
+///
+/// The settings of the tunnels between nodes, and their state on each node.
+#[utoipa::path(
+    get, path = "/v1/overlay", operation_id = "get_overlay", tag = "networks",
+    responses((status = 200, body = Overlay))
+)]
+async fn get_overlay(ctx: OpContext, State(app): State<App>) -> Result<Json<Overlay>, ApiError> {
+    overlay::get(&app, &ctx).await.map(Json)
+}
+
+/// Update overlay
+///
+/// Encryption is refused unless every node can encrypt.
+#[utoipa::path(
+    patch, path = "/v1/overlay", operation_id = "update_overlay", tag = "networks",
+    params(KeyHeader),
+    request_body = OverlayUpdate,
+    responses((status = 200, body = Overlay))
+)]
+async fn update_overlay(
+    ctx: OpContext,
+    State(app): State<App>,
+    key: RequestKey,
+    Json(update): Json<OverlayUpdate>,
+) -> Result<Json<Overlay>, ApiError> {
+    overlay::update(&app, &ctx, &update, &key).await.map(Json)
+}
