@@ -1,0 +1,6 @@
+import { ScrollText } from 'lucide-react';
+import type { Area } from '../../app/area';
+
+export default {
+  pages: [{ path: '/audit', load: async () => (await import('./AuditLog')).AuditLog, nav: { section: 'Identity', label: 'Audit log', icon: ScrollText, order: 80, permission: 'iam.audit.read' } }],
+} satisfies Area;

@@ -1,0 +1,39 @@
+import { useQuery } from '@tanstack/react-query';
+import { Globe, Plus } from 'lucide-react';
+import { Badge, Button, Link, Page, Table, useProject } from '../../kit';
+import { openForm, projectPath, zonesQuery } from '../shared';
+import { zoneActions } from './actions';
+import { apexOf, idOf, typeOf } from './zone';
+import { CreateZone } from './zoneForms';
+
+export function Zones() {
+  const project = useProject();
+  const query = useQuery({ ...zonesQuery, select: (zones) => zones.filter((zone) => (zone.project ?? project) === project) });
+  return (
+    <Page
+      title="DNS"
+      description="The project’s zones, and those of the cluster that you can see."
+      actions={
+        <Button variant="primary" icon={Plus} permission="dns.zone.create" onClick={() => openForm(CreateZone, { project })}>
+          Create zone
+        </Button>
+      }
+    >
+      <Table
+        label="zones"
+        query={query}
+        rowKey={idOf}
+        empty={{ icon: Globe, title: 'No zones', description: 'Create a zone, then add records or import its zone file.' }}
+        columns={[
+          { header: 'Zone', value: apexOf, cell: (zone) => <Link to={projectPath(project, 'dns', idOf(zone))}>{apexOf(zone)}</Link> },
+          { header: 'Type', filter: true, value: typeOf },
+          { header: 'Owner', secondary: true, value: (zone) => (zone.project ? 'project' : 'cluster') },
+          { header: 'Visibility', secondary: true, value: (zone) => zone.primary?.visibility },
+          { header: 'DNSSEC', secondary: true, cell: (zone) => zone.signed && <Badge tone="success">signed</Badge> },
+          { header: 'Serial', secondary: true, align: 'right', value: (zone) => zone.serial },
+        ]}
+        rowActions={(zone) => zoneActions(zone)}
+      />
+    </Page>
+  );
+}

@@ -1,0 +1,174 @@
+import { useQuery } from '@tanstack/react-query';
+import { AppWindow, Plus } from 'lucide-react';
+import { aegis, listAll, unwrap, type Aegis } from '../../api/client';
+import { Advanced, Button, Checkbox, CheckboxGroup, ConfirmDialog, Copyable, FormDialog, NameField, Page, Properties, RadioGroup, Table, TextArea, Time, useForm, type Actions } from '../../kit';
+import { cli, flag } from '../../lib/command';
+import { Chips, TextButton, boolFlag, lines, openConfirm, openDetails, openForm, openSecret, type Closable } from '../shared';
+import { groupsQuery } from './queries';
+
+type Client = Aegis['ClientView'];
+
+const SWITCHES = [
+  ['require_mfa', 'Require a second factor'],
+  ['require_pkce', 'Require PKCE'],
+  ['first_party', 'Skip the consent page'],
+  ['allow_http', 'Allow plain HTTP URIs outside private networks'],
+] as const;
+
+const typeOf = (client: Client) => (client.public ? 'public' : 'confidential');
+const paramsOf = (client: string) => ({ path: { client } });
+
+export function Clients() {
+  const query = useQuery({ queryKey: ['clients'], queryFn: () => listAll((query) => aegis.GET('/v1/clients', { params: { query } })) });
+  return (
+    <Page
+      title="OAuth clients"
+      description="Applications that sign users in through OpenID Connect."
+      actions={
+        <Button variant="primary" icon={Plus} permission="iam.client.create" onClick={() => openForm(ClientForm, {})}>
+          Create client
+        </Button>
+      }
+    >
+      <Table
+        label="clients"
+        query={query}
+        rowKey={(client) => client.name}
+        empty={{ icon: AppWindow, title: 'No OAuth clients', description: 'Register an application, such as Grafana or GitLab, for single sign-on.' }}
+        columns={[
+          { header: 'Client ID', value: (client) => client.name, cell: (client) => <TextButton onClick={() => showClient(client)}>{client.name}</TextButton> },
+          { header: 'Type', value: typeOf },
+          { header: 'Redirect URIs', secondary: true, value: (client) => client.redirect_uris.join(' '), cell: (client) => <Chips items={client.redirect_uris} /> },
+          { header: 'Created', secondary: true, value: (client) => client.created_ms, cell: (client) => <Time value={client.created_ms} /> },
+        ]}
+        rowActions={clientActions}
+      />
+    </Page>
+  );
+}
+
+function showClient(client: Client) {
+  const { settings = {} } = client;
+  openDetails(
+    client.name,
+    <Properties
+      items={[
+        ['Client ID', <Copyable text={client.name} />],
+        ['Type', typeOf(client)],
+        ['Redirect URIs', <Chips items={client.redirect_uris} />],
+        ['Sign-out URIs', <Chips items={client.logout_uris} />],
+        ['Allowed groups', settings.allowed_groups?.length ? <Chips items={settings.allowed_groups} /> : 'All users'],
+        ...SWITCHES.map(([key, label]): [string, string] => [label, settings[key] ? 'Yes' : 'No']),
+        ['ID token algorithm', settings.id_token_algorithm],
+      ]}
+    />,
+  );
+}
+
+function showSecret({ client, client_secret, issuer }: Aegis['NewClientSecret']) {
+  if (!client_secret) return;
+  openSecret(`Credentials of ${client.name}`, [
+    ['Issuer', issuer],
+    ['Client ID', client.name],
+    ['Client secret', client_secret],
+  ]);
+}
+
+function clientActions(client: Client): Actions {
+  const { name } = client;
+  const [params, permission] = [paramsOf(name), 'iam.client.update'];
+  const revokeOld = () =>
+    openConfirm({
+      title: `Revoke the previous secret of ${name}`,
+      submitLabel: 'Revoke secret',
+      loses: ['The previous secret. An application that still uses it cannot sign users in.'],
+      cli: cli('iam', 'client', 'update', name, '--revoke-old-secret'),
+      onSubmit: () => aegis.PATCH('/v1/clients/{client}', { params, body: { revoke_old_secret: true } }),
+    });
+  const remove = () =>
+    openConfirm({
+      title: `Delete client ${name}`,
+      submitLabel: 'Delete client',
+      loses: [`The settings and credentials of ${name}. Users can no longer sign in to that application.`],
+      typeToConfirm: name,
+      cli: cli('iam', 'client', 'delete', name),
+      onSubmit: () => aegis.DELETE('/v1/clients/{client}', { params }),
+    });
+  return [
+    { label: 'Edit', permission, run: () => openForm(ClientForm, { existing: client }) },
+    !client.public && { label: 'Rotate secret', permission, run: () => openForm(RotateSecret, { name }) },
+    client.has_old_secret && { label: 'Revoke previous secret', permission, run: revokeOld },
+    { label: 'Delete', permission: 'iam.client.delete', danger: true, separated: true, run: remove },
+  ];
+}
+
+function RotateSecret({ name, onClose }: { name: string } & Closable) {
+  const { values, bind } = useForm({ keep_old: true });
+  return (
+    <ConfirmDialog
+      title={`Rotate the secret of ${name}`}
+      submitLabel="Rotate secret"
+      onClose={onClose}
+      danger={!values.keep_old}
+      loses={values.keep_old ? [] : ['The current secret. The application cannot sign users in until it has the new one.']}
+      cli={cli('iam', 'client', 'secret', name, flag('keep-old', values.keep_old))}
+      onSubmit={async () => showSecret(await unwrap(aegis.POST('/v1/clients/{client}/secrets', { params: paramsOf(name), body: values })))}
+    >
+      <Checkbox label="Keep the current secret valid" hint="Until you revoke it, or rotate again." {...bind('keep_old')} />
+    </ConfirmDialog>
+  );
+}
+
+function ClientForm({ existing, onClose }: { existing?: Client } & Closable) {
+  const old = existing?.settings ?? {};
+  const { values, set, bind } = useForm({
+    name: existing?.name ?? '',
+    type: existing ? typeOf(existing) : 'confidential',
+    redirects: existing?.redirect_uris.join('\n') ?? '',
+    logouts: existing?.logout_uris.join('\n') ?? '',
+    groups: old.allowed_groups ?? [],
+    switches: {} as Pick<Aegis['ClientSettings'], (typeof SWITCHES)[number][0]>,
+  });
+  const { name, groups, switches } = values;
+  const isPublic = values.type === 'public';
+  const known = useQuery(groupsQuery).data?.map((group) => group.display_name ?? group.name) ?? [];
+  const body = { redirect_uris: lines(values.redirects), logout_uris: lines(values.logouts), settings: { ...switches, allowed_groups: groups } };
+  const list = (option: string, items: string[]) => (existing && items.length === 0 ? flag('clear', `${option}s`) : flag(option, items));
+  const options = [
+    flag('public', isPublic && !existing),
+    list('redirect-uri', body.redirect_uris),
+    list('logout-uri', body.logout_uris),
+    list('allowed-group', groups),
+    Object.entries(switches).map(([key, on]) => boolFlag(key.replace('_', '-'), !!on)),
+  ];
+  return (
+    <FormDialog
+      title={existing ? `Edit client ${name}` : 'Create OAuth client'}
+      submitLabel={existing ? 'Save' : 'Create client'}
+      onClose={onClose}
+      cli={cli('iam', 'client', existing ? 'update' : 'create', name, options)}
+      onSubmit={async () => (existing ? aegis.PATCH('/v1/clients/{client}', { params: paramsOf(name), body }) : showSecret(await unwrap(aegis.POST('/v1/clients', { body: { name, public: isPublic, ...body } }))))}
+    >
+      {!existing && <NameField label="Client ID" {...bind('name')} />}
+      {!existing && (
+        <RadioGroup
+          label="Type"
+          options={[
+            { value: 'confidential', label: 'Confidential' },
+            { value: 'public', label: 'Public' },
+          ]}
+          hint={isPublic ? 'A browser or native application. It gets no secret and must use PKCE.' : 'A server that can keep a secret.'}
+          {...bind('type')}
+        />
+      )}
+      <TextArea label="Redirect URIs" rows={2} required={!existing} placeholder="https://app.example.com/oauth/callback" hint="One per line." {...bind('redirects')} />
+      {known.length + groups.length > 0 && <CheckboxGroup label="Allowed groups" options={[...new Set([...known, ...groups])]} hint="Without any, every user may sign in." {...bind('groups')} />}
+      <Advanced>
+        <TextArea label="Sign-out URIs" rows={2} hint="Where users may be sent after they sign out." {...bind('logouts')} />
+        {SWITCHES.map(([key, label]) => (
+          <Checkbox key={key} label={label} value={switches[key] ?? old[key] ?? false} onChange={(on) => set({ switches: { ...switches, [key]: on } })} />
+        ))}
+      </Advanced>
+    </FormDialog>
+  );
+}

@@ -1,0 +1,135 @@
+import { useQuery } from '@tanstack/react-query';
+import { Box } from 'lucide-react';
+import { listAll, unwrap, vmc, type Vmc } from '../../api/client';
+import { Badge, Card, Labels, Loaded, Message, Notice, Properties, Section, Table, Tabs, useGo, useParam } from '../../kit';
+import { plural } from '../../lib/format';
+import { Metrics } from '../metrics/Metrics';
+import { Chips, DetailPage, StateBadge, VmLink, machinesQuery } from '../shared';
+import { nodeActions } from './actions';
+import { nodeParams } from './forms';
+import { BytesMeter, CpuMeter, statusOf } from './Nodes';
+
+const LIVE_MS = 3000;
+
+export function NodePage() {
+  const name = useParam('node');
+  const go = useGo();
+  const params = nodeParams(name);
+  const query = useQuery({ queryKey: ['nodes', name], queryFn: () => unwrap(vmc.GET('/v1/nodes/{node}', { params })), refetchInterval: LIVE_MS });
+  const history = (since_s: number) => unwrap(vmc.GET('/v1/nodes/{node}/metrics', { params: { ...params, query: { since_s } } }));
+  return (
+    <DetailPage title={name} parent={{ label: 'Nodes', to: '/nodes' }} query={query} badge={(node) => <StateBadge state={statusOf(node)} />} actions={(node) => nodeActions(node, () => go('/nodes'))}>
+      {(node) => (
+        <>
+          <Maintenance node={node} />
+          <Tabs
+            tabs={[
+              { id: 'overview', label: 'Overview', content: <Overview node={node} /> },
+              { id: 'metrics', label: 'Metrics', content: <Metrics queryKey={['node-metrics', name]} load={history} /> },
+              { id: 'host', label: 'Host', content: <Host node={node} /> },
+            ]}
+          />
+        </>
+      )}
+    </DetailPage>
+  );
+}
+
+function Maintenance({ node }: { node: Vmc['Node'] }) {
+  const { data } = useQuery({
+    queryKey: ['maintenance', node.name],
+    queryFn: () => unwrap(vmc.GET('/v1/nodes/{node}/maintenance', { params: nodeParams(node.name) })),
+    refetchInterval: LIVE_MS,
+  });
+  if (!data || data.state === 'off') return null;
+  if (data.state === 'returning') return <Notice title={`Maintenance has ended. ${plural(data.vms_to_return, 'VM')} still to return.`} />;
+  return (
+    <Notice tone={node.vms > 0 ? 'warning' : 'success'} title="In maintenance">
+      <p>{node.vms > 0 ? `${plural(node.vms, 'VM')} still on this node.` : 'No VMs are left on this node.'}</p>
+    </Notice>
+  );
+}
+
+function Overview({ node }: { node: Vmc['Node'] }) {
+  const machine = useQuery(machinesQuery).data?.find((one) => one.node === node.name);
+  const vms = useQuery({
+    queryKey: ['node-vms', node.name],
+    queryFn: () => listAll((query) => vmc.GET('/v1/nodes/{node}/vms', { params: { ...nodeParams(node.name), query } })),
+    refetchInterval: LIVE_MS,
+  });
+  return (
+    <>
+      <div className="grid">
+        <Card title="Allocated">
+          <CpuMeter node={node} />
+          <BytesMeter label="Memory" used={node.memory_bytes_claimed} total={node.memory_bytes} />
+          <BytesMeter label="Disk" used={node.disk_bytes_claimed} total={node.disk_bytes} />
+        </Card>
+        <Card title="Details">
+          <Properties
+            items={[
+              machine && ['Address', machine.address],
+              machine && ['Roles', <Chips items={machine.roles} />],
+              ['Labels', <Labels labels={node.labels} />],
+              ['Networking', node.network_mode],
+              ['Agent version', node.agent_version],
+            ]}
+          />
+        </Card>
+      </div>
+      <Section title="VMs">
+        <Table
+          label="VMs"
+          query={vms}
+          rowKey={(vm) => `${vm.project}/${vm.name}`}
+          empty={{ icon: Box, title: 'No VMs on this node' }}
+          columns={[
+            { header: 'Name', value: (vm) => vm.name, cell: (vm) => <VmLink project={vm.project} vm={vm.name} /> },
+            { header: 'Project', filter: true, secondary: true, value: (vm) => vm.project },
+            { header: 'State', value: (vm) => vm.state, cell: (vm) => <StateBadge state={vm.state} /> },
+            { header: 'Live migration', cell: (vm) => (vm.moving_to ? `Moving to ${vm.moving_to}` : vm.stays ? <Message text={vm.stays} /> : 'Possible') },
+          ]}
+        />
+      </Section>
+    </>
+  );
+}
+
+function Host({ node }: { node: Vmc['Node'] }) {
+  const query = useQuery({ queryKey: ['node-host', node.name], queryFn: () => unwrap(vmc.GET('/v1/nodes/{node}/host', { params: nodeParams(node.name) })) });
+  return (
+    <Loaded query={query}>
+      {(host) => (
+        <>
+          <Card>
+            <Properties
+              items={[
+                ['Architecture', node.architecture],
+                ['Accelerator', <Message text={`${node.accelerator}: ${node.accelerator_reason}`} />],
+                ['Hypervisors', <Chips items={node.hypervisors} />],
+                ['QEMU', host.qemu_version],
+                ['CPU vendor', host.cpu_vendor],
+                ['Cluster CPU baseline', host.cluster_cpu_baseline],
+                ['Agent features', <Chips items={host.agent_features} />],
+              ]}
+            />
+          </Card>
+          <Section title="Optional features">
+            <Table
+              label="optional features"
+              rows={host.features}
+              searchable={false}
+              rowKey={(feature) => feature.name}
+              empty={{ title: 'The agent reports none' }}
+              columns={[
+                { header: 'Feature', value: (feature) => feature.name },
+                { header: 'Status', cell: (feature) => (feature.available ? <Badge tone="success">available</Badge> : <Badge>unavailable</Badge>) },
+                { header: 'Reason', secondary: true, cell: ({ reason }) => reason && <Message text={reason} /> },
+              ]}
+            />
+          </Section>
+        </>
+      )}
+    </Loaded>
+  );
+}

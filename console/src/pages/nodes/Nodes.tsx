@@ -1,0 +1,69 @@
+import { useQuery } from '@tanstack/react-query';
+import { Plus, Server } from 'lucide-react';
+import type { Vmc } from '../../api/client';
+import { Button, Link, Meter, Page, Section, Table } from '../../kit';
+import { formatBytes } from '../../lib/format';
+import { Chips, Mono, StateBadge, machinesQuery, nodesQuery, openForm, pagePath } from '../shared';
+import { nodeActions, removeAction } from './actions';
+import { AddNode } from './forms';
+
+type Node = Vmc['Node'];
+
+export const statusOf = (node: Node) => (node.state === 'down' ? 'down' : node.draining ? (node.vms > 0 ? 'draining' : 'drained') : node.schedulable ? 'ready' : 'cordoned');
+
+export const CpuMeter = ({ node }: { node: Node }) => <Meter label="vCPUs" value={node.vcpus_claimed} max={node.vcpus} text={`${node.vcpus_claimed} of ${node.vcpus}`} />;
+
+export function BytesMeter({ label, used, total }: { label: string; used: number; total: number }) {
+  return <Meter label={label} value={used} max={total} text={`${formatBytes(used)} of ${formatBytes(total)}`} />;
+}
+
+export function Nodes() {
+  const nodes = useQuery(nodesQuery);
+  const machines = useQuery(machinesQuery).data ?? [];
+  const others = machines.filter((machine) => nodes.data?.every(({ name }) => name !== machine.node));
+  return (
+    <Page
+      title="Nodes"
+      description="The machines that run VMs, and how much of each is allocated."
+      actions={
+        <Button variant="primary" icon={Plus} permission="vmc.node.update" onClick={() => openForm(AddNode, {})}>
+          Add node
+        </Button>
+      }
+    >
+      <Table
+        label="nodes"
+        query={nodes}
+        rowKey={(node) => node.name}
+        empty={{ icon: Server, title: 'No node runs VMs', description: 'Add a node with the compute role.' }}
+        columns={[
+          { header: 'Name', value: (node) => node.name, cell: ({ name }) => <Link to={pagePath('nodes', name)}>{name}</Link> },
+          { header: 'Status', filter: true, value: statusOf, cell: (node) => <StateBadge state={statusOf(node)} /> },
+          { header: 'VMs', align: 'right', value: (node) => node.vms },
+          { header: 'CPU', secondary: true, cell: (node) => <CpuMeter node={node} /> },
+          { header: 'Memory', secondary: true, cell: (node) => <BytesMeter label="Memory" used={node.memory_bytes_claimed} total={node.memory_bytes} /> },
+          { header: 'Disk', secondary: true, cell: (node) => <BytesMeter label="Disk" used={node.disk_bytes_claimed} total={node.disk_bytes} /> },
+        ]}
+        rowActions={(node) => nodeActions(node)}
+      />
+      {others.length > 0 && (
+        <Section title="Other machines" description="Those that only run the control plane, or have not joined yet.">
+          <Table
+            label="other machines"
+            rows={others}
+            searchable={false}
+            rowKey={(machine) => machine.node}
+            empty={{ title: 'No other machines' }}
+            columns={[
+              { header: 'Name', value: (machine) => machine.node },
+              { header: 'Status', cell: (machine) => <StateBadge state={machine.state} /> },
+              { header: 'Roles', secondary: true, cell: (machine) => <Chips items={machine.roles} /> },
+              { header: 'Address', secondary: true, cell: (machine) => <Mono>{machine.address}</Mono> },
+            ]}
+            rowActions={(machine) => [removeAction(machine.node, { isInvited: machine.state === 'invited' })]}
+          />
+        </Section>
+      )}
+    </Page>
+  );
+}

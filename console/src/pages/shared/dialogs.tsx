@@ -1,0 +1,49 @@
+// Shorthands for opening dialogs from actions.
+import type { ComponentProps, ComponentType, ReactNode } from 'react';
+import { Button, CodeBlock, ConfirmDialog, Dialog, FormDialog, Notice, openDialog, type FormDialogProps } from '../../kit';
+
+export interface Closable {
+  onClose: () => void;
+}
+
+export function openForm<P extends Closable>(Form: ComponentType<P>, props: NoInfer<Omit<P, 'onClose'>>): void {
+  openDialog((onClose) => <Form {...({ ...props, onClose } as P)} />);
+}
+
+/** Asks before an action that destroys something. */
+export const openConfirm = (props: Omit<ComponentProps<typeof ConfirmDialog>, 'onClose'>) => openForm(ConfirmDialog, props);
+
+/** Asks before an action that has no fields and destroys nothing. */
+export const openPrompt = (props: Omit<FormDialogProps, 'onClose'>) => openForm(FormDialog, props);
+
+export function openDetails(title: string, content: ReactNode): void {
+  openDialog((close) => (
+    <Dialog title={title} onClose={close} wide>
+      <div className="dialog-body">{content}</div>
+      <div className="dialog-footer">
+        <Button onClick={close}>Done</Button>
+      </div>
+    </Dialog>
+  ));
+}
+
+/** Shows credentials that the server returns only once. */
+export function openSecret(title: string, items: [label: string, value: string | null | undefined][], note?: ReactNode): void {
+  openDetails(
+    title,
+    <>
+      <Notice tone="warning" title="Copy this now. It will not be shown again.">
+        {note && <p>{note}</p>}
+      </Notice>
+      {items.map(
+        ([label, value]) =>
+          value && (
+            <div key={label} className="field" role="group" aria-label={label}>
+              <strong>{label}</strong>
+              <CodeBlock text={value} />
+            </div>
+          ),
+      )}
+    </>,
+  );
+}

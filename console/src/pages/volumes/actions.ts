@@ -1,0 +1,52 @@
+import { serviceUrl, unwrap, vmc, type Vmc } from '../../api/client';
+import { trackOperation } from '../../api/operations';
+import type { Actions } from '../../kit';
+import { cli, flag } from '../../lib/command';
+import { formatBytes } from '../../lib/format';
+import { downloadFile, openConfirm, openForm, openPrompt } from '../shared';
+import { AttachVolume, CreateVolume, ResizeVolume, SnapshotVolume, UploadVolume } from './forms';
+
+export function volumeActions(volume: Vmc['Volume'], onDeleted?: () => void): Actions {
+  const { project, name, vm, snapshot } = volume;
+  const params = { path: { project, volume: name } };
+  const attached = !!vm && `Attached to ${vm}`;
+  const noun = snapshot ? 'snapshot' : 'volume';
+  const detach = () =>
+    openPrompt({
+      title: `Detach ${name}`,
+      description: `Unmount it in ${vm} first, or its latest writes may be lost.`,
+      submitLabel: 'Detach',
+      cli: cli('volume', 'detach', name, flag('project', project)),
+      async onSubmit() {
+        const { operation } = await unwrap(vmc.POST('/v1/projects/{project}/volumes/{volume}/detach', { params }));
+        trackOperation(project, operation, `Detach ${name}`);
+      },
+    });
+  const remove = () =>
+    openConfirm({
+      title: `Delete ${noun} ${name}`,
+      submitLabel: `Delete ${noun}`,
+      loses: [`All data on ${name} (${formatBytes(volume.size_bytes)})`],
+      typeToConfirm: name,
+      cli: cli('volume', 'delete', name, flag('project', project)),
+      async onSubmit() {
+        const { operation } = await unwrap(vmc.DELETE('/v1/projects/{project}/volumes/{volume}', { params }));
+        trackOperation(project, operation, `Delete ${name}`);
+        onDeleted?.();
+      },
+    });
+  return [
+    !snapshot && !vm && { label: 'Attach', permission: 'vmc.volume.attach', run: () => openForm(AttachVolume, { volume }) },
+    !!vm && { label: 'Detach', permission: 'vmc.volume.detach', run: detach },
+    !snapshot && { label: 'Resize', permission: 'vmc.volume.resize', run: () => openForm(ResizeVolume, { volume }) },
+    !snapshot && { label: 'Take snapshot', permission: 'vmc.volume.create', run: () => openForm(SnapshotVolume, { volume }) },
+    { label: 'Clone', permission: 'vmc.volume.create', run: () => openForm(CreateVolume, { project, source: name }) },
+    {
+      label: 'Download',
+      permission: 'vmc.volume.download',
+      run: () => downloadFile(serviceUrl('plasmavmc', `/v1/projects/${project}/volumes/${name}/contents`), `${name}.raw`),
+    },
+    !snapshot && { label: 'Upload contents', permission: 'vmc.volume.upload', disabled: attached, danger: true, separated: true, run: () => openForm(UploadVolume, { volume }) },
+    { label: 'Delete', permission: 'vmc.volume.delete', disabled: attached, danger: true, run: remove },
+  ];
+}
