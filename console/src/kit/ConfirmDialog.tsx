@@ -3,7 +3,7 @@ import { TextField } from './fields';
 import { FormDialog, type FormDialogProps } from './Form';
 import { Notice } from './states';
 
-interface ConfirmDialogProps extends Omit<FormDialogProps, 'danger' | 'terraform'> {
+interface ConfirmDialogProps extends Omit<FormDialogProps, 'terraform'> {
   /** What will be lost for good, one item each. */
   loses: ReactNode[];
   /** Text that the user must type, usually the resource's name. */
@@ -15,7 +15,7 @@ export function ConfirmDialog({ loses, typeToConfirm, disabled, children, ...for
   const [typed, setTyped] = useState('');
   const items = loses.filter(Boolean);
   return (
-    <FormDialog {...form} danger disabled={disabled || (!!typeToConfirm && typed.trim() !== typeToConfirm)}>
+    <FormDialog danger {...form} disabled={disabled || (!!typeToConfirm && typed.trim() !== typeToConfirm)}>
       {items.length > 0 && (
         <Notice tone="danger" title="This cannot be undone. You will lose:">
           <ul>
