@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt;
 use hearth_service::tasks::{Kind, chain};
 use hearth_service::tls::Identity;
 use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
@@ -15,9 +16,10 @@ use plasmavmc_client::agent::{
 use plasmavmc_hypervisor::{MachineId, host_boot_id};
 use tokio::sync::{Semaphore, broadcast, mpsc};
 use tokio::time::{Instant, timeout};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 
 use crate::hub_client::{CurrentHub, HUB_LIMIT, HubAddressError, dial};
+use crate::net::Edge;
 use crate::node::Node;
 use crate::supervisor;
 use crate::volume_reconciler::VolumeReconciler;
@@ -155,6 +157,8 @@ impl Session<'_> {
         let mut host_network = self.node.network.host_status();
         host_network.mark_unchanged();
         let mut worked = self.volumes.subscribe();
+        let edge = self.node.network.edge().map(Edge::status);
+        let mut edge = futures::stream::iter(edge).flat_map(WatchStream::new);
         let (mut sent, mut sent_results) = (BTreeMap::new(), BTreeMap::new());
         self.greet(&out, &mut sent).await?;
         let mut inbound = timeout(HUB_LIMIT, client.session(ReceiverStream::new(queue)))
@@ -180,6 +184,7 @@ impl Session<'_> {
                     None => return Err(SessionError::Ended),
                 },
                 _ = changed.changed() => self.send_observations(&out, &mut sent).await?,
+                Some(report) = edge.next() => send(&out, agent_message::Kind::EdgeStatus(report)).await?,
                 _ = worked.changed() => self.send_results(&out, &mut sent_results).await?,
                 Ok(()) = host_network.changed() => send(&out, agent_message::Kind::Status(self.node.status())).await?,
                 _ = status.tick() => send(&out, agent_message::Kind::Status(self.node.status())).await?,
@@ -209,6 +214,7 @@ impl Session<'_> {
                         .into_iter()
                         .filter(|_| self.node.network.has_firewall()),
                 )
+                .chain(self.node.network.edge().map(|_| plasmavmc_client::edge::FEATURE))
                 .chain(self.node.network.has_ipv6().then_some("ipv6"))
                 .chain(self.node.network.can_isolate().then_some("isolated_guests"))
                 .chain(plasmavmc_hypervisor::kvm::firmware::host_features())
@@ -306,7 +312,11 @@ impl Session<'_> {
             }
             hub_message::Kind::Action(action) => self.spawn_side(side, "action", |side| act(side, action)),
             hub_message::Kind::GuestCall(call) => crate::guest::serve(self.node, self.current, call),
-            hub_message::Kind::EdgePlan(_) => tracing::debug!("this agent does not serve external addresses"),
+            hub_message::Kind::EdgePlan(plan) => {
+                if let Some(edge) = self.node.network.edge() {
+                    edge.set_plan(plan).await;
+                }
+            }
             hub_message::Kind::VolumeWork(work) => self.volumes.apply(work),
             hub_message::Kind::Firewall(told) => {
                 if let Err(error) = self.node.network.firewall(told).await {

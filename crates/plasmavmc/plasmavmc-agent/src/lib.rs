@@ -186,7 +186,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
             });
         }
         let chainfire = chainfire_client::Client::connect(&config.chainfire_client, Some(identity.clone()))?;
-        let session = session::hold(chainfire, node_name, incarnation.clone(), tasks.clone());
+        let edge = node.network.edge().cloned();
+        let session = session::hold(chainfire, node_name, incarnation.clone(), edge, tasks.clone());
         tasks.spawn("node lease", Kind::Critical, async move {
             session.await;
             Ok(())

@@ -13,7 +13,7 @@ use plasmavmc_hypervisor::host_boot_id;
 use serde::{Deserialize, Serialize};
 
 use super::error::NetError;
-use super::layout::{Subnet, is_ours};
+use super::layout::{BALANCED_MARK, Subnet, is_ours};
 use super::sysctl::{read_sysctl, write_sysctl};
 use super::table;
 
@@ -112,7 +112,7 @@ pub(super) fn rules(node: &str, interfaces: &BTreeSet<String>, guests: Option<Su
         .collect();
     format!(
         "{removal}table {table} {{\nchain guests_only {{\ntype filter hook forward priority 0; policy accept;\n\
-         oifname \"hv*\" accept\noifname \"hx*\" accept\n{guests}{}}}\n}}\n",
+         oifname \"hv*\" accept\noifname \"hx*\" accept\nmeta mark {BALANCED_MARK} accept\n{guests}{}}}\n}}\n",
         drops.concat()
     )
 }

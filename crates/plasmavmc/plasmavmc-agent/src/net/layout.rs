@@ -12,6 +12,8 @@ pub(super) const WIREGUARD_PORT: u16 = 14790;
 pub(super) const TUNNEL_PREFIX: &str = "hx";
 /// High bits of the marks and routing tables of private networks; other software uses small numbers.
 const MARK: u32 = 0x4848_0000;
+/// The mark of a load balancer's packets, which the host forwards although neither interface is a guest's.
+pub(super) const BALANCED_MARK: u32 = 0x484c_0000;
 
 /// A network address and its prefix length.
 pub(super) type Subnet = (Ipv4Addr, u8);

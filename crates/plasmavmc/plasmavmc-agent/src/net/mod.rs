@@ -5,6 +5,7 @@ mod announce;
 mod bridged;
 mod dhcp;
 mod dns;
+mod edge;
 mod error;
 mod groups;
 mod guest;
@@ -49,6 +50,7 @@ use plasmavmc_hypervisor::MachineId;
 use tokio::sync::watch;
 
 use crate::config::{AgentConfig, NetworkPreference};
+pub(crate) use edge::Edge;
 pub(crate) use error::NetError;
 pub(crate) use guest::{Attachment, Guest};
 pub(crate) use host_firewall::HostFinding;
@@ -95,6 +97,8 @@ impl Network {
             if let Some(lan) = &agent.lan {
                 routed.join(lan).await?;
             }
+            let own = agent.lan.as_ref().map(|lan| lan.address);
+            routed.edge.start(own, &agent.hubs).await;
             Ok::<_, NetError>(routed)
         };
         match agent.network {

@@ -41,6 +41,7 @@ pub(crate) async fn restore_host(data_dir: &Path) -> Result<(), NetError> {
 }
 
 async fn undo(netlink: &Handle, changes: &Changes) -> Result<(), NetError> {
+    super::edge::restore_host(netlink, &changes.node).await?;
     super::ipv6::restore(netlink, changes).await?;
     // Forwarding goes off before the rule that limits it goes away.
     let forwarding = changes.forwarding.iter().filter(|_| !host::is_router());

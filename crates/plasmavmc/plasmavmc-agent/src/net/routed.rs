@@ -27,6 +27,7 @@ use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::bridged::{Bridged, Setup, Uplinks};
+use super::edge::Edge;
 use super::error::NetError;
 use super::groups::{self, Groups};
 use super::guest::{Attachment, Guest};
@@ -189,6 +190,7 @@ pub(crate) struct Routed {
     pub(super) hub: Option<crate::hub_client::CurrentHub>,
     pub(super) ports: super::ports::PortState,
     pub(super) netlink: Handle,
+    pub(super) edge: Edge,
     pub(super) host_status: watch::Receiver<HostNetworkStatus>,
     resolvers: Resolvers,
     /// Directory of the guests' seed drives.
@@ -305,6 +307,7 @@ impl Routed {
         };
         let routed = Self {
             hub: None,
+            edge: Edge::new(node, data_dir, netlink.clone(), tasks),
             host_status,
             ports: Default::default(),
             netlink,
@@ -409,6 +412,9 @@ impl Routed {
             ));
         }
         let tap = tap_name(&guest.id);
+        if !guest.standby {
+            self.edge.activate(&tap, guest).await;
+        }
         let attachment = Attachment {
             nic: NicSpec {
                 mac: guest.mac_text(),
@@ -465,6 +471,7 @@ impl Routed {
         }
         let index = self.index(&tap).await?.ok_or_else(|| missing(&tap))?;
         self.route_to(&tap, index, guest).await?;
+        self.edge.activate(&tap, guest).await;
         let mut state = self.state.lock().await;
         if guest.ipv6.is_some() {
             state.ipv6.route(&tap).await?;
@@ -483,8 +490,9 @@ impl Routed {
 
     /// Removes all of it and looks that the device is gone.
     pub(super) async fn detach(&self, id: &MachineId) -> Result<(), NetError> {
-        let mut state = self.state.lock().await;
         let tap = tap_name(id);
+        self.edge.deactivate(&tap).await;
+        let mut state = self.state.lock().await;
         if !state.attached.contains_key(id) && !state.bridged.has(&tap) && is_in_use(&tap)? {
             // Guests end before their taps: it is one of another agent of this machine.
             return Ok(());

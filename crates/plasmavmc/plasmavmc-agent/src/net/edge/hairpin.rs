@@ -1,0 +1,133 @@
+//! A veth pair through which the node and its guests reach the node's own external addresses.
+//!
+//! Those addresses are routed into one end. A packet is treated like any that leaves the node, and comes out of the other end
+//! like any from outside. So security groups and private networks need no special case for it.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use nix::net::if_::if_nametoindex;
+use rtnetlink::packet_route::route::{RouteMessage, RouteScope};
+use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
+use sha2::{Digest, Sha256};
+
+use super::network::{HostNetwork, failed};
+use crate::net::error::NetError;
+use crate::net::host::forwarding_setting;
+use crate::net::sysctl::write_sysctl;
+
+pub(super) const PREFIX: &str = "hl";
+/// Both ends have it: without ARP, a device sends to its own MAC address.
+const MAC: [u8; 6] = [0x02, 0x48, 0x48, 0x48, 0x48, 0x48];
+/// The largest MTU of a guest.
+const MTU: u32 = 9000;
+/// Not 0, so that no route of the administrator's is replaced.
+const METRIC: u32 = 72;
+
+#[derive(Debug, Clone)]
+pub(super) struct Hairpin {
+    /// The end that packets are routed into.
+    pub(super) entry: String,
+    /// The end that they come out of.
+    pub(super) exit: String,
+}
+
+fn route(address: IpAddr, index: u32) -> RouteMessage {
+    match address {
+        IpAddr::V4(address) => {
+            let route = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(address, 32);
+            route
+                .scope(RouteScope::Link)
+                .output_interface(index)
+                .priority(METRIC)
+                .build()
+        }
+        IpAddr::V6(address) => {
+            let route = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(address, 128);
+            route.output_interface(index).priority(METRIC).build()
+        }
+    }
+}
+
+fn index(device: &str) -> Result<u32, NetError> {
+    if_nametoindex(device).map_err(|errno| NetError::Io {
+        action: "find the hairpin device",
+        source: io::Error::from(errno),
+    })
+}
+
+impl Hairpin {
+    pub(super) fn of(node: &str) -> Self {
+        let digest = hex::encode(Sha256::digest(node));
+        Self {
+            entry: format!("{PREFIX}{digest:.8}a"),
+            exit: format!("{PREFIX}{digest:.8}b"),
+        }
+    }
+
+    /// Routes exactly these addresses into the pair, which exists only while there are any.
+    pub(super) async fn set(
+        &self,
+        netlink: &Handle,
+        host: &HostNetwork,
+        addresses: &BTreeSet<IpAddr>,
+    ) -> Result<(), NetError> {
+        if addresses.is_empty() {
+            return self.remove(netlink).await;
+        }
+        let routed = host.routed_to(&self.entry);
+        if routed.is_empty() {
+            self.create(netlink).await?;
+        }
+        for device in [&self.entry, &self.exit] {
+            write_sysctl(&forwarding_setting(device), "1")?;
+        }
+        let entry = index(&self.entry)?;
+        for address in addresses.difference(&routed) {
+            let added = netlink
+                .route()
+                .add(route(*address, entry))
+                .replace()
+                .execute()
+                .await;
+            added.map_err(failed("route an external address"))?;
+        }
+        for address in routed.difference(addresses) {
+            let deleted = netlink.route().del(route(*address, entry)).execute().await;
+            deleted.map_err(failed("delete the route of an external address"))?;
+        }
+        Ok(())
+    }
+
+    async fn create(&self, netlink: &Handle) -> Result<(), NetError> {
+        if index(&self.entry).is_err() {
+            let added = netlink
+                .link()
+                .add(LinkVeth::new(&self.entry, &self.exit).build())
+                .execute()
+                .await;
+            added.map_err(failed("create the hairpin device"))?;
+        }
+        // The sources of what comes out are routed to the other end. Loose mode overrides a strict `all`.
+        write_sysctl(&format!("net/ipv4/conf/{}/rp_filter", self.exit), "2")?;
+        for device in [&self.exit, &self.entry] {
+            let link = LinkUnspec::new_with_index(index(device)?).address(MAC.to_vec());
+            let set = netlink
+                .link()
+                .set(link.mtu(MTU).arp(false).up().build())
+                .execute()
+                .await;
+            set.map_err(failed("bring up the hairpin device"))?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn remove(&self, netlink: &Handle) -> Result<(), NetError> {
+        let Ok(entry) = index(&self.entry) else {
+            return Ok(());
+        };
+        let deleted = netlink.link().del(entry).execute().await;
+        deleted.map_err(failed("delete the hairpin device"))
+    }
+}

@@ -1,0 +1,136 @@
+//! Health checks of backends. They take the same path as clients' connections, so they also fail when a backend's node does.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use hearth_service::tasks::{Kind, Tasks};
+use hearth_types::VmId;
+use plasmavmc_core::edge::HealthTracker;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpSocket;
+use tokio::sync::Notify;
+use tokio::time::MissedTickBehavior;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::plan::Check;
+
+const MAX_STATUS_LINE_BYTES: u64 = 256;
+
+/// A load balancer's address and one of its VMs.
+pub(super) type BackendId = (IpAddr, VmId);
+/// The backends that have been checked; for an unhealthy one, why.
+pub(super) type Health = BTreeMap<BackendId, Result<(), String>>;
+
+/// How one backend is checked.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Probe {
+    pub(super) source: Option<IpAddr>,
+    pub(super) relay: SocketAddr,
+    pub(super) check: Check,
+}
+
+#[derive(Debug, Default)]
+struct Results {
+    health: Mutex<Health>,
+    changed: Arc<Notify>,
+}
+
+impl Results {
+    fn lock(&self) -> MutexGuard<'_, Health> {
+        self.health.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Runs one task for each backend.
+#[derive(Debug, Default)]
+pub(super) struct Checker {
+    running: BTreeMap<BackendId, (Probe, DropGuard)>,
+    results: Arc<Results>,
+}
+
+impl Checker {
+    /// Notified when a backend's health changes.
+    pub(super) fn changed(&self) -> Arc<Notify> {
+        self.results.changed.clone()
+    }
+
+    pub(super) fn health(&self) -> Health {
+        self.results.lock().clone()
+    }
+
+    /// Runs exactly these probes. A backend whose probe changes keeps its health until the new one has a result.
+    pub(super) fn set(&mut self, probes: &BTreeMap<BackendId, Probe>, tasks: &Tasks) {
+        self.running
+            .retain(|id, (probe, _)| probes.get(id) == Some(&*probe));
+        self.results.lock().retain(|id, _| probes.contains_key(id));
+        for (id, probe) in probes {
+            self.running.entry(*id).or_insert_with(|| {
+                let stop = CancellationToken::new();
+                let checks = repeat(*id, probe.clone(), self.results.clone());
+                let (stopped, stopping) = (stop.clone(), tasks.clone());
+                tasks.spawn("health check", Kind::Background, async move {
+                    tokio::select! {
+                        () = checks => {}
+                        () = stopped.cancelled() => {}
+                        () = stopping.stopping() => {}
+                    }
+                    Ok(())
+                });
+                (probe.clone(), stop.drop_guard())
+            });
+        }
+    }
+}
+
+async fn repeat(id: BackendId, probe: Probe, results: Arc<Results>) {
+    let check = &probe.check;
+    let (mut tracker, mut ticks) = (HealthTracker::default(), tokio::time::interval(check.interval));
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        let result = match tokio::time::timeout(check.timeout, once(id.0, &probe)).await {
+            Ok(result) => result.map_err(|error| error.to_string()),
+            Err(_) => Err(format!("no response within {} s", check.timeout.as_secs())),
+        };
+        let healthy = tracker.record(result.is_ok(), check.healthy_threshold, check.unhealthy_threshold);
+        let mut health = results.lock();
+        // The first reason is kept, so that a changing one causes no reports.
+        if healthy == result.is_ok() && health.get(&id).is_none_or(|known| known.is_ok() != healthy) {
+            tracing::info!(load_balancer = %id.0, vm = %id.1, ?result, "backend health changed");
+            health.insert(id, result);
+            results.changed.notify_one();
+        }
+    }
+}
+
+async fn once(host: IpAddr, probe: &Probe) -> io::Result<()> {
+    let socket = TcpSocket::new_v4()?;
+    if let Some(source) = probe.source {
+        socket.bind(SocketAddr::new(source, 0))?;
+    }
+    let connected = socket.connect(probe.relay).await;
+    let mut stream = connected.map_err(|error| io::Error::from(error.kind()))?;
+    let Some(path) = &probe.check.http_path else {
+        return Ok(());
+    };
+    let request = format!(
+        "GET {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: hearth-health-check\r\nConnection: close\r\n\r\n"
+    );
+    stream.write_all(request.as_bytes()).await?;
+    let mut line = Vec::new();
+    BufReader::new(stream.take(MAX_STATUS_LINE_BYTES))
+        .read_until(b'\n', &mut line)
+        .await?;
+    match status(&line) {
+        Some(200..400) => Ok(()),
+        Some(status) => Err(io::Error::other(format!("HTTP status {status}"))),
+        None => Err(io::Error::other("the response is not HTTP")),
+    }
+}
+
+fn status(line: &[u8]) -> Option<u16> {
+    let rest = String::from_utf8_lossy(line.strip_prefix(b"HTTP/1.")?);
+    rest.split_whitespace().nth(1)?.parse().ok()
+}

@@ -1,0 +1,337 @@
+//! External addresses on a node: floating IPs, port forwards and load balancers.
+//!
+//! ```text
+//! plan, active ports, health ──> Setup ──> nftables, hairpin routes, conntrack, ARP and NDP, health checks, status
+//! ```
+//!
+//! A floating IP is served where its port is active, so it moves in the same step as its guest. Nothing exists on the host
+//! while the plan is empty.
+
+mod conntrack;
+mod hairpin;
+mod health;
+mod network;
+mod plan;
+mod responder;
+mod rules;
+mod setup;
+mod store;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hearth_service::tasks::{Kind, Tasks, chain};
+use plasmavmc_client::agent::{EdgeAddressStatus, EdgeBackendStatus, EdgePlan, EdgeStatus};
+use rtnetlink::Handle;
+use tokio::sync::{Mutex, watch};
+
+use super::error::NetError;
+use super::guest::Guest;
+use super::table;
+use conntrack::FlowFilter;
+use hairpin::Hairpin;
+use health::Checker;
+use network::HostNetwork;
+use plan::Plan;
+use responder::Claims;
+use setup::{ActivePort, Inputs, Setup, Translation};
+
+/// How often the host's interfaces and the tables are checked.
+const PERIOD: Duration = Duration::from_secs(5);
+
+/// The node's external addresses. Clones share them.
+#[derive(Debug, Clone)]
+pub(crate) struct Edge {
+    state: Arc<Mutex<State>>,
+    claims: watch::Sender<Claims>,
+    status: watch::Sender<EdgeStatus>,
+}
+
+#[derive(Debug)]
+struct State {
+    netlink: Handle,
+    tasks: Tasks,
+    table: String,
+    hairpin: Hairpin,
+    path: PathBuf,
+    /// The node's cluster address.
+    own: Option<IpAddr>,
+    hubs: BTreeSet<IpAddr>,
+    given: EdgePlan,
+    plan: Plan,
+    /// By tap.
+    ports: BTreeMap<String, ActivePort>,
+    checker: Checker,
+    stored: store::Contents,
+    /// The script that was applied last.
+    script: Option<String>,
+    /// `None` until the first setup: an earlier agent's connections are left alone.
+    flows: Option<BTreeSet<(FlowFilter, Option<Translation>)>>,
+    /// The host may have tables or devices for external addresses.
+    in_use: bool,
+}
+
+impl Edge {
+    pub(super) fn new(node: &str, data_dir: &Path, netlink: Handle, tasks: &Tasks) -> Self {
+        let state = State {
+            netlink,
+            tasks: tasks.clone(),
+            table: rules::table_name(node),
+            hairpin: Hairpin::of(node),
+            path: data_dir.join(store::FILE),
+            own: None,
+            hubs: BTreeSet::new(),
+            given: EdgePlan::default(),
+            plan: Plan::default(),
+            ports: BTreeMap::new(),
+            checker: Checker::default(),
+            stored: store::Contents::default(),
+            script: None,
+            flows: Some(BTreeSet::new()),
+            in_use: false,
+        };
+        Self {
+            state: Arc::new(Mutex::new(state)),
+            claims: watch::Sender::default(),
+            status: watch::Sender::default(),
+        }
+    }
+
+    /// Continues what an earlier agent has stored, and keeps the host current. `own` is the node's cluster address.
+    pub(super) async fn start(&self, own: Option<IpAddr>, hubs: &[String]) {
+        let mut state = self.state.lock().await;
+        state.own = own;
+        state.hubs = hubs
+            .iter()
+            .filter_map(|hub| Some(hub.parse::<SocketAddr>().ok()?.ip()))
+            .collect();
+        match store::read(&state.path) {
+            Ok(None) => {}
+            Ok(Some(stored)) => state.resume(stored),
+            Err(error) => {
+                tracing::warn!(%error, "cannot read the stored external addresses; waiting for the control plane");
+                state.in_use = true;
+            }
+        }
+        self.reconcile(&mut state).await;
+        let (edge, health_changed, tasks) = (self.clone(), state.checker.changed(), state.tasks.clone());
+        state
+            .tasks
+            .spawn("external addresses", Kind::Background, async move {
+                let maintain = async {
+                    let mut ticks = tokio::time::interval(PERIOD);
+                    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+                    loop {
+                        let is_periodic = tokio::select! {
+                            _ = ticks.tick() => true,
+                            () = health_changed.notified() => false,
+                        };
+                        let mut state = edge.state.lock().await;
+                        if is_periodic {
+                            state.notice_flush().await;
+                        }
+                        edge.reconcile(&mut state).await;
+                    }
+                };
+                tokio::select! {
+                    () = maintain => {}
+                    () = responder::run(edge.claims.subscribe()) => {}
+                    () = tasks.stopping() => {}
+                }
+                Ok(())
+            });
+    }
+
+    /// Replaces the plan with the control plane's.
+    pub(crate) async fn set_plan(&self, given: EdgePlan) {
+        let mut state = self.state.lock().await;
+        (state.plan, state.given) = (Plan::parse(&given), given);
+        self.reconcile(&mut state).await;
+        self.claims
+            .send_if_modified(|claims| !std::mem::replace(&mut claims.is_current, true));
+    }
+
+    pub(crate) fn set_lease(&self, is_held: bool) {
+        self.claims.send_modify(|claims| claims.has_lease = is_held);
+    }
+
+    pub(crate) fn status(&self) -> watch::Receiver<EdgeStatus> {
+        self.status.subscribe()
+    }
+
+    /// Serves a port's external addresses. Call it before the guest runs here: otherwise its packets would be masqueraded, and
+    /// its peers would reset their connections.
+    pub(super) async fn activate(&self, tap: &str, guest: &Guest) {
+        let Ok(vm) = guest.instance.as_str().parse() else {
+            return;
+        };
+        let port = ActivePort {
+            vm,
+            index: guest.options.index,
+            address: guest.address,
+            prefix: guest.prefix,
+            ipv6: guest.ipv6,
+            network: guest.network,
+        };
+        let mut state = self.state.lock().await;
+        if state.ports.insert(tap.to_owned(), port.clone()) != Some(port) {
+            self.reconcile(&mut state).await;
+        }
+    }
+
+    pub(super) async fn deactivate(&self, tap: &str) {
+        let mut state = self.state.lock().await;
+        if state.ports.remove(tap).is_some() {
+            self.reconcile(&mut state).await;
+        }
+    }
+
+    /// A failure never stops a guest: it is reported, and tried again after [`PERIOD`].
+    async fn reconcile(&self, state: &mut State) {
+        if state.plan.is_empty() && !state.in_use {
+            return;
+        }
+        state.in_use = true;
+        let setup = Box::pin(state.apply()).await.unwrap_or_else(|error| {
+            let error = chain(&error);
+            tracing::warn!(error, "cannot set up external addresses; retrying");
+            let addresses = state.plan.addresses.iter();
+            let problems =
+                addresses.map(|entry| (entry.address, format!("the node cannot set it up: {error}")));
+            // What is announced stays, unless the plan no longer has it.
+            let mut announced = self.claims.borrow().addresses.clone();
+            announced.retain(|address, _| state.plan.addresses.iter().any(|entry| entry.address == *address));
+            Setup {
+                announced,
+                problems: problems.collect(),
+                ..Setup::default()
+            }
+        });
+        let status = state.status(&setup);
+        self.claims.send_if_modified(|claims| {
+            std::mem::replace(&mut claims.addresses, setup.announced) != claims.addresses
+        });
+        self.status
+            .send_if_modified(|known| std::mem::replace(known, status) != *known);
+    }
+}
+
+impl State {
+    fn resume(&mut self, stored: store::Contents) {
+        (self.given, self.ports) = stored.clone();
+        self.ports
+            .retain(|tap, _| nix::net::if_::if_nametoindex(tap.as_str()).is_ok());
+        self.plan = Plan::parse(&self.given);
+        (self.stored, self.flows, self.in_use) = (stored, None, true);
+    }
+
+    async fn notice_flush(&mut self) {
+        if self
+            .script
+            .as_ref()
+            .is_some_and(|script| script.contains(rules::FROM_GUESTS))
+        {
+            let listed = table::run(&["list", "chain", "inet", &self.table, "incoming"], "").await;
+            if listed
+                .is_ok_and(|listed| !String::from_utf8_lossy(&listed.stdout).contains(rules::FROM_GUESTS))
+            {
+                tracing::warn!("the rules of external addresses were removed; restoring them");
+                (self.script, self.flows) = (None, Some(BTreeSet::new()));
+            }
+        }
+    }
+
+    async fn apply(&mut self) -> Result<Setup, NetError> {
+        let host = HostNetwork::read(&self.netlink).await?;
+        let inputs = Inputs {
+            ports: &self.ports,
+            host: &host,
+            own: self.own,
+            hubs: &self.hubs,
+            health: self.checker.health(),
+        };
+        let setup = Setup::of(&self.plan, &inputs);
+        let script = rules::script(&self.table, &setup, &self.hairpin, self.own);
+        // The file exists for as long as anything may be left on the host.
+        if !self.plan.is_empty() {
+            self.persist();
+        }
+        if self.script.as_ref() != Some(&script) {
+            table::apply(&script).await?;
+            self.script = Some(script);
+        }
+        self.hairpin.set(&self.netlink, &host, &setup.addresses).await?;
+        let flows = setup.flows();
+        let changed = self
+            .flows
+            .iter()
+            .flat_map(|known| known.symmetric_difference(&flows));
+        let stale: Vec<FlowFilter> = changed.map(|(filter, _)| *filter).collect();
+        if !stale.is_empty() {
+            let deleted = tokio::task::spawn_blocking(move || conntrack::delete(&stale)).await;
+            deleted
+                .unwrap_or_else(|error| Err(io::Error::other(error)))
+                .map_err(|source| NetError::Io {
+                    action: "delete tracked connections",
+                    source,
+                })?;
+        }
+        self.flows = Some(flows);
+        self.checker.set(&setup.probes, &self.tasks);
+        self.persist();
+        self.in_use = !self.plan.is_empty();
+        Ok(setup)
+    }
+
+    fn persist(&mut self) {
+        if (&self.stored.0, &self.stored.1) == (&self.given, &self.ports) {
+            return;
+        }
+        let contents = (self.given.clone(), self.ports.clone());
+        // A full disk must not keep addresses off the network.
+        match store::write(&self.path, &contents) {
+            Ok(()) => self.stored = contents,
+            Err(error) => tracing::warn!(%error, "cannot store the external addresses"),
+        }
+    }
+
+    fn status(&self, setup: &Setup) -> EdgeStatus {
+        let address = |address: IpAddr| {
+            let backends = setup
+                .health
+                .iter()
+                .filter(|((balancer, _), _)| *balancer == address);
+            let backends = backends.map(|((_, vm), health)| EdgeBackendStatus {
+                vm_id: vm.to_string(),
+                healthy: health.is_ok(),
+                reason: health.clone().err().unwrap_or_default(),
+            });
+            EdgeAddressStatus {
+                address: address.to_string(),
+                announced: setup.announced.contains_key(&address),
+                problem: setup.problems.get(&address).cloned().unwrap_or_default(),
+                backends: backends.collect(),
+            }
+        };
+        EdgeStatus {
+            active: !self.plan.is_empty(),
+            node_address: self.own.map(|own| own.to_string()).unwrap_or_default(),
+            addresses: self
+                .plan
+                .addresses
+                .iter()
+                .map(|entry| address(entry.address))
+                .collect(),
+        }
+    }
+}
+
+/// Removes what a stopped agent has left on the host.
+pub(super) async fn restore_host(netlink: &Handle, node: &str) -> Result<(), NetError> {
+    Hairpin::of(node).remove(netlink).await?;
+    table::apply(&rules::removal(&rules::table_name(node))).await
+}

@@ -1,0 +1,170 @@
+//! The host's interfaces and routes, as far as external addresses depend on them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use futures::TryStreamExt;
+use ipnet::IpNet;
+use nix::ifaddrs::getifaddrs;
+use nix::sys::socket::LinkAddr;
+use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteType};
+use rtnetlink::{Handle, RouteMessageBuilder};
+
+use super::hairpin;
+use crate::net::error::NetError;
+
+/// An Ethernet interface on which an address is announced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Uplink {
+    pub(super) link: LinkAddr,
+    pub(super) mac: [u8; 6],
+}
+
+/// A unicast route of the main table.
+#[derive(Debug)]
+struct Route {
+    destination: IpNet,
+    interface: String,
+    gateway: Option<IpAddr>,
+    metric: u32,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct HostNetwork {
+    links: BTreeMap<String, LinkAddr>,
+    routes: Vec<Route>,
+    own: BTreeSet<IpAddr>,
+}
+
+pub(super) fn failed(action: &'static str) -> impl FnOnce(rtnetlink::Error) -> NetError {
+    move |error| NetError::Io {
+        action,
+        source: io::Error::other(error.to_string()),
+    }
+}
+
+fn ip(address: &RouteAddress) -> Option<IpAddr> {
+    match address {
+        RouteAddress::Inet(address) => Some((*address).into()),
+        RouteAddress::Inet6(address) => Some((*address).into()),
+        _ => None,
+    }
+}
+
+/// `any` is the unspecified address of the route's family.
+fn route(message: &RouteMessage, any: IpAddr, names: &BTreeMap<usize, &String>) -> Option<Route> {
+    let (mut destination, mut index, mut gateway, mut metric) = (any, None, None, 0);
+    for attribute in &message.attributes {
+        match attribute {
+            RouteAttribute::Destination(address) => destination = ip(address)?,
+            RouteAttribute::Gateway(address) => gateway = ip(address),
+            RouteAttribute::Oif(found) => index = usize::try_from(*found).ok(),
+            RouteAttribute::Priority(found) => metric = *found,
+            _ => {}
+        }
+    }
+    let header = &message.header;
+    let is_main = header.table == RouteHeader::RT_TABLE_MAIN && header.kind == RouteType::Unicast;
+    is_main.then_some(Route {
+        destination: IpNet::new(destination, header.destination_prefix_length).ok()?,
+        interface: (*names.get(&index?)?).clone(),
+        gateway,
+        metric,
+    })
+}
+
+impl HostNetwork {
+    pub(super) async fn read(netlink: &Handle) -> Result<Self, NetError> {
+        let mut host = Self::interfaces().map_err(|errno| NetError::Io {
+            action: "list the network devices",
+            source: errno.into(),
+        })?;
+        let names: BTreeMap<usize, &String> = host
+            .links
+            .iter()
+            .map(|(name, link)| (link.ifindex(), name))
+            .collect();
+        let families: [(IpAddr, RouteMessage); 2] = [
+            (
+                Ipv4Addr::UNSPECIFIED.into(),
+                RouteMessageBuilder::<Ipv4Addr>::new().build(),
+            ),
+            (
+                Ipv6Addr::UNSPECIFIED.into(),
+                RouteMessageBuilder::<Ipv6Addr>::new().build(),
+            ),
+        ];
+        let mut routes = Vec::new();
+        for (any, request) in families {
+            let family = request.header.address_family;
+            let all = netlink.route().get(request).execute().try_collect().await;
+            let all: Vec<RouteMessage> = all.map_err(failed("list the routes"))?;
+            // A kernel without IPv6 lists the routes of all other families instead.
+            let all = all
+                .iter()
+                .filter(|message| message.header.address_family == family);
+            routes.extend(all.filter_map(|message| route(message, any, &names)));
+        }
+        host.routes = routes;
+        Ok(host)
+    }
+
+    fn interfaces() -> nix::Result<Self> {
+        let mut host = Self::default();
+        for entry in getifaddrs()? {
+            let Some(address) = entry.address else { continue };
+            host.own
+                .extend(address.as_sockaddr_in().map(|own| IpAddr::V4(own.ip())));
+            host.own
+                .extend(address.as_sockaddr_in6().map(|own| IpAddr::V6(own.ip())));
+            host.links
+                .extend(address.as_link_addr().map(|link| (entry.interface_name, *link)));
+        }
+        Ok(host)
+    }
+
+    fn route_to(&self, address: IpAddr) -> Option<&Route> {
+        let routes = self
+            .routes
+            .iter()
+            .filter(|route| !route.interface.starts_with(hairpin::PREFIX));
+        routes
+            .filter(|route| route.destination.contains(&address))
+            .max_by_key(|route| (route.destination.prefix_len(), std::cmp::Reverse(route.metric)))
+    }
+
+    /// Whether the host has `address` itself or routes through it. Translating it would cut the host off.
+    pub(super) fn depends_on(&self, address: IpAddr) -> bool {
+        self.own.contains(&address) || self.routes.iter().any(|route| route.gateway == Some(address))
+    }
+
+    pub(super) fn is_neighbor(&self, address: IpAddr) -> bool {
+        self.route_to(address)
+            .is_some_and(|route| route.gateway.is_none())
+    }
+
+    /// The single addresses that are routed to an interface.
+    pub(super) fn routed_to(&self, interface: &str) -> BTreeSet<IpAddr> {
+        let routes = self.routes.iter().filter(|route| route.interface == interface);
+        let destinations = routes.map(|route| route.destination);
+        let singles = destinations.filter(|net| net.prefix_len() == net.max_prefix_len());
+        singles.map(|net| net.addr()).collect()
+    }
+
+    /// Where `address` is announced, or why it cannot be.
+    pub(super) fn uplink(&self, address: IpAddr, interface: Option<&str>) -> Result<Uplink, String> {
+        let routed = self.route_to(address).map(|route| route.interface.as_str());
+        let name = interface
+            .or(routed)
+            .ok_or("the node has no route to it, and its pool names no interface")?;
+        let link = self.links.get(name).filter(|link| link.halen() == 6);
+        link.and_then(|link| {
+            Some(Uplink {
+                link: *link,
+                mac: link.addr()?,
+            })
+        })
+        .ok_or_else(|| format!("the node has no Ethernet interface `{name}`"))
+    }
+}

@@ -1,0 +1,206 @@
+//! The node's plan of external addresses, validated: everything in it came over the network.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+use hearth_types::VmId;
+use ipnet::Ipv4Net;
+use plasmavmc_client::agent::{
+    EdgeAddress, EdgeBalancer, EdgeCheck, EdgeForward, EdgeNic, EdgePlan, EdgeRelay,
+};
+use plasmavmc_core::edge::{is_check_path, is_interface_name};
+
+/// A range of TCP or UDP ports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Ports {
+    pub(super) udp: bool,
+    pub(super) first: u16,
+    pub(super) last: u16,
+}
+
+/// A VM and the index of one of its NICs.
+pub(super) type NicId = (VmId, u8);
+
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    pub(super) addresses: Vec<Address>,
+    pub(super) relays: Vec<Relay>,
+}
+
+#[derive(Debug)]
+pub(super) struct Address {
+    pub(super) address: IpAddr,
+    pub(super) interface: Option<String>,
+    pub(super) role: Role,
+}
+
+#[derive(Debug)]
+pub(super) enum Role {
+    Attached(NicId),
+    Forwarded { forwards: Vec<Forward>, announce: bool },
+    Balanced(Balancer),
+}
+
+#[derive(Debug)]
+pub(super) struct Forward {
+    pub(super) ports: Ports,
+    pub(super) target_port: u16,
+    pub(super) nic: NicId,
+    pub(super) peer: Option<IpAddr>,
+}
+
+#[derive(Debug)]
+pub(super) struct Balancer {
+    pub(super) listeners: Vec<Ports>,
+    pub(super) backends: Vec<Backend>,
+    pub(super) check: Option<Check>,
+    pub(super) allowed_sources: Vec<Ipv4Net>,
+}
+
+#[derive(Debug)]
+pub(super) struct Backend {
+    pub(super) vm: VmId,
+    pub(super) peer: Option<IpAddr>,
+    /// One for each listener; 0 while it has none.
+    pub(super) relay_ports: Vec<u16>,
+    pub(super) check_relay_port: u16,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Check {
+    /// `None`: a TCP check.
+    pub(super) http_path: Option<String>,
+    pub(super) interval: Duration,
+    pub(super) timeout: Duration,
+    pub(super) healthy_threshold: u32,
+    pub(super) unhealthy_threshold: u32,
+}
+
+#[derive(Debug)]
+pub(super) struct Relay {
+    pub(super) balancer: Ipv4Addr,
+    pub(super) peer: Option<IpAddr>,
+    pub(super) port: Ports,
+    pub(super) vm: VmId,
+    pub(super) target_port: u16,
+}
+
+fn port(number: u32) -> Option<u16> {
+    u16::try_from(number).ok().filter(|port| *port > 0)
+}
+
+fn ports(udp: bool, first: u32, last: u32) -> Option<Ports> {
+    let (first, last) = (port(first)?, port(last)?);
+    (first <= last).then_some(Ports { udp, first, last })
+}
+
+/// Empty text is a valid `None`; the outer `None` means invalid.
+fn optional<T>(text: &str, parse: impl FnOnce(&str) -> Option<T>) -> Option<Option<T>> {
+    if text.is_empty() {
+        Some(None)
+    } else {
+        parse(text).map(Some)
+    }
+}
+
+fn peer(text: &str) -> Option<Option<IpAddr>> {
+    optional(text, |text| text.parse().ok())
+}
+
+fn nic(nic: &EdgeNic) -> Option<NicId> {
+    Some((nic.vm_id.parse().ok()?, u8::try_from(nic.index).ok()?))
+}
+
+fn forward(forward: &EdgeForward) -> Option<Forward> {
+    Some(Forward {
+        ports: ports(forward.udp, forward.first_port, forward.last_port)?,
+        target_port: port(forward.target_port)?,
+        nic: nic(forward.nic.as_ref()?)?,
+        peer: peer(&forward.peer)?,
+    })
+}
+
+fn check(check: &EdgeCheck) -> Option<Check> {
+    let seconds = |seconds: u32| (seconds > 0).then(|| Duration::from_secs(seconds.into()));
+    Some(Check {
+        http_path: optional(&check.http_path, |path| {
+            is_check_path(path).then(|| path.to_owned())
+        })?,
+        interval: seconds(check.interval_s)?,
+        timeout: seconds(check.timeout_s)?,
+        healthy_threshold: check.healthy_threshold,
+        unhealthy_threshold: check.unhealthy_threshold,
+    })
+}
+
+fn balancer(balancer: &EdgeBalancer) -> Option<Balancer> {
+    let listeners = balancer.listeners.iter();
+    let listeners = listeners.map(|listener| ports(listener.udp, listener.port, listener.port));
+    let backends = balancer.backends.iter().map(|backend| {
+        let relay_ports = backend.relay_ports.iter().map(|port| u16::try_from(*port).ok());
+        Some(Backend {
+            vm: backend.vm_id.parse().ok()?,
+            peer: peer(&backend.peer)?,
+            relay_ports: relay_ports.collect::<Option<_>>()?,
+            check_relay_port: u16::try_from(backend.check_relay_port).ok()?,
+        })
+    });
+    let sources = balancer.allowed_sources.iter().map(|text| text.parse().ok());
+    Some(Balancer {
+        listeners: listeners.collect::<Option<_>>()?,
+        backends: backends.collect::<Option<_>>()?,
+        check: match &balancer.check {
+            Some(given) => Some(check(given)?),
+            None => None,
+        },
+        allowed_sources: sources.collect::<Option<_>>()?,
+    })
+}
+
+fn address(given: &EdgeAddress) -> Option<Address> {
+    let address: IpAddr = given.address.parse().ok()?;
+    let role = match (&given.attached, &given.balancer) {
+        (Some(attached), _) => Role::Attached(nic(attached)?),
+        _ if address.is_ipv6() => return None,
+        (None, Some(given)) => Role::Balanced(balancer(given)?),
+        (None, None) => Role::Forwarded {
+            forwards: given.forwards.iter().map(forward).collect::<Option<_>>()?,
+            announce: given.announce_forwards,
+        },
+    };
+    Some(Address {
+        address,
+        interface: optional(&given.interface, |name| {
+            is_interface_name(name).then(|| name.to_owned())
+        })?,
+        role,
+    })
+}
+
+fn relay(relay: &EdgeRelay) -> Option<Relay> {
+    Some(Relay {
+        balancer: relay.balancer.parse().ok()?,
+        peer: peer(&relay.peer)?,
+        port: ports(relay.udp, relay.port, relay.port)?,
+        vm: relay.vm_id.parse().ok()?,
+        target_port: port(relay.target_port)?,
+    })
+}
+
+impl Plan {
+    /// An entry that is invalid is left out, and the others count.
+    pub(super) fn parse(given: &EdgePlan) -> Self {
+        let plan = Self {
+            addresses: given.addresses.iter().filter_map(address).collect(),
+            relays: given.relays.iter().filter_map(relay).collect(),
+        };
+        if (plan.addresses.len(), plan.relays.len()) != (given.addresses.len(), given.relays.len()) {
+            tracing::warn!("ignoring invalid external addresses; the server may be newer than this agent");
+        }
+        plan
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.addresses.is_empty() && self.relays.is_empty()
+    }
+}

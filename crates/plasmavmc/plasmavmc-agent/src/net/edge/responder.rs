@@ -1,0 +1,299 @@
+//! Announces external addresses and answers for them, by ARP (RFC 826, RFC 5227) and neighbor discovery (RFC 4861).
+//!
+//! The agent answers, not the kernel, so a node whose agent is dead cannot keep an address that has moved. A node that has lost
+//! its lease goes on answering, because the control plane may just be down, until it hears another node announce the address.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::fd::AsRawFd;
+use std::time::Duration;
+
+use nix::sys::socket::{LinkAddr, MsgFlags, recvfrom, sendto};
+use socket2::{Domain, Protocol, SockFilter, Socket, Type};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::network::Uplink;
+
+const ARP: [u8; 2] = [0x08, 0x06];
+const IPV6: [u8; 2] = [0x86, 0xdd];
+/// Ethernet and IPv4, with the lengths of their addresses.
+const ARP_FORMAT: [u8; 6] = [0, 1, 8, 0, 6, 4];
+const ICMPV6: u8 = 58;
+const SOLICITATION: u8 = 135;
+const ADVERTISEMENT: u8 = 136;
+const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+/// A frame for another host or VLAN.
+const PACKET_OTHERHOST: u8 = 3;
+/// Pauses between the first announcements of an address: its previous node may still answer for a moment.
+const BURST: [Duration; 4] = [
+    Duration::from_millis(200),
+    Duration::from_millis(800),
+    Duration::from_secs(1),
+    Duration::from_secs(2),
+];
+const INTERVAL: Duration = Duration::from_secs(10);
+/// How long a node with its lease must not have heard the other node before it answers again.
+const YIELD: Duration = Duration::from_secs(25);
+/// Classic BPF that passes only neighbor solicitations and advertisements.
+const NDP_FILTER: [SockFilter; 7] = [
+    SockFilter::new(0x30, 0, 0, 20), // load the next header
+    SockFilter::new(0x15, 0, 4, ICMPV6 as u32),
+    SockFilter::new(0x30, 0, 0, 54), // load the ICMPv6 type
+    SockFilter::new(0x15, 1, 0, SOLICITATION as u32),
+    SockFilter::new(0x15, 0, 1, ADVERTISEMENT as u32),
+    SockFilter::new(0x06, 0, 0, 128), // pass 128 bytes
+    SockFilter::new(0x06, 0, 0, 0),   // drop
+];
+
+/// What the responder is to do.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Claims {
+    pub(super) addresses: BTreeMap<IpAddr, Uplink>,
+    /// The node holds its lease in Chainfire.
+    pub(super) has_lease: bool,
+    /// The addresses are from the control plane, not from the file of an earlier agent.
+    pub(super) is_current: bool,
+}
+
+#[derive(Debug)]
+struct Claim {
+    uplink: Uplink,
+    announcements: usize,
+    due: Instant,
+    /// When another host was last heard with this address, since this node yielded to it.
+    rival_heard: Option<Instant>,
+    /// Keeps the interface in the solicited-node multicast group.
+    _membership: Option<Socket>,
+}
+
+/// A host on the link.
+type Station = ([u8; 6], IpAddr);
+
+/// What a frame says.
+#[derive(Debug, PartialEq, Eq)]
+enum Message {
+    /// A host asks who has an address.
+    Request { from: Station, target: IpAddr },
+    /// A host says that it has an address.
+    Reply(Station),
+}
+
+fn bytes<const N: usize>(frame: &[u8], at: usize) -> Option<[u8; N]> {
+    frame.get(at..)?.first_chunk().copied()
+}
+
+fn parse(frame: &[u8]) -> Option<Message> {
+    let mac = bytes::<6>(frame, 6)?;
+    if bytes::<2>(frame, 12)? == ARP && bytes::<6>(frame, 14)? == ARP_FORMAT {
+        let from = (bytes::<6>(frame, 22)?, IpAddr::from(bytes::<4>(frame, 28)?));
+        let target = IpAddr::from(bytes::<4>(frame, 38)?);
+        let is_request = bytes::<2>(frame, 20)? == [0, 1] && target != from.1;
+        return Some(if is_request {
+            Message::Request { from, target }
+        } else {
+            Message::Reply(from)
+        });
+    }
+    if bytes::<2>(frame, 12)? != IPV6 || bytes::<2>(frame, 20)? != [ICMPV6, 255] {
+        return None;
+    }
+    let (source, target) = (
+        IpAddr::from(bytes::<16>(frame, 22)?),
+        IpAddr::from(bytes::<16>(frame, 62)?),
+    );
+    match *frame.get(54)? {
+        SOLICITATION => Some(Message::Request {
+            from: (mac, source),
+            target,
+        }),
+        ADVERTISEMENT => Some(Message::Reply((mac, target))),
+        _ => None,
+    }
+}
+
+/// The frame that says that `address` has `mac`: to one host, or to all.
+fn reply(mac: [u8; 6], address: IpAddr, to: Option<Station>) -> Vec<u8> {
+    match (address, to) {
+        (IpAddr::V4(own), Some((to_mac, IpAddr::V4(to)))) => arp_reply((mac, own), (to_mac, to), to_mac),
+        (IpAddr::V4(own), _) => arp_reply((mac, own), (mac, own), [0xff; 6]),
+        (IpAddr::V6(own), Some((to_mac, IpAddr::V6(to)))) if !to.is_unspecified() => {
+            advertisement((mac, own), (to_mac, to))
+        }
+        (IpAddr::V6(own), _) => advertisement((mac, own), ([0x33, 0x33, 0, 0, 0, 1], ALL_NODES)),
+    }
+}
+
+fn arp_reply(sender: ([u8; 6], Ipv4Addr), target: ([u8; 6], Ipv4Addr), to: [u8; 6]) -> Vec<u8> {
+    let header = [&to[..], &sender.0, &ARP, &ARP_FORMAT, &[0, 2]].concat();
+    [
+        &header[..],
+        &sender.0,
+        &sender.1.octets(),
+        &target.0,
+        &target.1.octets(),
+    ]
+    .concat()
+}
+
+fn advertisement((mac, own): ([u8; 6], Ipv6Addr), (to_mac, to): ([u8; 6], Ipv6Addr)) -> Vec<u8> {
+    // "Override", and "solicited" unless it goes to all.
+    let flags = if to.is_multicast() { 0x20 } else { 0x60 };
+    let addresses = [own.octets(), to.octets()].concat();
+    let body = [&[flags, 0, 0, 0][..], &own.octets(), &[2, 1], &mac].concat();
+    let summed = [&addresses[..], &[0, 32, 0, ICMPV6, ADVERTISEMENT, 0], &body].concat();
+    let sum = summed.as_chunks::<2>().0.iter().fold(0_u16, |sum, word| {
+        let (sum, carry) = sum.overflowing_add(u16::from_be_bytes(*word));
+        sum + u16::from(carry)
+    });
+    let header = [&to_mac[..], &mac, &IPV6, &[0x60, 0, 0, 0, 0, 32, ICMPV6, 255]].concat();
+    [
+        &header[..],
+        &addresses,
+        &[ADVERTISEMENT, 0],
+        &(!sum).to_be_bytes(),
+        &body,
+    ]
+    .concat()
+}
+
+fn packet_socket(ethertype: [u8; 2]) -> io::Result<AsyncFd<Socket>> {
+    let protocol = Protocol::from(i32::from(u16::from_ne_bytes(ethertype)));
+    let socket = Socket::new(Domain::PACKET, Type::RAW, Some(protocol))?;
+    if ethertype == IPV6 {
+        socket.attach_filter(&NDP_FILTER)?;
+    }
+    socket.set_nonblocking(true)?;
+    AsyncFd::new(socket)
+}
+
+/// The next message, with the index of the interface that it came from.
+async fn receive(socket: &AsyncFd<Socket>) -> io::Result<(usize, Message)> {
+    let mut buffer = [0; 128];
+    loop {
+        let read =
+            |socket: &Socket| recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut buffer).map_err(io::Error::from);
+        let (length, link) = socket.async_io(Interest::READABLE, read).await?;
+        let link = link.filter(|link| link.pkttype() != PACKET_OTHERHOST);
+        if let (Some(link), Some(message)) = (link, buffer.get(..length).and_then(parse)) {
+            return Ok((link.ifindex(), message));
+        }
+    }
+}
+
+fn join(address: Ipv6Addr, uplink: &Uplink) -> io::Result<Socket> {
+    let group = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0).to_bits() | (address.to_bits() & 0xff_ffff);
+    let socket = Socket::new(Domain::IPV6, Type::DGRAM, None)?;
+    let index = u32::try_from(uplink.link.ifindex()).map_err(io::Error::other)?;
+    socket.join_multicast_v6(&Ipv6Addr::from_bits(group), index)?;
+    Ok(socket)
+}
+
+impl Claim {
+    fn new(address: IpAddr, uplink: Uplink) -> Self {
+        let membership = match address {
+            IpAddr::V4(_) => None,
+            IpAddr::V6(address) => join(address, &uplink)
+                .inspect_err(
+                    |error| tracing::warn!(%error, %address, "cannot listen for neighbor solicitations"),
+                )
+                .ok(),
+        };
+        Self {
+            uplink,
+            announcements: 0,
+            due: Instant::now(),
+            rival_heard: None,
+            _membership: membership,
+        }
+    }
+
+    fn send(&self, socket: &AsyncFd<Socket>, address: IpAddr, to: Option<Station>) {
+        let frame = reply(self.uplink.mac, address, to);
+        if let Err(error) = sendto(socket.as_raw_fd(), &frame, &self.uplink.link, MsgFlags::empty()) {
+            tracing::debug!(%error, %address, "cannot announce an external address");
+        }
+    }
+
+    fn announce(&mut self, socket: &AsyncFd<Socket>, address: IpAddr) {
+        self.rival_heard = self.rival_heard.filter(|heard| heard.elapsed() < YIELD);
+        if self.rival_heard.is_none() {
+            self.send(socket, address, None);
+        }
+        self.due = Instant::now() + BURST.get(self.announcements).copied().unwrap_or(INTERVAL);
+        self.announcements += 1;
+    }
+}
+
+/// Serves the claims until their sender is dropped. It has sockets only while there are addresses.
+pub(super) async fn run(mut claims: watch::Receiver<Claims>) {
+    while claims
+        .wait_for(|claims| !claims.addresses.is_empty())
+        .await
+        .is_ok()
+    {
+        if let Err(error) = serve(&mut claims).await {
+            tracing::warn!(%error, "cannot answer for external addresses; retrying");
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    }
+}
+
+async fn serve(claims: &mut watch::Receiver<Claims>) -> io::Result<()> {
+    let (arp, ndp) = (packet_socket(ARP)?, packet_socket(IPV6)?);
+    let (mut held, mut is_confirmed) = (BTreeMap::<IpAddr, Claim>::new(), false);
+    claims.mark_changed();
+    loop {
+        let due = held
+            .values()
+            .map(|claim| claim.due)
+            .min()
+            .filter(|_| is_confirmed);
+        let (interface, message) = tokio::select! {
+            changed = claims.changed() => {
+                changed.map_err(io::Error::other)?;
+                let wanted = claims.borrow_and_update().clone();
+                is_confirmed = wanted.has_lease && wanted.is_current;
+                held.retain(|address, claim| wanted.addresses.get(address) == Some(&claim.uplink));
+                for (address, uplink) in wanted.addresses {
+                    held.entry(address).or_insert_with(|| Claim::new(address, uplink));
+                }
+                if held.is_empty() {
+                    return Ok(());
+                }
+                continue;
+            }
+            () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
+                for (address, claim) in held.iter_mut().filter(|(_, claim)| claim.due <= Instant::now()) {
+                    claim.announce(&arp, *address);
+                }
+                continue;
+            }
+            received = receive(&arp) => received?,
+            received = receive(&ndp) => received?,
+        };
+        let (Message::Request { target: address, .. } | Message::Reply((_, address))) = message;
+        let Some(claim) = held
+            .get_mut(&address)
+            .filter(|claim| claim.uplink.link.ifindex() == interface)
+        else {
+            continue;
+        };
+        match message {
+            Message::Request { from, .. } if claim.rival_heard.is_none() => {
+                claim.send(&arp, address, Some(from))
+            }
+            Message::Reply((mac, _))
+                if mac != claim.uplink.mac && (!is_confirmed || claim.rival_heard.is_some()) =>
+            {
+                if claim.rival_heard.replace(Instant::now()).is_none() {
+                    tracing::warn!(%address, "another host has taken over an external address");
+                }
+            }
+            Message::Request { .. } | Message::Reply(_) => {}
+        }
+    }
+}

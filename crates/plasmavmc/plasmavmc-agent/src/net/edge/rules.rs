@@ -1,0 +1,332 @@
+//! The nftables tables of external addresses.
+//!
+//! Destinations are translated before the guests' table judges a packet and sources after it, so security groups see the
+//! client's address. A floating IP keeps ports, so any node translates a connection the same way: after a live migration,
+//! connection tracking picks it up from whichever side sends first.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::net::{IpAddr, SocketAddr};
+
+use super::hairpin::{self, Hairpin};
+use super::plan::Ports;
+use super::setup::{Destination, Setup, Translation};
+use crate::net::{layout, table};
+
+const FAMILIES: [&str; 3] = ["inet", "ip", "arp"];
+/// A line that the table `inet` has until someone flushes it.
+pub(super) const FROM_GUESTS: &str = "iifname \"hv*\" return";
+
+pub(super) fn table_name(node: &str) -> String {
+    format!("{}_edge", table::name_of(node))
+}
+
+/// Removes the tables, whether or not they exist.
+pub(super) fn removal(table: &str) -> String {
+    FAMILIES
+        .map(|family| format!("add table {family} {table}\ndelete table {family} {table}\n"))
+        .concat()
+}
+
+const fn family(address: IpAddr) -> &'static str {
+    if address.is_ipv4() { "ip" } else { "ip6" }
+}
+
+fn set(items: impl IntoIterator<Item = impl Display>) -> String {
+    let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
+    format!("{{ {} }}", items.join(", "))
+}
+
+impl Ports {
+    /// `side` is `sport` or `dport`.
+    fn matching(self, side: &str) -> String {
+        let Self { udp, first, last } = self;
+        let protocol = if udp { "udp" } else { "tcp" };
+        if first == last {
+            format!("{protocol} {side} {first}")
+        } else {
+            format!("{protocol} {side} {first}-{last}")
+        }
+    }
+
+    /// The translation to `address`. A range keeps its ports.
+    fn translated(self, address: IpAddr, port: u16) -> String {
+        if self.first == self.last {
+            SocketAddr::new(address, port).to_string()
+        } else {
+            address.to_string()
+        }
+    }
+}
+
+impl Destination {
+    /// Sets the mark, of `ct` or `meta`, that selects a private network's routing table.
+    fn marking(&self, of: &str) -> String {
+        match self.network {
+            0 => String::new(),
+            network => format!("{of} mark set {} ", layout::mark(network)),
+        }
+    }
+
+    /// Matches what the guest sends to the outside.
+    fn outbound(&self) -> String {
+        let (tap, ip, address, subnet) = (
+            &self.tap,
+            family(self.address.addr()),
+            self.address.addr(),
+            self.address.trunc(),
+        );
+        format!(
+            "iifname \"{tap}\" {ip} saddr {address} {ip} daddr != {subnet} oifname != \"hv*\" oifname != \"hx*\""
+        )
+    }
+}
+
+/// The rules of each chain.
+#[derive(Default)]
+struct Chains {
+    screen: Vec<String>,
+    handoff: Vec<String>,
+    /// ICMP errors that belong to no connection here, such as those of path MTU discovery.
+    handoff_errors: BTreeSet<String>,
+    destinations: Vec<String>,
+    invalid_in: Vec<String>,
+    invalid_out: Vec<String>,
+    sources: Vec<String>,
+    /// After `sources`, so that a guest's own floating IP wins.
+    node_sources: BTreeSet<String>,
+    forward: BTreeSet<String>,
+}
+
+impl Chains {
+    fn add(&mut self, translation: &Translation, setup: &Setup, hairpin: &Hairpin, own: Option<IpAddr>) {
+        match translation {
+            Translation::Whole { address, to } => self.whole(*address, to),
+            Translation::Forward {
+                address,
+                ports,
+                to,
+                target_port,
+            } => {
+                let (selector, target) = (
+                    ports.matching("dport"),
+                    ports.translated(to.address.addr(), *target_port),
+                );
+                self.destinations.push(format!(
+                    "ip daddr {address} {selector} {}dnat ip to {target}",
+                    to.marking("ct")
+                ));
+                // After a migration the guest may be the first to send.
+                let last = target_port.saturating_add(ports.last - ports.first);
+                let from = Ports {
+                    first: *target_port,
+                    last,
+                    ..*ports
+                }
+                .matching("sport");
+                let underway = if ports.udp { "" } else { "tcp flags & syn == 0 " };
+                let source = ports.translated(*address, ports.first);
+                self.sources
+                    .push(format!("{} {from} {underway}snat ip to {source}", to.outbound()));
+            }
+            Translation::Handoff { address, ports, peer } => {
+                let selector = format!("ip daddr {address} {}", ports.matching("dport"));
+                // `dup` lowers the TTL without checking it, and two nodes may briefly disagree about where a guest is.
+                self.handoff
+                    .push(format!("{selector} ip ttl > 1 dup to {peer} drop"));
+                // Only from the node that gets them first, or the nodes would copy them to each other.
+                if setup.announced.contains_key(address) {
+                    let errors = "ct state invalid icmp type destination-unreachable ip ttl > 1";
+                    self.handoff_errors
+                        .insert(format!("ip daddr {address} {errors} dup to {peer}"));
+                }
+                let entry = &hairpin.entry;
+                self.node_sources
+                    .extend(own.map(|own| format!("oifname \"{entry}\" {selector} snat ip to {own}")));
+            }
+            Translation::Listener {
+                address,
+                ports,
+                endpoints,
+                sources,
+            } => {
+                let selector = format!("ip daddr {address} {}", ports.matching("dport"));
+                if !sources.is_empty() {
+                    self.screen
+                        .push(format!("{selector} ip saddr != {} drop", set(sources)));
+                }
+                if !endpoints.is_empty() {
+                    let choices = endpoints.iter().enumerate();
+                    let choices =
+                        set(choices.map(|(index, to)| format!("{index} : {} . {}", to.ip(), to.port())));
+                    let count = endpoints.len();
+                    self.destinations.push(format!(
+                        "{selector} dnat ip to numgen inc mod {count} map {choices}"
+                    ));
+                }
+                let balanced = format!("ct status dnat ct original ip daddr {address}");
+                self.forward
+                    .insert(format!("{balanced} meta mark set {}", layout::BALANCED_MARK));
+                let to_peers = format!("{balanced} oifname != \"hv*\" ip daddr != {address}");
+                self.node_sources
+                    .extend(own.map(|own| format!("{to_peers} snat ip to {own}")));
+            }
+            Translation::Relay {
+                address,
+                peer,
+                ports,
+                to,
+                target_port,
+            } => {
+                // Not only this node's hairpin: a machine may run several agents.
+                let from = peer.map_or_else(
+                    || format!("iifname \"{}*\"", hairpin::PREFIX),
+                    |peer| format!("ip saddr {peer}"),
+                );
+                let (selector, target) = (
+                    ports.matching("dport"),
+                    ports.translated(to.address.addr(), *target_port),
+                );
+                self.destinations.push(format!(
+                    "{from} ip daddr {address} {selector} {}dnat ip to {target}",
+                    to.marking("ct")
+                ));
+            }
+        }
+    }
+
+    fn whole(&mut self, address: IpAddr, to: &Destination) {
+        let (ip, guest, outbound) = (family(address), to.address.addr(), to.outbound());
+        self.destinations.push(format!(
+            "{ip} daddr {address} {}dnat {ip} to {guest}",
+            to.marking("ct")
+        ));
+        self.sources.push(format!("{outbound} snat {ip} to {address}"));
+        // Tracking picks a connection up only from an ACK, so a FIN or RST that comes first is translated without it.
+        self.invalid_in.push(format!(
+            "{ip} daddr {address} {}{ip} daddr set {guest} accept",
+            to.marking("meta")
+        ));
+        self.invalid_out
+            .push(format!("{outbound} {ip} saddr set {address} accept"));
+        if address.is_ipv6() {
+            self.screen.push(format!(
+                "ip6 daddr {address} icmpv6 type nd-neighbor-solicit drop"
+            ));
+        }
+    }
+}
+
+fn chain(name: &str, hook: &str, rules: impl IntoIterator<Item = String>) -> String {
+    let header = if hook.is_empty() {
+        String::new()
+    } else {
+        format!("type {hook}; policy accept;\n")
+    };
+    let rules: Vec<String> = rules.into_iter().collect();
+    format!("chain {name} {{\n{header}{}\n}}\n", rules.join("\n"))
+}
+
+/// The script that replaces the rules in one transaction. `own` is the node's cluster address.
+pub(super) fn script(table: &str, setup: &Setup, hairpin: &Hairpin, own: Option<IpAddr>) -> String {
+    if setup.addresses.is_empty() && setup.translations.is_empty() {
+        return removal(table);
+    }
+    let mut chains = Chains::default();
+    for translation in &setup.translations {
+        chains.add(translation, setup, hairpin, own.filter(IpAddr::is_ipv4));
+    }
+    let ipv4: Vec<&IpAddr> = setup
+        .addresses
+        .iter()
+        .filter(|address| address.is_ipv4())
+        .collect();
+    // With proxy ARP, the kernel would answer for what is routed into the hairpin.
+    let silence =
+        (!ipv4.is_empty()).then(|| format!("arp operation request arp daddr ip {} drop", set(ipv4)));
+    let handoff = [FROM_GUESTS.to_owned(), "ct direction reply return".to_owned()].into_iter();
+    let handoff = handoff
+        .chain(std::mem::take(&mut chains.handoff_errors))
+        .chain(std::mem::take(&mut chains.handoff));
+    let bodies = [
+        inet(chains, setup, hairpin),
+        chain("handoff", "filter hook prerouting priority mangle + 5", handoff),
+        chain("silence", "filter hook input priority -5", silence),
+    ];
+    let tables = FAMILIES.iter().zip(bodies).map(|(family, body)| {
+        format!(
+            "add table {family} {table}\nflush table {family} {table}\ntable {family} {table} {{\n{body}}}\n"
+        )
+    });
+    tables.collect::<Vec<_>>().concat()
+}
+
+fn inet(chains: Chains, setup: &Setup, hairpin: &Hairpin) -> String {
+    let lines = |lines: &[&str]| {
+        lines
+            .iter()
+            .map(|line| (*line).to_owned())
+            .collect::<Vec<_>>()
+            .into_iter()
+    };
+    let Hairpin { entry, exit } = hairpin;
+    let addresses = || setup.addresses.iter().map(|address| (family(*address), address));
+    let screen = lines(&[FROM_GUESTS, "ct direction reply return"]).chain(chains.screen);
+    let (ipv4, ipv6): (Vec<IpAddr>, Vec<IpAddr>) =
+        setup.addresses.iter().partition(|address| address.is_ipv4());
+    let untranslated = [("ip", ipv4), ("ip6", ipv6)]
+        .into_iter()
+        .filter(|(_, all)| !all.is_empty());
+    let incoming = lines(&[
+        FROM_GUESTS,
+        "ct status dnat ct direction original ct mark and 0xffff0000 == 0x48480000 meta mark set ct mark",
+        "ct status dnat return",
+        "ct state invalid meta l4proto tcp jump invalid_in",
+    ]);
+    let incoming = incoming.chain(untranslated.map(|(ip, all)| format!("{ip} daddr {} drop", set(all))));
+    let relays = setup
+        .relays
+        .iter()
+        .map(|relay| format!("{} . {}", relay.ip(), relay.port()));
+    let shield = (!setup.relays.is_empty()).then(|| {
+        format!(
+            "iifname \"hv*\" ct direction original meta l4proto {{ tcp, udp }} ip daddr . th dport {} drop",
+            set(relays)
+        )
+    });
+    let looped = addresses()
+        .map(|(ip, address)| format!("oifname \"{entry}\" {ip} daddr {address} snat {ip} to {address}"));
+    let sources = chains
+        .sources
+        .into_iter()
+        .chain(chains.node_sources)
+        .chain(looped);
+    [
+        chain("invalid_in", "", chains.invalid_in),
+        chain("invalid_out", "", chains.invalid_out),
+        chain(
+            "hairpin",
+            "filter hook prerouting priority raw - 5",
+            [format!("iifname \"{exit}\" meta mark set 0")],
+        ),
+        chain("screen", "filter hook prerouting priority mangle + 5", screen),
+        chain(
+            "destinations",
+            "nat hook prerouting priority dstnat - 5",
+            lines(&[FROM_GUESTS]).chain(chains.destinations),
+        ),
+        chain("incoming", "filter hook prerouting priority dstnat + 5", incoming),
+        chain(
+            "balanced",
+            "filter hook forward priority -5",
+            shield.into_iter().chain(chains.forward),
+        ),
+        chain("sources", "nat hook postrouting priority srcnat - 5", sources),
+        chain(
+            "outgoing",
+            "filter hook postrouting priority srcnat + 5",
+            lines(&["ct state invalid meta l4proto tcp jump invalid_out"]),
+        ),
+    ]
+    .concat()
+}

@@ -1,0 +1,279 @@
+//! Turns the plan, the node's active ports and the backends' health into what the kernel has to do.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use hearth_types::VmId;
+use ipnet::{IpNet, Ipv4Net};
+use serde::{Deserialize, Serialize};
+
+use super::conntrack::FlowFilter;
+use super::health::{BackendId, Health, Probe};
+use super::network::{HostNetwork, Uplink};
+use super::plan::{Address, Balancer, Forward, NicId, Plan, Ports, Relay, Role};
+
+const IPV6_CLUSTER: &str = "the nodes' cluster addresses must be IPv4";
+
+/// A port whose guest is on this node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ActivePort {
+    pub(super) vm: VmId,
+    pub(super) index: u8,
+    pub(super) address: Ipv4Addr,
+    pub(super) prefix: u8,
+    pub(super) ipv6: Option<Ipv6Addr>,
+    pub(super) network: u16,
+}
+
+/// A port's address in one family.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Destination {
+    pub(super) tap: String,
+    /// The address, with the prefix length of its subnet.
+    pub(super) address: IpNet,
+    pub(super) network: u16,
+}
+
+/// What happens to packets for an external address. Rules are written in this order, so a floating IP wins over a forward.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Translation {
+    /// One to one, in both directions.
+    Whole { address: IpAddr, to: Destination },
+    /// Ports go to a guest here.
+    Forward {
+        address: IpAddr,
+        ports: Ports,
+        to: Destination,
+        target_port: u16,
+    },
+    /// Ports go, unchanged, to the node that has the guest. That node replies to the client directly.
+    Handoff {
+        address: IpAddr,
+        ports: Ports,
+        peer: IpAddr,
+    },
+    /// A port of a load balancer goes to the relays of its healthy backends.
+    Listener {
+        address: IpAddr,
+        ports: Ports,
+        endpoints: Vec<SocketAddr>,
+        sources: Vec<Ipv4Net>,
+    },
+    /// A relay port of `address` goes to a backend here: for `peer`, or else for the hairpin.
+    Relay {
+        address: IpAddr,
+        peer: Option<IpAddr>,
+        ports: Ports,
+        to: Destination,
+        target_port: u16,
+    },
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Setup {
+    /// The addresses that this node translates.
+    pub(super) addresses: BTreeSet<IpAddr>,
+    pub(super) translations: BTreeSet<Translation>,
+    /// The relays that accept this node's connections, and so must be closed to its guests.
+    pub(super) relays: BTreeSet<SocketAddr>,
+    pub(super) announced: BTreeMap<IpAddr, Uplink>,
+    pub(super) probes: BTreeMap<BackendId, Probe>,
+    pub(super) health: Health,
+    pub(super) problems: BTreeMap<IpAddr, String>,
+}
+
+/// What a [`Setup`] depends on besides the plan.
+pub(super) struct Inputs<'a> {
+    /// By tap.
+    pub(super) ports: &'a BTreeMap<String, ActivePort>,
+    pub(super) host: &'a HostNetwork,
+    /// This node's cluster address, if the cluster has several machines.
+    pub(super) own: Option<IpAddr>,
+    pub(super) hubs: &'a BTreeSet<IpAddr>,
+    pub(super) health: Health,
+}
+
+impl Inputs<'_> {
+    fn destination(&self, nic: NicId, like: IpAddr) -> Option<Destination> {
+        let (tap, port) = self.ports.iter().find(|(_, port)| (port.vm, port.index) == nic)?;
+        let address = match like {
+            IpAddr::V4(_) => IpNet::new(port.address.into(), port.prefix),
+            IpAddr::V6(_) => IpNet::new(port.ipv6?.into(), 64),
+        };
+        Some(Destination {
+            tap: tap.clone(),
+            address: address.ok()?,
+            network: port.network,
+        })
+    }
+
+    /// This node's address, if it and `peer` are IPv4.
+    fn source_for(&self, peer: IpAddr) -> Option<IpAddr> {
+        self.own.filter(|own| own.is_ipv4() && peer.is_ipv4())
+    }
+}
+
+impl Setup {
+    pub(super) fn of(plan: &Plan, inputs: &Inputs<'_>) -> Self {
+        let mut setup = Self::default();
+        for address in &plan.addresses {
+            setup.add(address, inputs);
+        }
+        for relay in &plan.relays {
+            setup.add_relay(relay, inputs);
+        }
+        setup
+    }
+
+    fn add(&mut self, entry: &Address, inputs: &Inputs<'_>) {
+        let address = entry.address;
+        if inputs.host.depends_on(address) || inputs.hubs.contains(&address) {
+            let problem = "it is the address of a node or of its router; remove it from the pool";
+            self.problems.insert(address, problem.to_owned());
+            return;
+        }
+        let announce = match &entry.role {
+            Role::Attached(nic) => {
+                let Some(to) = inputs.destination(*nic, address) else {
+                    return;
+                };
+                self.translations.insert(Translation::Whole { address, to });
+                true
+            }
+            Role::Forwarded { forwards, announce } => {
+                for forward in forwards {
+                    self.add_forward(address, forward, inputs);
+                }
+                *announce
+            }
+            Role::Balanced(balancer) => {
+                self.add_balancer(address, balancer, inputs);
+                true
+            }
+        };
+        self.addresses.insert(address);
+        if announce {
+            match inputs.host.uplink(address, entry.interface.as_deref()) {
+                Ok(uplink) => self.announced.extend([(address, uplink)]),
+                Err(why) => self
+                    .problems
+                    .extend([(address, format!("it is not announced: {why}"))]),
+            }
+        }
+    }
+
+    fn add_forward(&mut self, address: IpAddr, forward: &Forward, inputs: &Inputs<'_>) {
+        let (ports, target_port) = (forward.ports, forward.target_port);
+        if let Some(to) = inputs.destination(forward.nic, address) {
+            self.translations.insert(Translation::Forward {
+                address,
+                ports,
+                to,
+                target_port,
+            });
+        } else if let Some(peer) = forward.peer {
+            if inputs.source_for(peer).is_some() && inputs.host.is_neighbor(peer) {
+                self.translations
+                    .insert(Translation::Handoff { address, ports, peer });
+            } else {
+                let problem = "its VMs are on nodes whose cluster addresses are not on one IPv4 link";
+                self.problems.insert(address, problem.to_owned());
+            }
+        }
+    }
+
+    fn add_balancer(&mut self, address: IpAddr, balancer: &Balancer, inputs: &Inputs<'_>) {
+        let mut healthy = Vec::new();
+        for backend in &balancer.backends {
+            let (id, host) = ((address, backend.vm), backend.peer.unwrap_or(address));
+            let source = backend.peer.and_then(|peer| inputs.source_for(peer));
+            if backend.peer.is_some() && source.is_none() {
+                self.health.insert(id, Err(IPV6_CLUSTER.to_owned()));
+                continue;
+            }
+            let ports = backend.relay_ports.iter().chain([&backend.check_relay_port]);
+            self.relays.extend(
+                ports
+                    .filter(|port| **port > 0)
+                    .map(|port| SocketAddr::new(host, *port)),
+            );
+            let health = match balancer.check.clone() {
+                Some(check) => {
+                    let relay = SocketAddr::new(host, backend.check_relay_port);
+                    self.probes.insert(id, Probe { source, relay, check });
+                    inputs.health.get(&id).cloned()
+                }
+                None => Some(Ok(())),
+            };
+            if health == Some(Ok(())) {
+                healthy.push((host, &backend.relay_ports));
+            }
+            self.health.extend(health.map(|health| (id, health)));
+        }
+        for (index, ports) in balancer.listeners.iter().enumerate() {
+            let endpoints = healthy.iter().filter_map(|(host, relay_ports)| {
+                let port = relay_ports.get(index).filter(|port| **port > 0)?;
+                Some(SocketAddr::new(*host, *port))
+            });
+            self.translations.insert(Translation::Listener {
+                address,
+                ports: *ports,
+                endpoints: endpoints.collect(),
+                sources: balancer.allowed_sources.clone(),
+            });
+        }
+    }
+
+    fn add_relay(&mut self, relay: &Relay, inputs: &Inputs<'_>) {
+        let address = relay
+            .peer
+            .map_or(Some(relay.balancer.into()), |peer| inputs.source_for(peer));
+        let Some(address) = address else { return };
+        if let Some(to) = inputs.destination((relay.vm, 0), address) {
+            self.translations.insert(Translation::Relay {
+                address,
+                peer: relay.peer,
+                ports: relay.port,
+                to,
+                target_port: relay.target_port,
+            });
+        }
+    }
+
+    /// The connections that each part stands for. They are deleted when the part appears or disappears.
+    pub(super) fn flows(&self) -> BTreeSet<(FlowFilter, Option<Translation>)> {
+        let filter = |address: &IpAddr, ports: Option<&Ports>, endpoint: Option<&SocketAddr>| FlowFilter {
+            address: *address,
+            ports: ports.copied(),
+            endpoint: endpoint.copied(),
+        };
+        let mut flows: BTreeSet<_> = self
+            .addresses
+            .iter()
+            .map(|address| (filter(address, None, None), None))
+            .collect();
+        for translation in &self.translations {
+            match translation {
+                Translation::Whole { address, .. } => {
+                    flows.insert((filter(address, None, None), Some(translation.clone())));
+                }
+                Translation::Forward { address, ports, .. }
+                | Translation::Handoff { address, ports, .. }
+                | Translation::Relay { address, ports, .. } => {
+                    flows.insert((filter(address, Some(ports), None), Some(translation.clone())));
+                }
+                // TCP connections to an unhealthy backend may finish. UDP flows never would, so they are moved.
+                Translation::Listener {
+                    address,
+                    ports,
+                    endpoints,
+                    ..
+                } => {
+                    let moved = endpoints.iter().filter(|_| ports.udp).map(Some).chain([None]);
+                    flows.extend(moved.map(|endpoint| (filter(address, Some(ports), endpoint), None)));
+                }
+            }
+        }
+        flows
+    }
+}
