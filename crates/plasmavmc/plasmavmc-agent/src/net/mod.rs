@@ -200,6 +200,14 @@ impl Network {
         !self.has_firewall() || ipv6::is_available()
     }
 
+    /// The node's external addresses; user-mode networking has none.
+    pub(crate) const fn edge(&self) -> Option<&Edge> {
+        match self {
+            Self::Routed(routed) => Some(&routed.edge),
+            Self::User(_) => None,
+        }
+    }
+
     /// Whether a guest can be cut off from other hosts: by a security group, or because none has outbound access.
     pub(crate) const fn can_isolate(&self) -> bool {
         match self {
