@@ -80,6 +80,8 @@ enum What {
     Chainfire,
     /// FlashDNS beside NSD and Knot; --rounds, --seconds and --records count.
     Dns,
+    /// One changed security group rule on a node with 1000 ports. Needs root; no option counts.
+    Firewall,
     /// FlareDB beside etcd, PostgreSQL and its own engine alone.
     Flaredb,
     /// Decisions of PlasmaVMC's scheduler; only --seconds counts.
@@ -141,6 +143,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
         What::Aegis => aegis(),
         What::Chainfire => chainfire(args),
         What::Dns => dns::run(args),
+        What::Firewall => firewall(),
         What::Flaredb => flaredb::run(args, &with_etcd(args)?),
         What::Scheduler => scheduler::run(args.seconds),
         What::Vm => vm::run(&args.hearth, args.rounds),
@@ -150,6 +153,14 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
 /// A target of its own crate: this program would have to be built with the policy engine for it.
 fn aegis() -> Result<()> {
     let bench = "bench --profile release-lite -p iam-server --bench aegis";
+    let status = Command::new("cargo").args(bench.split(' ')).status()?;
+    ensure!(status.success(), "the benchmark ended with {status}");
+    Ok(())
+}
+
+/// An ignored test of the agent, which has the fixture for real packets.
+fn firewall() -> Result<()> {
+    let bench = "test -p plasmavmc-agent --lib -- --ignored --exact net::tests::bench::run --nocapture";
     let status = Command::new("cargo").args(bench.split(' ')).status()?;
     ensure!(status.success(), "the benchmark ended with {status}");
     Ok(())

@@ -133,7 +133,7 @@ impl Guest {
             ipv6: ipv6.transpose()?,
             options,
             nics: (spec.nic.iter().chain(&spec.secondary_nics))
-                .filter(|_| !spec.secondary_nics.is_empty())
+                .filter(|nic| !spec.secondary_nics.is_empty() || !nic.ipv6_address.is_empty())
                 .filter_map(NicSummary::of)
                 .collect(),
         })

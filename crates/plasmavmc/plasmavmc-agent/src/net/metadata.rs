@@ -118,6 +118,16 @@ fn ec2(guest: &Guest) -> Files {
             format!("{network}/{prefix}"),
         ),
     ];
+    if let Some(ipv6) = guest.ipv6 {
+        values.extend([
+            ("ipv6".to_owned(), ipv6.to_string()),
+            (format!("{nic}/ipv6s"), ipv6.to_string()),
+            (
+                format!("{nic}/subnet-ipv6-cidr-blocks"),
+                plasmavmc_core::Subnet6::of(ipv6).to_string(),
+            ),
+        ]);
+    }
     for other in guest.nics.iter().filter(|other| other.mac != guest.mac_text()) {
         let nic = format!("network/interfaces/macs/{}", other.mac);
         values.extend([
@@ -159,7 +169,7 @@ fn openstack(guest: &Guest) -> Files {
         .map(|nic| (nic.index, nic.mac.clone()))
         .collect();
     macs.insert(guest.options.index.into(), guest.mac_text());
-    let (links, networks): (Vec<_>, Vec<_>) = (macs.iter())
+    let (links, mut networks): (Vec<_>, Vec<_>) = (macs.iter())
         .map(|(index, mac)| {
             let link = format!("net{index}");
             (
@@ -168,6 +178,10 @@ fn openstack(guest: &Guest) -> Files {
             )
         })
         .unzip();
+    for index in guest.nics.iter().filter(|nic| nic.has_ipv6).map(|nic| nic.index) {
+        let (id, link) = (format!("network{index}-ipv6"), format!("net{index}"));
+        networks.push(json!({ "id": id, "link": link, "type": "ipv6_dhcpv6-stateful" }));
+    }
     let network_data = json!({ "links": links, "networks": networks, "services": [] });
     let mut files = Files::from([
         ("meta_data.json".into(), meta_data.to_string().into()),

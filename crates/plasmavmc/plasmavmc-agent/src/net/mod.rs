@@ -37,6 +37,8 @@ mod shaping;
 mod stored;
 mod sysctl;
 mod table;
+#[cfg(test)]
+mod tests;
 mod tunnel;
 mod user;
 mod wireguard;

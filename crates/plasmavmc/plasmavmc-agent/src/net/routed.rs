@@ -81,10 +81,17 @@ struct State {
     ipv6: Ipv6,
     /// The tables could not be made what they should be.
     behind: bool,
+    /// The tables are left alone for now.
+    #[cfg(test)]
+    paused: bool,
 }
 
 impl State {
     async fn settle(&mut self) -> Result<(), NetError> {
+        #[cfg(test)]
+        if self.paused {
+            return Ok(());
+        }
         let used = self.attached.values().flat_map(|attached| &attached.groups);
         let mut wanted = self.groups.parts(used);
         for attached in self.attached.values() {
@@ -304,6 +311,8 @@ impl Routed {
             host_networks,
             ipv6: Ipv6::new(netlink.clone(), node),
             behind: false,
+            #[cfg(test)]
+            paused: false,
         };
         let routed = Self {
             hub: None,
@@ -509,6 +518,17 @@ impl Routed {
     #[cfg(test)]
     pub(super) async fn count_now(&self) -> Drops {
         self.state.lock().await.look().await.unwrap()
+    }
+
+    /// Attaches many guests, and writes their rules in one transaction.
+    #[cfg(test)]
+    pub(super) async fn attach_at_once(&self, guests: &[Guest], groups: &[String]) {
+        self.state.lock().await.paused = true;
+        for guest in guests {
+            self.attach(guest, groups).await.unwrap();
+        }
+        self.state.lock().await.paused = false;
+        self.write_anew().await;
     }
 
     /// Writes all rules again, whatever a test has done to them.

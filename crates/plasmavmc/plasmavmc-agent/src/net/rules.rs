@@ -290,6 +290,7 @@ impl GuestRules {
         // After NAT, a guest of the shared network on another node would take the packet for one from outside.
         for range in shared.iter().filter(|_| self.network > 0) {
             let ip = if range.addr().is_ipv4() { "ip" } else { "ip6" };
+            text.push_str(&format!("{ip} daddr {range} ct state invalid,untracked {drop}"));
             text.push_str(&format!("{ip} daddr {range} ct status & dnat == 0 {drop}"));
         }
         text

@@ -1,0 +1,87 @@
+//! `cargo xtask bench firewall`: how long one changed rule takes to reach the packets of a node with 1000 ports.
+
+use std::net::Ipv4Addr;
+use std::time::{Duration, Instant};
+
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use plasmavmc_core::Subnet6;
+
+use super::{LIMIT, Node, SHARED6, Variant, Wire, allow, group};
+use crate::net::guest::Guest;
+
+const PORTS: u16 = 1000;
+/// Rules of the one group that all ports are in.
+const RULES: u32 = 50;
+const CHANGES: u16 = 20;
+
+#[test]
+#[ignore = "a benchmark; run it with `cargo xtask bench firewall`"]
+fn run() {
+    Variant { ipv6: true, nic: 0 }.run("tests::bench::inside");
+}
+
+fn guest(number: u16) -> Guest {
+    let ([high, low], subnet) = (number.to_be_bytes(), SHARED6.parse::<Subnet6>().unwrap());
+    let address = Ipv4Addr::new(10, 77, high + 1, low);
+    Guest {
+        mac: [2, 0, 0, 0, high, low],
+        address,
+        ipv6: Some(subnet.address_for(address)),
+        ..Variant::current().neighbor(&format!("vm-{number}"), 2)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by the benchmark above in a network namespace of its own"]
+async fn inside() {
+    let guests: Vec<Guest> = (0..PORTS).map(guest).collect();
+    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+    setrlimit(Resource::RLIMIT_NOFILE, most, most).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start("node01", dir.path()).await;
+    let with_port = |port: u16| {
+        let rules = (1..RULES).map(|port| allow("tcp", port, "all"));
+        let rules = rules.chain([allow("udp", port.into(), "all")]).collect();
+        vec![group("all", rules, &Vec::from_iter(&guests))]
+    };
+    node.tell(with_port(1000)).await;
+    let started = Instant::now();
+    node.routed.attach_at_once(&guests, &["all".to_owned()]).await;
+    println!(
+        "{PORTS} dual-stack ports in one group of {RULES} rules, attached in {:.1?}",
+        started.elapsed()
+    );
+    let (sender, receiver) = (Wire::plug(&guests[0]), Wire::plug(guests.last().unwrap()));
+    sender.text_arrives(5000, &receiver, 1000, "before").await;
+
+    let mut times = Vec::new();
+    for port in 1001..=1000 + CHANGES {
+        // The changes span several of the agent's periodic checks.
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        let (text, groups) = (format!("port {port}"), with_port(port));
+        let frame = sender.text((sender.address, 5000), &receiver, port, &text);
+        sender.send_frame(&frame);
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        assert!(
+            !receiver.has_heard(text.as_bytes()),
+            "it passed before the change"
+        );
+        let started = Instant::now();
+        node.tell(groups).await;
+        while !receiver.has_heard(text.as_bytes()) {
+            assert!(started.elapsed() < LIMIT, "the change had no effect");
+            sender.send_frame(&frame);
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        times.push(started.elapsed());
+    }
+    times.sort();
+    let load = std::fs::read_to_string("/proc/loadavg").unwrap();
+    println!(
+        "from a changed rule to the first packet that it allows, {CHANGES} times: median {:.0?}, worst {:.0?}; load average {}",
+        times[times.len() / 2],
+        times[times.len() - 1],
+        load.split(' ').next().unwrap()
+    );
+    node.stop().await;
+}

@@ -1,0 +1,344 @@
+//! What only IPv6 has: neighbor discovery and extension headers, DHCPv6 with a real client, and the host's forwarding.
+
+use std::fs::File;
+use std::io::{Read, Write};
+use std::net::{IpAddr, UdpSocket};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use plasmavmc_client::relay::Origin;
+
+use super::packets::{ALL_NODES, fragments, icmp, ndp, udp, with_header};
+use super::{LIMIT, Node, Variant, Wire, allow, group, open, shell};
+use crate::net::guest::Guest;
+use crate::net::isolation_tests::three_guests;
+use crate::net::restore_host;
+use crate::net::routed::tap_name;
+
+const IPV6: Variant = Variant { ipv6: true, nic: 0 };
+/// The rest of an options header that has only padding.
+const PADDING: [u8; 6] = [1, 4, 0, 0, 0, 0];
+const ROUTING: u8 = 43;
+const DESTINATION_OPTIONS: u8 = 60;
+
+fn address(text: &str) -> IpAddr {
+    text.parse().unwrap()
+}
+
+async fn until(what: &str, mut is_done: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !is_done() {
+        assert!(started.elapsed() < LIMIT, "timed out waiting until {what}");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}
+
+#[test]
+fn forged_discovery_and_extension_headers_are_dropped() {
+    IPV6.run("tests::dual_stack::forgeries_inside");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by the test above in a network namespace of its own"]
+async fn forgeries_inside() {
+    let (_, dir) = (Variant::current(), tempfile::tempdir().unwrap());
+    let node = Node::start("node01", dir.path()).await;
+    let [ann, bob, _] = three_guests(&node, |guest| guest).await;
+    // Bob accepts everything from Ann, so only anti-spoofing stops these.
+    let (from, to, mac) = (ann.address, bob.address, ann.guest.mac);
+    let offer = udp((from, 547), (to, 546), "forged");
+    let forgeries = [
+        (
+            "router_advert",
+            icmp(134, from, to, b"\0\0\0\0\0\0\0\0\0\0\0\0forged"),
+        ),
+        (
+            "router_advert",
+            with_header(
+                &icmp(134, from, to, b"\0\0\0\0forged"),
+                DESTINATION_OPTIONS,
+                PADDING,
+            ),
+        ),
+        ("router_advert", icmp(137, from, to, b"\0\0\0\0forged")),
+        ("dhcp_server", with_header(&offer, DESTINATION_OPTIONS, PADDING)),
+        ("ndp", ndp(136, (*b"forged", from), to, address("fd77::a4d:d"))),
+        ("ndp", ndp(136, (*b"forged", from), to, from)),
+        (
+            "ipv6",
+            with_header(&udp((from, 1), (to, 9), "forged"), ROUTING, [0; 6]),
+        ),
+    ];
+    node.nft(node.unguard, &ann);
+    for (_, packet) in &forgeries {
+        ann.arrives(&ann.frame(packet), &bob, &packet[40..]).await;
+    }
+    node.routed.write_anew().await;
+    let (link_local, router) = (address("fe80::11"), address("fe80::1"));
+    let on_link = [
+        ("router_advert", icmp(134, link_local, ALL_NODES.into(), &[0; 12])),
+        ("ndp", ndp(136, (mac, link_local), ALL_NODES.into(), to)),
+        ("ndp", ndp(136, (mac, link_local), ALL_NODES.into(), router)),
+        ("source", udp((router, 1), (ALL_NODES.into(), 9), "forged")),
+        ("source", udp((link_local, 1), (to, 9), "forged")),
+        ("host", udp((link_local, 1), (router, 22), "forged")),
+        ("host", udp((from, 1), (address("fd77::1"), 22), "forged")),
+    ];
+    for (reason, packet) in forgeries.iter().chain(&on_link) {
+        node.is_dropped(&ann, &ann.frame(packet), (&ann, *reason), &bob, &packet[40..])
+            .await;
+    }
+    ports_are_found_behind_headers(&node, &ann, &bob).await;
+    node.stop().await;
+}
+
+async fn ports_are_found_behind_headers(node: &Node, ann: &Wire, bob: &Wire) {
+    let rules = vec![allow("udp", 10, "p1/default")];
+    node.tell(vec![group("p1/default", rules, &[&ann.guest, &bob.guest])])
+        .await;
+    let hidden = |port, text: &str| {
+        with_header(
+            &udp((ann.address, 2), (bob.address, port), text),
+            DESTINATION_OPTIONS,
+            PADDING,
+        )
+    };
+    ann.arrives(&ann.frame(&hidden(10, "allowed")), bob, b"allowed")
+        .await;
+    node.is_dropped(
+        ann,
+        &ann.frame(&hidden(11, "denied")),
+        (bob, "ingress"),
+        bob,
+        b"denied",
+    )
+    .await;
+    // The first fragment ends with the UDP header.
+    let [first, second] = fragments(&hidden(10, "in pieces"), 16, 1);
+    ann.send_frame(&ann.frame(&first));
+    ann.arrives(&ann.frame(&second), bob, b"in pieces").await;
+    let [first, second] = fragments(&hidden(11, "no pieces"), 16, 2);
+    ann.send_frame(&ann.frame(&first));
+    node.is_dropped(ann, &ann.frame(&second), (bob, "ingress"), bob, b"no pieces")
+        .await;
+    // The first fragment has no UDP header, so no rule could see the ports.
+    let [first, _] = fragments(&hidden(11, "headless"), 8, 3);
+    node.is_dropped(ann, &ann.frame(&first), (ann, "ipv6"), bob, &first[40..])
+        .await;
+}
+
+/// A child process that is killed when dropped.
+struct Process(Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// A Linux network stack, in a namespace of its own, whose `eth0` is cabled to a guest's tap.
+struct Stack(Process);
+
+impl Stack {
+    fn plug(guest: &Guest) -> Self {
+        let holder = Process(
+            Command::new("unshare")
+                .args(["--net", "sleep", "300"])
+                .spawn()
+                .unwrap(),
+        );
+        shell("ip tuntap add eth0 mode tap");
+        let [inner, outer] =
+            ["eth0", &tap_name(&guest.id)].map(|tap| plasmavmc_hypervisor::tap::open(tap).unwrap());
+        let (pid, mac) = (holder.0.id(), guest.mac_text());
+        shell(&format!(
+            "while [ $(readlink /proc/{pid}/ns/net) = $(readlink /proc/$$/ns/net) ]; do sleep 0.05; done
+             ip link set eth0 address {mac} netns {pid}
+             nsenter -t {pid} -n sh -ec 'echo 0 > /proc/sys/net/ipv6/conf/eth0/accept_dad; ip link set eth0 up'"
+        ));
+        let copy = |from: &File, to: &File| {
+            let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+            std::thread::spawn(move || {
+                let mut buffer = [0; 2048];
+                while let Ok(length) = from.read(&mut buffer) {
+                    let _ = to.write_all(&buffer[..length]);
+                }
+            });
+        };
+        copy(&inner, &outer);
+        copy(&outer, &inner);
+        Self(holder)
+    }
+
+    fn run(&self, script: &str) -> String {
+        shell(&format!("nsenter -t {} -n sh -ec '{script}'", self.0.0.id()))
+    }
+
+    /// Runs dhclient until it is bound, and returns what it has learned. Its script changes nothing outside the namespace.
+    async fn lease(&self, dir: &Path) -> String {
+        let dir = tempfile::tempdir_in(dir).unwrap();
+        let [script, bound, leases, pid] =
+            ["script", "bound", "leases", "pid"].map(|name| dir.path().join(name).display().to_string());
+        let text = format!(
+            "#!/bin/sh\n[ $reason = BOUND6 ] || exit 0\nip addr add $new_ip6_address/$new_ip6_prefixlen dev $interface\n\
+             echo $new_ip6_address $new_dhcp6_name_servers $new_dhcp6_domain_search > {bound}\n"
+        );
+        std::fs::write(&script, text).unwrap();
+        shell(&format!("chmod +x {script}; touch {leases}"));
+        until("eth0 has a link-local address", || {
+            self.run("ip -6 addr show eth0").contains("fe80")
+        })
+        .await;
+        let client = Command::new("nsenter")
+            .args([
+                "-t",
+                &self.0.0.id().to_string(),
+                "-n",
+                "dhclient",
+                "-6",
+                "-d",
+                "-cf",
+                "/dev/null",
+            ])
+            .args(["-sf", &script, "-lf", &leases, "-pf", &pid, "eth0"])
+            .stdin(Stdio::null())
+            .spawn();
+        let _client = Process(client.unwrap());
+        let read = || std::fs::read_to_string(&bound).unwrap_or_default();
+        until("dhclient is bound", || read().ends_with('\n')).await;
+        read()
+    }
+}
+
+#[test]
+fn dhclient_configures_a_guest() {
+    if Command::new("dhclient").arg("--version").output().is_err() {
+        return test_env::skip("needs `dhclient` (apt-get install isc-dhcp-client)");
+    }
+    IPV6.run("tests::dual_stack::dhclient_inside");
+}
+
+/// Answers every query on the node's resolver port with the query itself, if it comes from a guest of network 1.
+fn resolver() {
+    let socket = UdpSocket::bind("127.0.0.1:9").unwrap();
+    std::thread::spawn(move || {
+        let mut buffer = [0; 1024];
+        while let Ok((length, from)) = socket.recv_from(&mut buffer) {
+            let (origin, header) = Origin::read(&buffer[..length]).unwrap().unwrap();
+            assert_eq!((origin.network, origin.guest.ip().octets()), (1, [10, 0, 0, 5]));
+            buffer[header + 2] |= 0x80;
+            socket.send_to(&buffer[header..length], from).unwrap();
+        }
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by the test above in a network namespace of its own"]
+async fn dhclient_inside() {
+    let (variant, dir) = (Variant::current(), tempfile::tempdir().unwrap());
+    let node = Node::start("node01", dir.path()).await;
+    resolver();
+    let mut first = variant.member("first", 1, 5);
+    first.options.mtu = Some(1400);
+    let second = Variant { nic: 1, ..variant }.member("second", 1, 6);
+    // Neighbor discovery, DHCPv6 and DNS need no rule.
+    let mut pings = group("pings", vec![allow("58", 0, "pings")], &[&first, &second]);
+    pings.egress.clone_from(&pings.ingress);
+    node.tell(vec![pings]).await;
+    for guest in [&first, &second] {
+        node.routed.attach(guest, &["pings".to_owned()]).await.unwrap();
+    }
+    let [first, second] = [&first, &second].map(Stack::plug);
+    let leases = tokio::join!(first.lease(dir.path()), second.lease(dir.path()));
+    assert_eq!(leases.0, "fd10::a00:5 fd10::1 default.hearth.internal.\n");
+    assert_eq!(leases.1, "fd10::a00:6 fd10::1 default.hearth.internal.\n");
+    for stack in [&first, &second] {
+        until("the router advertisement arrives", || {
+            stack.run("ip -6 route").contains("fd10::/64")
+        })
+        .await;
+    }
+    let routes = first.run("ip -6 route");
+    assert!(
+        routes.contains("default via fe80::1") && routes.contains("mtu 1400"),
+        "{routes}"
+    );
+    assert!(
+        !second.run("ip -6 route").contains("default"),
+        "only NIC 0 has a default route"
+    );
+    first.run("for to in fd10::1 fe80::1%eth0 fd10::a00:6; do ping -q -c 1 -w 30 $to; done");
+    // In fragments, of which the larger ones do not fit the other guest's link until the node has said so.
+    second.run("ping -q -c 1 -w 2 -s 3000 fd10::a00:5 || ping -q -c 1 -w 30 -s 3000 fd10::a00:5");
+    let answer = first.run("dig +tries=5 @fd10::1 web.default.hearth.internal AAAA");
+    assert!(answer.contains("status: NOERROR"), "{answer}");
+    for reason in ["ndp", "source", "host", "ingress", "egress"] {
+        let drops = node.routed.count_now().await;
+        assert!(
+            drops.values().all(|counters| counters[reason] == 0),
+            "ordinary traffic was dropped: {drops:?}"
+        );
+    }
+    node.stop().await;
+}
+
+#[test]
+fn the_host_forwards_only_for_guests_and_keeps_its_routes() {
+    IPV6.run("tests::dual_stack::host_inside");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by the test above in a network namespace of its own"]
+async fn host_inside() {
+    let (variant, dir) = (Variant::current(), tempfile::tempdir().unwrap());
+    let uplink = Wire::outside();
+    shell("ip tuntap add lan1 mode tap; ip addr add 2001:db8:1::1/64 dev lan1 nodad; ip link set lan1 up");
+    let mut neighbor = variant.neighbor("lan", 98);
+    neighbor.ipv6 = "2001:db8:1::2".parse().ok();
+    let neighbor = Wire::plug_into("lan1", &neighbor);
+    let advertisement = icmp(
+        134,
+        address("fe80::99"),
+        ALL_NODES.into(),
+        &[64, 0, 7, 8, 0, 0, 0, 0, 0, 0, 0, 0],
+    );
+    let has_default_route = || shell("ip -6 route").contains("default via fe80::99");
+    until("the host has a default route", || {
+        uplink.send_frame(&uplink.frame(&advertisement));
+        has_default_route()
+    })
+    .await;
+    let settings = || {
+        shell(
+            "cd /proc/sys/net/ipv6; grep . fwmark_reflect conf/*/forwarding conf/*/accept_ra conf/*/proxy_ndp",
+        )
+    };
+    let before = settings();
+
+    let node = Node::start("node01", dir.path()).await;
+    node.tell(vec![open()]).await;
+    let guest = node.plug(&variant.member("guest", 1, 5), "open").await;
+    assert!(has_default_route());
+    guest.text_arrives(1, &neighbor, 10, "from a guest").await;
+    let through = uplink.text((uplink.address, 1), &neighbor, 10, "through the host");
+    uplink.send_frame(&through);
+    assert!(shell("nft list chain ip6 hearth_node01 guests_only").contains("packets 1 "));
+    assert!(!neighbor.has_heard(b"through the host"));
+
+    // The administrator makes the host a router, and takes that back.
+    shell("echo 1 > /proc/sys/net/ipv6/conf/all/forwarding");
+    node.routed.count_now().await;
+    uplink.arrives(&through, &neighbor, b"through the host").await;
+    shell("echo 0 > /proc/sys/net/ipv6/conf/all/forwarding");
+    node.routed.count_now().await;
+    guest.text_arrives(2, &neighbor, 10, "from a guest again").await;
+    assert!(shell("nft list tables").contains("ip6 hearth_node01"));
+
+    node.stop().await;
+    restore_host(dir.path()).await.unwrap();
+    assert_eq!(settings(), before);
+    assert_eq!(shell("nft list tables"), "");
+    assert!(has_default_route() && !shell("ip -6 rule").contains("fwmark"));
+}

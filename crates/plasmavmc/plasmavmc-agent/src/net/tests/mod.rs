@@ -1,0 +1,371 @@
+//! The fixture of the packet-level tests: a test holds the guests' side of the taps and sends what it likes through a real
+//! kernel, in a network namespace of its own.
+
+mod bench;
+mod dual_stack;
+pub(super) mod packets;
+mod trace;
+
+use std::fs::File;
+use std::io::{Read, Write};
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::Path;
+use std::process::Command;
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use hearth_service::tasks::Tasks;
+use plasmavmc_client::agent::{Firewall, FirewallRule, SecurityGroup};
+use plasmavmc_core::Subnet6;
+
+use super::guest::Guest;
+use super::guest::tests::guest;
+use super::port::port_id;
+use super::resolvers::tests::loopback;
+use super::routed::{Routed, tap_name};
+use packets::{Socket, frame, udp};
+
+pub(super) const LIMIT: Duration = Duration::from_secs(60);
+const SHARED6: &str = "fd77::/64";
+/// Tells the test inside a namespace its variant.
+const VARIANT: &str = "HEARTH_TEST_VARIANT";
+
+/// The kind of port and traffic that a scenario runs with.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Variant {
+    /// The packets are IPv6.
+    pub(super) ipv6: bool,
+    /// The index of the NICs.
+    pub(super) nic: u8,
+}
+
+impl Variant {
+    /// The variant of this process. It panics outside [`Self::run`], so that no scenario touches the host's own network.
+    pub(super) fn current() -> Self {
+        let text = std::env::var(VARIANT).expect("this test is started by another, in a network namespace");
+        let (ipv6, nic) = text.split_once(' ').unwrap();
+        Self {
+            ipv6: ipv6.parse().unwrap(),
+            nic: nic.parse().unwrap(),
+        }
+    }
+
+    /// Runs the ignored test `net::INNER` in a network namespace of its own.
+    pub(super) fn run(self, inner: &str) {
+        let possible = Command::new("unshare")
+            .args(["--net", "nft", "list", "tables"])
+            .output();
+        if !possible.is_ok_and(|o| o.status.success()) || !Path::new("/dev/net/tun").exists() {
+            return test_env::unsupported("no privilege for network namespaces, no nft, or no /dev/net/tun");
+        }
+        if self.is_dual_stack() && !super::ipv6::is_available() {
+            return test_env::unsupported("the kernel has no IPv6");
+        }
+        let script = "ip link set lo up && exec \"$0\" --exact \"$1\" --ignored --nocapture";
+        let output = Command::new("unshare")
+            .args(["--net", "--mount", "sh", "-c", script])
+            .arg(std::env::current_exe().unwrap())
+            .arg(format!("net::{inner}"))
+            .env(VARIANT, format!("{} {}", self.ipv6, self.nic))
+            .output()
+            .unwrap();
+        let text = String::from_utf8_lossy(&output.stdout);
+        println!("{text}");
+        assert!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        assert!(text.contains("1 passed"), "the inner test did not run");
+    }
+
+    /// Only the default variant has IPv4-only guests.
+    pub(super) fn is_dual_stack(self) -> bool {
+        self != Self::default()
+    }
+
+    fn adapt(self, mut guest: Guest, subnet6: &str) -> Guest {
+        let subnet6: Subnet6 = subnet6.parse().unwrap();
+        guest.ipv6 = self.is_dual_stack().then(|| subnet6.address_for(guest.address));
+        guest.id = port_id(&guest.instance, self.nic);
+        guest.options.index = self.nic;
+        guest
+    }
+
+    /// A guest in the shared network.
+    pub(super) fn neighbor(self, id: &str, last: u8) -> Guest {
+        let guest = Guest {
+            mac: [2, 0, 0, 0, 0, last],
+            address: Ipv4Addr::new(10, 77, 0, last),
+            ..guest(id)
+        };
+        self.adapt(guest, SHARED6)
+    }
+
+    /// A guest in a private network, all of which have the same addresses.
+    pub(super) fn member(self, id: &str, network: u16, last: u8) -> Guest {
+        let guest = Guest {
+            mac: [2, 0, 0, 0, u8::try_from(network).unwrap(), last],
+            address: Ipv4Addr::new(10, 0, 0, last),
+            prefix: 24,
+            gateway: Ipv4Addr::new(10, 0, 0, 1),
+            network,
+            ..guest(id)
+        };
+        self.adapt(guest, "fd10::/64")
+    }
+
+    /// A guest's address in the variant's family.
+    pub(super) fn address(self, guest: &Guest) -> IpAddr {
+        guest
+            .ipv6
+            .filter(|_| self.ipv6)
+            .map_or(guest.address.into(), IpAddr::V6)
+    }
+
+    pub(super) fn gateway(self, guest: &Guest) -> IpAddr {
+        let ipv6 = guest.ipv6.filter(|_| self.ipv6);
+        ipv6.map_or(guest.gateway.into(), |own| Subnet6::of(own).gateway().into())
+    }
+}
+
+pub(super) fn shell(script: &str) -> String {
+    let done = Command::new("sh").args(["-ec", script]).output().unwrap();
+    let complaint = String::from_utf8_lossy(&done.stderr);
+    assert!(done.status.success(), "{script}: {complaint}");
+    String::from_utf8(done.stdout).unwrap()
+}
+
+/// The word after `key` in the output of `ip`.
+pub(super) fn word_after<'a>(text: &'a str, key: &str) -> Option<&'a str> {
+    text.split_whitespace().skip_while(|word| *word != key).nth(1)
+}
+
+/// The guest's side of a tap.
+pub(super) struct Wire {
+    pub(super) guest: Guest,
+    /// Its address in the variant's family.
+    pub(super) address: IpAddr,
+    pub(super) host_mac: [u8; 6],
+    /// The tap is a port of a bridge, so frames are addressed to their receiver and not to the host.
+    pub(super) bridged: bool,
+    pub(super) heard: mpsc::Receiver<Vec<u8>>,
+    tap: File,
+}
+
+impl Wire {
+    /// Plugs in; from then on the guest answers for its addresses, and listens.
+    pub(super) fn plug(guest: &Guest) -> Self {
+        Self::plug_into(&tap_name(&guest.id), guest)
+    }
+
+    /// A host behind the node's interface `out0`, which has 192.0.2.1 and 2001:db8::1. It leads nowhere else.
+    pub(super) fn outside() -> Self {
+        let variant = Variant::current();
+        shell("ip tuntap add out0 mode tap; ip addr add 192.0.2.1/24 dev out0; ip link set out0 up");
+        let mut host = variant.neighbor("out", 99);
+        host.address = Ipv4Addr::new(192, 0, 2, 2);
+        if variant.is_dual_stack() {
+            shell("ip addr add 2001:db8::1/64 dev out0 nodad");
+            host.ipv6 = "2001:db8::2".parse().ok();
+        }
+        Self::plug_into("out0", &host)
+    }
+
+    pub(super) fn plug_into(name: &str, guest: &Guest) -> Self {
+        let tap = plasmavmc_hypervisor::tap::open(name).unwrap();
+        // Whether the machine looks at reverse paths is its owner's choice; the rules must do without.
+        for device in [name, "all"] {
+            std::fs::write(format!("/proc/sys/net/ipv4/conf/{device}/rp_filter"), "0").unwrap();
+        }
+        let link = shell(&format!("ip -o link show {name}"));
+        let host_mac = super::guest::parse_mac(word_after(&link, "link/ether").unwrap()).unwrap();
+        let (say, heard) = mpsc::channel();
+        let (mut reading, own) = (tap.try_clone().unwrap(), guest.clone());
+        std::thread::spawn(move || {
+            let mut buffer = [0; 2048];
+            // Ends with the device.
+            while let Ok(n) = reading.read(&mut buffer) {
+                if let Some(reply) = packets::neighbor_reply(&buffer[..n], own.mac, own.address, own.ipv6) {
+                    let _ = reading.write_all(&reply);
+                } else if say.send(buffer[..n].to_vec()).is_err() {
+                    return;
+                }
+            }
+        });
+        Self {
+            guest: guest.clone(),
+            address: Variant::current().address(guest),
+            host_mac,
+            bridged: false,
+            heard,
+            tap,
+        }
+    }
+
+    /// The frame in which it sends a packet to the host.
+    pub(super) fn frame(&self, packet: &[u8]) -> Vec<u8> {
+        frame(self.host_mac, self.guest.mac, packet)
+    }
+
+    /// The frame in which it sends a packet for `other`.
+    pub(super) fn frame_for(&self, other: &Self, packet: &[u8]) -> Vec<u8> {
+        let next_hop = if self.bridged {
+            other.guest.mac
+        } else {
+            self.host_mac
+        };
+        frame(next_hop, self.guest.mac, packet)
+    }
+
+    /// The frame of a UDP datagram for `other`.
+    pub(super) fn text(&self, from: Socket, other: &Self, port: u16, text: &str) -> Vec<u8> {
+        self.frame_for(other, &udp(from, (other.address, port), text))
+    }
+
+    pub(super) fn send_frame(&self, frame: &[u8]) {
+        (&self.tap).write_all(frame).unwrap();
+    }
+
+    /// Whether something was heard that has these bytes in it.
+    pub(super) fn has_heard(&self, bytes: &[u8]) -> bool {
+        self.heard
+            .try_iter()
+            .any(|heard| heard.windows(bytes.len()).any(|part| part == bytes))
+    }
+
+    /// Sends a frame again and again until `at` hears `mark`.
+    pub(super) async fn arrives(&self, frame: &[u8], at: &Self, mark: &[u8]) {
+        let started = Instant::now();
+        while !at.has_heard(mark) {
+            assert!(
+                started.elapsed() < LIMIT,
+                "`{}` did not arrive",
+                mark.escape_ascii()
+            );
+            self.send_frame(frame);
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    /// [`Self::arrives`] for a datagram between two of the wires' own ports.
+    pub(super) async fn text_arrives(&self, from: u16, at: &Self, port: u16, text: &str) {
+        let frame = self.text((self.address, from), at, port, text);
+        self.arrives(&frame, at, text.as_bytes()).await;
+    }
+}
+
+/// The network half of an agent.
+pub(super) struct Node {
+    pub(super) routed: Routed,
+    pub(super) table: String,
+    /// The nft commands that remove the anti-spoofing rules of the tap `TAP`.
+    pub(super) unguard: &'static str,
+    tasks: Tasks,
+}
+
+impl Node {
+    /// Its resolver is port 9 of the namespace's loopback.
+    pub(super) async fn start(name: &str, dir: &Path) -> Self {
+        let (tasks, resolver) = (Tasks::new(), loopback("127.0.0.1:9".parse().unwrap()));
+        Self {
+            routed: Routed::open(name, dir, resolver, &tasks).await.unwrap(),
+            table: format!("hearth_{name}"),
+            unguard: "flush chain inet TABLE TAP_speaks; flush chain arp TABLE TAP_speaks",
+            tasks,
+        }
+    }
+
+    pub(super) async fn stop(self) {
+        self.tasks.stop("test");
+        assert!(self.tasks.finished(Duration::from_secs(20)).await);
+    }
+
+    pub(super) async fn plug(&self, guest: &Guest, group: &str) -> Wire {
+        self.routed.attach(guest, &[group.to_owned()]).await.unwrap();
+        Wire::plug(guest)
+    }
+
+    pub(super) async fn tell(&self, groups: Vec<SecurityGroup>) {
+        let told = Firewall {
+            groups,
+            shared_ranges: vec!["10.77.0.0/16".to_owned(), SHARED6.to_owned()],
+            ..Default::default()
+        };
+        self.routed.firewall(told).await.unwrap();
+    }
+
+    pub(super) async fn count(&self, wire: &Wire, reason: &str) -> u64 {
+        let drops = self.routed.count_now().await;
+        drops[&tap_name(&wire.guest.id)][reason]
+    }
+
+    /// Sends a frame once: it is counted as dropped for `reason` at `blamed`, and `victim` hears nothing of it.
+    pub(super) async fn is_dropped(
+        &self,
+        from: &Wire,
+        sent: &[u8],
+        (blamed, reason): (&Wire, &str),
+        victim: &Wire,
+        mark: &[u8],
+    ) {
+        let before = self.count(blamed, reason).await;
+        while victim.heard.try_recv().is_ok() {}
+        from.send_frame(sent);
+        let (started, shown) = (Instant::now(), mark.escape_ascii());
+        while self.count(blamed, reason).await == before {
+            assert!(
+                started.elapsed() < LIMIT,
+                "`{shown}` was not counted as `{reason}`"
+            );
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+        assert!(
+            !victim.has_heard(mark),
+            "`{shown}` was counted as `{reason}`, and still arrived"
+        );
+    }
+
+    /// Runs nft commands in which `TABLE` is the node's table and `TAP` the wire's tap.
+    pub(super) fn nft(&self, script: &str, wire: &Wire) {
+        let script = script
+            .replace("TABLE", &self.table)
+            .replace("TAP", &tap_name(&wire.guest.id));
+        let done = Command::new("nft").arg(&script).output().unwrap();
+        assert!(
+            done.status.success(),
+            "{script}: {}",
+            String::from_utf8_lossy(&done.stderr)
+        );
+    }
+}
+
+pub(super) fn allow(protocol: &str, port: u32, group: &str) -> FirewallRule {
+    FirewallRule {
+        protocol: protocol.to_owned(),
+        first_port: port,
+        last_port: port,
+        group: group.to_owned(),
+        ..Default::default()
+    }
+}
+
+/// A group that allows all egress.
+pub(super) fn group(id: &str, ingress: Vec<FirewallRule>, members: &[&Guest]) -> SecurityGroup {
+    let addresses = members.iter().flat_map(|guest| {
+        [
+            Some(guest.address.to_string()),
+            guest.ipv6.map(|own| own.to_string()),
+        ]
+    });
+    SecurityGroup {
+        id: id.to_owned(),
+        ingress,
+        egress: vec![allow("", 0, "")],
+        members: addresses.flatten().collect(),
+    }
+}
+
+pub(super) fn open() -> SecurityGroup {
+    group("open", vec![allow("", 0, "")], &[])
+}

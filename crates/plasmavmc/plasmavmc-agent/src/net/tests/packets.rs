@@ -1,0 +1,195 @@
+//! Builds and reads raw frames of both address families.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+pub(in crate::net) const ARP: [u8; 2] = [8, 6];
+pub(in crate::net) const ASK: u8 = 1;
+pub(in crate::net) const ANSWER: u8 = 2;
+pub(in crate::net) const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+const IPV4: [u8; 2] = [8, 0];
+const IPV6: [u8; 2] = [0x86, 0xdd];
+
+/// An address and a port.
+pub(in crate::net) type Socket = (IpAddr, u16);
+
+/// An Ethernet frame around an IPv4, IPv6 or ARP packet.
+pub(in crate::net) fn frame(to: [u8; 6], from: [u8; 6], packet: &[u8]) -> Vec<u8> {
+    let kind = match packet[0] >> 4 {
+        4 => IPV4,
+        6 => IPV6,
+        _ => ARP,
+    };
+    [&to[..], &from, &kind, packet].concat()
+}
+
+pub(in crate::net) fn arp(
+    kind: u8,
+    (mac, address): ([u8; 6], Ipv4Addr),
+    to_mac: [u8; 6],
+    to: Ipv4Addr,
+) -> Vec<u8> {
+    let head = [0, 1, 8, 0, 6, 4, 0, kind];
+    [&head[..], &mac, &address.octets(), &to_mac, &to.octets()].concat()
+}
+
+pub(in crate::net) fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().to_vec(),
+        IpAddr::V6(address) => address.octets().to_vec(),
+    }
+}
+
+fn checksum(bytes: &[u8]) -> [u8; 2] {
+    let words = bytes
+        .chunks(2)
+        .map(|pair| u32::from(pair[0]) << 8 | u32::from(*pair.get(1).unwrap_or(&0)));
+    let mut sum: u32 = words.sum();
+    while sum > 0xffff {
+        sum = (sum & 0xffff) + (sum >> 16);
+    }
+    (!u16::try_from(sum).unwrap()).to_be_bytes()
+}
+
+fn length(bytes: usize) -> [u8; 2] {
+    u16::try_from(bytes).unwrap().to_be_bytes()
+}
+
+/// An IP packet with the hop limit that neighbor discovery needs.
+pub(in crate::net) fn ip(protocol: u8, from: IpAddr, to: IpAddr, body: &[u8]) -> Vec<u8> {
+    let addresses = [octets(from), octets(to)].concat();
+    if from.is_ipv6() {
+        return [
+            &[0x60, 0, 0, 0][..],
+            &length(body.len()),
+            &[protocol, 255],
+            &addresses,
+            body,
+        ]
+        .concat();
+    }
+    let mut head = [
+        &[0x45, 0][..],
+        &length(20 + body.len()),
+        &[0, 0, 0, 0, 255, protocol, 0, 0],
+        &addresses,
+    ]
+    .concat();
+    let sum = checksum(&head);
+    head[10..12].copy_from_slice(&sum);
+    [&head[..], body].concat()
+}
+
+/// An IP packet whose body has a checksum at the offset `at`.
+fn checksummed(protocol: u8, from: IpAddr, to: IpAddr, mut body: Vec<u8>, at: usize) -> Vec<u8> {
+    let pseudo = match protocol {
+        1 => Vec::new(),
+        _ => [
+            &octets(from)[..],
+            &octets(to),
+            &[0, protocol],
+            &length(body.len()),
+        ]
+        .concat(),
+    };
+    let sum = checksum(&[&pseudo[..], &body].concat());
+    // In UDP, 0 means that there is none.
+    body[at..at + 2].copy_from_slice(&if sum == [0; 2] { [0xff; 2] } else { sum });
+    ip(protocol, from, to, &body)
+}
+
+fn ports(from: Socket, to: Socket) -> Vec<u8> {
+    [from.1, to.1].map(u16::to_be_bytes).concat()
+}
+
+pub(in crate::net) fn udp(from: Socket, to: Socket, data: impl AsRef<[u8]>) -> Vec<u8> {
+    let data = data.as_ref();
+    let datagram = [&ports(from, to)[..], &length(8 + data.len()), &[0, 0], data].concat();
+    checksummed(17, from.0, to.0, datagram, 6)
+}
+
+/// The first packet of a TCP connection.
+pub(in crate::net) fn syn(from: Socket, to: Socket, data: &[u8]) -> Vec<u8> {
+    let segment = [
+        &ports(from, to)[..],
+        &[0, 0, 0, 7, 0, 0, 0, 0, 0x50, 2, 0xff, 0, 0, 0, 0, 0],
+        data,
+    ]
+    .concat();
+    checksummed(6, from.0, to.0, segment, 16)
+}
+
+/// An ICMP or ICMPv6 message; `body` follows the checksum.
+pub(in crate::net) fn icmp(kind: u8, from: IpAddr, to: IpAddr, body: &[u8]) -> Vec<u8> {
+    let protocol = if from.is_ipv6() { 58 } else { 1 };
+    checksummed(protocol, from, to, [&[kind, 0, 0, 0][..], body].concat(), 2)
+}
+
+/// A neighbor solicitation (135) or advertisement (136) with a link-layer address.
+pub(in crate::net) fn ndp(kind: u8, (mac, from): ([u8; 6], IpAddr), to: IpAddr, target: IpAddr) -> Vec<u8> {
+    let (flags, option) = match kind {
+        135 => (0, 1),
+        _ if to.is_multicast() => (0x20, 2),
+        _ => (0x60, 2),
+    };
+    icmp(
+        kind,
+        from,
+        to,
+        &[&[flags, 0, 0, 0][..], &octets(target), &[option, 1], &mac].concat(),
+    )
+}
+
+/// Inserts an extension header of 8 bytes into an IPv6 packet. `rest` follows its next-header and length fields.
+pub(in crate::net) fn with_header(packet: &[u8], kind: u8, rest: [u8; 6]) -> Vec<u8> {
+    let mut longer = [&packet[..40], &[packet[6], 0], &rest, &packet[40..]].concat();
+    longer[4..6].copy_from_slice(&length(packet.len() - 32));
+    longer[6] = kind;
+    longer
+}
+
+/// Splits an IPv6 packet after `first` bytes of its payload, a multiple of 8.
+pub(in crate::net) fn fragments(packet: &[u8], first: usize, id: u8) -> [Vec<u8>; 2] {
+    let [high, low] = length(first);
+    let rest = [&packet[..40], &packet[40 + first..]].concat();
+    [
+        with_header(&packet[..40 + first], 44, [0, 1, 0, 0, 0, id]),
+        with_header(&rest, 44, [high, low, 0, 0, 0, id]),
+    ]
+}
+
+fn ipv6_at(frame: &[u8], at: usize) -> IpAddr {
+    IpAddr::from(*frame[at..].first_chunk::<16>().unwrap())
+}
+
+fn ipv4_at(frame: &[u8], at: usize) -> Ipv4Addr {
+    Ipv4Addr::from(*frame[at..].first_chunk::<4>().unwrap())
+}
+
+/// The source of the UDP datagram in a frame.
+pub(in crate::net) fn source(frame: &[u8]) -> SocketAddr {
+    let (address, at) = if frame[12..14] == IPV6 {
+        (ipv6_at(frame, 22), 54)
+    } else {
+        (ipv4_at(frame, 26).into(), 34)
+    };
+    SocketAddr::new(address, u16::from_be_bytes([frame[at], frame[at + 1]]))
+}
+
+/// The answer of a host with these addresses to an ARP request or neighbor solicitation for one of them.
+pub(in crate::net) fn neighbor_reply(
+    heard: &[u8],
+    mac: [u8; 6],
+    ipv4: Ipv4Addr,
+    ipv6: Option<Ipv6Addr>,
+) -> Option<Vec<u8>> {
+    let asker = *heard[6..].first_chunk::<6>()?;
+    let reply = if heard[12..14] == ARP && heard[21] == ASK && ipv4_at(heard, 38) == ipv4 {
+        arp(ANSWER, (mac, ipv4), asker, ipv4_at(heard, 28))
+    } else if heard[12..14] == IPV6 && heard[20] == 58 && heard[54] == 135 && ipv6_at(heard, 62) == ipv6? {
+        let own = ipv6_at(heard, 62);
+        ndp(136, (mac, own), ipv6_at(heard, 22), own)
+    } else {
+        return None;
+    };
+    Some(frame(asker, mac, &reply))
+}

@@ -1,0 +1,292 @@
+//! Compares the packet tracer with the kernel: random security groups, and real packets between all pairs of hosts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::{Duration, Instant};
+
+use hearth_types::Name;
+use plasmavmc_client::agent::FirewallRule;
+use plasmavmc_core::trace::{Endpoint, Packet, Port, Segment, Topology, Trace, Verdict, trace};
+use plasmavmc_core::{Direction, Peer, SecurityRule, Subnet6, Traffic};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+
+use super::packets::{icmp, ip, syn, udp};
+use super::{LIMIT, Node, SHARED6, Variant, Wire, group, open, shell};
+use crate::net::guest::Guest;
+
+const SHARED: &str = "10.77.0.0/16";
+const GROUPS: [&str; 3] = ["a", "b", "c"];
+const RULES_PER_GROUP: usize = 8;
+const TRAFFIC: &str = "any tcp udp tcp:443 tcp:400-442 udp:53 udp:1-10 icmp icmpv6 gre esp sctp sctp:443";
+const PEERS: &str = "anyone outside a b c 0.0.0.0/0 ::/0 10.77.0.11 fd77::a4d:c 10.0.0.0/24 fd10::/64 198.51.100.0/30 2001:db8::/32";
+const PROBES: &str = "tcp:443 tcp:442 udp:53 udp:9 udp:14789 sctp:443 sctp:444 ping portless";
+
+#[test]
+fn traces_agree_with_real_packets() {
+    Variant { ipv6: true, nic: 0 }.run("tests::trace::inside");
+}
+
+fn name(text: &str) -> Name {
+    text.parse().unwrap()
+}
+
+fn random_rules(rng: &mut StdRng) -> Vec<SecurityRule> {
+    let mut pick = |words: &'static str| *Vec::from_iter(words.split(' ')).choose(rng).unwrap();
+    let rule = |_| SecurityRule {
+        direction: pick("ingress egress").parse().unwrap(),
+        traffic: pick(TRAFFIC).parse().unwrap(),
+        peer: pick(PEERS).parse().unwrap(),
+    };
+    (0..RULES_PER_GROUP).map(rule).collect()
+}
+
+/// A rule as the control plane sends it.
+fn wire_rule(rule: &SecurityRule) -> FirewallRule {
+    let (first, last) = rule
+        .traffic
+        .ports()
+        .filter(|ports| *ports != (1, u16::MAX))
+        .unwrap_or_default();
+    let (network, group) = match &rule.peer {
+        Peer::Anyone => Default::default(),
+        Peer::Outside => (SHARED.to_owned(), String::new()),
+        Peer::Group(name) => (String::new(), name.to_string()),
+        network => (network.to_string(), String::new()),
+    };
+    FirewallRule {
+        protocol: rule
+            .traffic
+            .protocol()
+            .map(|number| number.to_string())
+            .unwrap_or_default(),
+        first_port: first.into(),
+        last_port: last.into(),
+        network,
+        outside: rule.peer == Peer::Outside,
+        group,
+    }
+}
+
+fn port(guest: &Guest, groups: &[&str]) -> Port {
+    let (network, prefix) = guest.subnet();
+    Port {
+        name: guest.id.to_string(),
+        segment: match guest.network {
+            0 => Segment::Shared,
+            number => Segment::Private(name(&format!("net{number}"))),
+        },
+        subnet: format!("{network}/{prefix}").parse().unwrap(),
+        secondary_ranges: Vec::new(),
+        address: guest.address,
+        ipv6: guest.ipv6,
+        allowed: Vec::new(),
+        groups: groups.iter().map(|group| name(group)).collect(),
+        running: true,
+    }
+}
+
+/// The project's guests with their groups. The last has no IPv6.
+fn project(variant: Variant) -> Vec<(Guest, Vec<&'static str>)> {
+    let mut blue = variant.member("blue", 2, 5);
+    (blue.address, blue.gateway) = (Ipv4Addr::new(10, 1, 0, 5), Ipv4Addr::new(10, 1, 0, 1));
+    blue.ipv6 = Some("fd11::/64".parse::<Subnet6>().unwrap().address_for(blue.address));
+    vec![
+        (variant.neighbor("ann", 11), vec!["a"]),
+        (variant.neighbor("bob", 12), vec!["b", "c"]),
+        (variant.member("red-5", 1, 5), vec!["a", "b"]),
+        (variant.member("red-6", 1, 6), vec!["c"]),
+        (blue, vec!["a", "c"]),
+        (Variant::default().neighbor("old", 14), vec!["a", "b", "c"]),
+    ]
+}
+
+/// A packet that was traced.
+struct Probe {
+    from: usize,
+    to: usize,
+    frame: Vec<u8>,
+    trace: Trace,
+    traffic: Traffic,
+}
+
+/// The first packet of a connection that no other probe belongs to. It ends in `mark`.
+fn packet(traffic: Traffic, from: IpAddr, to: IpAddr, serial: u16, mark: &[u8]) -> Vec<u8> {
+    let source = 20_000 + serial;
+    match traffic {
+        Traffic::Tcp(port, _) => syn((from, source), (to, port), mark),
+        Traffic::Udp(port, _) => udp((from, source), (to, port), mark),
+        Traffic::Sctp(port, _) => ip(
+            132,
+            from,
+            to,
+            &[&source.to_be_bytes()[..], &port.to_be_bytes(), &[0; 8], mark].concat(),
+        ),
+        Traffic::Icmp | Traffic::ICMPV6 => {
+            let echo = if to.is_ipv6() { 128 } else { 8 };
+            icmp(
+                echo,
+                from,
+                to,
+                &[&source.to_be_bytes()[..], &[0, 1], mark].concat(),
+            )
+        }
+        other => ip(other.protocol().unwrap(), from, to, &[&[0; 8][..], mark].concat()),
+    }
+}
+
+/// Every probe between two wires, by its mark. The project's wires come first, then another project's guest and the outside.
+fn probes(topology: &Topology, wires: &[Wire], round: u16) -> BTreeMap<Vec<u8>, Probe> {
+    let mut probes = BTreeMap::new();
+    let outside = wires.len() - 1;
+    let pairs = (0..wires.len()).flat_map(|from| (0..wires.len()).map(move |to| (from, to)));
+    for ((from, to), ipv6) in pairs
+        .filter(|(from, to)| from != to)
+        .flat_map(|pair| [(pair, false), (pair, true)])
+    {
+        // Each guest has a peer of its own outside, because NAT cannot tell flows without ports apart.
+        let address = |own: usize, other: usize| match (u8::try_from(other).unwrap() + 1, &wires[own].guest) {
+            (last, _) if own == outside && ipv6 => {
+                Some(Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, last.into()).into())
+            }
+            (last, _) if own == outside => Some(Ipv4Addr::new(198, 51, 100, last).into()),
+            (_, guest) if ipv6 => guest.ipv6.map(IpAddr::V6),
+            (_, guest) => Some(guest.address.into()),
+        };
+        let (Some(source), Some(destination)) = (address(from, to), address(to, from)) else {
+            continue;
+        };
+        for probe in PROBES.split(' ') {
+            let traffic: Traffic = match probe {
+                "ping" if ipv6 => Traffic::ICMPV6,
+                "ping" => Traffic::Icmp,
+                // Without ports, a packet in the other direction would be a reply.
+                "portless" => Traffic::Protocol(if from < to { 47 } else { 50 }),
+                other => other.parse().unwrap(),
+            };
+            let (sender, receiver) = (Endpoint::Address(source), Endpoint::Address(destination));
+            // It refuses packets that do not involve the project.
+            let Ok(trace) = trace(
+                topology,
+                &Packet {
+                    from: sender,
+                    to: receiver,
+                    traffic,
+                    ipv6,
+                },
+            ) else {
+                assert!(from.min(to) >= topology.ports.len());
+                continue;
+            };
+            let serial = u16::try_from(probes.len()).unwrap();
+            let mark = format!("probe{round:03}{serial:04}").into_bytes();
+            let frame = wires[from].frame(&packet(
+                traffic,
+                source,
+                destination,
+                round % 40 * 1000 + serial,
+                &mark,
+            ));
+            probes.insert(
+                mark,
+                Probe {
+                    from,
+                    to,
+                    frame,
+                    trace,
+                    traffic,
+                },
+            );
+        }
+    }
+    probes
+}
+
+/// Sends the probes until all that should arrive have, and returns the marks of those that reached their receiver.
+async fn send(probes: &BTreeMap<Vec<u8>, Probe>, wires: &[Wire]) -> BTreeSet<Vec<u8>> {
+    let (started, mut arrived) = (Instant::now(), BTreeSet::new());
+    // The second pass finds all neighbors resolved.
+    for pass in 0.. {
+        let missing = probes.iter().filter(|(mark, _)| !arrived.contains(*mark));
+        let is_complete = missing
+            .clone()
+            .all(|(_, probe)| probe.trace.verdict() == Verdict::Dropped);
+        if (pass >= 2 && is_complete) || started.elapsed() > LIMIT / 3 {
+            break;
+        }
+        missing.for_each(|(_, probe)| wires[probe.from].send_frame(&probe.frame));
+        tokio::time::sleep(Duration::from_millis(150)).await;
+        for (index, wire) in wires.iter().enumerate() {
+            let marks = wire
+                .heard
+                .try_iter()
+                .map(|heard| heard[heard.len() - 12..].to_vec());
+            arrived.extend(marks.filter(|mark| probes.get(mark).is_some_and(|probe| probe.to == index)));
+        }
+    }
+    arrived
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by the test above in a network namespace of its own"]
+async fn inside() {
+    let (variant, dir) = (Variant::current(), tempfile::tempdir().unwrap());
+    let seed = std::env::var("SEED").map_or(21, |seed| seed.parse().unwrap());
+    let mut rng = StdRng::seed_from_u64(seed);
+    let outside = Wire::outside();
+    shell("ip route add default via 192.0.2.2; ip -6 route add default via 2001:db8::2");
+    let node = Node::start("node01", dir.path()).await;
+    node.tell(vec![open()]).await;
+    let (guests, mut wires) = (project(variant), Vec::new());
+    for (guest, groups) in &guests {
+        let groups: Vec<String> = groups.iter().map(ToString::to_string).collect();
+        node.routed.attach(guest, &groups).await.unwrap();
+        wires.push(Wire::plug(guest));
+    }
+    wires.extend([node.plug(&variant.neighbor("eve", 13), "open").await, outside]);
+    let mut verdicts = BTreeMap::<Verdict, usize>::new();
+    for round in 0..test_env::size(6, 40) {
+        let topology = Topology {
+            shared: SHARED.parse().unwrap(),
+            shared6: SHARED6.parse().ok(),
+            ports: guests.iter().map(|(guest, groups)| port(guest, groups)).collect(),
+            groups: GROUPS.map(|group| (name(group), random_rules(&mut rng))).into(),
+            resolver_port: 9,
+        };
+        let told = topology.groups.iter().map(|(id, rules)| {
+            let members = guests.iter().filter(|(_, groups)| groups.contains(&id.as_str()));
+            let side = |direction| {
+                rules
+                    .iter()
+                    .filter(|rule| rule.direction == direction)
+                    .map(wire_rule)
+                    .collect::<Vec<_>>()
+            };
+            let mut told = group(
+                id.as_str(),
+                side(Direction::Ingress),
+                &Vec::from_iter(members.map(|(guest, _)| guest)),
+            );
+            told.egress = side(Direction::Egress);
+            told
+        });
+        node.tell(told.collect()).await;
+        let probes = probes(&topology, &wires, round);
+        let arrived = send(&probes, &wires).await;
+        for (mark, Probe { trace, traffic, .. }) in &probes {
+            // The other project's guest allows everything, so what is `unknown` arrives.
+            let expected = trace.verdict() != Verdict::Dropped;
+            assert_eq!(
+                arrived.contains(mark),
+                expected,
+                "SEED={seed}, round {round}: {traffic}: {trace:#?}\n{:?}",
+                topology.groups
+            );
+            *verdicts.entry(trace.verdict()).or_default() += 1;
+        }
+    }
+    println!("{verdicts:?}");
+    assert_eq!(verdicts.len(), 3, "every verdict occurs");
+    node.stop().await;
+}
