@@ -43,6 +43,9 @@ pub struct Record {
     /// The VM whose addresses this name follows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vm: Option<Name>,
+    /// The floating IP whose address this name follows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub floating_ip: Option<Name>,
 }
 
 /// What to do with a record set.
@@ -52,7 +55,7 @@ pub struct Record {
 pub enum RecordAction {
     /// Add the records in `data`; those that exist are kept.
     Add,
-    /// Replace the set with the records in `data`, or make it follow `vm`.
+    /// Replace the set with the records in `data`, or make it follow `vm` or `floating_ip`.
     Set,
     /// Delete the records in `data`, or the whole set if `data` is absent. They must exist.
     Delete,
@@ -83,6 +86,10 @@ pub struct RecordChange {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub vm: Option<Name>,
+    /// Like `vm`, for a floating IP of the zone's project.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub floating_ip: Option<Name>,
 }
 
 impl RecordChange {
@@ -96,6 +103,7 @@ impl RecordChange {
             ttl_s: None,
             data: None,
             vm: None,
+            floating_ip: None,
         }
     }
 }

@@ -31,11 +31,14 @@ pub(crate) struct Annotation {
     pub(crate) spellings: Vec<String>,
 }
 
-/// Keeps a name's A and AAAA records equal to the addresses of a VM in the zone's project.
+/// Keeps a name's A and AAAA records equal to the addresses of a VM, or else a floating IP, in the zone's project.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Follow {
-    pub(crate) vm: Name,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) vm: Option<Name>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) floating_ip: Option<Name>,
     pub(crate) ttl_s: u32,
 }
 

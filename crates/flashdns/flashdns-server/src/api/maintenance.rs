@@ -9,7 +9,10 @@ use hearth_service::{
     error::ApiError,
     tasks::{TaskError, Tasks, chain},
 };
-use plasmavmc_client::names;
+use plasmavmc_client::{
+    edge::{AddressKind, AddressName, published_address},
+    names,
+};
 use tokio::{sync::watch, time::Instant};
 
 use super::{
@@ -50,14 +53,21 @@ pub(crate) async fn run(app: App, mut changes: watch::Receiver<u32>, tasks: Task
     }
 }
 
-fn vm_key(zone: &PrimaryZone, follow: &Follow) -> String {
-    format!("{}{}/{}", names::PREFIX, zone.head.project_name, follow.vm)
+fn followed_key(zone: &PrimaryZone, follow: &Follow) -> String {
+    let project = &zone.head.project_name;
+    let floating_ip = follow.floating_ip.clone().map(|name| AddressName {
+        project: project.clone(),
+        kind: AddressKind::FloatingIp,
+        name,
+    });
+    let vm = follow.vm.as_ref().map(|vm| names::key(project, vm));
+    vm.or(floating_ip.map(|name| name.key())).unwrap_or_default()
 }
 
-/// Gives a name the addresses of the VM whose published entry is `value`. Those in a private network mean nothing outside the
-/// project, so only a private zone gets them.
+/// Gives a name the addresses of the VM or floating IP whose published entry is `value`. Those in a private network mean
+/// nothing outside the project, so only a private zone gets them.
 pub(super) fn set_addresses(data: &mut NameData, zone: &PrimaryZone, follow: &Follow, value: Option<&[u8]>) {
-    let vm = value.and_then(|value| names::parse(vm_key(zone, follow).as_bytes(), value).ok());
+    let vm = value.and_then(|value| names::parse(followed_key(zone, follow).as_bytes(), value).ok());
     let host = vm
         .filter(|vm| vm.network == 0 || zone.is_private())
         .map(|vm| Host {
@@ -65,6 +75,13 @@ pub(super) fn set_addresses(data: &mut NameData, zone: &PrimaryZone, follow: &Fo
             ttl_s: follow.ttl_s,
             network: vm.network,
         });
+    let external = value.filter(|_| follow.floating_ip.is_some());
+    let external = external.and_then(|value| published_address(value).ok());
+    let host = host.or(external.map(|address| Host {
+        addresses: vec![address],
+        ttl_s: follow.ttl_s,
+        network: 0,
+    }));
     data.remove(Rtype::A);
     data.remove(Rtype::AAAA);
     data.sets.extend(host.iter().flat_map(Host::records));
@@ -100,12 +117,15 @@ impl App {
         zone: &PrimaryZone,
         follow: &Follow,
     ) -> Result<Option<bytes::Bytes>, ApiError> {
-        let found = self.store.get(vm_key(zone, follow)).await;
+        let found = self.store.get(followed_key(zone, follow)).await;
         Ok(found.map_err(store_error)?.map(|kv| kv.value))
     }
 
     async fn follow_vms(&self, zone: &Arc<PrimaryZone>) -> Result<(), ApiError> {
-        let keys: Vec<String> = zone.followers().map(|(_, follow)| vm_key(zone, follow)).collect();
+        let keys: Vec<String> = zone
+            .followers()
+            .map(|(_, follow)| followed_key(zone, follow))
+            .collect();
         if keys.is_empty() {
             return Ok(());
         }

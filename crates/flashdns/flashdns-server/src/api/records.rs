@@ -66,6 +66,7 @@ fn record(name: &DnsName, rtype: Rtype, ttl_s: u32, data: String) -> Record {
         data,
         source: Source::Stored,
         vm: None,
+        floating_ip: None,
     }
 }
 
@@ -77,11 +78,9 @@ fn records(listed: &Listed, only: Option<Rtype>) -> Vec<Record> {
         if only.is_none_or(|only| only == rtype) {
             let mut record = record(name, rtype, ttl_s, text);
             record.source = if *is_vm { Source::Vm } else { Source::Stored };
-            record.vm = data
-                .follows
-                .as_ref()
-                .filter(|_| is_address(rtype))
-                .map(|follow| follow.vm.clone());
+            if let Some(follow) = data.follows.as_ref().filter(|_| is_address(rtype)) {
+                (record.vm, record.floating_ip) = (follow.vm.clone(), follow.floating_ip.clone());
+            }
             records.push(record);
         }
     };
@@ -346,14 +345,19 @@ impl App {
         }
         let rdatas = change.data.iter().flatten().map(|data| parse_rdata(rtype, data));
         let rdatas: Vec<Box<[u8]>> = rdatas.collect::<Result<_, _>>()?;
-        let action = match (change.action, &change.vm, &change.data) {
+        if change.vm.is_some() && change.floating_ip.is_some() {
+            return Err(invalid("a name cannot follow both a VM and a floating IP"));
+        }
+        let followed = change.vm.as_ref().or(change.floating_ip.as_ref());
+        let action = match (change.action, followed, &change.data) {
             (_, _, Some(data)) if data.is_empty() => return Err(invalid("`data` must not be empty")),
             (RecordAction::Add, None, Some(_)) => Action::Add(rdatas),
             (RecordAction::Set, None, Some(_)) => Action::Set(rdatas),
             (RecordAction::Delete, None, _) => Action::Delete(rdatas),
-            (RecordAction::Set, Some(vm), None) if is_address(rtype) => {
+            (RecordAction::Set, Some(_), None) if is_address(rtype) => {
                 let follow = Follow {
-                    vm: vm.clone(),
+                    vm: change.vm.clone(),
+                    floating_ip: change.floating_ip.clone(),
                     ttl_s: change.ttl_s.unwrap_or(plasmavmc_client::names::DEFAULT_TTL_S),
                 };
                 let published = match zone.primary() {
@@ -362,7 +366,11 @@ impl App {
                 };
                 Action::Follow(follow, published)
             }
-            _ => return Err(invalid("give `data`, or use `set` with type A or AAAA and `vm`")),
+            _ => {
+                return Err(invalid(
+                    "give `data`, or use `set` with type A or AAAA and `vm` or `floating_ip`",
+                ));
+            }
         };
         Ok(SetChange {
             name,

@@ -33,6 +33,10 @@ pub(super) struct Record {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub(super) vm: Option<hearth_types::Name>,
+    /// The floating IP whose address this name follows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub(super) floating_ip: Option<hearth_types::Name>,
 }
 
 /// The stored records of one name and type.

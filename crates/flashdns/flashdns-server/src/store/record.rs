@@ -103,6 +103,12 @@ impl Extras {
         })
     }
 
+    pub(crate) fn follows_floating_ip(&self) -> bool {
+        self.follows
+            .as_ref()
+            .is_some_and(|follow| follow.floating_ip.is_some())
+    }
+
     pub(crate) fn add_to(self, data: &mut NameData) -> Result<(), RecordError> {
         data.follows = self.follows;
         for note in self.annotations {

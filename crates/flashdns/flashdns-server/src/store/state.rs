@@ -25,7 +25,10 @@ use flashdns_core::{
     serial,
 };
 use hearth_service::tasks::chain;
-use plasmavmc_client::names;
+use plasmavmc_client::{
+    edge::{AddressName, published_address},
+    names,
+};
 
 use crate::{
     config::Zones,
@@ -169,6 +172,8 @@ enum EntryError {
     Record(#[from] RecordError),
     #[error(transparent)]
     Name(#[from] names::NameError),
+    #[error("the value is not a published external address")]
+    Address(#[source] serde_json::Error),
     #[error("the name does not fit below the domain")]
     Long(#[from] flashdns_core::name::NameError),
     #[error("the name does not belong to the zone in its key")]
@@ -823,6 +828,14 @@ impl State {
                 Ok(Content::Records(name, record::parse_value(value)?.sets))
             }
             Source::Names => {
+                if let Some(name) = AddressName::from_key(key) {
+                    let host = Host {
+                        addresses: vec![published_address(value).map_err(EntryError::Address)?],
+                        ttl_s: names::DEFAULT_TTL_S,
+                        network: 0,
+                    };
+                    return Ok(Content::Host(self.address_name(&name)?, host));
+                }
                 let published = names::parse(key, value)?;
                 let name = self.host_name(&published.project, &published.name)?;
                 let host = Host {
@@ -873,6 +886,9 @@ impl State {
                 }
             }
             Some(Source::Names) => {
+                if let Some(Ok(name)) = AddressName::from_key(key).map(|name| self.address_name(&name)) {
+                    self.catalog.set_host(&name, None);
+                }
                 let parsed = names::parse_key(key).ok();
                 if let Some(Ok(name)) = parsed.map(|(project, name)| self.host_name(&project, &name)) {
                     self.catalog.set_host(&name, None);
@@ -888,6 +904,12 @@ impl State {
             return Err(EntryError::Zone);
         }
         Ok(name)
+    }
+
+    /// The DNS name of a floating IP or load balancer.
+    fn address_name(&self, name: &AddressName) -> Result<DnsName, EntryError> {
+        let parent = self.zones.project_zone(&name.project)?.child(name.kind.label())?;
+        Ok(parent.child(name.name.as_str())?)
     }
 
     fn host_name(

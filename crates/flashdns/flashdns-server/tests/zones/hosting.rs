@@ -150,6 +150,42 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_goes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_name_follows_a_floating_ip() {
+    let Some(world) = World::new().await else { return };
+    world.create("p-admin", json!({"name": ZONE})).await;
+    let follow = json!({"changes": [{"action": "set", "name": ZONE, "type": "A", "floating_ip": "web"}]});
+    world
+        .call("p-operator", "POST /v1/zones/example.org/changes", follow, 200)
+        .await;
+    // A VM of the same name is not it.
+    world.vm("web", Some("10.77.0.5")).await;
+    let (store, key) = (
+        &world.bed.store,
+        format!("{}p/web.ip", plasmavmc_client::names::PREFIX),
+    );
+    let value = plasmavmc_client::edge::published_value("192.0.2.7".parse().unwrap());
+    store.put(&key, value).await.unwrap();
+    dig_until(world.server.dns, &[ZONE, "+norecurse"], |answer| {
+        answer.answer.len() == 1
+    })
+    .await;
+    assert_eq!(world.ask("example.org A"), "192.0.2.7");
+    assert_eq!(world.ask("web.ip.p.hearth.internal A"), "192.0.2.7");
+    let heads = store.list("/flashdns/v1/primaries/").await.unwrap().kvs;
+    assert!(heads[0].value.starts_with(br#"{"version":2,"#));
+    store.delete(&key).await.unwrap();
+    dig_until(world.server.dns, &[ZONE, "+norecurse"], |answer| {
+        answer.answer.is_empty()
+    })
+    .await;
+    dig_until(world.server.dns, &["web.ip.p.hearth.internal"], |answer| {
+        answer.answer.is_empty()
+    })
+    .await;
+    world.server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_name_follows_its_vm_until_its_addresses_are_edited() {
     let Some(world) = World::new().await else { return };
     world.create("p-admin", json!({"name": ZONE})).await;

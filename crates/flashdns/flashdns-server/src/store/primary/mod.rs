@@ -40,7 +40,9 @@ pub(crate) const REGISTRY: &str = "/flashdns/registry/v1";
 const SERIALS: &str = "/flashdns/serials/v1/";
 /// Version of the head and of runs that is written. A reader refuses a newer one.
 const VERSION: u32 = 1;
-const FORMAT: Format = Format::new("the primary zone", VERSION);
+/// Version of a zone in which a name has followed a floating IP.
+const FLOATING_IP_VERSION: u32 = 2;
+const FORMAT: Format = Format::new("the primary zone", FLOATING_IP_VERSION);
 /// How far the serial jumps after Chainfire is restored from a backup, to pass the changes that were lost.
 const RESTORE_JUMP: u64 = 1_000_000;
 
@@ -205,7 +207,7 @@ mod tests {
 
     #[test]
     fn a_newer_format_is_refused() {
-        let error = Head::parse(br#"{"version":2}"#).unwrap_err();
-        assert!(error.to_string().contains("has format version 2"), "{error}");
+        let error = Head::parse(br#"{"version":3}"#).unwrap_err();
+        assert!(error.to_string().contains("has format version 3"), "{error}");
     }
 }

@@ -44,6 +44,9 @@ impl Commit {
     /// Returns the revision of the change. `None`: a condition failed, and nothing changed.
     pub(crate) async fn run(mut self, client: &Client) -> Result<Option<i64>, PrimaryError> {
         let mut staged = None;
+        if self.rows.values().any(run::follows_floating_ip) {
+            self.head.version = super::FLOATING_IP_VERSION;
+        }
         if !self.rows.is_empty() {
             if !self.absorb(client).await? {
                 return Ok(None);
