@@ -26,7 +26,17 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ),
     (
         "Networking",
-        &["network", "bridge", "overlay", "security-group", "dns"],
+        &[
+            "network",
+            "bridge",
+            "overlay",
+            "security-group",
+            "ip-pool",
+            "floating-ip",
+            "port-forward",
+            "load-balancer",
+            "dns",
+        ],
     ),
     ("Data", &["db", "chainfire"]),
     ("Identity", &["project", "iam", "audit"]),

@@ -8,6 +8,7 @@ pub(crate) mod cluster_backup;
 pub(crate) mod config;
 pub(crate) mod db;
 pub(crate) mod dns;
+pub(crate) mod edge;
 mod guest;
 mod help;
 #[cfg(test)]
@@ -179,6 +180,18 @@ pub(crate) enum Command {
     /// Show or encrypt the tunnels between nodes
     #[command(subcommand)]
     Overlay(bridge::Overlay),
+    /// Manage pools of external addresses
+    #[command(subcommand)]
+    IpPool(edge::IpPool),
+    /// Manage floating IPs, external addresses that follow a VM
+    #[command(subcommand)]
+    FloatingIp(edge::FloatingIp),
+    /// Forward ports of a floating IP to VMs
+    #[command(subcommand)]
+    PortForward(edge::PortForward),
+    /// Manage TCP and UDP load balancers
+    #[command(subcommand, visible_alias = "lb")]
+    LoadBalancer(edge::LoadBalancer),
     /// Manage security groups (ingress and egress rules)
     #[command(subcommand)]
     SecurityGroup(SecurityGroup),

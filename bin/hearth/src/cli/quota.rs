@@ -33,6 +33,12 @@ pub(crate) struct QuotaSet {
     /// Size of all volumes such as 1TiB, or none
     #[arg(long, value_parser = size_limit)]
     pub(crate) volume_size: Option<Limit>,
+    /// Number of floating IPs, or none
+    #[arg(long, value_parser = count_limit)]
+    pub(crate) floating_ips: Option<Limit>,
+    /// Number of load balancers, or none
+    #[arg(long, value_parser = count_limit)]
+    pub(crate) load_balancers: Option<Limit>,
 }
 
 /// A limit of a quota, or that there is none.

@@ -12,6 +12,7 @@ mod databases;
 mod db;
 mod db_recover;
 mod dns;
+mod edge;
 mod events;
 mod fetch;
 mod group;
@@ -139,6 +140,10 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Network(command) => network::run(&env, command).await,
         Command::Bridge(command) => bridge::run(&env, command).await,
         Command::Overlay(command) => overlay::run(&env, command).await,
+        Command::IpPool(command) => edge::ip_pool::run(&env, command).await,
+        Command::FloatingIp(command) => edge::floating_ip::run(&env, command).await,
+        Command::PortForward(command) => edge::floating_ip::run_forward(&env, command).await,
+        Command::LoadBalancer(command) => edge::load_balancer::run(&env, command).await,
         Command::SecurityGroup(command) => security::run(&env, command).await,
         Command::Quota(command) => quota::run(&env, command).await,
         Command::Chainfire(command) => chainfire::run(&env, command).await,

@@ -32,12 +32,15 @@ pub(crate) enum DnsRecord {
         #[command(flatten)]
         set: RecordSetName,
         /// One argument for each record, such as 192.0.2.1 or '10 mail.example.com.'
-        #[arg(required_unless_present = "vm", conflicts_with = "vm")]
+        #[arg(required_unless_present_any = ["vm", "floating_ip"], conflicts_with_all = ["vm", "floating_ip"])]
         data: Vec<String>,
         /// Keep the name's A and AAAA records equal to the addresses of this VM in the zone's project
         #[arg(long, value_name = "NAME")]
         vm: Option<Name>,
-        /// TTL of the record set, in seconds [default: unchanged, or 300; 30 with --vm]
+        /// Keep the name's address equal to that of this floating IP in the zone's project
+        #[arg(long, value_name = "NAME", conflicts_with = "vm")]
+        floating_ip: Option<Name>,
+        /// TTL of the record set, in seconds [default: unchanged, or 300; 30 with --vm or --floating-ip]
         #[arg(long, value_name = "SECONDS")]
         ttl: Option<u32>,
     },

@@ -18,10 +18,11 @@ impl Row for Record {
     const HEADER: &'static [&'static str] = &["name", "ttl", "type", "data", "source"];
 
     fn cells(&self) -> Vec<String> {
-        let source = match (&self.vm, self.source) {
-            (Some(vm), _) => format!("follows {vm}"),
-            (None, Source::Vm) => "vm".to_owned(),
-            (None, _) => "stored".to_owned(),
+        let source = match (&self.vm, &self.floating_ip, self.source) {
+            (Some(vm), ..) => format!("follows {vm}"),
+            (_, Some(ip), _) => format!("follows floating IP {ip}"),
+            (.., Source::Vm) => "vm".to_owned(),
+            _ => "stored".to_owned(),
         };
         vec![
             self.name.clone(),
@@ -94,13 +95,17 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsRecord) -> Re
             )
         }
         DnsRecord::Add { set, data, ttl } => {
-            change(env, client, RecordAction::Add, set, data, ttl, None).await
+            change(env, client, RecordAction::Add, set, data, ttl, (None, None)).await
         }
-        DnsRecord::Set { set, data, vm, ttl } => {
-            change(env, client, RecordAction::Set, set, data, ttl, vm).await
-        }
+        DnsRecord::Set {
+            set,
+            data,
+            vm,
+            floating_ip,
+            ttl,
+        } => change(env, client, RecordAction::Set, set, data, ttl, (vm, floating_ip)).await,
         DnsRecord::Delete { set, data } => {
-            change(env, client, RecordAction::Delete, set, data, None, None).await
+            change(env, client, RecordAction::Delete, set, data, None, (None, None)).await
         }
     }
 }
@@ -112,7 +117,7 @@ async fn change(
     RecordSetName { zone, name, rtype }: RecordSetName,
     data: Vec<String>,
     ttl_s: Option<u32>,
-    vm: Option<Name>,
+    (vm, floating_ip): (Option<Name>, Option<Name>),
 ) -> Result<()> {
     let name = qualify(&name, &zone);
     let mut change = RecordChange::new(action, &name, &rtype);
@@ -121,6 +126,8 @@ async fn change(
         .map(|data| presentation(&rtype, data, &zone))
         .collect();
     (change.data, change.ttl_s, change.vm) = (Some(data).filter(|data| !data.is_empty()), ttl_s, vm.clone());
+    change.floating_ip.clone_from(&floating_ip);
+    let follows = vm.is_some() || floating_ip.is_some();
     if client.change_records(&zone, vec![change]).await?.id.is_none() {
         note("nothing changed");
     } else if action == RecordAction::Delete {
@@ -133,10 +140,16 @@ async fn change(
         return Ok(());
     }
     let mut records = client
-        .list_records(&zone, Some(&name), vm.is_none().then_some(&rtype))
+        .list_records(&zone, Some(&name), (!follows).then_some(&rtype))
         .await?;
-    records.retain(|record| vm.is_none() || record.vm.is_some());
-    if let Some(vm) = vm.filter(|_| records.iter().all(|record| record.data.is_empty())) {
+    records.retain(|record| !follows || record.vm.is_some() || record.floating_ip.is_some());
+    let is_empty = records.iter().all(|record| record.data.is_empty());
+    if let Some(ip) = floating_ip.filter(|_| is_empty) {
+        note(format!(
+            "`{name}` has no address until the floating IP `{ip}` exists"
+        ));
+    }
+    if let Some(vm) = vm.filter(|_| is_empty) {
         note(format!(
             "`{name}` has no address until the VM `{vm}` runs; in a public zone, it must be on the routed network"
         ));

@@ -1,0 +1,300 @@
+//! Arguments of `hearth ip-pool`, `floating-ip`, `port-forward` and `load-balancer`.
+
+use std::net::IpAddr;
+
+use clap::{Args, Subcommand};
+use hearth_types::Name;
+use plasmavmc_client::edge::{
+    HealthCheckProtocol, LoadBalancerHealthCheck, LoadBalancerListener, TransportProtocol,
+};
+
+use super::values::pair;
+
+#[derive(Subcommand)]
+pub(crate) enum IpPool {
+    /// List the pools that the project may allocate from
+    List {
+        /// List all pools of the cluster
+        #[arg(long)]
+        all: bool,
+    },
+    /// Show a pool and its allocated addresses
+    Show { name: Name },
+    /// Create a pool of external addresses
+    Create {
+        name: String,
+        /// Addresses: FIRST-LAST, a CIDR block or one address (repeatable)
+        #[arg(long, value_name = "RANGE", required = true)]
+        range: Vec<String>,
+        /// A project that may allocate from it (repeatable; default: the current project)
+        #[arg(long, value_name = "PROJECT")]
+        allow_project: Vec<String>,
+        /// Let every project allocate from it
+        #[arg(long, conflicts_with = "allow_project")]
+        all_projects: bool,
+        /// Use it when no pool is named
+        #[arg(long)]
+        default: bool,
+        /// The nodes' interface to announce its addresses on (default: the one that routes them)
+        #[arg(long, value_name = "NAME")]
+        interface: Option<String>,
+    },
+    /// Change a pool
+    Update {
+        name: Name,
+        #[command(flatten)]
+        changes: IpPoolChanges,
+    },
+    /// Delete the floating IP or load balancer that holds an address, in any project
+    Release { name: Name, address: IpAddr },
+    /// Delete a pool that has no allocated addresses
+    Delete { name: Name },
+}
+
+#[derive(Args)]
+#[group(required = true, multiple = true)]
+pub(crate) struct IpPoolChanges {
+    /// Replace its ranges (repeatable)
+    #[arg(long, value_name = "RANGE")]
+    pub(crate) range: Vec<String>,
+    /// Offer it to a project (repeatable)
+    #[arg(long, value_name = "PROJECT")]
+    pub(crate) allow_project: Vec<String>,
+    /// Stop offering it to a project, which keeps its addresses (repeatable)
+    #[arg(long, value_name = "PROJECT")]
+    pub(crate) remove_project: Vec<String>,
+    /// Whether every project may allocate from it
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) all_projects: Option<bool>,
+    /// Whether it is used when no pool is named
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) default: Option<bool>,
+    /// The nodes' interface to announce its addresses on; '' for the one that routes them
+    #[arg(long, value_name = "NAME")]
+    pub(crate) interface: Option<String>,
+}
+
+/// Where a new address comes from.
+#[derive(Args)]
+pub(crate) struct AddressSource {
+    /// The IP pool to allocate from (default: the default pool, or the project's only one)
+    #[arg(long, value_name = "NAME")]
+    pub(crate) pool: Option<String>,
+    /// The address to allocate (default: the lowest free one)
+    #[arg(long)]
+    pub(crate) address: Option<String>,
+}
+
+#[derive(Subcommand)]
+pub(crate) enum FloatingIp {
+    /// List the project's floating IPs
+    List,
+    /// Show a floating IP and its port forwards
+    Show { name: Name },
+    /// Allocate a floating IP
+    #[command(visible_alias = "allocate")]
+    Create {
+        name: String,
+        #[command(flatten)]
+        source: AddressSource,
+        /// Attach it to this VM
+        #[arg(long, value_name = "NAME")]
+        vm: Option<String>,
+        /// Index of the VM's NIC (default: 0)
+        #[arg(long, value_name = "INDEX", requires = "vm")]
+        nic: Option<u8>,
+        /// Free text
+        #[arg(long, value_name = "TEXT")]
+        description: Option<String>,
+    },
+    /// Change the description of a floating IP
+    Update {
+        name: Name,
+        /// Free text
+        #[arg(long, value_name = "TEXT")]
+        description: String,
+    },
+    /// Attach a floating IP to a VM, or move it there
+    Attach {
+        name: Name,
+        vm: String,
+        /// Index of the VM's NIC
+        #[arg(long, value_name = "INDEX", default_value_t = 0)]
+        nic: u8,
+    },
+    /// Detach a floating IP; the project keeps the address
+    Detach { name: Name },
+    /// Release a floating IP that is not in use
+    #[command(visible_alias = "release")]
+    Delete { name: Name },
+}
+
+#[derive(Subcommand)]
+pub(crate) enum PortForward {
+    /// List the project's port forwards
+    List {
+        /// Only those of this floating IP
+        floating_ip: Option<Name>,
+    },
+    /// Forward a port of a floating IP to a VM
+    Create {
+        floating_ip: Name,
+        /// tcp:2222, or a range such as udp:5000-5100
+        #[arg(value_parser = ports)]
+        ports: Ports,
+        /// The VM, with its port if that differs: web or web:22
+        #[arg(value_name = "VM[:PORT]", value_parser = target)]
+        target: (String, Option<u16>),
+        /// Index of the VM's NIC
+        #[arg(long, value_name = "INDEX", default_value_t = 0)]
+        nic: u8,
+    },
+    /// Delete a port forward
+    Delete {
+        floating_ip: Name,
+        /// Its protocol and first port, such as tcp:2222
+        #[arg(value_parser = ports)]
+        ports: Ports,
+    },
+}
+
+#[derive(Subcommand)]
+pub(crate) enum LoadBalancer {
+    /// List the project's load balancers
+    List,
+    /// Show a load balancer and the health of its backends
+    Show { name: Name },
+    /// Create a TCP and UDP load balancer over the VMs with a label
+    #[command(mut_arg("selector", |arg| arg.required(true)), mut_arg("listen", |arg| arg.required(true)))]
+    Create {
+        name: String,
+        #[command(flatten)]
+        source: AddressSource,
+        #[command(flatten)]
+        settings: BalancerSettings,
+    },
+    /// Change a load balancer; a repeatable option replaces all its earlier values
+    Update {
+        name: Name,
+        #[command(flatten)]
+        settings: BalancerSettings,
+    },
+    /// Delete a load balancer and release its address
+    Delete { name: Name },
+}
+
+#[derive(Args)]
+pub(crate) struct BalancerSettings {
+    /// A label that every backend has (repeatable)
+    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+    pub(crate) selector: Vec<(String, String)>,
+    /// A port to listen on, with the backends' port if that differs: tcp:80, tcp:80:8080, udp:53 (repeatable)
+    #[arg(long, value_name = "LISTENER", value_parser = listener)]
+    pub(crate) listen: Vec<LoadBalancerListener>,
+    /// The health check: tcp, tcp:PORT, http, http:PORT/PATH or none (default: tcp, on the first TCP listener's backend port)
+    #[arg(long, value_parser = check)]
+    pub(crate) check: Option<LoadBalancerHealthCheck>,
+    /// Seconds between checks (default: 1)
+    #[arg(long, value_name = "SECONDS")]
+    pub(crate) check_interval: Option<u32>,
+    /// Seconds until a check fails (default: 1)
+    #[arg(long, value_name = "SECONDS")]
+    pub(crate) check_timeout: Option<u32>,
+    /// Consecutive successes that make a backend healthy again (default: 2)
+    #[arg(long, value_name = "COUNT")]
+    pub(crate) healthy_threshold: Option<u32>,
+    /// Consecutive failures that make a backend unhealthy (default: 3)
+    #[arg(long, value_name = "COUNT")]
+    pub(crate) unhealthy_threshold: Option<u32>,
+    /// An IPv4 network that may connect (repeatable; default: 0.0.0.0/0)
+    #[arg(long, value_name = "CIDR")]
+    pub(crate) allow_from: Vec<String>,
+}
+
+/// A protocol with a port or a range of ports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Ports {
+    pub(crate) protocol: TransportProtocol,
+    pub(crate) first: u16,
+    pub(crate) last: Option<u16>,
+}
+
+fn port(text: &str) -> Result<u16, String> {
+    let port = text.parse().ok().filter(|port| *port > 0);
+    port.ok_or_else(|| format!("`{text}` is not a port from 1 to 65535"))
+}
+
+/// `HEAD`, or `HEAD` and a port behind `separator`.
+fn with_port(text: &str, separator: char) -> Result<(&str, Option<u16>), String> {
+    match text.split_once(separator) {
+        Some((head, tail)) => Ok((head, Some(port(tail)?))),
+        None => Ok((text, None)),
+    }
+}
+
+fn protocol(text: &str) -> Result<(TransportProtocol, &str), String> {
+    match text.split_once(':') {
+        Some((name, rest)) if name.eq_ignore_ascii_case("tcp") => Ok((TransportProtocol::Tcp, rest)),
+        Some((name, rest)) if name.eq_ignore_ascii_case("udp") => Ok((TransportProtocol::Udp, rest)),
+        _ => Err("start with tcp: or udp:, as in tcp:80".to_owned()),
+    }
+}
+
+fn ports(text: &str) -> Result<Ports, String> {
+    let (protocol, rest) = protocol(text)?;
+    let (first, last) = with_port(rest, '-')?;
+    Ok(Ports {
+        protocol,
+        first: port(first)?,
+        last,
+    })
+}
+
+fn target(text: &str) -> Result<(String, Option<u16>), String> {
+    with_port(text, ':').map(|(vm, port)| (vm.to_owned(), port))
+}
+
+fn listener(text: &str) -> Result<LoadBalancerListener, String> {
+    let (protocol, rest) = protocol(text)?;
+    let (own, target_port) = with_port(rest, ':')?;
+    let mut listener = LoadBalancerListener::default();
+    (listener.protocol, listener.port, listener.target_port) = (protocol, port(own)?, target_port);
+    Ok(listener)
+}
+
+fn check(text: &str) -> Result<LoadBalancerHealthCheck, String> {
+    let (head, path) = text.split_at(text.find('/').unwrap_or(text.len()));
+    let (kind, port) = with_port(head, ':')?;
+    let mut check = LoadBalancerHealthCheck::default();
+    check.protocol = match kind.to_ascii_lowercase().as_str() {
+        "tcp" => HealthCheckProtocol::Tcp,
+        "http" => HealthCheckProtocol::Http,
+        "none" => HealthCheckProtocol::None,
+        _ => return Err("use tcp, tcp:PORT, http, http:PORT/PATH or none".to_owned()),
+    };
+    (check.port, check.path) = (port, (!path.is_empty()).then(|| path.to_owned()));
+    Ok(check)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ports_listeners_and_checks_are_parsed() {
+        let range = ports("UDP:5000-5100").unwrap();
+        assert_eq!(
+            (range.protocol, range.first, range.last),
+            (TransportProtocol::Udp, 5000, Some(5100))
+        );
+        assert_eq!(target("web:22"), Ok(("web".to_owned(), Some(22))));
+        let moved = listener("tcp:80:8080").unwrap();
+        assert_eq!((moved.port, moved.target_port), (80, Some(8080)));
+        let http = check("http:8080/a:b").unwrap();
+        assert_eq!((http.port, http.path.as_deref()), (Some(8080), Some("/a:b")));
+        for text in ["80", "sctp:80", "tcp:0", "tcp:65536", "tcp:80-", "tcp:"] {
+            assert!(ports(text).is_err() && listener(text).is_err(), "{text}");
+        }
+        assert!(check("https:443").is_err());
+    }
+}

@@ -1,0 +1,147 @@
+//! `hearth load-balancer`.
+
+use anyhow::Result;
+use plasmavmc_client::edge::{
+    BackendHealth, HealthCheckProtocol, LoadBalancer, LoadBalancerBackend, LoadBalancerCreate,
+    LoadBalancerHealthCheck, LoadBalancerUpdate,
+};
+
+use crate::cli::edge::{BalancerSettings, LoadBalancer as Command};
+use crate::commands::Env;
+use crate::output::{Row, note};
+
+fn listeners(balancer: &LoadBalancer) -> String {
+    let listeners = balancer.listeners.iter().map(|listener| {
+        let (protocol, port) = (listener.protocol, listener.port);
+        match listener.target_port.filter(|target| *target != port) {
+            Some(target) => format!("{protocol}:{port}:{target}"),
+            None => format!("{protocol}:{port}"),
+        }
+    });
+    listeners.collect::<Vec<_>>().join(", ")
+}
+
+impl Row for LoadBalancer {
+    const HEADER: &'static [&'static str] = &["name", "address", "listeners", "healthy", "node"];
+
+    fn cells(&self) -> Vec<String> {
+        let healthy = self
+            .backends
+            .iter()
+            .filter(|backend| backend.health == BackendHealth::Healthy);
+        vec![
+            self.name.clone(),
+            self.address.clone(),
+            listeners(self),
+            format!("{} of {}", healthy.count(), self.backends.len()),
+            self.node.clone().unwrap_or_default(),
+        ]
+    }
+}
+
+/// `current` with the changes that the options ask for.
+fn health_check(settings: &BalancerSettings, current: &LoadBalancerHealthCheck) -> LoadBalancerHealthCheck {
+    let mut check = settings.check.as_ref().unwrap_or(current).clone();
+    let is_on = check.protocol != HealthCheckProtocol::None;
+    let choose = |given: Option<u32>, current: Option<u32>| given.or(current.filter(|_| is_on));
+    check.interval_s = choose(settings.check_interval, current.interval_s);
+    check.timeout_s = choose(settings.check_timeout, current.timeout_s);
+    check.healthy_threshold = choose(settings.healthy_threshold, current.healthy_threshold);
+    check.unhealthy_threshold = choose(settings.unhealthy_threshold, current.unhealthy_threshold);
+    check
+}
+
+fn given<T>(values: Vec<T>) -> Option<Vec<T>> {
+    (!values.is_empty()).then_some(values)
+}
+
+pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
+    let client = env.plasmavmc().await?;
+    let project = env.context.project(env.global.project.as_ref())?;
+    match command {
+        Command::List => env.out.list(&client.list_load_balancers(&project).await?.items),
+        Command::Show { name } => show(env, &client.get_load_balancer(&project, &name).await?),
+        Command::Create {
+            name,
+            source,
+            settings,
+        } => {
+            let mut balancer = LoadBalancerCreate::default();
+            (balancer.name, balancer.pool, balancer.address) = (name, source.pool, source.address);
+            balancer.health_check = health_check(&settings, &LoadBalancerHealthCheck::default());
+            balancer.selector = settings.selector.into_iter().collect();
+            (balancer.listeners, balancer.allowed_sources) = (settings.listen, settings.allow_from);
+            show(env, &client.create_load_balancer(&project, &balancer).await?)
+        }
+        Command::Update { name, settings } => {
+            let current = client.get_load_balancer(&project, &name).await?.health_check;
+            let mut update = LoadBalancerUpdate::default();
+            update.health_check = Some(health_check(&settings, &current));
+            update.selector = given(settings.selector).map(|labels| labels.into_iter().collect());
+            (update.listeners, update.allowed_sources) = (given(settings.listen), given(settings.allow_from));
+            show(env, &client.update_load_balancer(&project, &name, &update).await?)
+        }
+        Command::Delete { name } => {
+            client.delete_load_balancer(&project, &name).await?;
+            note(format!("deleted the load balancer `{name}`"));
+            Ok(())
+        }
+    }
+}
+
+fn describe_check(check: &LoadBalancerHealthCheck) -> String {
+    let Some(port) = check.port else {
+        return "none".to_owned();
+    };
+    let kind = check
+        .path
+        .as_ref()
+        .map_or_else(|| format!("tcp:{port}"), |path| format!("http:{port}{path}"));
+    let [interval, timeout, rise, fall] = [
+        check.interval_s,
+        check.timeout_s,
+        check.healthy_threshold,
+        check.unhealthy_threshold,
+    ]
+    .map(Option::unwrap_or_default);
+    format!("{kind} every {interval} s, timeout {timeout} s, healthy after {rise}, unhealthy after {fall}")
+}
+
+fn describe_backend(backend: &LoadBalancerBackend) -> String {
+    let health = match backend.health {
+        BackendHealth::Healthy => "healthy",
+        BackendHealth::Unhealthy => "unhealthy",
+        BackendHealth::Stopped => "stopped",
+        _ => "unknown",
+    };
+    let reason = backend.reason.as_ref().map(|reason| format!(" ({reason})"));
+    format!("{}: {health}{}", backend.vm, reason.unwrap_or_default())
+}
+
+fn show(env: &Env, balancer: &LoadBalancer) -> Result<()> {
+    let selector: Vec<String> = balancer
+        .selector
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
+    let mut people = vec![
+        ("name", balancer.name.clone()),
+        ("address", balancer.address.clone()),
+        ("dns name", balancer.dns_name.clone()),
+        ("pool", balancer.pool.clone()),
+        ("listeners", listeners(balancer)),
+        ("allowed from", balancer.allowed_sources.join(", ")),
+        ("selector", selector.join(", ")),
+        ("health check", describe_check(&balancer.health_check)),
+        ("node", balancer.node.clone().unwrap_or_default()),
+        ("created", balancer.created_at.clone()),
+    ];
+    people.extend(balancer.problem.clone().map(|problem| ("problem", problem)));
+    people.extend(
+        balancer
+            .backends
+            .iter()
+            .map(|backend| ("backend", describe_backend(backend))),
+    );
+    env.out.one(balancer, &people)
+}
