@@ -54,7 +54,7 @@ pub(crate) struct Guest {
     pub(crate) multiqueue: bool,
     pub(crate) ipv6: Option<Ipv6Addr>,
     pub(crate) options: PortOptions,
-    /// All NICs of its VM, if that has several.
+    /// All NICs of its VM, if that has several or is dual-stack.
     pub(crate) nics: Vec<NicSummary>,
 }
 

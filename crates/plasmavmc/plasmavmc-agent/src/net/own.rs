@@ -127,14 +127,13 @@ impl Rules {
 /// What a guest's chains say beside because it is in such a network: what it sends finds the network's table, and
 /// conversations with the same addresses in other networks are not taken for one. Answers from the outside know nothing
 /// of that: they find the conversation by the address that it was given on the way out, and the table by its mark.
-pub(super) fn speaks(network: u16, subnet: &str) -> String {
-    let mark = mark(network);
-    let near = format!("{{ {subnet}, 169.254.169.254, 255.255.255.255 }}");
-    format!(
-        "meta mark set {mark}\n\
-         ip daddr {near} ct zone set {network}\n\
-         ip daddr != {near} ct original zone set {network}\n"
-    )
+pub(super) fn speaks(network: u16, ip: &str, near: &[String]) -> String {
+    let (mut text, mut far) = (format!("meta mark set {}\n", mark(network)), String::new());
+    for range in near {
+        text.push_str(&format!("{ip} daddr {range} ct zone set {network}\n"));
+        far.push_str(&format!("{ip} daddr != {range} "));
+    }
+    format!("{text}{far}ct original zone set {network}\n")
 }
 
 /// It speaks with nobody in other networks, and to the outside about nothing of its own.

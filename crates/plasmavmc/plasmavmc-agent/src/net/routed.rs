@@ -160,7 +160,7 @@ impl State {
     }
 
     /// Reads the counters. What somebody else has removed from the tables is written again.
-    async fn look(&mut self) -> Result<Drops, NetError> {
+    async fn look(&mut self, recent: Option<Drops>) -> Result<Drops, NetError> {
         if let Err(error) = self.host.check().await {
             tracing::warn!(error = %chain(&error), "cannot enable forwarding for guests; retrying");
         }
@@ -180,7 +180,7 @@ impl State {
             Drops::new()
         });
         self.report_leases();
-        if let Some(mut drops) = self.table.drops().await? {
+        if let Some(mut drops) = self.table.drops(recent).await? {
             drops.extend(bridged);
             return Ok(drops);
         }
@@ -350,7 +350,13 @@ impl Routed {
                         () = tokio::time::sleep(LOOK) => {}
                         () = stopping.stopping() => return Ok(()),
                     }
-                    match state.lock().await.look().await {
+                    // With many ports this takes seconds, for which no change of rules may wait.
+                    let name = Some(&state.lock().await.table).filter(|table| table.is_used()).map(|table| table.name().to_owned());
+                    let recent = match name {
+                        Some(name) => table::counters(&name).await.ok(),
+                        None => None,
+                    };
+                    match state.lock().await.look(recent).await {
                         Ok(seen) => *drops.lock().unwrap_or_else(PoisonError::into_inner) = seen,
                         Err(error) => {
                             tracing::warn!(error = %chain(&error), "cannot read the guests' firewall rules; retrying");
@@ -517,7 +523,7 @@ impl Routed {
     /// Packets dropped so far, by tap and reason.
     #[cfg(test)]
     pub(super) async fn count_now(&self) -> Drops {
-        self.state.lock().await.look().await.unwrap()
+        self.state.lock().await.look(None).await.unwrap()
     }
 
     /// Attaches many guests, and writes their rules in one transaction.

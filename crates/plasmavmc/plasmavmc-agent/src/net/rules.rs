@@ -3,6 +3,8 @@
 //!
 //! A conversation is judged by its beginning: packets that answer pass (`ct direction reply`), those of the side that
 //! began are judged each time. So a rule that is taken back ends what it had allowed, and nothing else.
+//!
+//! An ordinary port's chains have no anonymous sets (`{ a, b }`): the time to load them grows with the square of their number.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -240,7 +242,10 @@ impl GuestRules {
         };
         let marked = match self.network {
             0 => String::new(),
-            own => own::speaks(own, &Vec::from_iter(self.ranges()).join(", ")),
+            own => {
+                let services = ["169.254.169.254", "255.255.255.255"].map(str::to_owned);
+                own::speaks(own, "ip", &Vec::from_iter(self.ranges().chain(services)))
+            }
         };
         // Without the rules for the metadata address its packets would go on to the outside, where a cloud that this
         // machine itself is a guest of may answer them.
@@ -282,9 +287,9 @@ impl GuestRules {
             ));
             // The name server of another node would take it for this node, which sees all names. (Port 53 is everybody's.)
             for port in self.resolver_ports.iter().filter(|port| **port != 53) {
-                text.push_str(&format!(
-                    "{ip} daddr != {ranges} meta l4proto {{ tcp, udp }} th dport {port} {drop}"
-                ));
+                for protocol in ["tcp", "udp"] {
+                    text.push_str(&format!("{ip} daddr != {ranges} {protocol} dport {port} {drop}"));
+                }
             }
         }
         // After NAT, a guest of the shared network on another node would take the packet for one from outside.
@@ -323,7 +328,7 @@ impl GuestRules {
     /// What it may say in ARP: that its addresses have its MAC addresses. Sender 0.0.0.0 asks whether an address is free.
     pub(super) fn arp(&self) -> String {
         let (tap, macs) = (&self.tap, self.macs());
-        let senders = any_of(self.sources().chain(["0.0.0.0".to_owned()]));
+        let senders = any_of(self.sources());
         // This machine answers for the neighbours that it has a way to: the one of the guest's network.
         let marked = match self.network {
             0 => String::new(),
@@ -331,7 +336,7 @@ impl GuestRules {
         };
         format!(
             "arp saddr ether != {macs} counter name {tap}_arp drop\n\
-             arp saddr ip != {senders} counter name {tap}_arp drop\n{marked}"
+             arp saddr ip != 0.0.0.0 arp saddr ip != {senders} counter name {tap}_arp drop\n{marked}"
         )
     }
 }

@@ -369,34 +369,49 @@ impl Table {
         script
     }
 
-    /// Packets dropped so far, by tap and reason. `None`: somebody has removed rules of guests.
-    pub(super) async fn drops(&self) -> Result<Option<Drops>, NetError> {
-        if self.written.is_empty() {
+    /// Whether it has anything in it.
+    pub(super) fn is_used(&self) -> bool {
+        !self.written.is_empty()
+    }
+
+    /// Packets dropped so far, by tap and reason. `None`: somebody has removed rules of guests. `recent` are counters that were
+    /// just read; they are read again if a guest is missing in them.
+    pub(super) async fn drops(&self, recent: Option<Drops>) -> Result<Option<Drops>, NetError> {
+        if !self.is_used() {
             return Ok(Some(Drops::new()));
         }
-        let listed = run(&["-j", "list", "counters"], "").await?;
-        let listed: Value = serde_json::from_slice(&listed.stdout)
-            .map_err(|error| NetError::Nft(format!("the counters cannot be read: {error}")))?;
-        let counters = objects(&listed, "counter").filter(|c| text(c, "table") == self.name);
-        let mut drops = Drops::new();
-        for counter in counters {
-            let Some((tap, name)) = text(counter, "name").split_once('_') else {
-                continue;
-            };
-            let reason = REASONS.into_iter().find(|reason| *reason == name);
-            if let (Some(reason), Some(packets)) = (reason, counter.get("packets").and_then(Value::as_u64)) {
-                drops.entry(tap.to_owned()).or_default().insert(reason, packets);
-            }
-        }
         // One counter of each table. The rules of an older agent lack some of the others.
-        let whole = self.written.keys().all(|part| match part {
-            Part::Guest(tap) => drops
-                .get(tap)
-                .is_some_and(|counters| counters.contains_key("mac") && counters.contains_key("arp")),
-            _ => true,
-        });
-        Ok(whole.then_some(drops))
+        let is_whole = |drops: &Drops| {
+            self.written.keys().all(|part| match part {
+                Part::Guest(tap) => drops
+                    .get(tap)
+                    .is_some_and(|counters| counters.contains_key("mac") && counters.contains_key("arp")),
+                _ => true,
+            })
+        };
+        match recent.filter(is_whole) {
+            Some(recent) => Ok(Some(recent)),
+            None => Ok(Some(counters(&self.name).await?).filter(is_whole)),
+        }
     }
+}
+
+/// Reads the counters of the tables `table`.
+pub(super) async fn counters(table: &str) -> Result<Drops, NetError> {
+    let listed = run(&["-j", "list", "counters"], "").await?;
+    let listed: Value = serde_json::from_slice(&listed.stdout)
+        .map_err(|error| NetError::Nft(format!("the counters cannot be read: {error}")))?;
+    let mut drops = Drops::new();
+    for counter in objects(&listed, "counter").filter(|counter| text(counter, "table") == table) {
+        let Some((tap, name)) = text(counter, "name").split_once('_') else {
+            continue;
+        };
+        let reason = REASONS.into_iter().find(|reason| *reason == name);
+        if let (Some(reason), Some(packets)) = (reason, counter.get("packets").and_then(Value::as_u64)) {
+            drops.entry(tap.to_owned()).or_default().insert(reason, packets);
+        }
+    }
+    Ok(drops)
 }
 
 pub(super) fn objects<'a>(listed: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {

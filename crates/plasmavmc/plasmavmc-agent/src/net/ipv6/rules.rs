@@ -6,7 +6,7 @@ use plasmavmc_core::Subnet6;
 use plasmavmc_core::trace::FOREIGN_METADATA;
 
 use super::ROUTER;
-use crate::net::layout;
+use crate::net::own;
 
 /// What the rules need to know of a dual-stack guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,20 +19,20 @@ pub(in crate::net) struct Rules6 {
 
 /// What the host accepts from a guest besides replies and DNS. Multicast listener reports need no answer.
 pub(in crate::net) const CALLS: &str = "\
-    meta nfproto ipv6 icmpv6 type { echo-request, nd-router-solicit, nd-neighbor-solicit, nd-neighbor-advert } accept\n\
+    meta nfproto ipv6 icmpv6 type echo-request accept\n\
+    meta nfproto ipv6 icmpv6 type 133-136 accept\n\
     ip6 daddr ff02::1:2 udp dport 547 accept\n\
-    meta nfproto ipv6 icmpv6 type { 131, 132, 143 } drop\n";
+    ip6 daddr ff02::/16 meta l4proto 58 drop\n";
 
 /// What a guest receives from its node whatever its security groups say. Forwarded packets have a lower hop limit, and no
 /// link-local source.
 pub(in crate::net) const RECEIVES: &str = "\
     ip6 hoplimit 255 icmpv6 type 134-136 accept\n\
     ip6 saddr fe80::1 udp sport 547 udp dport 546 accept\n\
-    ip6 daddr ff02::/16 icmpv6 type { 131, 132, 143 } drop\n";
+    ip6 daddr ff02::/16 meta l4proto 58 drop\n";
 
 /// What the host accepts from a tunnel.
-pub(in crate::net) const TUNNEL_CALLS: &str =
-    "ip6 hoplimit 255 icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept\n";
+pub(in crate::net) const TUNNEL_CALLS: &str = "ip6 hoplimit 255 icmpv6 type 135-136 accept\n";
 
 impl Rules6 {
     pub(in crate::net) const fn subnet(&self) -> Subnet6 {
@@ -44,15 +44,11 @@ impl Rules6 {
     pub(in crate::net) fn speaks(&self, tap: &str, macs: &[[u8; 6]], network: u16) -> String {
         let (address, subnet) = (self.address, self.subnet());
         let gateway = subnet.gateway();
-        let marked = match network {
-            0 => String::new(),
-            own => {
-                let near = format!("{{ {subnet}, fe80::/64, ff02::/16 }}");
-                format!(
-                    "meta mark set {}\nip6 daddr {near} ct zone set {own}\nip6 daddr != {near} ct original zone set {own}\n",
-                    layout::mark(own)
-                )
-            }
+        let near = [subnet.to_string(), "fe80::/64".to_owned(), "ff02::/16".to_owned()];
+        let marked = if network > 0 {
+            own::speaks(network, "ip6", &near)
+        } else {
+            String::new()
         };
         // nft 1.0.6 has no names for the target of neighbor discovery (bits 64 to 191) and its first option.
         let (own, router, prefix) = (address.to_bits(), ROUTER.to_bits(), address.to_bits() >> 64);
@@ -65,17 +61,21 @@ impl Rules6 {
         format!(
             "exthdr rt exists counter name {tap}_ipv6 drop\n\
              exthdr frag exists counter name {tap}_ipv6 drop\n\
-             icmpv6 type {{ nd-router-advert, nd-redirect }} counter name {tap}_router_advert drop\n\
+             icmpv6 type nd-router-advert counter name {tap}_router_advert drop\n\
+             icmpv6 type nd-redirect counter name {tap}_router_advert drop\n\
              udp sport 547 counter name {tap}_dhcp_server drop\n\
-             ip6 daddr {{ {ec2}, {gce} }} counter name {tap}_metadata drop\n\
-             icmpv6 type 133-136 ip6 saddr != {{ ::, fe80::/64, {address} }} counter name {tap}_ndp drop\n\
+             ip6 daddr {ec2} counter name {tap}_metadata drop\n\
+             ip6 daddr {gce} counter name {tap}_metadata drop\n\
+             icmpv6 type 133-136 ip6 saddr != :: ip6 saddr != fe80::/64 ip6 saddr != {address} counter name {tap}_ndp drop\n\
              icmpv6 type nd-neighbor-advert @th,64,128 != {own:#x} @th,64,64 != 0xfe80000000000000 counter name {tap}_ndp drop\n\
              icmpv6 type nd-neighbor-advert @th,64,128 {router:#x} counter name {tap}_ndp drop\n\
              icmpv6 type 135-136 @th,192,8 1-2 {other_mac}counter name {tap}_ndp drop\n\
              ip6 saddr {ROUTER} counter name {tap}_source drop\n\
              {marked}\
              icmpv6 type nd-neighbor-solicit ip6 saddr != :: @th,64,64 {prefix:#x} @th,128,64 != 1 ip6 daddr set ff02::1 accept\n\
-             ip6 saddr {{ ::, fe80::/64 }} ip6 daddr {{ {ROUTER}, ff02::/16 }} accept\n\
+             ip6 saddr :: ip6 daddr ff02::/16 accept\n\
+             ip6 saddr fe80::/64 ip6 daddr ff02::/16 accept\n\
+             ip6 saddr fe80::/64 ip6 daddr {ROUTER} accept\n\
              ip6 saddr fe80::/64 ip6 daddr {gateway} icmpv6 type 135-136 accept\n\
              ip6 saddr != {address} counter name {tap}_source drop\n"
         )
