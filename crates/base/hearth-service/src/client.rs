@@ -55,19 +55,31 @@ enum ConnectError {
     Identity { found: String, expected: &'static str },
 }
 
-/// Whether a call that failed never left this process, so that it may be repeated whatever it does: no connection could
-/// be made, or the one in use was closing and took no more calls, as that of a server that stops does.
+/// Whether a failed call never reached the server's handler, so that retrying it is always safe: no connection could be
+/// made, or the connection was closing and accepted no more calls, as during a graceful shutdown.
 #[must_use]
 pub fn never_sent(status: &tonic::Status) -> bool {
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {
-        let unsent = error.downcast_ref::<hyper::Error>();
-        if error.is::<tonic::ConnectError>() || unsent.is_some_and(hyper::Error::is_canceled) {
+        if error.is::<tonic::ConnectError>()
+            || error.downcast_ref().is_some_and(hyper::Error::is_canceled)
+            || error.downcast_ref().is_some_and(is_unprocessed)
+        {
             return true;
         }
         source = error.source();
     }
     false
+}
+
+/// RFC 9113, section 8.7: the stream was refused, or came after the last one that a graceful GOAWAY names.
+fn is_unprocessed(error: &h2::Error) -> bool {
+    let reason = if error.is_go_away() {
+        h2::Reason::NO_ERROR
+    } else {
+        h2::Reason::REFUSED_STREAM
+    };
+    error.is_remote() && error.reason() == Some(reason)
 }
 
 /// A channel to `endpoint` (`host:port`). It connects when first used and again after it broke; calls fail meanwhile

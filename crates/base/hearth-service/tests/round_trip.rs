@@ -183,6 +183,41 @@ async fn any_request_id_is_echoed_but_only_a_plain_one_is_logged() {
     assert!(tasks.finished(Duration::from_secs(10)).await);
 }
 
+/// The status of a call whose server reads the request, sends GOAWAY with `last_stream` and closes the connection.
+async fn after_go_away(last_stream: u8) -> tonic::Status {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+    const HEADERS: u8 = 1;
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let server = async {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        stream.write_all(&SETTINGS).await.unwrap();
+        stream.read_exact(&mut [0; 24]).await.unwrap();
+        let mut frame = [0; 9];
+        while frame[3] != HEADERS {
+            stream.read_exact(&mut frame).await.unwrap();
+            let length = u16::from_be_bytes([frame[1], frame[2]]);
+            stream.read_exact(&mut vec![0; length.into()]).await.unwrap();
+        }
+        let go_away = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, last_stream, 0, 0, 0, 0];
+        stream.write_all(&go_away).await.unwrap();
+        stream.shutdown().await.unwrap();
+        // Closing with unread data would reset the connection.
+        stream
+    };
+    let channel = channel(&address.to_string(), None, &ChannelOptions::default()).unwrap();
+    let request = http::Request::new(tonic::body::Body::empty());
+    let (_stream, response) = tokio::join!(server, channel.oneshot(request));
+    tonic::Status::from_error(response.unwrap_err().into())
+}
+
+#[tokio::test]
+async fn only_a_call_that_a_stopping_server_did_not_accept_is_safe_to_retry() {
+    assert!(hearth_service::client::never_sent(&after_go_away(0).await));
+    assert!(!hearth_service::client::never_sent(&after_go_away(1).await));
+}
+
 #[tokio::test]
 async fn a_taken_port_is_named() {
     let first = Listener::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
