@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs a program as root under Debian's kernel in an emulated machine, and prints the console: run-in-guest.sh PROGRAM [WORD...]
-# The guest sees this machine's files, and its changes to them are discarded. It has cgroup v2, a software watchdog, and $TMPDIR on
-# a virtio disk. HEARTH_GUEST_DEVICES holds further arguments for QEMU.
+# The guest sees this machine's files, and its changes to them are discarded. It has cgroup v2, a software watchdog, the kernel's modules,
+# and $TMPDIR on a virtio disk. HEARTH_GUEST_DEVICES holds further arguments for QEMU.
 set -euo pipefail
 
 export LC_ALL=C
@@ -15,7 +15,7 @@ package=$(kernel_package linux-image-amd64)
 version=${package#linux-image-}
 modules=$TMP/pkg/lib/modules/$version
 fetch "$TMP/pkg" "$package" busybox-static
-rm -r "$modules"/kernel/{sound,drivers/{gpu,media,net}}
+rm -r "$modules"/kernel/{sound,drivers/{gpu,media,net/{ethernet,wireless}}}
 "$TMP/pkg/bin/busybox" depmod -b "$TMP/pkg" "$version"
 
 mkdir -p "$root"/{bin,host,scratch,new,modules}
@@ -41,6 +41,9 @@ mkdir /new/run/disk
 mount -t ext4 /new/dev/vda /new/run/disk
 ln -s /proc/self/fd /new/dev/fd
 cp /run-program /bin/busybox /new/run/
+mkdir -p /new/usr/lib/modules/$version
+mount --bind /new$modules /new/usr/lib/modules/$version
+[ -e /new/usr/sbin/modprobe ] || cp /bin/busybox /new/usr/sbin/modprobe
 exec switch_root /new /bin/bash /run/run-program
 INIT
 echo "PATH=/usr/sbin:/usr/bin:/sbin:/bin TMPDIR=/run/disk HEARTH_TEST_GUEST=1 ${*@Q}; /run/busybox reboot -f" >"$root/run-program"

@@ -16,7 +16,8 @@ use crate::{Cmd, Need, wait};
 
 /// The LAN's router and DHCP server, and the test's own address. Machine `N` has `10.90.0.N/24` on `eth0`.
 pub const ROUTER: Ipv4Addr = Ipv4Addr::new(10, 90, 0, 254);
-/// The first and last address that the DHCP server leases. The rest of the subnet is free for pools.
+/// The first and last address that the DHCP server leases. The rest of the subnet is free for pools. It also
+/// serves 10.90.42.0/24 on `lan.42`, if a test creates that VLAN.
 pub const DHCP_RANGE: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 90, 0, 50), Ipv4Addr::new(10, 90, 0, 99)];
 
 /// The cluster. `node01` is the control plane; `node02` and `node03` are compute-only, so either may be lost.
@@ -48,10 +49,9 @@ impl Lan<'_> {
             Cmd::new("ip").words(&address).ok()?;
             let [first, last] = DHCP_RANGE;
             let mut dnsmasq = Cmd::new("dnsmasq")
-                .words(
-                    "--no-daemon --conf-file=/dev/null --port=0 --interface=lan --bind-interfaces --no-ping",
-                )
+                .words("--no-daemon --conf-file=/dev/null --port=0 --interface=lan --bind-dynamic --no-ping")
                 .arg(format!("--dhcp-range={first},{last},1h"))
+                .words("--interface=lan.42 --dhcp-range=10.90.42.50,10.90.42.99,1h")
                 .arg(format!("--dhcp-leasefile={}/leases", machines.path().display()))
                 .into_command()
                 .stdin(Stdio::null())

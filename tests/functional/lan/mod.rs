@@ -2,7 +2,9 @@
 //!
 //! The steps share one cluster. `HEARTH_TEST_STEPS=bridged,overlay` runs only those.
 
+mod bridged;
 mod nics;
+mod overlay;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::lan::Lan;
@@ -10,7 +12,11 @@ use hearth_tests::lan::Lan;
 type Step = fn(&Lan<'_>) -> Result<()>;
 
 /// Each step deletes what it creates. One that cuts a machine's power goes last.
-const STEPS: &[(&str, Step)] = &[("nics", nics::step)];
+const STEPS: &[(&str, Step)] = &[
+    ("bridged", bridged::step),
+    ("overlay", overlay::step),
+    ("nics", nics::step),
+];
 
 /// More words for `hearth up`.
 const UP: &str = "";

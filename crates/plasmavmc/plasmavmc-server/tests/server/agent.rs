@@ -10,9 +10,10 @@ use hearth_service::tasks::{Kind, Tasks};
 use hearth_service::tls::Identity;
 use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
 use plasmavmc_client::agent::{
-    ActionResult, AgentMessage, Assignment, ConsoleChunk, FetchImageRequest, Hello, HubMessage, Inventory,
-    Meter, NodeStatus, Observed, OpenConsole, Passage, Power, RunningConfig, SecurityGroup, VmState, Volume,
-    VolumeSeen, VolumeTask, VolumeWorkResult, agent_message, hub_message,
+    ActionResult, AgentMessage, Assignment, ConsoleChunk, FetchImageRequest, Hello, HostNetworkStatus,
+    HostNetworks, HubMessage, Inventory, Meter, NodeStatus, Observed, OpenConsole, Passage, Power,
+    RunningConfig, SecurityGroup, VmState, Volume, VolumeSeen, VolumeTask, VolumeWorkResult, agent_message,
+    hub_message,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -75,6 +76,12 @@ pub(crate) struct Memory {
     pub(crate) guest_files: BTreeMap<String, Vec<u8>>,
     /// The security groups that the node knows.
     pub(crate) firewall: BTreeMap<String, SecurityGroup>,
+    /// What the node reports of its own network; older agents report nothing.
+    pub(crate) network: Option<HostNetworkStatus>,
+    /// The bridged networks and the overlay that the node was sent last.
+    pub(crate) host_networks: Option<HostNetworks>,
+    /// The current session's status and stream.
+    session: Option<(NodeStatus, mpsc::Sender<AgentMessage>)>,
     /// How what was done late is told.
     late: Option<mpsc::Sender<AgentMessage>>,
 }
@@ -265,6 +272,23 @@ impl SimAgent {
         }
     }
 
+    /// Changes what the node reports of its own network, and reports it.
+    pub(crate) async fn report_network(&self, change: impl FnOnce(&mut HostNetworkStatus)) {
+        crate::harness::until("the node has a session", async || {
+            self.memory.lock().unwrap().session.is_some().then_some(())
+        })
+        .await;
+        let (status, to_hub) = {
+            let mut memory = self.memory.lock().unwrap();
+            change(memory.network.as_mut().unwrap());
+            let (mut status, to_hub) = memory.session.clone().unwrap();
+            status.network.clone_from(&memory.network);
+            (status, to_hub)
+        };
+        let kind = Some(agent_message::Kind::Status(status));
+        to_hub.send(AgentMessage { kind }).await.unwrap();
+    }
+
     pub(crate) fn guests(&self) -> Vec<Guest> {
         self.memory.lock().unwrap().guests.values().cloned().collect()
     }
@@ -292,8 +316,10 @@ impl Talk {
                 Vec::new()
             },
             host: crate::platform::host(&self.features),
+            network: self.memory.lock().unwrap().network.clone(),
             ..NodeStatus::default()
         };
+        self.memory.lock().unwrap().session = Some((status.clone(), self.to_hub.clone()));
         let incarnation = uuid::Uuid::now_v7().to_string();
         self.say(agent_message::Kind::Hello(Hello {
             node: node.to_owned(),
@@ -377,9 +403,13 @@ impl Talk {
             hub_message::Kind::VolumeWork(_) => "volume work",
             hub_message::Kind::GuestCall(_) => "guest call",
             hub_message::Kind::Firewall(_) => "firewall",
+            hub_message::Kind::HostNetworks(_) => "host networks",
+            hub_message::Kind::EdgePlan(_) => "edge plan",
         });
         match kind {
             hub_message::Kind::Welcome(_) => {}
+            hub_message::Kind::EdgePlan(_) => {}
+            hub_message::Kind::HostNetworks(sent) => self.memory.lock().unwrap().host_networks = Some(sent),
             hub_message::Kind::FullSync(sync) => {
                 for assignment in sync.assignments {
                     self.apply(assignment).await;

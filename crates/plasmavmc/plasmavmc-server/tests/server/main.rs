@@ -13,6 +13,7 @@ mod agent_disks;
 mod agent_guest;
 mod backups;
 mod boot_volumes;
+mod bridges;
 mod contents;
 mod conventions;
 mod crash;

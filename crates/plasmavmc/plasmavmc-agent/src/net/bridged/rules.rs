@@ -43,6 +43,7 @@ pub(super) struct Port {
     pub(super) lease: Option<Lease>,
     pub(super) allowed: Vec<AddressRange>,
     pub(super) allowed_macs: Vec<MacAddress>,
+    /// As in `VmSpec`: without any, all may pass.
     pub(super) groups: Vec<String>,
 }
 
@@ -127,12 +128,17 @@ impl Port {
         // Nodes would take such packets for those of another node.
         let resolvers = context.resolver_ports.iter().filter(|port| **port != 53);
         let mut internal = vec![format!("udp dport {}", layout::TUNNEL_PORT)];
-        internal.extend(resolvers.map(|port| format!("meta l4proto {{ tcp, udp }} th dport {port}")));
+        internal.extend(resolvers.map(|port| {
+            format!("ether daddr != @vms_{network} meta l4proto {{ tcp, udp }} th dport {port}")
+        }));
         internal.extend(context.shared_subnet.map(|subnet| format!("ip daddr {subnet}")));
         let internal: String = (internal.iter())
             .map(|packets| format!("{packets} counter name {tap}_egress drop\n"))
             .collect();
         let decide = |side: &str, peer: &str| {
+            if self.groups.is_empty() {
+                return String::new();
+            }
             let jumps = self.groups.iter().map(|id| {
                 let chain = format!("{}_{side}", groups::name_of(id));
                 format!("jump {chain}\nether {peer} != @vms_{network} jump {chain}_outside\n")

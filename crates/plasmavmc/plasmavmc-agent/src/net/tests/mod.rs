@@ -2,9 +2,12 @@
 //! kernel, in a network namespace of its own.
 
 mod bench;
+mod bridged;
 mod dual_stack;
+mod overlay;
 pub(super) mod packets;
 mod trace;
+mod uplink;
 
 use std::fs::File;
 use std::io::{Read, Write};

@@ -1,0 +1,469 @@
+//! The isolation tests again for bridged ports, and their DHCP against dnsmasq and BusyBox's client.
+
+use dhcproto::v4::{DhcpOption, Message, MessageType, Opcode};
+use dhcproto::{Encodable, Encoder};
+use plasmavmc_client::agent::{BridgeStatus, BridgedDhcp, BridgedNetwork, HostNetworks};
+
+use super::packets::{ANSWER, arp};
+use super::*;
+use crate::net::isolation_tests::{
+    in_namespace, nobody_speaks_as_another, projects_are_apart, rules_change_live, three_guests,
+};
+use crate::net::{layout, restore_host};
+
+const NETWORK: u16 = 7;
+const BROADCAST: [u8; 6] = [0xff; 6];
+const ROUTER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 254);
+
+#[test]
+fn bridged_guests_are_kept_apart() {
+    in_namespace("tests::bridged::kept_apart_inside");
+}
+
+#[test]
+fn a_bridged_guest_gets_a_lease() {
+    if has_programs(&["dnsmasq", "busybox"]) {
+        in_namespace("tests::bridged::lease_inside");
+    }
+}
+
+#[test]
+fn a_bridged_guest_gets_a_lease_on_a_vlan() {
+    let probe = "ip link add a type veth peer name b && ip link add link a name c type vlan id 1";
+    if has_programs(&["dnsmasq", "busybox"]) {
+        where_kernel_has(
+            "802.1Q",
+            probe,
+            "bridged::a_bridged_guest_gets_a_lease_on_a_vlan",
+            "bridged::vlan_inside",
+        );
+    }
+}
+
+pub(super) fn has_programs(programs: &[&str]) -> bool {
+    let missing = programs
+        .iter()
+        .find(|program| Command::new(program).arg("--help").output().is_err());
+    missing
+        .inspect(|program| test_env::skip(format_args!("needs `{program}`")))
+        .is_none()
+}
+
+/// Runs `inner` in a namespace if `probe` succeeds in one, and otherwise runs `test` under Debian's kernel.
+pub(super) fn where_kernel_has(feature: &str, probe: &str, test: &str, inner: &str) {
+    let probed = Command::new("unshare")
+        .args(["--net", "sh", "-c", probe])
+        .output();
+    if probed.is_ok_and(|output| output.status.success()) {
+        return in_namespace(&format!("tests::{inner}"));
+    }
+    assert!(!test_env::is_in_guest(), "Debian's kernel lacks {feature}");
+    if !test_env::requires_full(&format!(
+        "this kernel has no {feature}; its test under Debian's kernel"
+    )) {
+        let console = test_env::run_in_guest(&format!("net::tests::{test}")).unwrap();
+        assert!(console.matches("ok. 1 passed").count() == 2, "{console}");
+    }
+}
+
+/// The host's devices, addresses, routes, routing rules and nftables tables.
+pub(super) fn host_network() -> String {
+    shell(
+        "ip -o link | grep -o '^[0-9]*: [^:]*\\|master [^ ]*' | sed 's/^[0-9]*//' | sort; ip -o address show scope global | sed 's/^[0-9]*//' | sort
+         ip -4 route show table all | sort; ip -6 route | grep -v ^fe80 | sort; ip rule; nft list tables",
+    )
+}
+
+pub(super) async fn start(dir: &Path) -> Node {
+    let mut node = Node::start("node01", dir).await;
+    node.table += ".bridged";
+    node.unguard = "flush chain bridge TABLE TAP_from; flush chain inet TABLE TAP_sends";
+    node
+}
+
+/// Runs the script that builds a scenario's network, but only inside the scenario's namespace.
+pub(super) fn set_up(script: &str) {
+    assert_eq!(Variant::current(), Variant::default());
+    shell(script);
+}
+
+pub(super) fn network(interface: &str) -> BridgedNetwork {
+    BridgedNetwork {
+        name: "lan".to_owned(),
+        number: NETWORK.into(),
+        interface: interface.to_owned(),
+        ..Default::default()
+    }
+}
+
+pub(super) async fn set_networks(node: &Node, bridges: Vec<BridgedNetwork>) {
+    let networks = HostNetworks {
+        bridges,
+        overlay: None,
+        shared_subnet: "10.77.0.0/16".to_owned(),
+    };
+    node.routed.set_host_networks(networks).await.unwrap();
+}
+
+/// Gives the node one network, and returns why it is unavailable; empty if it is ready.
+pub(super) async fn offer(node: &Node, network: BridgedNetwork) -> String {
+    let generation = network.generation;
+    set_networks(node, vec![network]).await;
+    let mut status = node.routed.host_status.clone();
+    let is_current = |bridge: &BridgeStatus| bridge.generation == generation;
+    let reported = status.wait_for(|status| status.bridges.iter().any(is_current));
+    let status = tokio::time::timeout(LIMIT, reported).await.unwrap().unwrap();
+    status.bridges[0].error.clone()
+}
+
+pub(super) async fn until(what: &str, mut is_done: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !is_done() {
+        assert!(started.elapsed() < LIMIT, "not in time: {what}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+fn bridged(id: &str, last: u8) -> Guest {
+    Guest {
+        mac: [0x0a, 0x48, 0, 0, 0, last],
+        address: Ipv4Addr::new(192, 0, 2, last),
+        prefix: 24,
+        gateway: Ipv4Addr::new(192, 0, 2, 1),
+        network: NETWORK,
+        bridged: true,
+        ..guest(id)
+    }
+}
+
+/// An IPv4 datagram in a frame.
+pub(super) fn datagram(
+    macs: ([u8; 6], [u8; 6]),
+    from: (Ipv4Addr, u16),
+    to: (Ipv4Addr, u16),
+    data: impl AsRef<[u8]>,
+) -> Vec<u8> {
+    frame(
+        macs.1,
+        macs.0,
+        &udp((from.0.into(), from.1), (to.0.into(), to.1), data),
+    )
+}
+
+async fn is_refused(node: &Node, from: &Wire, (source_port, port): (u16, u16), to: &Wire) {
+    let sent = from.text((from.address, source_port), to, port, "refused");
+    node.is_dropped(from, &sent, (to, "ingress"), to, b"refused")
+        .await;
+}
+
+/// A DHCP request of the client `mac`, or the server's acknowledgement of a lease to it.
+fn dhcp(from: &Wire, mac: [u8; 6], lease: Option<(Ipv4Addr, u32)>) -> Vec<u8> {
+    let mut message = Message::default();
+    message.set_chaddr(&mac).set_xid(u32::from_be_bytes(*b"DHCP"));
+    let mut ends = ((Ipv4Addr::UNSPECIFIED, 68), (Ipv4Addr::BROADCAST, 67));
+    if let Some((address, seconds)) = lease {
+        message.set_opcode(Opcode::BootReply).set_yiaddr(address);
+        message
+            .opts_mut()
+            .insert(DhcpOption::MessageType(MessageType::Ack));
+        message.opts_mut().insert(DhcpOption::AddressLeaseTime(seconds));
+        ends = ((from.guest.address, 67), (Ipv4Addr::BROADCAST, 68));
+    }
+    let mut bytes = Vec::new();
+    message.encode(&mut Encoder::new(&mut bytes)).unwrap();
+    datagram((from.guest.mac, BROADCAST), ends.0, ends.1, bytes)
+}
+
+/// Like a project's default group.
+fn default_group(id: &str, members: &[&Guest]) -> SecurityGroup {
+    let outside = FirewallRule {
+        network: "10.77.0.0/16".to_owned(),
+        outside: true,
+        ..Default::default()
+    };
+    group(id, vec![allow("", 0, id), outside], members)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by `bridged_guests_are_kept_apart` in a network namespace of its own"]
+async fn kept_apart_inside() {
+    set_up("ip link add br0 up type bridge && ip tuntap add lan0 mode tap && ip link set lan0 master br0 up");
+    let (dir, before) = (tempfile::tempdir().unwrap(), host_network());
+    let node = start(dir.path()).await;
+    assert_eq!(offer(&node, network("br0")).await, "");
+    // As on a host without Docker: only bridges that ask for it pass their frames to the IP rules.
+    std::fs::write("/proc/sys/net/bridge/bridge-nf-call-iptables", "0").unwrap();
+    let mut wires = three_guests(&node, |guest| bridged(guest.id.as_str(), guest.mac[5])).await;
+    let mut lan = Wire::plug_into("lan0", &bridged("lan", 254));
+    wires
+        .iter_mut()
+        .chain([&mut lan])
+        .for_each(|wire| wire.bridged = true);
+    let [ann, bob, eve] = wires;
+
+    ann.text_arrives(5000, &bob, 9, "hello bob").await;
+    projects_are_apart(&node, &bob, &eve).await;
+    nobody_speaks_as_another(&node, &ann, &bob, &eve).await;
+    only_the_lan_is_outside(&node, [&ann, &bob, &eve], &lan).await;
+    spoofing_is_dropped(&node, &ann, &eve, &lan).await;
+    only_the_lan_grants_leases(&node, &ann, &eve, &lan).await;
+    rules_change_live(&node, &ann, &bob).await;
+
+    // The rules stand while no agent runs, and a new one keeps them for guests that it has not adopted.
+    let counted = node.count(&bob, "ingress").await;
+    node.stop().await;
+    let node = start(dir.path()).await;
+    node.routed
+        .attach(&ann.guest, &["p1/default".to_owned()])
+        .await
+        .unwrap();
+    assert_eq!(node.count(&bob, "ingress").await, counted);
+    ann.text_arrives(9001, &bob, 10, "still ann").await;
+    node.nft("flush ruleset", &ann);
+    is_refused(&node, &ann, (9002, 9), &bob).await;
+    // A reload of the host's network configuration takes foreign ports out of the bridge.
+    shell(
+        "for port in $(ip -br link show master br0 | grep -o '^hbo[0-9a-f]*'); do ip link set $port nomaster; done",
+    );
+    node.routed.count_now().await;
+    ann.text_arrives(9003, &lan, 7, "connected again").await;
+
+    node.routed.detach(&ann.guest.id).await.unwrap();
+    assert_eq!(host_network().matches(": hb").count(), 2 * 3);
+    node.stop().await;
+    restore_host(dir.path()).await.unwrap();
+    assert_eq!(host_network(), before);
+}
+
+async fn only_the_lan_is_outside(node: &Node, [ann, bob, eve]: [&Wire; 3], lan: &Wire) {
+    is_refused(node, lan, (5002, 7), bob).await;
+    node.tell(vec![
+        default_group("p1/default", &[&ann.guest, &bob.guest]),
+        default_group("p2/default", &[&eve.guest]),
+    ])
+    .await;
+    lan.text_arrives(5002, bob, 7, "from the LAN").await;
+    is_refused(node, eve, (5002, 7), bob).await;
+    // The same host, as a VM on another node.
+    let mut with_vm = network("br0");
+    with_vm.macs.push(lan.guest.mac_text());
+    set_networks(node, vec![with_vm]).await;
+    is_refused(node, lan, (5003, 7), bob).await;
+    set_networks(node, vec![network("br0")]).await;
+}
+
+/// Each frame is first shown to reach the LAN without Eve's rules.
+async fn spoofing_is_dropped(node: &Node, ann: &Wire, eve: &Wire, lan: &Wire) {
+    let (a, e) = (&ann.guest, &eve.guest);
+    let claim = |claim: ([u8; 6], Ipv4Addr)| {
+        [
+            &frame(BROADCAST, e.mac, &arp(ANSWER, claim, BROADCAST, claim.1))[..],
+            b"spoofed",
+        ]
+        .concat()
+    };
+    let to = |address, ports: (u16, u16)| {
+        datagram(
+            (e.mac, lan.guest.mac),
+            (e.address, ports.0),
+            (address, ports.1),
+            "spoofed",
+        )
+    };
+    let ipv6 = udp(
+        ("fd00::1".parse().unwrap(), 1),
+        ("fd00::2".parse().unwrap(), 7),
+        "spoofed",
+    );
+    let mut tagged = to(ROUTER, (1, 7));
+    tagged.splice(12..12, [0x81, 0, 0, 9]);
+    let frames = [
+        ("source", eve.text((ROUTER.into(), 6000), lan, 7, "spoofed")),
+        ("arp", claim((e.mac, ROUTER))),
+        ("arp", claim((a.mac, e.address))),
+        ("ipv6", eve.frame_for(lan, &ipv6)),
+        ("ethertype", tagged),
+        ("dhcp_server", to(ROUTER, (67, 68))),
+        ("metadata", to(Ipv4Addr::new(169, 254, 169, 254), (7000, 80))),
+        ("egress", to(ROUTER, (7000, layout::TUNNEL_PORT))),
+        // The port of the nodes' name servers, here.
+        ("egress", to(ROUTER, (7000, 9))),
+        ("egress", to(Ipv4Addr::new(10, 77, 0, 9), (7000, 7))),
+    ];
+    node.nft(node.unguard, eve);
+    for (_, sent) in &frames {
+        while lan.heard.try_recv().is_ok() {}
+        eve.arrives(sent, lan, b"spoofed").await;
+    }
+    node.routed.write_anew().await;
+    for (reason, sent) in &frames {
+        node.is_dropped(eve, sent, (eve, reason), lan, b"spoofed").await;
+    }
+    // The devices of her own port do not lead to the host.
+    let to_tap = datagram((e.mac, eve.host_mac), (e.address, 1), (ROUTER, 7), "spoofed");
+    node.is_dropped(eve, &to_tap, (eve, "host"), lan, b"spoofed")
+        .await;
+    // Nor does she hear what the bridge floods for others.
+    lan.send_frame(&datagram(
+        (lan.guest.mac, [2, 0, 0, 0, 0, 2]),
+        (ROUTER, 1),
+        (e.address, 7),
+        "not hers",
+    ));
+    lan.send_frame(&lan.text((lan.address, 1), eve, 7, "the next one"));
+    let heard = std::iter::from_fn(|| Some(eve.heard.recv_timeout(LIMIT).unwrap()));
+    assert!(
+        heard
+            .take_while(|frame| !frame.ends_with(b"the next one"))
+            .all(|frame| !frame.ends_with(b"not hers"))
+    );
+}
+
+async fn only_the_lan_grants_leases(node: &Node, ann: &Wire, eve: &Wire, lan: &Wire) {
+    let leased = |last| Ipv4Addr::new(192, 0, 2, last);
+    let reported = || -> Vec<String> {
+        let status = node.routed.host_status.borrow();
+        status.leases.iter().map(|lease| lease.address.clone()).collect()
+    };
+    let (mac, old) = (eve.guest.mac, eve.guest.address);
+    eve.arrives(&dhcp(eve, mac, None), lan, b"DHCP").await;
+    let starving = dhcp(eve, ann.guest.mac, None);
+    node.is_dropped(eve, &starving, (eve, "dhcp_client"), lan, b"DHCP")
+        .await;
+    for forger in [eve, ann] {
+        let forged = dhcp(forger, mac, Some((leased(66), 3600)));
+        node.is_dropped(forger, &forged, (forger, "dhcp_server"), eve, b"DHCP")
+            .await;
+    }
+    assert_eq!(reported(), [""; 0]);
+
+    lan.send_frame(&dhcp(lan, mac, Some((leased(50), 3600))));
+    until("the lease is reported", || reported() == ["192.0.2.50"]).await;
+    let from = |address: Ipv4Addr| eve.text((address.into(), 1), lan, 7, "leased");
+    eve.arrives(&from(leased(50)), lan, b"leased").await;
+    node.is_dropped(eve, &from(old), (eve, "source"), lan, b"leased")
+        .await;
+    lan.send_frame(&dhcp(lan, mac, Some((leased(50), 0))));
+    until("the lease expires", || reported() == ["0.0.0.0"]).await;
+    node.is_dropped(eve, &from(leased(50)), (eve, "source"), lan, b"leased")
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by `a_bridged_guest_gets_a_lease` in a network namespace of its own"]
+async fn lease_inside() {
+    get_leases(0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by `a_bridged_guest_gets_a_lease_on_a_vlan` in a network namespace of its own"]
+async fn vlan_inside() {
+    get_leases(42).await;
+}
+
+/// Ends with the test.
+struct Server(std::process::Child);
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Asks for a lease through a guest's tap, and returns the address, the router and the DNS servers.
+fn run_client(guest: &Guest, dir: &Path) -> String {
+    let (device, mac, script) = (guest.id.as_str(), guest.mac_text(), dir.join("script"));
+    shell(&format!(
+        "ip tuntap add {device} mode tap && ip link set {device} address {mac} up"
+    ));
+    let ends = [device, &tap_name(&guest.id)].map(|name| plasmavmc_hypervisor::tap::open(name).unwrap());
+    for (from, to) in [(0, 1), (1, 0)] {
+        let (mut from, mut to) = (ends[from].try_clone().unwrap(), ends[to].try_clone().unwrap());
+        std::thread::spawn(move || {
+            let mut frame = [0; 2048];
+            while let Ok(length) = from.read(&mut frame) {
+                let _ = to.write(&frame[..length]);
+            }
+        });
+    }
+    std::fs::write(
+        &script,
+        "#!/bin/sh\n[ \"$1\" != bound ] || printf %s \"$ip $router $dns\"\n",
+    )
+    .unwrap();
+    let script = script.display();
+    shell(&format!(
+        "chmod +x {script} && busybox udhcpc -f -q -n -t 60 -T 1 -i {device} -s {script}"
+    ))
+}
+
+/// The LAN leases 192.0.2.50 untagged, and 198.51.100.50 on the VLAN.
+async fn get_leases(vlan: u32) {
+    set_up(
+        "ip link add br0 up type bridge && ip link add lan0 up type veth peer name lan1 && ip link set lan1 master br0 up
+         ip address add 192.0.2.254/24 dev lan0",
+    );
+    let mut subnet = "192.0.2";
+    if vlan > 0 {
+        shell(&format!(
+            "ip link add link lan0 name lan2 up type vlan id {vlan} && ip address add 198.51.100.254/24 dev lan2"
+        ));
+        subnet = "198.51.100";
+    }
+    let options = "--no-daemon --conf-file=/dev/null --port=0 --no-ping --leasefile-ro --interface=lan0 --interface=lan2 \
+                   --dhcp-range=192.0.2.50,192.0.2.50 --dhcp-range=198.51.100.50,198.51.100.50";
+    let _server = Server(Command::new("dnsmasq").args(options.split(' ')).spawn().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path()).await;
+    let mut lan = BridgedNetwork {
+        vlan,
+        ..network("br0")
+    };
+    assert_eq!(offer(&node, lan.clone()).await, "");
+    if vlan > 0 {
+        // The LAN's side is a trunk of a VLAN-aware bridge at first.
+        shell(&format!(
+            "ip link set br0 type bridge vlan_filtering 1 && bridge vlan add dev lan1 vid {vlan}"
+        ));
+    }
+    let first = Guest {
+        address: Ipv4Addr::UNSPECIFIED,
+        ..bridged("first", 1)
+    };
+    let leased = format!("{subnet}.50 {subnet}.254 ");
+    for attempt in 0..=u32::from(vlan > 0) {
+        if attempt > 0 {
+            shell("ip link set br0 type bridge vlan_filtering 0");
+        }
+        node.routed.attach(&first, &["none".to_owned()]).await.unwrap();
+        assert_eq!(run_client(&first, dir.path()), leased);
+        let status = &node.routed.host_status;
+        until("the lease is reported", || {
+            status
+                .borrow()
+                .leases
+                .iter()
+                .any(|lease| lease.address == format!("{subnet}.50"))
+        })
+        .await;
+        node.routed.detach(&first.id).await.unwrap();
+        assert!(status.borrow().leases.is_empty());
+        shell("ip link delete first");
+    }
+
+    // With a range of ours, the agent answers in place of the LAN.
+    lan.generation += 1;
+    lan.dhcp = Some(BridgedDhcp {
+        gateway: "192.0.2.253".to_owned(),
+        dns_servers: vec!["192.0.2.53".to_owned()],
+    });
+    assert_eq!(offer(&node, lan).await, "");
+    let second = bridged("second", 100);
+    node.routed.attach(&second, &["none".to_owned()]).await.unwrap();
+    assert_eq!(
+        run_client(&second, dir.path()),
+        "192.0.2.100 192.0.2.253 192.0.2.53"
+    );
+    node.stop().await;
+}

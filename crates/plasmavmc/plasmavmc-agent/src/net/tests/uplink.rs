@@ -1,0 +1,115 @@
+//! An uplink moves into a bridge and back, and the host stays reachable whatever goes wrong.
+
+use plasmavmc_client::agent::BridgedNetwork;
+
+use super::bridged::{host_network, network, offer, set_networks, set_up, start, until};
+use super::*;
+use crate::net::isolation_tests::in_namespace;
+use crate::net::restore_host;
+
+const HOST: &str = "
+    mount -t tmpfs run /run
+    ip netns add router
+    ip link add eth0 up mtu 1400 type veth peer name eth0 netns router
+    ip -n router address add 192.0.2.254/24 dev eth0
+    ip -n router link set eth0 up
+    ip address add 192.0.2.1/24 broadcast + dev eth0
+    ip address add 192.0.2.2/24 dev eth0
+    ip address add 2001:db8::1/64 dev eth0 nodad
+    ip route add default via 192.0.2.254 proto static metric 5 mtu 1300
+    ip route add 198.51.100.0/24 via 203.0.113.1 dev eth0 onlink table 7 src 192.0.2.2
+    ip route add 203.0.113.0/24 dev eth0
+    ip route add default via fe80::1 dev eth0
+    until ip -br link show eth0 | grep -q ' UP ' && ! ip route | grep -q linkdown; do sleep 0.1; done";
+/// A firewall that lets nothing in through a bridge.
+const CUT_OFF: &str =
+    "nft 'table ip host { chain input { type filter hook input priority 0; iifname \"hbr*\" drop; }; }'";
+
+#[test]
+fn an_uplink_is_bridged_without_cutting_off_the_host() {
+    in_namespace("tests::uplink::inside");
+}
+
+fn uplink(generation: u64) -> BridgedNetwork {
+    BridgedNetwork {
+        uplink: true,
+        generation,
+        ..network("eth0")
+    }
+}
+
+fn is_reachable() {
+    shell("ip netns exec router ping -c 1 -w 20 192.0.2.1");
+}
+
+fn routes() -> String {
+    shell("ip -4 route show table all | sort; ip -6 route | grep -v ^fe80 | sort").replace(" linkdown", "")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by `an_uplink_is_bridged_without_cutting_off_the_host` in a network namespace of its own"]
+async fn inside() {
+    set_up(HOST);
+    let (dir, untouched) = (tempfile::tempdir().unwrap(), host_network());
+    let node = start(dir.path()).await;
+    let (before, routes_before) = (host_network(), routes());
+
+    assert_eq!(offer(&node, uplink(1)).await, "");
+    assert_eq!(routes(), routes_before.replace("eth0", "hbr-eth0"));
+    assert!(shell("ip link show hbr-eth0").contains("mtu 1400"));
+    is_reachable();
+    set_networks(&node, Vec::new()).await;
+    until("the deleted network is undone", || host_network() == before).await;
+
+    for (generation, obstacle, reason, removal) in [
+        (
+            2,
+            "ip address add 192.0.2.3/24 dev eth0 valid_lft 600 preferred_lft 600",
+            "comes from a DHCP client",
+            "ip address delete 192.0.2.3/24 dev eth0",
+        ),
+        (
+            3,
+            "nft 'table ip host { chain input { iifname eth0 accept; }; }'",
+            "table ip host refers to it by name",
+            "nft delete table ip host",
+        ),
+        (
+            4,
+            CUT_OFF,
+            "was rolled back: the node no longer reached 192.0.2.254",
+            "nft delete table ip host",
+        ),
+    ] {
+        shell(obstacle);
+        let error = offer(&node, uplink(generation)).await;
+        assert!(error.contains(reason), "{error}");
+        shell(removal);
+        assert_eq!(host_network(), before);
+        is_reachable();
+    }
+
+    // The agent ends between the move and its confirmation. The rollback does not wait for another agent.
+    shell(CUT_OFF);
+    set_networks(&node, vec![uplink(5)]).await;
+    until("the routes have moved", || {
+        routes().contains("via fe80::1 dev hbr-eth0")
+    })
+    .await;
+    node.stop().await;
+    shell("nft delete table ip host");
+    until("the move is rolled back", || host_network() == before).await;
+    is_reachable();
+
+    // Had the shell died too, halfway, the next agent would find this, roll back, and try again.
+    shell(
+        "ip link add hbr-eth0 up type bridge && ip link set eth0 master hbr-eth0 && ip -4 address flush dev eth0",
+    );
+    let node = start(dir.path()).await;
+    assert_eq!(offer(&node, uplink(5)).await, "");
+    assert_eq!(routes(), routes_before.replace("eth0", "hbr-eth0"));
+    node.stop().await;
+    restore_host(dir.path()).await.unwrap();
+    assert_eq!(host_network(), untouched);
+    is_reachable();
+}

@@ -1,0 +1,322 @@
+//! Bridged networks and the overlay: who may use a LAN, on which nodes, and with which addresses.
+
+use std::sync::{Arc, Mutex};
+
+use plasmavmc_client::agent::{BridgeStatus, BridgedLease, HostNetworkStatus, HostNetworks};
+use plasmavmc_client::bridges::{BridgedNetworkConfig, BridgedNetworkCreate};
+use plasmavmc_client::overlay::OverlayUpdate;
+use plasmavmc_client::settings::VmConfig;
+use plasmavmc_client::{PlasmaClient, names};
+use serde_json::{Value, json};
+
+use crate::agent::{Memory, NETWORKED, SimAgent, Size};
+use crate::harness::{Cluster, Server, name, until};
+use crate::lifecycle::gone;
+
+async fn start_node(cluster: &Cluster, server: &Server, node: &str, address: &str) -> SimAgent {
+    let size = Size {
+        features: &["security_groups", "networks", "nics"],
+        ..NETWORKED
+    };
+    let mut memory = Memory::default();
+    memory.network = Some(HostNetworkStatus {
+        address: address.to_owned(),
+        wireguard_missing: "the kernel has no WireGuard".to_owned(),
+        ..Default::default()
+    });
+    SimAgent::start_with(
+        cluster,
+        node,
+        vec![server.endpoint()],
+        size,
+        Arc::new(Mutex::new(memory)),
+    )
+    .await
+}
+
+/// Waits until the node was sent a message that `fits`.
+async fn sent(agent: &SimAgent, fits: impl Fn(&HostNetworks) -> bool) -> HostNetworks {
+    until("the node is told", async || {
+        agent.memory.lock().unwrap().host_networks.clone().filter(&fits)
+    })
+    .await
+}
+
+fn config(fields: Value) -> BridgedNetworkConfig {
+    serde_json::from_value(fields).unwrap()
+}
+
+fn request(network: &str, fields: Value) -> BridgedNetworkCreate {
+    serde_json::from_value(json!({"name": network, "config": fields})).unwrap()
+}
+
+fn vm(vm: &str, mut nic: Value) -> VmConfig {
+    let mut config = VmConfig::from(plasmavmc_client::types::VmCreate::new(vm, "tiny"));
+    config.vm.memory_bytes = 64 << 20;
+    nic["index"] = 0.into();
+    nic["network"] = "lan".into();
+    config.nics.push(serde_json::from_value(nic).unwrap());
+    config
+}
+
+/// Creates the network `lan`, and has the node report it as ready.
+async fn offer(client: &PlasmaClient, agent: &SimAgent, fields: Value) {
+    client
+        .create_bridged_network(&request("lan", fields))
+        .await
+        .unwrap();
+    let lan = sent(agent, |sent| !sent.bridges.is_empty())
+        .await
+        .bridges
+        .remove(0);
+    let ready = BridgeStatus {
+        number: lan.number,
+        name: lan.name,
+        generation: lan.generation,
+        error: String::new(),
+    };
+    agent.report_network(|status| status.bridges = vec![ready]).await;
+    until("it is ready", async || {
+        let nodes = client.get_bridged_network(&name("lan")).await.unwrap().nodes;
+        nodes.iter().any(|node| node.state == "ready").then_some(())
+    })
+    .await;
+}
+
+#[track_caller]
+fn is_refused<T: std::fmt::Debug>(result: Result<T, plasmavmc_client::ClientError>, reason: &str) {
+    let error = result.unwrap_err().to_string();
+    assert!(error.contains(reason), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_vm_gets_the_address_that_its_node_has_seen_leased() {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    cluster.world.project("other").unwrap();
+    let without = start_node(&cluster, &server, "node01", "192.0.2.1/24").await;
+    let with = start_node(&cluster, &server, "node02", "192.0.2.2/24").await;
+    offer(
+        &client,
+        &with,
+        json!({"bridge": "vmbr0", "projects": ["default"]}),
+    )
+    .await;
+
+    let other = name("other");
+    is_refused(
+        client.create_vm_from(&other, &vm("a", json!({}))).await,
+        "network `lan` not found",
+    );
+    assert!(
+        client
+            .list_bridged_networks(Some(&other))
+            .await
+            .unwrap()
+            .items
+            .is_empty()
+    );
+    let offered = client.list_bridged_networks(Some(&project)).await.unwrap().items;
+    assert!(
+        offered[0].config.bridge.is_none() && offered[0].nodes.is_empty(),
+        "{offered:?}"
+    );
+    for (nic, reason) in [
+        (
+            json!({"mac": "02:00:00:00:00:01"}),
+            "does not allow chosen MAC addresses",
+        ),
+        (json!({"address": "192.0.2.1"}), "the LAN's DHCP server assigns"),
+        (
+            json!({"allowed_addresses": [{"address": "192.0.2.1"}]}),
+            "the LAN's DHCP server assigns",
+        ),
+    ] {
+        is_refused(client.create_vm_from(&project, &vm("a", nic)).await, reason);
+    }
+
+    let mut macs = Vec::new();
+    for new in ["a", "b", "c"] {
+        let created = client
+            .create_vm_from(&project, &vm(new, json!({})))
+            .await
+            .unwrap();
+        assert_eq!(
+            (created.vm.node.as_deref(), created.vm.address),
+            (Some("node02"), None)
+        );
+        macs.push(created.nics[0].mac.clone());
+    }
+    let number = sent(&without, |sent| {
+        sent.bridges.iter().any(|lan| lan.macs.len() == 3)
+    })
+    .await
+    .bridges[0]
+        .number;
+    let lease = |vm: usize, address: &str| BridgedLease {
+        network: number,
+        mac: macs[vm].clone(),
+        address: address.to_owned(),
+    };
+    let published = async |vm: &str| {
+        let found = cluster.store.get(names::key(&project, &name(vm))).await.unwrap();
+        found.map(|kv| names::parse(&kv.key, &kv.value).unwrap())
+    };
+    // Only the VM's own node is believed, and no address is given twice.
+    without
+        .report_network(|status| status.leases = vec![lease(2, "192.0.2.66")])
+        .await;
+    with.report_network(|status| status.leases = vec![lease(0, "192.0.2.50")])
+        .await;
+    let record = until("the lease is published", async || published("a").await).await;
+    assert_eq!(
+        (record.addresses[0].to_string().as_str(), record.network),
+        ("192.0.2.50", 0)
+    );
+    with.report_network(|status| status.leases.push(lease(1, "192.0.2.50")))
+        .await;
+    with.report_network(|status| status.leases = vec![lease(0, "0.0.0.0")])
+        .await;
+    until("the expired lease is withdrawn", async || {
+        published("a").await.is_none().then_some(())
+    })
+    .await;
+    for vm in ["a", "b", "c"] {
+        assert_eq!(client.get_vm(&project, &name(vm)).await.unwrap().address, None);
+    }
+    with.report_network(|status| status.leases.push(lease(1, "192.0.2.50")))
+        .await;
+    until("the address is free for another VM", async || {
+        published("b").await
+    })
+    .await;
+
+    let lan = name("lan");
+    assert_eq!(
+        client.get_bridged_network(&lan).await.unwrap().vms,
+        ["default/a", "default/b", "default/c"]
+    );
+    is_refused(client.delete_bridged_network(&lan).await, "still has 3 VMs");
+    let tagged = config(json!({"bridge": "vmbr0", "vlan": 9}));
+    is_refused(
+        client.update_bridged_network(&lan, &tagged).await,
+        "cannot change",
+    );
+    for vm in ["a", "b", "c"] {
+        client.delete_vm(&project, &name(vm)).await.unwrap();
+        gone(&client, &project, vm).await;
+    }
+    client.delete_bridged_network(&lan).await.unwrap();
+    assert_eq!(cluster.keys_of_vms().await, [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn addresses_come_from_the_range_and_bad_settings_are_refused() {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let agent = start_node(&cluster, &server, "node01", "").await;
+    let ranged = |range: &str| json!({"uplink": "eth1", "all_projects": true, "addresses": {"subnet": "192.0.2.0/24", "range": range}});
+    offer(&client, &agent, ranged("192.0.2.10-192.0.2.11")).await;
+    for (fields, reason) in [
+        (json!({}), "either `bridge` or `uplink`"),
+        (
+            json!({"bridge": "a", "uplink": "b"}),
+            "either `bridge` or `uplink`",
+        ),
+        (json!({"bridge": "br0 up"}), "not a valid interface name"),
+        (json!({"bridge": "br0", "vlan": 4095}), "invalid VLAN ID"),
+        (
+            json!({"bridge": "br0", "projects": ["ghost"]}),
+            "project `ghost` not found",
+        ),
+        (json!({"uplink": "eth1"}), "`lan` already uses `eth1`"),
+        (ranged("192.0.2.10-192.0.3.10"), "not a host address"),
+    ] {
+        is_refused(
+            client.create_bridged_network(&request("other", fields)).await,
+            reason,
+        );
+    }
+
+    let create = async |new: &str, nic: Value| client.create_vm_from(&project, &vm(new, nic)).await;
+    is_refused(
+        create("a", json!({"address": "192.0.2.1"})).await,
+        "outside the range",
+    );
+    create("a", json!({"address": "192.0.2.10"})).await.unwrap();
+    assert_eq!(
+        create("b", json!({})).await.unwrap().vm.address,
+        Some([192, 0, 2, 11].into())
+    );
+    is_refused(create("c", json!({})).await, "no free address");
+    let update = async |range: &str| {
+        client
+            .update_bridged_network(&name("lan"), &config(ranged(range)))
+            .await
+    };
+    is_refused(update("192.0.2.11-192.0.2.12").await, "can only grow");
+    update("192.0.2.10-192.0.2.12").await.unwrap();
+    assert_eq!(
+        create("c", json!({})).await.unwrap().vm.address,
+        Some([192, 0, 2, 12].into())
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_overlay_follows_the_nodes_and_encrypts_only_if_all_can() {
+    let cluster = Cluster::start().await;
+    let (server, client, _) = cluster.ready().await;
+    let older = SimAgent::start(&cluster, "node02", vec![server.endpoint()], NETWORKED).await;
+    let first = start_node(&cluster, &server, "node01", "192.0.2.1/24").await;
+    let overlay = async |peers: usize, multicast: bool| {
+        let fits = |sent: &HostNetworks| {
+            sent.overlay
+                .iter()
+                .any(|overlay| (overlay.peers.len(), overlay.multicast) == (peers, multicast))
+        };
+        sent(&first, fits).await.overlay.unwrap()
+    };
+    assert!(!overlay(1, true).await.tunnel_shared);
+    let mut encrypt = OverlayUpdate::default();
+    encrypt.encrypted = Some(true);
+    is_refused(
+        client.update_overlay(&encrypt).await,
+        "node01 cannot encrypt: the kernel has no WireGuard",
+    );
+    let with_key = |status: &mut HostNetworkStatus| {
+        (status.public_key, status.wireguard_missing) = ("key".to_owned(), String::new())
+    };
+    first.report_network(with_key).await;
+    sent(&first, |sent| {
+        sent.overlay
+            .iter()
+            .any(|overlay| overlay.peers[0].public_key == "key")
+    })
+    .await;
+    is_refused(
+        client.update_overlay(&encrypt).await,
+        "node02 cannot encrypt: its agent is too old",
+    );
+    assert!(!older.memory.lock().unwrap().heard.contains(&"host networks"));
+
+    older.hang_up().await;
+    let second = start_node(&cluster, &server, "node02", "198.51.100.2/24").await;
+    assert!(overlay(2, false).await.tunnel_shared);
+    second.report_network(with_key).await;
+    until("encryption is accepted", async || {
+        client.update_overlay(&encrypt).await.ok()
+    })
+    .await;
+    sent(&second, |sent| {
+        sent.overlay.iter().any(|overlay| overlay.encrypted)
+    })
+    .await;
+
+    // From now on an older agent gets no session, and so no VMs.
+    let older = SimAgent::start(&cluster, "node03", vec![server.endpoint()], NETWORKED).await;
+    let _newer = start_node(&cluster, &server, "node04", "192.0.2.4/24").await;
+    overlay(3, false).await;
+    assert!(older.memory.lock().unwrap().heard.is_empty());
+    let nodes = client.get_overlay().await.unwrap().nodes;
+    assert_eq!((nodes.len(), nodes[2].transport.as_str()), (3, "blocked"));
+}
