@@ -3,6 +3,7 @@
 //! The steps share one cluster. `HEARTH_TEST_STEPS=bridged,overlay` runs only those.
 
 mod bridged;
+mod ipv6;
 mod nics;
 mod overlay;
 
@@ -13,13 +14,14 @@ type Step = fn(&Lan<'_>) -> Result<()>;
 
 /// Each step deletes what it creates. One that cuts a machine's power goes last.
 const STEPS: &[(&str, Step)] = &[
+    ("ipv6", ipv6::step),
     ("bridged", bridged::step),
     ("overlay", overlay::step),
     ("nics", nics::step),
 ];
 
 /// More words for `hearth up`.
-const UP: &str = "";
+const UP: &str = "--guest-network6 fd77::/64";
 
 #[test]
 fn vms_are_reachable_from_the_lan() -> Result<()> {

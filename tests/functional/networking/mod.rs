@@ -1,5 +1,6 @@
 //! Networking on one node, with two real guests that all steps share.
 
+pub(crate) mod ipv6;
 pub(crate) mod nics;
 
 use anyhow::{Context, Result, ensure};
@@ -16,7 +17,7 @@ struct Guests<'a> {
 type Step = fn(&mut Guests<'_>) -> Result<()>;
 
 /// Each step deletes what it creates, apart from NICs, and leaves both guests running and logged in.
-const STEPS: &[(&str, Step)] = &[("nics", nics::step)];
+const STEPS: &[(&str, Step)] = &[("ipv6", ipv6::step), ("nics", nics::step)];
 
 const SETUP: [&str; 3] = [
     "network create back --subnet 10.20.0.0/24 --mtu 1400",
@@ -44,7 +45,7 @@ pub(crate) fn prints(console: &mut Console, line: &str, expected: &str) -> Resul
 fn two_guests_use_the_network_features() -> Result<()> {
     let needs = [store::NEED, Need::Program("ping", "iputils-ping")];
     Platform::scenario(&needs, |platform| {
-        platform.up("--no-first-vm")?;
+        platform.up("--guest-network6 fd77::/64 --no-first-vm")?;
         let (traces, host) = (leaks::Traces::of(platform)?, host_network()?);
         for command in SETUP {
             platform.hearth(command).ok()?;

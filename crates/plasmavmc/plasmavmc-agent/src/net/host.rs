@@ -170,8 +170,8 @@ impl Host {
         self.changes.ipv6_forwarding
     }
 
-    pub(super) fn record_ipv6_forwarding(&mut self) {
-        self.record(|changes| changes.ipv6_forwarding = true);
+    pub(super) fn record_ipv6_forwarding(&mut self, enabled: bool) {
+        self.record(|changes| changes.ipv6_forwarding = enabled);
     }
 
     pub(super) fn record_route(&mut self, route: GuestRoute) {

@@ -299,14 +299,12 @@ async fn an_agent_that_comes_back_finds_all(counted: u64, [ann, bob, eve]: [&Wir
     for wire in [ann, bob, eve] {
         node.routed.detach(&wire.guest.id).await.unwrap();
     }
-    // The tables that limit the host's forwarding stay until `hearth down`.
-    let left = shell("nft list tables").replace("table ip hearth_node01\n", "");
-    let expected = if ann.guest.ipv6.is_some() {
-        "table ip6 hearth_node01\n"
-    } else {
+    node.routed.count_now().await;
+    // The table that limits the host's IPv4 forwarding stays until `hearth down`.
+    assert_eq!(
+        shell("nft list tables").replace("table ip hearth_node01\n", ""),
         ""
-    };
-    assert_eq!(left, expected);
+    );
     node.stop().await;
 }
 

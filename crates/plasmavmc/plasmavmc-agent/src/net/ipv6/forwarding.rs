@@ -99,13 +99,26 @@ impl Forwarding {
         if !is("all", "forwarding", "0") {
             return self.limit(host).await;
         }
-        host.record_ipv6_forwarding();
+        host.record_ipv6_forwarding(true);
         self.write(rules(host.node())).await?;
         keep_default_routes(host)?;
         write_sysctl(&setting("all", "forwarding"), "1")?;
         hosts.extend(["default", "lo"].map(str::to_owned));
         let mut present = hosts.iter().filter(|name| is(name, "forwarding", "1"));
         present.try_for_each(|name| write_sysctl(&setting(name, "forwarding"), "0"))
+    }
+
+    /// Turns forwarding off again once no agent of this machine has a dual-stack tap.
+    pub(super) async fn release(&mut self, host: &mut Host) -> Result<(), NetError> {
+        let is_dual_stack = |name: &String| {
+            name.starts_with("hv") && is(name, "disable_ipv6", "0") && is(name, "accept_dad", "0")
+        };
+        if host.enabled_ipv6_forwarding() && !interfaces().iter().any(is_dual_stack) {
+            self.written = None;
+            disable(host.node()).await?;
+            host.record_ipv6_forwarding(false);
+        }
+        Ok(())
     }
 
     /// Follows changes of the host's interfaces and role, and restores the rule if it was flushed.

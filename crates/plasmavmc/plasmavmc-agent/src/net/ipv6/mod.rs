@@ -238,7 +238,7 @@ impl Ipv6 {
     ) -> Result<(), NetError> {
         self.forwarding.check(host).await?;
         if self.ports.is_empty() {
-            return Ok(());
+            return self.forwarding.release(host).await;
         }
         self.forwarding.enable(host).await?;
         self.applied = None;
