@@ -73,6 +73,7 @@ in
         pkgs.qemu_kvm
         pkgs.swtpm
         pkgs.util-linux
+        pkgs.wireguard-tools
       ];
       defaultText = lib.literalMD "QEMU, nftables and others";
       description = "Packages in the `PATH` of Hearth's units.";

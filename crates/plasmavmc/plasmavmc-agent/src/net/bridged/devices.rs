@@ -122,7 +122,7 @@ pub(super) async fn require_br_netfilter() -> Result<(), NetError> {
     }
     ip::run("modprobe br_netfilter", "").await.map_err(|error| {
         NetError::Host(format!(
-            "security groups need the kernel module br_netfilter: {error}"
+            "security groups need the kernel module br_netfilter; load it on the node ({error})"
         ))
     })?;
     // The module starts by passing the frames of all bridges to the host's firewall, which was not written for that.

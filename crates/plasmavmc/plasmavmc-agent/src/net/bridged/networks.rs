@@ -149,8 +149,8 @@ impl Setup {
         peers: &[IpAddr],
         moved: &mut bool,
     ) -> Result<(), NetError> {
+        devices::require_br_netfilter().await?;
         let prepared = async {
-            devices::require_br_netfilter().await?;
             if network.vlan.is_some() && !self.has_vlans {
                 devices::require_vlans(&self.node).await?;
                 self.has_vlans = true;
