@@ -3,6 +3,7 @@
 //! It models the nftables rules of the agent, whose tests compare it with real packets. A [`Topology`] holds one project
 //! only, so a trace cannot reveal anything about another.
 
+mod external;
 #[cfg(test)]
 mod tests;
 mod topology;
@@ -15,6 +16,7 @@ use ipnet::IpNet;
 
 use crate::protocol::{ICMP, ICMPV6, TCP, UDP};
 use crate::{Direction, Peer, SecurityRule, Subnet6, Traffic};
+pub use external::{External, Forward};
 pub use topology::{Port, Segment, Topology};
 
 /// The UDP port of the tunnels between nodes.
@@ -111,7 +113,9 @@ pub enum TraceError {
     )]
     MixedFamilies,
     /// No NIC of the project is involved.
-    #[error("neither end is a VM of this project; name a VM or one of its addresses")]
+    #[error(
+        "neither end is a VM of this project; name a VM, one of its addresses, or a floating IP as the receiver"
+    )]
     NoVm,
     /// Both ends are the same NIC.
     #[error("both ends are `{0}`, so the packet never leaves the guest; name two different ends")]
@@ -169,6 +173,21 @@ fn step(stage: Stage, verdict: Verdict, detail: impl Into<String>) -> Step {
         detail: detail.into(),
         rule: None,
     }
+}
+
+/// The step that drops a packet because a NIC cannot send or receive it.
+fn state(stage: Stage, port: Option<&Port>, ipv6: bool) -> Option<Step> {
+    let port = port?;
+    let problem = match port.address_of(ipv6) {
+        None => "has no IPv6 address",
+        Some(_) if !port.running => "is not running",
+        Some(_) => return None,
+    };
+    Some(step(
+        stage,
+        Verdict::Dropped,
+        format!("`{}` {problem}", port.name),
+    ))
 }
 
 /// An endpoint with its address, and its NIC if it is one of the project.
@@ -239,26 +258,19 @@ pub fn trace<'a>(topology: &'a Topology, packet: &Packet<'a>) -> Result<Trace, T
     let (sender, source) = resolve(packet.from, resolve(packet.to, None).0);
     let (receiver, destination) = resolve(packet.to, sender);
     match (sender, receiver) {
-        (None, None) => return Err(TraceError::NoVm),
+        (None, None)
+            if destination
+                .and_then(|address| topology.external_at(address))
+                .is_none() =>
+        {
+            return Err(TraceError::NoVm);
+        }
         (Some(sender), Some(receiver)) if sender == receiver => {
             return Err(TraceError::SameEnd(sender.name.clone()));
         }
         _ => {}
     }
-    let state = |stage, port: Option<&Port>| {
-        let port = port?;
-        let problem = match port.address_of(ipv6) {
-            None => "has no IPv6 address",
-            Some(_) if !port.running => "is not running",
-            Some(_) => return None,
-        };
-        Some(step(
-            stage,
-            Verdict::Dropped,
-            format!("`{}` {problem}", port.name),
-        ))
-    };
-    let mut steps = Vec::from_iter(state(Stage::Source, sender));
+    let mut steps = Vec::from_iter(state(Stage::Source, sender, ipv6));
     if let (Some(source), Some(destination)) = (source, destination) {
         let flow = Flow {
             topology,
@@ -276,7 +288,7 @@ pub fn trace<'a>(topology: &'a Topology, packet: &Packet<'a>) -> Result<Trace, T
         };
         steps.extend(flow.steps());
     }
-    steps.extend(state(Stage::Destination, receiver));
+    steps.extend(state(Stage::Destination, receiver, ipv6));
     Ok(Trace {
         source,
         destination,
@@ -288,6 +300,9 @@ impl Flow<'_> {
     fn steps(&self) -> Vec<Step> {
         if let Some(local) = self.from.port.and_then(|sender| self.at_node(sender)) {
             return vec![local];
+        }
+        if let Some(external) = self.topology.external_at(self.to.address) {
+            return self.through(external);
         }
         let route = self.route();
         if route.verdict == Verdict::Dropped {
@@ -401,7 +416,14 @@ impl Flow<'_> {
                 format!("{from} is not a routable unicast address"),
             )
         } else if *segment != Segment::Shared {
-            (Verdict::Dropped, format!("no route from {from} into {segment}"))
+            let mut externals = self.topology.external.iter();
+            let external = externals.find(|external| external.forwards_to(receiver).next().is_some());
+            let hint =
+                external.map(|external| format!("; trace to its floating IP {} instead", external.address));
+            (
+                Verdict::Dropped,
+                format!("no route from {from} into {segment}{}", hint.unwrap_or_default()),
+            )
         } else if receiver.is_gateway(from) {
             (Verdict::Allowed, "sent by the receiver's node".to_owned())
         } else if receiver.is_neighbor(from) {

@@ -54,6 +54,15 @@ fn topology() -> Topology {
             group("db", &["ingress tcp:5432 web", "ingress gre 0.0.0.0/0"]),
         ]
         .into(),
+        external: vec![External {
+            name: "door".parse().unwrap(),
+            address: "192.0.2.80".parse().unwrap(),
+            forwards: Some(vec![Forward {
+                traffic: Traffic::Tcp(8440, 8449),
+                target: "vault".to_owned(),
+                target_port: 440,
+            }]),
+        }],
         resolver_port: 5300,
     }
 }
@@ -125,6 +134,23 @@ fn the_deciding_rule_or_route_is_named() {
         ),
         ("vault 192.0.2.1 tcp:443", Verdict::Allowed, "with NAT"),
         ("web 192.0.2.1 udp:14789", Verdict::Dropped, "reserved"),
+        (
+            "192.0.2.1 192.0.2.80 tcp:8443",
+            Verdict::Allowed,
+            "passes it to `vault` as tcp:443",
+        ),
+        (
+            "192.0.2.1 192.0.2.80 tcp:8444",
+            Verdict::Dropped,
+            "allows tcp:444 from 192.0.2.1",
+        ),
+        ("192.0.2.1 192.0.2.80 udp:8443", Verdict::Dropped, "to no VM"),
+        (
+            "web 192.0.2.80 tcp:8443",
+            Verdict::Allowed,
+            "allows tcp:443 from outside",
+        ),
+        ("web 192.0.2.80 tcp:8444", Verdict::Dropped, "no rule allows it"),
         ("web ff02::1 udp:9", Verdict::Dropped, "not a routable"),
         ("db fd77::1 udp:53", Verdict::Allowed, "DNS resolver"),
         ("web 10.77.0.1 tcp:22", Verdict::Dropped, "serves only"),

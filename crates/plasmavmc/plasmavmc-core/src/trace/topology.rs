@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use hearth_types::Name;
 use ipnet::IpNet;
 
+use super::External;
 use crate::{Network, SecurityRule, Subnet6};
 
 /// The network that a NIC is attached to.
@@ -49,6 +50,8 @@ pub struct Topology {
     pub shared6: Option<Subnet6>,
     /// The project's NICs.
     pub ports: Vec<Port>,
+    /// Its floating IPs and load balancers.
+    pub external: Vec<External>,
     /// The rules of the project's security groups.
     pub groups: BTreeMap<Name, Vec<SecurityRule>>,
     /// The port of the cluster's name servers, which guests cannot use beyond their subnet unless it is 53.
@@ -88,6 +91,10 @@ impl Port {
 }
 
 impl Topology {
+    pub(super) fn external_at(&self, address: IpAddr) -> Option<&External> {
+        self.external.iter().find(|external| external.address == address)
+    }
+
     pub(super) fn is_shared(&self, address: IpAddr) -> bool {
         in_subnet(self.shared, self.shared6, address)
     }

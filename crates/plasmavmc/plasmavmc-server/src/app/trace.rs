@@ -4,15 +4,17 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
+use plasmavmc_client::edge::TransportProtocol;
 use plasmavmc_client::trace::{Trace, TraceRequest, TraceStep};
 use plasmavmc_client::types::SecurityRule;
-use plasmavmc_core::trace::{self, Endpoint, Packet, Segment, Step, Topology};
+use plasmavmc_core::trace::{self, Endpoint, External, Forward, Packet, Segment, Step, Topology};
 use plasmavmc_core::{DEFAULT_GROUP, NetworkMode, Phase, Traffic};
 
 use super::vm::invalid;
 use super::{App, Scope};
 use crate::config::PlasmaConfig;
 use crate::store::Stored;
+use crate::store::edge::{EdgeRecord, Target};
 use crate::store::port::Port;
 use crate::store::vm::VmView;
 
@@ -66,6 +68,40 @@ fn port(view: &VmView, port: &Port, config: &PlasmaConfig) -> trace::Port {
     }
 }
 
+/// The project's floating IPs and load balancers.
+fn external(record: &EdgeRecord, views: &[VmView]) -> Vec<External> {
+    let forward = |target: Target, traffic, target_port| {
+        let view = views.iter().find(|view| view.record.value.id == target.vm)?;
+        let nic = view.record.value.port(target.nic)?;
+        (nic.options.serial == target.serial).then(|| Forward {
+            traffic,
+            target: port_name(view, nic.index),
+            target_port,
+        })
+    };
+    let floating = record.floating_ips.iter().map(|(name, ip)| {
+        let attached = ip.attached.and_then(|target| forward(target, Traffic::Any, 0));
+        let ports = ip.forwards.iter().filter_map(|ports| {
+            let traffic = match ports.protocol {
+                TransportProtocol::Tcp => Traffic::Tcp(ports.port, ports.last_port),
+                TransportProtocol::Udp => Traffic::Udp(ports.port, ports.last_port),
+            };
+            forward(ports.target, traffic, ports.target_port)
+        });
+        External {
+            name: name.clone(),
+            address: ip.allocation.address,
+            forwards: Some(attached.into_iter().chain(ports).collect()),
+        }
+    });
+    let balancers = record.load_balancers.iter().map(|(name, balancer)| External {
+        name: name.clone(),
+        address: balancer.allocation.address,
+        forwards: None,
+    });
+    floating.chain(balancers).collect()
+}
+
 async fn topology(scope: &Scope<'_>, views: &[VmView], config: &PlasmaConfig) -> Result<Topology, ApiError> {
     let mut ports = Vec::new();
     for view in views {
@@ -76,11 +112,17 @@ async fn topology(scope: &Scope<'_>, views: &[VmView], config: &PlasmaConfig) ->
                 .map(|nic| port(view, nic, config)),
         );
     }
+    let edge = scope.store.edge(Some(scope.project.id)).await?;
     let groups = scope.store.security_groups(scope.project.id).await?.into_iter();
     Ok(Topology {
         shared: config.routed_network,
         shared6: config.routed_network6,
         ports,
+        external: edge
+            .projects
+            .values()
+            .flat_map(|project| external(&project.value, views))
+            .collect(),
         groups: groups
             .map(|group| (group.name, Vec::from_iter(group.rules)))
             .collect(),

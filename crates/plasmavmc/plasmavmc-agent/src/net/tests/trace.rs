@@ -252,6 +252,7 @@ async fn inside() {
             shared6: SHARED6.parse().ok(),
             ports: guests.iter().map(|(guest, groups)| port(guest, groups)).collect(),
             groups: GROUPS.map(|group| (name(group), random_rules(&mut rng))).into(),
+            external: Vec::new(),
             resolver_port: 9,
         };
         let told = topology.groups.iter().map(|(id, rules)| {

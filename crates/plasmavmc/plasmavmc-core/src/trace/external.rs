@@ -1,0 +1,143 @@
+//! Packets for the project's floating IPs and load balancers.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use hearth_types::Name;
+
+use super::{End, Flow, Port, Stage, Step, Verdict, state, step};
+use crate::{Direction, Peer, Traffic};
+
+/// An external address of the project.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct External {
+    /// The name of the floating IP or load balancer.
+    pub name: Name,
+    /// The address.
+    pub address: IpAddr,
+    /// Where a floating IP leads; `None` for a load balancer.
+    pub forwards: Option<Vec<Forward>>,
+}
+
+/// Traffic that a floating IP passes to a NIC.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Forward {
+    /// [`Traffic::Any`] for an attached floating IP.
+    pub traffic: Traffic,
+    /// The [`Port::name`] of the NIC.
+    pub target: String,
+    /// What the first port of `traffic` becomes.
+    pub target_port: u16,
+}
+
+impl External {
+    pub(super) fn forwards_to(&self, port: &Port) -> impl Iterator<Item = &Forward> {
+        let all = self.forwards.iter().flatten();
+        all.filter(move |forward| forward.target == port.name)
+    }
+}
+
+impl Flow<'_> {
+    /// The steps of a packet for `external`. A guest's packet leaves like any other, and comes back from outside.
+    pub(super) fn through(&self, external: &External) -> Vec<Step> {
+        let egress = self
+            .from
+            .port
+            .map(|port| self.filter(port, Direction::Egress, self.to));
+        egress.into_iter().chain(self.translate(external)).collect()
+    }
+
+    fn translate(&self, external: &External) -> Vec<Step> {
+        let name = &external.name;
+        let Some(forwards) = &external.forwards else {
+            let detail =
+                format!("load balancer `{name}` chooses a healthy backend; trace to a backend instead");
+            return vec![step(Stage::Route, Verdict::Unknown, detail)];
+        };
+        let found = forwards
+            .iter()
+            .filter(|forward| self.matches(forward.traffic))
+            .find_map(|forward| {
+                let port = self
+                    .topology
+                    .ports
+                    .iter()
+                    .find(|port| port.name == forward.target)?;
+                Some((forward, port))
+            });
+        let Some((forward, receiver)) = found else {
+            let detail = format!("floating IP `{name}` passes {} to no VM", self.traffic);
+            return vec![step(Stage::Route, Verdict::Dropped, detail)];
+        };
+        let shifted = |port: u16, first: u16| forward.target_port.saturating_add(port - first);
+        let traffic = match (forward.traffic, self.port) {
+            (Traffic::Tcp(first, _), Some(port)) => Traffic::Tcp(shifted(port, first), shifted(port, first)),
+            (Traffic::Udp(first, _), Some(port)) => Traffic::Udp(shifted(port, first), shifted(port, first)),
+            _ => self.traffic,
+        };
+        let inner = Flow {
+            traffic,
+            port: traffic.ports().map(|(port, _)| port),
+            ..*self
+        };
+        let detail = format!(
+            "floating IP `{name}` passes it to `{}` as {traffic}",
+            receiver.name
+        );
+        let mut steps = vec![
+            step(Stage::Route, Verdict::Allowed, detail),
+            inner.ingress_after_nat(receiver),
+        ];
+        steps.extend(state(
+            Stage::Destination,
+            Some(receiver),
+            external.address.is_ipv6(),
+        ));
+        steps
+    }
+
+    fn ingress_after_nat(&self, receiver: &Port) -> Step {
+        let filter = |address| self.filter(receiver, Direction::Ingress, End { port: None, address });
+        let Some(sender) = self.from.port else {
+            return filter(self.from.address);
+        };
+        let ipv6 = self.from.address.is_ipv6();
+        let is_senders = |external: &&External| {
+            external.address.is_ipv6() == ipv6
+                && external
+                    .forwards_to(sender)
+                    .any(|forward| forward.traffic == Traffic::Any)
+        };
+        if let Some(own) = self.topology.external.iter().find(is_senders) {
+            return filter(own.address);
+        }
+        // It has an address of its node now, which only rules for a network could tell from any other outside address.
+        let judged = filter(if ipv6 {
+            Ipv6Addr::UNSPECIFIED.into()
+        } else {
+            Ipv4Addr::UNSPECIFIED.into()
+        });
+        if judged.verdict == Verdict::Allowed {
+            return judged;
+        }
+        let mut rules = receiver
+            .groups
+            .iter()
+            .filter_map(|group| self.topology.groups.get(group))
+            .flatten();
+        let names_network = rules.any(|rule| {
+            rule.direction == Direction::Ingress
+                && self.matches(rule.traffic)
+                && matches!(rule.peer, Peer::Network(..) | Peer::Network6(..))
+        });
+        let (verdict, what) = if names_network {
+            (Verdict::Unknown, "only a rule for a network can allow it")
+        } else {
+            (Verdict::Dropped, "no rule allows it")
+        };
+        let detail = format!(
+            "it reaches `{}` from an address of the sender's node, and {what}",
+            receiver.name
+        );
+        step(Stage::Ingress, verdict, detail)
+    }
+}
