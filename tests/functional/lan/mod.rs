@@ -3,6 +3,7 @@
 //! The steps share one cluster. `HEARTH_TEST_STEPS=bridged,overlay` runs only those.
 
 mod bridged;
+mod edge;
 mod ipv6;
 mod nics;
 mod overlay;
@@ -16,8 +17,10 @@ type Step = fn(&Lan<'_>) -> Result<()>;
 const STEPS: &[(&str, Step)] = &[
     ("ipv6", ipv6::step),
     ("bridged", bridged::step),
+    ("edge", edge::step),
     ("overlay", overlay::step),
     ("nics", nics::step),
+    ("failover", edge::failover),
 ];
 
 /// More words for `hearth up`.

@@ -1,5 +1,6 @@
 //! Networking on one node, with two real guests that all steps share.
 
+pub(crate) mod edge;
 pub(crate) mod ipv6;
 pub(crate) mod nics;
 
@@ -17,7 +18,7 @@ struct Guests<'a> {
 type Step = fn(&mut Guests<'_>) -> Result<()>;
 
 /// Each step deletes what it creates, apart from NICs, and leaves both guests running and logged in.
-const STEPS: &[(&str, Step)] = &[("ipv6", ipv6::step), ("nics", nics::step)];
+const STEPS: &[(&str, Step)] = &[("ipv6", ipv6::step), ("edge", edge::step), ("nics", nics::step)];
 
 const SETUP: [&str; 3] = [
     "network create back --subnet 10.20.0.0/24 --mtu 1400",

@@ -18,6 +18,7 @@ mod contents;
 mod conventions;
 mod crash;
 mod dns_relay;
+mod edge;
 mod events;
 mod fill;
 mod guest;

@@ -33,6 +33,26 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         "create_bridged_network" => ("", Some(r#"{"name": "X", "config": {}}"#)),
         "update_bridged_network" | "update_overlay" => ("", Some("{}")),
         id if id.contains("_bridged_network") || id == "get_overlay" => ("", None),
+        "create_ip_pool" => ("", Some(r#"{"name": "X", "ranges": []}"#)),
+        "create_floating_ip" => ("", Some(r#"{"name": "X"}"#)),
+        "attach_floating_ip" => ("", Some(r#"{"vm": "ghost"}"#)),
+        "create_port_forward" => ("", Some(r#"{"protocol": "tcp", "port": 0, "vm": "ghost"}"#)),
+        "create_load_balancer" => ("", Some(r#"{"name": "X", "selector": {}, "listeners": []}"#)),
+        "update_ip_pool" | "update_floating_ip" | "update_load_balancer" | "set_network_quota" => {
+            ("", Some("{}"))
+        }
+        id if [
+            "_ip_pool",
+            "_floating_ip",
+            "_port_forward",
+            "_load_balancer",
+            "_network_quota",
+        ]
+        .iter()
+        .any(|part| id.contains(part)) =>
+        {
+            ("", None)
+        }
         "create_security_group" => ("", Some(r#"{"name": "X"}"#)),
         "change_security_rules" => ("", Some("{}")),
         "set_vm_security_groups" => ("", Some(r#"{"groups": []}"#)),
@@ -224,6 +244,11 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
                     .replace("{volume}", "ghost")
                     .replace("{network}", "ghost")
                     .replace("{index}", "1")
+                    .replace("{pool}", "ghost")
+                    .replace("{address}", "192.0.2.1")
+                    .replace("{floating_ip}", "ghost")
+                    .replace("{protocol}/{port}", "tcp/1")
+                    .replace("{load_balancer}", "ghost")
                     .replace("{pid}", "1")
                     .replace("{node}", "ghost")
                     .replace("{orphan}", "ghost")

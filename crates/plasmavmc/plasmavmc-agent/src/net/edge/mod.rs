@@ -16,6 +16,8 @@ mod responder;
 mod rules;
 mod setup;
 mod store;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

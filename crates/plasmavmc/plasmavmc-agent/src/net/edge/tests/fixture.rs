@@ -1,0 +1,399 @@
+//! Two nodes, their guests and a LAN client, each a network namespace with real sockets.
+
+use std::fs::File;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::os::fd::AsRawFd;
+use std::process::Command;
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use hearth_service::tasks::Tasks;
+use nix::sched::{CloneFlags, setns, unshare};
+use plasmavmc_client::agent::{EdgeAddress, EdgePlan, EdgeRelay, Firewall, FirewallRule, SecurityGroup};
+use plasmavmc_hypervisor::tap;
+use tempfile::TempDir;
+use tokio::runtime::Runtime;
+
+use crate::config::LanConfig;
+use crate::net::guest::Guest;
+use crate::net::guest::tests::guest;
+use crate::net::resolvers::tests::loopback;
+use crate::net::routed::{Routed, tap_name};
+
+pub(super) const CLIENT: &str = "192.0.2.254";
+const TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const LIMIT: Duration = Duration::from_secs(30);
+
+pub(super) fn eventually(what: &str, mut check: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !check() {
+        assert!(started.elapsed() < LIMIT, "timed out: {what}");
+        thread::sleep(Duration::from_millis(50));
+    }
+}
+
+pub(super) struct Namespace {
+    file: File,
+    runtime: Runtime,
+}
+
+impl Namespace {
+    fn new() -> nix::Result<Self> {
+        let create = || -> nix::Result<Self> {
+            unshare(CloneFlags::CLONE_NEWNET)?;
+            let mut builder = tokio::runtime::Builder::new_multi_thread();
+            Ok(Self {
+                file: File::open("/proc/thread-self/ns/net").unwrap(),
+                runtime: builder.worker_threads(1).enable_all().build().unwrap(),
+            })
+        };
+        thread::spawn(create).join().unwrap()
+    }
+
+    fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        let inside = || {
+            setns(&self.file, CloneFlags::CLONE_NEWNET).unwrap();
+            work()
+        };
+        thread::scope(|scope| scope.spawn(inside).join().unwrap())
+    }
+
+    fn block_on<T: Send>(&self, work: impl Future<Output = T> + Send) -> T {
+        let work = Box::pin(work);
+        self.enter(|| self.runtime.block_on(work))
+    }
+
+    pub(super) fn sh(&self, script: &str) -> String {
+        let output = self.enter(|| Command::new("sh").args(["-ec", script]).output().unwrap());
+        assert!(
+            output.status.success(),
+            "{script}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// Connects to a guest's service, and returns its greeting: its name and the address that it sees.
+    pub(super) fn connect(&self, address: &str) -> Option<(TcpStream, String)> {
+        let stream = self
+            .enter(|| TcpStream::connect_timeout(&address.parse().unwrap(), TIMEOUT))
+            .ok()?;
+        stream.set_read_timeout(Some(LIMIT)).unwrap();
+        let greeting = line(&stream)?;
+        Some((stream, greeting))
+    }
+
+    pub(super) fn greeting(&self, address: &str) -> Option<String> {
+        self.connect(address).map(|(_, greeting)| greeting)
+    }
+
+    pub(super) fn reaches(&self, address: &str, expected: &str) -> TcpStream {
+        let mut connected = None;
+        eventually(&format!("{address} greets with `{expected}`"), || {
+            connected = self.connect(address).filter(|(_, greeting)| greeting == expected);
+            connected.is_some()
+        });
+        connected.unwrap().0
+    }
+
+    pub(super) fn udp(&self, address: &str) -> UdpSocket {
+        let socket = self.enter(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
+        socket.connect(address).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+        socket
+    }
+}
+
+pub(super) fn line(stream: &TcpStream) -> Option<String> {
+    let mut line = String::new();
+    BufReader::with_capacity(1, stream).read_line(&mut line).ok()?;
+    Some(line.strip_suffix('\n')?.to_owned())
+}
+
+pub(super) fn echoes(mut stream: &TcpStream) -> bool {
+    stream.write_all(b"ping\n").is_ok() && line(stream).as_deref() == Some("ping")
+}
+
+/// The name of the guest that answers a datagram.
+pub(super) fn ask(socket: &UdpSocket) -> Option<String> {
+    let mut buffer = [0; 64];
+    socket.send(b"who").ok()?;
+    let length = socket.recv(&mut buffer).ok()?;
+    String::from_utf8(buffer[..length].to_vec()).ok()
+}
+
+/// A guest with a greeting and echo on TCP port 80, its name on UDP port 53, and HTTP on port 8080.
+pub(super) struct Vm {
+    pub(super) namespace: Namespace,
+    pub(super) guest: Guest,
+    pub(super) http_status: Arc<AtomicU16>,
+    /// Its end of the last connection to port 80.
+    pub(super) accepted: Arc<Mutex<Option<TcpStream>>>,
+    nic: File,
+    cable: Arc<Mutex<Option<File>>>,
+}
+
+fn copy_frames(mut from: File, mut deliver: impl FnMut(&[u8]) + Send + 'static) {
+    thread::spawn(move || {
+        let mut buffer = [0; 2048];
+        while let Ok(length) = from.read(&mut buffer) {
+            deliver(&buffer[..length]);
+        }
+    });
+}
+
+/// Serves TCP on `address` in the current namespace.
+fn serve(address: &str, each: impl Fn(TcpStream, SocketAddr) + Clone + Send + 'static) {
+    let listener = TcpListener::bind(address).unwrap();
+    thread::spawn(move || {
+        while let Ok((stream, peer)) = listener.accept() {
+            let each = each.clone();
+            thread::spawn(move || each(stream, peer));
+        }
+    });
+}
+
+fn greet(name: &str, mut stream: &TcpStream, peer: SocketAddr) {
+    let _ = stream.write_all(format!("{name} {}\n", peer.ip().to_canonical()).as_bytes());
+    while let Some(line) = line(stream) {
+        let _ = stream.write_all(format!("{line}\n").as_bytes());
+    }
+}
+
+impl Vm {
+    /// All private networks have the same subnet. `number` is the last byte of the address.
+    pub(super) fn new(name: &'static str, network: u16, number: u8, ipv6: Option<&str>) -> Self {
+        let (second, prefix) = if network == 0 { (77, 16) } else { (0, 24) };
+        let guest = Guest {
+            mac: [2, 0, 0, 0, u8::try_from(network).unwrap(), number],
+            gateway_mac: Some([2, 0, 0, 1, 0, 1]),
+            address: Ipv4Addr::new(10, second, 0, number),
+            gateway: Ipv4Addr::new(10, second, 0, 1),
+            ipv6: ipv6.map(|address| address.parse().unwrap()),
+            prefix,
+            network,
+            ..guest(&format!("00000000-0000-7000-8000-{network:06}{number:06}"))
+        };
+        let namespace = Namespace::new().unwrap();
+        let vm = Self {
+            nic: namespace.enter(|| tap::open("eth0")).unwrap(),
+            namespace,
+            guest,
+            http_status: Arc::new(AtomicU16::new(200)),
+            accepted: Arc::default(),
+            cable: Arc::default(),
+        };
+        let (mac, address, gateway) = (vm.guest.mac_text(), vm.guest.address, vm.guest.gateway);
+        let ipv6 = ipv6.map(|address| format!("ip address add {address}/64 dev eth0 nodad"));
+        vm.namespace.sh(&format!(
+            "ip link set lo up; ip link set eth0 address {mac} up; ip address add {address}/{prefix} dev eth0
+             ip route add default via {gateway}; {}",
+            ipv6.unwrap_or_default()
+        ));
+        let cable = vm.cable.clone();
+        copy_frames(vm.nic.try_clone().unwrap(), move |frame| {
+            if let Some(tap) = cable.lock().unwrap().as_mut() {
+                let _ = tap.write(frame);
+            }
+        });
+        let (accepted, status) = (vm.accepted.clone(), vm.http_status.clone());
+        vm.namespace.enter(move || start_services(name, accepted, status));
+        vm
+    }
+
+    pub(super) fn id(&self) -> String {
+        self.guest.instance.to_string()
+    }
+
+    /// Nothing that the guest sends arrives any more.
+    pub(super) fn freeze(&self) {
+        *self.cable.lock().unwrap() = None;
+    }
+
+    fn plug(&self, node: &Node) {
+        let tap = node
+            .namespace
+            .enter(|| tap::open(&tap_name(&self.guest.id)))
+            .unwrap();
+        let mut nic = self.nic.try_clone().unwrap();
+        copy_frames(tap.try_clone().unwrap(), move |frame| drop(nic.write(frame)));
+        *self.cable.lock().unwrap() = Some(tap);
+    }
+
+    /// The steps of a live migration, in the agents' order.
+    pub(super) fn migrate(&self, from: &Node, to: &Node) {
+        let standby = Guest {
+            standby: true,
+            ..self.guest.clone()
+        };
+        to.attach(&standby, "outside");
+        self.freeze();
+        to.namespace.block_on(to.routed.route(&self.guest)).unwrap();
+        self.plug(to);
+        from.namespace
+            .block_on(from.routed.detach(&self.guest.id))
+            .unwrap();
+    }
+}
+
+fn start_services(name: &'static str, accepted: Arc<Mutex<Option<TcpStream>>>, status: Arc<AtomicU16>) {
+    serve("[::]:80", move |stream, peer| {
+        *accepted.lock().unwrap() = stream.try_clone().ok();
+        greet(name, &stream, peer);
+    });
+    serve("0.0.0.0:8080", move |mut stream, _| {
+        while line(&stream).is_some_and(|line| line != "\r") {}
+        let _ = stream
+            .write_all(format!("HTTP/1.1 {} Status\r\n\r\n", status.load(Ordering::Relaxed)).as_bytes());
+    });
+    let socket = UdpSocket::bind("0.0.0.0:53").unwrap();
+    thread::spawn(move || {
+        while let Ok((_, peer)) = socket.recv_from(&mut [0; 64]) {
+            let _ = socket.send_to(name.as_bytes(), peer);
+        }
+    });
+}
+
+/// The node `N` is `192.0.2.N` on the LAN and `198.51.100.N` on the cluster link.
+pub(super) struct Node {
+    pub(super) routed: Routed,
+    pub(super) namespace: Namespace,
+    number: u8,
+    tasks: Tasks,
+    directory: TempDir,
+}
+
+fn groups() -> Firewall {
+    let group = |id: &str, ingress| SecurityGroup {
+        id: id.to_owned(),
+        ingress: vec![ingress],
+        egress: vec![FirewallRule::default()],
+        ..SecurityGroup::default()
+    };
+    let from = |network: &str, outside| FirewallRule {
+        network: network.to_owned(),
+        outside,
+        ..FirewallRule::default()
+    };
+    Firewall {
+        groups: vec![
+            group("outside", from("10.77.0.0/16", true)),
+            group("client", from("192.0.2.254/32", false)),
+        ],
+        full: true,
+        ..Firewall::default()
+    }
+}
+
+fn start_agent(namespace: &Namespace, number: u8, directory: &TempDir) -> (Routed, Tasks) {
+    namespace.block_on(async {
+        let (tasks, resolver) = (Tasks::new(), loopback("127.0.0.1:9".parse().unwrap()));
+        let routed = Routed::open(&format!("node{number}"), directory.path(), resolver, &tasks)
+            .await
+            .unwrap();
+        let lan = LanConfig {
+            address: IpAddr::from([198, 51, 100, number]),
+            guests: Ipv4Addr::new(10, 77, 0, 0),
+            guests_prefix: 16,
+        };
+        routed.join(&lan).await.unwrap();
+        routed.edge.start(Some(lan.address), &[]).await;
+        routed.edge.set_lease(true);
+        routed.firewall(groups()).await.unwrap();
+        (routed, tasks)
+    })
+}
+
+impl Node {
+    fn new(lan: &Namespace, number: u8) -> Self {
+        let namespace = Namespace::new().unwrap();
+        let path = format!("/proc/{}/fd/{}", std::process::id(), namespace.file.as_raw_fd());
+        for (bridge, device) in [("lan", "eth0"), ("cluster", "eth1")] {
+            lan.sh(&format!(
+                "ip link add {bridge}{number} type veth peer name {device} netns {path}
+                 ip link set {bridge}{number} master {bridge} up"
+            ));
+        }
+        namespace.sh(&format!(
+            "for device in lo eth0 eth1; do ip link set $device up; done
+             ip address add 192.0.2.{number}/24 dev eth0; ip address add 198.51.100.{number}/24 dev eth1
+             ip address add 2001:db8::{number}/64 dev eth0 nodad; ip route add default via {CLIENT}"
+        ));
+        let directory = tempfile::tempdir().unwrap();
+        let (routed, tasks) = start_agent(&namespace, number, &directory);
+        Self {
+            routed,
+            namespace,
+            number,
+            tasks,
+            directory,
+        }
+    }
+
+    fn attach(&self, guest: &Guest, group: &str) {
+        self.namespace
+            .block_on(self.routed.attach(guest, &[group.to_owned()]))
+            .unwrap();
+    }
+
+    /// Runs a VM in the security group `outside` or `client`.
+    pub(super) fn run(&self, vm: &Vm, group: &str) {
+        self.attach(&vm.guest, group);
+        vm.plug(self);
+    }
+
+    pub(super) fn plan(&self, addresses: &[EdgeAddress], relays: &[EdgeRelay]) {
+        let plan = EdgePlan {
+            addresses: addresses.to_vec(),
+            relays: relays.to_vec(),
+        };
+        self.namespace.block_on(self.routed.edge.set_plan(plan));
+    }
+
+    pub(super) fn restart_agent(&mut self) {
+        self.tasks.stop("test");
+        assert!(self.namespace.block_on(self.tasks.finished(LIMIT)));
+        (self.routed, self.tasks) = start_agent(&self.namespace, self.number, &self.directory);
+    }
+
+    /// Its devices, routes, nftables tables and files.
+    pub(super) fn traces(&self) -> String {
+        let files = self.directory.path().display();
+        self.namespace.sh(&format!(
+            "ip -br link | cut -d' ' -f1; ip route; nft list tables | sort; ls {files}"
+        ))
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        if thread::panicking() {
+            let script = "nft list ruleset; ip route; ip -6 route; ip neighbor; cat /proc/thread-self/net/nf_conntrack || true";
+            println!(
+                "node {}: {:?}\n{}",
+                self.number,
+                self.routed.edge.status().borrow(),
+                self.namespace.sh(script)
+            );
+        }
+    }
+}
+
+/// The LAN's client, which greets on port 80 too, and two nodes. `None` without the privileges.
+pub(super) fn cluster() -> Option<(Namespace, Node, Node)> {
+    let Ok(lan) = Namespace::new() else {
+        test_env::unsupported("network namespaces need root");
+        return None;
+    };
+    // A fixed MAC address, because a bridge would otherwise change it with its ports.
+    lan.sh(&format!(
+        "ip link add lan address 02:00:00:00:00:fe up type bridge; ip link add cluster up type bridge; ip link set lo up
+         ip address add {CLIENT}/24 dev lan; ip address add 2001:db8::254/64 dev lan nodad"
+    ));
+    lan.enter(|| serve("[::]:80", |stream, peer| greet("client", &stream, peer)));
+    let (one, two) = (Node::new(&lan, 1), Node::new(&lan, 2));
+    Some((lan, one, two))
+}

@@ -1,0 +1,282 @@
+//! IP pools, floating IPs, port forwards and load balancers through the API.
+
+use std::collections::BTreeSet;
+
+use hearth_types::Name;
+use plasmavmc_client::edge::{IpPoolCreate, NetworkQuotaLimits, TransportProtocol};
+use plasmavmc_client::types::VmCreate;
+use plasmavmc_client::{ClientError, PlasmaClient};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::agent::{SMALL, SimAgent, Size};
+use crate::harness::{Cluster, name, until};
+
+const EDGE: Size = Size {
+    features: &["pause", "resets", "edge"],
+    ..SMALL
+};
+
+fn body<T: DeserializeOwned>(value: Value) -> T {
+    serde_json::from_value(value).unwrap()
+}
+
+#[track_caller]
+fn refused<T: std::fmt::Debug>(result: Result<T, ClientError>, expected: &str) {
+    let error = result.unwrap_err().to_string();
+    assert!(error.contains(expected), "{error}");
+}
+
+fn pool(name: &str, range: &str) -> IpPoolCreate {
+    body(json!({"name": name, "ranges": [range], "projects": ["default"]}))
+}
+
+async fn keys(cluster: &Cluster, prefix: &str) -> Vec<String> {
+    let listing = cluster.store.list(prefix).await.unwrap();
+    listing.kvs.iter().map(|kv| kv.key_text().into_owned()).collect()
+}
+
+async fn create_vms(client: &PlasmaClient, project: &Name, names: &[&str]) {
+    for vm in names {
+        let mut request = VmCreate::new(*vm, "tiny");
+        request.labels = body(json!({"app": "web"}));
+        until("the VM is created", async || {
+            client.create_vm(project, &request, None).await.ok()
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pools_give_each_address_once_to_the_projects_that_they_are_offered_to() {
+    let cluster = Cluster::start().await;
+    let (_server, client, project) = cluster.ready().await;
+    cluster.world.project("other").unwrap();
+    let allocate =
+        async |project: &str, request: Value| client.create_floating_ip(&name(project), &body(request)).await;
+    refused(
+        allocate("default", json!({"name": "a"})).await,
+        "no IP pool is offered",
+    );
+    for (range, expected) in [
+        ("192.0.2.9-192.0.2.1", "ends before"),
+        ("127.0.0.0/24", "loopback"),
+        ("10.77.3.4", "guests' range"),
+    ] {
+        refused(client.create_ip_pool(&pool("bad", range)).await, expected);
+    }
+    let public = pool("public", "192.0.2.0/29");
+    assert_eq!(
+        client.create_ip_pool(&public).await.unwrap(),
+        client.create_ip_pool(&public).await.unwrap()
+    );
+    refused(
+        client
+            .create_ip_pool(&pool("second", "192.0.2.6-192.0.2.9"))
+            .await,
+        "overlap",
+    );
+    refused(
+        allocate("other", json!({"name": "a", "pool": "public"})).await,
+        "not found",
+    );
+    let public = name("public");
+    client
+        .update_ip_pool(&public, &body(json!({"all_projects": true})))
+        .await
+        .unwrap();
+
+    let racing = (0..8).map(|n| allocate(["default", "other"][n % 2], json!({"name": format!("ip{n}")})));
+    let (won, lost): (Vec<_>, Vec<_>) = futures::future::join_all(racing)
+        .await
+        .into_iter()
+        .partition(Result::is_ok);
+    let addresses: BTreeSet<String> = won.into_iter().map(|ip| ip.unwrap().address).collect();
+    assert_eq!((addresses.len(), lost.len()), (6, 2));
+    lost.into_iter()
+        .for_each(|result| refused(result, "no free address"));
+    assert_eq!(keys(&cluster, "/plasmavmc/v1/names/").await.len(), 6);
+    let shrink = body(json!({"ranges": ["192.0.2.1-192.0.2.5"]}));
+    refused(client.update_ip_pool(&public, &shrink).await, "omit 192.0.2.6");
+    refused(client.delete_ip_pool(&public).await, "still has 6");
+    let offered = client
+        .list_project_ip_pools(&project)
+        .await
+        .unwrap()
+        .items
+        .remove(0);
+    assert!(offered.projects.is_empty() && offered.allocations.is_empty());
+    for address in addresses {
+        client
+            .release_ip_pool_address(&public, address.parse().unwrap())
+            .await
+            .unwrap();
+    }
+
+    client
+        .create_ip_pool(&pool("six", "2001:db8::/64"))
+        .await
+        .unwrap();
+    refused(allocate("default", json!({"name": "a"})).await, "no default");
+    client
+        .update_ip_pool(&name("six"), &body(json!({"default": true})))
+        .await
+        .unwrap();
+    client
+        .set_network_quota(&project, &body(json!({"floating_ips": 1})))
+        .await
+        .unwrap();
+    assert_eq!(
+        allocate("default", json!({"name": "a"})).await.unwrap().address,
+        "2001:db8::1"
+    );
+    refused(allocate("default", json!({"name": "b"})).await, "its quota is 1");
+
+    let keyed = client.with_idempotency_key("release");
+    for _ in 0..2 {
+        keyed.delete_floating_ip(&project, &name("a")).await.unwrap();
+    }
+    client
+        .set_network_quota(&project, &NetworkQuotaLimits::default())
+        .await
+        .unwrap();
+    for pool in [public, name("six")] {
+        client.delete_ip_pool(&pool).await.unwrap();
+    }
+    for prefix in ["/plasmavmc/v1/edge/", "/plasmavmc/v1/names/"] {
+        assert_eq!(keys(&cluster, prefix).await, Vec::<String>::new());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_floating_ip_is_attached_or_forwarded_and_outlives_its_vms() {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], EDGE).await;
+    create_vms(&client, &project, &["web", "db"]).await;
+    client
+        .create_ip_pool(&pool("public", "192.0.2.0/29"))
+        .await
+        .unwrap();
+    let create = async |request: Value| client.create_floating_ip(&project, &body(request)).await;
+    let ip = create(json!({"name": "a", "vm": "web"})).await.unwrap();
+    assert_eq!(
+        (ip.vm.as_deref(), ip.dns_name.as_str()),
+        (Some("web"), "a.ip.default.hearth.internal")
+    );
+    refused(
+        create(json!({"name": "b", "vm": "web"})).await,
+        "already has floating IP `a`",
+    );
+    refused(
+        create(json!({"name": "b", "vm": "web", "nic": 1})).await,
+        "no routed NIC 1",
+    );
+    refused(
+        create(json!({"name": "b", "address": ip.address})).await,
+        "already allocated",
+    );
+
+    let a = name("a");
+    let forward = async |request: Value| client.create_port_forward(&project, &a, &body(request)).await;
+    let attach = async |vm: &str| {
+        client
+            .attach_floating_ip(&project, &a, &body(json!({"vm": vm})))
+            .await
+    };
+    let range = json!({"protocol": "tcp", "port": 80, "last_port": 90, "vm": "web"});
+    refused(forward(range.clone()).await, "is attached");
+    refused(client.delete_floating_ip(&project, &a).await, "is attached");
+    assert_eq!(attach("db").await.unwrap().vm.as_deref(), Some("db"));
+    client.detach_floating_ip(&project, &a).await.unwrap();
+    forward(range).await.unwrap();
+    refused(
+        forward(json!({"protocol": "tcp", "port": 90, "vm": "db"})).await,
+        "already forwarded",
+    );
+    forward(json!({"protocol": "udp", "port": 90, "vm": "db", "target_port": 53}))
+        .await
+        .unwrap();
+    refused(attach("db").await, "has port forwards");
+    client
+        .delete_port_forward(&project, &a, TransportProtocol::Udp, 90)
+        .await
+        .unwrap();
+    assert_eq!(
+        client.list_port_forwards(&project, &a).await.unwrap().items.len(),
+        1
+    );
+    client.delete_vm(&project, &name("web")).await.unwrap();
+    assert_eq!(client.get_floating_ip(&project, &a).await.unwrap().forwards, []);
+
+    let _old = SimAgent::start(&cluster, "node02", vec![server.endpoint()], SMALL).await;
+    until("the node registers", async || {
+        client.list_nodes().await.unwrap().items.into_iter().nth(1)
+    })
+    .await;
+    refused(attach("db").await, "node02 does not support");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_load_balancer_is_validated_and_leaves_a_dead_node() {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let first = SimAgent::start(&cluster, "node01", vec![server.endpoint()], EDGE).await;
+    create_vms(&client, &project, &["web"]).await;
+    client
+        .create_ip_pool(&pool("public", "192.0.2.0/29"))
+        .await
+        .unwrap();
+    let create = async |field: &str, value: Value| {
+        let mut request = json!({"name": "front", "selector": {"app": "web"}, "listeners": [{"protocol": "tcp", "port": 80}]});
+        request[field] = value;
+        client.create_load_balancer(&project, &body(request)).await
+    };
+    for (field, value, expected) in [
+        ("selector", json!({}), "selector is empty"),
+        ("listeners", json!([]), "1 to 16"),
+        (
+            "listeners",
+            json!([{"protocol": "udp", "port": 53}]),
+            "needs a TCP port",
+        ),
+        (
+            "health_check",
+            json!({"protocol": "http", "path": "/ HTTP/1.0\r\n"}),
+            "path",
+        ),
+        ("health_check", json!({"interval_s": 0}), "interval_s"),
+        (
+            "allowed_sources",
+            json!(["10.0.0.0/8; accept"]),
+            "not an IPv4 network",
+        ),
+    ] {
+        refused(create(field, value).await, expected);
+    }
+    let balancer = create("health_check", json!({"protocol": "http"})).await.unwrap();
+    let check = &balancer.health_check;
+    assert_eq!(
+        (check.port, check.path.as_deref(), balancer.backends.len()),
+        (Some(80), Some("/"), 1)
+    );
+
+    let is_on = async |node: &str| {
+        let listing = cluster.store.list("/plasmavmc/v1/edge/projects/").await.unwrap();
+        let record: Value = serde_json::from_slice(&listing.kvs[0].value).unwrap();
+        (record["load_balancers"]["front"]["node"] == node).then_some(())
+    };
+    until("it is placed", async || is_on("node01").await).await;
+    let _second = SimAgent::start(&cluster, "node02", vec![server.endpoint()], EDGE).await;
+    first.die().await;
+    until("it fails over", async || is_on("node02").await).await;
+
+    let (front, update) = (name("front"), body(json!({"selector": {"app": "db"}})));
+    let updated = client
+        .update_load_balancer(&project, &front, &update)
+        .await
+        .unwrap();
+    assert_eq!((updated.backends.len(), updated.address), (0, balancer.address));
+    client.delete_load_balancer(&project, &front).await.unwrap();
+    assert_eq!(client.get_ip_pool(&name("public")).await.unwrap().allocated, 0);
+}

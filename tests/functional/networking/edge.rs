@@ -1,0 +1,79 @@
+//! A floating IP, a port forward and a load balancer, reached from the node itself.
+
+use std::io::{BufRead, BufReader};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use hearth_tests::{guest, wait};
+use serde_json::json;
+
+use super::Guests;
+
+/// Starts a service on TCP port 80 that prints the guest's name.
+pub(crate) const SERVE_NAME: &str = "(nc -ll -p 80 -e /bin/hostname & echo $! >/tmp/name.pid)";
+pub(crate) const STOP_SERVING: &str = "kill $(cat /tmp/name.pid)";
+
+/// The name of the guest that answers at `address`.
+pub(crate) fn name_at(address: &str) -> Result<String> {
+    let limit = Duration::from_secs(2);
+    let stream = TcpStream::connect_timeout(&address.parse()?, limit)?;
+    stream.set_read_timeout(Some(limit))?;
+    let mut name = String::new();
+    BufReader::new(stream).read_line(&mut name)?;
+    Ok(name.trim().to_owned())
+}
+
+pub(crate) fn reaches(address: &str, expected: &str) -> Result<()> {
+    wait::until_ok(&format!("`{expected}` answers at {address}"), 120, || {
+        let name = name_at(address)?;
+        ensure!(name == expected, "`{name}` answers");
+        Ok(())
+    })
+}
+
+pub(super) fn step(guests: &mut Guests<'_>) -> Result<()> {
+    let platform = guests.platform;
+    let done = |words: &str| platform.hearth(words).ok().map(drop);
+    guests.a.run(SERVE_NAME)?;
+    guests.b.run(SERVE_NAME)?;
+    done("ip-pool create public --range 192.0.2.10-192.0.2.11")?;
+    done("floating-ip create site --vm a")?;
+    reaches("192.0.2.10:80", "a")?;
+    done("floating-ip attach site b")?;
+    reaches("192.0.2.10:80", "b")?;
+    done("floating-ip detach site")?;
+    done("port-forward create site tcp:8080 a:80")?;
+    reaches("192.0.2.10:8080", "a")?;
+
+    for vm in ["a", "b"] {
+        done(&format!("vm update {vm} --label app=web"))?;
+    }
+    done("quota set --load-balancers 0")?;
+    let create = "load-balancer create front --selector app=web --listen tcp:81:80";
+    platform.hearth(create).refused()?.says(&["its quota is 0"])?;
+    done("quota set --load-balancers none")?;
+    done(create)?;
+    reaches("192.0.2.11:81", "a")?;
+    reaches("192.0.2.11:81", "b")?;
+    for (name, address) in [("site.ip", "192.0.2.10"), ("front.lb", "192.0.2.11")] {
+        let found = guest::dig(&format!("{name}.default.hearth.internal"))?;
+        ensure!(found == [address], "{name} is {found:?}");
+    }
+    guests.a.run(STOP_SERVING)?;
+    wait::until_ok("`a` is unhealthy", 60, || {
+        let backends = platform.json("load-balancer show front")?["backends"].take();
+        let a = json!({"vm": "a", "health": "unhealthy", "reason": "connection refused"});
+        ensure!(
+            backends == json!([a, {"vm": "b", "health": "healthy"}]),
+            "{backends}"
+        );
+        Ok(())
+    })?;
+    guests.b.run(STOP_SERVING)?;
+
+    done("load-balancer delete front")?;
+    done("port-forward delete site tcp:8080")?;
+    done("floating-ip delete site")?;
+    done("ip-pool delete public")
+}
