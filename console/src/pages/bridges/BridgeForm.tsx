@@ -44,7 +44,7 @@ export function BridgeForm({ existing, onClose }: { existing?: Vmc['BridgedNetwo
   };
   const options = [
     flag(kind, device),
-    flag('node-interface', exceptions),
+    flag('node-interface', [exceptions, Object.keys(old.node_interfaces ?? {}).flatMap((node) => (node in config.node_interfaces ? [] : `${node}=`))]),
     vlan ? flag('vlan', vlan) : flag('untagged', !!old.vlan),
     addresses ? [flag('subnet', subnet), flag('range', range), flag('gateway', gateway), flag('dns', addresses.dns_servers)] : flag('lan-dhcp', !!old.addresses),
     flag('all-projects', all),

@@ -4,7 +4,7 @@ import { queryClient, vmsQuery } from '../../api/queries';
 import { ConfirmDialog, ErrorNotice, Link, Loading, Notice, toast } from '../../kit';
 import { cli } from '../../lib/command';
 import { plural } from '../../lib/format';
-import { databasesQuery, imagesQuery, inPath, networksQuery, projectPath, schedulesQuery, volumesQuery, zonesQuery, type Closable } from '../shared';
+import { databasesQuery, floatingIpsQuery, imagesQuery, inPath, loadBalancersQuery, networksQuery, projectPath, schedulesQuery, volumesQuery, zonesQuery, type Closable } from '../shared';
 
 /** What the project still has. The API does not check this, and would leave it running but out of reach. */
 async function contents(project: string) {
@@ -14,6 +14,8 @@ async function contents(project: string) {
     ['volume', 'volumes', queryClient.fetchQuery(volumesQuery(project))],
     ['image', 'images', queryClient.fetchQuery(imagesQuery(project)).then((all) => all.filter((image) => !image.public))],
     ['network', 'networks', queryClient.fetchQuery(networksQuery(project))],
+    ['floating IP', 'floating-ips', queryClient.fetchQuery(floatingIpsQuery(project))],
+    ['load balancer', 'load-balancers', queryClient.fetchQuery(loadBalancersQuery(project))],
     ['backup schedule', 'backups', queryClient.fetchQuery(schedulesQuery(project))],
     ['DNS zone', 'dns', queryClient.fetchQuery(zonesQuery).then((all) => all.filter((zone) => zone.primary && isOwn(zone)))],
     ['database', 'databases', queryClient.fetchQuery(databasesQuery).then((all) => all.filter(isOwn))],

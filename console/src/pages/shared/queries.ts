@@ -82,3 +82,25 @@ export const targetsQuery = (project?: string) =>
           : vmc.GET('/v1/backup-targets', { params: { query } }),
       ),
   });
+
+export const floatingIpsQuery = (project: string) =>
+  queryOptions({
+    queryKey: ['floating-ips', project],
+    queryFn: () => listAll((query) => vmc.GET('/v1/projects/{project}/floating-ips', { params: { ...inPath(project), query } })),
+  });
+
+export const loadBalancersQuery = (project: string) =>
+  queryOptions({
+    queryKey: ['load-balancers', project],
+    queryFn: () => listAll((query) => vmc.GET('/v1/projects/{project}/load-balancers', { params: { ...inPath(project), query } })),
+  });
+
+/** The pools that a project may use, or without a project all of them. */
+export const poolsQuery = (project?: string) =>
+  queryOptions({
+    queryKey: ['ip-pools', project],
+    queryFn: () =>
+      listAll((query) =>
+        project ? vmc.GET('/v1/projects/{project}/ip-pools', { params: { ...inPath(project), query } }) : vmc.GET('/v1/ip-pools', { params: { query } }),
+      ),
+  });

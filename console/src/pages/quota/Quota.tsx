@@ -1,0 +1,98 @@
+import { useQuery } from '@tanstack/react-query';
+import { unwrap, vmc, type Vmc } from '../../api/client';
+import { Button, Card, FieldRow, FormDialog, Loaded, Meter, NumberField, Page, useForm, useProject } from '../../kit';
+import { cli, flag, terraform } from '../../lib/command';
+import { formatBytes, sizeArgument } from '../../lib/format';
+import { SizeField, inPath, openForm, type Closable } from '../shared';
+import { Usage } from './Usage';
+
+type Limits = Vmc['QuotaLimits'] & Vmc['NetworkQuotaLimits'];
+
+/** Each limit with its label and its CLI option. */
+const LIMITS = [
+  ['vms', 'VMs', 'vms'],
+  ['vcpus', 'vCPUs', 'cpus'],
+  ['memory_bytes', 'Memory', 'memory'],
+  ['disk_bytes', 'Root disks', 'disk'],
+  ['volumes', 'Volumes', 'volumes'],
+  ['volume_bytes', 'Volume storage', 'volume-size'],
+  ['floating_ips', 'Floating IPs', 'floating-ips'],
+  ['load_balancers', 'Load balancers', 'load-balancers'],
+] as const;
+
+const isSize = (key: keyof Limits) => key.endsWith('_bytes');
+
+export function Quota() {
+  const project = useProject();
+  const params = inPath(project);
+  const query = useQuery({
+    queryKey: ['quota', project],
+    async queryFn() {
+      const [compute, network] = await Promise.all([unwrap(vmc.GET('/v1/projects/{project}/quota', { params })), unwrap(vmc.GET('/v1/projects/{project}/network-quota', { params }))]);
+      return { ...compute, ...network, limits: { ...compute.limits, ...network.limits } };
+    },
+  });
+  const limits = query.data?.limits;
+  return (
+    <Page
+      title="Quota and usage"
+      description="What the project may allocate, and what it has used."
+      actions={
+        <Button permission="vmc.quota.set" scope="root" disabled={!limits} onClick={() => limits && openForm(EditQuota, { project, limits })}>
+          Edit quota
+        </Button>
+      }
+    >
+      <Loaded query={query}>
+        {(quota) => (
+          <div className="tiles">
+            {LIMITS.map(([key, label]) => {
+              const [used, limit] = [quota[`${key}_used`] ?? 0, quota.limits[key]];
+              const format = isSize(key) ? formatBytes : String;
+              return (
+                <Card key={key}>
+                  <strong className="figure">{format(used)}</strong>
+                  <Meter label={label} value={limit == null ? 0 : used} max={limit ?? 0} text={limit == null ? 'no limit' : `of ${format(limit)}`} />
+                </Card>
+              );
+            })}
+          </div>
+        )}
+      </Loaded>
+      <Usage project={project} />
+    </Page>
+  );
+}
+
+function EditQuota({ project, limits, onClose }: { project: string; limits: Limits } & Closable) {
+  const { values, set } = useForm(limits);
+  const { floating_ips, load_balancers, ...compute } = values;
+  const text = (key: keyof Limits) => {
+    const limit = values[key];
+    return limit == null ? undefined : isSize(key) ? sizeArgument(limit) : String(limit);
+  };
+  async function save() {
+    await vmc.PUT('/v1/projects/{project}/quota', { params: inPath(project), body: compute });
+    await vmc.PUT('/v1/projects/{project}/network-quota', { params: inPath(project), body: { floating_ips, load_balancers } });
+  }
+  const { vms, vcpus, volumes } = values;
+  return (
+    <FormDialog
+      title={`Quota of ${project}`}
+      description="A lower limit does not affect what already exists."
+      submitLabel="Save"
+      wide
+      onClose={onClose}
+      cli={cli('quota', 'set', LIMITS.map(([key, , option]) => flag(option, text(key) ?? (limits[key] != null && 'none'))), flag('project', project))}
+      terraform={terraform('hearth_quota', project, { project, vms, vcpus, memory: text('memory_bytes'), disk_size: text('disk_bytes'), volumes, volume_size: text('volume_bytes'), floating_ips, load_balancers })}
+      onSubmit={save}
+    >
+      <FieldRow>
+        {LIMITS.map(([key, label]) => {
+          const Field = isSize(key) ? SizeField : NumberField;
+          return <Field key={key} label={label} placeholder="No limit" value={values[key] ?? undefined} onChange={(limit) => set({ [key]: limit })} />;
+        })}
+      </FieldRow>
+    </FormDialog>
+  );
+}
