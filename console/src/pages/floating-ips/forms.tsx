@@ -92,7 +92,7 @@ export function AddForward({ project, ip, onClose }: Props) {
       title={`Forward a port of ${ip.address}`}
       submitLabel="Add forward"
       onClose={onClose}
-      cli={cli('port-forward', 'create', ip.name, `${protocol}:${ports}`, target.vm, flag('target-port', target_port), flag('nic', target.nic || undefined), flag('project', project))}
+      cli={cli('port-forward', 'create', ip.name, `${protocol}:${ports}`, target_port ? `${target.vm}:${target_port}` : target.vm, flag('nic', target.nic || undefined), flag('project', project))}
       onSubmit={() => vmc.POST('/v1/projects/{project}/floating-ips/{floating_ip}/forwards', { params: ipParams(project, ip.name), body: { protocol, port, last_port, target_port, ...target } })}
     >
       <FieldRow>

@@ -45,6 +45,16 @@ export function IpPools() {
   );
 }
 
+const release = (pool: string, { address, project, kind, name }: Vmc['IpPoolAllocation']) =>
+  openConfirm({
+    title: `Release ${address}`,
+    submitLabel: 'Release address',
+    loses: [`The ${kind === 'floating_ip' ? 'floating IP' : 'load balancer'} ${name} of project ${project}, even if it is in use`],
+    typeToConfirm: address,
+    cli: cli('ip-pool', 'release', pool, address),
+    onSubmit: () => vmc.DELETE('/v1/ip-pools/{pool}/addresses/{address}', { params: { path: { pool, address } } }),
+  });
+
 function Allocations({ pool }: { pool: string }) {
   const query = useQuery({
     queryKey: ['ip-pool', pool],
@@ -61,6 +71,7 @@ function Allocations({ pool }: { pool: string }) {
         { header: 'Project', value: (one) => one.project },
         { header: 'Used by', value: (one) => one.name, cell: ({ project, kind, name }) => <Link to={projectPath(project, `${kind.replace('_', '-')}s`, name)}>{name}</Link> },
       ]}
+      rowActions={(one) => [{ label: 'Release', danger: true, permission: 'vmc.ippool.delete', run: () => release(pool, one) }]}
     />
   );
 }
@@ -91,7 +102,14 @@ function PoolForm({ existing, onClose }: { existing?: Pool } & Closable) {
   });
   const { name, all, isDefault, device } = values;
   const body = { ranges: words(values.ranges), all_projects: all, projects: all ? [] : values.projects, default: isDefault };
-  const options = [flag('range', body.ranges), flag('all-projects', all), flag('allow-project', body.projects), existing ? [boolFlag('default', isDefault), `--interface=${device}`] : [flag('default', isDefault), flag('interface', device)]];
+  const removed = existing?.projects.filter((project) => !body.projects.includes(project));
+  const options = [
+    flag('range', body.ranges),
+    flag('allow-project', body.projects),
+    existing
+      ? [flag('remove-project', removed), boolFlag('all-projects', all), boolFlag('default', isDefault), `--interface=${device}`]
+      : [flag('all-projects', all), flag('default', isDefault), flag('interface', device)],
+  ];
   return (
     <FormDialog
       title={existing ? `Edit pool ${name}` : 'Create IP pool'}

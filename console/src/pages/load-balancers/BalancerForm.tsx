@@ -40,14 +40,12 @@ export function BalancerForm({ project, existing, onClose }: { project: string; 
     flag('address', address),
     flag('selector', pairs(selector)),
     flag('listen', listeners.map(({ protocol, port, target_port }) => [protocol, port, target_port].filter(Boolean).join(':'))),
-    flag('check', check.protocol),
-    flag('check-port', check.port),
-    flag('check-path', check.path),
+    flag('check', `${check.protocol}${check.port ? `:${check.port}` : ''}${check.path ?? ''}`),
     flag('check-interval', check.interval_s),
     flag('check-timeout', check.timeout_s),
     flag('healthy-threshold', check.healthy_threshold),
     flag('unhealthy-threshold', check.unhealthy_threshold),
-    flag('allow-source', sources),
+    flag('allow-from', sources.length === 0 && existing?.allowed_sources?.length ? '0.0.0.0/0' : sources),
   ];
   return (
     <FormDialog
