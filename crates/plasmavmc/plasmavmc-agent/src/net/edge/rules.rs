@@ -18,7 +18,7 @@ const FAMILIES: [&str; 3] = ["inet", "ip", "arp"];
 pub(super) const FROM_GUESTS: &str = "iifname \"hv*\" return";
 
 pub(super) fn table_name(node: &str) -> String {
-    format!("{}_edge", table::name_of(node))
+    format!("{}.edge", table::name_of(node))
 }
 
 /// Removes the tables, whether or not they exist.
