@@ -19,6 +19,11 @@ export async function setup({ page }) {
 }
 
 export async function finish(t) {
+  await checkCli(t);
+  await checkTerraform(t);
+}
+
+export async function checkCli(t) {
   await t.step(`the CLI parses the ${shown.cli.size} commands that forms showed`, async () => {
     // Without a context or a cluster, a command that is parsed can do nothing but fail.
     const home = await mkdtemp(join(t.scratch, 'commands-'));
@@ -35,7 +40,9 @@ export async function finish(t) {
     assert(shown.cli.size > 0);
     assert.deepEqual([...shown.cli].flatMap(usageError), []);
   });
+}
 
+async function checkTerraform(t) {
   await t.step(`the provider has the attributes of the ${shown.terraform.size} Terraform blocks`, async () => {
     assert(shown.terraform.size > 0);
     const unknown = [];

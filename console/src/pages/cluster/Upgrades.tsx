@@ -3,6 +3,7 @@ import { CircleArrowUp } from 'lucide-react';
 import { useState } from 'react';
 import { ActionButton, FileField, FormDialog, Message, Page, SelectField, Table, toast } from '../../kit';
 import { cli, flag } from '../../lib/command';
+import { Standalone, useIsStandalone } from '../nodes/Standalone';
 import { Chips, Mono, StateBadge, Warnings, machinesQuery, openForm, operands, useTransfer, type Closable } from '../shared';
 import { inUpgradeOrder, releaseOf, releasesOf, rollOut, type Machine } from './rollout';
 
@@ -28,11 +29,11 @@ export function Upgrades() {
       }
     >
       <Warnings items={rows?.map(({ machine, releases }) => releases?.failure && `\`${machine.node}\` rolled back: ${releases.failure}`)} />
-      <Table
+      {useIsStandalone() ? <Standalone consequence="A rolling upgrade" /> : <Table
         label="machines"
         query={{ data: rows, error, refetch }}
         rowKey={({ machine }) => machine.node}
-        empty={{ icon: CircleArrowUp, title: 'No machine has a cluster address', description: <Message text="Upgrade this cluster by installing the new version and running `hearth up` again." /> }}
+        empty={{ icon: CircleArrowUp, title: 'No machine has joined' }}
         columns={[
           { header: 'Node', value: ({ machine }) => machine.node },
           { header: 'Status', cell: ({ releases, error }) => <StateBadge state={error ? 'unavailable' : !releases ? 'checking' : releases.unready.length > 0 ? 'unhealthy' : 'ready'} /> },
@@ -40,7 +41,7 @@ export function Upgrades() {
           { header: 'Previous', secondary: true, cell: ({ releases }) => <Mono>{releases?.previous}</Mono> },
           { header: 'Problems', secondary: true, cell: ({ releases, error }) => (error ? <Message text={error.message} /> : <Chips items={releases?.unready} />) },
         ]}
-      />
+      />}
     </Page>
   );
 }

@@ -3,6 +3,7 @@ import { Cpu } from 'lucide-react';
 import { kindling, unwrap } from '../../api/client';
 import { Badge, Card, CodeBlock, Link, Meter, Notice, Page, Properties, Section, Table, Time, useGo, useParam } from '../../kit';
 import { formatBytes } from '../../lib/format';
+import { Standalone, useIsStandalone } from '../nodes/Standalone';
 import { DetailPage, Mono, StateBadge, listAllOf, pagePath } from '../shared';
 import { machineActions, type Machine } from './actions';
 
@@ -18,13 +19,20 @@ function Progress({ machine: { state, last } }: { machine: Machine }) {
 }
 
 export function Metal() {
+  return (
+    <Page title="Bare metal" description="Machines that booted from the network. An approved one installs itself and joins the cluster.">
+      {useIsStandalone() ? <Standalone consequence="Network boot" /> : <Machines />}
+    </Page>
+  );
+}
+
+function Machines() {
   const query = useQuery({
     queryKey: ['metal'],
     queryFn: () => listAllOf((query) => kindling.GET('/v1/metal', { params: { query } }), (body) => body.machines),
     refetchInterval: LIVE_MS,
   });
   return (
-    <Page title="Bare metal" description="Machines that booted from the network. An approved one installs itself and joins the cluster.">
       <Table
         label="machines"
         query={query}
@@ -48,7 +56,6 @@ export function Metal() {
         ]}
         rowActions={(machine) => machineActions(machine)}
       />
-    </Page>
   );
 }
 

@@ -8,17 +8,19 @@ import { Chips, DetailPage, StateBadge, VmLink, machinesQuery } from '../shared'
 import { nodeActions } from './actions';
 import { nodeParams } from './forms';
 import { BytesMeter, CpuMeter, statusOf } from './Nodes';
+import { useIsStandalone } from './Standalone';
 
 const LIVE_MS = 3000;
 
 export function NodePage() {
   const name = useParam('node');
   const go = useGo();
+  const isStandalone = useIsStandalone();
   const params = nodeParams(name);
   const query = useQuery({ queryKey: ['nodes', name], queryFn: () => unwrap(vmc.GET('/v1/nodes/{node}', { params })), refetchInterval: LIVE_MS });
   const history = (since_s: number) => unwrap(vmc.GET('/v1/nodes/{node}/metrics', { params: { ...params, query: { since_s } } }));
   return (
-    <DetailPage title={name} parent={{ label: 'Nodes', to: '/nodes' }} query={query} badge={(node) => <StateBadge state={statusOf(node)} />} actions={(node) => nodeActions(node, () => go('/nodes'))}>
+    <DetailPage title={name} parent={{ label: 'Nodes', to: '/nodes' }} query={query} badge={(node) => <StateBadge state={statusOf(node)} />} actions={(node) => nodeActions(node, isStandalone, () => go('/nodes'))}>
       {(node) => (
         <>
           <Maintenance node={node} />

@@ -3,9 +3,10 @@ import { Plus, Server } from 'lucide-react';
 import type { Vmc } from '../../api/client';
 import { Button, Link, Meter, Page, Section, Table } from '../../kit';
 import { formatBytes } from '../../lib/format';
-import { Chips, Mono, StateBadge, machinesQuery, nodesQuery, openForm, pagePath } from '../shared';
+import { Chips, Mono, StateBadge, machinesQuery, nodesQuery, openDetails, openForm, pagePath } from '../shared';
 import { nodeActions, removeAction } from './actions';
 import { AddNode } from './forms';
+import { Standalone, useIsStandalone } from './Standalone';
 
 type Node = Vmc['Node'];
 
@@ -20,13 +21,15 @@ export function BytesMeter({ label, used, total }: { label: string; used: number
 export function Nodes() {
   const nodes = useQuery(nodesQuery);
   const machines = useQuery(machinesQuery).data ?? [];
+  const isStandalone = useIsStandalone();
+  const add = () => (isStandalone ? openDetails('Add node', <Standalone consequence="Adding a node" />) : openForm(AddNode, {}));
   const others = machines.filter((machine) => nodes.data?.every(({ name }) => name !== machine.node));
   return (
     <Page
       title="Nodes"
       description="The machines that run VMs, and how much of each is allocated."
       actions={
-        <Button variant="primary" icon={Plus} permission="vmc.node.update" onClick={() => openForm(AddNode, {})}>
+        <Button variant="primary" icon={Plus} permission="vmc.node.update" onClick={add}>
           Add node
         </Button>
       }
@@ -44,7 +47,7 @@ export function Nodes() {
           { header: 'Memory', secondary: true, cell: (node) => <BytesMeter label="Memory" used={node.memory_bytes_claimed} total={node.memory_bytes} /> },
           { header: 'Disk', secondary: true, cell: (node) => <BytesMeter label="Disk" used={node.disk_bytes_claimed} total={node.disk_bytes} /> },
         ]}
-        rowActions={(node) => nodeActions(node)}
+        rowActions={(node) => nodeActions(node, isStandalone)}
       />
       {others.length > 0 && (
         <Section title="Other machines" description="Those that only run the control plane, or have not joined yet.">

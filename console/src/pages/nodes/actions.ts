@@ -10,7 +10,7 @@ const permission = 'vmc.node.update';
 /** How long a removed machine's agent may take to lose its session. */
 const SESSION_TIMEOUT_MS = 30_000;
 
-export function nodeActions(node: Vmc['Node'], onRemoved?: () => void): Actions {
+export function nodeActions(node: Vmc['Node'], isStandalone: boolean, onRemoved?: () => void): Actions {
   const { name, schedulable, vms } = node;
   const action = (label: string, description: string, command: string[], onSubmit: () => unknown): Action => ({
     label,
@@ -27,7 +27,7 @@ export function nodeActions(node: Vmc['Node'], onRemoved?: () => void): Actions 
       : action('Uncordon', 'New VMs can be placed on it again.', ['uncordon'], () => updateNode(name, { schedulable: true })),
     !node.draining && action('Drain', 'Cordons the node and migrates its VMs away for good.', ['drain'], () => updateNode(name, { draining: true })),
     { label: 'Edit labels', permission, run: () => openForm(EditLabels, { node }) },
-    { ...removeAction(name, { runsVms: true, onRemoved }), separated: true, disabled: vms > 0 && 'Drain it first' },
+    !isStandalone && { ...removeAction(name, { runsVms: true, onRemoved }), separated: true, disabled: vms > 0 && 'Drain it first' },
   ];
 }
 

@@ -29,6 +29,9 @@ export const nodesQuery = queryOptions({
 export const machinesQuery = queryOptions({
   queryKey: ['machines'],
   queryFn: () => listAllOf((query) => kindling.GET('/v1/machines', { params: { query } }), (body) => body.machines),
+  // A refetch would turn the error of a cluster without Kindling into a loading state again.
+  refetchInterval: ({ state }) => (state.data ? 10_000 : false),
+  retryOnMount: false,
 });
 
 export const zonesQuery = queryOptions({
