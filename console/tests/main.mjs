@@ -1,11 +1,12 @@
-// Runs the acceptance test, or with the argument `scale` the test of a long list.
+// Runs the scenario that the argument names.
 import { acceptance } from './acceptance.mjs';
 import { start } from './harness.mjs';
+import { machines } from './machines.mjs';
 import { scale } from './scale.mjs';
 
 const t = await start();
 try {
-  await (process.argv[2] === 'scale' ? scale(t) : acceptance(t));
+  await { acceptance, machines, scale }[process.argv[2] ?? 'acceptance'](t);
 } finally {
   await t.close();
 }

@@ -61,3 +61,15 @@ fn a_list_of_5000_vms_stays_usable() -> Result<()> {
         browse(platform, "scale", 3600)
     })
 }
+
+#[test]
+fn the_console_installs_and_upgrades_machines() -> Result<()> {
+    if test_env::requires_full("bare metal and upgrades in the console") || !has_playwright() {
+        return Ok(());
+    }
+    Platform::scenario(NEEDS, |platform| {
+        Cmd::new("ip").words("address add 10.90.0.1/24 dev lo").ok()?;
+        platform.up("--no-first-vm --address 10.90.0.1")?;
+        browse(platform, "machines", 1800)
+    })
+}

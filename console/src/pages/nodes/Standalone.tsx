@@ -10,7 +10,7 @@ export const useIsStandalone = () => isKind(useQuery(machinesQuery).error, 'not_
 export function Standalone({ consequence }: { consequence: string }) {
   return (
     <Card>
-      <EmptyState icon={Laptop} title="This cluster runs on one machine" description={<Message text={`${consequence} needs a cluster address. Run \`hearth down\`, then \`hearth up --address ADDRESS\`.`} />} />
+      <EmptyState icon={Laptop} title="This cluster runs on one machine" description={<Message text={`${consequence} needs a cluster that was started with \`hearth up --address\`.`} />} />
     </Card>
   );
 }
