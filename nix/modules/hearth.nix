@@ -130,13 +130,16 @@ in
       allowedUDPPorts = lib.optionals cfg.openFirewall [ 5300 ];
       # A drop in any table is final, so guests pass here, and the agent's tables limit what they reach.
       extraReversePathFilterRules = ''
+        iifname "hbf*" accept
         iifname "hv*" accept
       '';
       extraForwardRules = ''
+        iifname "hbf*" accept
         iifname "hv*" accept
         oifname "hv*" accept
       '';
       extraInputRules = ''
+        iifname "hwg0" udp dport 14789 accept
         iifname "hv*" accept
       ''
       # The cluster's machines trust each other: Chainfire, guest networks and live migration use further ports.
