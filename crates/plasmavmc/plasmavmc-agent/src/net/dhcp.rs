@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 
 use dhcproto::v4::{DhcpOption, Message, MessageType, Opcode, OptionCode};
 use dhcproto::{Decodable, Decoder, Encodable, Encoder};
+use ipnet::Ipv4Net;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
 
@@ -104,7 +105,10 @@ pub(super) fn answer(request: &Message, guest: &Guest, mtu: u16) -> Option<Messa
     options.insert(DhcpOption::AddressLeaseTime(LEASE_S));
     options.insert(DhcpOption::SubnetMask(mask(guest.prefix)));
     options.insert(DhcpOption::InterfaceMtu(mtu));
-    let ranges = &guest.options.secondary_ranges;
+    // A router must not send back into the network what lies behind itself.
+    let is_behind_guest = |range: &Ipv4Net| guest.options.allowed.contains(range);
+    let mut ranges = guest.options.secondary_ranges.clone();
+    ranges.retain(|range| !is_behind_guest(range));
     if guest.options.index == 0 {
         options.insert(DhcpOption::Router(vec![guest.gateway]));
         // The agent relays to the node's resolver: guests never need a route to it.
@@ -197,6 +201,8 @@ mod tests {
         guest.options.index = 1;
         let to_range = DhcpOption::ClasslessStaticRoute(vec![(range, guest.gateway)]);
         assert_eq!(routes(&guest), [None, Some(to_range)]);
+        guest.options.allowed.push(range);
+        assert_eq!(routes(&guest), [None, None]);
     }
 
     #[test]

@@ -57,6 +57,7 @@ impl Request<'_> {
                 &mut warnings,
             )
             .await?;
+        crate::app::nic::draft::check_devices(vm, volumes.iter().filter(|volume| volume.new).count())?;
         if vm.ha && volumes.iter().any(|volume| volume.class == StorageClass::Local) {
             return Err(
                 precondition("a highly available VM cannot use the backup's local volumes")
