@@ -130,12 +130,12 @@ export function ProjectMap({ vms }: { vms: Vm[] }) {
 function Tiles({ vms }: { vms: MapVm[] }) {
   const sorted = vms.toSorted((a, b) => TONE_ORDER.indexOf(stateTone(a)) - TONE_ORDER.indexOf(stateTone(b)));
   return (
-    <div className="tiles">
+    <div className="vm-tiles">
       {sorted.slice(0, MAX_TILES).map((vm) => (
         <Link
           key={vm.id}
           to={vmPage(vm)}
-          className={`tile ${stateTone(vm)}`}
+          className={`vm-tile ${stateTone(vm)}`}
           title={`${vm.project}/${vm.name}: ${stateName(vm)}`}
           aria-label={`${vm.name}, ${stateName(vm)}`}
         >
