@@ -142,7 +142,7 @@ resource "hearth_database" "orders" {
   quota_rps  = var.changed ? 500 : null
 }
 
-data "hearth_project" "shop" { name = local.project }
+data "hearth_project" "shop" { name = hearth_project.shop.name }
 data "hearth_image" "tiny" { name = "tiny" }
 data "hearth_database" "orders" { name = hearth_database.orders.name }
 data "hearth_dns_zone" "shop" { name = hearth_dns_zone.shop.id }
