@@ -98,12 +98,19 @@ func call[T any](ctx context.Context, c *Client, r request) (*T, error) {
 // do retries while the cluster is unavailable. All attempts carry one idempotency key, so a change is made once.
 func (c *Client) do(ctx context.Context, r request, result any) error {
 	key, delay := rand.Text(), firstRetryDelay
+	var previous error
 	for attempt := 1; ; attempt++ {
 		prepared, err := c.prepare(ctx, r, key)
 		if err != nil {
 			return err
 		}
 		err = c.send(prepared, result)
+		var refusal *Error
+		if previous != nil && errors.As(err, &refusal) && refusal.Kind == "conflict" {
+			// Some services do not repeat a request that has failed, and say only that.
+			return fmt.Errorf("%w\n\nThe previous attempt: %v", err, previous)
+		}
+		previous = err
 		if err == nil || attempt == maxAttempts || !isTransient(err) {
 			return err
 		}

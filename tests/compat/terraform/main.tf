@@ -48,9 +48,11 @@ resource "hearth_image" "blank" {
 }
 
 resource "hearth_network" "backend" {
-  project = local.project
-  name    = "backend"
-  subnet  = "10.0.0.0/24"
+  project     = local.project
+  name        = "backend"
+  subnet      = "10.0.0.0/24"
+  ipv6_subnet = "auto"
+  mtu         = var.changed ? 1400 : null
 }
 
 resource "hearth_security_group" "web" {
@@ -88,9 +90,41 @@ resource "hearth_vm" "spare" {
   memory          = var.changed ? "256MiB" : "128MiB"
   disk_size       = var.changed ? "1GiB" : null
   network         = hearth_network.backend.name
+  address         = "10.0.0.9"
   security_groups = var.changed ? [hearth_security_group.web.name] : null
   restart_policy  = var.changed ? "always" : null
   max_vcpus       = var.changed ? 4 : null
+}
+
+resource "hearth_vm_nic" "shared" {
+  project = local.project
+  vm      = hearth_vm.spare.id
+  index   = 1
+  mac     = "02:00:00:AA:00:01"
+  mtu     = var.changed ? 1300 : null
+}
+
+resource "hearth_ip_pool" "public" {
+  name     = "public"
+  ranges   = var.changed ? ["192.0.2.100-192.0.2.109", "192.0.2.128/29"] : ["192.0.2.100-192.0.2.109"]
+  projects = [local.project]
+}
+
+resource "hearth_floating_ip" "web" {
+  project     = local.project
+  name        = "web"
+  pool        = hearth_ip_pool.public.name
+  vm          = var.changed ? hearth_vm.spare.id : hearth_vm.web.id
+  description = var.changed ? null : "the shop"
+}
+
+resource "hearth_load_balancer" "web" {
+  project      = local.project
+  name         = "balancer"
+  pool         = hearth_ip_pool.public.name
+  selector     = { role = "web" }
+  listeners    = [{ protocol = "tcp", port = 80, target_port = var.changed ? 8080 : null }]
+  health_check = var.changed ? { protocol = "http" } : null
 }
 
 resource "hearth_volume" "data" {
@@ -167,15 +201,22 @@ data "hearth_network" "backend" {
   name    = hearth_network.backend.name
 }
 
+data "hearth_floating_ip" "web" {
+  project = local.project
+  name    = hearth_floating_ip.web.name
+}
+
 output "data_sources" {
   value = {
-    project  = data.hearth_project.shop.id == hearth_project.shop.id
-    image    = data.hearth_image.tiny.public && data.hearth_image.tiny.sha256 == filesha256(var.image_file)
-    database = data.hearth_database.orders.project == "shop"
-    zone     = data.hearth_dns_zone.shop.project == "shop"
-    vm       = data.hearth_vm.web.memory == "128MiB"
-    vms      = one(data.hearth_vms.web.vms).address == hearth_vm.web.address
-    volume   = data.hearth_volume.data.serial == hearth_volume.data.serial
-    network  = data.hearth_network.backend.gateway == "10.0.0.1"
+    project     = data.hearth_project.shop.id == hearth_project.shop.id
+    image       = data.hearth_image.tiny.public && data.hearth_image.tiny.sha256 == filesha256(var.image_file)
+    database    = data.hearth_database.orders.project == "shop"
+    zone        = data.hearth_dns_zone.shop.project == "shop"
+    vm          = data.hearth_vm.web.memory == "128MiB"
+    vms         = one(data.hearth_vms.web.vms).address == hearth_vm.web.address
+    volume      = data.hearth_volume.data.serial == hearth_volume.data.serial
+    network     = data.hearth_network.backend.gateway == "10.0.0.1"
+    ipv6        = cidrcontains(data.hearth_network.backend.ipv6_subnet, hearth_vm.spare.ipv6_address)
+    floating_ip = data.hearth_floating_ip.web.vm_id == hearth_vm.web.id
   }
 }

@@ -17,8 +17,6 @@ use serde_json::{Value, json};
 
 use self::tofu::Tofu;
 
-const MAIN: &str = include_str!("../../compat/terraform/main.tf");
-
 /// Every resource of main.tf, with its ID for an import. That of the binding is looked up.
 const RESOURCES: &[(&str, &str)] = &[
     ("hearth_database.orders", "orders"),
@@ -26,8 +24,11 @@ const RESOURCES: &[(&str, &str)] = &[
     ("hearth_dns_record.text", "shop.example/note.shop.example/TXT"),
     ("hearth_dns_record.www", "shop.example/www/A"),
     ("hearth_dns_zone.shop", "shop.example"),
+    ("hearth_floating_ip.web", "shop/web"),
     ("hearth_image.blank", "shop/blank"),
     ("hearth_image.os", "shop/os-1.0"),
+    ("hearth_ip_pool.public", "public"),
+    ("hearth_load_balancer.web", "shop/balancer"),
     ("hearth_network.backend", "shop/backend"),
     ("hearth_placement_group.spread", "shop/spread"),
     ("hearth_project.shop", "shop"),
@@ -36,12 +37,13 @@ const RESOURCES: &[(&str, &str)] = &[
     ("hearth_security_group.web", "shop/web"),
     ("hearth_vm.spare", "shop/standby"),
     ("hearth_vm.web", "shop/web"),
+    ("hearth_vm_nic.shared", "shop/standby/1"),
     ("hearth_volume.data", "shop/data"),
     ("hearth_volume_attachment.data", "shop/data"),
 ];
 
 /// The kinds of keys that outlive their resources.
-const HISTORY: [&str; 2] = ["operations", "requests"];
+const HISTORY: [&str; 5] = ["/changes/", "/operations/", "/requests/", "/serials/", "/usage/"];
 
 /// Among them, that the generated client matches the OpenAPI documents.
 #[test]
@@ -62,10 +64,13 @@ fn opentofu_applies_changes_repairs_imports_and_destroys() -> Result<()> {
         platform.up("--nodes 1 --no-first-vm")?;
         platform.hearth("iam user create ada --no-password").ok()?;
         let before = Traces::of(platform)?;
-        let variables = variables(platform)?;
-        let files = [("main.tf", MAIN), ("images.auto.tfvars.json", variables.as_str())];
+        let (main, variables) = (configuration("main.tf")?, variables(platform)?);
+        let files = [
+            ("main.tf", main.as_str()),
+            ("images.auto.tfvars.json", variables.as_str()),
+        ];
         let first = Tofu::init(platform, &mirror, "first", &files)?;
-        is_documented(&first).context("documentation")?;
+        is_documented(&first, &main).context("documentation")?;
         create(platform, &first).context("creating")?;
         change(platform, &first).context("changing in place")?;
         ansible::reads_the_inventory(platform).context("Ansible")?;
@@ -76,6 +81,12 @@ fn opentofu_applies_changes_repairs_imports_and_destroys() -> Result<()> {
         destroy(platform, &second).context("destroying")?;
         before.are_all(platform, 60)
     })
+}
+
+fn configuration(file: &str) -> Result<String> {
+    Ok(fs::read_to_string(
+        root().join("tests/compat/terraform").join(file),
+    )?)
 }
 
 /// The images: `tiny` as a file, and an empty disk from a server that answers one request.
@@ -108,14 +119,14 @@ fn variables(platform: &Platform) -> Result<String> {
 }
 
 /// The guide has a section for each resource that names all of its attributes, and main.tf uses each resource.
-fn is_documented(tofu: &Tofu<'_>) -> Result<()> {
+fn is_documented(tofu: &Tofu<'_>, main: &str) -> Result<()> {
     let guide = fs::read_to_string(root().join("docs/guides/terraform.md"))?;
     let schemas = tofu.json("providers schema -json")?;
     let resources =
         schemas["provider_schemas"]["hearth.internal/hearth/hearth"]["resource_schemas"].as_object();
     for (name, schema) in resources.context("no resources")? {
         ensure!(
-            MAIN.contains(&format!("resource \"{name}\"")),
+            main.contains(&format!("resource \"{name}\"")),
             "{name} is not tested"
         );
         let (_, rest) = guide
@@ -190,7 +201,8 @@ fn create(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
 fn change(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     tofu.write("changed.auto.tfvars", "changed = true")?;
     let updated = "database.orders dns_record.mail dns_record.text dns_zone.shop image.blank quota.shop \
-        security_group.web vm.spare vm.web volume.data";
+        security_group.web vm.spare vm.web volume.data floating_ip.web ip_pool.public load_balancer.web network.backend \
+        vm_nic.shared";
     expect(&tofu.converge()?, &[("update", updated)])?;
     is_changed(platform)
 }
@@ -219,6 +231,14 @@ fn is_changed(platform: &Platform) -> Result<()> {
                 json!("\"v=spf1 -all\""),
             ),
             ("db show orders", "/quota_bytes", Value::Null),
+            ("floating-ip show web", "/vm", json!("standby")),
+            (
+                "load-balancer show balancer",
+                "/listeners/0/target_port",
+                json!(8080),
+            ),
+            ("network show backend", "/mtu", json!(1400)),
+            ("vm show standby", "/nics/1/mtu", json!(1300)),
             ("db show orders", "/quota_rps", json!(500)),
         ],
     )
@@ -274,7 +294,8 @@ fn import(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     ensure!(actions.len() == RESOURCES.len(), "{actions:?}");
     actions.retain(|_, action| action != "import");
     // These have attributes that the API does not report, or that it spells differently.
-    let updated = "image.blank image.os vm.web security_group.web dns_record.mail dns_zone.shop";
+    let updated = "image.blank image.os vm.web security_group.web dns_record.mail dns_zone.shop \
+        ip_pool.public load_balancer.web";
     expect(&actions, &[("update", updated)])?;
     is_changed(platform)
 }
@@ -285,15 +306,26 @@ fn destroy(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     let keys_of_project = || -> Result<Vec<String>> {
         let mut keys = [store::keys("/plasmavmc/")?, store::keys("/flashdns/")?].concat();
         keys.retain(|key| key.contains(project) || key.contains("shop"));
-        keys.retain(|key| !HISTORY.contains(&key.split('/').nth(3).unwrap_or_default()));
+        keys.retain(|key| !HISTORY.iter().any(|kind| key.contains(kind)));
         Ok(keys)
     };
     ensure!(keys_of_project()?.len() > 10, "the project's keys are not found");
     tofu.command("destroy -auto-approve").ok()?;
-    for listing in ["project list", "image list", "db list", "dns zone list"] {
+    for listing in [
+        "project list",
+        "image list",
+        "db list",
+        "dns zone list",
+        "ip-pool list --all",
+    ] {
         wait::until_ok(listing, 30, || {
             let listed = platform.json(listing)?.to_string();
-            ensure!(!listed.contains("shop") && !listed.contains("blank"), "{listed}");
+            ensure!(
+                ["shop", "blank", "192.0.2."]
+                    .iter()
+                    .all(|name| !listed.contains(name)),
+                "{listed}"
+            );
             Ok(())
         })?;
     }

@@ -7,12 +7,11 @@ use hearth_tests::Platform;
 
 use super::tofu::Tofu;
 
-const REFUSED: &str = include_str!("../../compat/terraform/refused/main.tf");
-
 pub(super) fn are_clear(platform: &Platform, mirror: &Path) -> Result<()> {
     let key = platform.json("iam key create terraform --role operator --on project/shop")?;
     let secret = key["secret"].as_str().context("no secret")?;
-    let tofu = Tofu::init(platform, mirror, "refused", &[("main.tf", REFUSED)])?;
+    let main = super::configuration("refused/main.tf")?;
+    let tofu = Tofu::init(platform, mirror, "refused", &[("main.tf", main.as_str())])?;
     let apply = || {
         tofu.command("apply -auto-approve")
             .env("HEARTH_URL", "https://127.0.0.1:8440")

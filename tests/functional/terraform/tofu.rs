@@ -75,11 +75,11 @@ impl<'a> Tofu<'a> {
         let home = self.platform.sandbox().path();
         Cmd::new("tofu")
             .words(words)
-            .arg("-no-color")
             .dir(&self.directory)
             .env("HOME", home)
             .env("HEARTH_CONFIG", home.join("root.toml"))
             .env("TF_CLI_CONFIG_FILE", self.directory.join("tofurc"))
+            .env("TF_CLI_ARGS", "-no-color")
             .env("TF_INPUT", "0")
             .limit_s(600)
     }
@@ -95,18 +95,22 @@ impl<'a> Tofu<'a> {
             !shown.stdout.contains("a secret"),
             "the plan shows user data: {shown}"
         );
-        let plan = self.command("apply -json plan").ok()?;
         let mut actions = BTreeMap::new();
-        for line in plan.stdout.lines() {
-            let event: Value = serde_json::from_str(line)?;
-            if event["type"] == "planned_change" {
-                let change = &event["change"];
-                let address = change["resource"]["addr"].as_str().context("no address")?;
-                let action = change["action"].as_str().context("no action")?;
-                actions.insert(address.to_owned(), action.to_owned());
-            }
+        for resource in self.json("show -json plan")?["resource_changes"]
+            .as_array()
+            .context("no changes")?
+        {
+            let change = &resource["change"];
+            let action = match change["actions"].as_array().map(Vec::as_slice) {
+                Some([one]) if one == "no-op" && change["importing"].is_object() => "import",
+                Some([one]) if one == "no-op" || one == "read" => continue,
+                Some([one]) => one.as_str().context("no action")?,
+                _ => "replace",
+            };
+            let address = resource["address"].as_str().context("no address")?;
+            actions.insert(address.to_owned(), action.to_owned());
         }
-        actions.retain(|_, action| action != "read");
+        self.command("apply plan").ok()?;
         self.command("plan -detailed-exitcode")
             .ok()
             .context("the next plan is not empty")?;

@@ -6,10 +6,10 @@ terraform {
   }
 }
 
-# The API would accept this, because it is identical to the existing network.
-resource "hearth_network" "taken" {
-  name   = "backend"
-  subnet = "10.0.0.0/24"
+# The API would accept this, because it is identical to the existing group.
+resource "hearth_placement_group" "taken" {
+  name   = "spread"
+  policy = "anti-affinity"
 }
 
 resource "hearth_image" "corrupt" {
