@@ -50,7 +50,7 @@ async function checkTerraform(t) {
       const [, type] = /^resource "hearth_(\w+)"/.exec(block);
       const source = await readFile(new URL(`../../../terraform/internal/provider/${type}.go`, import.meta.url), 'utf8');
       for (const [, attribute] of block.matchAll(/^ {2}(\w+) += /gm)) {
-        if (!source.includes(`tfsdk:"${attribute}"`)) unknown.push(`hearth_${type}.${attribute}`);
+        if (!source.includes(`\t"${attribute}":`)) unknown.push(`hearth_${type}.${attribute}`);
       }
     }
     await writeFile(join(t.scratch, 'shown.json'), JSON.stringify({ cli: [...shown.cli], terraform: [...shown.terraform] }));
