@@ -15,14 +15,19 @@ export function forms(t, page = t.page) {
 
     /** Chooses from the menu of a table's row, or without `row` from that of the page. */
     async choose(item, row) {
-      await page.getByRole('button', { name: row ? `Actions for ${row}` : 'More actions' }).first().click();
+      await page
+        .getByRole('button', { name: row ? `Actions for ${row}` : 'More actions' })
+        .first()
+        .click();
       await page.getByRole('menuitem', { name: item, exact }).click();
     },
 
     /** Sets fields by label: a boolean for a checkbox or radio button, an object for a file. */
     async fill(fields, scope = dialog) {
       for (const [label, value] of Object.entries(fields)) {
-        const field = (label === 'confirm' ? scope.getByLabel(/to confirm$/) : scope.getByLabel(label, { exact })).first();
+        const field = (
+          label === 'confirm' ? scope.getByLabel(/to confirm$/) : scope.getByLabel(label, { exact })
+        ).first();
         const tag = await field.evaluate((element) => {
           element.closest('details')?.setAttribute('open', '');
           return element.tagName;
@@ -89,4 +94,8 @@ export function forms(t, page = t.page) {
   return ui;
 }
 
-export const fileOf = (name, contents) => ({ name, mimeType: 'application/octet-stream', buffer: Buffer.from(contents) });
+export const fileOf = (name, contents) => ({
+  name,
+  mimeType: 'application/octet-stream',
+  buffer: Buffer.from(contents),
+});

@@ -33,7 +33,12 @@ async function bareMetal(t, ui) {
   const facts = { cpus: 32, memory_bytes: 2 ** 37, firmware: 'uefi', model: MARKUP, serial: 'C7', disks };
   /** Makes one of the installer's requests; the installer itself has its own tests. */
   const call = async (path, body) => {
-    const init = { method: 'POST', credentials: 'omit', headers: { 'Content-Type': 'application/json' }, body: JSON.stringify(body) };
+    const init = {
+      method: 'POST',
+      credentials: 'omit',
+      headers: { 'Content-Type': 'application/json' },
+      body: JSON.stringify(body),
+    };
     return t.page.evaluate(async (args) => (await fetch(...args)).text(), [`/v1/installer/${path}`, init]);
   };
 

@@ -13,7 +13,12 @@ export async function run(t) {
   await t.step('add and check a backup target', async () => {
     await t.open('/backup-targets');
     await ui.press('Add target');
-    const fields = { Name: 'nas', Directory: true, Path: await mkdtemp(join(t.scratch, 'backups-')), Passphrase: PASSPHRASE };
+    const fields = {
+      Name: 'nas',
+      Directory: true,
+      Path: await mkdtemp(join(t.scratch, 'backups-')),
+      Passphrase: PASSPHRASE,
+    };
     assert.match(await ui.attempt('Add target', { ...fields, 'Repeat passphrase': 'a typo' }), /differ/);
     await ui.submit('Add target', { 'Repeat passphrase': PASSPHRASE });
     await ui.act('Edit', 'nas', 'Save', { 'Available to all projects': false, default: true });

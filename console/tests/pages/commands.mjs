@@ -48,12 +48,18 @@ async function checkTerraform(t) {
     const unknown = [];
     for (const block of shown.terraform) {
       const [, type] = /^resource "hearth_(\w+)"/.exec(block);
-      const source = await readFile(new URL(`../../../terraform/internal/provider/${type}.go`, import.meta.url), 'utf8');
+      const source = await readFile(
+        new URL(`../../../terraform/internal/provider/${type}.go`, import.meta.url),
+        'utf8',
+      );
       for (const [, attribute] of block.matchAll(/^ {2}(\w+) += /gm)) {
         if (!source.includes(`\t"${attribute}":`)) unknown.push(`hearth_${type}.${attribute}`);
       }
     }
-    await writeFile(join(t.scratch, 'shown.json'), JSON.stringify({ cli: [...shown.cli], terraform: [...shown.terraform] }));
+    await writeFile(
+      join(t.scratch, 'shown.json'),
+      JSON.stringify({ cli: [...shown.cli], terraform: [...shown.terraform] }),
+    );
     assert.deepEqual(unknown, []);
   });
 }

@@ -46,7 +46,9 @@ export async function run(t) {
     const [download] = await Promise.all([t.page.waitForEvent('download'), ui.press('Export zone file')]);
     const text = await readFile(await download.path(), 'utf8');
     await ui.press('Import zone file');
-    await ui.fill({ 'Zone file': fileOf('new.zone', `${text.replace(/^www.*\n/m, '')}new.${ZONE}. 60 IN A 192.0.2.9\n`) });
+    await ui.fill({
+      'Zone file': fileOf('new.zone', `${text.replace(/^www.*\n/m, '')}new.${ZONE}. 60 IN A 192.0.2.9\n`),
+    });
     await ui.shows(/1 name added, \d changed, 1 removed/);
     assert.deepEqual(await records('new'), []);
     await ui.submit('Import');

@@ -15,7 +15,12 @@ async function people(t, ui) {
     await t.open('/users');
     await ui.create('Create user', { Username: 'Ada.L@example.test', 'Full name': MARKUP });
     assert.match(await ui.secret('Link'), /\/account\/password\?token=/);
-    await ui.create('Create user', { Username: 'bob', 'Set a password': true, Password: PASSWORD, 'Repeat password': PASSWORD });
+    await ui.create('Create user', {
+      Username: 'bob',
+      'Set a password': true,
+      Password: PASSWORD,
+      'Repeat password': PASSWORD,
+    });
     await ui.row(MARKUP).waitFor();
     await ui.act('Disable', 'Ada.L@example.test', 'Disable user');
     await ui.row('disabled').waitFor();
@@ -66,12 +71,19 @@ async function access(t, ui) {
     await ui.look();
     await t.open('/projects/shop/access');
     await ui.create('Grant role', { Kind: 'group', Name: 'ops', Role: 'starter' });
-    await ui.create('Grant role', { Name: 'bob', Expires: '2099-01-01T00:00', 'Only from these networks': '192.0.2.0/24' });
+    await ui.create('Grant role', {
+      Name: 'bob',
+      Expires: '2099-01-01T00:00',
+      'Only from these networks': '192.0.2.0/24',
+    });
     await ui.row(/until.*192\.0\.2\.0/).waitFor();
     assert.match(await t.hearth('iam', 'what-can', '--subject', 'user/bob', '--on', 'project/shop'), /vmc\.vm\.stop/);
     await ui.look('/bindings', '/bindings?on=project/shop', '/projects/shop/access');
     await ui.act('Revoke', 'starter of group/ops', 'Revoke role');
-    assert.doesNotMatch(await t.hearth('iam', 'what-can', '--subject', 'user/bob', '--on', 'project/shop'), /vmc\.vm\.stop/);
+    assert.doesNotMatch(
+      await t.hearth('iam', 'what-can', '--subject', 'user/bob', '--on', 'project/shop'),
+      /vmc\.vm\.stop/,
+    );
   });
 
   await t.step('find a change in the audit log', async () => {
@@ -81,7 +93,10 @@ async function access(t, ui) {
     await t.page.keyboard.press('Enter');
     await ui.row('iam.binding').first().waitFor({ state: 'hidden' });
     await ui.press('iam.role.update');
-    await ui.dialog.getByText(/vmc\.vm\.stop/).first().waitFor();
+    await ui.dialog
+      .getByText(/vmc\.vm\.stop/)
+      .first()
+      .waitFor();
     await t.screenshot('dialog audit record');
     await ui.press('Done');
   });
@@ -102,9 +117,16 @@ async function credentials(t, ui) {
     assert(await ui.secret('Client secret'));
     await ui.look();
     await ui.choose('API keys', 'ci');
-    await ui.create('Create API key', { Name: 'deploy', 'Limit to role': 'viewer', Scope: 'project/shop' }, 'Create key');
+    await ui.create(
+      'Create API key',
+      { Name: 'deploy', 'Limit to role': 'viewer', Scope: 'project/shop' },
+      'Create key',
+    );
     const headers = { Authorization: `Bearer ${await ui.secret('Key')}` };
-    const whoami = await t.page.evaluate(async (init) => (await fetch('/v1/whoami', init)).json(), { headers, credentials: 'omit' });
+    const whoami = await t.page.evaluate(async (init) => (await fetch('/v1/whoami', init)).json(), {
+      headers,
+      credentials: 'omit',
+    });
     assert.equal(whoami.subject, 'service-account/shop/ci');
     await ui.look();
     await ui.act('Revoke', 'deploy', 'Revoke key');
@@ -115,7 +137,11 @@ async function credentials(t, ui) {
 
   await t.step('create, change and delete an OAuth client', async () => {
     await t.open('/clients');
-    await ui.create('Create client', { 'Client ID': 'wiki', 'Redirect URIs': 'https://wiki.example.test/callback', ops: true });
+    await ui.create('Create client', {
+      'Client ID': 'wiki',
+      'Redirect URIs': 'https://wiki.example.test/callback',
+      ops: true,
+    });
     const first = await ui.secret('Client secret');
     await ui.look();
     await ui.act('Edit', 'wiki', 'Save', { ops: false, 'Require PKCE': true });

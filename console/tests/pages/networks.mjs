@@ -12,7 +12,12 @@ export async function run(t) {
 async function networks(t, ui) {
   await t.step('create, edit and delete a network', async () => {
     await t.open(`${PROJECT}/networks`);
-    await ui.create('Create network', { Name: 'back', 'IPv4 subnet': '10.5.0.0/24', 'Also use IPv6': true, MTU: '1400' });
+    await ui.create('Create network', {
+      Name: 'back',
+      'IPv4 subnet': '10.5.0.0/24',
+      'Also use IPv6': true,
+      MTU: '1400',
+    });
     await ui.act('Edit', 'back', 'Save', { MTU: '', 'Secondary ranges': '10.244.0.0/16' });
     const { mtu, secondary_ranges, ipv6_subnet } = await t.json('network', 'show', 'back');
     assert.deepEqual([mtu, secondary_ranges, ipv6_subnet.slice(0, 2)], [undefined, ['10.244.0.0/16'], 'fd']);
@@ -49,7 +54,11 @@ async function edge(t, ui) {
   await t.step('create a pool, and use a floating IP', async () => {
     await t.open('/ip-pools');
     await ui.create('Create pool', { Name: 'lan', Ranges: '192.0.2.100-192.0.2.103' });
-    await ui.act('Edit', 'lan', 'Save', { 'Make it the default pool': true, 'Available to all projects': false, default: true });
+    await ui.act('Edit', 'lan', 'Save', {
+      'Make it the default pool': true,
+      'Available to all projects': false,
+      default: true,
+    });
     await t.open(`${PROJECT}/floating-ips`);
     await ui.create('Allocate IP', { Name: 'door', Description: 'first' });
     await ui.act('Edit description', 'door', 'Save', { Description: MARKUP });
@@ -68,7 +77,11 @@ async function edge(t, ui) {
   await t.step('create and edit a load balancer', async () => {
     await t.open(`${PROJECT}/load-balancers`);
     await ui.create('Create load balancer', { Name: 'front', 'Key 1': 'tier', 'Value 1': 'front', 'VM port': '8080' });
-    await ui.act('Edit', 'front', 'Save', { 'Health check': 'http', 'Check path': '/healthz', 'Allowed sources': '192.0.2.0/24' });
+    await ui.act('Edit', 'front', 'Save', {
+      'Health check': 'http',
+      'Check path': '/healthz',
+      'Allowed sources': '192.0.2.0/24',
+    });
     const { health_check, listeners } = await t.json('load-balancer', 'show', 'front');
     assert.deepEqual([health_check.path, listeners[0].target_port], ['/healthz', 8080]);
     await ui.look('/ip-pools', `${PROJECT}/load-balancers`, `${PROJECT}/load-balancers/front`);
@@ -105,8 +118,16 @@ async function hosts(t, ui) {
   await t.step('create, edit and delete a bridged network', async () => {
     await t.open('/host-networking');
     // No node has this bridge, so nothing changes on the hosts.
-    await ui.create('Create bridged network', { Name: 'office', Bridge: 'absent0', 'VLAN ID': '7', default: true }, 'Create network');
-    const range = { 'A range that Hearth assigns': true, Subnet: '198.51.100.0/24', Range: '198.51.100.10-198.51.100.20' };
+    await ui.create(
+      'Create bridged network',
+      { Name: 'office', Bridge: 'absent0', 'VLAN ID': '7', default: true },
+      'Create network',
+    );
+    const range = {
+      'A range that Hearth assigns': true,
+      Subnet: '198.51.100.0/24',
+      Range: '198.51.100.10-198.51.100.20',
+    };
     await ui.act('Edit', 'office', 'Save', { ...range, 'VLAN ID': '' });
     const { config } = await t.json('bridge', 'show', 'office');
     assert.deepEqual([config.vlan, config.addresses.subnet], [undefined, range.Subnet]);

@@ -56,7 +56,10 @@ async function volumes(t, ui) {
     await t.open('/projects/default/volumes');
     await ui.create('Create volume', { Name: 'data', Size: '2', 'Unit of size': 'MiB', Node: node });
     await ui.finished('Create data');
-    await ui.act('Upload contents', 'data', 'Replace contents', { 'Disk image': fileOf('disk.raw', DISK), confirm: 'data' });
+    await ui.act('Upload contents', 'data', 'Replace contents', {
+      'Disk image': fileOf('disk.raw', DISK),
+      confirm: 'data',
+    });
     await ui.act('Resize', 'data', 'Resize', { 'New size': '4' });
     await ui.finished('Resize data');
     await ui.act('Take snapshot', 'data', 'Take snapshot', { Name: 'snap' });

@@ -32,7 +32,10 @@ export function AuditLog() {
         empty={{ icon: ScrollText, title: 'No records match' }}
         columns={[
           { header: 'Time', cell: (record) => <Time value={record.time_ms} /> },
-          { header: 'Action', cell: (record) => <TextButton onClick={() => showRecord(record)}>{record.action}</TextButton> },
+          {
+            header: 'Action',
+            cell: (record) => <TextButton onClick={() => showRecord(record)}>{record.action}</TextButton>,
+          },
           { header: 'Actor', cell: (record) => record.actor_name },
           { header: 'Target', secondary: true, cell: (record) => <Mono>{record.target}</Mono> },
           { header: 'Detail', secondary: true, cell: (record) => record.detail },
@@ -64,7 +67,8 @@ function FilterBar({ filters }: { filters: Filters }) {
   );
 }
 
-const fields = (sign: string, values?: object | null) => Object.entries(values ?? {}).map(([key, value]) => `${sign} ${key}: ${JSON.stringify(value)}`);
+const fields = (sign: string, values?: object | null) =>
+  Object.entries(values ?? {}).map(([key, value]) => `${sign} ${key}: ${JSON.stringify(value)}`);
 
 function showRecord(record: Aegis['AuditView']) {
   openDetails(
@@ -84,7 +88,11 @@ function showRecord(record: Aegis['AuditView']) {
         ]}
       />
       {record.changes?.map(({ what, before, after }) => (
-        <Section key={what} description={<Mono>{what}</Mono>} title={before && after ? 'Changed' : after ? 'Created' : 'Deleted'}>
+        <Section
+          key={what}
+          description={<Mono>{what}</Mono>}
+          title={before && after ? 'Changed' : after ? 'Created' : 'Deleted'}
+        >
           <Diff lines={[...fields('-', before), ...fields('+', after)]} />
         </Section>
       ))}

@@ -2,5 +2,11 @@ import { ScrollText } from 'lucide-react';
 import type { Area } from '../../app/area';
 
 export default {
-  pages: [{ path: '/audit', load: async () => (await import('./AuditLog')).AuditLog, nav: { section: 'Identity', label: 'Audit log', icon: ScrollText, order: 80, permission: 'iam.audit.read' } }],
+  pages: [
+    {
+      path: '/audit',
+      load: async () => (await import('./AuditLog')).AuditLog,
+      nav: { section: 'Identity', label: 'Audit log', icon: ScrollText, order: 80, permission: 'iam.audit.read' },
+    },
+  ],
 } satisfies Area;

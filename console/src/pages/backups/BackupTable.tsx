@@ -25,7 +25,8 @@ export function BackupTable({ project, vm }: { project: string; vm?: string }) {
     async queryFn() {
       const warnings = new Set<string>();
       const backups = await listAllOf(
-        (query) => vmc.GET('/v1/projects/{project}/backups', { params: { ...inPath(project), query: { ...query, vm } } }),
+        (query) =>
+          vmc.GET('/v1/projects/{project}/backups', { params: { ...inPath(project), query: { ...query, vm } } }),
         (body) => {
           body.warnings?.forEach((warning) => warnings.add(warning));
           return body.items;
@@ -41,14 +42,37 @@ export function BackupTable({ project, vm }: { project: string; vm?: string }) {
         label="backups"
         query={{ data: data?.backups, error, refetch }}
         rowKey={(backup) => `${backup.vm} ${backup.id} on ${backup.target}`}
-        empty={{ icon: Archive, title: 'No backups', description: 'Back up a VM now, or create a schedule. Running VMs keep running.' }}
+        empty={{
+          icon: Archive,
+          title: 'No backups',
+          description: 'Back up a VM now, or create a schedule. Running VMs keep running.',
+        }}
         columns={[
-          { header: 'VM', filter: !vm, value: (backup) => backup.vm, cell: (backup) => <TextButton onClick={() => showBackup(backup)}>{backup.vm}</TextButton> },
-          { header: 'Taken', value: (backup) => backup.created_at, cell: (backup) => <Time value={backup.created_at} /> },
+          {
+            header: 'VM',
+            filter: !vm,
+            value: (backup) => backup.vm,
+            cell: (backup) => <TextButton onClick={() => showBackup(backup)}>{backup.vm}</TextButton>,
+          },
+          {
+            header: 'Taken',
+            value: (backup) => backup.created_at,
+            cell: (backup) => <Time value={backup.created_at} />,
+          },
           { header: 'Verification', cell: (backup) => <Verification backup={backup} /> },
           { header: 'Target', filter: true, secondary: true, value: (backup) => backup.target },
-          { header: 'Size', align: 'right', secondary: true, value: (backup) => backup.stored_bytes, cell: (backup) => formatBytes(backup.stored_bytes) },
-          { header: 'Description', secondary: true, value: (backup) => backup.description || (backup.schedule && `Schedule ${backup.schedule}`) },
+          {
+            header: 'Size',
+            align: 'right',
+            secondary: true,
+            value: (backup) => backup.stored_bytes,
+            cell: (backup) => formatBytes(backup.stored_bytes),
+          },
+          {
+            header: 'Description',
+            secondary: true,
+            value: (backup) => backup.description || (backup.schedule && `Schedule ${backup.schedule}`),
+          },
         ]}
         rowActions={(backup) => backupActions(project, backup)}
       />
@@ -87,7 +111,9 @@ function backupActions(project: string, backup: Backup): Actions {
     openConfirm({
       title: 'Delete backup',
       submitLabel: 'Delete backup',
-      loses: [`The backup of ${backup.vm} from ${new Date(backup.created_at).toLocaleString()}. Other backups are not affected.`],
+      loses: [
+        `The backup of ${backup.vm} from ${new Date(backup.created_at).toLocaleString()}. Other backups are not affected.`,
+      ],
       cli: cli('backup', 'delete', backup.id, flag('target', backup.target), flag('project', project)),
       onSubmit: () => vmc.DELETE('/v1/projects/{project}/backups/{backup}', { params: backupParams(project, backup) }),
     });

@@ -18,7 +18,12 @@ export function Backups() {
           <Button permission="vmc.backupschedule.set" onClick={() => openForm(ScheduleForm, { project })}>
             Create schedule
           </Button>
-          <Button variant="primary" icon={Plus} permission="vmc.vm.backup" onClick={() => openForm(BackUpDialog, { project })}>
+          <Button
+            variant="primary"
+            icon={Plus}
+            permission="vmc.vm.backup"
+            onClick={() => openForm(BackUpDialog, { project })}
+          >
             Back up a VM
           </Button>
         </>
@@ -49,4 +54,3 @@ export function NoTarget() {
     </Notice>
   );
 }
-

@@ -1,7 +1,17 @@
 import { useQuery } from '@tanstack/react-query';
 import { vmc, type Vmc } from '../../api/client';
 import { vmsQuery } from '../../api/queries';
-import { Checkbox, CheckboxGroup, FieldRow, FormDialog, LabelsField, NameField, RadioGroup, useForm, useGo } from '../../kit';
+import {
+  Checkbox,
+  CheckboxGroup,
+  FieldRow,
+  FormDialog,
+  LabelsField,
+  NameField,
+  RadioGroup,
+  useForm,
+  useGo,
+} from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { boolFlag, inPath, pairs, projectPath, type Closable } from '../shared';
 import { TargetSelect } from './forms';
@@ -14,7 +24,11 @@ const SELECTIONS = [
 ];
 
 /** Creates a schedule, or edits `existing`. */
-export function ScheduleForm({ project, existing, onClose }: { project: string; existing?: Vmc['BackupSchedule'] } & Closable) {
+export function ScheduleForm({
+  project,
+  existing,
+  onClose,
+}: { project: string; existing?: Vmc['BackupSchedule'] } & Closable) {
   const go = useGo();
   const { values, bind } = useForm({
     name: existing?.name ?? '',
@@ -30,7 +44,13 @@ export function ScheduleForm({ project, existing, onClose }: { project: string; 
   const known = useQuery(vmsQuery(project)).data ?? [];
   const vms = by === 'vms' ? values.vms : [];
   const labels = by === 'labels' ? values.labels : [];
-  const body = { schedule, target: target || undefined, selection: { all: by === 'all', vms, labels: Object.fromEntries(labels) }, retention, verify };
+  const body = {
+    schedule,
+    target: target || undefined,
+    selection: { all: by === 'all', vms, labels: Object.fromEntries(labels) },
+    retention,
+    verify,
+  };
   const options = [
     flag('schedule', schedule),
     flag('target', target),
@@ -41,7 +61,11 @@ export function ScheduleForm({ project, existing, onClose }: { project: string; 
     (verify || existing) && boolFlag('verify', verify),
   ];
   async function save() {
-    if (existing) return vmc.PATCH('/v1/projects/{project}/backup-schedules/{schedule}', { params: { path: { project, schedule: name } }, body });
+    if (existing)
+      return vmc.PATCH('/v1/projects/{project}/backup-schedules/{schedule}', {
+        params: { path: { project, schedule: name } },
+        body,
+      });
     await vmc.POST('/v1/projects/{project}/backup-schedules', { params: inPath(project), body: { name, ...body } });
     go(`${projectPath(project, 'backups')}?tab=schedules`);
   }
@@ -60,7 +84,13 @@ export function ScheduleForm({ project, existing, onClose }: { project: string; 
       </FieldRow>
       <RadioGroup label="VMs" options={SELECTIONS} {...bind('by')} />
       {by === 'labels' && <LabelsField label="With all of these labels" {...bind('labels')} />}
-      {by === 'vms' && <CheckboxGroup label="These VMs" options={[...new Set([...known.map((vm) => vm.name), ...values.vms])]} {...bind('vms')} />}
+      {by === 'vms' && (
+        <CheckboxGroup
+          label="These VMs"
+          options={[...new Set([...known.map((vm) => vm.name), ...values.vms])]}
+          {...bind('vms')}
+        />
+      )}
       <RetentionField {...bind('retention')} />
       <Checkbox label="Verify each backup" hint="Before older ones are deleted." {...bind('verify')} />
     </FormDialog>

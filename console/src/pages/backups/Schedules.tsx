@@ -13,20 +13,46 @@ export function Schedules({ project }: { project: string }) {
   const query = useQuery(schedulesQuery(project));
   return (
     <>
-      <Warnings tone="danger" items={query.data?.flatMap(({ name, last_run }) => last_run?.errors.map((error) => `schedule \`${name}\`: ${error}`))} />
+      <Warnings
+        tone="danger"
+        items={query.data?.flatMap(({ name, last_run }) =>
+          last_run?.errors.map((error) => `schedule \`${name}\`: ${error}`),
+        )}
+      />
       <Table
         label="schedules"
         query={query}
         rowKey={(schedule) => schedule.name}
-        empty={{ icon: CalendarClock, title: 'No schedules', description: 'A schedule backs up VMs regularly and deletes old backups.' }}
+        empty={{
+          icon: CalendarClock,
+          title: 'No schedules',
+          description: 'A schedule backs up VMs regularly and deletes old backups.',
+        }}
         columns={[
           { header: 'Name', value: (schedule) => schedule.name },
           { header: 'When (UTC)', secondary: true, cell: (schedule) => <Mono>{schedule.schedule}</Mono> },
-          { header: 'VMs', secondary: true, cell: ({ selection }) => (selection.all ? 'All' : selection.vms?.length ? <Chips items={selection.vms} /> : <Labels labels={selection.labels} />) },
+          {
+            header: 'VMs',
+            secondary: true,
+            cell: ({ selection }) =>
+              selection.all ? (
+                'All'
+              ) : selection.vms?.length ? (
+                <Chips items={selection.vms} />
+              ) : (
+                <Labels labels={selection.labels} />
+              ),
+          },
           { header: 'Target', secondary: true, value: (schedule) => schedule.target },
           { header: 'Keeps', secondary: true, cell: (schedule) => describeRetention(schedule.retention) },
-          { header: 'Last run', cell: ({ last_run: run }) => run && <RunSummary state={run.state} at={run.started_at} /> },
-          { header: 'Next run', cell: (schedule) => (schedule.enabled ? <Time value={schedule.next_run_at} /> : <Badge>disabled</Badge>) },
+          {
+            header: 'Last run',
+            cell: ({ last_run: run }) => run && <RunSummary state={run.state} at={run.started_at} />,
+          },
+          {
+            header: 'Next run',
+            cell: (schedule) => (schedule.enabled ? <Time value={schedule.next_run_at} /> : <Badge>disabled</Badge>),
+          },
         ]}
         rowActions={(schedule) => scheduleActions(project, schedule)}
       />
@@ -49,8 +75,20 @@ function scheduleActions(project: string, schedule: Schedule): Actions {
   const permission = 'vmc.backupschedule.set';
   return [
     { label: 'Edit', permission, run: () => openForm(ScheduleForm, { project, existing: schedule }) },
-    { label: 'Run now', permission, run: () => vmc.POST('/v1/projects/{project}/backup-schedules/{schedule}/run', { params }).then(() => toast.success(`Started schedule ${name}`)) },
-    { label: enabled ? 'Disable' : 'Enable', permission, run: () => vmc.PATCH('/v1/projects/{project}/backup-schedules/{schedule}', { params, body: { enabled: !enabled } }) },
+    {
+      label: 'Run now',
+      permission,
+      run: () =>
+        vmc
+          .POST('/v1/projects/{project}/backup-schedules/{schedule}/run', { params })
+          .then(() => toast.success(`Started schedule ${name}`)),
+    },
+    {
+      label: enabled ? 'Disable' : 'Enable',
+      permission,
+      run: () =>
+        vmc.PATCH('/v1/projects/{project}/backup-schedules/{schedule}', { params, body: { enabled: !enabled } }),
+    },
     {
       label: 'Delete',
       permission: 'vmc.backupschedule.delete',

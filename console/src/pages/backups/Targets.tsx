@@ -14,21 +14,38 @@ export function Targets() {
       title="Backup targets"
       description="Where backups of VMs and of the cluster are stored."
       actions={
-        <Button variant="primary" icon={Plus} permission="vmc.backuptarget.set" onClick={() => openForm(CreateTarget, {})}>
+        <Button
+          variant="primary"
+          icon={Plus}
+          permission="vmc.backuptarget.set"
+          onClick={() => openForm(CreateTarget, {})}
+        >
           Add target
         </Button>
       }
     >
-      <Warnings items={query.data?.map(({ name, last_gc }) => last_gc?.error && `garbage collection on \`${name}\` failed: ${last_gc.error}`)} />
+      <Warnings
+        items={query.data?.map(
+          ({ name, last_gc }) => last_gc?.error && `garbage collection on \`${name}\` failed: ${last_gc.error}`,
+        )}
+      />
       <Table
         label="targets"
         query={query}
         rowKey={(target) => target.name}
-        empty={{ icon: Vault, title: 'No backup targets', description: 'Add an S3 bucket, or a directory that all control-plane nodes share.' }}
+        empty={{
+          icon: Vault,
+          title: 'No backup targets',
+          description: 'Add an S3 bucket, or a directory that all control-plane nodes share.',
+        }}
         columns={[
           { header: 'Name', value: (target) => target.name },
           { header: 'Location', value: (target) => target.location, cell: (target) => <Mono>{target.location}</Mono> },
-          { header: 'Projects', secondary: true, cell: (target) => (target.all_projects ? 'All' : <Chips items={target.projects} />) },
+          {
+            header: 'Projects',
+            secondary: true,
+            cell: (target) => (target.all_projects ? 'All' : <Chips items={target.projects} />),
+          },
           {
             header: 'Garbage collection',
             secondary: true,
@@ -55,15 +72,22 @@ function targetActions(target: Vmc['BackupTarget']): Actions {
   const params = { path: { target: name } };
   const permission = 'vmc.backuptarget.set';
   async function check() {
-    const { backups, unchecked_servers: silent } = await unwrap(vmc.POST('/v1/backup-targets/{target}/check', { params }));
-    toast.success(`${name} is usable`, `It holds ${plural(backups, 'backup')}.${silent.length > 0 ? ` Not checked from ${silent.join(', ')}.` : ''}`);
+    const { backups, unchecked_servers: silent } = await unwrap(
+      vmc.POST('/v1/backup-targets/{target}/check', { params }),
+    );
+    toast.success(
+      `${name} is usable`,
+      `It holds ${plural(backups, 'backup')}.${silent.length > 0 ? ` Not checked from ${silent.join(', ')}.` : ''}`,
+    );
   }
   const remove = () =>
     openConfirm({
       title: `Delete target ${name}`,
       description: `The backups stay in ${target.location ?? 'its storage'}.`,
       submitLabel: 'Delete target',
-      loses: ['The stored passphrase and credentials. Without your own copy of the passphrase, the backups can never be read again.'],
+      loses: [
+        'The stored passphrase and credentials. Without your own copy of the passphrase, the backups can never be read again.',
+      ],
       typeToConfirm: name,
       cli: cli('backup', 'target', 'delete', name),
       onSubmit: () => vmc.DELETE('/v1/backup-targets/{target}', { params }),
@@ -71,7 +95,14 @@ function targetActions(target: Vmc['BackupTarget']): Actions {
   return [
     { label: 'Edit', permission, run: () => openForm(EditTarget, { target }) },
     { label: 'Check', permission, run: check },
-    { label: 'Collect garbage', permission, run: () => vmc.POST('/v1/backup-targets/{target}/gc', { params }).then(() => toast.success(`Started garbage collection on ${name}`)) },
+    {
+      label: 'Collect garbage',
+      permission,
+      run: () =>
+        vmc
+          .POST('/v1/backup-targets/{target}/gc', { params })
+          .then(() => toast.success(`Started garbage collection on ${name}`)),
+    },
     { label: 'Delete', permission: 'vmc.backuptarget.delete', danger: true, separated: true, run: remove },
   ];
 }

@@ -2,20 +2,48 @@ import { useQuery } from '@tanstack/react-query';
 import { useState } from 'react';
 import { unwrap, vmc, type Vmc } from '../../api/client';
 import { trackOperation } from '../../api/operations';
-import { Advanced, Checkbox, ConfirmDialog, FormDialog, NameField, RadioGroup, SelectField, TextField, toast, useForm } from '../../kit';
+import {
+  Advanced,
+  Checkbox,
+  ConfirmDialog,
+  FormDialog,
+  NameField,
+  RadioGroup,
+  SelectField,
+  TextField,
+  toast,
+  useForm,
+} from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { NameSelect, VmSelect, inPath, networksQuery, targetsQuery, type Closable } from '../shared';
 import { CLASSES } from '../volumes/forms';
 
 type Props = { project: string; backup: Vmc['Backup'] } & Closable;
 
-export const backupParams = (project: string, { id, target }: Vmc['Backup']) => ({ path: { project, backup: id }, query: { target } });
+export const backupParams = (project: string, { id, target }: Vmc['Backup']) => ({
+  path: { project, backup: id },
+  query: { target },
+});
 
 /** A backup target, which need not be chosen if there is only one. */
-export function TargetSelect({ project, ...field }: { project?: string; value: string; onChange: (target: string) => void }) {
+export function TargetSelect({
+  project,
+  ...field
+}: {
+  project?: string;
+  value: string;
+  onChange: (target: string) => void;
+}) {
   const query = useQuery(targetsQuery(project));
   const only = query.data?.length === 1 ? query.data[0] : undefined;
-  return <NameSelect label="Target" query={query} optional={only && !field.value ? `Default (${only.name})` : undefined} {...field} />;
+  return (
+    <NameSelect
+      label="Target"
+      query={query}
+      optional={only && !field.value ? `Default (${only.name})` : undefined}
+      {...field}
+    />
+  );
 }
 
 export function BackUpDialog({ project, vm: given = '', onClose }: { project: string; vm?: string } & Closable) {
@@ -26,16 +54,33 @@ export function BackUpDialog({ project, vm: given = '', onClose }: { project: st
       title={given ? `Back up ${given}` : 'Back up a VM'}
       submitLabel="Back up"
       onClose={onClose}
-      cli={cli('backup', 'create', vm, flag('target', target), flag('description', description), flag('full', full), flag('project', project))}
+      cli={cli(
+        'backup',
+        'create',
+        vm,
+        flag('target', target),
+        flag('description', description),
+        flag('full', full),
+        flag('project', project),
+      )}
       onSubmit={async () => {
-        const job = await unwrap(vmc.POST('/v1/projects/{project}/backups', { params: inPath(project), body: { ...values, target: target || undefined } }));
+        const job = await unwrap(
+          vmc.POST('/v1/projects/{project}/backups', {
+            params: inPath(project),
+            body: { ...values, target: target || undefined },
+          }),
+        );
         trackOperation(project, job.operation, `Back up ${vm}`);
       }}
     >
       {!given && <VmSelect project={project} {...bind('vm')} />}
       <TargetSelect project={project} {...bind('target')} />
       <TextField label="Description" {...bind('description')} />
-      <Checkbox label="Read the whole disks" hint="Otherwise only the changes since the last backup are read." {...bind('full')} />
+      <Checkbox
+        label="Read the whole disks"
+        hint="Otherwise only the changes since the last backup are read."
+        {...bind('full')}
+      />
     </FormDialog>
   );
 }
@@ -48,9 +93,21 @@ export function VerifyBackup({ project, backup, onClose }: Props) {
       description="Reads all of its data and compares the checksums."
       submitLabel="Verify"
       onClose={onClose}
-      cli={cli('backup', 'verify', backup.id, flag('target', backup.target), flag('boot', boot), flag('project', project))}
+      cli={cli(
+        'backup',
+        'verify',
+        backup.id,
+        flag('target', backup.target),
+        flag('boot', boot),
+        flag('project', project),
+      )}
       onSubmit={async () => {
-        const job = await unwrap(vmc.POST('/v1/projects/{project}/backups/{backup}/verify', { params: backupParams(project, backup), body: { boot } }));
+        const job = await unwrap(
+          vmc.POST('/v1/projects/{project}/backups/{backup}/verify', {
+            params: backupParams(project, backup),
+            body: { boot },
+          }),
+        );
         trackOperation(project, job.operation, `Verify backup of ${backup.vm}`);
       }}
     >
@@ -60,19 +117,41 @@ export function VerifyBackup({ project, backup, onClose }: Props) {
 }
 
 export function RestoreBackup({ project, backup, onClose }: Props) {
-  const { values, bind } = useForm({ mode: 'new', name: `${backup.vm.slice(0, 54)}-restored`, start: false, network: '', storage: '', anyNode: false });
+  const { values, bind } = useForm({
+    mode: 'new',
+    name: `${backup.vm.slice(0, 54)}-restored`,
+    start: false,
+    network: '',
+    storage: '',
+    anyNode: false,
+  });
   const { start, network, storage, anyNode } = values;
   const overwrite = values.mode === 'overwrite';
   const name = overwrite ? backup.vm : values.name;
   const networks = useQuery(networksQuery(project));
   const taken = new Date(backup.created_at).toLocaleString();
   async function restore() {
-    const body = { name, overwrite, start, network: network || undefined, volume_class: storage || undefined, any_node: anyNode };
-    const job = await unwrap(vmc.POST('/v1/projects/{project}/backups/{backup}/restore', { params: backupParams(project, backup), body }));
+    const body = {
+      name,
+      overwrite,
+      start,
+      network: network || undefined,
+      volume_class: storage || undefined,
+      any_node: anyNode,
+    };
+    const job = await unwrap(
+      vmc.POST('/v1/projects/{project}/backups/{backup}/restore', { params: backupParams(project, backup), body }),
+    );
     if (job.warnings?.length) toast.error(`${name} will differ from the backup`, job.warnings.join('; '));
     trackOperation(project, job.operation, `Restore ${name}`);
   }
-  const options = [flag('overwrite', overwrite), start ? '--start' : '--no-start', flag('network', network), flag('volume-class', storage), flag('any-node', anyNode)];
+  const options = [
+    flag('overwrite', overwrite),
+    start ? '--start' : '--no-start',
+    flag('network', network),
+    flag('volume-class', storage),
+    flag('any-node', anyNode),
+  ];
   return (
     <ConfirmDialog
       title={`Restore ${backup.vm}`}
@@ -82,7 +161,15 @@ export function RestoreBackup({ project, backup, onClose }: Props) {
       danger={overwrite}
       loses={overwrite ? [`All changes to the disks and settings of ${name} since ${taken}`] : []}
       typeToConfirm={overwrite ? name : undefined}
-      cli={cli('vm', 'restore', backup.id, flag('target', backup.target), flag('name', name), options, flag('project', project))}
+      cli={cli(
+        'vm',
+        'restore',
+        backup.id,
+        flag('target', backup.target),
+        flag('name', name),
+        options,
+        flag('project', project),
+      )}
       onSubmit={restore}
     >
       <RadioGroup
@@ -97,8 +184,17 @@ export function RestoreBackup({ project, backup, onClose }: Props) {
       <Checkbox label="Start the VM afterwards" {...bind('start')} />
       <Advanced>
         <NameSelect label="Network" optional="As in the backup" query={networks} {...bind('network')} />
-        <SelectField label="Storage class of volumes" placeholder="As in the backup" options={CLASSES} {...bind('storage')} />
-        <Checkbox label="Restore on any node" hint="Ignore the node labels, features, CPU model and machine type that the VM required." {...bind('anyNode')} />
+        <SelectField
+          label="Storage class of volumes"
+          placeholder="As in the backup"
+          options={CLASSES}
+          {...bind('storage')}
+        />
+        <Checkbox
+          label="Restore on any node"
+          hint="Ignore the node labels, features, CPU model and machine type that the VM required."
+          {...bind('anyNode')}
+        />
       </Advanced>
     </ConfirmDialog>
   );

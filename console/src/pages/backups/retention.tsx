@@ -40,5 +40,13 @@ export function RetentionField({ value, onChange }: { value: Retention; onChange
 }
 
 export function WhenField(field: { value: string; onChange: (value: string) => void }) {
-  return <SuggestField label="When (UTC)" required suggestions={['hourly', 'daily', 'daily 02:30', 'weekly']} hint="hourly, daily, weekly, “daily 02:30”, or cron fields such as “30 2 * * mon-fri”." {...field} />;
+  return (
+    <SuggestField
+      label="When (UTC)"
+      required
+      suggestions={['hourly', 'daily', 'daily 02:30', 'weekly']}
+      hint="hourly, daily, weekly, “daily 02:30”, or cron fields such as “30 2 * * mon-fri”."
+      {...field}
+    />
+  );
 }

@@ -5,7 +5,10 @@ import { NewPasswordFields, ProjectsField, type Closable } from '../shared';
 
 // Secrets never appear in a command; it names files that hold them.
 const PASSPHRASE_FILE = flag('passphrase-file', 'passphrase.txt');
-const credentialFlags = (accessKey: string) => [flag('s3-access-key', accessKey), flag('s3-secret-key-file', 'secret-key.txt')];
+const credentialFlags = (accessKey: string) => [
+  flag('s3-access-key', accessKey),
+  flag('s3-secret-key-file', 'secret-key.txt'),
+];
 
 export function CreateTarget({ onClose }: Closable) {
   const { values, bind } = useForm({
@@ -27,10 +30,20 @@ export function CreateTarget({ onClose }: Closable) {
   const isS3 = values.kind === 's3';
   const projects = all ? undefined : values.projects;
   const storage = isS3
-    ? { s3: { endpoint, bucket, prefix, region: region || undefined, ca_certificate: ca || undefined }, s3_credentials: { access_key, secret_key } }
+    ? {
+        s3: { endpoint, bucket, prefix, region: region || undefined, ca_certificate: ca || undefined },
+        s3_credentials: { access_key, secret_key },
+      }
     : { directory };
   const storageFlags = isS3
-    ? [flag('s3-endpoint', endpoint), flag('s3-bucket', bucket), flag('s3-prefix', prefix), flag('s3-region', region), flag('s3-ca-file', ca && 'ca.crt'), credentialFlags(access_key)]
+    ? [
+        flag('s3-endpoint', endpoint),
+        flag('s3-bucket', bucket),
+        flag('s3-prefix', prefix),
+        flag('s3-region', region),
+        flag('s3-ca-file', ca && 'ca.crt'),
+        credentialFlags(access_key),
+      ]
     : flag('directory', directory);
   return (
     <FormDialog
@@ -53,50 +66,108 @@ export function CreateTarget({ onClose }: Closable) {
       {isS3 ? (
         <>
           <FieldRow>
-            <TextField label="Endpoint" type="url" required placeholder="https://s3.example.com" {...bind('endpoint')} />
+            <TextField
+              label="Endpoint"
+              type="url"
+              required
+              placeholder="https://s3.example.com"
+              {...bind('endpoint')}
+            />
             <TextField label="Bucket" required {...bind('bucket')} />
           </FieldRow>
           <FieldRow>
             <TextField label="Access key" required {...bind('access_key')} />
-            <TextField label="Secret key" type="password" autoComplete="new-password" required {...bind('secret_key')} />
+            <TextField
+              label="Secret key"
+              type="password"
+              autoComplete="new-password"
+              required
+              {...bind('secret_key')}
+            />
           </FieldRow>
           <Advanced>
             <FieldRow>
               <TextField label="Prefix" {...bind('prefix')} />
               <TextField label="Region" placeholder="us-east-1" {...bind('region')} />
             </FieldRow>
-            <TextArea label="CA certificate" hint="In PEM format, if the system does not trust the endpoint." {...bind('ca')} />
+            <TextArea
+              label="CA certificate"
+              hint="In PEM format, if the system does not trust the endpoint."
+              {...bind('ca')}
+            />
           </Advanced>
         </>
       ) : (
-        <TextField label="Path" required placeholder="/mnt/backups" hint="A directory that all control-plane nodes share." {...bind('directory')} />
+        <TextField
+          label="Path"
+          required
+          placeholder="/mnt/backups"
+          hint="A directory that all control-plane nodes share."
+          {...bind('directory')}
+        />
       )}
-      <NewPasswordFields label="Passphrase" required hint="It encrypts the backups. Keep a copy outside the cluster." {...bind('passphrase')} />
+      <NewPasswordFields
+        label="Passphrase"
+        required
+        hint="It encrypts the backups. Keep a copy outside the cluster."
+        {...bind('passphrase')}
+      />
       <ProjectsField all={bind('all')} projects={bind('projects')} />
     </FormDialog>
   );
 }
 
 export function EditTarget({ target, onClose }: { target: Vmc['BackupTarget'] } & Closable) {
-  const { values, bind } = useForm({ all: target.all_projects, projects: target.projects ?? [], passphrase: '', access_key: '', secret_key: '' });
+  const { values, bind } = useForm({
+    all: target.all_projects,
+    projects: target.projects ?? [],
+    passphrase: '',
+    access_key: '',
+    secret_key: '',
+  });
   const { all, passphrase, access_key, secret_key } = values;
   const projects = all ? undefined : values.projects;
-  const body = { all_projects: all, projects, passphrase: passphrase || undefined, s3_credentials: access_key ? { access_key, secret_key } : undefined };
+  const body = {
+    all_projects: all,
+    projects,
+    passphrase: passphrase || undefined,
+    s3_credentials: access_key ? { access_key, secret_key } : undefined,
+  };
   return (
     <FormDialog
       title={`Edit target ${target.name}`}
       submitLabel="Save"
       onClose={onClose}
       disabled={projects?.length === 0}
-      cli={cli('backup', 'target', 'update', target.name, flag('all-projects', all), flag('allow-project', projects), passphrase && PASSPHRASE_FILE, access_key && credentialFlags(access_key))}
+      cli={cli(
+        'backup',
+        'target',
+        'update',
+        target.name,
+        flag('all-projects', all),
+        flag('allow-project', projects),
+        passphrase && PASSPHRASE_FILE,
+        access_key && credentialFlags(access_key),
+      )}
       onSubmit={() => vmc.PATCH('/v1/backup-targets/{target}', { params: { path: { target: target.name } }, body })}
     >
       <ProjectsField all={bind('all')} projects={bind('projects')} />
-      <NewPasswordFields label="New passphrase" placeholder="Unchanged" hint="Keep a copy outside the cluster." {...bind('passphrase')} />
+      <NewPasswordFields
+        label="New passphrase"
+        placeholder="Unchanged"
+        hint="Keep a copy outside the cluster."
+        {...bind('passphrase')}
+      />
       {target.kind === 's3' && (
         <FieldRow>
           <TextField label="New access key" placeholder="Unchanged" required={!!secret_key} {...bind('access_key')} />
-          <TextField label="New secret key" type="password" autoComplete="new-password" required={!!access_key} {...bind('secret_key')} />
+          <TextField
+            label="New secret key"
+            type="password"
+            autoComplete="new-password"
+            required={!!access_key}
+            {...bind('secret_key')}
+          />
         </FieldRow>
       )}
     </FormDialog>

@@ -1,5 +1,16 @@
 import { vmc, type Vmc } from '../../api/client';
-import { Advanced, Checkbox, FieldRow, FormDialog, NameField, Notice, NumberField, RadioGroup, TextField, useForm } from '../../kit';
+import {
+  Advanced,
+  Checkbox,
+  FieldRow,
+  FormDialog,
+  NameField,
+  Notice,
+  NumberField,
+  RadioGroup,
+  TextField,
+  useForm,
+} from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { ProjectsField, boolFlag, pairs, words, type Closable } from '../shared';
 
@@ -32,7 +43,10 @@ export function BridgeForm({ existing, onClose }: { existing?: Vmc['BridgedNetwo
   });
   const { name, kind, device, vlan, subnet, range, gateway, all, customMacs } = values;
   const [exceptions, projects] = [words(values.exceptions), all ? [] : values.projects];
-  const addresses = values.addressing === 'range' ? { subnet, range, gateway: gateway || undefined, dns_servers: words(values.dns) } : undefined;
+  const addresses =
+    values.addressing === 'range'
+      ? { subnet, range, gateway: gateway || undefined, dns_servers: words(values.dns) }
+      : undefined;
   const config = {
     [kind]: device,
     node_interfaces: Object.fromEntries(exceptions.map((pair) => pair.split('=') as [string, string])),
@@ -44,9 +58,14 @@ export function BridgeForm({ existing, onClose }: { existing?: Vmc['BridgedNetwo
   };
   const options = [
     flag(kind, device),
-    flag('node-interface', [exceptions, Object.keys(old.node_interfaces ?? {}).flatMap((node) => (node in config.node_interfaces ? [] : `${node}=`))]),
+    flag('node-interface', [
+      exceptions,
+      Object.keys(old.node_interfaces ?? {}).flatMap((node) => (node in config.node_interfaces ? [] : `${node}=`)),
+    ]),
     vlan ? flag('vlan', vlan) : flag('untagged', !!old.vlan),
-    addresses ? [flag('subnet', subnet), flag('range', range), flag('gateway', gateway), flag('dns', addresses.dns_servers)] : flag('lan-dhcp', !!old.addresses),
+    addresses
+      ? [flag('subnet', subnet), flag('range', range), flag('gateway', gateway), flag('dns', addresses.dns_servers)]
+      : flag('lan-dhcp', !!old.addresses),
     flag('all-projects', all),
     flag('allow-project', projects),
     customMacs !== (old.custom_macs ?? false) && boolFlag('custom-macs', customMacs),
@@ -58,13 +77,24 @@ export function BridgeForm({ existing, onClose }: { existing?: Vmc['BridgedNetwo
       onClose={onClose}
       disabled={!all && projects.length === 0}
       cli={cli('bridge', existing ? 'update' : 'create', name, options)}
-      onSubmit={() => (existing ? vmc.PUT('/v1/bridged-networks/{network}', { params: { path: { network: name } }, body: config }) : vmc.POST('/v1/bridged-networks', { body: { name, config } }))}
+      onSubmit={() =>
+        existing
+          ? vmc.PUT('/v1/bridged-networks/{network}', { params: { path: { network: name } }, body: config })
+          : vmc.POST('/v1/bridged-networks', { body: { name, config } })
+      }
     >
       {!existing && <NameField {...bind('name')} />}
       <RadioGroup label="Attach VMs to" options={ATTACHMENTS} {...bind('kind')} />
-      {kind === 'uplink' && <Notice tone="warning" title="Every node moves this interface’s addresses and routes to the new bridge." />}
+      {kind === 'uplink' && (
+        <Notice tone="warning" title="Every node moves this interface’s addresses and routes to the new bridge." />
+      )}
       <FieldRow>
-        <TextField label={kind === 'bridge' ? 'Bridge' : 'Uplink interface'} required placeholder={kind === 'bridge' ? 'vmbr0' : 'eth1'} {...bind('device')} />
+        <TextField
+          label={kind === 'bridge' ? 'Bridge' : 'Uplink interface'}
+          required
+          placeholder={kind === 'bridge' ? 'vmbr0' : 'eth1'}
+          {...bind('device')}
+        />
         <NumberField label="VLAN ID" min={1} max={4094} placeholder="Untagged" {...bind('vlan')} />
       </FieldRow>
       <RadioGroup label="Addresses come from" options={ADDRESSING} {...bind('addressing')} />
@@ -82,8 +112,18 @@ export function BridgeForm({ existing, onClose }: { existing?: Vmc['BridgedNetwo
       )}
       <ProjectsField all={bind('all')} projects={bind('projects')} />
       <Advanced>
-        <TextField label="Nodes with another interface name" placeholder="node02=br1" pattern="[\s,]*([^=\s,]+=[^=\s,]+([\s,]+|$))*" title="NODE=INTERFACE, separated by commas" {...bind('exceptions')} />
-        <Checkbox label="Let projects choose MAC addresses" hint="They can then impersonate hosts of the LAN." {...bind('customMacs')} />
+        <TextField
+          label="Nodes with another interface name"
+          placeholder="node02=br1"
+          pattern="[\s,]*([^=\s,]+=[^=\s,]+([\s,]+|$))*"
+          title="NODE=INTERFACE, separated by commas"
+          {...bind('exceptions')}
+        />
+        <Checkbox
+          label="Let projects choose MAC addresses"
+          hint="They can then impersonate hosts of the LAN."
+          {...bind('customMacs')}
+        />
       </Advanced>
     </FormDialog>
   );

@@ -1,7 +1,20 @@
 import { useQuery } from '@tanstack/react-query';
 import { Cable, Plus } from 'lucide-react';
 import { listAll, unwrap, vmc, type Vmc } from '../../api/client';
-import { Badge, Button, Card, Labels, Link, Message, Properties, Section, Table, useGo, useParam, type Actions } from '../../kit';
+import {
+  Badge,
+  Button,
+  Card,
+  Labels,
+  Link,
+  Message,
+  Properties,
+  Section,
+  Table,
+  useGo,
+  useParam,
+  type Actions,
+} from '../../kit';
 import { cli } from '../../lib/command';
 import { Chips, DetailPage, Mono, StateBadge, openConfirm, openForm, pagePath } from '../shared';
 import { BridgeForm } from './BridgeForm';
@@ -21,23 +34,35 @@ function Readiness({ bridge: { nodes = [] } }: { bridge: Bridge }) {
   );
 }
 
-const Projects = ({ bridge: { config } }: { bridge: Bridge }) => (config.all_projects ? 'All' : <Chips items={config.projects} />);
+const Projects = ({ bridge: { config } }: { bridge: Bridge }) =>
+  config.all_projects ? 'All' : <Chips items={config.projects} />;
 
 export function Bridges() {
-  const query = useQuery({ queryKey: ['bridges'], queryFn: () => listAll((query) => vmc.GET('/v1/bridged-networks', { params: { query } })) });
+  const query = useQuery({
+    queryKey: ['bridges'],
+    queryFn: () => listAll((query) => vmc.GET('/v1/bridged-networks', { params: { query } })),
+  });
   return (
     <Table
       label="bridged networks"
       query={query}
       rowKey={(bridge) => bridge.name}
-      empty={{ icon: Cable, title: 'No bridged networks', description: 'A bridged network puts VMs directly on a LAN or VLAN of the hosts.' }}
+      empty={{
+        icon: Cable,
+        title: 'No bridged networks',
+        description: 'A bridged network puts VMs directly on a LAN or VLAN of the hosts.',
+      }}
       toolbar={
         <Button variant="primary" icon={Plus} permission="vmc.bridge.set" onClick={() => openForm(BridgeForm, {})}>
           Create bridged network
         </Button>
       }
       columns={[
-        { header: 'Name', value: (bridge) => bridge.name, cell: ({ name }) => <Link to={pagePath('bridged-networks', name)}>{name}</Link> },
+        {
+          header: 'Name',
+          value: (bridge) => bridge.name,
+          cell: ({ name }) => <Link to={pagePath('bridged-networks', name)}>{name}</Link>,
+        },
         { header: 'Nodes', cell: (bridge) => <Readiness bridge={bridge} /> },
         { header: 'Interface', secondary: true, value: interfaceOf },
         { header: 'VLAN', secondary: true, value: ({ config }) => config.vlan },
@@ -57,20 +82,36 @@ function bridgeActions(bridge: Bridge, onDeleted?: () => void): Actions {
       submitLabel: 'Delete network',
       loses: [`The network ${name} and its settings`],
       cli: cli('bridge', 'delete', name),
-      onSubmit: () => vmc.DELETE('/v1/bridged-networks/{network}', { params: { path: { network: name } } }).then(onDeleted),
+      onSubmit: () =>
+        vmc.DELETE('/v1/bridged-networks/{network}', { params: { path: { network: name } } }).then(onDeleted),
     });
   return [
     { label: 'Edit', permission: 'vmc.bridge.set', run: () => openForm(BridgeForm, { existing: bridge }) },
-    { label: 'Delete', permission: 'vmc.bridge.delete', danger: true, disabled: !!bridge.vms?.length && 'It has VMs', run: remove },
+    {
+      label: 'Delete',
+      permission: 'vmc.bridge.delete',
+      danger: true,
+      disabled: !!bridge.vms?.length && 'It has VMs',
+      run: remove,
+    },
   ];
 }
 
 export function BridgePage() {
   const name = useParam('network');
   const go = useGo();
-  const query = useQuery({ queryKey: ['bridges', name], queryFn: () => unwrap(vmc.GET('/v1/bridged-networks/{network}', { params: { path: { network: name } } })) });
+  const query = useQuery({
+    queryKey: ['bridges', name],
+    queryFn: () => unwrap(vmc.GET('/v1/bridged-networks/{network}', { params: { path: { network: name } } })),
+  });
   return (
-    <DetailPage title={name} parent={PARENT} query={query} badge={(bridge) => <Readiness bridge={bridge} />} actions={(bridge) => bridgeActions(bridge, () => go(PARENT.to))}>
+    <DetailPage
+      title={name}
+      parent={PARENT}
+      query={query}
+      badge={(bridge) => <Readiness bridge={bridge} />}
+      actions={(bridge) => bridgeActions(bridge, () => go(PARENT.to))}
+    >
       {(bridge) => {
         const { vlan, addresses, node_interfaces } = bridge.config;
         return (
@@ -81,7 +122,14 @@ export function BridgePage() {
                   ['Interface', interfaceOf(bridge)],
                   ['On other nodes', <Labels labels={node_interfaces} />],
                   ['VLAN', vlan ?? 'Untagged'],
-                  ['Addresses', addresses ? <Mono>{`${addresses.range} in ${addresses.subnet}`}</Mono> : 'From the LAN’s DHCP server'],
+                  [
+                    'Addresses',
+                    addresses ? (
+                      <Mono>{`${addresses.range} in ${addresses.subnet}`}</Mono>
+                    ) : (
+                      'From the LAN’s DHCP server'
+                    ),
+                  ],
                   addresses && ['Gateway', <Mono>{addresses.gateway}</Mono>],
                   addresses && ['DNS servers', <Chips items={addresses.dns_servers} />],
                   ['Projects', <Projects bridge={bridge} />],

@@ -49,7 +49,11 @@ function Overlay() {
               { header: 'Node', value: (end) => end.node },
               { header: 'Address', secondary: true, cell: (end) => <Mono>{end.address}</Mono> },
               { header: 'Transport', cell: (end) => <StateBadge state={end.transport} /> },
-              { header: 'Problem', cell: ({ error, cannot_encrypt }) => (error || cannot_encrypt) && <Message text={error ?? `Cannot encrypt: ${cannot_encrypt}`} /> },
+              {
+                header: 'Problem',
+                cell: ({ error, cannot_encrypt }) =>
+                  (error || cannot_encrypt) && <Message text={error ?? `Cannot encrypt: ${cannot_encrypt}`} />,
+              },
             ]}
           />
         </>
@@ -65,11 +69,24 @@ function EditOverlay({ overlay: { encrypted, always_tunnel }, onClose }: { overl
       title="Edit overlay"
       submitLabel="Save"
       onClose={onClose}
-      cli={cli('overlay', 'update', boolFlag('encrypted', values.encrypted), boolFlag('always-tunnel', values.always_tunnel))}
+      cli={cli(
+        'overlay',
+        'update',
+        boolFlag('encrypted', values.encrypted),
+        boolFlag('always-tunnel', values.always_tunnel),
+      )}
       onSubmit={() => vmc.PATCH('/v1/overlay', { body: values })}
     >
-      <Checkbox label="Encrypt with WireGuard" hint="Traffic between nodes is then encrypted or dropped. Every node must support it." {...bind('encrypted')} />
-      <Checkbox label="Always tunnel the shared network" hint="Even if all nodes are in one subnet." {...bind('always_tunnel')} />
+      <Checkbox
+        label="Encrypt with WireGuard"
+        hint="Traffic between nodes is then encrypted or dropped. Every node must support it."
+        {...bind('encrypted')}
+      />
+      <Checkbox
+        label="Always tunnel the shared network"
+        hint="Even if all nodes are in one subnet."
+        {...bind('always_tunnel')}
+      />
     </FormDialog>
   );
 }

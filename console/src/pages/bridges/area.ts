@@ -3,7 +3,11 @@ import type { Area } from '../../app/area';
 
 export default {
   pages: [
-    { path: '/host-networking', load: async () => (await import('./HostNetworking')).HostNetworking, nav: { section: 'System', label: 'Host networking', icon: Cable, order: 30, permission: 'vmc.bridge.list' } },
+    {
+      path: '/host-networking',
+      load: async () => (await import('./HostNetworking')).HostNetworking,
+      nav: { section: 'System', label: 'Host networking', icon: Cable, order: 30, permission: 'vmc.bridge.list' },
+    },
     { path: '/bridged-networks/$network', load: async () => (await import('./Bridges')).BridgePage },
   ],
   commands: [{ label: 'Bridged networks', to: '/host-networking' }],

@@ -1,18 +1,53 @@
 import { useQuery } from '@tanstack/react-query';
 import { DatabaseBackup, Plus } from 'lucide-react';
 import { unwrap, vmc, type Vmc } from '../../api/client';
-import { ActionButton, Badge, Button, Card, Checkbox, FieldRow, FormDialog, Loaded, Menu, Message, Notice, Page, Properties, Section, Table, TextField, Time, useForm, type Actions } from '../../kit';
+import {
+  ActionButton,
+  Badge,
+  Button,
+  Card,
+  Checkbox,
+  FieldRow,
+  FormDialog,
+  Loaded,
+  Menu,
+  Message,
+  Notice,
+  Page,
+  Properties,
+  Section,
+  Table,
+  TextField,
+  Time,
+  useForm,
+  type Actions,
+} from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { formatBytes } from '../../lib/format';
 import { NoTarget } from '../backups/Backups';
 import { TargetSelect } from '../backups/forms';
 import { DEFAULT_RETENTION, RetentionField, WhenField, describeRetention, retentionFlags } from '../backups/retention';
-import { Chips, Mono, StateBadge, TextButton, Warnings, openConfirm, openDetails, openForm, openPrompt, targetsQuery, type Closable } from '../shared';
+import {
+  Chips,
+  Mono,
+  StateBadge,
+  TextButton,
+  Warnings,
+  openConfirm,
+  openDetails,
+  openForm,
+  openPrompt,
+  targetsQuery,
+  type Closable,
+} from '../shared';
 
 type Backup = Vmc['ClusterBackup'];
 type Status = Vmc['ClusterBackupStatus'];
 
-const DISKS = { label: 'Include all VM disks and volumes', hint: 'The cluster’s state, keys, databases, audit log and images are always included.' };
+const DISKS = {
+  label: 'Include all VM disks and volumes',
+  hint: 'The cluster’s state, keys, databases, audit log and images are always included.',
+};
 
 export function ClusterBackups() {
   const status = useQuery({
@@ -34,7 +69,12 @@ export function ClusterBackups() {
       title="Cluster backups"
       description="Everything that is needed to rebuild the cluster on an empty machine."
       actions={
-        <Button variant="primary" icon={Plus} permission="cluster.backup.create" onClick={() => openForm(BackUpNow, {})}>
+        <Button
+          variant="primary"
+          icon={Plus}
+          permission="cluster.backup.create"
+          onClick={() => openForm(BackUpNow, {})}
+        >
           Back up now
         </Button>
       }
@@ -49,12 +89,30 @@ export function ClusterBackups() {
           rowKey={(backup) => backup.id}
           empty={{ icon: DatabaseBackup, title: 'The cluster has no backup' }}
           columns={[
-            { header: 'Taken', value: (backup) => backup.created_at, cell: (backup) => <TextButton onClick={() => showBackup(backup)}>{new Date(backup.created_at).toLocaleString()}</TextButton> },
+            {
+              header: 'Taken',
+              value: (backup) => backup.created_at,
+              cell: (backup) => (
+                <TextButton onClick={() => showBackup(backup)}>
+                  {new Date(backup.created_at).toLocaleString()}
+                </TextButton>
+              ),
+            },
             { header: 'State', value: (backup) => backup.state, cell: (backup) => <StateBadge state={backup.state} /> },
             { header: 'VM disks', secondary: true, value: (backup) => (backup.disks ? 'included' : 'no') },
             { header: 'Target', secondary: true, value: (backup) => backup.target },
-            { header: 'Size', secondary: true, align: 'right', value: (backup) => backup.stored_bytes, cell: (backup) => formatBytes(backup.stored_bytes) },
-            { header: 'Description', secondary: true, value: (backup) => backup.description || (backup.scheduled ? 'Scheduled' : '') },
+            {
+              header: 'Size',
+              secondary: true,
+              align: 'right',
+              value: (backup) => backup.stored_bytes,
+              cell: (backup) => formatBytes(backup.stored_bytes),
+            },
+            {
+              header: 'Description',
+              secondary: true,
+              value: (backup) => backup.description || (backup.scheduled ? 'Scheduled' : ''),
+            },
           ]}
           rowActions={backupActions}
         />
@@ -75,17 +133,27 @@ function Summary({ status: { runs, schedule, overdue, last_success_at, next_run_
       cli: cli('cluster', 'backup', 'schedule', 'delete'),
       onSubmit: () => vmc.DELETE('/v1/cluster/backup-schedule'),
     });
-  const cancel = { label: 'Cancel', permission: 'cluster.backup.create', run: () => vmc.DELETE('/v1/cluster/backup-run') };
+  const cancel = {
+    label: 'Cancel',
+    permission: 'cluster.backup.create',
+    run: () => vmc.DELETE('/v1/cluster/backup-run'),
+  };
   return (
     <>
       {last?.state === 'running' && (
-        <Notice title={last.kind === 'verify' ? 'Verifying a backup' : 'Backing up the cluster'} action={<ActionButton small action={cancel} />}>
+        <Notice
+          title={last.kind === 'verify' ? 'Verifying a backup' : 'Backing up the cluster'}
+          action={<ActionButton small action={cancel} />}
+        >
           <p role="status">
             <Message text={last.step} />
           </p>
         </Notice>
       )}
-      <Warnings tone={last?.state === 'failed' ? 'danger' : 'warning'} items={[last?.error && `the last run ${last.state === 'failed' ? 'failed' : 'was incomplete'}: ${last.error}`]} />
+      <Warnings
+        tone={last?.state === 'failed' ? 'danger' : 'warning'}
+        items={[last?.error && `the last run ${last.state === 'failed' ? 'failed' : 'was incomplete'}: ${last.error}`]}
+      />
       <Card
         title="Schedule"
         actions={
@@ -93,7 +161,10 @@ function Summary({ status: { runs, schedule, overdue, last_success_at, next_run_
             <Button permission={permission} onClick={() => openForm(SetSchedule, { existing: schedule ?? undefined })}>
               {schedule ? 'Edit schedule' : 'Set schedule'}
             </Button>
-            <Menu label="More schedule actions" actions={[schedule && { label: 'Delete schedule', permission, danger: true, run: removeSchedule }]} />
+            <Menu
+              label="More schedule actions"
+              actions={[schedule && { label: 'Delete schedule', permission, danger: true, run: removeSchedule }]}
+            />
           </>
         }
       >
@@ -131,7 +202,8 @@ function showBackup(backup: Backup) {
         ]}
       />
       <p className="muted">
-        To restore it, run <code>{cli('cluster', 'restore', backup.id)}</code> on an empty machine, with the location and the passphrase of the target {backup.target}.
+        To restore it, run <code>{cli('cluster', 'restore', backup.id)}</code> on an empty machine, with the location
+        and the passphrase of the target {backup.target}.
       </p>
     </>,
   );
@@ -148,7 +220,11 @@ function backupActions({ id, created_at }: Backup): Actions {
       onSubmit: () => vmc.DELETE('/v1/cluster/backups/{backup}', { params }),
     });
   return [
-    { label: 'Verify', permission: 'cluster.backup.create', run: () => vmc.POST('/v1/cluster/backups/{backup}/verify', { params }) },
+    {
+      label: 'Verify',
+      permission: 'cluster.backup.create',
+      run: () => vmc.POST('/v1/cluster/backups/{backup}/verify', { params }),
+    },
     { label: 'Delete', permission: 'cluster.backup.delete', danger: true, run: remove },
   ];
 }
@@ -161,7 +237,14 @@ function BackUpNow({ onClose }: Closable) {
       title="Back up the cluster"
       submitLabel="Back up"
       onClose={onClose}
-      cli={cli('cluster', 'backup', 'create', flag('target', target), flag('description', description), flag('disks', disks))}
+      cli={cli(
+        'cluster',
+        'backup',
+        'create',
+        flag('target', target),
+        flag('description', description),
+        flag('disks', disks),
+      )}
       onSubmit={() => vmc.POST('/v1/cluster/backups', { body: { ...values, target: target || undefined } })}
     >
       <TargetSelect {...bind('target')} />
@@ -184,7 +267,16 @@ function SetSchedule({ existing, onClose }: { existing?: Vmc['ClusterBackupSched
       title="Schedule cluster backups"
       submitLabel="Save"
       onClose={onClose}
-      cli={cli('cluster', 'backup', 'schedule', 'set', flag('schedule', schedule), flag('target', target), flag('disks', disks), retentionFlags(retention))}
+      cli={cli(
+        'cluster',
+        'backup',
+        'schedule',
+        'set',
+        flag('schedule', schedule),
+        flag('target', target),
+        flag('disks', disks),
+        retentionFlags(retention),
+      )}
       onSubmit={() => vmc.PUT('/v1/cluster/backup-schedule', { body: { ...values, target: target || undefined } })}
     >
       <FieldRow>

@@ -4,17 +4,38 @@ import { useState } from 'react';
 import { ActionButton, FileField, FormDialog, Message, Page, SelectField, Table, toast } from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { Standalone, useIsStandalone } from '../nodes/Standalone';
-import { Chips, Mono, StateBadge, Warnings, machinesQuery, openForm, operands, useTransfer, type Closable } from '../shared';
+import {
+  Chips,
+  Mono,
+  StateBadge,
+  Warnings,
+  machinesQuery,
+  openForm,
+  operands,
+  useTransfer,
+  type Closable,
+} from '../shared';
 import { inUpgradeOrder, releaseOf, releasesOf, rollOut, type Machine } from './rollout';
 
 const permission = 'vmc.node.update';
-const HOW = 'One machine at a time restarts its services; VMs keep running. A machine that fails rolls back and stops the rollout.';
+const HOW =
+  'One machine at a time restarts its services; VMs keep running. A machine that fails rolls back and stops the rollout.';
 
 export function Upgrades() {
   const { data: machines, error, refetch } = useQuery({ ...machinesQuery, select: inUpgradeOrder });
   const all = machines ?? [];
-  const results = useQueries({ queries: all.map((machine) => ({ queryKey: ['releases', machine.node], queryFn: () => releasesOf(machine), refetchInterval: 5000 })) });
-  const rows = machines?.map((machine, index) => ({ machine, releases: results[index]?.data, error: results[index]?.error }));
+  const results = useQueries({
+    queries: all.map((machine) => ({
+      queryKey: ['releases', machine.node],
+      queryFn: () => releasesOf(machine),
+      refetchInterval: 5000,
+    })),
+  });
+  const rows = machines?.map((machine, index) => ({
+    machine,
+    releases: results[index]?.data,
+    error: results[index]?.error,
+  }));
   const earlier = [...new Set(results.flatMap(({ data }) => data?.previous ?? []))];
   const none = all.length === 0 && 'There are no machines';
   return (
@@ -23,25 +44,67 @@ export function Upgrades() {
       description="The build of hearthd that each machine runs."
       actions={
         <>
-          <ActionButton action={{ label: 'Roll back', permission, disabled: earlier.length === 0 && 'There is no previous release', run: () => openForm(RollBack, { machines: all, earlier }) }} />
-          <ActionButton variant="primary" action={{ label: 'Upgrade', icon: CircleArrowUp, permission, disabled: none, run: () => openForm(Upgrade, { machines: all }) }} />
+          <ActionButton
+            action={{
+              label: 'Roll back',
+              permission,
+              disabled: earlier.length === 0 && 'There is no previous release',
+              run: () => openForm(RollBack, { machines: all, earlier }),
+            }}
+          />
+          <ActionButton
+            variant="primary"
+            action={{
+              label: 'Upgrade',
+              icon: CircleArrowUp,
+              permission,
+              disabled: none,
+              run: () => openForm(Upgrade, { machines: all }),
+            }}
+          />
         </>
       }
     >
-      <Warnings items={rows?.map(({ machine, releases }) => releases?.failure && `\`${machine.node}\` rolled back: ${releases.failure}`)} />
-      {useIsStandalone() ? <Standalone consequence="A rolling upgrade" /> : <Table
-        label="machines"
-        query={{ data: rows, error, refetch }}
-        rowKey={({ machine }) => machine.node}
-        empty={{ icon: CircleArrowUp, title: 'No machine has joined' }}
-        columns={[
-          { header: 'Node', value: ({ machine }) => machine.node },
-          { header: 'Status', cell: ({ releases, error }) => <StateBadge state={error ? 'unavailable' : !releases ? 'checking' : releases.unready.length > 0 ? 'unhealthy' : 'ready'} /> },
-          { header: 'Release', value: ({ releases }) => releases?.running, cell: ({ releases }) => <Mono>{releases?.running}</Mono> },
-          { header: 'Previous', secondary: true, cell: ({ releases }) => <Mono>{releases?.previous}</Mono> },
-          { header: 'Problems', secondary: true, cell: ({ releases, error }) => (error ? <Message text={error.message} /> : <Chips items={releases?.unready} />) },
-        ]}
-      />}
+      <Warnings
+        items={rows?.map(
+          ({ machine, releases }) => releases?.failure && `\`${machine.node}\` rolled back: ${releases.failure}`,
+        )}
+      />
+      {useIsStandalone() ? (
+        <Standalone consequence="A rolling upgrade" />
+      ) : (
+        <Table
+          label="machines"
+          query={{ data: rows, error, refetch }}
+          rowKey={({ machine }) => machine.node}
+          empty={{ icon: CircleArrowUp, title: 'No machine has joined' }}
+          columns={[
+            { header: 'Node', value: ({ machine }) => machine.node },
+            {
+              header: 'Status',
+              cell: ({ releases, error }) => (
+                <StateBadge
+                  state={
+                    error ? 'unavailable' : !releases ? 'checking' : releases.unready.length > 0 ? 'unhealthy' : 'ready'
+                  }
+                />
+              ),
+            },
+            {
+              header: 'Release',
+              value: ({ releases }) => releases?.running,
+              cell: ({ releases }) => <Mono>{releases?.running}</Mono>,
+            },
+            { header: 'Previous', secondary: true, cell: ({ releases }) => <Mono>{releases?.previous}</Mono> },
+            {
+              header: 'Problems',
+              secondary: true,
+              cell: ({ releases, error }) =>
+                error ? <Message text={error.message} /> : <Chips items={releases?.unready} />,
+            },
+          ]}
+        />
+      )}
     </Page>
   );
 }
@@ -57,8 +120,20 @@ function Upgrade({ machines, onClose }: { machines: Machine[] } & Closable) {
       toast.success(`All machines run ${release}`);
     });
   return (
-    <FormDialog title="Upgrade the cluster" description={HOW} submitLabel="Upgrade" onClose={onClose} cli={cli('cluster', 'upgrade', operands(program?.name ?? ''))} onSubmit={upgrade}>
-      <FileField label="The new hearthd binary" required hint="If the upgrade is interrupted, start it again with the same file." onChange={setProgram} />
+    <FormDialog
+      title="Upgrade the cluster"
+      description={HOW}
+      submitLabel="Upgrade"
+      onClose={onClose}
+      cli={cli('cluster', 'upgrade', operands(program?.name ?? ''))}
+      onSubmit={upgrade}
+    >
+      <FileField
+        label="The new hearthd binary"
+        required
+        hint="If the upgrade is interrupted, start it again with the same file."
+        onChange={setProgram}
+      />
       {transfer.progress}
     </FormDialog>
   );
@@ -73,7 +148,14 @@ function RollBack({ machines, earlier, onClose }: { machines: Machine[]; earlier
       toast.success(`All machines run ${release}`);
     });
   return (
-    <FormDialog title="Roll back the cluster" description={HOW} submitLabel="Roll back" onClose={onClose} cli={cli('cluster', 'rollback', flag('to', release))} onSubmit={rollBack}>
+    <FormDialog
+      title="Roll back the cluster"
+      description={HOW}
+      submitLabel="Roll back"
+      onClose={onClose}
+      cli={cli('cluster', 'rollback', flag('to', release))}
+      onSubmit={rollBack}
+    >
       <SelectField label="Release" options={earlier} value={release} onChange={setRelease} />
       {transfer.progress}
     </FormDialog>

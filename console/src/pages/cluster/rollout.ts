@@ -10,10 +10,12 @@ const TRIAL_TIMEOUT_MS = 30 * 60_000;
 
 const paramsOf = ({ node }: Machine) => ({ path: { node } });
 
-export const releasesOf = (machine: Machine) => unwrap(kindling.GET('/v1/machines/{node}/releases', { params: paramsOf(machine) }));
+export const releasesOf = (machine: Machine) =>
+  unwrap(kindling.GET('/v1/machines/{node}/releases', { params: paramsOf(machine) }));
 
 /** The machines that have joined, control-plane nodes first, so that no agent is newer than its servers. */
-export const inUpgradeOrder = (machines: Machine[]) => machines.filter(({ address }) => address).toSorted((a, b) => Number(!!a.compute_only) - Number(!!b.compute_only));
+export const inUpgradeOrder = (machines: Machine[]) =>
+  machines.filter(({ address }) => address).toSorted((a, b) => Number(!!a.compute_only) - Number(!!b.compute_only));
 
 /** The first 16 hexadecimal digits of the binary's SHA-256. */
 export async function releaseOf(program: Blob): Promise<string> {
@@ -38,7 +40,10 @@ async function retry<T>(timeoutMs: number, signal: AbortSignal, attempt: () => P
 async function checkOthers(machines: Machine[], next: Machine) {
   for (const machine of machines.filter((one) => one !== next && !one.compute_only)) {
     const { unready } = await releasesOf(machine);
-    if (unready.length > 0) throw new Error(`${next.node} was not restarted, because these are not ready on ${machine.node}: ${unready.join(', ')}`);
+    if (unready.length > 0)
+      throw new Error(
+        `${next.node} was not restarted, because these are not ready on ${machine.node}: ${unready.join(', ')}`,
+      );
   }
 }
 
@@ -65,6 +70,7 @@ export async function rollOut({ machines, release, program, signal, report }: Ro
     await kindling.POST('/v1/machines/{node}/releases', { params: paramsOf(machine), body: { release }, signal });
     // The machine does not answer until its trial has ended.
     const { running, failure } = await retry(TRIAL_TIMEOUT_MS, signal, () => releasesOf(machine));
-    if (running !== release) throw new Error(`${node} rolled back to \`${running}\`, and the rollout has stopped: ${failure}`);
+    if (running !== release)
+      throw new Error(`${node} rolled back to \`${running}\`, and the rollout has stopped: ${failure}`);
   }
 }

@@ -1,25 +1,63 @@
 import { useQuery } from '@tanstack/react-query';
 import { Database, Plus } from 'lucide-react';
 import { db, unwrap, type Db } from '../../api/client';
-import { Button, Card, CodeBlock, FormDialog, Link, NameField, NumberField, Page, Properties, Table, Tabs, toast, useForm, useGo, useParam, useProject, type Actions } from '../../kit';
+import {
+  Button,
+  Card,
+  CodeBlock,
+  FormDialog,
+  Link,
+  NameField,
+  NumberField,
+  Page,
+  Properties,
+  Table,
+  Tabs,
+  toast,
+  useForm,
+  useGo,
+  useParam,
+  useProject,
+  type Actions,
+} from '../../kit';
 import { cli, flag, terraform } from '../../lib/command';
 import { formatBytes, sizeArgument } from '../../lib/format';
-import { Chips, DetailPage, SizeField, StateBadge, databasesQuery, openConfirm, openForm, projectPath, type Closable } from '../shared';
+import {
+  Chips,
+  DetailPage,
+  SizeField,
+  StateBadge,
+  databasesQuery,
+  openConfirm,
+  openForm,
+  projectPath,
+  type Closable,
+} from '../shared';
 import { KeyBrowser } from './KeyBrowser';
 
 type View = Db['DatabaseView'];
 
-const sizeText = ({ used_bytes, quota_bytes }: View) => formatBytes(used_bytes) + (quota_bytes ? ` of ${formatBytes(quota_bytes)}` : '');
+const sizeText = ({ used_bytes, quota_bytes }: View) =>
+  formatBytes(used_bytes) + (quota_bytes ? ` of ${formatBytes(quota_bytes)}` : '');
 
 export function Databases() {
   const project = useProject();
-  const query = useQuery({ ...databasesQuery, select: (all) => all.filter((database) => (database.project ?? project) === project) });
+  const query = useQuery({
+    ...databasesQuery,
+    select: (all) => all.filter((database) => (database.project ?? project) === project),
+  });
   return (
     <Page
       title="Databases"
       description="Transactional key-value stores, for TiKV clients and over HTTPS."
       actions={
-        <Button variant="primary" icon={Plus} permission="db.database.create" scope="root" onClick={() => openForm(DatabaseForm, { project })}>
+        <Button
+          variant="primary"
+          icon={Plus}
+          permission="db.database.create"
+          scope="root"
+          onClick={() => openForm(DatabaseForm, { project })}
+        >
           Create database
         </Button>
       }
@@ -28,13 +66,30 @@ export function Databases() {
         label="databases"
         query={query}
         rowKey={(database) => database.name}
-        empty={{ icon: Database, title: 'No databases', description: 'A cluster administrator creates databases for a project.' }}
+        empty={{
+          icon: Database,
+          title: 'No databases',
+          description: 'A cluster administrator creates databases for a project.',
+        }}
         columns={[
-          { header: 'Name', value: (database) => database.name, cell: ({ name }) => <Link to={projectPath(project, 'databases', name)}>{name}</Link> },
-          { header: 'State', value: (database) => database.state, cell: (database) => <StateBadge state={database.state} /> },
+          {
+            header: 'Name',
+            value: (database) => database.name,
+            cell: ({ name }) => <Link to={projectPath(project, 'databases', name)}>{name}</Link>,
+          },
+          {
+            header: 'State',
+            value: (database) => database.state,
+            cell: (database) => <StateBadge state={database.state} />,
+          },
           { header: 'Owner', secondary: true, value: (database) => (database.project ? 'project' : 'cluster') },
           { header: 'Size', align: 'right', value: (database) => database.used_bytes, cell: sizeText },
-          { header: 'Rate limit', align: 'right', secondary: true, cell: ({ quota_rps }) => (quota_rps ? `${quota_rps}/s` : null) },
+          {
+            header: 'Rate limit',
+            align: 'right',
+            secondary: true,
+            cell: ({ quota_rps }) => (quota_rps ? `${quota_rps}/s` : null),
+          },
         ]}
         rowActions={(database) => databaseActions(project, database)}
       />
@@ -58,7 +113,12 @@ function databaseActions(project: string, database: View, onDeleted?: () => void
       },
     });
   return [
-    { label: 'Edit quotas', permission: 'db.database.update', scope: 'root', run: () => openForm(DatabaseForm, { project, existing: database }) },
+    {
+      label: 'Edit quotas',
+      permission: 'db.database.update',
+      scope: 'root',
+      run: () => openForm(DatabaseForm, { project, existing: database }),
+    },
     { label: 'Delete', permission: 'db.database.delete', scope: 'root', danger: true, run: remove },
   ];
 }
@@ -68,9 +128,18 @@ export function DatabasePage() {
   const name = useParam('database');
   const go = useGo();
   const parent = { label: 'Databases', to: projectPath(project, 'databases') };
-  const query = useQuery({ queryKey: ['databases', name], queryFn: () => unwrap(db.GET('/v1/databases/{name}', { params: { path: { name } } })) });
+  const query = useQuery({
+    queryKey: ['databases', name],
+    queryFn: () => unwrap(db.GET('/v1/databases/{name}', { params: { path: { name } } })),
+  });
   return (
-    <DetailPage title={name} parent={parent} query={query} badge={({ database }) => <StateBadge state={database.state} />} actions={({ database }) => databaseActions(project, database, () => go(parent.to))}>
+    <DetailPage
+      title={name}
+      parent={parent}
+      query={query}
+      badge={({ database }) => <StateBadge state={database.state} />}
+      actions={({ database }) => databaseActions(project, database, () => go(parent.to))}
+    >
       {(detail) => (
         <Tabs
           tabs={[
@@ -99,7 +168,10 @@ function Details({ detail: { database, pd, gc_life_time_s } }: { detail: Db['Dat
           ]}
         />
       </Card>
-      <Card title="Connect a TiKV client" description="This command creates a client certificate, whose key never leaves your machine.">
+      <Card
+        title="Connect a TiKV client"
+        description="This command creates a client certificate, whose key never leaves your machine."
+      >
         <CodeBlock text={cli('db', 'credentials', database.name)} />
       </Card>
     </>
@@ -107,7 +179,11 @@ function Details({ detail: { database, pd, gc_life_time_s } }: { detail: Db['Dat
 }
 
 function DatabaseForm({ project, existing, onClose }: { project: string; existing?: View } & Closable) {
-  const { values, bind } = useForm({ name: existing?.name ?? '', bytes: existing?.quota_bytes ?? undefined, rps: existing?.quota_rps ?? undefined });
+  const { values, bind } = useForm({
+    name: existing?.name ?? '',
+    bytes: existing?.quota_bytes ?? undefined,
+    rps: existing?.quota_rps ?? undefined,
+  });
   const { name } = values;
   const [bytes, rps] = [values.bytes || undefined, values.rps || undefined];
   const size = bytes && sizeArgument(bytes);
@@ -116,16 +192,33 @@ function DatabaseForm({ project, existing, onClose }: { project: string; existin
       title={existing ? `Quotas of ${name}` : 'Create database'}
       submitLabel={existing ? 'Save' : 'Create database'}
       onClose={onClose}
-      cli={existing ? cli('db', 'set', name, flag('quota-bytes', size ?? 'none'), flag('quota-rps', rps ?? 'none')) : cli('db', 'create', name, flag('quota-bytes', size), flag('quota-rps', rps), flag('project', project))}
-      terraform={terraform('hearth_database', name, { name, project: existing ? existing.project : project, quota_size: size, quota_rps: rps })}
+      cli={
+        existing
+          ? cli('db', 'set', name, flag('quota-bytes', size ?? 'none'), flag('quota-rps', rps ?? 'none'))
+          : cli('db', 'create', name, flag('quota-bytes', size), flag('quota-rps', rps), flag('project', project))
+      }
+      terraform={terraform('hearth_database', name, {
+        name,
+        project: existing ? existing.project : project,
+        quota_size: size,
+        quota_rps: rps,
+      })}
       onSubmit={() =>
         existing
-          ? db.PATCH('/v1/databases/{name}', { params: { path: { name } }, body: { quota_bytes: bytes ?? 0, quota_rps: rps ?? 0 } })
+          ? db.PATCH('/v1/databases/{name}', {
+              params: { path: { name } },
+              body: { quota_bytes: bytes ?? 0, quota_rps: rps ?? 0 },
+            })
           : db.POST('/v1/databases', { body: { name, project, quota_bytes: bytes, quota_rps: rps } })
       }
     >
       {!existing && <NameField {...bind('name')} />}
-      <SizeField label="Size quota" placeholder="No limit" hint="When it is reached, writes that add data are refused." {...bind('bytes')} />
+      <SizeField
+        label="Size quota"
+        placeholder="No limit"
+        hint="When it is reached, writes that add data are refused."
+        {...bind('bytes')}
+      />
       <NumberField label="Rate limit" unit="requests per second" placeholder="No limit" {...bind('rps')} />
     </FormDialog>
   );

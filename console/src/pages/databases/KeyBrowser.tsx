@@ -22,7 +22,12 @@ interface Entry {
 function entryOf(hex: string, base64: string): Entry {
   const [key, value] = [encode(hex, 'hex') ?? new Uint8Array(), fromBase64(base64)];
   const { text, encoding } = decode(value, { multiline: true });
-  return { key, value, label: decode(key), preview: { encoding, text: text.length > PREVIEW_LENGTH ? `${text.slice(0, PREVIEW_LENGTH)}…` : text } };
+  return {
+    key,
+    value,
+    label: decode(key),
+    preview: { encoding, text: text.length > PREVIEW_LENGTH ? `${text.slice(0, PREVIEW_LENGTH)}…` : text },
+  };
 }
 
 const HexMark = ({ encoding }: { encoding: Encoding }) => encoding === 'hex' && <Badge>hex</Badge>;
@@ -35,7 +40,10 @@ export function KeyBrowser({ database }: { database: Db['DatabaseView'] }) {
   const scope = database.project ? `project/${database.project}` : 'root';
   // Hexadecimal is the only encoding in which every key can be listed.
   const { query, more } = usePaged(['keys', space, prefix], async (page_token) => {
-    const params = { path: { name: space.name }, query: { mode: space.mode, encoding: 'hex', values: true, limit: PAGE_SIZE, prefix, page_token } } as const;
+    const params = {
+      path: { name: space.name },
+      query: { mode: space.mode, encoding: 'hex', values: true, limit: PAGE_SIZE, prefix, page_token },
+    } as const;
     const page = await unwrap(db.GET('/v1/databases/{name}/keys', { params }));
     return { ...page, items: page.keys.map((key, index) => entryOf(key, page.values?.[index] ?? '')) };
   });
@@ -49,8 +57,19 @@ export function KeyBrowser({ database }: { database: Db['DatabaseView'] }) {
           setPrefix(toHex(encode(draft.text, draft.encoding) ?? new Uint8Array()));
         }}
       >
-        <TextField label="Key prefix" type="search" pattern={draft.encoding === 'hex' ? HEX_PATTERN : undefined} value={draft.text} onChange={(text) => setDraft({ ...draft, text })} />
-        <SelectField label="Prefix encoding" options={ENCODINGS} value={draft.encoding} onChange={(encoding) => setDraft({ ...draft, encoding })} />
+        <TextField
+          label="Key prefix"
+          type="search"
+          pattern={draft.encoding === 'hex' ? HEX_PATTERN : undefined}
+          value={draft.text}
+          onChange={(text) => setDraft({ ...draft, text })}
+        />
+        <SelectField
+          label="Prefix encoding"
+          options={ENCODINGS}
+          value={draft.encoding}
+          onChange={(encoding) => setDraft({ ...draft, encoding })}
+        />
         <SelectField
           label="Key space"
           options={[
@@ -61,7 +80,13 @@ export function KeyBrowser({ database }: { database: Db['DatabaseView'] }) {
           onChange={setMode}
         />
         <Button type="submit">Scan</Button>
-        <Button variant="primary" icon={Plus} permission="db.key.write" scope={scope} onClick={() => openForm(KeyForm, { space })}>
+        <Button
+          variant="primary"
+          icon={Plus}
+          permission="db.key.write"
+          scope={scope}
+          onClick={() => openForm(KeyForm, { space })}
+        >
           Add key
         </Button>
       </form>
@@ -70,7 +95,11 @@ export function KeyBrowser({ database }: { database: Db['DatabaseView'] }) {
         query={query}
         searchable={false}
         rowKey={({ label }) => (label.encoding === 'hex' ? `hex ${label.text}` : `key ${label.text}`)}
-        empty={{ icon: KeyRound, title: prefix ? 'No keys have this prefix' : 'No keys', description: 'Raw and transactional keys are separate.' }}
+        empty={{
+          icon: KeyRound,
+          title: prefix ? 'No keys have this prefix' : 'No keys',
+          description: 'Raw and transactional keys are separate.',
+        }}
         columns={[
           {
             header: 'Key',
@@ -108,7 +137,13 @@ function keyActions(space: Keyspace, scope: string, { key, value, label }: Entry
       title: 'Delete key',
       submitLabel: 'Delete key',
       loses: [`The key ${label.text} and its value (${formatBytes(value.length)})`],
-      cli: cli('db', 'delete-key', flag('mode', space.mode), flag('hex', label.encoding === 'hex'), operands(space.name, label.text)),
+      cli: cli(
+        'db',
+        'delete-key',
+        flag('mode', space.mode),
+        flag('hex', label.encoding === 'hex'),
+        operands(space.name, label.text),
+      ),
       onSubmit: () => db.DELETE('/v1/databases/{name}/keys/{key}', { params: keyParams(space, key) }),
     });
   return [

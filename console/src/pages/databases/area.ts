@@ -3,7 +3,11 @@ import type { Area } from '../../app/area';
 
 export default {
   pages: [
-    { path: '/projects/$project/databases', load: async () => (await import('./Databases')).Databases, nav: { section: 'Data', label: 'Databases', icon: Database, order: 10 } },
+    {
+      path: '/projects/$project/databases',
+      load: async () => (await import('./Databases')).Databases,
+      nav: { section: 'Data', label: 'Databases', icon: Database, order: 10 },
+    },
     { path: '/projects/$project/databases/$database', load: async () => (await import('./Databases')).DatabasePage },
   ],
 } satisfies Area;

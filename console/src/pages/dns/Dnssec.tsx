@@ -1,7 +1,20 @@
 import { useQuery } from '@tanstack/react-query';
 import { ShieldCheck } from 'lucide-react';
 import { dns, unwrap, type Dns } from '../../api/client';
-import { ActionButton, Button, Card, CodeBlock, EmptyState, Loaded, Notice, Section, Table, Time, type Action, type Actions } from '../../kit';
+import {
+  ActionButton,
+  Button,
+  Card,
+  CodeBlock,
+  EmptyState,
+  Loaded,
+  Notice,
+  Section,
+  Table,
+  Time,
+  type Action,
+  type Actions,
+} from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { StateBadge, openPrompt } from '../shared';
 import { apexOf, idOf, scopeOf, zoneParams, type Zone } from './zone';
@@ -10,7 +23,11 @@ const guard = (zone: Zone) => ({ permission: 'dns.zone.sign', scope: scopeOf(zon
 
 export function Dnssec({ zone }: { zone: Zone }) {
   const params = zoneParams(zone);
-  const query = useQuery({ queryKey: ['dnssec', idOf(zone)], queryFn: () => unwrap(dns.GET('/v1/zones/{zone}/dnssec', { params })), enabled: !!zone.signed });
+  const query = useQuery({
+    queryKey: ['dnssec', idOf(zone)],
+    queryFn: () => unwrap(dns.GET('/v1/zones/{zone}/dnssec', { params })),
+    enabled: !!zone.signed,
+  });
   const sign = () =>
     openPrompt({
       title: `Sign ${apexOf(zone)}`,
@@ -54,12 +71,18 @@ function keyActions(zone: Zone, { role, phase, tag }: Dns['SigningKey']): Action
   const roll = () =>
     openPrompt({
       title: `Roll the ${role.toUpperCase()}`,
-      description: role === 'ksk' ? 'A new key is published. You must then replace the DS record in the parent zone.' : 'A new key is published and takes over by itself.',
+      description:
+        role === 'ksk'
+          ? 'A new key is published. You must then replace the DS record in the parent zone.'
+          : 'A new key is published and takes over by itself.',
       submitLabel: 'Start rollover',
       cli: cli('dns', 'roll', idOf(zone), role),
       onSubmit: () => dns.POST('/v1/zones/{zone}/dnssec/rolls', { params: zoneParams(zone), body: { role } }),
     });
-  return [phase === 'active' && { label: 'Roll over', ...guard(zone), run: roll }, role === 'ksk' && phase !== 'retired' && confirmDs(zone, tag)];
+  return [
+    phase === 'active' && { label: 'Roll over', ...guard(zone), run: roll },
+    role === 'ksk' && phase !== 'retired' && confirmDs(zone, tag),
+  ];
 }
 
 function Keys({ zone, signed }: { zone: Zone; signed: Dns['SignedZone'] }) {
@@ -75,16 +98,31 @@ function Keys({ zone, signed }: { zone: Zone; signed: Dns['SignedZone'] }) {
   return (
     <>
       {signed.leaving && (
-        <Notice tone="warning" title="The zone is being unsigned" action={<ActionButton small action={confirmDs(zone, null)} />}>
+        <Notice
+          tone="warning"
+          title="The zone is being unsigned"
+          action={<ActionButton small action={confirmDs(zone, null)} />}
+        >
           <p>Remove its DS record from the parent zone, then confirm that here.</p>
         </Notice>
       )}
       {!signed.leaving && (
         <Card title="DS record" description="Give this to your registrar, or add it to the parent zone.">
-          {signed.ds.length > 0 ? <CodeBlock text={signed.ds.join('\n')} /> : <p className="muted">It appears when resolvers have had time to learn the key.</p>}
+          {signed.ds.length > 0 ? (
+            <CodeBlock text={signed.ds.join('\n')} />
+          ) : (
+            <p className="muted">It appears when resolvers have had time to learn the key.</p>
+          )}
         </Card>
       )}
-      <Section title="Keys" actions={!signed.leaving && <ActionButton action={{ label: 'Unsign zone', danger: true, ...guard(zone), run: unsign }} />}>
+      <Section
+        title="Keys"
+        actions={
+          !signed.leaving && (
+            <ActionButton action={{ label: 'Unsign zone', danger: true, ...guard(zone), run: unsign }} />
+          )
+        }
+      >
         <Table
           label="keys"
           rows={signed.keys}

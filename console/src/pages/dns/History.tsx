@@ -13,14 +13,17 @@ const MAX_LINES = 20;
 function diffOf(zone: Zone, change: Change, reverse = false): string[] {
   return change.changed.flatMap(({ name, before, after }) => {
     const [from, to] = reverse ? [after, before] : [before, after];
-    const only = (sign: string, these: string[], others: string[]) => these.filter((line) => !others.includes(line)).map((line) => `${sign} ${relative(name, zone)} ${line}`);
+    const only = (sign: string, these: string[], others: string[]) =>
+      these.filter((line) => !others.includes(line)).map((line) => `${sign} ${relative(name, zone)} ${line}`);
     return [...only('-', from, to), ...only('+', to, from)];
   });
 }
 
 export function History({ zone }: { zone: Zone }) {
   const { query, more } = usePaged(['zone-history', idOf(zone)], async (page_token) => {
-    const page = await unwrap(dns.GET('/v1/zones/{zone}/history', { params: { ...zoneParams(zone), query: { limit: 25, page_token } } }));
+    const page = await unwrap(
+      dns.GET('/v1/zones/{zone}/history', { params: { ...zoneParams(zone), query: { limit: 25, page_token } } }),
+    );
     return { ...page, items: page.changes };
   });
   return (
@@ -28,7 +31,11 @@ export function History({ zone }: { zone: Zone }) {
       {(changes) =>
         changes.length === 0 ? (
           <Card>
-            <EmptyState icon={HistoryIcon} title="No changes yet" description="The last 1000 changes are kept here, and can be undone." />
+            <EmptyState
+              icon={HistoryIcon}
+              title="No changes yet"
+              description="The last 1000 changes are kept here, and can be undone."
+            />
           </Card>
         ) : (
           <>
@@ -55,7 +62,10 @@ function Entry({ zone, change }: { zone: Zone; change: Change }) {
       submitLabel: 'Undo change',
       wide: true,
       cli: cli('dns', 'undo', idOf(zone), change.id),
-      onSubmit: () => dns.POST('/v1/zones/{zone}/history/{id}/undo', { params: { path: { zone: idOf(zone), id: change.id } } }).then(() => toast.success('Undid the change')),
+      onSubmit: () =>
+        dns
+          .POST('/v1/zones/{zone}/history/{id}/undo', { params: { path: { zone: idOf(zone), id: change.id } } })
+          .then(() => toast.success('Undid the change')),
     });
   return (
     <li>
@@ -76,7 +86,11 @@ function Entry({ zone, change }: { zone: Zone; change: Change }) {
       </div>
       {diff.length > 0 && <Diff lines={diff.slice(0, MAX_LINES)} />}
       {diff.length > MAX_LINES && <p className="muted">And {plural(diff.length - MAX_LINES, 'more record')}.</p>}
-      {!change.can_undo && <p className="muted">{plural(change.names, 'name')} changed. This change was not recorded in full, so it cannot be undone.</p>}
+      {!change.can_undo && (
+        <p className="muted">
+          {plural(change.names, 'name')} changed. This change was not recorded in full, so it cannot be undone.
+        </p>
+      )}
     </li>
   );
 }

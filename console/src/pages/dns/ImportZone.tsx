@@ -7,9 +7,11 @@ import { plural } from '../../lib/format';
 import { Diff, Warnings, operands, type Closable } from '../shared';
 import { apexOf, idOf, zoneParams, type Zone } from './zone';
 
-const summary = ({ added, changed, removed }: Dns['ZoneImport']) => `${plural(added, 'name')} added, ${changed} changed, ${removed} removed`;
+const summary = ({ added, changed, removed }: Dns['ZoneImport']) =>
+  `${plural(added, 'name')} added, ${changed} changed, ${removed} removed`;
 
-const noteText = (what: string) => (note: Dns['ImportNote']) => `${plural(note.count, 'line')} ${what}, first line ${note.lines[0]}: ${note.reason}`;
+const noteText = (what: string) => (note: Dns['ImportNote']) =>
+  `${plural(note.count, 'line')} ${what}, first line ${note.lines[0]}: ${note.reason}`;
 
 /** Replaces a zone's records with those of a file, after showing what would change. */
 export function ImportZone({ zone, onClose }: { zone: Zone } & Closable) {
@@ -18,7 +20,11 @@ export function ImportZone({ zone, onClose }: { zone: Zone } & Closable) {
     const body = { file: (await file?.text()) ?? '', dry_run };
     return unwrap(dns.POST('/v1/zones/{zone}/import', { params: zoneParams(zone), body }));
   };
-  const { data: preview, error, isLoading } = useQuery({
+  const {
+    data: preview,
+    error,
+    isLoading,
+  } = useQuery({
     queryKey: ['zone-import', idOf(zone), file?.name, file?.lastModified, file?.size],
     queryFn: () => send(true),
     enabled: !!file,
@@ -43,7 +49,9 @@ export function ImportZone({ zone, onClose }: { zone: Zone } & Closable) {
       {preview && (
         <>
           <Notice tone={preview.removed > 0 ? 'warning' : 'info'} title={`Preview: ${summary(preview)}`} />
-          <Warnings items={[...preview.skipped.map(noteText('skipped')), ...preview.warnings.map(noteText('with a warning'))]} />
+          <Warnings
+            items={[...preview.skipped.map(noteText('skipped')), ...preview.warnings.map(noteText('with a warning'))]}
+          />
           <Diff lines={preview.diff} />
           {preview.diff_omitted > 0 && <p className="muted">And {plural(preview.diff_omitted, 'more line')}.</p>}
         </>

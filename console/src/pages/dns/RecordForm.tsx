@@ -1,7 +1,8 @@
+import { useQuery } from '@tanstack/react-query';
 import { dns, type Dns } from '../../api/client';
-import { Checkbox, FieldRow, FormDialog, NumberField, SelectField, TextArea, TextField, useForm } from '../../kit';
+import { FieldRow, FormDialog, NumberField, RadioGroup, SelectField, TextArea, TextField, useForm } from '../../kit';
 import { cli, flag, terraform } from '../../lib/command';
-import { VmSelect, lines, operands, type Closable } from '../shared';
+import { NameSelect, VmSelect, floatingIpsQuery, lines, operands, type Closable } from '../shared';
 import { apexOf, idOf, presentation, qualify, relative, zoneParams, type Zone } from './zone';
 
 const EXAMPLES: Record<string, string> = {
@@ -21,7 +22,14 @@ const EXAMPLES: Record<string, string> = {
   TLSA: 'USAGE SELECTOR MATCHING-TYPE DATA',
 };
 
-export const changeRecords = (zone: Zone, change: Dns['RecordChange']) => dns.POST('/v1/zones/{zone}/changes', { params: zoneParams(zone), body: { changes: [change] } });
+const SOURCES = [
+  { value: 'values', label: 'Fixed' },
+  { value: 'vm', label: 'Follow a VM' },
+  { value: 'floating-ip', label: 'Follow a floating IP' },
+];
+
+export const changeRecords = (zone: Zone, change: Dns['RecordChange']) =>
+  dns.POST('/v1/zones/{zone}/changes', { params: zoneParams(zone), body: { changes: [change] } });
 
 /** Adds records, or replaces `existing`, which are all records of one name and type. */
 export function RecordForm({ zone, existing = [], onClose }: { zone: Zone; existing?: Dns['Record'][] } & Closable) {
@@ -31,34 +39,78 @@ export function RecordForm({ zone, existing = [], onClose }: { zone: Zone; exist
     type: first?.type ?? 'A',
     ttl: first?.ttl_s,
     data: existing.map((record) => record.data).join('\n'),
-    follow: !!first?.vm,
+    source: first?.vm ? 'vm' : first?.floating_ip ? 'floating-ip' : 'values',
     vm: first?.vm ?? '',
+    floatingIp: first?.floating_ip ?? '',
   });
   const { type, ttl } = values;
   const typed = values.name.trim() || '@';
   const name = qualify(typed, zone);
   const canFollow = !!zone.primary && (type === 'A' || type === 'AAAA');
-  const vm = canFollow && values.follow ? values.vm : undefined;
-  const entered = vm === undefined ? lines(values.data) : [];
+  const source = canFollow ? values.source : 'values';
+  const vm = source === 'vm' ? values.vm : undefined;
+  const floating_ip = source === 'floating-ip' ? values.floatingIp : undefined;
+  const project = zone.project ?? '';
+  const floatingIps = useQuery({ ...floatingIpsQuery(project), enabled: source === 'floating-ip' });
+  const entered = source === 'values' ? lines(values.data) : [];
   const data = entered.map((line) => presentation(type, line, zone));
-  const action = first || vm !== undefined ? 'set' : 'add';
+  const action = first || source !== 'values' ? 'set' : 'add';
   return (
     <FormDialog
       title={first ? `Edit ${type} records of ${typed}` : 'Add record'}
       submitLabel={first ? 'Save' : 'Add record'}
       onClose={onClose}
-      disabled={vm === undefined && data.length === 0}
-      cli={cli('dns', 'record', action, flag('ttl', ttl), flag('vm', vm), operands(idOf(zone), typed, type, ...entered))}
-      terraform={terraform('hearth_dns_record', `${typed === '@' ? 'apex' : typed}_${type.toLowerCase()}`, { zone: idOf(zone), name: name.slice(0, -1), type, ttl, values: data, vm })}
-      onSubmit={() => changeRecords(zone, { action, name, type, ttl_s: ttl, data, vm })}
+      disabled={source === 'values' && data.length === 0}
+      cli={cli(
+        'dns',
+        'record',
+        action,
+        flag('ttl', ttl),
+        flag('vm', vm),
+        flag('floating-ip', floating_ip),
+        operands(idOf(zone), typed, type, ...entered),
+      )}
+      terraform={
+        source === 'floating-ip'
+          ? undefined
+          : terraform('hearth_dns_record', `${typed === '@' ? 'apex' : typed}_${type.toLowerCase()}`, {
+              zone: idOf(zone),
+              name: name.slice(0, -1),
+              type,
+              ttl,
+              values: data,
+              vm,
+            })
+      }
+      onSubmit={() => changeRecords(zone, { action, name, type, ttl_s: ttl, data, vm, floating_ip })}
     >
-      {!first && <TextField label="Name" placeholder="@" hint={typed === '@' ? `Such as www. Leave it empty for ${apexOf(zone)} itself.` : name} {...bind('name')} />}
+      {!first && (
+        <TextField
+          label="Name"
+          placeholder="@"
+          hint={typed === '@' ? `Such as www. Leave it empty for ${apexOf(zone)} itself.` : name}
+          {...bind('name')}
+        />
+      )}
       <FieldRow>
         {!first && <SelectField label="Type" options={Object.keys(EXAMPLES)} {...bind('type')} />}
-        <NumberField label="TTL" unit="seconds" placeholder={vm === undefined ? '300' : '30'} {...bind('ttl')} />
+        <NumberField label="TTL" unit="seconds" placeholder={source === 'values' ? '300' : '30'} {...bind('ttl')} />
       </FieldRow>
-      {canFollow && <Checkbox label="Follow a VM" hint="Keep the A and AAAA records equal to a VM’s addresses." {...bind('follow')} />}
-      {vm === undefined ? <TextArea label="Values" rows={3} required placeholder={EXAMPLES[type]} hint="One record per line." {...bind('data')} /> : <VmSelect project={zone.project ?? ''} {...bind('vm')} />}
+      {canFollow && <RadioGroup label="Addresses" options={SOURCES} {...bind('source')} />}
+      {source === 'values' && (
+        <TextArea
+          label="Values"
+          rows={3}
+          required
+          placeholder={EXAMPLES[type]}
+          hint="One record per line."
+          {...bind('data')}
+        />
+      )}
+      {source === 'vm' && (
+        <VmSelect project={project} hint="The name has no address while the VM is not running." {...bind('vm')} />
+      )}
+      {source === 'floating-ip' && <NameSelect label="Floating IP" query={floatingIps} {...bind('floatingIp')} />}
     </FormDialog>
   );
 }

@@ -7,10 +7,16 @@ import { Mono, listAllOf, openForm, openPrompt, operands } from '../shared';
 import { RecordForm, changeRecords } from './RecordForm';
 import { idOf, relative, scopeOf, zoneParams, type Zone } from './zone';
 
+const followed = (record: Dns['Record']) => record.vm ?? record.floating_ip;
+
 export function Records({ zone }: { zone: Zone }) {
   const query = useQuery({
     queryKey: ['records', idOf(zone)],
-    queryFn: () => listAllOf((query) => dns.GET('/v1/zones/{zone}/records', { params: { ...zoneParams(zone), query } }), (body) => body.records),
+    queryFn: () =>
+      listAllOf(
+        (query) => dns.GET('/v1/zones/{zone}/records', { params: { ...zoneParams(zone), query } }),
+        (body) => body.records,
+      ),
     refetchInterval: ({ state }) => ((state.data?.length ?? 0) > 1000 ? false : 10_000),
   });
   const isReadOnly = zone.kind === 'secondary';
@@ -22,13 +28,24 @@ export function Records({ zone }: { zone: Zone }) {
       empty={{ icon: Globe, title: 'No records' }}
       toolbar={
         !isReadOnly && (
-          <Button variant="primary" icon={Plus} permission="dns.record.create" scope={scopeOf(zone)} onClick={() => openForm(RecordForm, { zone })}>
+          <Button
+            variant="primary"
+            icon={Plus}
+            permission="dns.record.create"
+            scope={scopeOf(zone)}
+            onClick={() => openForm(RecordForm, { zone })}
+          >
             Add record
           </Button>
         )
       }
       columns={[
-        { header: 'Name', width: '25%', value: (record) => relative(record.name, zone), cell: (record) => <Mono>{relative(record.name, zone)}</Mono> },
+        {
+          header: 'Name',
+          width: '25%',
+          value: (record) => relative(record.name, zone),
+          cell: (record) => <Mono>{relative(record.name, zone)}</Mono>,
+        },
         { header: 'Type', width: '6rem', filter: true, value: (record) => record.type },
         { header: 'TTL', width: '6rem', secondary: true, value: (record) => record.ttl_s },
         {
@@ -36,7 +53,12 @@ export function Records({ zone }: { zone: Zone }) {
           value: (record) => record.data,
           cell: (record) => (
             <>
-              <Mono>{record.data}</Mono> {(record.vm || record.source === 'vm') && <Badge tone="info">{record.vm ? `follows ${record.vm}` : 'VM'}</Badge>}
+              <Mono>{record.data}</Mono>{' '}
+              {followed(record) ? (
+                <Badge tone="info">follows {followed(record)}</Badge>
+              ) : (
+                record.source === 'vm' && <Badge>automatic</Badge>
+              )}
             </>
           ),
         },
@@ -48,11 +70,12 @@ export function Records({ zone }: { zone: Zone }) {
 
 function recordActions(zone: Zone, record: Dns['Record'], all: Dns['Record'][]): Actions {
   const { name, type } = record;
-  const disabled = record.source === 'vm' && !record.vm && 'Published by its VM';
+  const disabled = record.source === 'vm' && !followed(record) && 'It is published automatically';
   const scope = scopeOf(zone);
-  // A record that follows a VM is deleted as a set, because it may have no address now.
-  const data = record.vm ? [] : [record.data];
-  const edit = () => openForm(RecordForm, { zone, existing: all.filter((one) => one.name === name && one.type === type) });
+  // A record that follows something is deleted as a set, because it may have no address now.
+  const data = followed(record) ? [] : [record.data];
+  const edit = () =>
+    openForm(RecordForm, { zone, existing: all.filter((one) => one.name === name && one.type === type) });
   const remove = () =>
     openPrompt({
       title: 'Delete record',
@@ -65,6 +88,13 @@ function recordActions(zone: Zone, record: Dns['Record'], all: Dns['Record'][]):
     });
   return [
     { label: 'Edit', permission: 'dns.record.create', scope, disabled, run: edit },
-    { label: 'Delete', permission: 'dns.record.delete', scope, disabled: disabled || (type === 'SOA' && 'A zone needs its SOA'), danger: true, run: remove },
+    {
+      label: 'Delete',
+      permission: 'dns.record.delete',
+      scope,
+      disabled: disabled || (type === 'SOA' && 'A zone needs its SOA'),
+      danger: true,
+      run: remove,
+    },
   ];
 }

@@ -13,9 +13,18 @@ export function ZonePage() {
   const id = useParam('zone');
   const go = useGo();
   const parent = { label: 'DNS', to: projectPath(project, 'dns') };
-  const query = useQuery({ queryKey: ['zones', id], queryFn: () => unwrap(dns.GET('/v1/zones/{zone}', { params: { path: { zone: id } } })) });
+  const query = useQuery({
+    queryKey: ['zones', id],
+    queryFn: () => unwrap(dns.GET('/v1/zones/{zone}', { params: { path: { zone: id } } })),
+  });
   return (
-    <DetailPage title={id.replace(/@.*/, '')} parent={parent} query={query} badge={(zone) => <Badge>{typeOf(zone)}</Badge>} actions={(zone) => zoneActions(zone, () => go(parent.to))}>
+    <DetailPage
+      title={id.replace(/@.*/, '')}
+      parent={parent}
+      query={query}
+      badge={(zone) => <Badge>{typeOf(zone)}</Badge>}
+      actions={(zone) => zoneActions(zone, () => go(parent.to))}
+    >
       {(zone) => (
         <>
           <Warnings items={[zone.copy?.problem && `the last transfer failed: ${zone.copy.problem}`]} />

@@ -8,13 +8,21 @@ import { CreateZone } from './zoneForms';
 
 export function Zones() {
   const project = useProject();
-  const query = useQuery({ ...zonesQuery, select: (zones) => zones.filter((zone) => (zone.project ?? project) === project) });
+  const query = useQuery({
+    ...zonesQuery,
+    select: (zones) => zones.filter((zone) => (zone.project ?? project) === project),
+  });
   return (
     <Page
       title="DNS"
       description="The project’s zones, and those of the cluster that you can see."
       actions={
-        <Button variant="primary" icon={Plus} permission="dns.zone.create" onClick={() => openForm(CreateZone, { project })}>
+        <Button
+          variant="primary"
+          icon={Plus}
+          permission="dns.zone.create"
+          onClick={() => openForm(CreateZone, { project })}
+        >
           Create zone
         </Button>
       }
@@ -23,9 +31,17 @@ export function Zones() {
         label="zones"
         query={query}
         rowKey={idOf}
-        empty={{ icon: Globe, title: 'No zones', description: 'Create a zone, then add records or import its zone file.' }}
+        empty={{
+          icon: Globe,
+          title: 'No zones',
+          description: 'Create a zone, then add records or import its zone file.',
+        }}
         columns={[
-          { header: 'Zone', value: apexOf, cell: (zone) => <Link to={projectPath(project, 'dns', idOf(zone))}>{apexOf(zone)}</Link> },
+          {
+            header: 'Zone',
+            value: apexOf,
+            cell: (zone) => <Link to={projectPath(project, 'dns', idOf(zone))}>{apexOf(zone)}</Link>,
+          },
           { header: 'Type', filter: true, value: typeOf },
           { header: 'Owner', secondary: true, value: (zone) => (zone.project ? 'project' : 'cluster') },
           { header: 'Visibility', secondary: true, value: (zone) => zone.primary?.visibility },

@@ -14,7 +14,11 @@ export function zoneActions(zone: Zone, onDeleted?: () => void): Actions {
       title: `Delete zone ${name}`,
       submitLabel: 'Delete zone',
       loses: zone.primary
-        ? [`The records of ${plural(zone.primary.names, 'name')}`, 'The history of changes', zone.signed && 'The DNSSEC keys']
+        ? [
+            `The records of ${plural(zone.primary.names, 'name')}`,
+            'The history of changes',
+            zone.signed && 'The DNSSEC keys',
+          ]
         : ['This copy of the zone. Its primaries are not affected.'],
       typeToConfirm: name,
       cli: cli('dns', 'zone', 'delete', idOf(zone), '--force'),
@@ -25,9 +29,30 @@ export function zoneActions(zone: Zone, onDeleted?: () => void): Actions {
       },
     });
   return [
-    type !== 'secondary' && { label: 'Import zone file', permission: 'dns.record.create', scope, run: () => openForm(ImportZone, { zone }) },
-    { label: 'Export zone file', run: async () => downloadFile(await unwrap(dns.GET('/v1/zones/{zone}/file', { params, parseAs: 'blob' })), `${name}.zone`) },
-    type !== 'built-in' && { label: 'Edit settings', permission: 'dns.zone.update', scope, run: () => openForm(zone.primary ? EditPrimary : EditSecondary, { zone }) },
-    type !== 'built-in' && { label: 'Delete', permission: 'dns.zone.delete', scope, danger: true, separated: true, run: remove },
+    type !== 'secondary' && {
+      label: 'Import zone file',
+      permission: 'dns.record.create',
+      scope,
+      run: () => openForm(ImportZone, { zone }),
+    },
+    {
+      label: 'Export zone file',
+      run: async () =>
+        downloadFile(await unwrap(dns.GET('/v1/zones/{zone}/file', { params, parseAs: 'blob' })), `${name}.zone`),
+    },
+    type !== 'built-in' && {
+      label: 'Edit settings',
+      permission: 'dns.zone.update',
+      scope,
+      run: () => openForm(zone.primary ? EditPrimary : EditSecondary, { zone }),
+    },
+    type !== 'built-in' && {
+      label: 'Delete',
+      permission: 'dns.zone.delete',
+      scope,
+      danger: true,
+      separated: true,
+      run: remove,
+    },
   ];
 }

@@ -3,7 +3,11 @@ import type { Area } from '../../app/area';
 
 export default {
   pages: [
-    { path: '/projects/$project/dns', load: async () => (await import('./Zones')).Zones, nav: { section: 'Network', label: 'DNS', icon: Globe, order: 50 } },
+    {
+      path: '/projects/$project/dns',
+      load: async () => (await import('./Zones')).Zones,
+      nav: { section: 'Network', label: 'DNS', icon: Globe, order: 50 },
+    },
     { path: '/projects/$project/dns/$zone', load: async () => (await import('./ZonePage')).ZonePage },
   ],
 } satisfies Area;

@@ -32,7 +32,8 @@ export function relative(name: string, zone: Zone): string {
 
 function quote(text: string): string {
   const bytes = [...new TextEncoder().encode(text)];
-  const escape = (byte: number) => (/[ !#-[\]-~]/.test(String.fromCharCode(byte)) ? String.fromCharCode(byte) : `\\${String(byte).padStart(3, '0')}`);
+  const escape = (byte: number) =>
+    /[ !#-[\]-~]/.test(String.fromCharCode(byte)) ? String.fromCharCode(byte) : `\\${String(byte).padStart(3, '0')}`;
   return `"${bytes.map((byte, at) => (at > 0 && at % MAX_STRING_BYTES === 0 ? '" "' : '') + escape(byte)).join('')}"`;
 }
 
@@ -40,5 +41,7 @@ function quote(text: string): string {
 export function presentation(type: string, data: string, zone: Zone): string {
   if (data.startsWith('\\#')) return data;
   if (type === 'TXT' || type === 'SPF') return data.startsWith('"') ? data : quote(data);
-  return HAS_TARGET.includes(type) ? data.replace(/\S+$/, (target) => (/\.|^\d+$/.test(target) ? target : qualify(target, zone))) : data;
+  return HAS_TARGET.includes(type)
+    ? data.replace(/\S+$/, (target) => (/\.|^\d+$/.test(target) ? target : qualify(target, zone)))
+    : data;
 }

@@ -19,7 +19,10 @@ function VisibilityField(field: { value: Dns['Visibility']; onChange: (value: Dn
   return <RadioGroup label="Visibility" options={options} hint={VISIBILITIES[field.value]} {...field} />;
 }
 
-function PrimariesFields({ primaries, tsig }: Record<'primaries' | 'tsig', { value: string; onChange: (value: string) => void }>) {
+function PrimariesFields({
+  primaries,
+  tsig,
+}: Record<'primaries' | 'tsig', { value: string; onChange: (value: string) => void }>) {
   return (
     <>
       <TextField label="Primary servers" required placeholder="192.0.2.1, 192.0.2.2:5353" {...primaries} />
@@ -30,11 +33,20 @@ function PrimariesFields({ primaries, tsig }: Record<'primaries' | 'tsig', { val
 
 export function CreateZone({ project, onClose }: { project: string } & Closable) {
   const go = useGo();
-  const { values, bind } = useForm({ name: '', type: 'primary', visibility: 'public' as Dns['Visibility'], nameservers: '', primaries: '', key: '' });
+  const { values, bind } = useForm({
+    name: '',
+    type: 'primary',
+    visibility: 'public' as Dns['Visibility'],
+    nameservers: '',
+    primaries: '',
+    key: '',
+  });
   const { visibility, key } = values;
   const [name, nameservers, primaries] = [values.name.trim(), words(values.nameservers), words(values.primaries)];
   const isPrimary = values.type === 'primary';
-  const body = isPrimary ? { name, project, nameservers, options: { visibility } } : { name, primaries, key: key || undefined };
+  const body = isPrimary
+    ? { name, project, nameservers, options: { visibility } }
+    : { name, primaries, key: key || undefined };
   const options = isPrimary
     ? [flag('visibility', visibility), flag('nameservers', nameservers.join()), flag('project', project)]
     : [flag('primaries', primaries.join()), flag('key', key)];
@@ -55,14 +67,21 @@ export function CreateZone({ project, onClose }: { project: string } & Closable)
             { value: 'primary', label: 'Primary' },
             { value: 'secondary', label: 'Secondary' },
           ]}
-          hint={isPrimary ? 'You edit its records here.' : 'A read-only copy from other servers. It belongs to the cluster.'}
+          hint={
+            isPrimary ? 'You edit its records here.' : 'A read-only copy from other servers. It belongs to the cluster.'
+          }
           {...bind('type')}
         />
       )}
       {isPrimary ? (
         <>
           <VisibilityField {...bind('visibility')} />
-          <TextField label="Name servers" placeholder="The cluster’s name server" hint="Host names for the NS records, separated by commas." {...bind('nameservers')} />
+          <TextField
+            label="Name servers"
+            placeholder="The cluster’s name server"
+            hint="Host names for the NS records, separated by commas."
+            {...bind('nameservers')}
+          />
         </>
       ) : (
         <PrimariesFields primaries={bind('primaries')} tsig={bind('key')} />
@@ -83,7 +102,13 @@ export function EditPrimary({ zone, onClose }: { zone: Zone } & Closable) {
   // These two need more permissions than the rest, so they are sent only if they change.
   const visibility = values.visibility === old?.visibility ? undefined : values.visibility;
   const approved = values.approved === old?.approved ? undefined : values.approved;
-  const body = { visibility, approved, allow_transfer: words(values.networks), transfer_keys: words(values.keys), notify: words(values.notify) };
+  const body = {
+    visibility,
+    approved,
+    allow_transfer: words(values.networks),
+    transfer_keys: words(values.keys),
+    notify: words(values.notify),
+  };
   const options = [
     flag('visibility', visibility),
     approved !== undefined && boolFlag('approved', approved),
@@ -92,12 +117,32 @@ export function EditPrimary({ zone, onClose }: { zone: Zone } & Closable) {
     listFlag('notify', body.notify),
   ];
   return (
-    <FormDialog title={`Settings of ${apexOf(zone)}`} submitLabel="Save" onClose={onClose} cli={cli('dns', 'zone', 'update', idOf(zone), options)} onSubmit={() => dns.PATCH('/v1/zones/{zone}', { params: zoneParams(zone), body })}>
+    <FormDialog
+      title={`Settings of ${apexOf(zone)}`}
+      submitLabel="Save"
+      onClose={onClose}
+      cli={cli('dns', 'zone', 'update', idOf(zone), options)}
+      onSubmit={() => dns.PATCH('/v1/zones/{zone}', { params: zoneParams(zone), body })}
+    >
       <VisibilityField {...bind('visibility')} />
-      <Checkbox label="Approved" hint="Nodes that resolve through FlashDNS also see it. For cluster administrators." {...bind('approved')} />
-      <TextField label="Allow transfers from" placeholder="192.0.2.0/24" hint="Networks that may transfer the zone without a key." {...bind('networks')} />
+      <Checkbox
+        label="Approved"
+        hint="Nodes that resolve through FlashDNS also see it. For cluster administrators."
+        {...bind('approved')}
+      />
+      <TextField
+        label="Allow transfers from"
+        placeholder="192.0.2.0/24"
+        hint="Networks that may transfer the zone without a key."
+        {...bind('networks')}
+      />
       <TextField label="Transfer keys" hint="Names of TSIG keys that may transfer the zone." {...bind('keys')} />
-      <TextField label="Notify" placeholder="192.0.2.53" hint="Secondaries to notify after each change." {...bind('notify')} />
+      <TextField
+        label="Notify"
+        placeholder="192.0.2.53"
+        hint="Secondaries to notify after each change."
+        {...bind('notify')}
+      />
     </FormDialog>
   );
 }

@@ -1,14 +1,41 @@
 import { useQuery } from '@tanstack/react-query';
 import { ArrowRightLeft, MapPin, Plus } from 'lucide-react';
 import { unwrap, vmc, type Vmc } from '../../api/client';
-import { ActionButton, Button, Card, Copyable, Link, Page, Properties, Section, Table, Time, useGo, useParam, useProject, type Action, type Actions } from '../../kit';
+import {
+  ActionButton,
+  Button,
+  Card,
+  Copyable,
+  Link,
+  Page,
+  Properties,
+  Section,
+  Table,
+  Time,
+  useGo,
+  useParam,
+  useProject,
+  type Action,
+  type Actions,
+} from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { plural } from '../../lib/format';
 import { NoPool } from '../ip-pools/choice';
-import { DetailPage, StateBadge, VmLink, Warnings, floatingIpsQuery, openConfirm, openForm, openPrompt, projectPath } from '../shared';
+import {
+  DetailPage,
+  StateBadge,
+  VmLink,
+  Warnings,
+  floatingIpsQuery,
+  openConfirm,
+  openForm,
+  openPrompt,
+  projectPath,
+} from '../shared';
 import { AddForward, Allocate, Attach, EditDescription, ipParams, type FloatingIp } from './forms';
 
-const stateOf = (ip: FloatingIp) => (ip.problem ? 'failed' : ip.node ? 'active' : ip.vm || ip.forwards?.length ? 'inactive' : 'available');
+const stateOf = (ip: FloatingIp) =>
+  ip.problem ? 'failed' : ip.node ? 'active' : ip.vm || ip.forwards?.length ? 'inactive' : 'available';
 
 export function FloatingIps() {
   const project = useProject();
@@ -17,7 +44,12 @@ export function FloatingIps() {
       title="Floating IPs"
       description="External addresses that lead to one VM, or port by port to several."
       actions={
-        <Button variant="primary" icon={Plus} permission="vmc.floatingip.create" onClick={() => openForm(Allocate, { project })}>
+        <Button
+          variant="primary"
+          icon={Plus}
+          permission="vmc.floatingip.create"
+          onClick={() => openForm(Allocate, { project })}
+        >
           Allocate IP
         </Button>
       }
@@ -27,12 +59,32 @@ export function FloatingIps() {
         label="floating IPs"
         query={useQuery(floatingIpsQuery(project))}
         rowKey={(ip) => ip.name}
-        empty={{ icon: MapPin, title: 'No floating IPs', description: 'A floating IP stays yours when you move it to another VM.' }}
+        empty={{
+          icon: MapPin,
+          title: 'No floating IPs',
+          description: 'A floating IP stays yours when you move it to another VM.',
+        }}
         columns={[
-          { header: 'Name', value: (ip) => ip.name, cell: ({ name }) => <Link to={projectPath(project, 'floating-ips', name)}>{name}</Link> },
+          {
+            header: 'Name',
+            value: (ip) => ip.name,
+            cell: ({ name }) => <Link to={projectPath(project, 'floating-ips', name)}>{name}</Link>,
+          },
           { header: 'Address', value: (ip) => ip.address, cell: (ip) => <Copyable text={ip.address} /> },
-          { header: 'State', filter: true, secondary: true, value: stateOf, cell: (ip) => <StateBadge state={stateOf(ip)} /> },
-          { header: 'Leads to', secondary: true, value: (ip) => ip.vm, cell: ({ vm, forwards }) => (forwards?.length ? plural(forwards.length, 'port forward') : <VmLink project={project} vm={vm} />) },
+          {
+            header: 'State',
+            filter: true,
+            secondary: true,
+            value: stateOf,
+            cell: (ip) => <StateBadge state={stateOf(ip)} />,
+          },
+          {
+            header: 'Leads to',
+            secondary: true,
+            value: (ip) => ip.vm,
+            cell: ({ vm, forwards }) =>
+              forwards?.length ? plural(forwards.length, 'port forward') : <VmLink project={project} vm={vm} />,
+          },
           { header: 'Description', secondary: true, value: (ip) => ip.description },
         ]}
         rowActions={(ip) => [forwardAction(project, ip), ...ipActions(project, ip)]}
@@ -72,7 +124,14 @@ function ipActions(project: string, ip: FloatingIp, onDeleted?: () => void): Act
     { label: vm ? 'Move' : 'Attach', permission, disabled: hasForwards, run: () => openForm(Attach, { project, ip }) },
     !!vm && { label: 'Detach', permission, run: detach },
     { label: 'Edit description', permission, run: () => openForm(EditDescription, { project, ip }) },
-    { label: 'Release', permission: 'vmc.floatingip.delete', danger: true, separated: true, disabled: hasForwards || (!!vm && 'Detach it first'), run: release },
+    {
+      label: 'Release',
+      permission: 'vmc.floatingip.delete',
+      danger: true,
+      separated: true,
+      disabled: hasForwards || (!!vm && 'Detach it first'),
+      run: release,
+    },
   ];
 }
 
@@ -83,11 +142,18 @@ export function FloatingIpPage() {
   const parent = { label: 'Floating IPs', to: projectPath(project, 'floating-ips') };
   const query = useQuery({
     queryKey: ['floating-ips', project, name],
-    queryFn: () => unwrap(vmc.GET('/v1/projects/{project}/floating-ips/{floating_ip}', { params: ipParams(project, name) })),
+    queryFn: () =>
+      unwrap(vmc.GET('/v1/projects/{project}/floating-ips/{floating_ip}', { params: ipParams(project, name) })),
     refetchInterval: 3000,
   });
   return (
-    <DetailPage title={name} parent={parent} query={query} badge={(ip) => <StateBadge state={stateOf(ip)} />} actions={(ip) => ipActions(project, ip, () => go(parent.to))}>
+    <DetailPage
+      title={name}
+      parent={parent}
+      query={query}
+      badge={(ip) => <StateBadge state={stateOf(ip)} />}
+      actions={(ip) => ipActions(project, ip, () => go(parent.to))}
+    >
       {(ip) => (
         <>
           <Warnings tone="danger" items={[ip.problem]} />
@@ -122,7 +188,10 @@ function Forwards({ project, ip }: { project: string; ip: FloatingIp }) {
       submitLabel: 'Remove forward',
       danger: true,
       cli: cli('port-forward', 'delete', ip.name, `${protocol}:${port}`, flag('project', project)),
-      onSubmit: () => vmc.DELETE('/v1/projects/{project}/floating-ips/{floating_ip}/forwards/{protocol}/{port}', { params: { path: { project, floating_ip: ip.name, protocol, port } } }),
+      onSubmit: () =>
+        vmc.DELETE('/v1/projects/{project}/floating-ips/{floating_ip}/forwards/{protocol}/{port}', {
+          params: { path: { project, floating_ip: ip.name, protocol, port } },
+        }),
     });
   return (
     <Section title="Port forwards" actions={<ActionButton action={{ ...forwardAction(project, ip), icon: Plus }} />}>
@@ -131,14 +200,24 @@ function Forwards({ project, ip }: { project: string; ip: FloatingIp }) {
         rows={ip.forwards ?? []}
         searchable={false}
         rowKey={({ protocol, port }) => `${protocol}:${port}`}
-        empty={{ icon: ArrowRightLeft, title: 'No port forwards', description: 'With port forwards, several VMs share this address.' }}
+        empty={{
+          icon: ArrowRightLeft,
+          title: 'No port forwards',
+          description: 'With port forwards, several VMs share this address.',
+        }}
         columns={[
           { header: 'Protocol', value: (forward) => forward.protocol },
           { header: 'Port', value: ({ port, last_port }) => portRange(port, last_port - port) },
-          { header: 'VM', value: (forward) => forward.vm, cell: (forward) => <VmLink project={project} vm={forward.vm} /> },
+          {
+            header: 'VM',
+            value: (forward) => forward.vm,
+            cell: (forward) => <VmLink project={project} vm={forward.vm} />,
+          },
           { header: 'VM port', value: ({ port, last_port, target_port }) => portRange(target_port, last_port - port) },
         ]}
-        rowActions={(forward) => [{ label: 'Remove', danger: true, permission: 'vmc.portforward.delete', run: () => remove(forward) }]}
+        rowActions={(forward) => [
+          { label: 'Remove', danger: true, permission: 'vmc.portforward.delete', run: () => remove(forward) },
+        ]}
       />
     </Section>
   );

@@ -15,13 +15,37 @@ export const ipParams = (project: string, floating_ip: string) => ({ path: { pro
 const NO_TARGET = { vm: '', nic: 0 };
 
 /** A VM, and if it has several NICs, one of them. */
-function TargetFields({ project, value: { vm, nic }, onChange, optional }: { project: string; value: typeof NO_TARGET; onChange: (target: typeof NO_TARGET) => void; optional?: string }) {
+function TargetFields({
+  project,
+  value: { vm, nic },
+  onChange,
+  optional,
+}: {
+  project: string;
+  value: typeof NO_TARGET;
+  onChange: (target: typeof NO_TARGET) => void;
+  optional?: string;
+}) {
   const nics = useQuery(vmsQuery(project)).data?.find(({ name }) => name === vm)?.nics ?? [];
   return (
     <FieldRow>
-      <VmSelect project={project} optional={optional} hint="Its security groups must allow the traffic." value={vm} onChange={(next) => onChange({ vm: next, nic: 0 })} />
+      <VmSelect
+        project={project}
+        optional={optional}
+        hint="Its security groups must allow the traffic."
+        value={vm}
+        onChange={(next) => onChange({ vm: next, nic: 0 })}
+      />
       {nics.length > 1 && (
-        <SelectField label="NIC" options={nics.map(({ index, network }) => ({ value: String(index), label: `${index}: ${network ?? 'shared network'}` }))} value={String(nic)} onChange={(index) => onChange({ vm, nic: Number(index) })} />
+        <SelectField
+          label="NIC"
+          options={nics.map(({ index, network }) => ({
+            value: String(index),
+            label: `${index}: ${network ?? 'shared network'}`,
+          }))}
+          value={String(nic)}
+          onChange={(index) => onChange({ vm, nic: Number(index) })}
+        />
       )}
     </FieldRow>
   );
@@ -30,15 +54,29 @@ function TargetFields({ project, value: { vm, nic }, onChange, optional }: { pro
 export function Allocate({ project, onClose }: { project: string } & Closable) {
   const { values, bind } = useForm({ name: '', pool: '', address: '', description: '', target: NO_TARGET });
   const { name, description, target } = values;
-  const options = { pool: values.pool || undefined, address: values.address || undefined, vm: target.vm || undefined, nic: target.nic || undefined, description };
+  const options = {
+    pool: values.pool || undefined,
+    address: values.address || undefined,
+    vm: target.vm || undefined,
+    nic: target.nic || undefined,
+    description,
+  };
   return (
     <FormDialog
       title="Allocate floating IP"
       submitLabel="Allocate IP"
       onClose={onClose}
-      cli={cli('floating-ip', 'create', name, Object.entries(options).map(([key, value]) => flag(key, value)), flag('project', project))}
+      cli={cli(
+        'floating-ip',
+        'create',
+        name,
+        Object.entries(options).map(([key, value]) => flag(key, value)),
+        flag('project', project),
+      )}
       terraform={terraform('hearth_floating_ip', name, { project, name, ...options })}
-      onSubmit={() => vmc.POST('/v1/projects/{project}/floating-ips', { params: inPath(project), body: { name, ...options } })}
+      onSubmit={() =>
+        vmc.POST('/v1/projects/{project}/floating-ips', { params: inPath(project), body: { name, ...options } })
+      }
     >
       <NameField {...bind('name')} />
       <AddressFields project={project} pool={bind('pool')} address={bind('address')} />
@@ -58,9 +96,28 @@ export function Attach({ project, ip, onClose }: Props) {
       description={ip.vm && `Connections to ${ip.vm} at ${ip.address} will break.`}
       submitLabel={verb}
       onClose={onClose}
-      cli={cli('floating-ip', 'attach', name, target.vm, flag('nic', target.nic || undefined), flag('project', project))}
-      terraform={terraform('hearth_floating_ip', name, { project, name, pool, description, vm: target.vm, nic: target.nic || undefined })}
-      onSubmit={() => vmc.POST('/v1/projects/{project}/floating-ips/{floating_ip}/attach', { params: ipParams(project, name), body: target })}
+      cli={cli(
+        'floating-ip',
+        'attach',
+        name,
+        target.vm,
+        flag('nic', target.nic || undefined),
+        flag('project', project),
+      )}
+      terraform={terraform('hearth_floating_ip', name, {
+        project,
+        name,
+        pool,
+        description,
+        vm: target.vm,
+        nic: target.nic || undefined,
+      })}
+      onSubmit={() =>
+        vmc.POST('/v1/projects/{project}/floating-ips/{floating_ip}/attach', {
+          params: ipParams(project, name),
+          body: target,
+        })
+      }
     >
       <TargetFields project={project} value={target} onChange={setTarget} />
     </FormDialog>
@@ -75,7 +132,12 @@ export function EditDescription({ project, ip, onClose }: Props) {
       submitLabel="Save"
       onClose={onClose}
       cli={cli('floating-ip', 'update', ip.name, `--description=${description}`, flag('project', project))}
-      onSubmit={() => vmc.PATCH('/v1/projects/{project}/floating-ips/{floating_ip}', { params: ipParams(project, ip.name), body: { description } })}
+      onSubmit={() =>
+        vmc.PATCH('/v1/projects/{project}/floating-ips/{floating_ip}', {
+          params: ipParams(project, ip.name),
+          body: { description },
+        })
+      }
     >
       <TextField label="Description" value={description} onChange={setDescription} />
     </FormDialog>
@@ -83,7 +145,12 @@ export function EditDescription({ project, ip, onClose }: Props) {
 }
 
 export function AddForward({ project, ip, onClose }: Props) {
-  const { values, bind } = useForm({ protocol: 'tcp' as Vmc['TransportProtocol'], ports: '', target: NO_TARGET, targetPort: undefined as number | undefined });
+  const { values, bind } = useForm({
+    protocol: 'tcp' as Vmc['TransportProtocol'],
+    ports: '',
+    target: NO_TARGET,
+    targetPort: undefined as number | undefined,
+  });
   const { protocol, ports, target } = values;
   const [port = 0, last_port] = ports.split('-').map(Number);
   const target_port = last_port === undefined ? values.targetPort : undefined;
@@ -92,15 +159,37 @@ export function AddForward({ project, ip, onClose }: Props) {
       title={`Forward a port of ${ip.address}`}
       submitLabel="Add forward"
       onClose={onClose}
-      cli={cli('port-forward', 'create', ip.name, `${protocol}:${ports}`, target_port ? `${target.vm}:${target_port}` : target.vm, flag('nic', target.nic || undefined), flag('project', project))}
-      onSubmit={() => vmc.POST('/v1/projects/{project}/floating-ips/{floating_ip}/forwards', { params: ipParams(project, ip.name), body: { protocol, port, last_port, target_port, ...target } })}
+      cli={cli(
+        'port-forward',
+        'create',
+        ip.name,
+        `${protocol}:${ports}`,
+        target_port ? `${target.vm}:${target_port}` : target.vm,
+        flag('nic', target.nic || undefined),
+        flag('project', project),
+      )}
+      onSubmit={() =>
+        vmc.POST('/v1/projects/{project}/floating-ips/{floating_ip}/forwards', {
+          params: ipParams(project, ip.name),
+          body: { protocol, port, last_port, target_port, ...target },
+        })
+      }
     >
       <FieldRow>
         <SelectField label="Protocol" options={['tcp', 'udp']} {...bind('protocol')} />
-        <TextField label="Port" required pattern="\d+(-\d+)?" title="A port or a range" placeholder="2222 or 8000-8100" {...bind('ports')} />
+        <TextField
+          label="Port"
+          required
+          pattern="\d+(-\d+)?"
+          title="A port or a range"
+          placeholder="2222 or 8000-8100"
+          {...bind('ports')}
+        />
       </FieldRow>
       <TargetFields project={project} {...bind('target')} />
-      {last_port === undefined && <NumberField label="VM port" min={1} max={65535} placeholder="The same" {...bind('targetPort')} />}
+      {last_port === undefined && (
+        <NumberField label="VM port" min={1} max={65535} placeholder="The same" {...bind('targetPort')} />
+      )}
     </FormDialog>
   );
 }

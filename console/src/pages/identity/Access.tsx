@@ -8,7 +8,10 @@ import { ServiceAccounts } from './ServiceAccounts';
 export function ProjectAccess() {
   const project = useProject();
   return (
-    <Page title="Access" description="Who may use this project. Roles on its folders, its organisation and the cluster apply too.">
+    <Page
+      title="Access"
+      description="Who may use this project. Roles on its folders, its organisation and the cluster apply too."
+    >
       <Tabs
         tabs={[
           { id: 'bindings', label: 'Role bindings', content: <Bindings scope={`project/${project}`} /> },
@@ -23,14 +26,29 @@ export function ClusterAccess() {
   const [chosen, setScope] = useSearchParam('on');
   const scope = chosen || 'root';
   const organisations = useQuery(organisationsQuery).data ?? [];
-  const folders = useQueries({ queries: organisations.map(({ name }) => foldersQuery(name)) }).flatMap(({ data }) => data ?? []);
+  const folders = useQueries({ queries: organisations.map(({ name }) => foldersQuery(name)) }).flatMap(
+    ({ data }) => data ?? [],
+  );
   const projects = useQuery(projectsQuery).data ?? [];
-  const scopes = ['root', ...organisations.map(({ name }) => `organisation/${name}`), ...folders.map(({ path }) => path), ...projects.map(({ name }) => `project/${name}`), scope];
+  const scopes = [
+    'root',
+    ...organisations.map(({ name }) => `organisation/${name}`),
+    ...folders.map(({ path }) => path),
+    ...projects.map(({ name }) => `project/${name}`),
+    scope,
+  ];
   return (
     <Page
       title="Role bindings"
       description="A role on a scope applies to everything below it."
-      actions={<SelectField label="Scope" options={[...new Set(scopes)].map((value) => ({ value, label: value === 'root' ? 'Whole cluster' : value }))} value={scope} onChange={setScope} />}
+      actions={
+        <SelectField
+          label="Scope"
+          options={[...new Set(scopes)].map((value) => ({ value, label: value === 'root' ? 'Whole cluster' : value }))}
+          value={scope}
+          onChange={setScope}
+        />
+      }
     >
       <Bindings key={scope} scope={scope} />
     </Page>

@@ -46,19 +46,36 @@ export function Bindings({ scope }: { scope: string }) {
       label="role bindings"
       query={query}
       rowKey={({ role, subject, condition }) => `${role} of ${subject} ${describeCondition(condition)}`.trim()}
-      empty={{ icon: Link2, title: 'No role bindings here', description: 'Grant a role to a user, a group or a service account.' }}
+      empty={{
+        icon: Link2,
+        title: 'No role bindings here',
+        description: 'Grant a role to a user, a group or a service account.',
+      }}
       toolbar={
-        <Button variant="primary" icon={Plus} permission="iam.binding.create" scope={scope} onClick={() => openForm(GrantRole, { scope })}>
+        <Button
+          variant="primary"
+          icon={Plus}
+          permission="iam.binding.create"
+          scope={scope}
+          onClick={() => openForm(GrantRole, { scope })}
+        >
           Grant role
         </Button>
       }
       columns={[
         { header: 'Subject', value: (binding) => nameOf(binding.subject) },
         { header: 'Kind', secondary: true, value: (binding) => kindOf(binding.subject) },
-        { header: 'Role', filter: true, value: (binding) => binding.role, cell: ({ role }) => <Badge tone={role === 'admin' ? 'warning' : 'neutral'}>{role}</Badge> },
+        {
+          header: 'Role',
+          filter: true,
+          value: (binding) => binding.role,
+          cell: ({ role }) => <Badge tone={role === 'admin' ? 'warning' : 'neutral'}>{role}</Badge>,
+        },
         { header: 'Conditions', value: (binding) => describeCondition(binding.condition) },
       ]}
-      rowActions={(binding) => [{ label: 'Revoke', danger: true, permission: 'iam.binding.delete', scope, run: () => revoke(binding) }]}
+      rowActions={(binding) => [
+        { label: 'Revoke', danger: true, permission: 'iam.binding.delete', scope, run: () => revoke(binding) },
+      ]}
     />
   );
 }
@@ -75,12 +92,28 @@ function GrantRole({ scope, onClose }: { scope: string } & Closable) {
       description={`On ${scopeName(scope)}.`}
       submitLabel="Grant role"
       onClose={onClose}
-      cli={cli('iam', 'binding', 'create', subject, role, flag('on', scope), flag('not-after', not_after_s), flag('network', networks))}
-      terraform={condition ? undefined : terraform('hearth_role_binding', `${nameOf(subject)}_${role}`, { subject, role, scope })}
+      cli={cli(
+        'iam',
+        'binding',
+        'create',
+        subject,
+        role,
+        flag('on', scope),
+        flag('not-after', not_after_s),
+        flag('network', networks),
+      )}
+      terraform={
+        condition ? undefined : terraform('hearth_role_binding', `${nameOf(subject)}_${role}`, { subject, role, scope })
+      }
       onSubmit={() => aegis.POST('/v1/bindings', { body: { subject, role, on: scope, condition } })}
     >
       <SubjectField {...bind('subject')} />
-      <SelectField label="Role" options={useRoleNames()} hint={useQuery(rolesQuery).data?.find(({ name }) => name === role)?.description} {...bind('role')} />
+      <SelectField
+        label="Role"
+        options={useRoleNames()}
+        hint={useQuery(rolesQuery).data?.find(({ name }) => name === role)?.description}
+        {...bind('role')}
+      />
       <Advanced title="Conditions">
         <TextField label="Expires" type="datetime-local" hint="In your time zone." {...bind('until')} />
         <TextField label="Only from these networks" placeholder="10.0.0.0/8, 192.0.2.0/24" {...bind('networks')} />

@@ -1,9 +1,36 @@
 import { useQuery } from '@tanstack/react-query';
 import { AppWindow, Plus } from 'lucide-react';
 import { aegis, listAll, unwrap, type Aegis } from '../../api/client';
-import { Advanced, Button, Checkbox, CheckboxGroup, ConfirmDialog, Copyable, FormDialog, NameField, Page, Properties, RadioGroup, Table, TextArea, Time, useForm, type Actions } from '../../kit';
+import {
+  Advanced,
+  Button,
+  Checkbox,
+  CheckboxGroup,
+  ConfirmDialog,
+  Copyable,
+  FormDialog,
+  NameField,
+  Page,
+  Properties,
+  RadioGroup,
+  Table,
+  TextArea,
+  Time,
+  useForm,
+  type Actions,
+} from '../../kit';
 import { cli, flag } from '../../lib/command';
-import { Chips, TextButton, boolFlag, lines, openConfirm, openDetails, openForm, openSecret, type Closable } from '../shared';
+import {
+  Chips,
+  TextButton,
+  boolFlag,
+  lines,
+  openConfirm,
+  openDetails,
+  openForm,
+  openSecret,
+  type Closable,
+} from '../shared';
 import { groupsQuery } from './queries';
 
 type Client = Aegis['ClientView'];
@@ -19,7 +46,10 @@ const typeOf = (client: Client) => (client.public ? 'public' : 'confidential');
 const paramsOf = (client: string) => ({ path: { client } });
 
 export function Clients() {
-  const query = useQuery({ queryKey: ['clients'], queryFn: () => listAll((query) => aegis.GET('/v1/clients', { params: { query } })) });
+  const query = useQuery({
+    queryKey: ['clients'],
+    queryFn: () => listAll((query) => aegis.GET('/v1/clients', { params: { query } })),
+  });
   return (
     <Page
       title="OAuth clients"
@@ -34,12 +64,30 @@ export function Clients() {
         label="clients"
         query={query}
         rowKey={(client) => client.name}
-        empty={{ icon: AppWindow, title: 'No OAuth clients', description: 'Register an application, such as Grafana or GitLab, for single sign-on.' }}
+        empty={{
+          icon: AppWindow,
+          title: 'No OAuth clients',
+          description: 'Register an application, such as Grafana or GitLab, for single sign-on.',
+        }}
         columns={[
-          { header: 'Client ID', value: (client) => client.name, cell: (client) => <TextButton onClick={() => showClient(client)}>{client.name}</TextButton> },
+          {
+            header: 'Client ID',
+            value: (client) => client.name,
+            cell: (client) => <TextButton onClick={() => showClient(client)}>{client.name}</TextButton>,
+          },
           { header: 'Type', value: typeOf },
-          { header: 'Redirect URIs', secondary: true, value: (client) => client.redirect_uris.join(' '), cell: (client) => <Chips items={client.redirect_uris} /> },
-          { header: 'Created', secondary: true, value: (client) => client.created_ms, cell: (client) => <Time value={client.created_ms} /> },
+          {
+            header: 'Redirect URIs',
+            secondary: true,
+            value: (client) => client.redirect_uris.join(' '),
+            cell: (client) => <Chips items={client.redirect_uris} />,
+          },
+          {
+            header: 'Created',
+            secondary: true,
+            value: (client) => client.created_ms,
+            cell: (client) => <Time value={client.created_ms} />,
+          },
         ]}
         rowActions={clientActions}
       />
@@ -110,11 +158,19 @@ function RotateSecret({ name, onClose }: { name: string } & Closable) {
       submitLabel="Rotate secret"
       onClose={onClose}
       danger={!values.keep_old}
-      loses={values.keep_old ? [] : ['The current secret. The application cannot sign users in until it has the new one.']}
+      loses={
+        values.keep_old ? [] : ['The current secret. The application cannot sign users in until it has the new one.']
+      }
       cli={cli('iam', 'client', 'secret', name, flag('keep-old', values.keep_old))}
-      onSubmit={async () => showSecret(await unwrap(aegis.POST('/v1/clients/{client}/secrets', { params: paramsOf(name), body: values })))}
+      onSubmit={async () =>
+        showSecret(await unwrap(aegis.POST('/v1/clients/{client}/secrets', { params: paramsOf(name), body: values })))
+      }
     >
-      <Checkbox label="Keep the current secret valid" hint="Until you revoke it, or rotate again." {...bind('keep_old')} />
+      <Checkbox
+        label="Keep the current secret valid"
+        hint="Until you revoke it, or rotate again."
+        {...bind('keep_old')}
+      />
     </ConfirmDialog>
   );
 }
@@ -132,8 +188,13 @@ function ClientForm({ existing, onClose }: { existing?: Client } & Closable) {
   const { name, groups, switches } = values;
   const isPublic = values.type === 'public';
   const known = useQuery(groupsQuery).data?.map((group) => group.display_name ?? group.name) ?? [];
-  const body = { redirect_uris: lines(values.redirects), logout_uris: lines(values.logouts), settings: { ...switches, allowed_groups: groups } };
-  const list = (option: string, items: string[]) => (existing && items.length === 0 ? flag('clear', `${option}s`) : flag(option, items));
+  const body = {
+    redirect_uris: lines(values.redirects),
+    logout_uris: lines(values.logouts),
+    settings: { ...switches, allowed_groups: groups },
+  };
+  const list = (option: string, items: string[]) =>
+    existing && items.length === 0 ? flag('clear', `${option}s`) : flag(option, items);
   const options = [
     flag('public', isPublic && !existing),
     list('redirect-uri', body.redirect_uris),
@@ -147,7 +208,11 @@ function ClientForm({ existing, onClose }: { existing?: Client } & Closable) {
       submitLabel={existing ? 'Save' : 'Create client'}
       onClose={onClose}
       cli={cli('iam', 'client', existing ? 'update' : 'create', name, options)}
-      onSubmit={async () => (existing ? aegis.PATCH('/v1/clients/{client}', { params: paramsOf(name), body }) : showSecret(await unwrap(aegis.POST('/v1/clients', { body: { name, public: isPublic, ...body } }))))}
+      onSubmit={async () =>
+        existing
+          ? aegis.PATCH('/v1/clients/{client}', { params: paramsOf(name), body })
+          : showSecret(await unwrap(aegis.POST('/v1/clients', { body: { name, public: isPublic, ...body } })))
+      }
     >
       {!existing && <NameField label="Client ID" {...bind('name')} />}
       {!existing && (
@@ -157,16 +222,44 @@ function ClientForm({ existing, onClose }: { existing?: Client } & Closable) {
             { value: 'confidential', label: 'Confidential' },
             { value: 'public', label: 'Public' },
           ]}
-          hint={isPublic ? 'A browser or native application. It gets no secret and must use PKCE.' : 'A server that can keep a secret.'}
+          hint={
+            isPublic
+              ? 'A browser or native application. It gets no secret and must use PKCE.'
+              : 'A server that can keep a secret.'
+          }
           {...bind('type')}
         />
       )}
-      <TextArea label="Redirect URIs" rows={2} required={!existing} placeholder="https://app.example.com/oauth/callback" hint="One per line." {...bind('redirects')} />
-      {known.length + groups.length > 0 && <CheckboxGroup label="Allowed groups" options={[...new Set([...known, ...groups])]} hint="Without any, every user may sign in." {...bind('groups')} />}
+      <TextArea
+        label="Redirect URIs"
+        rows={2}
+        required={!existing}
+        placeholder="https://app.example.com/oauth/callback"
+        hint="One per line."
+        {...bind('redirects')}
+      />
+      {known.length + groups.length > 0 && (
+        <CheckboxGroup
+          label="Allowed groups"
+          options={[...new Set([...known, ...groups])]}
+          hint="Without any, every user may sign in."
+          {...bind('groups')}
+        />
+      )}
       <Advanced>
-        <TextArea label="Sign-out URIs" rows={2} hint="Where users may be sent after they sign out." {...bind('logouts')} />
+        <TextArea
+          label="Sign-out URIs"
+          rows={2}
+          hint="Where users may be sent after they sign out."
+          {...bind('logouts')}
+        />
         {SWITCHES.map(([key, label]) => (
-          <Checkbox key={key} label={label} value={switches[key] ?? old[key] ?? false} onChange={(on) => set({ switches: { ...switches, [key]: on } })} />
+          <Checkbox
+            key={key}
+            label={label}
+            value={switches[key] ?? old[key] ?? false}
+            onChange={(on) => set({ switches: { ...switches, [key]: on } })}
+          />
         ))}
       </Advanced>
     </FormDialog>

@@ -3,7 +3,20 @@ import { Plus, Users } from 'lucide-react';
 import { useState } from 'react';
 import { aegis, unwrap, type Aegis } from '../../api/client';
 import { isKind } from '../../api/errors';
-import { Badge, Button, Checkbox, FormDialog, Link, Page, Table, TextField, useForm, useGo, useParam, type Actions } from '../../kit';
+import {
+  Badge,
+  Button,
+  Checkbox,
+  FormDialog,
+  Link,
+  Page,
+  Table,
+  TextField,
+  useForm,
+  useGo,
+  useParam,
+  type Actions,
+} from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { plural } from '../../lib/format';
 import { DetailPage, boolFlag, openConfirm, openForm, openPrompt, operands, pagePath, type Closable } from '../shared';
@@ -14,7 +27,8 @@ type Group = Aegis['GroupView'];
 
 const titleOf = (group: Group) => group.display_name ?? group.name;
 const paramsOf = (group: string) => ({ path: { group } });
-const update = ({ name }: Group, body: Aegis['GroupUpdate']) => unwrap(aegis.PATCH('/v1/groups/{group}', { params: paramsOf(name), body }));
+const update = ({ name }: Group, body: Aegis['GroupUpdate']) =>
+  unwrap(aegis.PATCH('/v1/groups/{group}', { params: paramsOf(name), body }));
 
 export function Groups() {
   return (
@@ -31,9 +45,17 @@ export function Groups() {
         label="groups"
         query={useQuery(groupsQuery)}
         rowKey={titleOf}
-        empty={{ icon: Users, title: 'No groups', description: 'Groups can contain users, service accounts and other groups.' }}
+        empty={{
+          icon: Users,
+          title: 'No groups',
+          description: 'Groups can contain users, service accounts and other groups.',
+        }}
         columns={[
-          { header: 'Name', value: titleOf, cell: (group) => <Link to={pagePath('groups', group.name)}>{titleOf(group)}</Link> },
+          {
+            header: 'Name',
+            value: titleOf,
+            cell: (group) => <Link to={pagePath('groups', group.name)}>{titleOf(group)}</Link>,
+          },
           { header: 'Members', align: 'right', value: (group) => group.members.length },
           { header: 'Second factor', secondary: true, cell: (group) => group.require_mfa && 'required' },
           { header: 'Directory', secondary: true, value: (group) => group.directory },
@@ -51,13 +73,20 @@ function groupActions(group: Group, go?: (to: string) => void): Actions {
     openConfirm({
       title: `Delete group ${titleOf(group)}`,
       submitLabel: 'Delete group',
-      loses: [`The group’s role bindings, and with them the access that they give its ${plural(group.members.length, 'member')}`],
+      loses: [
+        `The group’s role bindings, and with them the access that they give its ${plural(group.members.length, 'member')}`,
+      ],
       typeToConfirm: titleOf(group),
       cli: cli('iam', 'group', 'delete', group.name),
       onSubmit: () => aegis.DELETE('/v1/groups/{group}', { params: paramsOf(group.name) }).then(() => go?.('/groups')),
     });
   return [
-    { label: 'Add member', permission, disabled: !!group.directory && `Managed by ${group.directory}`, run: () => openForm(AddMember, { group }) },
+    {
+      label: 'Add member',
+      permission,
+      disabled: !!group.directory && `Managed by ${group.directory}`,
+      run: () => openForm(AddMember, { group }),
+    },
     { label: 'Edit', permission, run: () => openForm(EditGroup, { group, go }) },
     { label: 'Delete', permission: 'iam.group.delete', danger: true, run: remove },
   ];
@@ -66,7 +95,10 @@ function groupActions(group: Group, go?: (to: string) => void): Actions {
 export function GroupPage() {
   const name = useParam('group');
   const go = useGo();
-  const query = useQuery({ queryKey: ['groups', name], queryFn: () => unwrap(aegis.GET('/v1/groups/{group}', { params: paramsOf(name) })) });
+  const query = useQuery({
+    queryKey: ['groups', name],
+    queryFn: () => unwrap(aegis.GET('/v1/groups/{group}', { params: paramsOf(name) })),
+  });
   const remove = (group: Group, member: string) =>
     openPrompt({
       title: 'Remove member',
@@ -94,7 +126,9 @@ export function GroupPage() {
             { header: 'Member', value: nameOf },
             { header: 'Kind', filter: true, value: kindOf },
           ]}
-          rowActions={(member) => [{ label: 'Remove', danger: true, permission: 'iam.group.update', run: () => remove(group, member) }]}
+          rowActions={(member) => [
+            { label: 'Remove', danger: true, permission: 'iam.group.update', run: () => remove(group, member) },
+          ]}
         />
       )}
     </DetailPage>
@@ -115,21 +149,43 @@ function CreateGroup({ onClose }: Closable) {
     go(pagePath('groups', group.name));
   }
   return (
-    <FormDialog title="Create group" submitLabel="Create group" onClose={onClose} cli={cli('iam', 'group', 'set', operands(name))} onSubmit={create}>
-      <TextField label="Name" required hint="Applications see it in the groups claim." value={name} onChange={setName} />
+    <FormDialog
+      title="Create group"
+      submitLabel="Create group"
+      onClose={onClose}
+      cli={cli('iam', 'group', 'set', operands(name))}
+      onSubmit={create}
+    >
+      <TextField
+        label="Name"
+        required
+        hint="Applications see it in the groups claim."
+        value={name}
+        onChange={setName}
+      />
     </FormDialog>
   );
 }
 
 function EditGroup({ group, go, onClose }: { group: Group; go?: (to: string) => void } & Closable) {
   const { values, bind } = useForm({ name: titleOf(group), require_mfa: group.require_mfa ?? false });
-  const body = { display_name: values.name === titleOf(group) ? undefined : values.name, require_mfa: values.require_mfa };
+  const body = {
+    display_name: values.name === titleOf(group) ? undefined : values.name,
+    require_mfa: values.require_mfa,
+  };
   return (
     <FormDialog
       title={`Edit ${titleOf(group)}`}
       submitLabel="Save"
       onClose={onClose}
-      cli={cli('iam', 'group', 'update', group.name, flag('rename', body.display_name), boolFlag('require-mfa', body.require_mfa))}
+      cli={cli(
+        'iam',
+        'group',
+        'update',
+        group.name,
+        flag('rename', body.display_name),
+        boolFlag('require-mfa', body.require_mfa),
+      )}
       onSubmit={() => update(group, body).then(({ name }) => go?.(pagePath('groups', name)))}
     >
       <TextField label="Name" required {...bind('name')} />
@@ -141,7 +197,13 @@ function EditGroup({ group, go, onClose }: { group: Group; go?: (to: string) => 
 function AddMember({ group, onClose }: { group: Group } & Closable) {
   const [subject, setSubject] = useState(NO_SUBJECT);
   return (
-    <FormDialog title={`Add member to ${titleOf(group)}`} submitLabel="Add member" onClose={onClose} cli={cli('iam', 'group', 'add', group.name, subject)} onSubmit={() => update(group, { add: [subject] })}>
+    <FormDialog
+      title={`Add member to ${titleOf(group)}`}
+      submitLabel="Add member"
+      onClose={onClose}
+      cli={cli('iam', 'group', 'add', group.name, subject)}
+      onSubmit={() => update(group, { add: [subject] })}
+    >
       <SubjectField value={subject} onChange={setSubject} />
     </FormDialog>
   );

@@ -28,9 +28,17 @@ export function Projects() {
         label="projects"
         query={useQuery(projectsQuery)}
         rowKey={(project) => project.name}
-        empty={{ icon: FolderKanban, title: 'No projects', description: 'Create one, or ask an administrator for a role in one.' }}
+        empty={{
+          icon: FolderKanban,
+          title: 'No projects',
+          description: 'Create one, or ask an administrator for a role in one.',
+        }}
         columns={[
-          { header: 'Name', value: (project) => project.name, cell: ({ name }) => <Link to={projectPath(name, 'vms')}>{name}</Link> },
+          {
+            header: 'Name',
+            value: (project) => project.name,
+            cell: ({ name }) => <Link to={projectPath(name, 'vms')}>{name}</Link>,
+          },
           { header: 'Organisation', filter: true, value: (project) => project.organisation },
           { header: 'Folder', secondary: true, value: (project) => project.folder },
         ]}
@@ -39,8 +47,20 @@ export function Projects() {
           return [
             { label: 'Access', run: () => go(projectPath(project.name, 'access')) },
             { label: 'Quota and usage', run: () => go(projectPath(project.name, 'quota')) },
-            { label: 'Move', permission: 'iam.project.update', scope, run: () => openForm(ProjectForm, { existing: project }) },
-            { label: 'Delete', permission: 'iam.project.delete', scope, danger: true, separated: true, run: () => openForm(DeleteProject, { project: project.name }) },
+            {
+              label: 'Move',
+              permission: 'iam.project.update',
+              scope,
+              run: () => openForm(ProjectForm, { existing: project }),
+            },
+            {
+              label: 'Delete',
+              permission: 'iam.project.delete',
+              scope,
+              danger: true,
+              separated: true,
+              run: () => openForm(DeleteProject, { project: project.name }),
+            },
           ];
         }}
       />
@@ -50,7 +70,11 @@ export function Projects() {
 
 /** Creates a project, or moves `existing`. */
 function ProjectForm({ existing, onClose }: { existing?: Aegis['ProjectView'] } & Closable) {
-  const { values, set, bind } = useForm({ name: existing?.name ?? '', organisation: existing?.organisation ?? 'default', folder: existing?.folder ?? '' });
+  const { values, set, bind } = useForm({
+    name: existing?.name ?? '',
+    organisation: existing?.organisation ?? 'default',
+    folder: existing?.folder ?? '',
+  });
   const { name, organisation } = values;
   const body = { organisation, folder: values.folder || undefined };
   return (
@@ -59,14 +83,34 @@ function ProjectForm({ existing, onClose }: { existing?: Aegis['ProjectView'] } 
       description={existing && 'It will inherit the role bindings of its new folder and organisation instead.'}
       submitLabel={existing ? 'Move project' : 'Create project'}
       onClose={onClose}
-      cli={cli('project', existing ? 'move' : 'create', name, flag('organisation', organisation), flag('folder', body.folder))}
+      cli={cli(
+        'project',
+        existing ? 'move' : 'create',
+        name,
+        flag('organisation', organisation),
+        flag('folder', body.folder),
+      )}
       terraform={terraform('hearth_project', name, { name, ...body })}
-      onSubmit={() => (existing ? aegis.PATCH('/v1/projects/{project}', { params: inPath(name), body }) : aegis.POST('/v1/projects', { body: { name, ...body } }))}
+      onSubmit={() =>
+        existing
+          ? aegis.PATCH('/v1/projects/{project}', { params: inPath(name), body })
+          : aegis.POST('/v1/projects', { body: { name, ...body } })
+      }
     >
       {!existing && <NameField {...bind('name')} />}
       <FieldRow>
-        <NameSelect label="Organisation" query={useQuery(organisationsQuery)} value={organisation} onChange={(next) => set({ organisation: next, folder: '' })} />
-        <NameSelect label="Folder" optional="None" query={useQuery({ ...foldersQuery(organisation), enabled: !!organisation })} {...bind('folder')} />
+        <NameSelect
+          label="Organisation"
+          query={useQuery(organisationsQuery)}
+          value={organisation}
+          onChange={(next) => set({ organisation: next, folder: '' })}
+        />
+        <NameSelect
+          label="Folder"
+          optional="None"
+          query={useQuery({ ...foldersQuery(organisation), enabled: !!organisation })}
+          {...bind('folder')}
+        />
       </FieldRow>
     </FormDialog>
   );
@@ -81,7 +125,11 @@ function RestoreProject({ onClose }: Closable) {
       submitLabel="Restore project"
       onClose={onClose}
       cli={cli('project', 'undelete', name)}
-      onSubmit={() => aegis.POST('/v1/projects/{project}/undelete', { params: inPath(name) }).then(() => toast.success(`Restored project ${name}`))}
+      onSubmit={() =>
+        aegis
+          .POST('/v1/projects/{project}/undelete', { params: inPath(name) })
+          .then(() => toast.success(`Restored project ${name}`))
+      }
     >
       <NameField hint="The name that it had." value={name} onChange={setName} />
     </FormDialog>

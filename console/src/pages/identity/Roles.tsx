@@ -1,7 +1,18 @@
 import { useQuery } from '@tanstack/react-query';
 import { Plus, UserCog } from 'lucide-react';
 import { aegis, type Aegis } from '../../api/client';
-import { Button, CheckboxGroup, FormDialog, NameField, Page, Properties, Table, TextField, useForm, type Actions } from '../../kit';
+import {
+  Button,
+  CheckboxGroup,
+  FormDialog,
+  NameField,
+  Page,
+  Properties,
+  Table,
+  TextField,
+  useForm,
+  type Actions,
+} from '../../kit';
 import { cli } from '../../lib/command';
 import { plural } from '../../lib/format';
 import { Chips, TextButton, openConfirm, openDetails, openForm, type Closable } from '../shared';
@@ -21,7 +32,13 @@ function byType(permissions: string[]): [type: string, permissions: string[]][] 
   return [...types];
 }
 
-const showRole = (role: Role) => openDetails(`Role ${role.name}`, <Properties items={byType(role.actions).map(([type, permissions]) => [type, <Chips items={permissions.map(verbOf)} />])} />);
+const showRole = (role: Role) =>
+  openDetails(
+    `Role ${role.name}`,
+    <Properties
+      items={byType(role.actions).map(([type, permissions]) => [type, <Chips items={permissions.map(verbOf)} />])}
+    />,
+  );
 
 export function Roles() {
   return (
@@ -40,8 +57,16 @@ export function Roles() {
         rowKey={(role) => role.name}
         empty={{ icon: UserCog, title: 'No roles' }}
         columns={[
-          { header: 'Name', value: (role) => role.name, cell: (role) => <TextButton onClick={() => showRole(role)}>{role.name}</TextButton> },
-          { header: 'Owner', filter: true, value: (role) => (role.owner === 'root' ? 'cluster' : (role.owner ?? 'built-in')) },
+          {
+            header: 'Name',
+            value: (role) => role.name,
+            cell: (role) => <TextButton onClick={() => showRole(role)}>{role.name}</TextButton>,
+          },
+          {
+            header: 'Owner',
+            filter: true,
+            value: (role) => (role.owner === 'root' ? 'cluster' : (role.owner ?? 'built-in')),
+          },
           { header: 'Description', secondary: true, value: (role) => role.description },
           { header: 'Permissions', align: 'right', value: (role) => role.actions.length },
         ]}
@@ -63,7 +88,12 @@ function roleActions(role: Role): Actions {
       onSubmit: () => aegis.DELETE('/v1/roles/{role}', { params: { path: { role: name } } }),
     });
   return [
-    { label: 'Edit', permission: 'iam.role.update', ...custom, run: () => openForm(RoleForm, { existing: name, initial: role.actions }) },
+    {
+      label: 'Edit',
+      permission: 'iam.role.update',
+      ...custom,
+      run: () => openForm(RoleForm, { existing: name, initial: role.actions }),
+    },
     { label: 'Duplicate', permission: 'iam.role.create', run: () => openForm(RoleForm, { initial: role.actions }) },
     { label: 'Delete', permission: 'iam.role.delete', ...custom, danger: true, separated: true, run: remove },
   ];
@@ -84,13 +114,28 @@ function RoleForm({ existing, initial = [], onClose }: { existing?: string; init
       onClose={onClose}
       disabled={actions.length === 0}
       cli={cli('iam', 'role', existing ? 'set' : 'create', name, actions)}
-      onSubmit={() => (existing ? aegis.PUT('/v1/roles/{role}', { params: { path: { role: name } }, body: { actions } }) : aegis.POST('/v1/roles', { body: { name, actions } }))}
+      onSubmit={() =>
+        existing
+          ? aegis.PUT('/v1/roles/{role}', { params: { path: { role: name } }, body: { actions } })
+          : aegis.POST('/v1/roles', { body: { name, actions } })
+      }
     >
       {!existing && <NameField {...bind('name')} />}
-      <TextField label="Find permissions" type="search" placeholder="vmc.vm" hint={`${plural(actions.length, 'permission')} selected.`} {...bind('search')} />
+      <TextField
+        label="Find permissions"
+        type="search"
+        placeholder="vmc.vm"
+        hint={`${plural(actions.length, 'permission')} selected.`}
+        {...bind('search')}
+      />
       <div className="permission-list">
         {types.map(([type, permissions]) => (
-          <CheckboxGroup key={type} label={type} options={permissions.map((value) => ({ value, label: verbOf(value) }))} {...bind('actions')} />
+          <CheckboxGroup
+            key={type}
+            label={type}
+            options={permissions.map((value) => ({ value, label: verbOf(value) }))}
+            {...bind('actions')}
+          />
         ))}
         {types.length === 0 && <p className="muted">No permission matches.</p>}
       </div>

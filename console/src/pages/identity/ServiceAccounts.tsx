@@ -14,9 +14,18 @@ export function ServiceAccounts({ project }: { project: string }) {
       label="service accounts"
       query={useQuery(serviceAccountsQuery(project))}
       rowKey={(account) => account.name}
-      empty={{ icon: Bot, title: 'No service accounts', description: 'A service account is the identity of a program, such as a CI job.' }}
+      empty={{
+        icon: Bot,
+        title: 'No service accounts',
+        description: 'A service account is the identity of a program, such as a CI job.',
+      }}
       toolbar={
-        <Button variant="primary" icon={Plus} permission="iam.serviceaccount.create" onClick={() => openForm(CreateAccount, { project })}>
+        <Button
+          variant="primary"
+          icon={Plus}
+          permission="iam.serviceaccount.create"
+          onClick={() => openForm(CreateAccount, { project })}
+        >
           Create service account
         </Button>
       }
@@ -25,7 +34,10 @@ export function ServiceAccounts({ project }: { project: string }) {
         { header: 'Status', cell: (account) => <StateBadge state={account.disabled ? 'disabled' : 'active'} /> },
         { header: 'Client ID', secondary: true, cell: (account) => <Copyable text={account.id} /> },
       ]}
-      rowActions={(account) => [{ label: 'API keys', run: () => go(`/api-keys?for=service-account/${project}/${account.name}`) }, ...accountActions(account)]}
+      rowActions={(account) => [
+        { label: 'API keys', run: () => go(`/api-keys?for=service-account/${project}/${account.name}`) },
+        ...accountActions(account),
+      ]}
     />
   );
 }
@@ -39,7 +51,9 @@ function accountActions({ project, name }: Aegis['ServiceAccountView']): Actions
       submitLabel: 'Create secret',
       cli: cli('iam', 'serviceaccount', 'secret', name, flag('project', project)),
       async onSubmit() {
-        const secret = await unwrap(aegis.POST('/v1/projects/{project}/service-accounts/{account}/secrets', { params }));
+        const secret = await unwrap(
+          aegis.POST('/v1/projects/{project}/service-accounts/{account}/secrets', { params }),
+        );
         openSecret(`Client secret of ${name}`, [
           ['Client ID', secret.client_id],
           ['Client secret', secret.client_secret],
@@ -70,7 +84,9 @@ function CreateAccount({ project, onClose }: { project: string } & Closable) {
       submitLabel="Create service account"
       onClose={onClose}
       cli={cli('iam', 'serviceaccount', 'create', name, flag('project', project))}
-      onSubmit={() => aegis.POST('/v1/projects/{project}/service-accounts', { params: inPath(project), body: { name } })}
+      onSubmit={() =>
+        aegis.POST('/v1/projects/{project}/service-accounts', { params: inPath(project), body: { name } })
+      }
     >
       <NameField value={name} onChange={setName} />
     </FormDialog>

@@ -17,7 +17,9 @@ export function SubjectField({ value, onChange }: { value: string; onChange: (su
   const [kind = 'user', ...rest] = value.split('/');
   const users = useQuery({ ...usersQuery, enabled: kind === 'user' }).data?.map(({ name }) => name);
   const groups = useQuery({ ...groupsQuery, enabled: kind === 'group' }).data?.map(({ name }) => name);
-  const accounts = useQuery({ ...serviceAccountsQuery(project), enabled: kind === 'service-account' }).data?.map(({ name }) => `${project}/${name}`);
+  const accounts = useQuery({ ...serviceAccountsQuery(project), enabled: kind === 'service-account' }).data?.map(
+    ({ name }) => `${project}/${name}`,
+  );
   return (
     <FieldRow>
       <SelectField label="Kind" options={KINDS} value={kind} onChange={(next) => onChange(`${next}/`)} />

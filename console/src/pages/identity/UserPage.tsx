@@ -12,9 +12,18 @@ import { statusOf } from './Users';
 export function UserPage() {
   const name = useParam('user');
   const go = useGo();
-  const query = useQuery({ queryKey: ['users', name], queryFn: () => unwrap(aegis.GET('/v1/users/{user}', { params: { path: { user: name } } })) });
+  const query = useQuery({
+    queryKey: ['users', name],
+    queryFn: () => unwrap(aegis.GET('/v1/users/{user}', { params: { path: { user: name } } })),
+  });
   return (
-    <DetailPage title={query.data ? usernameOf(query.data) : name} parent={{ label: 'Users', to: '/users' }} query={query} badge={(user) => <StateBadge state={statusOf(user)} />} actions={(user) => userActions(user, () => go('/users'))}>
+    <DetailPage
+      title={query.data ? usernameOf(query.data) : name}
+      parent={{ label: 'Users', to: '/users' }}
+      query={query}
+      badge={(user) => <StateBadge state={statusOf(user)} />}
+      actions={(user) => userActions(user, () => go('/users'))}
+    >
       {(user) => (
         <>
           <Card>
@@ -62,10 +71,16 @@ function Sessions({ user }: { user: string }) {
         columns={[
           { header: 'Client', value: (session) => session.program ?? session.kind },
           { header: 'Address', secondary: true, value: (session) => session.address },
-          { header: 'Started', value: (session) => session.began_ms, cell: (session) => <Time value={session.began_ms} /> },
+          {
+            header: 'Started',
+            value: (session) => session.began_ms,
+            cell: (session) => <Time value={session.began_ms} />,
+          },
           { header: 'Expires', secondary: true, cell: (session) => <Time value={session.end_ms} /> },
         ]}
-        rowActions={({ id }) => [{ label: 'End session', danger: true, permission: 'iam.user.update', run: () => end(id) }]}
+        rowActions={({ id }) => [
+          { label: 'End session', danger: true, permission: 'iam.user.update', run: () => end(id) },
+        ]}
       />
     </Section>
   );
@@ -99,7 +114,11 @@ function SshKeys({ user }: { user: string }) {
         query={query}
         searchable={false}
         rowKey={(key) => key.fingerprint}
-        empty={{ icon: KeyRound, title: 'No SSH keys', description: 'They are installed in the VMs that the user creates.' }}
+        empty={{
+          icon: KeyRound,
+          title: 'No SSH keys',
+          description: 'They are installed in the VMs that the user creates.',
+        }}
         columns={[
           { header: 'Comment', value: (key) => key.comment },
           { header: 'Fingerprint', cell: (key) => <Mono>{key.fingerprint}</Mono> },
@@ -119,9 +138,18 @@ function AddSshKey({ user, onClose }: { user: string } & Closable) {
       submitLabel="Add key"
       onClose={onClose}
       cli={cli('iam', 'ssh-key', 'add', 'key.pub', flag('user', user))}
-      onSubmit={() => aegis.POST('/v1/users/{user}/ssh-keys', { params: { path: { user } }, body: { public_key: key.trim() } })}
+      onSubmit={() =>
+        aegis.POST('/v1/users/{user}/ssh-keys', { params: { path: { user } }, body: { public_key: key.trim() } })
+      }
     >
-      <TextArea label="Public key" className="mono" required placeholder="ssh-ed25519 AAAA…" value={key} onChange={setKey} />
+      <TextArea
+        label="Public key"
+        className="mono"
+        required
+        placeholder="ssh-ed25519 AAAA…"
+        value={key}
+        onChange={setKey}
+      />
     </FormDialog>
   );
 }

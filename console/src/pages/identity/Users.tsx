@@ -25,10 +25,19 @@ export function Users() {
         rowKey={usernameOf}
         empty={{ icon: UserIcon, title: 'No users' }}
         columns={[
-          { header: 'Username', value: usernameOf, cell: (user) => <Link to={pagePath('users', user.name)}>{usernameOf(user)}</Link> },
+          {
+            header: 'Username',
+            value: usernameOf,
+            cell: (user) => <Link to={pagePath('users', user.name)}>{usernameOf(user)}</Link>,
+          },
           { header: 'Full name', secondary: true, value: (user) => user.display_name },
           { header: 'Email', secondary: true, value: (user) => user.email },
-          { header: 'Groups', secondary: true, value: (user) => user.groups?.join(' '), cell: (user) => <Chips items={user.groups} /> },
+          {
+            header: 'Groups',
+            secondary: true,
+            value: (user) => user.groups?.join(' '),
+            cell: (user) => <Chips items={user.groups} />,
+          },
           { header: 'Status', filter: true, value: statusOf, cell: (user) => <StateBadge state={statusOf(user)} /> },
         ]}
         rowActions={(user) => userActions(user)}

@@ -10,7 +10,9 @@ export function userActions(user: User, onDeleted?: () => void): Actions {
   const toggle = () =>
     openPrompt({
       title: `${verb} ${name}`,
-      description: user.disabled ? 'The user will be able to sign in again.' : 'The user is signed out everywhere and cannot sign in. Roles and groups are kept.',
+      description: user.disabled
+        ? 'The user will be able to sign in again.'
+        : 'The user is signed out everywhere and cannot sign in. Roles and groups are kept.',
       submitLabel: `${verb} user`,
       danger: !user.disabled,
       cli: cli('iam', 'user', verb.toLowerCase(), user.name),
@@ -28,14 +30,22 @@ export function userActions(user: User, onDeleted?: () => void): Actions {
     openConfirm({
       title: `Delete user ${name}`,
       submitLabel: 'Delete user',
-      loses: ['The user’s password, second factors, sessions, API keys and SSH keys', 'The user’s roles and group memberships'],
+      loses: [
+        'The user’s password, second factors, sessions, API keys and SSH keys',
+        'The user’s roles and group memberships',
+      ],
       typeToConfirm: name,
       cli: cli('iam', 'user', 'delete', user.name),
       onSubmit: () => aegis.DELETE('/v1/users/{user}', { params }).then(onDeleted),
     });
   return [
     { label: 'Edit', permission, run: () => openForm(EditUser, { user }) },
-    { label: 'Reset password', permission, disabled: !!user.directory && `Managed by ${user.directory}`, run: () => openForm(ResetPassword, { user }) },
+    {
+      label: 'Reset password',
+      permission,
+      disabled: !!user.directory && `Managed by ${user.directory}`,
+      run: () => openForm(ResetPassword, { user }),
+    },
     { label: 'Reset second factor', permission, danger: true, run: resetFactor },
     { label: verb, permission, danger: !user.disabled, run: toggle },
     { label: 'Delete', permission: 'iam.user.delete', danger: true, separated: true, run: remove },

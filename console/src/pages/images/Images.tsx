@@ -4,7 +4,17 @@ import { vmc, type Vmc } from '../../api/client';
 import { Badge, Button, Page, Properties, Table, Time, toast, useGo, useProject, type Actions } from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { formatBytes } from '../../lib/format';
-import { Mono, TextButton, Warnings, imagesQuery, openConfirm, openDetails, openForm, openPrompt, projectPath } from '../shared';
+import {
+  Mono,
+  TextButton,
+  Warnings,
+  imagesQuery,
+  openConfirm,
+  openDetails,
+  openForm,
+  openPrompt,
+  projectPath,
+} from '../shared';
 import { AddImage } from './AddImage';
 
 type Image = Vmc['ProjectImage'];
@@ -19,7 +29,12 @@ export function Images() {
       title="Images"
       description="Disks and CDs that VMs and volumes are created from."
       actions={
-        <Button variant="primary" icon={Plus} permission="vmc.projectimage.import" onClick={() => openForm(AddImage, { project })}>
+        <Button
+          variant="primary"
+          icon={Plus}
+          permission="vmc.projectimage.import"
+          onClick={() => openForm(AddImage, { project })}
+        >
           Add image
         </Button>
       }
@@ -28,17 +43,50 @@ export function Images() {
         label="images"
         query={useQuery(imagesQuery(project))}
         rowKey={(image) => (image.public ? `${image.name} (public)` : image.name)}
-        empty={{ icon: Disc3, title: 'No images', description: 'Upload a disk or an ISO, or pick a cloud image from the catalog.' }}
+        empty={{
+          icon: Disc3,
+          title: 'No images',
+          description: 'Upload a disk or an ISO, or pick a cloud image from the catalog.',
+        }}
         columns={[
-          { header: 'Name', value: (image) => image.name, cell: (image) => <TextButton onClick={() => showImage(image)}>{image.name}</TextButton> },
-          { header: 'Visibility', filter: true, value: (image) => (image.public ? 'public' : 'private'), cell: (image) => (image.public ? <Badge tone="info">public</Badge> : <Badge>private</Badge>) },
+          {
+            header: 'Name',
+            value: (image) => image.name,
+            cell: (image) => <TextButton onClick={() => showImage(image)}>{image.name}</TextButton>,
+          },
+          {
+            header: 'Visibility',
+            filter: true,
+            value: (image) => (image.public ? 'public' : 'private'),
+            cell: (image) => (image.public ? <Badge tone="info">public</Badge> : <Badge>private</Badge>),
+          },
           { header: 'Kind', filter: true, secondary: true, value: (image) => KINDS[image.kind ?? 'disk'] },
-          { header: 'Disk size', align: 'right', value: (image) => image.virtual_size_bytes, cell: (image) => formatBytes(image.virtual_size_bytes) },
-          { header: 'Stored', align: 'right', secondary: true, value: (image) => image.size_bytes, cell: (image) => formatBytes(image.size_bytes) },
-          { header: 'Created', secondary: true, value: (image) => image.created_at, cell: (image) => <Time value={image.created_at} /> },
+          {
+            header: 'Disk size',
+            align: 'right',
+            value: (image) => image.virtual_size_bytes,
+            cell: (image) => formatBytes(image.virtual_size_bytes),
+          },
+          {
+            header: 'Stored',
+            align: 'right',
+            secondary: true,
+            value: (image) => image.size_bytes,
+            cell: (image) => formatBytes(image.size_bytes),
+          },
+          {
+            header: 'Created',
+            secondary: true,
+            value: (image) => image.created_at,
+            cell: (image) => <Time value={image.created_at} />,
+          },
         ]}
         rowActions={(image) => [
-          { label: 'Create VM', permission: 'vmc.vm.create', run: () => go(`${projectPath(project, 'new-vm')}?image=${image.name}`) },
+          {
+            label: 'Create VM',
+            permission: 'vmc.vm.create',
+            run: () => go(`${projectPath(project, 'new-vm')}?image=${image.name}`),
+          },
           ...imageActions(project, image),
         ]}
       />
@@ -48,7 +96,11 @@ export function Images() {
 
 function showImage(image: Image) {
   const { vcpus, memory_bytes, settings } = image.defaults ?? {};
-  const defaults = [vcpus && `${vcpus} vCPUs`, memory_bytes && formatBytes(memory_bytes), ...Object.entries(settings ?? {}).map(([key, value]) => `${key}: ${String(value)}`)];
+  const defaults = [
+    vcpus && `${vcpus} vCPUs`,
+    memory_bytes && formatBytes(memory_bytes),
+    ...Object.entries(settings ?? {}).map(([key, value]) => `${key}: ${String(value)}`),
+  ];
   openDetails(
     image.name,
     <>
@@ -82,7 +134,9 @@ function imageActions(project: string, { name, public: isPublic, size_bytes }: I
       run: () =>
         openPrompt({
           title: `${label} ${name}`,
-          description: isPublic ? `Only project ${project} will be able to use it. Existing VMs and volumes are not affected.` : 'Every project will be able to create VMs from it and read all that it contains.',
+          description: isPublic
+            ? `Only project ${project} will be able to use it. Existing VMs and volumes are not affected.`
+            : 'Every project will be able to create VMs from it and read all that it contains.',
           submitLabel: label,
           cli: cli('image', verb, name, flag('project', project)),
           onSubmit: () => vmc.POST(`/v1/projects/{project}/images/{name}/${verb}`, { params }),
@@ -101,7 +155,9 @@ function imageActions(project: string, { name, public: isPublic, size_bytes }: I
           loses: [`The image ${name} (${formatBytes(size_bytes)})${isPublic ? ', in every project' : ''}`],
           cli: cli('image', 'delete', name, flag('public', isPublic), flag('project', project)),
           async onSubmit() {
-            await (isPublic ? vmc.DELETE('/v1/images/{name}', { params }) : vmc.DELETE('/v1/projects/{project}/images/{name}', { params }));
+            await (isPublic
+              ? vmc.DELETE('/v1/images/{name}', { params })
+              : vmc.DELETE('/v1/projects/{project}/images/{name}', { params }));
             toast.success(`Deleted image ${name}`);
           },
         }),

@@ -3,6 +3,10 @@ import type { Area } from '../../app/area';
 
 export default {
   pages: [
-    { path: '/projects/$project/images', load: async () => (await import('./Images')).Images, nav: { section: 'Compute', label: 'Images', icon: Disc3, order: 20 } },
+    {
+      path: '/projects/$project/images',
+      load: async () => (await import('./Images')).Images,
+      nav: { section: 'Compute', label: 'Images', icon: Disc3, order: 20 },
+    },
   ],
 } satisfies Area;

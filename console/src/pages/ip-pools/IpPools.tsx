@@ -1,9 +1,37 @@
 import { useQuery } from '@tanstack/react-query';
 import { Layers, Plus } from 'lucide-react';
 import { unwrap, vmc, type Vmc } from '../../api/client';
-import { Advanced, Badge, Button, Checkbox, FormDialog, Link, Meter, NameField, Page, Table, TextArea, TextField, useForm, type Actions } from '../../kit';
+import {
+  Advanced,
+  Badge,
+  Button,
+  Checkbox,
+  FormDialog,
+  Link,
+  Meter,
+  NameField,
+  Page,
+  Table,
+  TextArea,
+  TextField,
+  useForm,
+  type Actions,
+} from '../../kit';
 import { cli, flag } from '../../lib/command';
-import { Chips, Mono, ProjectsField, TextButton, boolFlag, openConfirm, openDetails, openForm, poolsQuery, projectPath, words, type Closable } from '../shared';
+import {
+  Chips,
+  Mono,
+  ProjectsField,
+  TextButton,
+  boolFlag,
+  openConfirm,
+  openDetails,
+  openForm,
+  poolsQuery,
+  projectPath,
+  words,
+  type Closable,
+} from '../shared';
 
 type Pool = Vmc['IpPool'];
 
@@ -24,20 +52,46 @@ export function IpPools() {
         label="pools"
         query={useQuery(poolsQuery())}
         rowKey={(pool) => pool.name}
-        empty={{ icon: Layers, title: 'No IP pools', description: 'Add addresses of the nodes’ LAN that nothing else uses.' }}
+        empty={{
+          icon: Layers,
+          title: 'No IP pools',
+          description: 'Add addresses of the nodes’ LAN that nothing else uses.',
+        }}
         columns={[
           {
             header: 'Name',
             value: (pool) => pool.name,
             cell: (pool) => (
               <>
-                <TextButton onClick={() => openDetails(`Addresses of ${pool.name}`, <Allocations pool={pool.name} />)}>{pool.name}</TextButton> {pool.default && <Badge tone="info">default</Badge>}
+                <TextButton onClick={() => openDetails(`Addresses of ${pool.name}`, <Allocations pool={pool.name} />)}>
+                  {pool.name}
+                </TextButton>{' '}
+                {pool.default && <Badge tone="info">default</Badge>}
               </>
             ),
           },
-          { header: 'Ranges', secondary: true, value: (pool) => pool.ranges.join(' '), cell: (pool) => <Chips items={pool.ranges} /> },
-          { header: 'Projects', secondary: true, cell: (pool) => (pool.all_projects ? 'All' : <Chips items={pool.projects} />) },
-          { header: 'Usage', cell: ({ allocated, size }) => <Meter label="Allocated" value={allocated} max={size} text={`${allocated} of ${size.toLocaleString('en')}`} /> },
+          {
+            header: 'Ranges',
+            secondary: true,
+            value: (pool) => pool.ranges.join(' '),
+            cell: (pool) => <Chips items={pool.ranges} />,
+          },
+          {
+            header: 'Projects',
+            secondary: true,
+            cell: (pool) => (pool.all_projects ? 'All' : <Chips items={pool.projects} />),
+          },
+          {
+            header: 'Usage',
+            cell: ({ allocated, size }) => (
+              <Meter
+                label="Allocated"
+                value={allocated}
+                max={size}
+                text={`${allocated} of ${size.toLocaleString('en')}`}
+              />
+            ),
+          },
         ]}
         rowActions={poolActions}
       />
@@ -49,7 +103,9 @@ const release = (pool: string, { address, project, kind, name }: Vmc['IpPoolAllo
   openConfirm({
     title: `Release ${address}`,
     submitLabel: 'Release address',
-    loses: [`The ${kind === 'floating_ip' ? 'floating IP' : 'load balancer'} ${name} of project ${project}, even if it is in use`],
+    loses: [
+      `The ${kind === 'floating_ip' ? 'floating IP' : 'load balancer'} ${name} of project ${project}, even if it is in use`,
+    ],
     typeToConfirm: address,
     cli: cli('ip-pool', 'release', pool, address),
     onSubmit: () => vmc.DELETE('/v1/ip-pools/{pool}/addresses/{address}', { params: { path: { pool, address } } }),
@@ -69,9 +125,17 @@ function Allocations({ pool }: { pool: string }) {
       columns={[
         { header: 'Address', value: (one) => one.address, cell: (one) => <Mono>{one.address}</Mono> },
         { header: 'Project', value: (one) => one.project },
-        { header: 'Used by', value: (one) => one.name, cell: ({ project, kind, name }) => <Link to={projectPath(project, `${kind.replace('_', '-')}s`, name)}>{name}</Link> },
+        {
+          header: 'Used by',
+          value: (one) => one.name,
+          cell: ({ project, kind, name }) => (
+            <Link to={projectPath(project, `${kind.replace('_', '-')}s`, name)}>{name}</Link>
+          ),
+        },
       ]}
-      rowActions={(one) => [{ label: 'Release', danger: true, permission: 'vmc.ippool.delete', run: () => release(pool, one) }]}
+      rowActions={(one) => [
+        { label: 'Release', danger: true, permission: 'vmc.ippool.delete', run: () => release(pool, one) },
+      ]}
     />
   );
 }
@@ -87,7 +151,13 @@ function poolActions(pool: Pool): Actions {
     });
   return [
     { label: 'Edit', permission: 'vmc.ippool.set', run: () => openForm(PoolForm, { existing: pool }) },
-    { label: 'Delete', permission: 'vmc.ippool.delete', danger: true, disabled: pool.allocated > 0 && 'Its addresses are in use', run: remove },
+    {
+      label: 'Delete',
+      permission: 'vmc.ippool.delete',
+      danger: true,
+      disabled: pool.allocated > 0 && 'Its addresses are in use',
+      run: remove,
+    },
   ];
 }
 
@@ -101,13 +171,23 @@ function PoolForm({ existing, onClose }: { existing?: Pool } & Closable) {
     device: existing?.interface ?? '',
   });
   const { name, all, isDefault, device } = values;
-  const body = { ranges: words(values.ranges), all_projects: all, projects: all ? [] : values.projects, default: isDefault };
+  const body = {
+    ranges: words(values.ranges),
+    all_projects: all,
+    projects: all ? [] : values.projects,
+    default: isDefault,
+  };
   const removed = existing?.projects.filter((project) => !body.projects.includes(project));
   const options = [
     flag('range', body.ranges),
     flag('allow-project', body.projects),
     existing
-      ? [flag('remove-project', removed), boolFlag('all-projects', all), boolFlag('default', isDefault), `--interface=${device}`]
+      ? [
+          flag('remove-project', removed),
+          boolFlag('all-projects', all),
+          boolFlag('default', isDefault),
+          `--interface=${device}`,
+        ]
       : [flag('all-projects', all), flag('default', isDefault), flag('interface', device)],
   ];
   return (
@@ -117,14 +197,30 @@ function PoolForm({ existing, onClose }: { existing?: Pool } & Closable) {
       onClose={onClose}
       disabled={!all && body.projects.length === 0}
       cli={cli('ip-pool', existing ? 'update' : 'create', name, options)}
-      onSubmit={() => (existing ? vmc.PATCH('/v1/ip-pools/{pool}', { params: paramsOf(name), body: { ...body, interface: device } }) : vmc.POST('/v1/ip-pools', { body: { name, ...body, interface: device || undefined } }))}
+      onSubmit={() =>
+        existing
+          ? vmc.PATCH('/v1/ip-pools/{pool}', { params: paramsOf(name), body: { ...body, interface: device } })
+          : vmc.POST('/v1/ip-pools', { body: { name, ...body, interface: device || undefined } })
+      }
     >
       {!existing && <NameField {...bind('name')} />}
-      <TextArea label="Ranges" rows={2} required placeholder="192.0.2.100-192.0.2.199" hint="FIRST-LAST, a CIDR block or one address on each line, all of one IP version." {...bind('ranges')} />
+      <TextArea
+        label="Ranges"
+        rows={2}
+        required
+        placeholder="192.0.2.100-192.0.2.199"
+        hint="FIRST-LAST, a CIDR block or one address on each line, all of one IP version."
+        {...bind('ranges')}
+      />
       <Checkbox label="Make it the default pool" {...bind('isDefault')} />
       <ProjectsField all={bind('all')} projects={bind('projects')} />
       <Advanced>
-        <TextField label="Interface" placeholder="The one that routes the addresses" hint="Where the nodes announce them." {...bind('device')} />
+        <TextField
+          label="Interface"
+          placeholder="The one that routes the addresses"
+          hint="Where the nodes announce them."
+          {...bind('device')}
+        />
       </Advanced>
     </FormDialog>
   );

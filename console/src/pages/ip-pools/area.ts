@@ -2,5 +2,11 @@ import { Layers } from 'lucide-react';
 import type { Area } from '../../app/area';
 
 export default {
-  pages: [{ path: '/ip-pools', load: async () => (await import('./IpPools')).IpPools, nav: { section: 'System', label: 'IP pools', icon: Layers, order: 40, permission: 'vmc.ippool.list' } }],
+  pages: [
+    {
+      path: '/ip-pools',
+      load: async () => (await import('./IpPools')).IpPools,
+      nav: { section: 'System', label: 'IP pools', icon: Layers, order: 40, permission: 'vmc.ippool.list' },
+    },
+  ],
 } satisfies Area;

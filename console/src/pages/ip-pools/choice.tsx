@@ -10,7 +10,12 @@ export function AddressFields({ project, pool, address }: { project: string; poo
   const implied = query.data?.length === 1 ? query.data[0] : query.data?.find((one) => one.default);
   return (
     <FieldRow>
-      <NameSelect label="Pool" query={query} optional={address.value ? 'That of the address' : implied && `Default (${implied.name})`} {...pool} />
+      <NameSelect
+        label="Pool"
+        query={query}
+        optional={address.value ? 'That of the address' : implied && `Default (${implied.name})`}
+        {...pool}
+      />
       <TextField label="Address" placeholder="The lowest free one" {...address} />
     </FieldRow>
   );

@@ -1,6 +1,17 @@
 import { Plus, X } from 'lucide-react';
 import { vmc, type Vmc } from '../../api/client';
-import { Advanced, Button, FieldRow, FormDialog, LabelsField, NameField, NumberField, SelectField, TextField, useForm } from '../../kit';
+import {
+  Advanced,
+  Button,
+  FieldRow,
+  FormDialog,
+  LabelsField,
+  NameField,
+  NumberField,
+  SelectField,
+  TextField,
+  useForm,
+} from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { AddressFields } from '../ip-pools/choice';
 import { inPath, pairs, words, type Closable } from '../shared';
@@ -19,7 +30,10 @@ const CHECKS = [
 ] as const;
 
 /** Only the settings that apply to the check's protocol. */
-const applicable = (check: Check): Check => (check.protocol === 'none' ? { protocol: 'none' } : { ...check, path: (check.protocol === 'http' && check.path) || undefined });
+const applicable = (check: Check): Check =>
+  check.protocol === 'none'
+    ? { protocol: 'none' }
+    : { ...check, path: (check.protocol === 'http' && check.path) || undefined };
 
 /** Creates a load balancer, or edits `existing`. */
 export function BalancerForm({ project, existing, onClose }: { project: string; existing?: Balancer } & Closable) {
@@ -39,7 +53,10 @@ export function BalancerForm({ project, existing, onClose }: { project: string; 
     flag('pool', pool),
     flag('address', address),
     flag('selector', pairs(selector)),
-    flag('listen', listeners.map(({ protocol, port, target_port }) => [protocol, port, target_port].filter(Boolean).join(':'))),
+    flag(
+      'listen',
+      listeners.map(({ protocol, port, target_port }) => [protocol, port, target_port].filter(Boolean).join(':')),
+    ),
     flag('check', `${check.protocol}${check.port ? `:${check.port}` : ''}${check.path ?? ''}`),
     flag('check-interval', check.interval_s),
     flag('check-timeout', check.timeout_s),
@@ -56,8 +73,14 @@ export function BalancerForm({ project, existing, onClose }: { project: string; 
       cli={cli('load-balancer', existing ? 'update' : 'create', name, options, flag('project', project))}
       onSubmit={() =>
         existing
-          ? vmc.PATCH('/v1/projects/{project}/load-balancers/{load_balancer}', { params: balancerParams(project, name), body })
-          : vmc.POST('/v1/projects/{project}/load-balancers', { params: inPath(project), body: { name, pool: pool || undefined, address: address || undefined, ...body } })
+          ? vmc.PATCH('/v1/projects/{project}/load-balancers/{load_balancer}', {
+              params: balancerParams(project, name),
+              body,
+            })
+          : vmc.POST('/v1/projects/{project}/load-balancers', {
+              params: inPath(project),
+              body: { name, pool: pool || undefined, address: address || undefined, ...body },
+            })
       }
     >
       {!existing && <NameField {...bind('name')} />}
@@ -65,7 +88,12 @@ export function BalancerForm({ project, existing, onClose }: { project: string; 
       <LabelsField label="Backends" hint="The VMs that have all of these labels." {...bind('selector')} />
       <ListenersField {...bind('listeners')} />
       <CheckFields {...bind('check')} />
-      <TextField label="Allowed sources" placeholder="All" hint="IPv4 networks that may connect, separated by commas." {...bind('sources')} />
+      <TextField
+        label="Allowed sources"
+        placeholder="All"
+        hint="IPv4 networks that may connect, separated by commas."
+        {...bind('sources')}
+      />
     </FormDialog>
   );
 }
@@ -78,10 +106,33 @@ function ListenersField({ value, onChange }: { value: Listener[]; onChange: (lis
         const edit = (changes: Partial<Listener>) => onChange(value.with(index, { ...listener, ...changes }));
         return (
           <div key={index} className="field-grid removable" role="group" aria-label={`Listener ${index + 1}`}>
-            <SelectField label="Protocol" options={['tcp', 'udp']} value={listener.protocol} onChange={(protocol) => edit({ protocol })} />
-            <NumberField label="Port" required {...PORT} value={listener.port || undefined} onChange={(port = 0) => edit({ port })} />
-            <NumberField label="VM port" placeholder="The same" {...PORT} value={listener.target_port ?? undefined} onChange={(target_port) => edit({ target_port })} />
-            <Button variant="ghost" icon={X} aria-label={`Remove listener ${index + 1}`} disabled={value.length === 1} onClick={() => onChange(value.toSpliced(index, 1))} />
+            <SelectField
+              label="Protocol"
+              options={['tcp', 'udp']}
+              value={listener.protocol}
+              onChange={(protocol) => edit({ protocol })}
+            />
+            <NumberField
+              label="Port"
+              required
+              {...PORT}
+              value={listener.port || undefined}
+              onChange={(port = 0) => edit({ port })}
+            />
+            <NumberField
+              label="VM port"
+              placeholder="The same"
+              {...PORT}
+              value={listener.target_port ?? undefined}
+              onChange={(target_port) => edit({ target_port })}
+            />
+            <Button
+              variant="ghost"
+              icon={X}
+              aria-label={`Remove listener ${index + 1}`}
+              disabled={value.length === 1}
+              onClick={() => onChange(value.toSpliced(index, 1))}
+            />
           </div>
         );
       })}
@@ -96,13 +147,31 @@ function ListenersField({ value, onChange }: { value: Listener[]; onChange: (lis
 
 function CheckFields({ value, onChange }: { value: Check; onChange: (check: Check) => void }) {
   const { protocol = 'tcp' } = value;
-  const number = (key: Exclude<keyof Check, 'protocol' | 'path'>) => ({ min: 1, value: value[key] ?? undefined, onChange: (next?: number) => onChange({ ...value, [key]: next }) });
+  const number = (key: Exclude<keyof Check, 'protocol' | 'path'>) => ({
+    min: 1,
+    value: value[key] ?? undefined,
+    onChange: (next?: number) => onChange({ ...value, [key]: next }),
+  });
   return (
     <>
       <FieldRow>
-        <SelectField label="Health check" options={CHECKS} value={protocol} onChange={(next) => onChange({ ...value, protocol: next })} />
-        {protocol !== 'none' && <NumberField label="Check port" placeholder="First TCP listener’s" {...number('port')} />}
-        {protocol === 'http' && <TextField label="Check path" placeholder="/" value={value.path ?? ''} onChange={(path) => onChange({ ...value, path })} />}
+        <SelectField
+          label="Health check"
+          options={CHECKS}
+          value={protocol}
+          onChange={(next) => onChange({ ...value, protocol: next })}
+        />
+        {protocol !== 'none' && (
+          <NumberField label="Check port" placeholder="First TCP listener’s" {...number('port')} />
+        )}
+        {protocol === 'http' && (
+          <TextField
+            label="Check path"
+            placeholder="/"
+            value={value.path ?? ''}
+            onChange={(path) => onChange({ ...value, path })}
+          />
+        )}
       </FieldRow>
       {protocol !== 'none' && (
         <Advanced title="Health check timing">

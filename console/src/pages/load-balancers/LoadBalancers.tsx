@@ -1,13 +1,43 @@
 import { useQuery } from '@tanstack/react-query';
 import { Box, Plus, Split } from 'lucide-react';
 import { unwrap, vmc } from '../../api/client';
-import { Badge, Button, Card, Copyable, Labels, Link, Message, Page, Properties, Section, Table, useGo, useParam, useProject, type Actions } from '../../kit';
+import {
+  Badge,
+  Button,
+  Card,
+  Copyable,
+  Labels,
+  Link,
+  Message,
+  Page,
+  Properties,
+  Section,
+  Table,
+  useGo,
+  useParam,
+  useProject,
+  type Actions,
+} from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { NoPool } from '../ip-pools/choice';
-import { Chips, DetailPage, StateBadge, VmLink, Warnings, loadBalancersQuery, openConfirm, openForm, projectPath } from '../shared';
+import {
+  Chips,
+  DetailPage,
+  StateBadge,
+  VmLink,
+  Warnings,
+  loadBalancersQuery,
+  openConfirm,
+  openForm,
+  projectPath,
+} from '../shared';
 import { BalancerForm, balancerParams, type Balancer } from './BalancerForm';
 
-const listenersOf = ({ listeners }: Balancer) => listeners.map(({ protocol, port, target_port }) => `${protocol}:${port}${target_port && target_port !== port ? ` → ${target_port}` : ''}`);
+const listenersOf = ({ listeners }: Balancer) =>
+  listeners.map(
+    ({ protocol, port, target_port }) =>
+      `${protocol}:${port}${target_port && target_port !== port ? ` → ${target_port}` : ''}`,
+  );
 
 function Health({ balancer: { backends = [], problem } }: { balancer: Balancer }) {
   const healthy = backends.filter(({ health }) => health === 'healthy').length;
@@ -25,7 +55,12 @@ export function LoadBalancers() {
       title="Load balancers"
       description="Spread TCP and UDP connections over the healthy VMs that have certain labels."
       actions={
-        <Button variant="primary" icon={Plus} permission="vmc.loadbalancer.create" onClick={() => openForm(BalancerForm, { project })}>
+        <Button
+          variant="primary"
+          icon={Plus}
+          permission="vmc.loadbalancer.create"
+          onClick={() => openForm(BalancerForm, { project })}
+        >
           Create load balancer
         </Button>
       }
@@ -35,11 +70,24 @@ export function LoadBalancers() {
         label="load balancers"
         query={useQuery(loadBalancersQuery(project))}
         rowKey={(balancer) => balancer.name}
-        empty={{ icon: Split, title: 'No load balancers', description: 'Label some VMs, then put one address in front of them.' }}
+        empty={{
+          icon: Split,
+          title: 'No load balancers',
+          description: 'Label some VMs, then put one address in front of them.',
+        }}
         columns={[
-          { header: 'Name', value: (balancer) => balancer.name, cell: ({ name }) => <Link to={projectPath(project, 'load-balancers', name)}>{name}</Link> },
+          {
+            header: 'Name',
+            value: (balancer) => balancer.name,
+            cell: ({ name }) => <Link to={projectPath(project, 'load-balancers', name)}>{name}</Link>,
+          },
           { header: 'Backends', cell: (balancer) => <Health balancer={balancer} /> },
-          { header: 'Address', secondary: true, value: (balancer) => balancer.address, cell: (balancer) => <Copyable text={balancer.address} /> },
+          {
+            header: 'Address',
+            secondary: true,
+            value: (balancer) => balancer.address,
+            cell: (balancer) => <Copyable text={balancer.address} />,
+          },
           { header: 'Listeners', secondary: true, cell: (balancer) => <Chips items={listenersOf(balancer)} /> },
           { header: 'Selector', secondary: true, cell: (balancer) => <Labels labels={balancer.selector} /> },
         ]}
@@ -59,16 +107,25 @@ function balancerActions(project: string, balancer: Balancer, onDeleted?: () => 
       loses: [`The address ${balancer.address} and all connections to it`, `The DNS name ${balancer.dns_name}`],
       typeToConfirm: name,
       cli: cli('load-balancer', 'delete', name, flag('project', project)),
-      onSubmit: () => vmc.DELETE('/v1/projects/{project}/load-balancers/{load_balancer}', { params: balancerParams(project, name) }).then(onDeleted),
+      onSubmit: () =>
+        vmc
+          .DELETE('/v1/projects/{project}/load-balancers/{load_balancer}', { params: balancerParams(project, name) })
+          .then(onDeleted),
     });
   return [
-    { label: 'Edit', permission: 'vmc.loadbalancer.update', run: () => openForm(BalancerForm, { project, existing: balancer }) },
+    {
+      label: 'Edit',
+      permission: 'vmc.loadbalancer.update',
+      run: () => openForm(BalancerForm, { project, existing: balancer }),
+    },
     { label: 'Delete', permission: 'vmc.loadbalancer.delete', danger: true, run: remove },
   ];
 }
 
 function describeCheck({ protocol = 'tcp', port, path, interval_s }: Balancer['health_check']): string {
-  return protocol === 'none' ? 'None' : `${protocol === 'http' ? `HTTP GET ${path}` : 'TCP connection'} on port ${port}, every ${interval_s} s`;
+  return protocol === 'none'
+    ? 'None'
+    : `${protocol === 'http' ? `HTTP GET ${path}` : 'TCP connection'} on port ${port}, every ${interval_s} s`;
 }
 
 export function LoadBalancerPage() {
@@ -78,11 +135,20 @@ export function LoadBalancerPage() {
   const parent = { label: 'Load balancers', to: projectPath(project, 'load-balancers') };
   const query = useQuery({
     queryKey: ['load-balancers', project, name],
-    queryFn: () => unwrap(vmc.GET('/v1/projects/{project}/load-balancers/{load_balancer}', { params: balancerParams(project, name) })),
+    queryFn: () =>
+      unwrap(
+        vmc.GET('/v1/projects/{project}/load-balancers/{load_balancer}', { params: balancerParams(project, name) }),
+      ),
     refetchInterval: 3000,
   });
   return (
-    <DetailPage title={name} parent={parent} query={query} badge={(balancer) => <Health balancer={balancer} />} actions={(balancer) => balancerActions(project, balancer, () => go(parent.to))}>
+    <DetailPage
+      title={name}
+      parent={parent}
+      query={query}
+      badge={(balancer) => <Health balancer={balancer} />}
+      actions={(balancer) => balancerActions(project, balancer, () => go(parent.to))}
+    >
       {(balancer) => (
         <>
           <Warnings tone="danger" items={[balancer.problem]} />
@@ -94,7 +160,10 @@ export function LoadBalancerPage() {
                 ['Listeners', <Chips items={listenersOf(balancer)} />],
                 ['Selector', <Labels labels={balancer.selector} />],
                 ['Health check', describeCheck(balancer.health_check)],
-                ['Allowed sources', balancer.allowed_sources?.length ? <Chips items={balancer.allowed_sources} /> : 'All'],
+                [
+                  'Allowed sources',
+                  balancer.allowed_sources?.length ? <Chips items={balancer.allowed_sources} /> : 'All',
+                ],
                 ['Announced by', balancer.node],
               ]}
             />
@@ -105,10 +174,22 @@ export function LoadBalancerPage() {
               rows={balancer.backends ?? []}
               searchable={false}
               rowKey={(backend) => backend.vm}
-              empty={{ icon: Box, title: 'No VM has these labels', description: 'A VM becomes a backend as soon as it has all of them.' }}
+              empty={{
+                icon: Box,
+                title: 'No VM has these labels',
+                description: 'A VM becomes a backend as soon as it has all of them.',
+              }}
               columns={[
-                { header: 'VM', value: (backend) => backend.vm, cell: (backend) => <VmLink project={project} vm={backend.vm} /> },
-                { header: 'Health', value: (backend) => backend.health, cell: (backend) => <StateBadge state={backend.health} /> },
+                {
+                  header: 'VM',
+                  value: (backend) => backend.vm,
+                  cell: (backend) => <VmLink project={project} vm={backend.vm} />,
+                },
+                {
+                  header: 'Health',
+                  value: (backend) => backend.health,
+                  cell: (backend) => <StateBadge state={backend.health} />,
+                },
                 { header: 'Reason', cell: ({ reason }) => reason && <Message text={reason} /> },
               ]}
             />

@@ -3,7 +3,14 @@ import type { Area } from '../../app/area';
 
 export default {
   pages: [
-    { path: '/projects/$project/load-balancers', load: async () => (await import('./LoadBalancers')).LoadBalancers, nav: { section: 'Network', label: 'Load balancers', icon: Split, order: 40 } },
-    { path: '/projects/$project/load-balancers/$balancer', load: async () => (await import('./LoadBalancers')).LoadBalancerPage },
+    {
+      path: '/projects/$project/load-balancers',
+      load: async () => (await import('./LoadBalancers')).LoadBalancers,
+      nav: { section: 'Network', label: 'Load balancers', icon: Split, order: 40 },
+    },
+    {
+      path: '/projects/$project/load-balancers/$balancer',
+      load: async () => (await import('./LoadBalancers')).LoadBalancerPage,
+    },
   ],
 } satisfies Area;

@@ -16,7 +16,10 @@ export function machineActions(machine: Machine, onForgotten?: () => void): Acti
     openConfirm({
       title: `Withdraw approval of ${mac}`,
       submitLabel: 'Withdraw approval',
-      loses: ['Its unused join token', `Everything on disk ${machine.disk}, if the installer has written to it. It is erased at the next network boot.`],
+      loses: [
+        'Its unused join token',
+        `Everything on disk ${machine.disk}, if the installer has written to it. It is erased at the next network boot.`,
+      ],
       typeToConfirm: mac,
       cli: cli('metal', 'wipe', mac),
       onSubmit: () => kindling.DELETE('/v1/metal/{machine}/approval', { params }),
@@ -31,8 +34,13 @@ export function machineActions(machine: Machine, onForgotten?: () => void): Acti
       onSubmit: () => kindling.DELETE('/v1/metal/{machine}', { params }).then(onForgotten),
     });
   return [
-    (state === 'discovered' || state === 'doubted') && { label: 'Approve', permission, run: () => openForm(Approve, { machine }) },
-    state !== 'discovered' && state !== 'erasing' && { label: 'Withdraw approval', permission, danger: true, run: withdraw },
+    (state === 'discovered' || state === 'doubted') && {
+      label: 'Approve',
+      permission,
+      run: () => openForm(Approve, { machine }),
+    },
+    state !== 'discovered' &&
+      state !== 'erasing' && { label: 'Withdraw approval', permission, danger: true, run: withdraw },
     { label: 'Forget', permission, danger: true, run: forget },
   ];
 }
@@ -40,7 +48,11 @@ export function machineActions(machine: Machine, onForgotten?: () => void): Acti
 function Approve({ machine, onClose }: { machine: Machine } & Closable) {
   const { machine: mac, facts, fingerprint } = machine;
   const disks = facts.disks.filter(({ serial }) => serial);
-  const { values, bind } = useForm({ node: machine.node ?? '', roles: 'compute', disk: machine.disk ?? (disks.length === 1 ? (disks[0]?.serial ?? '') : '') });
+  const { values, bind } = useForm({
+    node: machine.node ?? '',
+    roles: 'compute',
+    disk: machine.disk ?? (disks.length === 1 ? (disks[0]?.serial ?? '') : ''),
+  });
   const { node, roles, disk } = values;
   const chosen = disks.find(({ serial }) => serial === disk);
   const wipe = chosen?.in_use ?? false;
@@ -61,8 +73,22 @@ function Approve({ machine, onClose }: { machine: Machine } & Closable) {
       danger={wipe}
       loses={wipe ? [`All data on the disk ${chosen?.name} (serial number ${disk})`] : []}
       typeToConfirm={wipe ? chosen?.name : undefined}
-      cli={cli('metal', 'approve', mac, flag('as', node), flag('roles', roles), flag('disk', disk), flag('fingerprint', fingerprint), flag('wipe', wipe))}
-      onSubmit={() => kindling.PUT('/v1/metal/{machine}/approval', { params: { path: { machine: mac } }, body: { node, roles: words(roles), disk, fingerprint, wipe } })}
+      cli={cli(
+        'metal',
+        'approve',
+        mac,
+        flag('as', node),
+        flag('roles', roles),
+        flag('disk', disk),
+        flag('fingerprint', fingerprint),
+        flag('wipe', wipe),
+      )}
+      onSubmit={() =>
+        kindling.PUT('/v1/metal/{machine}/approval', {
+          params: { path: { machine: mac } },
+          body: { node, roles: words(roles), disk, fingerprint, wipe },
+        })
+      }
     >
       <NameField label="Node name" {...bind('node')} />
       <RolesField {...bind('roles')} />
@@ -70,7 +96,10 @@ function Approve({ machine, onClose }: { machine: Machine } & Closable) {
         label="System disk"
         required
         placeholder="Select…"
-        options={disks.map((one) => ({ value: one.serial, label: `${one.name}: ${one.model}, ${formatBytes(one.size_bytes)}, ${one.in_use ? 'has data' : 'blank'}` }))}
+        options={disks.map((one) => ({
+          value: one.serial,
+          label: `${one.name}: ${one.model}, ${formatBytes(one.size_bytes)}, ${one.in_use ? 'has data' : 'blank'}`,
+        }))}
         {...bind('disk')}
       />
     </ConfirmDialog>

@@ -3,7 +3,11 @@ import type { Area } from '../../app/area';
 
 export default {
   pages: [
-    { path: '/metal', load: async () => (await import('./Metal')).Metal, nav: { section: 'System', label: 'Bare metal', icon: Cpu, order: 20, permission: 'vmc.node.list' } },
+    {
+      path: '/metal',
+      load: async () => (await import('./Metal')).Metal,
+      nav: { section: 'System', label: 'Bare metal', icon: Cpu, order: 20, permission: 'vmc.node.list' },
+    },
     { path: '/metal/$machine', load: async () => (await import('./Metal')).MetalPage },
   ],
 } satisfies Area;

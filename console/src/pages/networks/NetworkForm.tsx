@@ -25,7 +25,12 @@ export function NetworkForm({ project, existing, onClose }: { project: string; e
   const changeable = (
     <>
       <NumberField label="MTU" min={1280} max={9000} placeholder="Automatic" {...bind('mtu')} />
-      <TextField label="Secondary ranges" placeholder="10.244.0.0/16" hint="Further addresses that NICs may be allowed to use, such as pod ranges." {...bind('ranges')} />
+      <TextField
+        label="Secondary ranges"
+        placeholder="10.244.0.0/16"
+        hint="Further addresses that NICs may be allowed to use, such as pod ranges."
+        {...bind('ranges')}
+      />
     </>
   );
   return (
@@ -33,11 +38,21 @@ export function NetworkForm({ project, existing, onClose }: { project: string; e
       title={existing ? `Edit network ${name}` : 'Create network'}
       submitLabel={existing ? 'Save' : 'Create network'}
       onClose={onClose}
-      cli={cli('network', existing ? 'update' : 'create', name, options, flag('secondary-range', secondary_ranges), flag('project', project))}
+      cli={cli(
+        'network',
+        existing ? 'update' : 'create',
+        name,
+        options,
+        flag('secondary-range', secondary_ranges),
+        flag('project', project),
+      )}
       terraform={terraform('hearth_network', name, { project, ...body })}
       onSubmit={() =>
         existing
-          ? vmc.PATCH('/v1/projects/{project}/networks/{network}', { params: { path: { project, network: name } }, body: { mtu: mtu ?? 0, secondary_ranges } })
+          ? vmc.PATCH('/v1/projects/{project}/networks/{network}', {
+              params: { path: { project, network: name } },
+              body: { mtu: mtu ?? 0, secondary_ranges },
+            })
           : vmc.POST('/v1/projects/{project}/networks', { params: inPath(project), body })
       }
     >
@@ -46,9 +61,16 @@ export function NetworkForm({ project, existing, onClose }: { project: string; e
       ) : (
         <>
           <NameField {...bind('name')} />
-          <TextField label="IPv4 subnet" required hint="From /16 to /29. It may overlap the networks of other projects." {...bind('subnet')} />
+          <TextField
+            label="IPv4 subnet"
+            required
+            hint="From /16 to /29. It may overlap the networks of other projects."
+            {...bind('subnet')}
+          />
           <Checkbox label="Also use IPv6" hint="This cannot be changed later." {...bind('dualStack')} />
-          {dualStack && <TextField label="IPv6 subnet" placeholder="Random" hint="A /64 within fd00::/8." {...bind('ipv6')} />}
+          {dualStack && (
+            <TextField label="IPv6 subnet" placeholder="Random" hint="A /64 within fd00::/8." {...bind('ipv6')} />
+          )}
           <Advanced>{changeable}</Advanced>
         </>
       )}

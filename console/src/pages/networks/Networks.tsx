@@ -1,7 +1,20 @@
 import { useQuery } from '@tanstack/react-query';
 import { Network as NetworkIcon, Plus } from 'lucide-react';
 import { listAll, unwrap, vmc } from '../../api/client';
-import { Button, Card, Link, Page, Properties, Section, Table, Time, useGo, useParam, useProject, type Actions } from '../../kit';
+import {
+  Button,
+  Card,
+  Link,
+  Page,
+  Properties,
+  Section,
+  Table,
+  Time,
+  useGo,
+  useParam,
+  useProject,
+  type Actions,
+} from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { Chips, DetailPage, Mono, VmLinks, inPath, networksQuery, openConfirm, openForm, projectPath } from '../shared';
 import { NetworkForm, type Network } from './NetworkForm';
@@ -13,7 +26,12 @@ export function Networks() {
       title="Networks"
       description="Private networks (VPCs) of this project. A VM without one is on the network that all projects share."
       actions={
-        <Button variant="primary" icon={Plus} permission="vmc.network.create" onClick={() => openForm(NetworkForm, { project })}>
+        <Button
+          variant="primary"
+          icon={Plus}
+          permission="vmc.network.create"
+          onClick={() => openForm(NetworkForm, { project })}
+        >
           Create network
         </Button>
       }
@@ -22,12 +40,34 @@ export function Networks() {
         label="networks"
         query={useQuery(networksQuery(project))}
         rowKey={(network) => network.name}
-        empty={{ icon: NetworkIcon, title: 'No private networks', description: 'A private network isolates its VMs, and has addresses of your choice.' }}
+        empty={{
+          icon: NetworkIcon,
+          title: 'No private networks',
+          description: 'A private network isolates its VMs, and has addresses of your choice.',
+        }}
         columns={[
-          { header: 'Name', value: (network) => network.name, cell: ({ name }) => <Link to={projectPath(project, 'networks', name)}>{name}</Link> },
-          { header: 'IPv4 subnet', value: (network) => network.subnet, cell: (network) => <Mono>{network.subnet}</Mono> },
-          { header: 'IPv6 subnet', secondary: true, value: (network) => network.ipv6_subnet, cell: (network) => <Mono>{network.ipv6_subnet}</Mono> },
-          { header: 'Created', secondary: true, value: (network) => network.created_at, cell: (network) => <Time value={network.created_at} /> },
+          {
+            header: 'Name',
+            value: (network) => network.name,
+            cell: ({ name }) => <Link to={projectPath(project, 'networks', name)}>{name}</Link>,
+          },
+          {
+            header: 'IPv4 subnet',
+            value: (network) => network.subnet,
+            cell: (network) => <Mono>{network.subnet}</Mono>,
+          },
+          {
+            header: 'IPv6 subnet',
+            secondary: true,
+            value: (network) => network.ipv6_subnet,
+            cell: (network) => <Mono>{network.ipv6_subnet}</Mono>,
+          },
+          {
+            header: 'Created',
+            secondary: true,
+            value: (network) => network.created_at,
+            cell: (network) => <Time value={network.created_at} />,
+          },
         ]}
         rowActions={(network) => networkActions(project, network)}
       />
@@ -39,7 +79,8 @@ export function Networks() {
 function OfferedBridges({ project }: { project: string }) {
   const query = useQuery({
     queryKey: ['offered-bridges', project],
-    queryFn: () => listAll((query) => vmc.GET('/v1/projects/{project}/bridged-networks', { params: { ...inPath(project), query } })),
+    queryFn: () =>
+      listAll((query) => vmc.GET('/v1/projects/{project}/bridged-networks', { params: { ...inPath(project), query } })),
   });
   if (!query.data?.length) return null;
   return (
@@ -53,7 +94,10 @@ function OfferedBridges({ project }: { project: string }) {
         columns={[
           { header: 'Name', value: (network) => network.name },
           { header: 'VLAN', value: ({ config }) => config.vlan ?? 'untagged' },
-          { header: 'Addresses', cell: ({ config }) => (config.addresses ? <Mono>{config.addresses.range}</Mono> : 'From the LAN’s DHCP') },
+          {
+            header: 'Addresses',
+            cell: ({ config }) => (config.addresses ? <Mono>{config.addresses.range}</Mono> : 'From the LAN’s DHCP'),
+          },
         ]}
       />
     </Section>
@@ -68,11 +112,24 @@ function networkActions(project: string, network: Network, onDeleted?: () => voi
       submitLabel: 'Delete network',
       loses: [`The network ${name} (${network.subnet})`],
       cli: cli('network', 'delete', name, flag('project', project)),
-      onSubmit: () => vmc.DELETE('/v1/projects/{project}/networks/{network}', { params: { path: { project, network: name } } }).then(onDeleted),
+      onSubmit: () =>
+        vmc
+          .DELETE('/v1/projects/{project}/networks/{network}', { params: { path: { project, network: name } } })
+          .then(onDeleted),
     });
   return [
-    { label: 'Edit', permission: 'vmc.network.update', run: () => openForm(NetworkForm, { project, existing: network }) },
-    { label: 'Delete', permission: 'vmc.network.delete', danger: true, disabled: !!network.vms?.length && 'It has VMs', run: remove },
+    {
+      label: 'Edit',
+      permission: 'vmc.network.update',
+      run: () => openForm(NetworkForm, { project, existing: network }),
+    },
+    {
+      label: 'Delete',
+      permission: 'vmc.network.delete',
+      danger: true,
+      disabled: !!network.vms?.length && 'It has VMs',
+      run: remove,
+    },
   ];
 }
 
@@ -83,10 +140,16 @@ export function NetworkPage() {
   const parent = { label: 'Networks', to: projectPath(project, 'networks') };
   const query = useQuery({
     queryKey: ['networks', project, name],
-    queryFn: () => unwrap(vmc.GET('/v1/projects/{project}/networks/{network}', { params: { path: { project, network: name } } })),
+    queryFn: () =>
+      unwrap(vmc.GET('/v1/projects/{project}/networks/{network}', { params: { path: { project, network: name } } })),
   });
   return (
-    <DetailPage title={name} parent={parent} query={query} actions={(network) => networkActions(project, network, () => go(parent.to))}>
+    <DetailPage
+      title={name}
+      parent={parent}
+      query={query}
+      actions={(network) => networkActions(project, network, () => go(parent.to))}
+    >
       {(network) => (
         <Card>
           <Properties

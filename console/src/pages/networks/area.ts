@@ -3,8 +3,16 @@ import type { Area } from '../../app/area';
 
 export default {
   pages: [
-    { path: '/projects/$project/networks', load: async () => (await import('./Networks')).Networks, nav: { section: 'Network', label: 'Networks', icon: Network, order: 10 } },
+    {
+      path: '/projects/$project/networks',
+      load: async () => (await import('./Networks')).Networks,
+      nav: { section: 'Network', label: 'Networks', icon: Network, order: 10 },
+    },
     { path: '/projects/$project/networks/$network', load: async () => (await import('./Networks')).NetworkPage },
-    { path: '/projects/$project/trace', load: async () => (await import('./Trace')).Trace, nav: { section: 'Network', label: 'Packet trace', icon: Route, order: 60, permission: 'vmc.network.trace' } },
+    {
+      path: '/projects/$project/trace',
+      load: async () => (await import('./Trace')).Trace,
+      nav: { section: 'Network', label: 'Packet trace', icon: Route, order: 60, permission: 'vmc.network.trace' },
+    },
   ],
 } satisfies Area;

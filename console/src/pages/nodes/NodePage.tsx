@@ -1,7 +1,20 @@
 import { useQuery } from '@tanstack/react-query';
 import { Box } from 'lucide-react';
 import { listAll, unwrap, vmc, type Vmc } from '../../api/client';
-import { Badge, Card, Labels, Loaded, Message, Notice, Properties, Section, Table, Tabs, useGo, useParam } from '../../kit';
+import {
+  Badge,
+  Card,
+  Labels,
+  Loaded,
+  Message,
+  Notice,
+  Properties,
+  Section,
+  Table,
+  Tabs,
+  useGo,
+  useParam,
+} from '../../kit';
 import { plural } from '../../lib/format';
 import { Metrics } from '../metrics/Metrics';
 import { Chips, DetailPage, StateBadge, VmLink, machinesQuery } from '../shared';
@@ -17,17 +30,32 @@ export function NodePage() {
   const go = useGo();
   const isStandalone = useIsStandalone();
   const params = nodeParams(name);
-  const query = useQuery({ queryKey: ['nodes', name], queryFn: () => unwrap(vmc.GET('/v1/nodes/{node}', { params })), refetchInterval: LIVE_MS });
-  const history = (since_s: number) => unwrap(vmc.GET('/v1/nodes/{node}/metrics', { params: { ...params, query: { since_s } } }));
+  const query = useQuery({
+    queryKey: ['nodes', name],
+    queryFn: () => unwrap(vmc.GET('/v1/nodes/{node}', { params })),
+    refetchInterval: LIVE_MS,
+  });
+  const history = (since_s: number) =>
+    unwrap(vmc.GET('/v1/nodes/{node}/metrics', { params: { ...params, query: { since_s } } }));
   return (
-    <DetailPage title={name} parent={{ label: 'Nodes', to: '/nodes' }} query={query} badge={(node) => <StateBadge state={statusOf(node)} />} actions={(node) => nodeActions(node, isStandalone, () => go('/nodes'))}>
+    <DetailPage
+      title={name}
+      parent={{ label: 'Nodes', to: '/nodes' }}
+      query={query}
+      badge={(node) => <StateBadge state={statusOf(node)} />}
+      actions={(node) => nodeActions(node, isStandalone, () => go('/nodes'))}
+    >
       {(node) => (
         <>
           <Maintenance node={node} />
           <Tabs
             tabs={[
               { id: 'overview', label: 'Overview', content: <Overview node={node} /> },
-              { id: 'metrics', label: 'Metrics', content: <Metrics queryKey={['node-metrics', name]} load={history} /> },
+              {
+                id: 'metrics',
+                label: 'Metrics',
+                content: <Metrics queryKey={['node-metrics', name]} load={history} />,
+              },
               { id: 'host', label: 'Host', content: <Host node={node} /> },
             ]}
           />
@@ -44,7 +72,8 @@ function Maintenance({ node }: { node: Vmc['Node'] }) {
     refetchInterval: LIVE_MS,
   });
   if (!data || data.state === 'off') return null;
-  if (data.state === 'returning') return <Notice title={`Maintenance has ended. ${plural(data.vms_to_return, 'VM')} still to return.`} />;
+  if (data.state === 'returning')
+    return <Notice title={`Maintenance has ended. ${plural(data.vms_to_return, 'VM')} still to return.`} />;
   return (
     <Notice tone={node.vms > 0 ? 'warning' : 'success'} title="In maintenance">
       <p>{node.vms > 0 ? `${plural(node.vms, 'VM')} still on this node.` : 'No VMs are left on this node.'}</p>
@@ -89,7 +118,11 @@ function Overview({ node }: { node: Vmc['Node'] }) {
             { header: 'Name', value: (vm) => vm.name, cell: (vm) => <VmLink project={vm.project} vm={vm.name} /> },
             { header: 'Project', filter: true, secondary: true, value: (vm) => vm.project },
             { header: 'State', value: (vm) => vm.state, cell: (vm) => <StateBadge state={vm.state} /> },
-            { header: 'Live migration', cell: (vm) => (vm.moving_to ? `Moving to ${vm.moving_to}` : vm.stays ? <Message text={vm.stays} /> : 'Possible') },
+            {
+              header: 'Live migration',
+              cell: (vm) =>
+                vm.moving_to ? `Moving to ${vm.moving_to}` : vm.stays ? <Message text={vm.stays} /> : 'Possible',
+            },
           ]}
         />
       </Section>
@@ -98,7 +131,10 @@ function Overview({ node }: { node: Vmc['Node'] }) {
 }
 
 function Host({ node }: { node: Vmc['Node'] }) {
-  const query = useQuery({ queryKey: ['node-host', node.name], queryFn: () => unwrap(vmc.GET('/v1/nodes/{node}/host', { params: nodeParams(node.name) })) });
+  const query = useQuery({
+    queryKey: ['node-host', node.name],
+    queryFn: () => unwrap(vmc.GET('/v1/nodes/{node}/host', { params: nodeParams(node.name) })),
+  });
   return (
     <Loaded query={query}>
       {(host) => (
@@ -125,7 +161,11 @@ function Host({ node }: { node: Vmc['Node'] }) {
               empty={{ title: 'The agent reports none' }}
               columns={[
                 { header: 'Feature', value: (feature) => feature.name },
-                { header: 'Status', cell: (feature) => (feature.available ? <Badge tone="success">available</Badge> : <Badge>unavailable</Badge>) },
+                {
+                  header: 'Status',
+                  cell: (feature) =>
+                    feature.available ? <Badge tone="success">available</Badge> : <Badge>unavailable</Badge>,
+                },
                 { header: 'Reason', secondary: true, cell: ({ reason }) => reason && <Message text={reason} /> },
               ]}
             />

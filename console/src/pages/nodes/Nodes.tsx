@@ -10,9 +10,20 @@ import { Standalone, useIsStandalone } from './Standalone';
 
 type Node = Vmc['Node'];
 
-export const statusOf = (node: Node) => (node.state === 'down' ? 'down' : node.draining ? (node.vms > 0 ? 'draining' : 'drained') : node.schedulable ? 'ready' : 'cordoned');
+export const statusOf = (node: Node) =>
+  node.state === 'down'
+    ? 'down'
+    : node.draining
+      ? node.vms > 0
+        ? 'draining'
+        : 'drained'
+      : node.schedulable
+        ? 'ready'
+        : 'cordoned';
 
-export const CpuMeter = ({ node }: { node: Node }) => <Meter label="vCPUs" value={node.vcpus_claimed} max={node.vcpus} text={`${node.vcpus_claimed} of ${node.vcpus}`} />;
+export const CpuMeter = ({ node }: { node: Node }) => (
+  <Meter label="vCPUs" value={node.vcpus_claimed} max={node.vcpus} text={`${node.vcpus_claimed} of ${node.vcpus}`} />
+);
 
 export function BytesMeter({ label, used, total }: { label: string; used: number; total: number }) {
   return <Meter label={label} value={used} max={total} text={`${formatBytes(used)} of ${formatBytes(total)}`} />;
@@ -22,7 +33,8 @@ export function Nodes() {
   const nodes = useQuery(nodesQuery);
   const machines = useQuery(machinesQuery).data ?? [];
   const isStandalone = useIsStandalone();
-  const add = () => (isStandalone ? openDetails('Add node', <Standalone consequence="Adding a node" />) : openForm(AddNode, {}));
+  const add = () =>
+    isStandalone ? openDetails('Add node', <Standalone consequence="Adding a node" />) : openForm(AddNode, {});
   const others = machines.filter((machine) => nodes.data?.every(({ name }) => name !== machine.node));
   return (
     <Page
@@ -40,12 +52,24 @@ export function Nodes() {
         rowKey={(node) => node.name}
         empty={{ icon: Server, title: 'No node runs VMs', description: 'Add a node with the compute role.' }}
         columns={[
-          { header: 'Name', value: (node) => node.name, cell: ({ name }) => <Link to={pagePath('nodes', name)}>{name}</Link> },
+          {
+            header: 'Name',
+            value: (node) => node.name,
+            cell: ({ name }) => <Link to={pagePath('nodes', name)}>{name}</Link>,
+          },
           { header: 'Status', filter: true, value: statusOf, cell: (node) => <StateBadge state={statusOf(node)} /> },
           { header: 'VMs', align: 'right', value: (node) => node.vms },
           { header: 'CPU', secondary: true, cell: (node) => <CpuMeter node={node} /> },
-          { header: 'Memory', secondary: true, cell: (node) => <BytesMeter label="Memory" used={node.memory_bytes_claimed} total={node.memory_bytes} /> },
-          { header: 'Disk', secondary: true, cell: (node) => <BytesMeter label="Disk" used={node.disk_bytes_claimed} total={node.disk_bytes} /> },
+          {
+            header: 'Memory',
+            secondary: true,
+            cell: (node) => <BytesMeter label="Memory" used={node.memory_bytes_claimed} total={node.memory_bytes} />,
+          },
+          {
+            header: 'Disk',
+            secondary: true,
+            cell: (node) => <BytesMeter label="Disk" used={node.disk_bytes_claimed} total={node.disk_bytes} />,
+          },
         ]}
         rowActions={(node) => nodeActions(node, isStandalone)}
       />

@@ -10,7 +10,11 @@ export const useIsStandalone = () => isKind(useQuery(machinesQuery).error, 'not_
 export function Standalone({ consequence }: { consequence: string }) {
   return (
     <Card>
-      <EmptyState icon={Laptop} title="This cluster runs on one machine" description={<Message text={`${consequence} needs a cluster that was started with \`hearth up --address\`.`} />} />
+      <EmptyState
+        icon={Laptop}
+        title="This cluster runs on one machine"
+        description={<Message text={`${consequence} needs a cluster that was started with \`hearth up --address\`.`} />}
+      />
     </Card>
   );
 }

@@ -15,26 +15,56 @@ export function nodeActions(node: Vmc['Node'], isStandalone: boolean, onRemoved?
   const action = (label: string, description: string, command: string[], onSubmit: () => unknown): Action => ({
     label,
     permission,
-    run: () => openPrompt({ title: `${label}: ${name}`, description, submitLabel: label, cli: cli('node', command, name), onSubmit }),
+    run: () =>
+      openPrompt({
+        title: `${label}: ${name}`,
+        description,
+        submitLabel: label,
+        cli: cli('node', command, name),
+        onSubmit,
+      }),
   });
-  const maintain = (enabled: boolean) => () => vmc.PUT('/v1/nodes/{node}/maintenance', { params: nodeParams(name), body: { enabled } });
+  const maintain = (enabled: boolean) => () =>
+    vmc.PUT('/v1/nodes/{node}/maintenance', { params: nodeParams(name), body: { enabled } });
   return [
     node.draining
-      ? action('End maintenance', 'The node takes VMs again, and those that left it for maintenance migrate back.', ['maintenance', 'disable'], maintain(false))
-      : action('Start maintenance', `Its ${plural(vms, 'VM')} will migrate to other nodes where possible, and return when maintenance ends.`, ['maintenance', 'enable'], maintain(true)),
+      ? action(
+          'End maintenance',
+          'The node takes VMs again, and those that left it for maintenance migrate back.',
+          ['maintenance', 'disable'],
+          maintain(false),
+        )
+      : action(
+          'Start maintenance',
+          `Its ${plural(vms, 'VM')} will migrate to other nodes where possible, and return when maintenance ends.`,
+          ['maintenance', 'enable'],
+          maintain(true),
+        ),
     schedulable
-      ? action('Cordon', 'No new VMs are placed on it. Its VMs stay.', ['cordon'], () => updateNode(name, { schedulable: false }))
-      : action('Uncordon', 'New VMs can be placed on it again.', ['uncordon'], () => updateNode(name, { schedulable: true })),
-    !node.draining && action('Drain', 'Cordons the node and migrates its VMs away for good.', ['drain'], () => updateNode(name, { draining: true })),
+      ? action('Cordon', 'No new VMs are placed on it. Its VMs stay.', ['cordon'], () =>
+          updateNode(name, { schedulable: false }),
+        )
+      : action('Uncordon', 'New VMs can be placed on it again.', ['uncordon'], () =>
+          updateNode(name, { schedulable: true }),
+        ),
+    !node.draining &&
+      action('Drain', 'Cordons the node and migrates its VMs away for good.', ['drain'], () =>
+        updateNode(name, { draining: true }),
+      ),
     { label: 'Edit labels', permission, run: () => openForm(EditLabels, { node }) },
-    !isStandalone && { ...removeAction(name, { runsVms: true, onRemoved }), separated: true, disabled: vms > 0 && 'Drain it first' },
+    !isStandalone && {
+      ...removeAction(name, { runsVms: true, onRemoved }),
+      separated: true,
+      disabled: vms > 0 && 'Drain it first',
+    },
   ];
 }
 
 /** The steps of `hearth node remove`: cordon, revoke, and take the node off the list once its agent is gone. */
 async function removeNode(name: string, runsVms: boolean) {
   const params = nodeParams(name);
-  if (runsVms && (await updateNode(name, { schedulable: false })).vms > 0) throw new Error('VMs have been placed on this node; drain it first');
+  if (runsVms && (await updateNode(name, { schedulable: false })).vms > 0)
+    throw new Error('VMs have been placed on this node; drain it first');
   await kindling.DELETE('/v1/machines/{node}', { params }).catch((error: unknown) => {
     // An earlier attempt got this far.
     if (!runsVms || !isKind(error, 'not_found')) throw error;
@@ -47,13 +77,18 @@ async function removeNode(name: string, runsVms: boolean) {
   await vmc.DELETE('/v1/nodes/{node}', { params });
 }
 
-export function removeAction(name: string, { runsVms = false, isInvited = false, onRemoved }: { runsVms?: boolean; isInvited?: boolean; onRemoved?: () => void }): Action {
+export function removeAction(
+  name: string,
+  { runsVms = false, isInvited = false, onRemoved }: { runsVms?: boolean; isInvited?: boolean; onRemoved?: () => void },
+): Action {
   const label = isInvited ? 'Revoke token' : 'Remove node';
   const run = () =>
     openConfirm({
       title: `${label}: ${name}`,
       submitLabel: label,
-      loses: isInvited ? ['The unused join token'] : ['The machine’s certificates and its place in the cluster', 'Access to the local volumes on it'],
+      loses: isInvited
+        ? ['The unused join token']
+        : ['The machine’s certificates and its place in the cluster', 'Access to the local volumes on it'],
       typeToConfirm: isInvited ? undefined : name,
       cli: cli('node', 'remove', name),
       async onSubmit() {

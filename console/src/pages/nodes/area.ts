@@ -3,7 +3,11 @@ import type { Area } from '../../app/area';
 
 export default {
   pages: [
-    { path: '/nodes', load: async () => (await import('./Nodes')).Nodes, nav: { section: 'System', label: 'Nodes', icon: Server, order: 10, permission: 'vmc.node.list' } },
+    {
+      path: '/nodes',
+      load: async () => (await import('./Nodes')).Nodes,
+      nav: { section: 'System', label: 'Nodes', icon: Server, order: 10, permission: 'vmc.node.list' },
+    },
     { path: '/nodes/$node', load: async () => (await import('./NodePage')).NodePage },
   ],
 } satisfies Area;

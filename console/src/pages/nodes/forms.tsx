@@ -7,7 +7,8 @@ import { machinesQuery, openSecret, operands, pairs, words, type Closable } from
 
 export const nodeParams = (node: string) => ({ path: { node } });
 
-export const updateNode = (node: string, body: Vmc['NodeUpdate']) => unwrap(vmc.PATCH('/v1/nodes/{node}', { params: nodeParams(node), body }));
+export const updateNode = (node: string, body: Vmc['NodeUpdate']) =>
+  unwrap(vmc.PATCH('/v1/nodes/{node}', { params: nodeParams(node), body }));
 
 export const ALL_ROLES = 'control-plane,compute';
 
@@ -18,18 +19,29 @@ export function RolesField(field: { value: string; onChange: (roles: string) => 
     { value: 'control-plane', label: 'Control plane' },
     { value: ALL_ROLES, label: 'Both' },
   ];
-  const hint = field.value === 'compute' ? 'It runs VMs, and holds none of the cluster’s keys.' : 'A control-plane node holds the cluster’s keys. Have three or five of them.';
+  const hint =
+    field.value === 'compute'
+      ? 'It runs VMs, and holds none of the cluster’s keys.'
+      : 'A control-plane node holds the cluster’s keys. Have three or five of them.';
   return <RadioGroup label="Roles" options={options} hint={hint} {...field} />;
 }
 
 export function AddNode({ onClose }: Closable) {
   const { values, bind } = useForm({ name: '', roles: ALL_ROLES, hours: 1 as number | undefined });
   const { name, roles, hours = 1 } = values;
-  const address = useQuery(machinesQuery).data?.find((machine) => machine.address && !machine.compute_only)?.address ?? location.hostname;
+  const address =
+    useQuery(machinesQuery).data?.find((machine) => machine.address && !machine.compute_only)?.address ??
+    location.hostname;
   async function create() {
-    const made = await unwrap(kindling.POST('/v1/tokens', { body: { node: name || undefined, roles: words(roles), ttl_s: hours * 3600 } }));
+    const made = await unwrap(
+      kindling.POST('/v1/tokens', { body: { node: name || undefined, roles: words(roles), ttl_s: hours * 3600 } }),
+    );
     const command = cli('join', address, flag('token', made.token));
-    openSecret(`Join ${made.node}`, [['Run this on the new machine', command]], `The token works once, until ${new Date(made.expires_s * 1000).toLocaleString()}.`);
+    openSecret(
+      `Join ${made.node}`,
+      [['Run this on the new machine', command]],
+      `The token works once, until ${new Date(made.expires_s * 1000).toLocaleString()}.`,
+    );
   }
   return (
     <FormDialog
@@ -59,9 +71,16 @@ export function EditLabels({ node, onClose }: { node: Vmc['Node'] } & Closable) 
       onClose={onClose}
       disabled={changed.length + removed.length === 0}
       cli={cli('node', 'label', operands(node.name, ...pairs(changed), ...removed.map((key) => `${key}-`)))}
-      onSubmit={() => updateNode(node.name, { labels: Object.fromEntries([...changed, ...removed.map((key) => [key, null])]) })}
+      onSubmit={() =>
+        updateNode(node.name, { labels: Object.fromEntries([...changed, ...removed.map((key) => [key, null])]) })
+      }
     >
-      <LabelsField label="Labels" hint="A VM can require them. Those from the node’s configuration cannot be removed here." value={labels} onChange={setLabels} />
+      <LabelsField
+        label="Labels"
+        hint="A VM can require them. Those from the node’s configuration cannot be removed here."
+        value={labels}
+        onChange={setLabels}
+      />
     </FormDialog>
   );
 }

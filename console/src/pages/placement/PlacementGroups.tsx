@@ -11,7 +11,8 @@ export function PlacementGroups() {
   const project = useProject();
   const query = useQuery({
     queryKey: ['placement-groups', project],
-    queryFn: () => listAll((query) => vmc.GET('/v1/projects/{project}/groups', { params: { ...inPath(project), query } })),
+    queryFn: () =>
+      listAll((query) => vmc.GET('/v1/projects/{project}/groups', { params: { ...inPath(project), query } })),
   });
   const remove = (group: string) =>
     openConfirm({
@@ -26,7 +27,12 @@ export function PlacementGroups() {
       title="Placement groups"
       description="Keep VMs on different nodes, or on the same one."
       actions={
-        <Button variant="primary" icon={Plus} permission="vmc.group.create" onClick={() => openForm(CreateGroup, { project })}>
+        <Button
+          variant="primary"
+          icon={Plus}
+          permission="vmc.group.create"
+          onClick={() => openForm(CreateGroup, { project })}
+        >
           Create group
         </Button>
       }
@@ -35,15 +41,40 @@ export function PlacementGroups() {
         label="placement groups"
         query={query}
         rowKey={(group) => group.name}
-        empty={{ icon: Group, title: 'No placement groups', description: 'Create a group, then choose it when you create a VM.' }}
+        empty={{
+          icon: Group,
+          title: 'No placement groups',
+          description: 'Create a group, then choose it when you create a VM.',
+        }}
         columns={[
-          { header: 'Name', value: (group) => group.name, cell: ({ name }) => <TextButton onClick={() => openDetails(name, <Members project={project} group={name} />)}>{name}</TextButton> },
+          {
+            header: 'Name',
+            value: (group) => group.name,
+            cell: ({ name }) => (
+              <TextButton onClick={() => openDetails(name, <Members project={project} group={name} />)}>
+                {name}
+              </TextButton>
+            ),
+          },
           { header: 'Policy', value: (group) => POLICIES[group.rule] },
           { header: 'Enforcement', secondary: true, value: (group) => (group.strict ? 'required' : 'preferred') },
           { header: 'VMs', align: 'right', value: (group) => group.vms },
-          { header: 'Created', secondary: true, value: (group) => group.created_at, cell: (group) => <Time value={group.created_at} /> },
+          {
+            header: 'Created',
+            secondary: true,
+            value: (group) => group.created_at,
+            cell: (group) => <Time value={group.created_at} />,
+          },
         ]}
-        rowActions={({ name, vms }) => [{ label: 'Delete', danger: true, permission: 'vmc.group.delete', disabled: vms > 0 && 'It has VMs', run: () => remove(name) }]}
+        rowActions={({ name, vms }) => [
+          {
+            label: 'Delete',
+            danger: true,
+            permission: 'vmc.group.delete',
+            disabled: vms > 0 && 'It has VMs',
+            run: () => remove(name),
+          },
+        ]}
       />
     </Page>
   );
@@ -52,7 +83,9 @@ export function PlacementGroups() {
 function Members({ project, group }: { project: string; group: string }) {
   const query = useQuery({
     queryKey: ['placement-groups', project, group],
-    queryFn: async () => (await unwrap(vmc.GET('/v1/projects/{project}/groups/{group}', { params: { path: { project, group } } }))).members ?? [],
+    queryFn: async () =>
+      (await unwrap(vmc.GET('/v1/projects/{project}/groups/{group}', { params: { path: { project, group } } })))
+        .members ?? [],
   });
   return (
     <Table
@@ -91,7 +124,11 @@ function CreateGroup({ project, onClose }: { project: string } & Closable) {
         hint={rule === 'apart' ? 'Each VM runs on a different node.' : 'All VMs run on the same node.'}
         {...bind('rule')}
       />
-      <Checkbox label="Strict" hint="Refuse a VM that cannot satisfy the policy, instead of placing it anyway." {...bind('strict')} />
+      <Checkbox
+        label="Strict"
+        hint="Refuse a VM that cannot satisfy the policy, instead of placing it anyway."
+        {...bind('strict')}
+      />
     </FormDialog>
   );
 }

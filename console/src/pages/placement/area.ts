@@ -3,6 +3,10 @@ import type { Area } from '../../app/area';
 
 export default {
   pages: [
-    { path: '/projects/$project/placement-groups', load: async () => (await import('./PlacementGroups')).PlacementGroups, nav: { section: 'Compute', label: 'Placement groups', icon: Group, order: 40 } },
+    {
+      path: '/projects/$project/placement-groups',
+      load: async () => (await import('./PlacementGroups')).PlacementGroups,
+      nav: { section: 'Compute', label: 'Placement groups', icon: Group, order: 40 },
+    },
   ],
 } satisfies Area;

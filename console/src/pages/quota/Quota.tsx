@@ -28,7 +28,10 @@ export function Quota() {
   const query = useQuery({
     queryKey: ['quota', project],
     async queryFn() {
-      const [compute, network] = await Promise.all([unwrap(vmc.GET('/v1/projects/{project}/quota', { params })), unwrap(vmc.GET('/v1/projects/{project}/network-quota', { params }))]);
+      const [compute, network] = await Promise.all([
+        unwrap(vmc.GET('/v1/projects/{project}/quota', { params })),
+        unwrap(vmc.GET('/v1/projects/{project}/network-quota', { params })),
+      ]);
       return { ...compute, ...network, limits: { ...compute.limits, ...network.limits } };
     },
   });
@@ -38,7 +41,12 @@ export function Quota() {
       title="Quota and usage"
       description="What the project may allocate, and what it has used."
       actions={
-        <Button permission="vmc.quota.set" scope="root" disabled={!limits} onClick={() => limits && openForm(EditQuota, { project, limits })}>
+        <Button
+          permission="vmc.quota.set"
+          scope="root"
+          disabled={!limits}
+          onClick={() => limits && openForm(EditQuota, { project, limits })}
+        >
           Edit quota
         </Button>
       }
@@ -52,7 +60,12 @@ export function Quota() {
               return (
                 <Card key={key}>
                   <strong className="figure">{format(used)}</strong>
-                  <Meter label={label} value={limit == null ? 0 : used} max={limit ?? 0} text={limit == null ? 'no limit' : `of ${format(limit)}`} />
+                  <Meter
+                    label={label}
+                    value={limit == null ? 0 : used}
+                    max={limit ?? 0}
+                    text={limit == null ? 'no limit' : `of ${format(limit)}`}
+                  />
                 </Card>
               );
             })}
@@ -73,7 +86,10 @@ function EditQuota({ project, limits, onClose }: { project: string; limits: Limi
   };
   async function save() {
     await vmc.PUT('/v1/projects/{project}/quota', { params: inPath(project), body: compute });
-    await vmc.PUT('/v1/projects/{project}/network-quota', { params: inPath(project), body: { floating_ips, load_balancers } });
+    await vmc.PUT('/v1/projects/{project}/network-quota', {
+      params: inPath(project),
+      body: { floating_ips, load_balancers },
+    });
   }
   const { vms, vcpus, volumes } = values;
   return (
@@ -83,14 +99,37 @@ function EditQuota({ project, limits, onClose }: { project: string; limits: Limi
       submitLabel="Save"
       wide
       onClose={onClose}
-      cli={cli('quota', 'set', LIMITS.map(([key, , option]) => flag(option, text(key) ?? (limits[key] != null && 'none'))), flag('project', project))}
-      terraform={terraform('hearth_quota', project, { project, vms, vcpus, memory: text('memory_bytes'), disk_size: text('disk_bytes'), volumes, volume_size: text('volume_bytes'), floating_ips, load_balancers })}
+      cli={cli(
+        'quota',
+        'set',
+        LIMITS.map(([key, , option]) => flag(option, text(key) ?? (limits[key] != null && 'none'))),
+        flag('project', project),
+      )}
+      terraform={terraform('hearth_quota', project, {
+        project,
+        vms,
+        vcpus,
+        memory: text('memory_bytes'),
+        disk_size: text('disk_bytes'),
+        volumes,
+        volume_size: text('volume_bytes'),
+        floating_ips,
+        load_balancers,
+      })}
       onSubmit={save}
     >
       <FieldRow>
         {LIMITS.map(([key, label]) => {
           const Field = isSize(key) ? SizeField : NumberField;
-          return <Field key={key} label={label} placeholder="No limit" value={values[key] ?? undefined} onChange={(limit) => set({ [key]: limit })} />;
+          return (
+            <Field
+              key={key}
+              label={label}
+              placeholder="No limit"
+              value={values[key] ?? undefined}
+              onChange={(limit) => set({ [key]: limit })}
+            />
+          );
         })}
       </FieldRow>
     </FormDialog>

@@ -1,7 +1,20 @@
 import { useQuery } from '@tanstack/react-query';
 import { Plus, Shield } from 'lucide-react';
 import { unwrap, vmc, type Vmc } from '../../api/client';
-import { Button, Card, Link, Page, Properties, Section, Table, Time, useGo, useParam, useProject, type Action } from '../../kit';
+import {
+  Button,
+  Card,
+  Link,
+  Page,
+  Properties,
+  Section,
+  Table,
+  Time,
+  useGo,
+  useParam,
+  useProject,
+  type Action,
+} from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { plural } from '../../lib/format';
 import { Chips, DetailPage, Mono, VmLinks, openConfirm, openForm, projectPath, securityGroupsQuery } from '../shared';
@@ -9,7 +22,9 @@ import { AddRule, CreateSecurityGroup, changeRules, ruleFlags, type Direction } 
 
 type Group = Vmc['SecurityGroup'];
 
-const traffic = ({ rules }: Group, direction: Direction) => [...new Set(rules.filter((rule) => rule.direction === direction).map((rule) => rule.traffic))];
+const traffic = ({ rules }: Group, direction: Direction) => [
+  ...new Set(rules.filter((rule) => rule.direction === direction).map((rule) => rule.traffic)),
+];
 
 export function SecurityGroups() {
   const project = useProject();
@@ -18,7 +33,12 @@ export function SecurityGroups() {
       title="Security groups"
       description="Firewall rules for VMs. Traffic that no rule allows is dropped."
       actions={
-        <Button variant="primary" icon={Plus} permission="vmc.securitygroup.create" onClick={() => openForm(CreateSecurityGroup, { project })}>
+        <Button
+          variant="primary"
+          icon={Plus}
+          permission="vmc.securitygroup.create"
+          onClick={() => openForm(CreateSecurityGroup, { project })}
+        >
           Create security group
         </Button>
       }
@@ -29,12 +49,37 @@ export function SecurityGroups() {
         rowKey={(group) => group.name}
         empty={{ icon: Shield, title: 'No security groups' }}
         columns={[
-          { header: 'Name', value: (group) => group.name, cell: ({ name }) => <Link to={projectPath(project, 'security-groups', name)}>{name}</Link> },
-          { header: 'Ingress', value: (group) => traffic(group, 'ingress').join(' '), cell: (group) => <Chips items={traffic(group, 'ingress')} /> },
-          { header: 'Egress', secondary: true, value: (group) => traffic(group, 'egress').join(' '), cell: (group) => <Chips items={traffic(group, 'egress')} /> },
-          { header: 'Created', secondary: true, value: (group) => group.created_at, cell: (group) => <Time value={group.created_at} /> },
+          {
+            header: 'Name',
+            value: (group) => group.name,
+            cell: ({ name }) => <Link to={projectPath(project, 'security-groups', name)}>{name}</Link>,
+          },
+          {
+            header: 'Ingress',
+            value: (group) => traffic(group, 'ingress').join(' '),
+            cell: (group) => <Chips items={traffic(group, 'ingress')} />,
+          },
+          {
+            header: 'Egress',
+            secondary: true,
+            value: (group) => traffic(group, 'egress').join(' '),
+            cell: (group) => <Chips items={traffic(group, 'egress')} />,
+          },
+          {
+            header: 'Created',
+            secondary: true,
+            value: (group) => group.created_at,
+            cell: (group) => <Time value={group.created_at} />,
+          },
         ]}
-        rowActions={(group) => [{ label: 'Add rule', permission: 'vmc.securitygroup.update', run: () => openForm(AddRule, { project, group, direction: 'ingress' }) }, deleteAction(project, group)]}
+        rowActions={(group) => [
+          {
+            label: 'Add rule',
+            permission: 'vmc.securitygroup.update',
+            run: () => openForm(AddRule, { project, group, direction: 'ingress' }),
+          },
+          deleteAction(project, group),
+        ]}
       />
     </Page>
   );
@@ -52,7 +97,10 @@ function deleteAction(project: string, { name, rules }: Group, onDeleted?: () =>
         submitLabel: 'Delete security group',
         loses: [`The group ${name} and its ${plural(rules.length, 'rule')}`],
         cli: cli('security-group', 'delete', name, flag('project', project)),
-        onSubmit: () => vmc.DELETE('/v1/projects/{project}/security-groups/{group}', { params: { path: { project, group: name } } }).then(onDeleted),
+        onSubmit: () =>
+          vmc
+            .DELETE('/v1/projects/{project}/security-groups/{group}', { params: { path: { project, group: name } } })
+            .then(onDeleted),
       }),
   };
 }
@@ -64,10 +112,16 @@ export function SecurityGroupPage() {
   const parent = { label: 'Security groups', to: projectPath(project, 'security-groups') };
   const query = useQuery({
     queryKey: ['security-groups', project, name],
-    queryFn: () => unwrap(vmc.GET('/v1/projects/{project}/security-groups/{group}', { params: { path: { project, group: name } } })),
+    queryFn: () =>
+      unwrap(vmc.GET('/v1/projects/{project}/security-groups/{group}', { params: { path: { project, group: name } } })),
   });
   return (
-    <DetailPage title={name} parent={parent} query={query} actions={(group) => [deleteAction(project, group, () => go(parent.to))]}>
+    <DetailPage
+      title={name}
+      parent={parent}
+      query={query}
+      actions={(group) => [deleteAction(project, group, () => go(parent.to))]}
+    >
       {(group) => (
         <>
           <Card>
@@ -102,7 +156,11 @@ function Rules({ project, group, direction }: { project: string; group: Group; d
     <Section
       title={isIngress ? 'Ingress rules' : 'Egress rules'}
       actions={
-        <Button icon={Plus} permission="vmc.securitygroup.update" onClick={() => openForm(AddRule, { project, group, direction })}>
+        <Button
+          icon={Plus}
+          permission="vmc.securitygroup.update"
+          onClick={() => openForm(AddRule, { project, group, direction })}
+        >
           Add {direction} rule
         </Button>
       }
@@ -112,13 +170,23 @@ function Rules({ project, group, direction }: { project: string; group: Group; d
         rows={group.rules.filter((rule) => rule.direction === direction)}
         searchable={false}
         rowKey={describe}
-        empty={{ icon: Shield, title: `No ${direction} rules`, description: `This group allows no ${isIngress ? 'incoming' : 'outgoing'} connections.` }}
+        empty={{
+          icon: Shield,
+          title: `No ${direction} rules`,
+          description: `This group allows no ${isIngress ? 'incoming' : 'outgoing'} connections.`,
+        }}
         columns={[
           { header: 'Protocol', width: '25%', value: (rule) => rule.traffic.split(':')[0] },
           { header: 'Ports', width: '25%', value: (rule) => rule.traffic.split(':')[1] ?? 'all' },
-          { header: isIngress ? 'Source' : 'Destination', value: (rule) => rule.peer, cell: (rule) => <Mono>{rule.peer}</Mono> },
+          {
+            header: isIngress ? 'Source' : 'Destination',
+            value: (rule) => rule.peer,
+            cell: (rule) => <Mono>{rule.peer}</Mono>,
+          },
         ]}
-        rowActions={(rule) => [{ label: 'Remove', danger: true, permission: 'vmc.securitygroup.update', run: () => remove(rule) }]}
+        rowActions={(rule) => [
+          { label: 'Remove', danger: true, permission: 'vmc.securitygroup.update', run: () => remove(rule) },
+        ]}
       />
     </Section>
   );

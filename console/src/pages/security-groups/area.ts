@@ -3,7 +3,14 @@ import type { Area } from '../../app/area';
 
 export default {
   pages: [
-    { path: '/projects/$project/security-groups', load: async () => (await import('./SecurityGroups')).SecurityGroups, nav: { section: 'Network', label: 'Security groups', icon: Shield, order: 20 } },
-    { path: '/projects/$project/security-groups/$group', load: async () => (await import('./SecurityGroups')).SecurityGroupPage },
+    {
+      path: '/projects/$project/security-groups',
+      load: async () => (await import('./SecurityGroups')).SecurityGroups,
+      nav: { section: 'Network', label: 'Security groups', icon: Shield, order: 20 },
+    },
+    {
+      path: '/projects/$project/security-groups/$group',
+      load: async () => (await import('./SecurityGroups')).SecurityGroupPage,
+    },
   ],
 } satisfies Area;

@@ -1,6 +1,17 @@
 import { useQuery } from '@tanstack/react-query';
 import { vmc, type Vmc } from '../../api/client';
-import { Checkbox, CheckboxGroup, FieldRow, FormDialog, NameField, RadioGroup, SelectField, TextField, useForm, useGo } from '../../kit';
+import {
+  Checkbox,
+  CheckboxGroup,
+  FieldRow,
+  FormDialog,
+  NameField,
+  RadioGroup,
+  SelectField,
+  TextField,
+  useForm,
+  useGo,
+} from '../../kit';
 import { cli, flag, terraform } from '../../lib/command';
 import { SuggestField, inPath, projectPath, securityGroupsQuery, words, type Closable } from '../shared';
 
@@ -25,13 +36,27 @@ const PROTOCOLS = [
 export function ruleFlags(rules: Rule[]): string[] {
   const [first] = rules;
   if (!first) return [];
-  return [...flag(first.direction, rules.map((rule) => rule.traffic)), ...flag(first.direction === 'ingress' ? 'from' : 'to', first.peer)];
+  return [
+    ...flag(
+      first.direction,
+      rules.map((rule) => rule.traffic),
+    ),
+    ...flag(first.direction === 'ingress' ? 'from' : 'to', first.peer),
+  ];
 }
 
 export const changeRules = (project: string, group: string, body: Vmc['SecurityRulesChange']) =>
   vmc.POST('/v1/projects/{project}/security-groups/{group}/rules', { params: { path: { project, group } }, body });
 
-function PeerField({ project, ...field }: { project: string; label: string; value: string; onChange: (peer: string) => void }) {
+function PeerField({
+  project,
+  ...field
+}: {
+  project: string;
+  label: string;
+  value: string;
+  onChange: (peer: string) => void;
+}) {
   const groups = useQuery(securityGroupsQuery(project)).data ?? [];
   return (
     <SuggestField
@@ -54,34 +79,62 @@ export function CreateSecurityGroup({ project, onClose }: { project: string } & 
       title="Create security group"
       submitLabel="Create security group"
       onClose={onClose}
-      cli={cli('security-group', 'create', name, ruleFlags(rules), flag('closed-egress', !egress), flag('project', project))}
+      cli={cli(
+        'security-group',
+        'create',
+        name,
+        ruleFlags(rules),
+        flag('closed-egress', !egress),
+        flag('project', project),
+      )}
       terraform={terraform('hearth_security_group', name, { project, name, rules: [...rules, ...allEgress] })}
       onSubmit={async () => {
-        await vmc.POST('/v1/projects/{project}/security-groups', { params: inPath(project), body: { name, rules, closed_egress: !egress } });
+        await vmc.POST('/v1/projects/{project}/security-groups', {
+          params: inPath(project),
+          body: { name, rules, closed_egress: !egress },
+        });
         go(projectPath(project, 'security-groups', name));
       }}
     >
       <NameField {...bind('name')} />
-      <CheckboxGroup label="Allow incoming" options={COMMON} hint="You can add any other rule afterwards." {...bind('traffic')} />
+      <CheckboxGroup
+        label="Allow incoming"
+        options={COMMON}
+        hint="You can add any other rule afterwards."
+        {...bind('traffic')}
+      />
       {rules.length > 0 && <PeerField project={project} label="Source" {...bind('peer')} />}
       <Checkbox label="Allow all outgoing traffic" {...bind('egress')} />
     </FormDialog>
   );
 }
 
-export function AddRule({ project, group, direction: initial, onClose }: { project: string; group: Vmc['SecurityGroup']; direction: Direction } & Closable) {
+export function AddRule({
+  project,
+  group,
+  direction: initial,
+  onClose,
+}: { project: string; group: Vmc['SecurityGroup']; direction: Direction } & Closable) {
   const { values, bind } = useForm({ direction: initial, protocol: 'tcp', ports: '', peer: 'anyone' });
   const { direction, protocol, peer } = values;
   const hasPorts = protocol === 'tcp' || protocol === 'udp';
   const ports = hasPorts ? words(values.ports) : [];
-  const add = (ports.length > 0 ? ports.map((port) => `${protocol}:${port}`) : [protocol]).map((traffic) => ({ direction, traffic, peer }));
+  const add = (ports.length > 0 ? ports.map((port) => `${protocol}:${port}`) : [protocol]).map((traffic) => ({
+    direction,
+    traffic,
+    peer,
+  }));
   return (
     <FormDialog
       title={`Add rule to ${group.name}`}
       submitLabel="Add rule"
       onClose={onClose}
       cli={cli('security-group', 'allow', group.name, ruleFlags(add), flag('project', project))}
-      terraform={terraform('hearth_security_group', group.name, { project, name: group.name, rules: [...group.rules, ...add] })}
+      terraform={terraform('hearth_security_group', group.name, {
+        project,
+        name: group.name,
+        rules: [...group.rules, ...add],
+      })}
       onSubmit={() => changeRules(project, group.name, { add })}
     >
       <RadioGroup

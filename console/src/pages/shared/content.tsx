@@ -1,5 +1,18 @@
 import type { ReactNode } from 'react';
-import { ActionButton, Badge, Link, Loaded, Menu, Message, None, Notice, Page, type Actions, type QueryState, type Tone } from '../../kit';
+import {
+  ActionButton,
+  Badge,
+  Link,
+  Loaded,
+  Menu,
+  Message,
+  None,
+  Notice,
+  Page,
+  type Actions,
+  type QueryState,
+  type Tone,
+} from '../../kit';
 import { sentence } from '../../lib/format';
 import { projectPath } from './text';
 
@@ -90,7 +103,13 @@ export function DetailPage<T>({ title, parent, query, badge, actions, children }
 }
 
 /** Messages from the API that need attention. Missing ones are left out. */
-export function Warnings({ items, tone = 'warning' }: { items?: (string | null | undefined)[]; tone?: 'warning' | 'danger' }) {
+export function Warnings({
+  items,
+  tone = 'warning',
+}: {
+  items?: (string | null | undefined)[];
+  tone?: 'warning' | 'danger';
+}) {
   return items?.map(
     (text) =>
       text && (

@@ -1,6 +1,16 @@
 // Shorthands for opening dialogs from actions.
 import type { ComponentProps, ComponentType, ReactNode } from 'react';
-import { Button, CodeBlock, ConfirmDialog, Dialog, FormDialog, Notice, openDialog, type FormDialogProps } from '../../kit';
+import {
+  Button,
+  CodeBlock,
+  ConfirmDialog,
+  Dialog,
+  FormDialog,
+  Notice,
+  openDialog,
+  type FormDialogProps,
+} from '../../kit';
+import { useIgnoreEscape } from './useIgnoreEscape';
 
 export interface Closable {
   onClose: () => void;
@@ -11,7 +21,8 @@ export function openForm<P extends Closable>(Form: ComponentType<P>, props: NoIn
 }
 
 /** Asks before an action that destroys something. */
-export const openConfirm = (props: Omit<ComponentProps<typeof ConfirmDialog>, 'onClose'>) => openForm(ConfirmDialog, props);
+export const openConfirm = (props: Omit<ComponentProps<typeof ConfirmDialog>, 'onClose'>) =>
+  openForm(ConfirmDialog, props);
 
 /** Asks before an action that has no fields and destroys nothing. */
 export const openPrompt = (props: Omit<FormDialogProps, 'onClose'>) => openForm(FormDialog, props);
@@ -27,14 +38,25 @@ export function openDetails(title: string, content: ReactNode): void {
   ));
 }
 
+function ShownOnce({ note }: { note?: ReactNode }) {
+  useIgnoreEscape();
+  return (
+    <Notice tone="warning" title="Copy this now. It will not be shown again.">
+      {note && <p>{note}</p>}
+    </Notice>
+  );
+}
+
 /** Shows credentials that the server returns only once. */
-export function openSecret(title: string, items: [label: string, value: string | null | undefined][], note?: ReactNode): void {
+export function openSecret(
+  title: string,
+  items: [label: string, value: string | null | undefined][],
+  note?: ReactNode,
+): void {
   openDetails(
     title,
     <>
-      <Notice tone="warning" title="Copy this now. It will not be shown again.">
-        {note && <p>{note}</p>}
-      </Notice>
+      <ShownOnce note={note} />
       {items.map(
         ([label, value]) =>
           value && (

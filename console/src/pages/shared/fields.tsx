@@ -1,7 +1,16 @@
 import { useQuery } from '@tanstack/react-query';
 import { useId, useState, type ComponentProps, type ReactNode } from 'react';
 import { vmsQuery } from '../../api/queries';
-import { Checkbox, CheckboxGroup, ErrorNotice, Field, FieldRow, SelectField, TextField, type QueryState } from '../../kit';
+import {
+  Checkbox,
+  CheckboxGroup,
+  ErrorNotice,
+  Field,
+  FieldRow,
+  SelectField,
+  TextField,
+  type QueryState,
+} from '../../kit';
 import { GIB, MIB } from '../../lib/format';
 import { projectsQuery } from './queries';
 
@@ -25,12 +34,19 @@ export function NameSelect({ query, optional, ...field }: PickerProps & { query:
   return <SelectField {...field} options={names} required={!optional} placeholder={optional ?? prompt} />;
 }
 
-export function VmSelect({ project, label = 'VM', ...field }: Omit<PickerProps, 'label'> & { project: string; label?: string }) {
+export function VmSelect({
+  project,
+  label = 'VM',
+  ...field
+}: Omit<PickerProps, 'label'> & { project: string; label?: string }) {
   return <NameSelect {...field} label={label} query={useQuery(vmsQuery(project))} />;
 }
 
 /** Free text with suggestions. */
-export function SuggestField({ suggestions, ...field }: ComponentProps<typeof TextField> & { suggestions: readonly string[] }) {
+export function SuggestField({
+  suggestions,
+  ...field
+}: ComponentProps<typeof TextField> & { suggestions: readonly string[] }) {
   const id = useId();
   return (
     <>
@@ -48,7 +64,14 @@ const UNITS = { MiB: MIB, GiB: GIB, TiB: 1024 * GIB };
 type Unit = keyof typeof UNITS;
 
 /** A size in bytes, rounded up to whole MiB; `undefined` while it is empty. */
-export function SizeField({ label, hint, value, onChange, required, placeholder }: Bound<number | undefined> & { label: string; hint?: ReactNode; required?: boolean; placeholder?: string }) {
+export function SizeField({
+  label,
+  hint,
+  value,
+  onChange,
+  required,
+  placeholder,
+}: Bound<number | undefined> & { label: string; hint?: ReactNode; required?: boolean; placeholder?: string }) {
   const [unit, setUnit] = useState<Unit>(value && value % GIB ? 'MiB' : 'GiB');
   const [text, setText] = useState(value === undefined ? '' : String(value / UNITS[unit]));
   const change = (nextText: string, nextUnit: Unit) => {
@@ -60,8 +83,21 @@ export function SizeField({ label, hint, value, onChange, required, placeholder 
     <Field label={label} hint={hint}>
       {(field) => (
         <div className="with-unit">
-          <input {...field} type="number" min={0} step="any" required={required} placeholder={placeholder} value={text} onChange={(event) => change(event.target.value, unit)} />
-          <select aria-label={`Unit of ${label.toLowerCase()}`} value={unit} onChange={(event) => change(text, event.target.value as Unit)}>
+          <input
+            {...field}
+            type="number"
+            min={0}
+            step="any"
+            required={required}
+            placeholder={placeholder}
+            value={text}
+            onChange={(event) => change(event.target.value, unit)}
+          />
+          <select
+            aria-label={`Unit of ${label.toLowerCase()}`}
+            value={unit}
+            onChange={(event) => change(text, event.target.value as Unit)}
+          >
             {Object.keys(UNITS).map((name) => (
               <option key={name}>{name}</option>
             ))}
@@ -88,11 +124,19 @@ export function ProjectsField({ all, projects }: { all: Bound<boolean>; projects
 /** A secret that is typed twice. The form cannot be submitted until both match. */
 export function NewPasswordFields(field: ComponentProps<typeof TextField>) {
   const [again, setAgain] = useState('');
-  const check = (input: HTMLInputElement | null) => input?.setCustomValidity(again === field.value ? '' : 'The two entries differ.');
+  const check = (input: HTMLInputElement | null) =>
+    input?.setCustomValidity(again === field.value ? '' : 'The two entries differ.');
   return (
     <FieldRow>
       <TextField {...field} type="password" autoComplete="new-password" />
-      <TextField label={`Repeat ${field.label.toLowerCase()}`} type="password" autoComplete="new-password" ref={check} value={again} onChange={setAgain} />
+      <TextField
+        label={`Repeat ${field.label.toLowerCase()}`}
+        type="password"
+        autoComplete="new-password"
+        ref={check}
+        value={again}
+        onChange={setAgain}
+      />
     </FieldRow>
   );
 }

@@ -28,7 +28,11 @@ export const nodesQuery = queryOptions({
 
 export const machinesQuery = queryOptions({
   queryKey: ['machines'],
-  queryFn: () => listAllOf((query) => kindling.GET('/v1/machines', { params: { query } }), (body) => body.machines),
+  queryFn: () =>
+    listAllOf(
+      (query) => kindling.GET('/v1/machines', { params: { query } }),
+      (body) => body.machines,
+    ),
   // A refetch would turn the error of a cluster without Kindling into a loading state again.
   refetchInterval: ({ state }) => (state.data ? 10_000 : false),
   retryOnMount: false,
@@ -36,7 +40,11 @@ export const machinesQuery = queryOptions({
 
 export const zonesQuery = queryOptions({
   queryKey: ['zones'],
-  queryFn: () => listAllOf((query) => dns.GET('/v1/zones', { params: { query } }), (body) => body.zones),
+  queryFn: () =>
+    listAllOf(
+      (query) => dns.GET('/v1/zones', { params: { query } }),
+      (body) => body.zones,
+    ),
 });
 
 export const databasesQuery = queryOptions({
@@ -47,31 +55,36 @@ export const databasesQuery = queryOptions({
 export const imagesQuery = (project: string) =>
   queryOptions({
     queryKey: ['images', project],
-    queryFn: () => listAll((query) => vmc.GET('/v1/projects/{project}/images', { params: { ...inPath(project), query } })),
+    queryFn: () =>
+      listAll((query) => vmc.GET('/v1/projects/{project}/images', { params: { ...inPath(project), query } })),
   });
 
 export const volumesQuery = (project: string) =>
   queryOptions({
     queryKey: ['volumes', project],
-    queryFn: () => listAll((query) => vmc.GET('/v1/projects/{project}/volumes', { params: { ...inPath(project), query } })),
+    queryFn: () =>
+      listAll((query) => vmc.GET('/v1/projects/{project}/volumes', { params: { ...inPath(project), query } })),
   });
 
 export const networksQuery = (project: string) =>
   queryOptions({
     queryKey: ['networks', project],
-    queryFn: () => listAll((query) => vmc.GET('/v1/projects/{project}/networks', { params: { ...inPath(project), query } })),
+    queryFn: () =>
+      listAll((query) => vmc.GET('/v1/projects/{project}/networks', { params: { ...inPath(project), query } })),
   });
 
 export const securityGroupsQuery = (project: string) =>
   queryOptions({
     queryKey: ['security-groups', project],
-    queryFn: () => listAll((query) => vmc.GET('/v1/projects/{project}/security-groups', { params: { ...inPath(project), query } })),
+    queryFn: () =>
+      listAll((query) => vmc.GET('/v1/projects/{project}/security-groups', { params: { ...inPath(project), query } })),
   });
 
 export const schedulesQuery = (project: string) =>
   queryOptions({
     queryKey: ['backup-schedules', project],
-    queryFn: () => listAll((query) => vmc.GET('/v1/projects/{project}/backup-schedules', { params: { ...inPath(project), query } })),
+    queryFn: () =>
+      listAll((query) => vmc.GET('/v1/projects/{project}/backup-schedules', { params: { ...inPath(project), query } })),
   });
 
 /** The targets that a project may use, or without a project all of them. */
@@ -89,13 +102,15 @@ export const targetsQuery = (project?: string) =>
 export const floatingIpsQuery = (project: string) =>
   queryOptions({
     queryKey: ['floating-ips', project],
-    queryFn: () => listAll((query) => vmc.GET('/v1/projects/{project}/floating-ips', { params: { ...inPath(project), query } })),
+    queryFn: () =>
+      listAll((query) => vmc.GET('/v1/projects/{project}/floating-ips', { params: { ...inPath(project), query } })),
   });
 
 export const loadBalancersQuery = (project: string) =>
   queryOptions({
     queryKey: ['load-balancers', project],
-    queryFn: () => listAll((query) => vmc.GET('/v1/projects/{project}/load-balancers', { params: { ...inPath(project), query } })),
+    queryFn: () =>
+      listAll((query) => vmc.GET('/v1/projects/{project}/load-balancers', { params: { ...inPath(project), query } })),
   });
 
 /** The pools that a project may use, or without a project all of them. */
@@ -104,6 +119,8 @@ export const poolsQuery = (project?: string) =>
     queryKey: ['ip-pools', project],
     queryFn: () =>
       listAll((query) =>
-        project ? vmc.GET('/v1/projects/{project}/ip-pools', { params: { ...inPath(project), query } }) : vmc.GET('/v1/ip-pools', { params: { query } }),
+        project
+          ? vmc.GET('/v1/projects/{project}/ip-pools', { params: { ...inPath(project), query } })
+          : vmc.GET('/v1/ip-pools', { params: { query } }),
       ),
   });

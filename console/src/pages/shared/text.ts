@@ -14,7 +14,8 @@ export const pagePath = (...segments: string[]) => `/${segments.map(encodeURICom
 export const projectPath = (project: string, ...segments: string[]) => pagePath('projects', project, ...segments);
 
 /** Positional arguments that end a command, protected from being read as options. */
-export const operands = (...values: string[]) => (values.some((value) => value.startsWith('-')) ? ['--', ...values] : values);
+export const operands = (...values: string[]) =>
+  values.some((value) => value.startsWith('-')) ? ['--', ...values] : values;
 
 /** `--name=true` or `--name=false`. */
 export const boolFlag = (name: string, value: boolean) => `--${name}=${value}`;

@@ -3,7 +3,10 @@ import { useMemo } from 'react';
 import { Button } from '../../kit';
 
 /** A list that may be too long to load whole. Pass `query` to a table, and render `more` below it. */
-export function usePaged<T>(queryKey: QueryKey, page: (token?: string) => Promise<{ items: T[]; next_page_token?: string | null }>) {
+export function usePaged<T>(
+  queryKey: QueryKey,
+  page: (token?: string) => Promise<{ items: T[]; next_page_token?: string | null }>,
+) {
   const { data, error, refetch, hasNextPage, fetchNextPage, isFetchingNextPage } = useInfiniteQuery({
     queryKey,
     queryFn: ({ pageParam }) => page(pageParam),

@@ -2,12 +2,14 @@ import { useEffect, useRef, useState } from 'react';
 import { upload } from '../../api/client';
 import { Meter, Notice } from '../../kit';
 import { formatBytes } from '../../lib/format';
+import { useIgnoreEscape } from './useIgnoreEscape';
 
 /** A long request of a dialog, with its progress. Closing the dialog cancels it. */
 export function useTransfer() {
   const [state, setState] = useState<{ sent: number; total: number } | string>();
   const controller = useRef<AbortController>(null);
   const isRunning = state !== undefined;
+  useIgnoreEscape(isRunning);
   useEffect(() => () => controller.current?.abort(), []);
   useEffect(() => {
     if (!isRunning) return;
@@ -17,7 +19,10 @@ export function useTransfer() {
   }, [isRunning]);
 
   /** Shows `message` while the request runs, until it reports another. */
-  async function run<T>(message: string, request: (signal: AbortSignal, report: (message: string) => void) => Promise<T>): Promise<T> {
+  async function run<T>(
+    message: string,
+    request: (signal: AbortSignal, report: (message: string) => void) => Promise<T>,
+  ): Promise<T> {
     controller.current = new AbortController();
     setState(message);
     try {
@@ -30,7 +35,10 @@ export function useTransfer() {
   /** Shows a progress bar, and `message` once everything is sent. */
   const send = (url: string, file: Blob, message: string) =>
     run('Starting the upload…', (signal) =>
-      upload(url, file, { signal, onProgress: (part) => setState(part < 1 ? { sent: part * file.size, total: file.size } : message) }),
+      upload(url, file, {
+        signal,
+        onProgress: (part) => setState(part < 1 ? { sent: part * file.size, total: file.size } : message),
+      }),
     );
 
   const progress = isRunning && (
@@ -40,7 +48,13 @@ export function useTransfer() {
           <p>Closing this dialog cancels it.</p>
         </Notice>
       ) : (
-        <Meter progress label="Uploading" value={state.sent} max={state.total} text={`${formatBytes(state.sent)} of ${formatBytes(state.total)}`} />
+        <Meter
+          progress
+          label="Uploading"
+          value={state.sent}
+          max={state.total}
+          text={`${formatBytes(state.sent)} of ${formatBytes(state.total)}`}
+        />
       )}
     </div>
   );

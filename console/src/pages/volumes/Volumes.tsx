@@ -14,7 +14,12 @@ export function Volumes() {
       title="Volumes"
       description="Disks that outlive their VMs, and their snapshots."
       actions={
-        <Button variant="primary" icon={Plus} permission="vmc.volume.create" onClick={() => openForm(CreateVolume, { project })}>
+        <Button
+          variant="primary"
+          icon={Plus}
+          permission="vmc.volume.create"
+          onClick={() => openForm(CreateVolume, { project })}
+        >
           Create volume
         </Button>
       }
@@ -23,15 +28,48 @@ export function Volumes() {
         label="volumes"
         query={useQuery(volumesQuery(project))}
         rowKey={(volume) => volume.name}
-        empty={{ icon: HardDrive, title: 'No volumes', description: 'Create a volume and attach it to a VM, even while that runs.' }}
+        empty={{
+          icon: HardDrive,
+          title: 'No volumes',
+          description: 'Create a volume and attach it to a VM, even while that runs.',
+        }}
         columns={[
-          { header: 'Name', value: (volume) => volume.name, cell: ({ name }) => <Link to={projectPath(project, 'volumes', name)}>{name}</Link> },
-          { header: 'State', filter: true, value: (volume) => volume.state, cell: (volume) => <StateBadge state={volume.state} /> },
-          { header: 'Size', align: 'right', value: (volume) => volume.size_bytes, cell: (volume) => formatBytes(volume.size_bytes) },
-          { header: 'Type', filter: true, secondary: true, value: (volume) => (volume.snapshot ? 'snapshot' : 'volume') },
+          {
+            header: 'Name',
+            value: (volume) => volume.name,
+            cell: ({ name }) => <Link to={projectPath(project, 'volumes', name)}>{name}</Link>,
+          },
+          {
+            header: 'State',
+            filter: true,
+            value: (volume) => volume.state,
+            cell: (volume) => <StateBadge state={volume.state} />,
+          },
+          {
+            header: 'Size',
+            align: 'right',
+            value: (volume) => volume.size_bytes,
+            cell: (volume) => formatBytes(volume.size_bytes),
+          },
+          {
+            header: 'Type',
+            filter: true,
+            secondary: true,
+            value: (volume) => (volume.snapshot ? 'snapshot' : 'volume'),
+          },
           { header: 'Class', filter: true, secondary: true, value: (volume) => volume.class },
-          { header: 'Attached to', secondary: true, value: (volume) => volume.vm, cell: (volume) => <VmLink project={project} vm={volume.vm} /> },
-          { header: 'Created', secondary: true, value: (volume) => volume.created_at, cell: (volume) => <Time value={volume.created_at} /> },
+          {
+            header: 'Attached to',
+            secondary: true,
+            value: (volume) => volume.vm,
+            cell: (volume) => <VmLink project={project} vm={volume.vm} />,
+          },
+          {
+            header: 'Created',
+            secondary: true,
+            value: (volume) => volume.created_at,
+            cell: (volume) => <Time value={volume.created_at} />,
+          },
         ]}
         rowActions={(volume) => volumeActions(volume)}
       />
@@ -46,10 +84,17 @@ export function VolumePage() {
   const parent = { label: 'Volumes', to: projectPath(project, 'volumes') };
   const query = useQuery({
     queryKey: ['volumes', project, name],
-    queryFn: () => unwrap(vmc.GET('/v1/projects/{project}/volumes/{volume}', { params: { path: { project, volume: name } } })),
+    queryFn: () =>
+      unwrap(vmc.GET('/v1/projects/{project}/volumes/{volume}', { params: { path: { project, volume: name } } })),
   });
   return (
-    <DetailPage title={name} parent={parent} query={query} badge={({ state }) => <StateBadge state={state} />} actions={(volume) => volumeActions(volume, () => go(parent.to))}>
+    <DetailPage
+      title={name}
+      parent={parent}
+      query={query}
+      badge={({ state }) => <StateBadge state={state} />}
+      actions={(volume) => volumeActions(volume, () => go(parent.to))}
+    >
       {(volume) => (
         <>
           <Warnings items={[volume.state_reason]} />

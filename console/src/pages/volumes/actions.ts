@@ -36,17 +36,30 @@ export function volumeActions(volume: Vmc['Volume'], onDeleted?: () => void): Ac
       },
     });
   return [
-    !snapshot && !vm && { label: 'Attach', permission: 'vmc.volume.attach', run: () => openForm(AttachVolume, { volume }) },
+    !snapshot &&
+      !vm && { label: 'Attach', permission: 'vmc.volume.attach', run: () => openForm(AttachVolume, { volume }) },
     !!vm && { label: 'Detach', permission: 'vmc.volume.detach', run: detach },
     !snapshot && { label: 'Resize', permission: 'vmc.volume.resize', run: () => openForm(ResizeVolume, { volume }) },
-    !snapshot && { label: 'Take snapshot', permission: 'vmc.volume.create', run: () => openForm(SnapshotVolume, { volume }) },
+    !snapshot && {
+      label: 'Take snapshot',
+      permission: 'vmc.volume.create',
+      run: () => openForm(SnapshotVolume, { volume }),
+    },
     { label: 'Clone', permission: 'vmc.volume.create', run: () => openForm(CreateVolume, { project, source: name }) },
     {
       label: 'Download',
       permission: 'vmc.volume.download',
-      run: () => downloadFile(serviceUrl('plasmavmc', `/v1/projects/${project}/volumes/${name}/contents`), `${name}.raw`),
+      run: () =>
+        downloadFile(serviceUrl('plasmavmc', `/v1/projects/${project}/volumes/${name}/contents`), `${name}.raw`),
     },
-    !snapshot && { label: 'Upload contents', permission: 'vmc.volume.upload', disabled: attached, danger: true, separated: true, run: () => openForm(UploadVolume, { volume }) },
+    !snapshot && {
+      label: 'Upload contents',
+      permission: 'vmc.volume.upload',
+      disabled: attached,
+      danger: true,
+      separated: true,
+      run: () => openForm(UploadVolume, { volume }),
+    },
     { label: 'Delete', permission: 'vmc.volume.delete', disabled: attached, danger: true, run: remove },
   ];
 }

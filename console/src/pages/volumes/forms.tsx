@@ -2,10 +2,32 @@ import { useQuery } from '@tanstack/react-query';
 import { useState } from 'react';
 import { serviceUrl, unwrap, vmc, type Vmc } from '../../api/client';
 import { trackOperation } from '../../api/operations';
-import { Advanced, Checkbox, ConfirmDialog, FileField, FormDialog, NameField, RadioGroup, SelectField, toast, useForm } from '../../kit';
+import {
+  Advanced,
+  Checkbox,
+  ConfirmDialog,
+  FileField,
+  FormDialog,
+  NameField,
+  RadioGroup,
+  SelectField,
+  toast,
+  useForm,
+} from '../../kit';
 import { cli, flag, terraform } from '../../lib/command';
 import { GIB, formatBytes, sizeArgument } from '../../lib/format';
-import { NameSelect, SizeField, VmSelect, imagesQuery, inPath, nodesQuery, operands, useTransfer, volumesQuery, type Closable } from '../shared';
+import {
+  NameSelect,
+  SizeField,
+  VmSelect,
+  imagesQuery,
+  inPath,
+  nodesQuery,
+  operands,
+  useTransfer,
+  volumesQuery,
+  type Closable,
+} from '../shared';
 
 type Props = { volume: Vmc['Volume'] } & Closable;
 
@@ -22,7 +44,11 @@ async function create(project: string, body: Vmc['VolumeCreate']) {
   trackOperation(project, operation, `Create ${body.name}`);
 }
 
-export function CreateVolume({ project, source: original = '', onClose }: { project: string; source?: string } & Closable) {
+export function CreateVolume({
+  project,
+  source: original = '',
+  onClose,
+}: { project: string; source?: string } & Closable) {
   const { values, bind } = useForm({
     name: '',
     from: original ? 'volume' : 'blank',
@@ -34,7 +60,11 @@ export function CreateVolume({ project, source: original = '', onClose }: { proj
     node: '',
   });
   const { name, from } = values;
-  const [images, volumes, nodes] = [useQuery(imagesQuery(project)), useQuery(volumesQuery(project)), useQuery(nodesQuery)];
+  const [images, volumes, nodes] = [
+    useQuery(imagesQuery(project)),
+    useQuery(volumesQuery(project)),
+    useQuery(nodesQuery),
+  ];
   const bytes = from === 'blank' ? values.blankSize : values.copySize;
   const size = bytes === undefined ? undefined : sizeArgument(bytes);
   const isLocal = values.storage === '' || values.storage === 'local';
@@ -49,7 +79,17 @@ export function CreateVolume({ project, source: original = '', onClose }: { proj
       title="Create volume"
       submitLabel="Create volume"
       onClose={onClose}
-      cli={cli('volume', 'create', name, flag('size', size), flag('class', options.class), flag('node', options.node), flag('image', options.image), flag('from', options.source), flag('project', project))}
+      cli={cli(
+        'volume',
+        'create',
+        name,
+        flag('size', size),
+        flag('class', options.class),
+        flag('node', options.node),
+        flag('image', options.image),
+        flag('from', options.source),
+        flag('project', project),
+      )}
       terraform={terraform('hearth_volume', name, { project, name, size, ...options })}
       onSubmit={() => create(project, { name, size_bytes: bytes, ...options })}
     >
@@ -65,9 +105,19 @@ export function CreateVolume({ project, source: original = '', onClose }: { proj
       />
       {from === 'image' && <NameSelect label="Source image" query={images} {...bind('image')} />}
       {from === 'volume' && <NameSelect label="Source volume" query={volumes} {...bind('source')} />}
-      {from === 'blank' ? <SizeField key="blank" label="Size" required {...bind('blankSize')} /> : <SizeField key="copy" label="Size" placeholder="Same as the source" {...bind('copySize')} />}
+      {from === 'blank' ? (
+        <SizeField key="blank" label="Size" required {...bind('blankSize')} />
+      ) : (
+        <SizeField key="copy" label="Size" placeholder="Same as the source" {...bind('copySize')} />
+      )}
       <Advanced>
-        <SelectField label="Storage class" placeholder="Default" options={CLASSES} hint="A VM with a local volume stays on that volume's node." {...bind('storage')} />
+        <SelectField
+          label="Storage class"
+          placeholder="Default"
+          options={CLASSES}
+          hint="A VM with a local volume stays on that volume's node."
+          {...bind('storage')}
+        />
         {isLocal && <NameSelect label="Node" optional="Automatic" query={nodes} {...bind('node')} />}
       </Advanced>
     </FormDialog>
@@ -85,11 +135,18 @@ export function AttachVolume({ volume, onClose }: Props) {
       cli={cli('volume', 'attach', name, vm, flag('project', project))}
       terraform={terraform('hearth_volume_attachment', name, { project, volume: name, vm })}
       onSubmit={async () => {
-        const { operation } = await unwrap(vmc.POST('/v1/projects/{project}/volumes/{volume}/attach', { params: paramsOf(volume), body: { vm } }));
+        const { operation } = await unwrap(
+          vmc.POST('/v1/projects/{project}/volumes/{volume}/attach', { params: paramsOf(volume), body: { vm } }),
+        );
         trackOperation(project, operation, `Attach ${name} to ${vm}`);
       }}
     >
-      <VmSelect project={project} value={vm} onChange={setVm} hint={node && `This volume is local, so the VM must be on ${node}.`} />
+      <VmSelect
+        project={project}
+        value={vm}
+        onChange={setVm}
+        hint={node && `This volume is local, so the VM must be on ${node}.`}
+      />
     </FormDialog>
   );
 }
@@ -104,17 +161,30 @@ export function ResizeVolume({ volume, onClose }: Props) {
       onClose={onClose}
       cli={cli('volume', 'resize', name, sizeArgument(bytes), flag('project', project))}
       onSubmit={async () => {
-        const { operation } = await unwrap(vmc.POST('/v1/projects/{project}/volumes/{volume}/resize', { params: paramsOf(volume), body: { size_bytes: bytes } }));
+        const { operation } = await unwrap(
+          vmc.POST('/v1/projects/{project}/volumes/{volume}/resize', {
+            params: paramsOf(volume),
+            body: { size_bytes: bytes },
+          }),
+        );
         trackOperation(project, operation, `Resize ${name}`);
       }}
     >
-      <SizeField label="New size" required value={bytes} onChange={setBytes} hint={`Now ${formatBytes(volume.size_bytes)}. A volume cannot shrink. Grow its file system in the guest afterwards.`} />
+      <SizeField
+        label="New size"
+        required
+        value={bytes}
+        onChange={setBytes}
+        hint={`Now ${formatBytes(volume.size_bytes)}. A volume cannot shrink. Grow its file system in the guest afterwards.`}
+      />
     </FormDialog>
   );
 }
 
 export function SnapshotVolume({ volume: { project, name: source }, onClose }: Props) {
-  const [name, setName] = useState(() => `${source.slice(0, 49)}-${new Date().toISOString().slice(0, 16).replace(/[-:]/g, '').replace('T', '-')}`);
+  const [name, setName] = useState(
+    () => `${source.slice(0, 49)}-${new Date().toISOString().slice(0, 16).replace(/[-:]/g, '').replace('T', '-')}`,
+  );
   return (
     <FormDialog
       title={`Snapshot of ${source}`}
@@ -150,7 +220,11 @@ export function UploadVolume({ volume: { project, name }, onClose }: Props) {
       }}
     >
       <FileField label="Disk image" required {...bind('file')} />
-      <Checkbox label="Write the bytes as they are" hint="Otherwise the file is unpacked and converted." {...bind('raw')} />
+      <Checkbox
+        label="Write the bytes as they are"
+        hint="Otherwise the file is unpacked and converted."
+        {...bind('raw')}
+      />
       {transfer.progress}
     </ConfirmDialog>
   );
