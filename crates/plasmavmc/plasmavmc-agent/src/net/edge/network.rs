@@ -13,6 +13,7 @@ use rtnetlink::{Handle, RouteMessageBuilder};
 
 use super::hairpin;
 use crate::net::error::NetError;
+use crate::net::layout;
 
 /// An Ethernet interface on which an address is announced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -113,7 +114,9 @@ impl HostNetwork {
     fn interfaces() -> nix::Result<Self> {
         let mut host = Self::default();
         for entry in getifaddrs()? {
-            let Some(address) = entry.address else { continue };
+            // Projects choose the addresses of their gateways, which must not block another project's floating IP.
+            let address = entry.address.filter(|_| !layout::is_ours(&entry.interface_name));
+            let Some(address) = address else { continue };
             host.own
                 .extend(address.as_sockaddr_in().map(|own| IpAddr::V4(own.ip())));
             host.own
