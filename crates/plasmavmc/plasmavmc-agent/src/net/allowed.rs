@@ -19,7 +19,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::time::MissedTickBehavior;
 
 use super::guest::Guest;
-use super::{announce, iproute, layout};
+use super::{announce, ip, layout};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// Unanswered probes after which a route is removed.
@@ -70,7 +70,7 @@ pub(super) async fn flush(tap: &str, network: u16) {
         let table = layout::mark(network);
         script += &format!("route flush table {table} proto {ROUTE_PROTOCOL} metric {REMOTE_METRIC}\n");
     }
-    iproute::try_all("ip", &script).await;
+    ip::try_all("ip", &script).await;
 }
 
 /// An ARP request (RFC 826) from the gateway.

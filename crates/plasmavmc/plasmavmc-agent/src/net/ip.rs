@@ -45,6 +45,13 @@ pub(super) async fn batch(script: &str) -> Result<(), NetError> {
     run("ip -batch -", script).await.map(drop)
 }
 
+/// Runs commands of `ip` or `tc` that remove what may not exist.
+pub(super) async fn try_all(program: &str, script: &str) {
+    if let Err(error) = run(&format!("{program} -force -batch -"), script).await {
+        tracing::debug!(%error, script, "nothing to remove");
+    }
+}
+
 /// The objects that a command lists as JSON.
 pub(super) async fn list(command: &str) -> Result<Vec<Value>, NetError> {
     serde_json::from_str(&run(command, "").await?)

@@ -15,7 +15,6 @@ mod host_firewall;
 mod host_tests;
 mod identity;
 mod ip;
-mod iproute;
 mod ipv6;
 #[cfg(test)]
 mod isolation_tests;

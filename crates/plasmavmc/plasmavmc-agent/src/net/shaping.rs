@@ -4,7 +4,7 @@
 //! guest passes through an `ifb` device with a second queue.
 
 use super::error::NetError;
-use super::iproute;
+use super::ip;
 use super::sysctl::write_sysctl;
 
 /// How long a packet may wait in the queue.
@@ -32,14 +32,14 @@ fn bucket(device: &str, bits_per_second: u64) -> String {
 
 /// Removes a tap's limits, if it has any.
 pub(super) async fn clear(tap: &str) {
-    iproute::try_all(
+    ip::try_all(
         "tc",
         &format!("qdisc del dev {tap} root\nqdisc del dev {tap} ingress\n"),
     )
     .await;
     let ifb = device(tap);
     if nix::net::if_::if_nametoindex(ifb.as_str()).is_ok() {
-        iproute::try_all("ip", &format!("link del {ifb}\n")).await;
+        ip::try_all("ip", &format!("link del {ifb}\n")).await;
     }
 }
 
@@ -52,12 +52,12 @@ pub(super) async fn apply(tap: &str, rates: Rates) -> Result<(), NetError> {
     if rates.from_guest > 0 {
         let ifb = device(tap);
         if nix::net::if_::if_nametoindex(ifb.as_str()).is_err() {
-            iproute::run("ip", &format!("link add {ifb} type ifb\n")).await?;
+            ip::batch(&format!("link add {ifb} type ifb\n")).await?;
         }
         if let Err(error) = write_sysctl(&format!("net/ipv6/conf/{ifb}/disable_ipv6"), "1") {
             tracing::debug!(%error, ifb, "IPv6 stays on");
         }
-        iproute::run("ip", &format!("link set {ifb} up\n")).await?;
+        ip::batch(&format!("link set {ifb} up\n")).await?;
         script += &bucket(&ifb, rates.from_guest);
         script += &format!(
             "qdisc replace dev {tap} ingress\n\
@@ -68,5 +68,5 @@ pub(super) async fn apply(tap: &str, rates: Rates) -> Result<(), NetError> {
     if script.is_empty() {
         return Ok(());
     }
-    iproute::run("tc", &script).await
+    ip::run("tc -batch -", &script).await.map(drop)
 }

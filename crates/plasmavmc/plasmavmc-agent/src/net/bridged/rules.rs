@@ -22,6 +22,10 @@ pub(super) const REASONS: [(&str, &[&str]); 2] = [
     ),
 ];
 
+/// The conntrack mark of a connection whose last packet the receiver has dropped. Two VMs of one node share the entry, and the
+/// sender's bridge has confirmed it already: without the mark, the receiver could "reply" past its own rules.
+const REFUSED: u32 = 0x4842_0001;
+
 /// An address from the LAN's DHCP server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::net) struct Lease {
@@ -75,8 +79,12 @@ fn join<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
 }
 
 impl Port {
+    /// Its MAC addresses, as a set only if there are several: anonymous sets load in quadratic time.
     fn macs(&self) -> String {
-        join(self.allowed_macs.iter().chain([&self.mac]))
+        if self.allowed_macs.is_empty() {
+            return self.mac.to_string();
+        }
+        format!("{{ {} }}", join(self.allowed_macs.iter().chain([&self.mac])))
     }
 
     /// Chains for the frames from the guest, to the guest, and from either side to the filter bridge itself.
@@ -90,21 +98,21 @@ impl Port {
         // 0x8035 is RARP, with which a migrated guest is announced. A guest whose lease has expired may still ask for a new one.
         format!(
             "chain {tap}_from {{\n\
-             ether saddr != {{ {macs} }} counter name {tap}_mac drop\n\
+             ether saddr != {macs} counter name {tap}_mac drop\n\
              ether type 0x8035 accept\n\
              ether type ip6 counter name {tap}_ipv6 drop\n\
-             ether type != {{ ip, arp }} counter name {tap}_ethertype drop\n\
+             ether type != ip ether type != arp counter name {tap}_ethertype drop\n\
              ether type arp @nh,0,48 != 0x000108000604 counter name {tap}_arp drop\n\
-             arp saddr ether != {{ {macs} }} counter name {tap}_arp drop\n\
+             arp saddr ether != {macs} counter name {tap}_arp drop\n\
              {own}\
              arp saddr ip 0.0.0.0 accept\n\
              ether type arp counter name {tap}_arp drop\n\
              ip daddr 255.255.255.255 udp sport 68 udp dport 67 accept\n\
              counter name {tap}_source drop\n}}\n\
              chain {tap}_to {{\n\
-             ether type != {{ ip, arp }} drop\n\
-             ether saddr {{ {macs} }} drop\n\
-             ether daddr != {{ {macs} }} ether daddr & 01:00:00:00:00:00 == 00:00:00:00:00:00 drop\n}}\n\
+             ether type != ip ether type != arp drop\n\
+             ether saddr {macs} drop\n\
+             ether daddr != {macs} ether daddr & 01:00:00:00:00:00 == 00:00:00:00:00:00 drop\n}}\n\
              chain {tap}_local {{\n\
              meta pkttype host counter name {tap}_host\n\
              drop\n}}\n"
@@ -128,9 +136,12 @@ impl Port {
         // Nodes would take such packets for those of another node.
         let resolvers = context.resolver_ports.iter().filter(|port| **port != 53);
         let mut internal = vec![format!("udp dport {}", layout::TUNNEL_PORT)];
-        internal.extend(resolvers.map(|port| {
-            format!("ether daddr != @vms_{network} meta l4proto {{ tcp, udp }} th dport {port}")
-        }));
+        for port in resolvers {
+            internal.extend(
+                ["tcp", "udp"]
+                    .map(|protocol| format!("ether daddr != @vms_{network} {protocol} dport {port}")),
+            );
+        }
         internal.extend(context.shared_subnet.map(|subnet| format!("ip daddr {subnet}")));
         let internal: String = (internal.iter())
             .map(|packets| format!("{packets} counter name {tap}_egress drop\n"))
@@ -144,7 +155,9 @@ impl Port {
                 format!("jump {chain}\nether {peer} != @vms_{network} jump {chain}_outside\n")
             });
             format!(
-                "ct direction reply accept\nct state related accept\n{}counter name {tap}_{side} drop\n",
+                "ct mark != {REFUSED} ct direction reply accept\nct mark != {REFUSED} ct state related accept\n\
+                 ct state new,established ct direction original ct mark set 0\n{}\
+                 ct state new,established ct direction original ct mark set {REFUSED}\ncounter name {tap}_{side} drop\n",
                 jumps.collect::<String>()
             )
         };
@@ -156,7 +169,7 @@ impl Port {
              udp dport 68 counter name {tap}_dhcp_server drop\n\
              {to_server}\n{internal}{}}}\n\
              chain {tap}_passes {{\n\
-             ether saddr {{ {macs} }} goto {tap}_sends\n\
+             ether saddr {macs} goto {tap}_sends\n\
              udp sport 67 udp dport 68 {from_server}\n{}}}\n",
             decide("egress", "daddr"),
             decide("ingress", "saddr"),

@@ -244,6 +244,8 @@ async fn only_the_lan_is_outside(node: &Node, [ann, bob, eve]: [&Wire; 3], lan: 
     .await;
     lan.text_arrives(5002, bob, 7, "from the LAN").await;
     is_refused(node, eve, (5002, 7), bob).await;
+    // What Bob has refused opens no way back for him.
+    is_refused(node, bob, (7, 5002), eve).await;
     // The same host, as a VM on another node.
     let mut with_vm = network("br0");
     with_vm.macs.push(lan.guest.mac_text());
