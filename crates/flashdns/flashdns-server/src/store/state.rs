@@ -834,7 +834,7 @@ impl State {
                         ttl_s: names::DEFAULT_TTL_S,
                         network: 0,
                     };
-                    return Ok(Content::Host(self.address_name(&name)?, host));
+                    return Ok(Content::Host(self.address_name(&name)?, vec![host]));
                 }
                 let published = names::parse(key, value)?;
                 let name = self.host_name(&published.project, &published.name)?;
