@@ -128,7 +128,7 @@ impl Follower {
         });
         Ok(Self {
             netlink,
-            socket: AsyncFd::new(socket)?,
+            socket: crate::net::async_socket::register(socket)?,
             tap_index: if_nametoindex(tap)?,
             tap_mac: link.addr().ok_or_else(missing)?,
             gateway: guest.gateway,

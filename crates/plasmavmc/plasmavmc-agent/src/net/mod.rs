@@ -2,6 +2,7 @@
 
 mod allowed;
 mod announce;
+mod async_socket;
 mod bridged;
 mod dhcp;
 mod dns;

@@ -72,7 +72,7 @@ pub(super) fn socket(tap: &str, to_guest: bool) -> io::Result<AsyncFd<Socket>> {
     socket.attach_filter(&filter)?;
     // Until it was bound and filtered, it received the frames of all devices.
     while (&socket).read(&mut [0]).is_ok() {}
-    AsyncFd::new(socket)
+    crate::net::async_socket::register(socket)
 }
 
 /// The next message about this hardware address, with the frame's destination.

@@ -287,7 +287,7 @@ pub(super) async fn claim(
 }
 
 /// Checks a port's chosen and allowed addresses against its network.
-pub(super) fn check_addresses(app: &App, port: &Port) -> Result<(), ApiError> {
+pub(in crate::app) fn check_addresses(app: &App, port: &Port) -> Result<(), ApiError> {
     if let Some(bridge) = port.bridge() {
         return bridged::check(port, bridge);
     }
