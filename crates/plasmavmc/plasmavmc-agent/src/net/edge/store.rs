@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::{fs, io};
 
 use hearth_service::format::Format;
 use plasmavmc_client::agent::EdgePlan;
@@ -10,6 +9,8 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use super::setup::ActivePort;
+use crate::net::error::NetError;
+use crate::net::stored;
 
 pub(super) const FILE: &str = "external-addresses.json";
 const VERSION: u32 = 1;
@@ -26,32 +27,22 @@ struct Record {
 /// What is stored; the ports are by tap.
 pub(super) type Contents = (EdgePlan, BTreeMap<String, ActivePort>);
 
-pub(super) fn read(path: &Path) -> io::Result<Option<Contents>> {
-    let bytes = match fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        other => other?,
+pub(super) fn read(path: &Path) -> Result<Option<Contents>, NetError> {
+    let Some(record) = stored::read::<Record>(path, FORMAT)? else {
+        return Ok(None);
     };
-    FORMAT
-        .check_json(path.display(), "version", &bytes)
-        .map_err(io::Error::other)?;
-    let record: Record = serde_json::from_slice(&bytes)?;
-    let plan = hex::decode(record.plan).map_err(io::Error::other)?;
-    let plan = EdgePlan::decode(plan.as_slice()).map_err(io::Error::other)?;
+    let bytes = hex::decode(record.plan).ok();
+    let plan = bytes.and_then(|bytes| EdgePlan::decode(bytes.as_slice()).ok());
+    let plan = plan.ok_or_else(|| NetError::Host(format!("the plan in `{}` is corrupt", path.display())))?;
     Ok(Some((plan, record.ports)))
 }
 
 /// An empty plan leaves no file.
-pub(super) fn write(path: &Path, (plan, ports): &Contents) -> io::Result<()> {
-    if *plan == EdgePlan::default() {
-        return match fs::remove_file(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            other => other,
-        };
-    }
-    let record = Record {
+pub(super) fn write(path: &Path, (plan, ports): &Contents) -> Result<(), NetError> {
+    let record = (*plan != EdgePlan::default()).then(|| Record {
         version: VERSION,
         plan: hex::encode(plan.encode_to_vec()),
         ports: ports.clone(),
-    };
-    hearth_service::fs::write_atomic(path, &serde_json::to_vec(&record)?, 0o600)
+    });
+    stored::write(path, record.as_ref())
 }
