@@ -1,0 +1,1 @@
+export{t as BridgePage}from"./Bridges-DWbb13C8.js";

@@ -1,0 +1,1 @@
+export{t as Users}from"./Users-CnO0X6-Z.js";

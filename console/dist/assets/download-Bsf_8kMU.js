@@ -1,0 +1,1 @@
+function e(e,t){let n=typeof e==`string`?e:URL.createObjectURL(e);Object.assign(document.createElement(`a`),{href:n,download:t}).click(),typeof e!=`string`&&setTimeout(()=>URL.revokeObjectURL(n),6e4)}export{e as t};
