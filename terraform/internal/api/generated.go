@@ -191,6 +191,21 @@ func (c *Client) EjectCdrom(ctx context.Context, project string, vm string, driv
 	return call[Vm](ctx, c, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "vms", vm, "cdroms", drive}})
 }
 
+// AddNIC calls POST /v1/projects/{project}/vms/{vm}/nics.
+func (c *Client) AddNIC(ctx context.Context, project string, vm string, body NicCreate) (*Vm, error) {
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "vms", vm, "nics"}, body: body})
+}
+
+// UpdateNIC calls PATCH /v1/projects/{project}/vms/{vm}/nics/{index}.
+func (c *Client) UpdateNIC(ctx context.Context, project string, vm string, index string, body NicUpdate) (*Vm, error) {
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "vms", vm, "nics", index}, body: body})
+}
+
+// RemoveNIC calls DELETE /v1/projects/{project}/vms/{vm}/nics/{index}.
+func (c *Client) RemoveNIC(ctx context.Context, project string, vm string, index string) (*Vm, error) {
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "vms", vm, "nics", index}})
+}
+
 // CreateVolume calls POST /v1/projects/{project}/volumes.
 func (c *Client) CreateVolume(ctx context.Context, project string, body VolumeCreate) (*Volume, error) {
 	return call[Volume](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "volumes"}, body: body})
@@ -241,9 +256,94 @@ func (c *Client) ListNetworks(ctx context.Context, project string) (*NetworkList
 	return call[NetworkList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "networks"}})
 }
 
+// UpdateNetwork calls PATCH /v1/projects/{project}/networks/{network}.
+func (c *Client) UpdateNetwork(ctx context.Context, project string, network string, body NetworkUpdate) (*Network, error) {
+	return call[Network](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "networks", network}, body: body})
+}
+
 // DeleteNetwork calls DELETE /v1/projects/{project}/networks/{network}.
 func (c *Client) DeleteNetwork(ctx context.Context, project string, network string) error {
 	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "networks", network}}, nil)
+}
+
+// CreateIPPool calls POST /v1/ip-pools.
+func (c *Client) CreateIPPool(ctx context.Context, body IpPoolCreate) (*IpPool, error) {
+	return call[IpPool](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "ip-pools"}, body: body})
+}
+
+// GetIPPool calls GET /v1/ip-pools/{pool}.
+func (c *Client) GetIPPool(ctx context.Context, pool string) (*IpPool, error) {
+	return call[IpPool](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "ip-pools", pool}})
+}
+
+// UpdateIPPool calls PATCH /v1/ip-pools/{pool}.
+func (c *Client) UpdateIPPool(ctx context.Context, pool string, body IpPoolUpdate) (*IpPool, error) {
+	return call[IpPool](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "ip-pools", pool}, body: body})
+}
+
+// DeleteIPPool calls DELETE /v1/ip-pools/{pool}.
+func (c *Client) DeleteIPPool(ctx context.Context, pool string) error {
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "ip-pools", pool}}, nil)
+}
+
+// CreateFloatingIP calls POST /v1/projects/{project}/floating-ips.
+func (c *Client) CreateFloatingIP(ctx context.Context, project string, body FloatingIpCreate) (*FloatingIp, error) {
+	return call[FloatingIp](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "floating-ips"}, body: body})
+}
+
+// GetFloatingIP calls GET /v1/projects/{project}/floating-ips/{floating_ip}.
+func (c *Client) GetFloatingIP(ctx context.Context, project string, floatingIP string) (*FloatingIp, error) {
+	return call[FloatingIp](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "floating-ips", floatingIP}})
+}
+
+// ListFloatingIps calls GET /v1/projects/{project}/floating-ips.
+func (c *Client) ListFloatingIps(ctx context.Context, project string) (*FloatingIpList, error) {
+	return call[FloatingIpList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "floating-ips"}})
+}
+
+// UpdateFloatingIP calls PATCH /v1/projects/{project}/floating-ips/{floating_ip}.
+func (c *Client) UpdateFloatingIP(ctx context.Context, project string, floatingIP string, body FloatingIpUpdate) (*FloatingIp, error) {
+	return call[FloatingIp](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "floating-ips", floatingIP}, body: body})
+}
+
+// AttachFloatingIP calls POST /v1/projects/{project}/floating-ips/{floating_ip}/attach.
+func (c *Client) AttachFloatingIP(ctx context.Context, project string, floatingIP string, body FloatingIpAttach) (*FloatingIp, error) {
+	return call[FloatingIp](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "floating-ips", floatingIP, "attach"}, body: body})
+}
+
+// DetachFloatingIP calls POST /v1/projects/{project}/floating-ips/{floating_ip}/detach.
+func (c *Client) DetachFloatingIP(ctx context.Context, project string, floatingIP string) (*FloatingIp, error) {
+	return call[FloatingIp](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "floating-ips", floatingIP, "detach"}})
+}
+
+// DeleteFloatingIP calls DELETE /v1/projects/{project}/floating-ips/{floating_ip}.
+func (c *Client) DeleteFloatingIP(ctx context.Context, project string, floatingIP string) error {
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "floating-ips", floatingIP}}, nil)
+}
+
+// CreateLoadBalancer calls POST /v1/projects/{project}/load-balancers.
+func (c *Client) CreateLoadBalancer(ctx context.Context, project string, body LoadBalancerCreate) (*LoadBalancer, error) {
+	return call[LoadBalancer](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "load-balancers"}, body: body})
+}
+
+// GetLoadBalancer calls GET /v1/projects/{project}/load-balancers/{load_balancer}.
+func (c *Client) GetLoadBalancer(ctx context.Context, project string, loadBalancer string) (*LoadBalancer, error) {
+	return call[LoadBalancer](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "load-balancers", loadBalancer}})
+}
+
+// ListLoadBalancers calls GET /v1/projects/{project}/load-balancers.
+func (c *Client) ListLoadBalancers(ctx context.Context, project string) (*LoadBalancerList, error) {
+	return call[LoadBalancerList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "load-balancers"}})
+}
+
+// UpdateLoadBalancer calls PATCH /v1/projects/{project}/load-balancers/{load_balancer}.
+func (c *Client) UpdateLoadBalancer(ctx context.Context, project string, loadBalancer string, body LoadBalancerUpdate) (*LoadBalancer, error) {
+	return call[LoadBalancer](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "load-balancers", loadBalancer}, body: body})
+}
+
+// DeleteLoadBalancer calls DELETE /v1/projects/{project}/load-balancers/{load_balancer}.
+func (c *Client) DeleteLoadBalancer(ctx context.Context, project string, loadBalancer string) error {
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "load-balancers", loadBalancer}}, nil)
 }
 
 // CreateSecurityGroup calls POST /v1/projects/{project}/security-groups.
@@ -291,9 +391,24 @@ func (c *Client) SetQuota(ctx context.Context, project string, body QuotaLimits)
 	return call[Quota](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "projects", project, "quota"}, body: body})
 }
 
+// GetNetworkQuota calls GET /v1/projects/{project}/network-quota.
+func (c *Client) GetNetworkQuota(ctx context.Context, project string) (*NetworkQuota, error) {
+	return call[NetworkQuota](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "network-quota"}})
+}
+
+// SetNetworkQuota calls PUT /v1/projects/{project}/network-quota.
+func (c *Client) SetNetworkQuota(ctx context.Context, project string, body NetworkQuotaLimits) (*NetworkQuota, error) {
+	return call[NetworkQuota](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "projects", project, "network-quota"}, body: body})
+}
+
 // ListBackupSchedules calls GET /v1/projects/{project}/backup-schedules.
 func (c *Client) ListBackupSchedules(ctx context.Context, project string) (*BackupScheduleList, error) {
 	return call[BackupScheduleList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "backup-schedules"}})
+}
+
+type AllowedAddress struct {
+	Address string  `json:"address"`
+	MAC     *string `json:"mac,omitzero"`
 }
 
 type BackupSchedule struct {
@@ -313,6 +428,37 @@ type CdromInsert struct {
 	Image string `json:"image"`
 }
 
+type FloatingIp struct {
+	Pool        string  `json:"pool"`
+	Address     string  `json:"address"`
+	Description string  `json:"description"`
+	VM          *string `json:"vm,omitzero"`
+	NIC         *int64  `json:"nic,omitzero"`
+	DNSName     string  `json:"dns_name"`
+}
+
+type FloatingIpAttach struct {
+	VM  string `json:"vm"`
+	NIC *int64 `json:"nic,omitzero"`
+}
+
+type FloatingIpCreate struct {
+	Name        string  `json:"name"`
+	Pool        *string `json:"pool,omitzero"`
+	Address     *string `json:"address,omitzero"`
+	Description *string `json:"description,omitzero"`
+	VM          *string `json:"vm,omitzero"`
+	NIC         *int64  `json:"nic,omitzero"`
+}
+
+type FloatingIpList struct {
+	Items []FloatingIp `json:"items"`
+}
+
+type FloatingIpUpdate struct {
+	Description *string `json:"description,omitzero"`
+}
+
 type Group struct {
 	Name   string `json:"name"`
 	Rule   string `json:"rule"`
@@ -329,19 +475,146 @@ type ImageSource struct {
 	SHA256 string `json:"sha256"`
 }
 
+type IpPool struct {
+	Name        string   `json:"name"`
+	Ranges      []string `json:"ranges"`
+	Projects    []string `json:"projects"`
+	AllProjects bool     `json:"all_projects"`
+	Default     bool     `json:"default"`
+	Interface   *string  `json:"interface,omitzero"`
+}
+
+type IpPoolCreate struct {
+	Name        string   `json:"name"`
+	Ranges      []string `json:"ranges"`
+	Projects    []string `json:"projects,omitzero"`
+	AllProjects *bool    `json:"all_projects,omitzero"`
+	Default     *bool    `json:"default,omitzero"`
+	Interface   *string  `json:"interface,omitzero"`
+}
+
+type IpPoolUpdate struct {
+	Ranges      []string `json:"ranges,omitzero"`
+	Projects    []string `json:"projects,omitzero"`
+	AllProjects *bool    `json:"all_projects,omitzero"`
+	Default     *bool    `json:"default,omitzero"`
+	Interface   *string  `json:"interface,omitzero"`
+}
+
+type LoadBalancer struct {
+	Pool           string                  `json:"pool"`
+	Address        string                  `json:"address"`
+	DNSName        string                  `json:"dns_name"`
+	Selector       map[string]string       `json:"selector"`
+	Listeners      []LoadBalancerListener  `json:"listeners"`
+	HealthCheck    LoadBalancerHealthCheck `json:"health_check"`
+	AllowedSources []string                `json:"allowed_sources"`
+}
+
+type LoadBalancerCreate struct {
+	Name           string                   `json:"name"`
+	Pool           *string                  `json:"pool,omitzero"`
+	Address        *string                  `json:"address,omitzero"`
+	Selector       map[string]string        `json:"selector"`
+	Listeners      []LoadBalancerListener   `json:"listeners"`
+	HealthCheck    *LoadBalancerHealthCheck `json:"health_check,omitzero"`
+	AllowedSources []string                 `json:"allowed_sources,omitzero"`
+}
+
+type LoadBalancerHealthCheck struct {
+	Protocol           *string `json:"protocol,omitzero"`
+	Port               *int64  `json:"port,omitzero"`
+	Path               *string `json:"path,omitzero"`
+	IntervalS          *int64  `json:"interval_s,omitzero"`
+	TimeoutS           *int64  `json:"timeout_s,omitzero"`
+	HealthyThreshold   *int64  `json:"healthy_threshold,omitzero"`
+	UnhealthyThreshold *int64  `json:"unhealthy_threshold,omitzero"`
+}
+
+type LoadBalancerList struct {
+	Items []LoadBalancer `json:"items"`
+}
+
+type LoadBalancerListener struct {
+	Protocol   string `json:"protocol"`
+	Port       int64  `json:"port"`
+	TargetPort *int64 `json:"target_port,omitzero"`
+}
+
+type LoadBalancerUpdate struct {
+	Selector       map[string]string        `json:"selector,omitzero"`
+	Listeners      []LoadBalancerListener   `json:"listeners,omitzero"`
+	HealthCheck    *LoadBalancerHealthCheck `json:"health_check,omitzero"`
+	AllowedSources []string                 `json:"allowed_sources,omitzero"`
+}
+
 type Network struct {
-	Name    string `json:"name"`
-	Subnet  string `json:"subnet"`
-	Gateway string `json:"gateway"`
+	Name            string   `json:"name"`
+	Subnet          string   `json:"subnet"`
+	Gateway         string   `json:"gateway"`
+	Ipv6Subnet      *string  `json:"ipv6_subnet,omitzero"`
+	Ipv6Gateway     *string  `json:"ipv6_gateway,omitzero"`
+	MTU             *int64   `json:"mtu,omitzero"`
+	SecondaryRanges []string `json:"secondary_ranges,omitzero"`
 }
 
 type NetworkCreate struct {
-	Name   string `json:"name"`
-	Subnet string `json:"subnet"`
+	Name            string   `json:"name"`
+	Subnet          string   `json:"subnet"`
+	Ipv6Subnet      *string  `json:"ipv6_subnet,omitzero"`
+	MTU             *int64   `json:"mtu,omitzero"`
+	SecondaryRanges []string `json:"secondary_ranges,omitzero"`
 }
 
 type NetworkList struct {
 	Items []Network `json:"items"`
+}
+
+type NetworkQuota struct {
+	Limits NetworkQuotaLimits `json:"limits"`
+}
+
+type NetworkQuotaLimits struct {
+	FloatingIps   *int64 `json:"floating_ips,omitzero"`
+	LoadBalancers *int64 `json:"load_balancers,omitzero"`
+}
+
+type NetworkUpdate struct {
+	MTU             *int64   `json:"mtu,omitzero"`
+	SecondaryRanges []string `json:"secondary_ranges,omitzero"`
+}
+
+type Nic struct {
+	Index                int64            `json:"index"`
+	Network              *string          `json:"network,omitzero"`
+	Address              *string          `json:"address,omitzero"`
+	Ipv6Address          *string          `json:"ipv6_address,omitzero"`
+	MAC                  string           `json:"mac"`
+	SecurityGroups       []string         `json:"security_groups,omitzero"`
+	AllowedAddresses     []AllowedAddress `json:"allowed_addresses,omitzero"`
+	MTU                  *int64           `json:"mtu,omitzero"`
+	IngressBitsPerSecond *int64           `json:"ingress_bits_per_second,omitzero"`
+	EgressBitsPerSecond  *int64           `json:"egress_bits_per_second,omitzero"`
+}
+
+type NicCreate struct {
+	Index                *int64           `json:"index,omitzero"`
+	Network              *string          `json:"network,omitzero"`
+	Address              *string          `json:"address,omitzero"`
+	MAC                  *string          `json:"mac,omitzero"`
+	SecurityGroups       []string         `json:"security_groups,omitzero"`
+	AllowedAddresses     []AllowedAddress `json:"allowed_addresses,omitzero"`
+	MTU                  *int64           `json:"mtu,omitzero"`
+	IngressBitsPerSecond *int64           `json:"ingress_bits_per_second,omitzero"`
+	EgressBitsPerSecond  *int64           `json:"egress_bits_per_second,omitzero"`
+}
+
+type NicUpdate struct {
+	SecurityGroups       []string         `json:"security_groups,omitzero"`
+	AllowedAddresses     []AllowedAddress `json:"allowed_addresses,omitzero"`
+	MTU                  *int64           `json:"mtu,omitzero"`
+	IngressBitsPerSecond *int64           `json:"ingress_bits_per_second,omitzero"`
+	EgressBitsPerSecond  *int64           `json:"egress_bits_per_second,omitzero"`
 }
 
 type Operation struct {
@@ -432,6 +705,7 @@ type Vm struct {
 	DNSName        string            `json:"dns_name"`
 	Operation      *string           `json:"operation,omitzero"`
 	Pending        []PendingChange   `json:"pending,omitzero"`
+	Nics           []Nic             `json:"nics,omitzero"`
 }
 
 type VmCreate struct {
@@ -456,6 +730,7 @@ type VmCreate struct {
 	NodeSelector   map[string]string `json:"node_selector,omitzero"`
 	Cdroms         []string          `json:"cdroms,omitzero"`
 	Settings       *VmSettings       `json:"settings,omitzero"`
+	Nics           []NicCreate       `json:"nics,omitzero"`
 }
 
 type VmList struct {

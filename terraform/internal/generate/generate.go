@@ -183,7 +183,7 @@ func (g *generator) object(s *schema, name string, inRequest bool) string {
 	return exported(name)
 }
 
-var initialisms = []string{"cpu", "dns", "ds", "gc", "ha", "id", "ip", "mac", "mfa", "nic", "os", "pd", "rps", "sha256", "ssh", "tpm", "ttl", "vm"}
+var initialisms = strings.Fields("cpu dns ds gc ha id ip mac mfa mtu nic os pd rps sha256 ssh tpm ttl vm")
 
 func exported(name string) (goName string) {
 	for word := range strings.SplitSeq(name, "_") {

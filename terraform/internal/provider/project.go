@@ -1,8 +1,8 @@
 package provider
 
 import (
+	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -86,18 +86,24 @@ func (p *project) contents(ctx context.Context, s *session) ([]string, error) {
 	images, imagesError := s.AllImages(ctx, p.Name)
 	zones, zonesError := s.AllZones(ctx)
 	databases, databasesError := s.AllDatabases(ctx)
-	if err := errors.Join(vmsError, volumesError, networksError, schedulesError, imagesError, zonesError, databasesError); err != nil {
+	addresses, addressesError := s.ListFloatingIps(ctx, p.Name)
+	balancers, balancersError := s.ListLoadBalancers(ctx, p.Name)
+	err := cmp.Or(vmsError, volumesError, networksError, schedulesError, imagesError, zonesError, databasesError,
+		addressesError, balancersError)
+	if err != nil {
 		return nil, err
 	}
 	has := map[string]bool{
 		"VMs":              len(vms.Items) > 0,
 		"volumes":          len(volumes.Items) > 0,
 		"networks":         len(networks.Items) > 0,
+		"floating IPs":     len(addresses.Items) > 0,
+		"load balancers":   len(balancers.Items) > 0,
 		"backup schedules": len(schedules.Items) > 0,
 		"images":           slices.ContainsFunc(images, func(image api.ProjectImage) bool { return !image.Public }),
 		"DNS zones":        slices.ContainsFunc(zones, func(zone api.Zone) bool { return value(zone.Project) == p.Name && zone.Primary != nil }),
 		"databases":        slices.ContainsFunc(databases, func(database api.DatabaseView) bool { return value(database.Project) == p.Name }),
 	}
-	maps.DeleteFunc(has, func(_ string, any bool) bool { return !any })
+	maps.DeleteFunc(has, func(_ string, some bool) bool { return !some })
 	return slices.Sorted(maps.Keys(has)), nil
 }

@@ -144,7 +144,7 @@ func (hearth) Resources(context.Context) []func() resource.Resource {
 	return []func() resource.Resource{
 		projects.resource, roleBindings.resource, quotas.resource,
 		images.resource, vms.resource, placementGroups.resource, volumes.resource, volumeAttachments.resource,
-		networks.resource, securityGroups.resource,
+		networks.resource, vmNics.resource, securityGroups.resource, ipPools.resource, floatingIPs.resource, loadBalancers.resource,
 		dnsZones.resource, dnsRecords.resource, databases.resource,
 	}
 }
@@ -152,6 +152,6 @@ func (hearth) Resources(context.Context) []func() resource.Resource {
 func (hearth) DataSources(context.Context) []func() datasource.DataSource {
 	return []func() datasource.DataSource{
 		projects.dataSource, images.dataSource, vms.dataSource, volumes.dataSource, networks.dataSource,
-		dnsZones.dataSource, databases.dataSource, newVmList,
+		floatingIPs.dataSource, dnsZones.dataSource, databases.dataSource, newVmList,
 	}
 }

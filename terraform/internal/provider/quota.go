@@ -10,25 +10,29 @@ var quotas = &kind[quota, *quota]{
 	name: "quota", description: "The limits of a project. An omitted limit is unlimited.",
 	preexists: func(*quota) bool { return true },
 	attributes: attributes{
-		"project":     projectAttribute,
-		"vms":         number(optional, "Number of VMs."),
-		"vcpus":       number(optional, "Virtual CPUs."),
-		"memory":      byteSize(optional, "Memory."),
-		"disk_size":   byteSize(optional, "Total size of root disks."),
-		"volumes":     number(optional, "Number of volumes."),
-		"volume_size": byteSize(optional, "Total size of volumes."),
+		"project":        projectAttribute,
+		"vms":            number(optional, "Number of VMs."),
+		"vcpus":          number(optional, "Virtual CPUs."),
+		"memory":         byteSize(optional, "Memory."),
+		"disk_size":      byteSize(optional, "Total size of root disks."),
+		"volumes":        number(optional, "Number of volumes."),
+		"volume_size":    byteSize(optional, "Total size of volumes."),
+		"floating_ips":   number(optional, "Number of floating IPs."),
+		"load_balancers": number(optional, "Number of load balancers."),
 	},
 }
 
 type quota struct {
 	common
-	Project    *string `tfsdk:"project"`
-	Vms        *int64  `tfsdk:"vms"`
-	Vcpus      *int64  `tfsdk:"vcpus"`
-	Memory     *string `tfsdk:"memory"`
-	DiskSize   *string `tfsdk:"disk_size"`
-	Volumes    *int64  `tfsdk:"volumes"`
-	VolumeSize *string `tfsdk:"volume_size"`
+	Project       *string `tfsdk:"project"`
+	Vms           *int64  `tfsdk:"vms"`
+	Vcpus         *int64  `tfsdk:"vcpus"`
+	Memory        *string `tfsdk:"memory"`
+	DiskSize      *string `tfsdk:"disk_size"`
+	Volumes       *int64  `tfsdk:"volumes"`
+	VolumeSize    *string `tfsdk:"volume_size"`
+	FloatingIPs   *int64  `tfsdk:"floating_ips"`
+	LoadBalancers *int64  `tfsdk:"load_balancers"`
 }
 
 func (q *quota) locate(id string) error {
@@ -41,9 +45,11 @@ func (q *quota) create(ctx context.Context, s *session) error {
 		Vms: q.Vms, Vcpus: q.Vcpus, MemoryBytes: toBytes(q.Memory), DiskBytes: toBytes(q.DiskSize),
 		Volumes: q.Volumes, VolumeBytes: toBytes(q.VolumeSize),
 	})
-	if err == nil {
-		q.ID = q.Project
+	if err != nil {
+		return err
 	}
+	q.ID = q.Project
+	_, err = s.SetNetworkQuota(ctx, *q.Project, api.NetworkQuotaLimits{FloatingIps: q.FloatingIPs, LoadBalancers: q.LoadBalancers})
 	return err
 }
 
@@ -52,6 +58,11 @@ func (q *quota) read(ctx context.Context, s *session) error {
 	if err != nil {
 		return err
 	}
+	network, err := s.GetNetworkQuota(ctx, *q.Project)
+	if err != nil {
+		return err
+	}
+	q.FloatingIPs, q.LoadBalancers = network.Limits.FloatingIps, network.Limits.LoadBalancers
 	limits := found.Limits
 	q.ID, q.Vms, q.Vcpus, q.Volumes = q.Project, limits.Vms, limits.Vcpus, limits.Volumes
 	q.Memory, q.DiskSize, q.VolumeSize = fromBytes(limits.MemoryBytes), fromBytes(limits.DiskBytes), fromBytes(limits.VolumeBytes)
@@ -61,6 +72,5 @@ func (q *quota) read(ctx context.Context, s *session) error {
 func (q *quota) update(ctx context.Context, s *session, _ *quota) error { return q.create(ctx, s) }
 
 func (q *quota) delete(ctx context.Context, s *session) error {
-	_, err := s.SetQuota(ctx, *q.Project, api.QuotaLimits{})
-	return err
+	return (&quota{Project: q.Project}).create(ctx, s)
 }

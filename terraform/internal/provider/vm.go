@@ -52,7 +52,8 @@ var vms = &kind[vm, *vm]{
 		"max_vcpus":           number(chosen, "Most vCPUs that the running guest can get by hot-plug."),
 		"max_memory":          byteSize(chosen, "Most memory that the running guest can get by hot-plug."),
 		"image_id":            computed("ID of the image that it was created from.", stable),
-		"address":             computed("IPv4 address.", stable),
+		"address":             text(chosen, "IPv4 address of its primary NIC. Default: a free one.", replaces),
+		"ipv6_address":        computed("IPv6 address of that NIC, in a dual-stack network.", stable),
 		"dns_name":            computed("DNS name, which resolves while it runs.", stableUnless("name")),
 		"node":                computed("The node that it is placed on."),
 		"state":               computed("Current state."),
@@ -91,6 +92,7 @@ type vm struct {
 	RebootAfterUpdate *bool             `tfsdk:"reboot_after_update"`
 	ImageID           *string           `tfsdk:"image_id"`
 	Address           *string           `tfsdk:"address"`
+	IPv6Address       *string           `tfsdk:"ipv6_address"`
 	DNSName           *string           `tfsdk:"dns_name"`
 	Node              *string           `tfsdk:"node"`
 	State             *string           `tfsdk:"state"`
@@ -161,12 +163,16 @@ func (v *vm) create(ctx context.Context, s *session) error {
 	if err != nil {
 		return err
 	}
+	var nics []api.NicCreate
+	if v.Address != nil {
+		nics = []api.NicCreate{{Index: ptr[int64](0), Address: v.Address}}
+	}
 	created, err := s.CreateVM(ctx, project, api.VmCreate{
 		Name: v.Name, Image: image, BootVolume: v.BootVolume, VolumeClass: v.VolumeClass, Cdroms: v.Cdroms,
 		Vcpus: v.Vcpus, MemoryBytes: toBytes(v.Memory), DiskBytes: toBytes(v.DiskSize), Settings: v.settings(),
 		Network: v.Network, SecurityGroups: v.SecurityGroups, Groups: v.PlacementGroups, NodeSelector: v.NodeSelector,
 		Labels: v.Labels, SSHKeys: v.SSHKeys, UserData: v.UserData, UserDataBase64: v.UserDataBase64,
-		Hypervisor: v.Hypervisor, HA: &v.HA, Restart: v.RestartPolicy, Start: &v.Running,
+		Hypervisor: v.Hypervisor, HA: &v.HA, Restart: v.RestartPolicy, Start: &v.Running, Nics: nics,
 	})
 	if err != nil {
 		return err
@@ -203,7 +209,7 @@ func (v *vm) read(ctx context.Context, s *session) error {
 	}
 	v.Running = found.DesiredPower == "on" && found.State != "stopped"
 	v.Address, v.DNSName, v.Node, v.State = found.Address, &found.DNSName, found.Node, &found.State
-	v.PendingChanges = orEmpty(pendingFields(found))
+	v.IPv6Address, v.PendingChanges = value(nicOf(found, 0)).Ipv6Address, orEmpty(pendingFields(found))
 	return nil
 }
 

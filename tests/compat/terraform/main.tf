@@ -28,9 +28,10 @@ resource "hearth_role_binding" "ada" {
 }
 
 resource "hearth_quota" "shop" {
-  project = local.project
-  vms     = var.changed ? 5 : 4
-  memory  = var.changed ? null : "4096MiB"
+  project      = local.project
+  vms          = var.changed ? 5 : 4
+  floating_ips = 2
+  memory       = var.changed ? null : "4096MiB"
 }
 
 resource "hearth_image" "os" {
