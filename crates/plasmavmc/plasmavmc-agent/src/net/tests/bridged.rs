@@ -77,7 +77,7 @@ pub(super) fn host_network() -> String {
 pub(super) async fn start(dir: &Path) -> Node {
     let mut node = Node::start("node01", dir).await;
     node.table += ".bridged";
-    node.unguard = "flush chain bridge TABLE TAP_from; flush chain inet TABLE TAP_sends";
+    node.unguard = "flush chain bridge TABLE TAP_from; flush chain inet TABLE TAP_passes";
     node
 }
 
@@ -413,11 +413,11 @@ async fn get_leases(vlan: u32) {
         ));
         subnet = "198.51.100";
     }
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path()).await;
     let options = "--no-daemon --conf-file=/dev/null --port=0 --no-ping --leasefile-ro --interface=lan0 --interface=lan2 \
                    --dhcp-range=192.0.2.50,192.0.2.50 --dhcp-range=198.51.100.50,198.51.100.50";
     let _server = Server(Command::new("dnsmasq").args(options.split(' ')).spawn().unwrap());
-    let dir = tempfile::tempdir().unwrap();
-    let node = start(dir.path()).await;
     let mut lan = BridgedNetwork {
         vlan,
         ..network("br0")
