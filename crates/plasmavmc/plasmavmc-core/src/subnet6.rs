@@ -113,12 +113,12 @@ mod tests {
 
     #[test]
     fn addresses_end_in_the_ipv4_address() {
-        let subnet: Subnet6 = "FD77:0:0:3::/64".parse().unwrap();
+        let subnet: Subnet6 = "FD77:1:2:3::/64".parse().unwrap();
         let address = subnet.address_for(Ipv4Addr::new(10, 77, 0, 9));
-        assert_eq!(subnet.to_string(), "fd77:0:0:3::/64");
-        assert_eq!(address.to_string(), "fd77:0:0:3::a4d:9");
-        assert_eq!(subnet.gateway().to_string(), "fd77:0:0:3::1");
-        assert!(subnet.contains(address) && !subnet.contains("fd77:0:0:4::1".parse().unwrap()));
+        assert_eq!(subnet.to_string(), "fd77:1:2:3::/64");
+        assert_eq!(address.to_string(), "fd77:1:2:3::a4d:9");
+        assert_eq!(subnet.gateway().to_string(), "fd77:1:2:3::1");
+        assert!(subnet.contains(address) && !subnet.contains("fd77:1:2:4::1".parse().unwrap()));
     }
 
     #[test]

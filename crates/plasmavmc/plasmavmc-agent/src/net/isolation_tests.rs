@@ -299,6 +299,13 @@ async fn an_agent_that_comes_back_finds_all(counted: u64, [ann, bob, eve]: [&Wir
     for wire in [ann, bob, eve] {
         node.routed.detach(&wire.guest.id).await.unwrap();
     }
+    // The agent has left the taps of the guests that it never adopted, because they are in use.
+    for wire in [bob, eve] {
+        shell(&format!(
+            "ip link del {}",
+            super::routed::tap_name(&wire.guest.id)
+        ));
+    }
     node.routed.count_now().await;
     // The table that limits the host's IPv4 forwarding stays until `hearth down`.
     assert_eq!(

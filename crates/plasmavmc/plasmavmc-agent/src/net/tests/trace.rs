@@ -18,7 +18,7 @@ use crate::net::guest::Guest;
 
 const SHARED: &str = "10.77.0.0/16";
 const GROUPS: [&str; 3] = ["a", "b", "c"];
-const RULES_PER_GROUP: usize = 8;
+const RULES_PER_GROUP: usize = 14;
 const TRAFFIC: &str = "any tcp udp tcp:443 tcp:400-442 udp:53 udp:1-10 icmp icmpv6 gre esp sctp sctp:443";
 const PEERS: &str = "anyone outside a b c 0.0.0.0/0 ::/0 10.77.0.11 fd77::a4d:c 10.0.0.0/24 fd10::/64 198.51.100.0/30 2001:db8::/32";
 const PROBES: &str = "tcp:443 tcp:442 udp:53 udp:9 udp:14789 sctp:443 sctp:444 ping portless";
@@ -246,7 +246,7 @@ async fn inside() {
     }
     wires.extend([node.plug(&variant.neighbor("eve", 13), "open").await, outside]);
     let mut verdicts = BTreeMap::<Verdict, usize>::new();
-    for round in 0..test_env::size(6, 40) {
+    for round in 0..test_env::size(10, 40) {
         let topology = Topology {
             shared: SHARED.parse().unwrap(),
             shared6: SHARED6.parse().ok(),
