@@ -162,7 +162,7 @@ async fn a_floating_ip_is_attached_or_forwarded_and_outlives_its_vms() {
     let ip = create(json!({"name": "a", "vm": "web"})).await.unwrap();
     assert_eq!(
         (ip.vm.as_deref(), ip.dns_name.as_str()),
-        (Some("web"), "a.ip.default.hearth.internal")
+        (Some("web"), "a.ip.default.hearth.test")
     );
     refused(
         create(json!({"name": "b", "vm": "web"})).await,

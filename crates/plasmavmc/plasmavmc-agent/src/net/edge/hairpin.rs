@@ -8,6 +8,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use nix::net::if_::if_nametoindex;
+use rtnetlink::packet_route::address::AddressScope;
 use rtnetlink::packet_route::route::{RouteMessage, RouteScope};
 use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use sha2::{Digest, Sha256};
@@ -20,6 +21,8 @@ use crate::net::sysctl::write_sysctl;
 pub(super) const PREFIX: &str = "hl";
 /// Both ends have it: without ARP, a device sends to its own MAC address.
 const MAC: [u8; 6] = [0x02, 0x48, 0x48, 0x48, 0x48, 0x48];
+/// Unused, but the loose reverse-path filter drops everything on a device without an address.
+const EXIT_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 72, 72);
 /// The largest MTU of a guest.
 const MTU: u32 = 9000;
 /// Not 0, so that no route of the administrator's is replaced.
@@ -111,6 +114,15 @@ impl Hairpin {
         }
         // The sources of what comes out are routed to the other end. Loose mode overrides a strict `all`.
         write_sysctl(&format!("net/ipv4/conf/{}/rp_filter", self.exit), "2")?;
+        let mut address = netlink
+            .address()
+            .add(index(&self.exit)?, EXIT_ADDRESS.into(), 32)
+            .replace();
+        address.message_mut().header.scope = AddressScope::Host;
+        address
+            .execute()
+            .await
+            .map_err(failed("assign an address to the hairpin device"))?;
         for device in [&self.exit, &self.entry] {
             let link = LinkUnspec::new_with_index(index(device)?).address(MAC.to_vec());
             let set = netlink

@@ -375,7 +375,7 @@ impl Drop for Node {
             println!(
                 "node {}: {:?}\n{}",
                 self.number,
-                self.routed.edge.status().borrow(),
+                *self.routed.edge.status().borrow(),
                 self.namespace.sh(script)
             );
         }
