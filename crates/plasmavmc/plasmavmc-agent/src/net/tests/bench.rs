@@ -83,5 +83,4 @@ async fn inside() {
         times[times.len() - 1],
         load.split(' ').next().unwrap()
     );
-    node.stop().await;
 }
