@@ -132,8 +132,9 @@ impl Network {
                 // One that runs already is left in peace.
                 if guest.network > 0 && !guest.bridged && !running {
                     own::check_addresses(guest.subnet())?;
-                    guest.ipv6.map_or(Ok(()), ipv6::check_addresses)?;
                 }
+                let ipv6 = guest.ipv6.filter(|_| !running);
+                ipv6.map_or(Ok(()), ipv6::check_addresses)?;
                 let mut attachment = routed.attach_port(guest, groups).await?;
                 if !running && guest.options.index == 0 {
                     // cloud-init needs only the metadata service, so a guest is not kept from starting for lack of the drive.

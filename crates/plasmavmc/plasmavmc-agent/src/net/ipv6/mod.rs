@@ -56,7 +56,7 @@ const fn table_of(network: u16) -> u32 {
     }
 }
 
-/// Fails if the host has an address in a private network's subnet, whose gateway would hide one of the host's neighbors.
+/// Fails if the host has an address in a guest's subnet, whose gateway would hide one of the host's neighbors.
 pub(super) fn check_addresses(address: Ipv6Addr) -> Result<(), NetError> {
     let subnet = Subnet6::of(address);
     let all = getifaddrs().map_err(failed("list this machine's addresses"))?;
