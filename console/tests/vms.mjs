@@ -144,7 +144,7 @@ async function dayTwo(t) {
     await t.hearth('network', 'create', 'web-back', '--subnet', '10.99.0.0/24');
     await t.open(`${WEB}?tab=nics`);
     await button(page, 'Add NIC').click();
-    await page.getByLabel('Network', { exact: true }).selectOption('web-back');
+    await page.getByRole('combobox', { name: 'Network' }).selectOption('web-back');
     await submit(page, 'Add NIC', 'Add a NIC');
     await choose(page, 'Actions for NIC 1', 'Edit');
     await page.getByLabel('Inbound').fill('50');

@@ -20,7 +20,7 @@ const connect: Connect = (element, url, setStatus) => {
   });
   const fit = new FitAddon();
   terminal.loadAddon(fit);
-  terminal.open(element);
+  styles.during(() => terminal.open(element));
   const size = new ResizeObserver(() => fit.fit());
   size.observe(element);
 

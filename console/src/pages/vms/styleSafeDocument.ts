@@ -4,17 +4,18 @@
  */
 export function createStyleSafeDocument() {
   const sheets: CSSStyleSheet[] = [];
+  const create = (tag: string) => Document.prototype.createElement.call(document, tag);
 
   function createElement(tag: string): HTMLElement {
     if (tag === 'style') {
       const sheet = new CSSStyleSheet();
       sheets.push(sheet);
       document.adoptedStyleSheets = [...document.adoptedStyleSheets, sheet];
-      return Object.defineProperty(document.createElement('template'), 'textContent', {
+      return Object.defineProperty(create('template'), 'textContent', {
         set: (css: string) => sheet.replaceSync(css),
       });
     }
-    return Object.assign(document.createElement(tag), { setAttribute });
+    return Object.assign(create(tag), { setAttribute });
   }
 
   return {
@@ -24,6 +25,15 @@ export function createStyleSafeDocument() {
         return typeof value === 'function' ? value.bind(target) : value;
       },
     }),
+    /** Runs `open` with the real document patched too, because xterm.js's scroll bar ignores `documentOverride`. */
+    during(open: () => void) {
+      Object.assign(document, { createElement });
+      try {
+        open();
+      } finally {
+        Reflect.deleteProperty(document, 'createElement');
+      }
+    },
     dispose() {
       document.adoptedStyleSheets = document.adoptedStyleSheets.filter((sheet) => !sheets.includes(sheet));
     },
