@@ -46,7 +46,7 @@ pub(crate) fn prints(console: &mut Console, line: &str, expected: &str) -> Resul
 fn two_guests_use_the_network_features() -> Result<()> {
     let needs = [store::NEED, Need::Program("ping", "iputils-ping")];
     Platform::scenario(&needs, |platform| {
-        platform.up("--guest-network6 fd77::/64 --no-first-vm")?;
+        platform.up("--guest-network6 fd77::/64 --no-first-vm --nodes 1")?;
         let (traces, host) = (leaks::Traces::of(platform)?, host_network()?);
         for command in SETUP {
             platform.hearth(command).ok()?;

@@ -136,12 +136,12 @@ impl Stack {
         self.run(&format!("ping -nq -c 1 -W 0.3 {words}"))
     }
 
-    /// How many of 60 large packets, sent at once, reach `to`.
+    /// How many large packets reach `to` when they are sent for a second, or until 60 are answered.
     fn burst_to(&self, to: &Self) -> usize {
         let before = to.large_frames.load(Ordering::Relaxed);
         // Its exit code says whether the replies came.
         self.run(&format!(
-            "ping -nq -c 60 -l 60 -s 1400 -W 0.3 {}",
+            "ping -nq -c 60 -i 0.002 -s 1400 -w 1 {}",
             to.guest.address
         ));
         to.large_frames.load(Ordering::Relaxed) - before
@@ -214,7 +214,7 @@ async fn ranges_and_rate_limits_inside() {
     assert!(!peer.pings("10.244.2.7") && !node.pings("-I 10.244.2.7 10.0.0.6"));
     assert_eq!(routed.count_now().await[&tap_name(&node.guest.id)]["source"], 1);
 
-    // The bucket and the queue of the lowest rate hold about 13 such packets each.
+    // At the lowest rate, 13 such packets pass at once and 6 more in a second.
     for (to_guest, from_guest) in [(64_000, 0), (0, 64_000), (0, 0)] {
         node.guest.options.ingress_bits_per_second = to_guest;
         node.guest.options.egress_bits_per_second = from_guest;
@@ -223,11 +223,12 @@ async fn ranges_and_rate_limits_inside() {
         if from_guest > 0 {
             std::mem::swap(&mut limited, &mut free);
         }
-        let passed = limited.0.burst_to(limited.1);
-        assert!(
-            passed > 0 && (passed < 40) == (to_guest + from_guest > 0),
-            "{passed}"
-        );
+        if to_guest + from_guest > 0 {
+            let passed = limited.0.burst_to(limited.1);
+            assert!((1..40).contains(&passed), "{passed}");
+        } else {
+            until("the limit is gone", || limited.0.burst_to(limited.1) >= 60).await;
+        }
         until("the other direction is not limited", || {
             free.0.burst_to(free.1) >= 60
         })
@@ -280,7 +281,8 @@ async fn keepalived_inside() {
         !backup.has_virtual_ip() && routes().contains(&route) && client.pings("10.0.0.100")
     };
     until("the first is the master", || is_master(&first, &second)).await;
-    assert!(host("ip neigh show 10.0.0.100").contains("00:00:5e:00:01:07"));
+    let neighbor = host("ip neigh show 10.0.0.100");
+    assert!(neighbor.contains("00:00:5e:00:01:07"), "{neighbor}");
     assert!(first.run("ip link set eth0 down"));
     until("the second takes over", || is_master(&second, &first)).await;
 

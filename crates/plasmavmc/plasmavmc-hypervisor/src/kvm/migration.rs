@@ -171,7 +171,7 @@ impl KvmMachine {
         let guise = Guise {
             board: board.trim_end_matches("-machine").to_owned(),
             disks,
-            nics: super::nics::plugged(&buses),
+            nics: self.nic_ports().await?,
             guest_agent: self.has_agent_channel().await?,
             screen: self.ask("query-vnc", json!({})).await?["enabled"] == true,
             seed_cdrom: self.spec().has_seed_cdrom(),

@@ -8,8 +8,10 @@ use serde_json::{Value, json};
 
 use super::command::{ROOT_PORTS, VHOST_NET};
 use super::machine::KvmMachine;
-use super::volumes::{ASKED_ALREADY, root_ports};
+use super::volumes::ASKED_ALREADY;
 use crate::{HypervisorError, NicId, SecondaryNic, tap};
+
+const DEVICES: &str = "/machine/peripheral";
 
 fn device_id(id: NicId) -> String {
     format!("nic{}-{}", id.index, id.serial)
@@ -44,35 +46,61 @@ pub(super) fn device(nic: &SecondaryNic, port: &str, e1000: bool) -> Value {
     })
 }
 
-/// The NICs in the reply to `query-pci`, with their ports.
-pub(super) fn plugged(buses: &Value) -> Vec<(NicId, String)> {
-    let nics = root_ports(buses).filter_map(|(port, device)| Some((nic_of(device?)?, port.to_owned())));
-    nics.collect()
-}
-
 impl KvmMachine {
+    /// The names in an object of QEMU's tree. Unlike `query-pci`, this also sees devices that the firmware has not found yet.
+    async fn object_names(&mut self, path: &str) -> Result<Vec<String>, HypervisorError> {
+        let listed = self.ask("qom-list", json!({ "path": path })).await?;
+        let entries = listed.as_array().into_iter().flatten();
+        Ok(entries
+            .filter_map(|entry| Some(entry["name"].as_str()?.to_owned()))
+            .collect())
+    }
+
     pub(super) async fn plugged_nics(&mut self) -> Result<Vec<NicId>, HypervisorError> {
-        let buses = self.ask("query-pci", json!({})).await?;
-        Ok(plugged(&buses).into_iter().map(|(id, _)| id).collect())
+        let devices = self.object_names(DEVICES).await?;
+        Ok(devices.iter().filter_map(|device| nic_of(device)).collect())
+    }
+
+    /// The NICs with their ports.
+    pub(super) async fn nic_ports(&mut self) -> Result<Vec<(NicId, String)>, HypervisorError> {
+        let mut ports = Vec::new();
+        for id in self.plugged_nics().await? {
+            let property =
+                json!({ "path": format!("{DEVICES}/{}", device_id(id)), "property": "parent_bus" });
+            let bus = self.ask("qom-get", property).await?;
+            let port = bus.as_str().and_then(|path| path.rsplit('/').next());
+            ports.push((id, port.unwrap_or_default().to_owned()));
+        }
+        Ok(ports)
+    }
+
+    async fn port_for(&mut self, id: NicId) -> Result<String, HypervisorError> {
+        let mut ports: Vec<String> = (0..ROOT_PORTS).map(|port| format!("rp{port}")).collect();
+        ports.push(preferred_port(id));
+        while let Some(port) = ports.pop() {
+            let bus = self.object_names(&format!("{DEVICES}/{port}/{port}")).await?;
+            if !bus.iter().any(|name| name.starts_with("child[")) {
+                return Ok(port);
+            }
+        }
+        Err(no_free_port())
     }
 
     pub(super) async fn add_nic(&mut self, nic: &SecondaryNic) -> Result<(), HypervisorError> {
         nic.validate()?;
         self.expect_guest("get a NIC").await?;
-        let buses = self.ask("query-pci", json!({})).await?;
-        if plugged(&buses).iter().any(|(id, _)| id.index == nic.id.index) {
+        if self
+            .plugged_nics()
+            .await?
+            .iter()
+            .any(|id| id.index == nic.id.index)
+        {
             return Err(HypervisorError::Invalid(format!(
                 "the guest already has a NIC {}",
                 nic.id.index
             )));
         }
-        let free: Vec<String> = root_ports(&buses)
-            .filter_map(|(port, device)| device.is_none().then(|| port.to_owned()))
-            .collect();
-        let preferred = preferred_port(nic.id);
-        let port = free.iter().find(|port| **port == preferred).or(free.last());
-        let port = port.ok_or_else(no_free_port)?;
-
+        let port = self.port_for(nic.id).await?;
         let netdev = json!({ "id": netdev_id(nic.id) });
         // It exists only if an earlier attempt was cut off.
         let _ = self.ask("netdev_del", netdev.clone()).await;
@@ -91,7 +119,7 @@ impl KvmMachine {
             backend["vhostfd"] = "nic-vhost".into();
         }
         self.ask("netdev_add", backend).await?;
-        let added = self.ask("device_add", device(nic, port, e1000)).await;
+        let added = self.ask("device_add", device(nic, &port, e1000)).await;
         if added.is_err() {
             // The first error is the one that matters.
             let _ = self.ask("netdev_del", netdev).await;
