@@ -61,7 +61,7 @@ export function Layout() {
         <button type="button" className="palette-trigger" aria-label="Search" onClick={() => setPaletteOpen(true)}>
           <Search size={15} aria-hidden />
           <span>Search</span>
-          <kbd aria-hidden>{navigator.userAgent.includes('Mac') ? '⌘' : 'Ctrl'} K</kbd>
+          <kbd aria-hidden data-keys={navigator.userAgent.includes('Mac') ? '⌘ K' : 'Ctrl K'} />
         </button>
         <UserMenu subject={whoami.data.subject} />
       </header>

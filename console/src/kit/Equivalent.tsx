@@ -28,7 +28,8 @@ export function Equivalent({ cli, terraform }: EquivalentProps) {
       </div>
       {forms.map(([name, text]) => (
         <pre key={name} data-equivalent={name.toLowerCase()} hidden={name !== shown[0]}>
-          {text}
+          {/* An option must not wrap at its hyphens. */}
+          {text.split(/(?<= )(--[\w-]+)/).map((part, index) => (index % 2 ? <span key={index}>{part}</span> : part))}
         </pre>
       ))}
     </div>

@@ -32,7 +32,9 @@ export function Labels({ labels }: { labels?: Record<string, string> | null }) {
   return (
     <span className="labels">
       {entries.map(([key, value]) => (
-        <code key={key}>{value ? `${key}=${value}` : key}</code>
+        <code key={key} title={value}>
+          {value ? `${key}=${value}` : key}
+        </code>
       ))}
     </span>
   );

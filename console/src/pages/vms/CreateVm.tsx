@@ -39,7 +39,6 @@ import { createRequest, equivalents, HA_HINT, RESTART_POLICIES, suggestedSize, t
 
 const SIZES = [
   [1, 1024],
-  [2, 2048],
   [2, 4096],
   [4, 8192],
   [8, 16_384],

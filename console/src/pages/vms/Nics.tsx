@@ -127,7 +127,7 @@ function changes(next: Options, old: Options) {
     ingress_bits_per_second: changed('ingress', MBIT),
     egress_bits_per_second: changed('egress', MBIT),
   };
-  const rate = (bits?: number) => bits === 0 ? 'none' : bits && `${bits / MBIT}Mbit`;
+  const rate = (bits?: number) => (bits === 0 ? 'none' : bits && `${bits / MBIT}Mbit`);
   const flags = [
     flag('security-group', body.security_groups),
     flag('mtu', body.mtu),

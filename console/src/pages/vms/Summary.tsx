@@ -87,7 +87,10 @@ function PlacementCard({ vm }: { vm: Vm }) {
   const query = useExplanation(vm);
   const failover = query.data?.restart_elsewhere;
   return (
-    <Card title="Placement" description={failover && <Message text={sentence(`Failover to another node: ${failover}`)} />}>
+    <Card
+      title="Placement"
+      description={failover && <Message text={sentence(`Failover to another node: ${failover}`)} />}
+    >
       <Loaded query={query}>{(explanation) => <Placement explanation={explanation} />}</Loaded>
     </Card>
   );

@@ -8,7 +8,7 @@ import { vmPage, type Vm } from './vm';
 import { stateName, VmState } from './VmState';
 
 const COLUMNS: Column<Vm>[] = [
-  { header: 'Name', width: '18%', value: (vm) => vm.name, cell: (vm) => <Link to={vmPage(vm)}>{vm.name}</Link> },
+  { header: 'Name', width: '15%', value: (vm) => vm.name, cell: (vm) => <Link to={vmPage(vm)}>{vm.name}</Link> },
   { header: 'State', filter: true, value: stateName, cell: (vm) => <VmState vm={vm} /> },
   {
     header: 'Address',
