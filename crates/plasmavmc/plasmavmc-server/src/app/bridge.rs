@@ -175,7 +175,7 @@ fn on_node(name: &Name, bridge: &BridgeRecord, node: &NodeSnapshot) -> BridgedNe
     } else if !info.is_routed() {
         Some("its agent does not run as root".to_owned())
     } else if info.network.is_none() {
-        Some("its agent is too old; run `hearth upgrade`".to_owned())
+        Some("its agent is too old; run `hearth cluster upgrade`".to_owned())
     } else {
         report.and_then(|report| report.error.clone())
     };
