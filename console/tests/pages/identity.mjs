@@ -145,7 +145,7 @@ async function credentials(t, ui) {
     const first = await ui.secret('Client secret');
     await ui.look();
     await ui.act('Edit', 'wiki', 'Save', { ops: false, 'Require PKCE': true });
-    const { settings } = await t.json('iam', 'client', 'show', 'wiki');
+    const [{ settings }] = await t.json('iam', 'client', 'show', 'wiki');
     assert.deepEqual([settings.require_pkce, settings.allowed_groups], [true, []]);
     await ui.act('Rotate secret', 'wiki', 'Rotate secret');
     assert.notEqual(await ui.secret('Client secret'), first);

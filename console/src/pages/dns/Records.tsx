@@ -73,7 +73,7 @@ function recordActions(zone: Zone, record: Dns['Record'], all: Dns['Record'][]):
   const disabled = record.source === 'vm' && !followed(record) && 'It is published automatically';
   const scope = scopeOf(zone);
   // A record that follows something is deleted as a set, because it may have no address now.
-  const data = followed(record) ? [] : [record.data];
+  const data = followed(record) ? undefined : [record.data];
   const edit = () =>
     openForm(RecordForm, { zone, existing: all.filter((one) => one.name === name && one.type === type) });
   const remove = () =>
@@ -83,7 +83,7 @@ function recordActions(zone: Zone, record: Dns['Record'], all: Dns['Record'][]):
       children: <Mono>{`${name} ${record.ttl_s} ${type} ${record.data}`}</Mono>,
       submitLabel: 'Delete record',
       danger: true,
-      cli: cli('dns', 'record', 'delete', operands(idOf(zone), relative(name, zone), type, ...data)),
+      cli: cli('dns', 'record', 'delete', operands(idOf(zone), relative(name, zone), type, ...(data ?? []))),
       onSubmit: () => changeRecords(zone, { action: 'delete', name, type, data }),
     });
   return [

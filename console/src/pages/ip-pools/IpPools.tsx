@@ -17,7 +17,7 @@ import {
   useForm,
   type Actions,
 } from '../../kit';
-import { cli, flag } from '../../lib/command';
+import { cli, flag, terraform } from '../../lib/command';
 import {
   Chips,
   Mono,
@@ -197,6 +197,7 @@ function PoolForm({ existing, onClose }: { existing?: Pool } & Closable) {
       onClose={onClose}
       disabled={!all && body.projects.length === 0}
       cli={cli('ip-pool', existing ? 'update' : 'create', name, options)}
+      terraform={terraform('hearth_ip_pool', name, { name, ...body, interface: device })}
       onSubmit={() =>
         existing
           ? vmc.PATCH('/v1/ip-pools/{pool}', { params: paramsOf(name), body: { ...body, interface: device } })

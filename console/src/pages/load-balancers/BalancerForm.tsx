@@ -12,7 +12,7 @@ import {
   TextField,
   useForm,
 } from '../../kit';
-import { cli, flag } from '../../lib/command';
+import { cli, flag, terraform } from '../../lib/command';
 import { AddressFields } from '../ip-pools/choice';
 import { inPath, pairs, words, type Closable } from '../shared';
 
@@ -71,6 +71,7 @@ export function BalancerForm({ project, existing, onClose }: { project: string; 
       wide
       onClose={onClose}
       cli={cli('load-balancer', existing ? 'update' : 'create', name, options, flag('project', project))}
+      terraform={terraform('hearth_load_balancer', name, { project, name, pool, address, ...body })}
       onSubmit={() =>
         existing
           ? vmc.PATCH('/v1/projects/{project}/load-balancers/{load_balancer}', {
