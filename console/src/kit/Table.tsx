@@ -262,7 +262,7 @@ function Grid<T>({
                 const content = (column.cell ?? column.value)?.(row);
                 return (
                   <td key={column.header} className={cellClass(column)}>
-                    {content == null || content === '' ? <None /> : content}
+                    {content == null || content === '' || content === false ? <None /> : content}
                   </td>
                 );
               })}

@@ -1,8 +1,10 @@
+import { useQuery } from '@tanstack/react-query';
 import { useNavigate, useSearch } from '@tanstack/react-router';
 import { ScrollText } from 'lucide-react';
 import { aegis, unwrap, type Aegis } from '../../api/client';
 import { Button, Page, Properties, Section, SelectField, Table, TextField, Time, useForm } from '../../kit';
-import { Chips, Diff, Mono, TextButton, openDetails, usePaged } from '../shared';
+import { groupsQuery, usersQuery } from '../identity/queries';
+import { Chips, Diff, Mono, TextButton, openDetails, projectsQuery, usePaged } from '../shared';
 
 type Filters = Partial<Record<'about' | 'actor' | 'action' | 'hours', string>>;
 
@@ -13,7 +15,17 @@ const PERIODS = [
   { value: '720', label: 'Last 30 days' },
 ];
 
+const UUID = /[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}/g;
+
+/** Returns a function that replaces IDs in a text with current names, or else shortens them. */
+function useNames() {
+  const known = [useQuery(projectsQuery), useQuery(usersQuery), useQuery(groupsQuery)];
+  const names = new Map(known.flatMap(({ data = [] }) => data.map(({ id, name }) => [id, name] as const)));
+  return (text: string) => text.replace(UUID, (id) => names.get(id) ?? `…${id.slice(-6)}`);
+}
+
 export function AuditLog() {
+  const withNames = useNames();
   const filters = useSearch({ strict: false }) as Filters;
   const { about, actor, action, hours } = filters;
   const { query, more } = usePaged(['audit', filters], (page_token) => {
@@ -37,8 +49,8 @@ export function AuditLog() {
             cell: (record) => <TextButton onClick={() => showRecord(record)}>{record.action}</TextButton>,
           },
           { header: 'Actor', cell: (record) => record.actor_name },
-          { header: 'Target', secondary: true, cell: (record) => <Mono>{record.target}</Mono> },
-          { header: 'Detail', secondary: true, cell: (record) => record.detail },
+          { header: 'Target', secondary: true, cell: (record) => withNames(record.target) },
+          { header: 'Detail', secondary: true, cell: (record) => withNames(record.detail ?? '') },
         ]}
       />
       {more}

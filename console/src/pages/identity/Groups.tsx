@@ -56,7 +56,7 @@ export function Groups() {
             value: titleOf,
             cell: (group) => <Link to={pagePath('groups', group.name)}>{titleOf(group)}</Link>,
           },
-          { header: 'Members', align: 'right', value: (group) => group.members.length },
+          { header: 'Members', value: (group) => group.members.length },
           { header: 'Second factor', secondary: true, cell: (group) => group.require_mfa && 'required' },
           { header: 'Directory', secondary: true, value: (group) => group.directory },
         ]}
