@@ -281,8 +281,13 @@ async fn keepalived_inside() {
         !backup.has_virtual_ip() && routes().contains(&route) && client.pings("10.0.0.100")
     };
     until("the first is the master", || is_master(&first, &second)).await;
-    let neighbor = host("ip neigh show 10.0.0.100");
-    assert!(neighbor.contains("00:00:5e:00:01:07"), "{neighbor}");
+    // The master has announced the address from the virtual MAC address.
+    let drops = routed
+        .count_now()
+        .await
+        .remove(&tap_name(&first.guest.id))
+        .unwrap();
+    assert_eq!((drops["mac"], drops["arp"]), (0, 0));
     assert!(first.run("ip link set eth0 down"));
     until("the second takes over", || is_master(&second, &first)).await;
 
