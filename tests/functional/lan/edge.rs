@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -35,6 +36,7 @@ fn migrate(lan: &Lan<'_>, vm: &str, node: &str, stream: &TcpStream) -> Result<()
         .control
         .hearth(&format!("vm migrate {vm} --to {node} --wait"))
         .into_command()
+        .stdout(Stdio::null())
         .spawn()?;
     let (mut longest, mut outcome) = (Duration::ZERO, Ok(()));
     while outcome.is_ok() && migration.try_wait()?.is_none() {
@@ -48,6 +50,18 @@ fn migrate(lan: &Lan<'_>, vm: &str, node: &str, stream: &TcpStream) -> Result<()
     outcome
         .and_then(|()| echoes(stream))
         .context("the connection broke")
+}
+
+/// The same with a paused guest. Under emulation, QEMU before 9.0 sometimes corrupts a running one, so only one migrates that way.
+fn migrate_paused(lan: &Lan<'_>, vm: &str, node: &str, stream: &TcpStream) -> Result<()> {
+    for command in [
+        format!("pause {vm}"),
+        format!("migrate {vm} --to {node}"),
+        format!("resume {vm}"),
+    ] {
+        lan.control.done(&format!("vm {command} --wait"))?;
+    }
+    echoes(stream).context("the connection broke")
 }
 
 fn has_health(lan: &Lan<'_>, expected: [&str; 2]) -> Result<()> {
@@ -80,7 +94,7 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     migrate(lan, "shared", "node01", &stream)?;
     done("floating-ip attach site private")?;
     reaches("10.90.0.200:80", "private")?;
-    migrate(lan, "private", "node02", &connect("10.90.0.200:7")?)?;
+    migrate_paused(lan, "private", "node02", &connect("10.90.0.200:7")?)?;
     done("floating-ip detach site")?;
 
     done("floating-ip create ports")?;
@@ -90,7 +104,7 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     reaches("10.90.0.201:8001", "shared")?;
     reaches("10.90.0.201:8002", "private")?;
     guest::answers_echo("10.90.0.201".parse()?, 60)?;
-    migrate(lan, "private", "node03", &connect("10.90.0.201:7")?)?;
+    migrate_paused(lan, "private", "node03", &connect("10.90.0.201:7")?)?;
 
     done("load-balancer create front --selector app=web --listen tcp:80")?;
     has_health(lan, ["healthy", "healthy"])?;
