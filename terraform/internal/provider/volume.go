@@ -80,7 +80,15 @@ func (v *volume) update(ctx context.Context, s *session, old *volume) error {
 	if err != nil {
 		return err
 	}
-	return s.await(ctx, *v.Project, resized.Operation)
+	return poll(ctx, func() (string, error) {
+		// While its VM is stopped, the new size is recorded but the operation stays pending.
+		if now, err := s.GetVolume(ctx, *v.Project, v.Name); err == nil && now.VM != nil {
+			if vm, err := s.GetVM(ctx, *v.Project, *now.VM); err == nil && vm.State == "stopped" {
+				return "", nil
+			}
+		}
+		return s.progress(ctx, *v.Project, resized.Operation)
+	})
 }
 
 func (v *volume) delete(ctx context.Context, s *session) error {

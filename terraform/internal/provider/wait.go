@@ -72,26 +72,29 @@ func poll(ctx context.Context, check func() (status string, err error)) error {
 
 // await waits for an operation to end.
 func (s *session) await(ctx context.Context, project string, id *string) error {
+	return poll(ctx, func() (string, error) { return s.progress(ctx, project, id) })
+}
+
+// progress returns the status of an operation that has not ended.
+func (s *session) progress(ctx context.Context, project string, id *string) (string, error) {
 	if id == nil {
-		return nil
+		return "", nil
 	}
-	return poll(ctx, func() (string, error) {
-		operation, err := s.GetOperation(ctx, project, *id)
-		if err != nil {
-			// Not wrapped: an operation that is not found does not mean that its resource is gone.
-			return "", fmt.Errorf("cannot follow operation %s: %v", *id, err)
-		}
-		status := fmt.Sprintf("operation %s is %s", operation.ID, operation.State)
-		switch {
-		case operation.State == "done":
-			return "", nil
-		case operation.State == "failed":
-			return "", fmt.Errorf("operation %s failed: %s", operation.ID, value(operation.Error))
-		case operation.Error != nil:
-			status += ": " + *operation.Error
-		}
-		return status, nil
-	})
+	operation, err := s.GetOperation(ctx, project, *id)
+	if err != nil {
+		// Not wrapped: an operation that is not found does not mean that its resource is gone.
+		return "", fmt.Errorf("cannot follow operation %s: %v", *id, err)
+	}
+	status := fmt.Sprintf("operation %s is %s", operation.ID, operation.State)
+	switch {
+	case operation.State == "done":
+		return "", nil
+	case operation.State == "failed":
+		return "", fmt.Errorf("operation %s failed: %s", operation.ID, value(operation.Error))
+	case operation.Error != nil:
+		status += ": " + *operation.Error
+	}
+	return status, nil
 }
 
 // awaitGone waits until state reports that a resource is not found.
