@@ -36,11 +36,10 @@ export async function run(t) {
   });
 
   await t.step('page through keys, and delete a key and the database', async () => {
-    for (let n = 100; n < 205; n++)
-      await t.page.evaluate(
-        (key) => fetch(`/v1/databases/shop/keys/${key}?mode=txn`, { method: 'PUT', body: key }),
-        `k${n}`,
-      );
+    await t.page.evaluate(async () => {
+      const put = (key) => fetch(`/v1/databases/shop/keys/${key}?mode=txn`, { method: 'PUT', body: key });
+      for (let n = 100; n < 205; n += 5) await Promise.all([0, 1, 2, 3, 4].map((i) => put(`k${n + i}`)));
+    });
     await ui.fill({ 'Key space': 'txn' }, t.page);
     await ui.press('Load more');
     await ui.fill({ 'Key prefix': 'k20' }, t.page);

@@ -82,7 +82,17 @@ export function RecordForm({ zone, existing = [], onClose }: { zone: Zone; exist
               vm,
             })
       }
-      onSubmit={() => changeRecords(zone, { action, name, type, ttl_s: ttl, data: source === 'values' ? data : undefined, vm, floating_ip })}
+      onSubmit={() =>
+        changeRecords(zone, {
+          action,
+          name,
+          type,
+          ttl_s: ttl,
+          data: source === 'values' ? data : undefined,
+          vm,
+          floating_ip,
+        })
+      }
     >
       {!first && (
         <TextField
