@@ -21,7 +21,7 @@ rm -r "$modules"/kernel/{sound,drivers/{gpu,media,net/{ethernet,wireless}}}
 mkdir -p "$root"/{bin,host,scratch,new,modules}
 cp "$TMP/pkg/bin/busybox" "$root/bin/"
 number=10
-for module in $(modules_in_order "$modules" virtio_pci virtio_blk 9pnet_virtio 9p overlay crc32c_generic ext4 vfat nls_cp437 nls_ascii nvme softdog); do
+for module in $(modules_in_order "$modules" virtio_pci virtio_blk 9pnet_virtio 9p overlay crc32c_generic ext4 vfat nls_cp437 nls_ascii nvme softdog tun); do
   cp "$modules/$module" "$root/modules/$((number++)).ko"
 done
 cat >"$root/init" <<INIT
@@ -40,6 +40,7 @@ mount -t cgroup2 cgroup /new/sys/fs/cgroup
 mkdir /new/run/disk
 mount -t ext4 /new/dev/vda /new/run/disk
 ln -s /proc/self/fd /new/dev/fd
+ln -s /proc/self/fd/0 /new/dev/stdin
 cp /run-program /bin/busybox /new/run/
 mkdir -p /new/usr/lib/modules/$version
 mount --bind /new$modules /new/usr/lib/modules/$version
