@@ -151,6 +151,9 @@ pub(super) fn failover(lan: &Lan<'_>) -> Result<()> {
     lan.create_vm("staying", 2, "--label app=web")?;
     done("floating-ip create site --vm moving")?;
     let (floating, balanced) = ("10.90.0.200".parse()?, "10.90.0.202".parse()?);
+    for vm in ["moving", "staying"] {
+        lan.console(vm, vm)?;
+    }
     guest::answers_echo(floating, 120)?;
     has_health(lan, ["healthy", "healthy"])?;
 
