@@ -22,10 +22,8 @@ const MAX_QUESTIONS: usize = 32;
 const MAX_CONNECTIONS: usize = 8;
 const CONNECTION_LIMIT: Duration = Duration::from_secs(30);
 const MAX_QUESTION: usize = 4096;
-/// Response codes (RFC 1035, section 4.1.1).
+/// The response code of success (RFC 1035, section 4.1.1).
 const NOERROR: u8 = 0;
-const NXDOMAIN: u8 = 3;
-const REFUSED: u8 = 5;
 
 /// Where a guest's questions go, and what is said of it there.
 #[derive(Debug, Clone)]
@@ -54,12 +52,12 @@ impl Relay {
         }
     }
 
-    /// Asks as a guest of this NIC's network. A name that is unknown there is looked up in the VM's other networks.
+    /// Asks as a guest of this NIC's network. A name that fails there is looked up in the VM's other networks.
     async fn resolve(&self, from: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
         let message = |network| [&self.header(from, network, false)[..], query].concat();
         let code = |response: &[u8]| response.get(3).map(|flags| flags & 0xf);
         let response = self.resolvers.query(&message(self.network), false).await?;
-        if matches!(code(&response), Some(NXDOMAIN | REFUSED)) {
+        if code(&response) != Some(NOERROR) {
             for network in &self.other_networks {
                 let other = self.resolvers.query(&message(*network), false).await?;
                 if code(&other) == Some(NOERROR) {

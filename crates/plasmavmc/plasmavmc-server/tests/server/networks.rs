@@ -103,7 +103,7 @@ async fn two_projects_have_the_same_addresses() {
     );
     expect_test::expect![[r#"
         no free address is left in 10.0.0.0/29; delete unused VMs or configure a larger network
-        network `ghost` not found in project `default`; list networks with `hearth network list`, or create one with `hearth network create`
+        network `ghost` not found in project `default`; list networks with `hearth network list` and `hearth bridge list`, or create one with `hearth network create`
         the name `X` has the character `X`; use a-z, 0-9 and -
         `10.1.0.0/30` is not a valid subnet; use an IPv4 subnet from /16 to /29, such as 10.0.0.0/24
         `10.1.0.1/24` is not a valid subnet; use an IPv4 subnet from /16 to /29, such as 10.0.0.0/24
