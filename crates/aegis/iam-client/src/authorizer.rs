@@ -317,7 +317,9 @@ impl Authorizer {
     /// [`Denied::Stale`] when that takes longer than `timeout`.
     pub async fn at_least(&self, revision: i64, timeout: Duration) -> Result<(), Denied> {
         let mut reach = self.inner.reach.subscribe();
-        if reach.borrow().applied.max(reach.borrow().verified) >= revision {
+        // One borrow only: a second one would deadlock behind a writer that waits for the first.
+        let now = *reach.borrow();
+        if now.applied.max(now.verified) >= revision {
             return Ok(());
         }
         self.inner.poke.notify_one();
