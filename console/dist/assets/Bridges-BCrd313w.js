@@ -1,1 +1,0 @@
-export{t as BridgePage}from"./Bridges-DWbb13C8.js";

@@ -1,1 +1,0 @@
-export{t as Users}from"./Users-CnO0X6-Z.js";
