@@ -77,15 +77,17 @@ interface MeterProps {
   text?: string;
   /** Progress does not turn red when it is nearly full. */
   progress?: boolean;
+  /** Neither does a resource that may be allocated beyond `max`. */
+  overcommit?: boolean;
 }
 
-export function Meter({ label, value, max, text, progress }: MeterProps) {
+export function Meter({ label, value, max, text, progress, overcommit }: MeterProps) {
   const percent = Math.round(100 * Math.min(max > 0 ? value / max : Number(value > 0), 1));
-  const tone = progress || percent < 80 ? '' : percent < 95 ? 'warning' : 'danger';
+  const tone = progress || overcommit || percent < 80 ? '' : percent < 95 ? 'warning' : 'danger';
   return (
     <div className="meter">
       <span>{label}</span>
-      <span className="muted">{text ?? `${percent}%`}</span>
+      <span className="muted">{text ?? `${max > 0 ? Math.round((100 * value) / max) : percent}%`}</span>
       <div role={progress ? 'progressbar' : 'meter'} aria-label={label} aria-valuenow={percent} aria-valuetext={text}>
         <div className={tone} style={{ width: `${percent}%` }} />
       </div>

@@ -22,7 +22,13 @@ export const statusOf = (node: Node) =>
         : 'cordoned';
 
 export const CpuMeter = ({ node }: { node: Node }) => (
-  <Meter label="vCPUs" value={node.vcpus_claimed} max={node.vcpus} text={`${node.vcpus_claimed} of ${node.vcpus}`} />
+  <Meter
+    label="vCPUs"
+    overcommit
+    value={node.vcpus_claimed}
+    max={node.vcpus}
+    text={`${node.vcpus_claimed} of ${node.vcpus}`}
+  />
 );
 
 export function BytesMeter({ label, used, total }: { label: string; used: number; total: number }) {

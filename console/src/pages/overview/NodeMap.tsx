@@ -90,6 +90,7 @@ function NodeCard({
       </div>
       <Meter
         label="vCPUs"
+        overcommit
         value={node.vcpus_claimed}
         max={node.vcpus}
         text={`${node.vcpus_claimed} of ${node.vcpus}`}

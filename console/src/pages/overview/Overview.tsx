@@ -54,6 +54,7 @@ export function Overview() {
                   </Stat>
                   <Usage
                     label="vCPUs"
+                    overcommit
                     used={sum(ready, (node) => node.vcpus_claimed)}
                     limit={sum(ready, (node) => node.vcpus)}
                   />

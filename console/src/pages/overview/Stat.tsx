@@ -15,16 +15,22 @@ export function Usage({
   label,
   used,
   limit,
+  overcommit,
   format = (count) => count.toLocaleString('en'),
 }: {
   label: string;
   used: number;
   limit?: number | null;
+  overcommit?: boolean;
   format?: (value: number) => string;
 }) {
   return (
     <Stat label={label} value={format(used)}>
-      {limit == null ? 'No limit' : <Meter label={`of ${format(limit)}`} value={used} max={limit} />}
+      {limit == null ? (
+        'No limit'
+      ) : (
+        <Meter label={`of ${format(limit)}`} value={used} max={limit} overcommit={overcommit} />
+      )}
     </Stat>
   );
 }
