@@ -91,7 +91,7 @@ impl State {
     /// Finds the cluster link and sets up the tunnels over it. Fails only if there is no link; other errors are reported.
     async fn join(&mut self) -> Result<(), NetError> {
         let host = &mut self.host_networks;
-        let Some(lan) = host.lan.clone() else {
+        let Some(lan) = host.lan else {
             return Ok(());
         };
         host.is_behind = true;
@@ -190,7 +190,7 @@ impl Routed {
     /// Reaches the guests of other machines, and lets those reach the ones here.
     pub(in crate::net) async fn join(&self, lan: &LanConfig) -> Result<(), NetError> {
         let mut state = self.state.lock().await;
-        state.host_networks.lan = Some(lan.clone());
+        state.host_networks.lan = Some(*lan);
         let joined = state.join().await;
         if joined.is_err() {
             state.host_networks.lan = None;
