@@ -9,6 +9,9 @@ use crate::functional::networking::prints;
 const SWITCH: &str = "table bridge switch { chain forward { type filter hook forward priority 0;
                       ip daddr 224.0.0.0/4 drop; ip saddr 10.77.0.0/16 drop; }; }";
 
+/// The tiny image configures only `eth0` by itself.
+const SECOND_NIC: &str = "#!/bin/sh\nip link set eth1 up\nudhcpc -i eth1 -s /etc/udhcpc\n";
+
 pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     let before = lan.host_networks()?;
     Cmd::new("nft").arg(SWITCH).ok()?;
@@ -17,8 +20,11 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     lan.control
         .done("overlay update --always-tunnel true")?
         .says(&["unicast from 10.90.0.3/24"])?;
-    lan.create_vm("near", 2, "--nic network=tunneled")?;
-    lan.create_vm("far", 3, "--nic network=tunneled")?;
+    let user_data = lan.machines.path().join("second-nic");
+    std::fs::write(&user_data, SECOND_NIC)?;
+    let words = format!("--nic network=tunneled --user-data {}", user_data.display());
+    lan.create_vm("near", 2, &words)?;
+    lan.create_vm("far", 3, &words)?;
     let (far, mut console) = (lan.json("vm show far")?, lan.console("near", "near")?);
     let mut reaches_far = || -> Result<()> {
         for nic in far["nics"].as_array().context("no NICs")? {
