@@ -39,7 +39,7 @@ fn the_overlay_is_encrypted_with_wireguard() {
     if has_programs(&["wg"]) {
         where_kernel_has(
             "WireGuard",
-            "ip link add a type wireguard",
+            "ip link add name wg0 type wireguard",
             "overlay::the_overlay_is_encrypted_with_wireguard",
             "overlay::encrypted_inside",
         );
