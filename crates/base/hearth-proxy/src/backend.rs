@@ -38,7 +38,7 @@ pub(crate) enum BackendError {
     /// The request may have been carried out.
     #[error("the connection broke")]
     Broken(#[source] Box<dyn std::error::Error + Send + Sync>),
-    #[error("no response within {FETCH_TIMEOUT:?}")]
+    #[error("no response in time")]
     Timeout,
 }
 
@@ -97,11 +97,15 @@ impl Backend {
     pub(crate) async fn fetch(&self, path: &'static str) -> Result<(StatusCode, Bytes), BackendError> {
         let mut request = Request::new(Body::empty());
         *request.uri_mut() = http::Uri::from_static(path);
-        self.call(request).await
+        self.call(request, FETCH_TIMEOUT).await
     }
 
     /// Any request of the proxy's own.
-    pub(crate) async fn call(&self, mut request: Request<Body>) -> Result<(StatusCode, Bytes), BackendError> {
+    pub(crate) async fn call(
+        &self,
+        mut request: Request<Body>,
+        timeout: Duration,
+    ) -> Result<(StatusCode, Bytes), BackendError> {
         let host = http::HeaderValue::from_static("localhost");
         request.headers_mut().insert(header::HOST, host);
         let fetch = async {
@@ -112,7 +116,7 @@ impl Backend {
                 body.map_err(|error| BackendError::Broken(error.into()))?,
             ))
         };
-        let fetched = tokio::time::timeout(FETCH_TIMEOUT, fetch).await;
+        let fetched = tokio::time::timeout(timeout, fetch).await;
         fetched.unwrap_or(Err(BackendError::Timeout))
     }
 

@@ -3,6 +3,7 @@
 //! Nothing is cached, so a session works on every node, survives restarts, and ends at once when it is revoked.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -18,6 +19,8 @@ use crate::forward::unavailable;
 pub(crate) const AEGIS: &str = "aegis";
 const COOKIE: &str = "__Host-hearth=";
 const SESSION_HEADER: &str = "hearth-session";
+/// The exchange reads from Chainfire, so it must outlast a busy node or an election.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 const API_PREFIX: &str = "/v1/";
 /// Returns an access token, which would then be readable by scripts.
 const TOKENS_PATH: &str = "/v1/whoami/tokens";
@@ -75,7 +78,7 @@ impl Session {
         if let Ok(address) = HeaderValue::try_from(client.to_string()) {
             exchange.headers_mut().insert(CLIENT_ADDRESS, address);
         }
-        let response = aegis.call(exchange).await;
+        let response = aegis.call(exchange, EXCHANGE_TIMEOUT).await;
         let token = match response.map_err(|error| unavailable(AEGIS).source(error))? {
             (StatusCode::OK, token) => token,
             (StatusCode::UNAUTHORIZED, _) => {
