@@ -15,7 +15,7 @@ import {
 import { cli, flag } from '../../lib/command';
 import { boolFlag, inPath, pairs, projectPath, type Closable } from '../shared';
 import { TargetSelect } from './forms';
-import { DEFAULT_RETENTION, RetentionField, WhenField, retentionFlags } from './retention';
+import { DEFAULT_RETENTION, RetentionField, WhenField, retentionFlags, withZeros } from './retention';
 
 const SELECTIONS = [
   { value: 'all', label: 'All VMs' },
@@ -40,7 +40,8 @@ export function ScheduleForm({
     retention: existing?.retention ?? DEFAULT_RETENTION,
     verify: existing?.verify ?? false,
   });
-  const { name, schedule, target, by, retention, verify } = values;
+  const { name, schedule, target, by, verify } = values;
+  const retention = existing ? withZeros(values.retention) : values.retention;
   const known = useQuery(vmsQuery(project)).data ?? [];
   const vms = by === 'vms' ? values.vms : [];
   const labels = by === 'labels' ? values.labels : [];
@@ -57,7 +58,7 @@ export function ScheduleForm({
     flag('all', by === 'all'),
     flag('vm', vms),
     flag('label', pairs(labels)),
-    retentionFlags(retention, !!existing),
+    retentionFlags(retention),
     (verify || existing) && boolFlag('verify', verify),
   ];
   async function save() {

@@ -10,9 +10,12 @@ const PERIODS = ['last', 'hourly', 'daily', 'weekly', 'monthly', 'yearly'] as co
 
 export const DEFAULT_RETENTION: Retention = { keep_daily: 7, keep_weekly: 4, keep_monthly: 6 };
 
-/** With `all`, every period is given, so that an update also clears the empty ones. */
-export const retentionFlags = (retention: Retention, all = false) =>
-  PERIODS.map((period) => flag(`keep-${period}`, retention[`keep_${period}`] || (all ? '0' : undefined)));
+/** An update leaves omitted periods as they are, so empty ones must be sent as 0. */
+export const withZeros = (retention: Retention): Retention =>
+  Object.fromEntries(PERIODS.map((period) => [`keep_${period}`, retention[`keep_${period}`] ?? 0]));
+
+export const retentionFlags = (retention: Retention) =>
+  PERIODS.map((period) => flag(`keep-${period}`, retention[`keep_${period}`]));
 
 export const describeRetention = (retention: Retention = {}) =>
   PERIODS.flatMap((period) => {

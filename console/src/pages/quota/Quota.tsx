@@ -1,6 +1,6 @@
 import { useQuery } from '@tanstack/react-query';
 import { unwrap, vmc, type Vmc } from '../../api/client';
-import { Button, Card, FieldRow, FormDialog, Loaded, Meter, NumberField, Page, useForm, useProject } from '../../kit';
+import { Button, Card, FormDialog, Loaded, Meter, NumberField, Page, useForm, useProject } from '../../kit';
 import { cli, flag, terraform } from '../../lib/command';
 import { formatBytes, sizeArgument } from '../../lib/format';
 import { SizeField, inPath, openForm, type Closable } from '../shared';
@@ -97,7 +97,6 @@ function EditQuota({ project, limits, onClose }: { project: string; limits: Limi
       title={`Quota of ${project}`}
       description="A lower limit does not affect what already exists."
       submitLabel="Save"
-      wide
       onClose={onClose}
       cli={cli(
         'quota',
@@ -118,7 +117,7 @@ function EditQuota({ project, limits, onClose }: { project: string; limits: Limi
       })}
       onSubmit={save}
     >
-      <FieldRow>
+      <div className="field-pairs">
         {LIMITS.map(([key, label]) => {
           const Field = isSize(key) ? SizeField : NumberField;
           return (
@@ -131,7 +130,7 @@ function EditQuota({ project, limits, onClose }: { project: string; limits: Limi
             />
           );
         })}
-      </FieldRow>
+      </div>
     </FormDialog>
   );
 }
