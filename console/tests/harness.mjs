@@ -18,8 +18,21 @@ function variable(name) {
   return process.env[name];
 }
 
-/** `prepare` is called with each new browser context. */
-export async function start(prepare = async () => {}) {
+/** Runs in the page. A toast disappears after seconds, which a test on a busy machine could miss. */
+function recordToasts() {
+  window.successes = new Set();
+  const record = () =>
+    document.querySelectorAll('.toast.success strong').forEach((title) => window.successes.add(title.textContent));
+  new window.MutationObserver(record).observe(document, { subtree: true, childList: true, attributeFilter: ['class'] });
+}
+
+/** Waits until the page has shown a toast of success whose title starts with `title`. */
+export const succeeded = (page, title) =>
+  page.waitForFunction((start) => [...window.successes].some((text) => text.startsWith(start)), title, {
+    polling: 250,
+  });
+
+export async function start() {
   const executablePath = variable('PATH')
     .split(delimiter)
     .map((directory) => join(directory, 'chromium'))
@@ -53,7 +66,7 @@ export async function start(prepare = async () => {}) {
         reducedMotion: 'reduce',
       });
       context.setDefaultTimeout(TIMEOUT_MS);
-      await prepare(context);
+      await context.addInitScript(recordToasts);
       const page = await context.newPage();
       page.on('pageerror', (error) => t.problems.push(`${page.url()}: ${error.stack}`));
       page.on(

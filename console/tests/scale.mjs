@@ -1,5 +1,6 @@
 // A list of 5000 real, stopped VMs: only the rows on screen are rendered, and search, sorting and selection work.
 import assert from 'node:assert/strict';
+import { succeeded } from './harness.mjs';
 
 const COUNT = 5000;
 const CONCURRENCY = 4;
@@ -67,6 +68,6 @@ export async function useList(t) {
     await page.getByRole('button', { name: 'Delete', exact: true }).click();
     await page.getByLabel(/to confirm/).fill('delete 1');
     await page.keyboard.press('Enter');
-    await page.locator('.toast.success', { hasText: 'Delete 1 VM' }).waitFor();
+    await succeeded(page, 'Delete 1 VM');
   });
 }

@@ -3,7 +3,7 @@ import assert from 'node:assert/strict';
 import { execFileSync } from 'node:child_process';
 import { readdir, readFile } from 'node:fs/promises';
 import { join } from 'node:path';
-import { MARKUP } from './harness.mjs';
+import { MARKUP, succeeded } from './harness.mjs';
 
 const LIST = '/projects/default/vms';
 const WEB = `${LIST}/web`;
@@ -19,7 +19,7 @@ const waitForState = (page, state) => page.locator('.page-header .badge', { hasT
 /** Submits the open dialog and waits for the toast of its operation. */
 async function submit(page, label, toast) {
   await button(page.getByRole('dialog'), label).click();
-  await page.locator('.toast.success', { hasText: toast }).waitFor();
+  await succeeded(page, toast);
 }
 
 async function choose(page, menu, item) {
