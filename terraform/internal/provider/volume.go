@@ -14,12 +14,19 @@ var volumes = &kind[volume, *volume]{
 		"name":     nameAttribute,
 		"size":     byteSize(chosen, "Size, which can only grow. Default: that of the image or source."),
 		"class":    oneOf(text(chosen, "Storage class. Default: `local`.", replaces), "local", "shared", "rbd"),
-		"node":     text(chosen, "Node of a local volume. Default: the one with the most free space.", replaces),
+		"node":     text(chosen, "Node on which a local volume is created. Default: the one with the most free space.", onlyAtCreation),
 		"image":    conflicting(text(chosen, "Name of an image to copy.", equivalent(imageLabel), replaces), "source"),
 		"source":   text(chosen, "Name of a volume or snapshot to copy.", replaces),
 		"snapshot": flag(false, "Make it a read-only snapshot of `source`.", replaces),
 		"serial":   computed("A guest finds the disk at `/dev/disk/by-id/virtio-SERIAL`.", stable),
 	},
+}
+
+// onlyAtCreation ignores changes. The node is usually that of a VM, and replacing the VM must not destroy the volume's data.
+func onlyAtCreation(c *change) {
+	if !c.old.IsNull() {
+		c.new = c.old
+	}
 }
 
 type volume struct {
