@@ -1,1 +1,0 @@
-export{t as Backups}from"./Backups-Gi3bA-mY.js";

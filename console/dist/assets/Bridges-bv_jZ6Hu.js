@@ -1,0 +1,1 @@
+export{t as BridgePage}from"./Bridges-By3Hksi5.js";
