@@ -56,10 +56,6 @@ async function checkTerraform(t) {
         if (!source.includes(`\t"${attribute}":`)) unknown.push(`hearth_${type}.${attribute}`);
       }
     }
-    await writeFile(
-      join(t.scratch, 'shown.json'),
-      JSON.stringify({ cli: [...shown.cli], terraform: [...shown.terraform] }),
-    );
     assert.deepEqual(unknown, []);
   });
 }
