@@ -78,7 +78,7 @@ async fn inside() {
     times.sort();
     let load = std::fs::read_to_string("/proc/loadavg").unwrap();
     println!(
-        "from a changed rule to the first packet that it allows, {CHANGES} times: median {:.0?}, worst {:.0?}; load average {}",
+        "from a changed rule to the first packet that it allows, {CHANGES} times: median {:.2?}, worst {:.2?}; load average {}",
         times[times.len() / 2],
         times[times.len() - 1],
         load.split(' ').next().unwrap()
