@@ -353,7 +353,14 @@ impl Routed {
                     // With many ports this takes seconds, for which no change of rules may wait.
                     let name = Some(&state.lock().await.table).filter(|table| table.is_used()).map(|table| table.name().to_owned());
                     let recent = match name {
-                        Some(name) => table::counters(&name).await.ok(),
+                        Some(name) => match table::counters(&name).await {
+                            Ok(recent) => Some(recent),
+                            // nft starts over whenever rules change meanwhile, and may time out.
+                            Err(error) => {
+                                tracing::warn!(error = %chain(&error), "cannot read the guests' counters; retrying");
+                                continue;
+                            }
+                        },
                         None => None,
                     };
                     match state.lock().await.look(recent).await {
