@@ -351,7 +351,9 @@ impl Routed {
                         () = stopping.stopping() => return Ok(()),
                     }
                     // With many ports this takes seconds, for which no change of rules may wait.
-                    let name = Some(&state.lock().await.table).filter(|table| table.is_used()).map(|table| table.name().to_owned());
+                    let name = Some(&state.lock().await.table)
+                        .filter(|table| table.is_used())
+                        .map(|table| table.name().to_owned());
                     let recent = match name {
                         Some(name) => match table::counters(&name).await {
                             Ok(recent) => Some(recent),
