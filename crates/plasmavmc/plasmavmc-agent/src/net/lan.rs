@@ -122,6 +122,8 @@ pub(super) async fn join(
     host.set(&format!("net/ipv4/conf/{name}/proxy_arp"), "1")?;
     // Else the kernel waits up to a second before it answers for somebody else.
     host.set(&format!("net/ipv4/neigh/{name}/proxy_delay"), "0")?;
+    // A tunnel has a smaller MTU, and "fragmentation needed" must find the routing table of the sender's private network.
+    host.set("net/ipv4/fwmark_reflect", "1")?;
     if link.tunnels_shared {
         return Ok(link);
     }
