@@ -278,6 +278,11 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         update_backup_target 401         401         403         403         403         403         404-it
         check_backup_target 401         401         403         403         403         403         404-it
         collect_backup_garbage 401         401         403         403         403         403         404-it
+        list_bridged_networks 401         401         403         403         403         403         200
+        create_bridged_network 401         401         403         403         403         403         400
+        get_bridged_network 401         401         403         403         403         403         404-it
+        update_bridged_network 401         401         403         403         403         403         400
+        delete_bridged_network 401         401         403         403         403         403         404-it
         cancel_cluster_backup 401         401         403         403         403         403         404-it
         set_cluster_backup_schedule 401         401         403         403         403         403         412
         delete_cluster_backup_schedule 401         401         403         403         403         403         404-it
@@ -293,6 +298,12 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         get_image        401         401         404-image   404-image   404-image   404-image   404-image
         import_image     401         401         403         403         403         403         200
         delete_image     401         401         403         403         403         403         404-image
+        list_ip_pools    401         401         403         403         403         403         200
+        create_ip_pool   401         401         403         403         403         403         400
+        get_ip_pool      401         401         403         403         403         403         404-it
+        delete_ip_pool   401         401         403         403         403         403         404-it
+        update_ip_pool   401         401         403         403         403         403         404-it
+        release_ip_pool_address 401         401         403         403         403         403         404-it
         scrape_cluster_metrics 401         401         403         403         403         403         200
         list_nodes       401         401         403         403         403         403         200
         get_node         401         401         403         403         403         403         404-node
@@ -306,6 +317,8 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         list_orphans     401         401         403         403         403         403         200
         delete_orphan    401         401         403         403         403         403         404-it
         adopt_orphan     401         401         403         403         403         403         404-it
+        get_overlay      401         401         403         403         403         403         200
+        update_overlay   401         401         403         403         403         403         200
         cancel_backup_job 401         401         404-operation 404-operation 404-operation 404-project 404-operation
         list_backup_schedules 401         401         200         200         200         404-project 200
         create_backup_schedule 401         401         403         400         400         404-project 400
@@ -320,8 +333,19 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         delete_backup    401         401         403         404-it      404-it      404-project 404-it
         restore_backup   401         401         403         404-it      404-it      404-project 404-it
         verify_backup    401         401         403         404-it      404-it      404-project 404-it
+        list_project_bridged_networks 401         401         200         200         200         404-project 200
         follow_events    401         401         400         400         400         404-project 400
         explain_creation 401         401         403         400         400         404-project 400
+        list_floating_ips 401         401         200         200         200         404-project 200
+        create_floating_ip 401         401         403         400         400         404-project 400
+        get_floating_ip  401         401         404-it      404-it      404-it      404-project 404-it
+        delete_floating_ip 401         401         403         404-it      404-it      404-project 404-it
+        update_floating_ip 401         401         403         404-it      404-it      404-project 404-it
+        attach_floating_ip 401         401         403         404-it      404-it      404-project 404-it
+        detach_floating_ip 401         401         403         404-it      404-it      404-project 404-it
+        list_port_forwards 401         401         404-it      404-it      404-it      404-project 404-it
+        create_port_forward 401         401         403         400         400         404-project 400
+        delete_port_forward 401         401         403         404-it      404-it      404-project 404-it
         list_groups      401         401         200         200         200         404-project 200
         create_group     401         401         403         400         400         404-project 400
         get_group        401         401         404-group   404-group   404-group   404-project 404-group
@@ -334,12 +358,21 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         delete_project_image 401         401         403         404-image   404-image   404-project 404-image
         publish_image    401         401         403         403         403         404-project 404-image
         unpublish_image  401         401         403         403         403         404-project 404-image
+        list_project_ip_pools 401         401         200         200         200         404-project 200
+        list_load_balancers 401         401         200         200         200         404-project 200
+        create_load_balancer 401         401         403         400         400         404-project 400
+        get_load_balancer 401         401         404-it      404-it      404-it      404-project 404-it
+        delete_load_balancer 401         401         403         404-it      404-it      404-project 404-it
+        update_load_balancer 401         401         403         404-it      404-it      404-project 404-it
         scrape_project_metrics 401         401         200         200         200         404-project 200
+        get_network_quota 401         401         200         200         200         404-project 200
+        set_network_quota 401         401         403         403         403         403         200
         trace_packet     401         401         400         400         400         404-project 400
         list_networks    401         401         200         200         200         404-project 200
         create_network   401         401         403         400         400         404-project 400
         get_network      401         401         404-network 404-network 404-network 404-project 404-network
         delete_network   401         401         403         404-network 404-network 404-project 404-network
+        update_network   401         401         403         404-network 404-network 404-project 404-network
         list_operations  401         401         200         200         200         404-project 200
         get_operation    401         401         404-operation 404-operation 404-operation 404-project 404-operation
         get_quota        401         401         200         200         200         404-project 200
@@ -369,6 +402,11 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         get_guest        401         401         404-vm      404-vm      404-vm      404-project 404-vm
         get_vm_metrics   401         401         404-vm      404-vm      404-vm      404-project 404-vm
         migrate_vm       401         401         403         404-vm      404-vm      404-project 404-vm
+        list_nics        401         401         404-vm      404-vm      404-vm      404-project 404-vm
+        add_nic          401         401         403         404-vm      404-vm      404-project 404-vm
+        get_nic          401         401         404-vm      404-vm      404-vm      404-project 404-vm
+        remove_nic       401         401         403         404-vm      404-vm      404-project 404-vm
+        update_nic       401         401         403         404-vm      404-vm      404-project 404-vm
         pause_vm         401         401         403         404-vm      404-vm      404-project 404-vm
         reboot_vm        401         401         403         404-vm      404-vm      404-project 404-vm
         rescue_vm        401         401         403         400         400         404-project 400
