@@ -123,7 +123,7 @@ export async function start() {
       const { violations } = await page.evaluate(() => window.axe.run({ resultTypes: ['violations'] }));
       return violations
         .filter(({ impact }) => impact === 'serious' || impact === 'critical')
-        .map(({ id, nodes }) => `${page.url()}: ${id}: ${nodes[0].html} ${nodes[0].failureSummary}`);
+        .flatMap(({ id, nodes }) => nodes.map((node) => `${page.url()}: ${id}: ${node.html} ${node.failureSummary}`));
     },
 
     async screenshot(name, page = t.page) {

@@ -27,9 +27,7 @@ export function UserMenu({ subject }: { subject: string }) {
       ]}
     >
       <button type="button" className="button ghost user-menu" aria-label={`Account: ${name}`}>
-        <span className="avatar" aria-hidden>
-          {[...name][0]}
-        </span>
+        <span className="avatar" aria-hidden data-initial={[...name][0]} />
         <span>{name}</span>
       </button>
     </Menu>
