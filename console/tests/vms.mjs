@@ -201,9 +201,11 @@ export async function failures(t) {
     const pid = await qemuOf(id);
     const started = performance.now();
     process.kill(pid, 'SIGKILL');
-    await page.getByRole('link', { name: 'web, failed' }).waitFor();
+    await page.getByRole('link', { name: 'web, crashed' }).waitFor();
     console.log(`a crashed VM: shown after ${((performance.now() - started) / 1000).toFixed(1)} s`);
-    await page.getByRole('region', { name: 'Alerts' }).getByText('VM web has failed').waitFor();
+    await page.getByRole('region', { name: 'Alerts' }).getByText('VM web has crashed').waitFor();
+    await page.getByRole('link', { name: 'web, crashed' }).click();
+    await button(page, 'Start').waitFor();
   });
 }
 

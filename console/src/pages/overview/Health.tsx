@@ -4,6 +4,7 @@ import { monitor, unwrap } from '../../api/client';
 import { Badge, ErrorNotice, Link, Message, Notice } from '../../kit';
 import { plural, sentence } from '../../lib/format';
 import { vmPage, type Vm } from '../vms/vm';
+import { stateName, stateTone } from '../vms/VmState';
 import { isDenied, pollUnlessDenied } from './polling';
 
 /** The monitor waits up to 20 seconds for a machine that is silent, so a late report is itself a sign of trouble. */
@@ -56,7 +57,7 @@ export function HealthBadge({ health: { report, error, isLate } }: { health: Hea
 
 /** Failed VMs and critical findings; warnings are folded away. */
 export function Alerts({ health: { report, error }, vms }: { health: Health; vms: Vm[] }) {
-  const failed = vms.filter(({ state }) => state === 'failed' || state === 'unknown');
+  const failed = vms.filter((vm) => stateTone(vm) === 'danger' || vm.state === 'unknown');
   const findings = (severity: string) =>
     (report?.findings ?? [])
       .filter((finding) => finding.severity === severity)
@@ -82,7 +83,8 @@ export function Alerts({ health: { report, error }, vms }: { health: Health; vms
         tone="danger"
         title={
           <>
-            VM <Link to={vmPage(vm)}>{vm.name}</Link> {vm.state === 'failed' ? 'has failed' : 'is in an unknown state'}
+            VM <Link to={vmPage(vm)}>{vm.name}</Link>{' '}
+            {vm.state === 'unknown' ? 'is in an unknown state' : `has ${stateName(vm)}`}
           </>
         }
       >

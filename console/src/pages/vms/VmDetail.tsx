@@ -28,7 +28,7 @@ import { Snapshots } from './Snapshots';
 import { Summary } from './Summary';
 import { useVmActions } from './useVmActions';
 import { about, type Vm } from './vm';
-import { VmState } from './VmState';
+import { stateTone, VmState } from './VmState';
 import './vms.css';
 
 const Metrics = lazy(async () => ({ default: (await import('../metrics/Metrics')).Metrics }));
@@ -74,8 +74,8 @@ function Sections({ vm }: { vm: Vm }) {
     unwrap(vmc.GET('/v1/projects/{project}/vms/{vm}/metrics', { params: { ...about(vm).params, query: { since_s } } }));
   return (
     <>
-      {vm.state_reason && vm.state !== 'stopped' && (
-        <Notice tone={vm.state === 'failed' ? 'danger' : 'info'}>
+      {vm.state_reason && (vm.state !== 'stopped' || vm.desired_power === 'on') && (
+        <Notice tone={stateTone(vm) === 'danger' ? 'danger' : 'info'}>
           <Message text={sentence(vm.state_reason)} />
         </Notice>
       )}

@@ -3,7 +3,7 @@ import { vmc } from '../../api/client';
 import { refresh } from '../../api/queries';
 import { ConfirmDialog, FormDialog, openDialog, toast, type Actions } from '../../kit';
 import { formatBytes, plural } from '../../lib/format';
-import { about, command, type Vm } from './vm';
+import { about, command, isOff, type Vm } from './vm';
 
 const CONCURRENCY = 4;
 const MAX_NAMED = 8;
@@ -32,8 +32,8 @@ async function applyToAll(verb: string, vms: Vm[], request: (vm: Vm) => Promise<
 }
 
 export function bulkActions(selected: Vm[], clear: () => void): Actions {
-  const on = selected.filter((vm) => vm.desired_power === 'on');
-  const off = selected.filter((vm) => vm.desired_power === 'off' || vm.state === 'failed');
+  const on = selected.filter((vm) => !isOff(vm));
+  const off = selected.filter((vm) => isOff(vm) || vm.state === 'failed');
   const dialog = (verb: string, vms: Vm[], request: (vm: Vm) => Promise<unknown>) => ({
     title: `${verb} ${plural(vms.length, 'VM')}?`,
     description: abridge(

@@ -19,13 +19,13 @@ import { CloneDialog, DeleteDialog, RescueDialog, type VmDialogProps } from './d
 import { EditDialog } from './EditDialog';
 import { MigrateDialog } from './MigrateDialog';
 import { PowerDialog, type PowerChange } from './PowerDialog';
-import { about, track, vmPage, type Vm } from './vm';
+import { about, isOff, track, vmPage, type Vm } from './vm';
 
 /** Returns a function that lists what can be done to a VM: the usual actions, and the rest. */
 export function useVmActions() {
   const go = useGo();
   return (vm: Vm) => {
-    const isOn = vm.desired_power === 'on';
+    const isOn = !isOff(vm);
     const isRunning = vm.state === 'running';
     const open = (Dialog: ComponentType<VmDialogProps>) => () =>
       openDialog((close) => <Dialog vm={vm} onClose={close} />);

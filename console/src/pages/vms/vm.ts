@@ -24,3 +24,6 @@ export async function track(
 ) {
   trackOperation(project, (await unwrap(call)).operation, title);
 }
+
+/** A guest that shut itself down or crashed is off although its desired power is still on. */
+export const isOff = (vm: Vm) => vm.desired_power === 'off' || vm.state === 'stopped';

@@ -1,1 +1,0 @@
-import{t}from"./operations-OX4fm-tW.js";import{Bt as e}from"./kit-B5WDLums.js";import{n,t as r}from"./command-CNrtq1ES.js";var i=({project:t,name:e})=>`/projects/${t}/vms/${e}`,a=({project:t,name:e})=>({params:{path:{project:t,vm:e}}}),o=({project:t},...e)=>r(...e,n(`project`,t));async function s({project:n},r,i){t(n,(await e(i)).operation,r)}export{i,o as n,s as r,a as t};
