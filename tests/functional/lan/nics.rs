@@ -36,7 +36,8 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
 
     // The virtual IP fails over to the other machine.
     drop(two);
-    let mut two = lan.console("two", "two")?;
+    // Its shell is still open, and the new node has no console history with a login prompt.
+    let mut two = Console::open(lan.control.hearth("vm console two"))?;
     two.run("ip addr del 10.30.0.100/32 dev eth1")?;
     one.run("ip addr add 10.30.0.100/32 dev eth1")?;
     prints(&mut two, &ping("10.30.0.100"), "up-0")?;
