@@ -12,6 +12,8 @@ pub(crate) const BUILD: &str = "build";
 /// The first release, from which `--full` upgrades a live cluster.
 const BASELINE: &str = "9542c81";
 
+const LINT_WHILE_BUILDING: &str = "export RUSTC_WORKSPACE_WRAPPER=\"$PWD/scripts/rustc-with-clippy\"; ";
+
 /// The simulated systems, with their numbers of seeds at the standard and at the full level.
 const SIMULATIONS: [(&str, &str, u32, u32); 5] = [
     ("sim", "registers", 500, 10_000),
@@ -67,10 +69,12 @@ pub(crate) fn all(options: &Options, target: &Path) -> Vec<Step> {
     let profile = if full { "test-full" } else { "test-standard" };
     let xtask = path(&format!("{profile}/xtask"));
     // Programs and tests are built together, so that cargo resolves features once. nextest is then given the list of
-    // binaries and runs no cargo, which leaves the build directory's lock to the lints.
+    // binaries and runs no cargo, which leaves the build directory's lock to the other steps.
     let (binaries, metadata) = (path("ci/binaries.json"), path("ci/metadata.json"));
+    let wrapper = if full { "" } else { LINT_WHILE_BUILDING };
+    let compile = format!("{wrapper}cargo build --locked --workspace --bins --tests --profile {profile}");
     let build = format!(
-        "cargo build --locked --workspace --bins --tests --profile {profile} --timings; \
+        "{compile} --timings; \
          cargo nextest list --locked --workspace --cargo-profile {profile} --list-type binaries-only -T json >{binaries}; \
          cargo metadata --locked --format-version 1 >{metadata}"
     );
@@ -98,10 +102,16 @@ pub(crate) fn all(options: &Options, target: &Path) -> Vec<Step> {
         kind: Kind::Tests(Path::new("target/nextest").join(level.name()).join("junit.xml")),
         ..step("test", Lane::Tests, &test)
     });
-    // In the build's profile, which saves running the build scripts again.
-    let clippy =
-        format!("cargo clippy --locked --workspace --all-targets --profile {profile} -- -D warnings");
-    steps.push(step("clippy", Lane::Background, &clippy));
+    steps.push(if full {
+        // In the build's profile, which saves running the build scripts again.
+        let clippy =
+            format!("cargo clippy --locked --workspace --all-targets --profile {profile} -- -D warnings");
+        step("clippy", Lane::Background, &clippy)
+    } else {
+        // Nothing is compiled: cargo repeats the warnings of the build.
+        let warnings = format!("{compile} --quiet 2>&1 | (! grep ^)");
+        step("clippy", Lane::First, &warnings)
+    });
     if level >= Level::Standard {
         let deny = "cargo deny --locked --log-level error check bans licenses sources";
         steps.push(step("deny", Lane::Background, deny));
