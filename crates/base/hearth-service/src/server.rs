@@ -6,6 +6,7 @@
 mod authority;
 mod external;
 mod forwarded;
+mod linger;
 mod loopback_user;
 mod rejected;
 mod socket_owner;
@@ -15,7 +16,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -384,7 +385,9 @@ async fn drive(
     limits: ConnectionLimits,
     ending: futures::future::BoxFuture<'_, ()>,
 ) -> Result<(), ConnectionError> {
-    let stream = authority::Repaired::new(stream);
+    let stopping = Arc::new(AtomicBool::new(false));
+    let stream = linger::Lingering::new(stream, stopping.clone());
+    let stream = authority::Repaired::new(Box::new(stream));
     let young = Instant::now() + FIRST_CALL;
     let called = Arc::new(Notify::new());
     let first_call = called.clone();
@@ -418,6 +421,7 @@ async fn drive(
         ended = connection.as_mut() => return ended,
         () = leaving => connection.as_mut().graceful_shutdown(),
     }
+    stopping.store(true, Ordering::Relaxed);
     // Streams that never end by themselves are cut when the time is over.
     tokio::time::timeout(limits.drain, connection)
         .await

@@ -1,0 +1,127 @@
+//! Lingering close for a connection that the server ends (RFC 9112, section 9.6).
+//!
+//! A closed socket answers further data with a reset. The client's next write then fails, and it drops responses that it
+//! has received but not read. So the server closes only its sending side, and reads until the client has closed too.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Sleep;
+
+use crate::socket::Stream;
+
+/// Longest wait for the client to close.
+const LINGER: Duration = Duration::from_secs(1);
+
+pub(super) struct Lingering {
+    stream: Box<dyn Stream>,
+    /// Off until the server stops: an upgraded connection reads on after closing its sending side.
+    enabled: Arc<AtomicBool>,
+    deadline: Option<Pin<Box<Sleep>>>,
+}
+
+impl Lingering {
+    pub(super) fn new(stream: Box<dyn Stream>, enabled: Arc<AtomicBool>) -> Self {
+        Self {
+            stream,
+            enabled,
+            deadline: None,
+        }
+    }
+}
+
+impl AsyncRead for Lingering {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(context, buffer)
+    }
+}
+
+impl AsyncWrite for Lingering {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = &mut *self;
+        if this.deadline.is_none() {
+            ready!(Pin::new(&mut this.stream).poll_shutdown(context))?;
+            if !this.enabled.load(Ordering::Relaxed) {
+                return Poll::Ready(Ok(()));
+            }
+        }
+        let deadline = this
+            .deadline
+            .get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER)));
+        let mut discarded = [0; 4096];
+        while deadline.as_mut().poll(context).is_pending() {
+            let mut buffer = ReadBuf::new(&mut discarded);
+            let read = ready!(Pin::new(&mut this.stream).poll_read(context, &mut buffer));
+            if read.is_err() || buffer.filled().is_empty() {
+                break;
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    /// Whether the client can still write after it has seen the server's end of the stream.
+    async fn client_can_write(enabled: bool) -> bool {
+        let (server, mut client) = tokio::io::duplex(16);
+        let mut server = Lingering::new(Box::new(server), Arc::new(enabled.into()));
+        let close = async move { server.shutdown().await.unwrap() };
+        let write = async move {
+            assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
+            client.write_all(&[0; 64]).await.is_ok()
+        };
+        tokio::join!(close, write).1
+    }
+
+    #[tokio::test]
+    async fn a_stopping_server_reads_until_the_client_closes() {
+        assert!(client_can_write(true).await);
+        assert!(!client_can_write(false).await);
+    }
+
+    #[tokio::test]
+    async fn a_client_that_never_closes_is_not_waited_for() {
+        let (server, _client) = tokio::io::duplex(16);
+        let mut server = Lingering::new(Box::new(server), Arc::new(true.into()));
+        let closed = tokio::time::timeout(LINGER * 60, server.shutdown()).await;
+        assert!(matches!(closed, Ok(Ok(()))));
+    }
+}
