@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, Nonce, RandomizedNonceKey};
 use aws_lc_rs::hmac::{self, HMAC_SHA256};
-use axum::body::{Body, HttpBody};
+use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{FromRequestParts, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
@@ -20,6 +20,7 @@ use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use chainfire_client::{Lease, Table, TableError, Txn};
+use futures::StreamExt;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::format::Format;
 use hearth_service::rest::IDEMPOTENCY_KEY;
@@ -37,6 +38,8 @@ const FORMAT: Format = Format::new("the idempotency record", VERSION);
 const RETENTION_S: i64 = 24 * 3600;
 /// The largest response body that is stored.
 const MAX_STORED_BYTES: usize = 512 << 10;
+/// The most of a request body that is read before the handler has checked the caller's permissions.
+const MAX_BUFFERED_BYTES: usize = 4 << 20;
 /// How long a retry waits for the first request to finish, and how often it checks.
 const WAIT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(50);
@@ -187,9 +190,7 @@ pub(crate) async fn begin(
     let (content, body) = if upload && size.is_none_or(|size| size > body_limit as u64) {
         (format!("{size:?}").into(), body)
     } else {
-        let bytes = axum::body::to_bytes(body, body_limit).await;
-        let bytes = bytes.map_err(|error| invalid("request body", &error.to_string()))?;
-        (bytes.clone(), Body::from(bytes))
+        fingerprint(body, body_limit.min(MAX_BUFFERED_BYTES)).await?
     };
     let secret = Secret::new(&store.seal_key, &caller, &key);
     let target = parts.uri.path_and_query().map_or("", |target| target.as_str());
@@ -204,6 +205,23 @@ pub(crate) async fn begin(
         Some(response) => Start::Replay(response),
         None => Start::First(claim, Box::new(Request::from_parts(parts, body))),
     })
+}
+
+/// What identifies a body, and the body again: all of it, or beyond `limit` its beginning and its length.
+async fn fingerprint(body: Body, limit: usize) -> Result<(Bytes, Body), ApiError> {
+    let size = body.size_hint().exact();
+    let mut rest = body.into_data_stream();
+    let mut head = Vec::new();
+    while head.len() <= limit {
+        let Some(chunk) = rest.next().await else {
+            let whole = Bytes::from(head);
+            return Ok((whole.clone(), Body::from(whole)));
+        };
+        head.extend_from_slice(&chunk.map_err(|error| invalid("request body", &error.to_string()))?);
+    }
+    let content = [&head[..limit], format!("{size:?}").as_bytes()].concat();
+    let head = futures::stream::iter([Ok(Bytes::from(head))]);
+    Ok((content.into(), Body::from_stream(head.chain(rest))))
 }
 
 impl Claim {
@@ -298,5 +316,26 @@ impl Claim {
             None => client.lease_revoke(lease).await?,
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_large_body_is_read_only_up_to_the_limit_and_arrives_whole() {
+        let (sender, mut chunks) = tokio::sync::mpsc::channel::<std::io::Result<&str>>(4);
+        sender.try_send(Ok("abcde")).unwrap();
+        let body = Body::from_stream(futures::stream::poll_fn(move |context| chunks.poll_recv(context)));
+        let (content, body) = fingerprint(body, 4).await.unwrap();
+        assert_eq!(content, "abcdNone");
+        sender.try_send(Ok("fg")).unwrap();
+        drop(sender);
+        assert_eq!(axum::body::to_bytes(body, 100).await.unwrap(), "abcdefg");
+
+        let content = async |text: &'static str| fingerprint(Body::from(text), 4).await.unwrap().0;
+        assert_eq!(content("abcd").await, "abcd");
+        assert_ne!(content("abcdef").await, content("abcdefg").await);
     }
 }
