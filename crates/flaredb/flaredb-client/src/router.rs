@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flaredb_core::region::Region;
 use hearth_service::SyncArc;
-use hearth_service::client::{ChannelOptions, channel};
+use hearth_service::client::{ChannelOptions, channel, never_sent};
 use hearth_service::tls::Identity;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
@@ -268,16 +268,4 @@ impl Router {
             .or_insert_with(|| (made.clone(), Batcher::new(made)))
             .clone())
     }
-}
-
-/// Whether the connection was never made.
-fn never_sent(status: &Status) -> bool {
-    let mut source = std::error::Error::source(status);
-    while let Some(error) = source {
-        if error.is::<tonic::ConnectError>() {
-            return true;
-        }
-        source = error.source();
-    }
-    false
 }
