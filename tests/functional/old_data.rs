@@ -257,12 +257,11 @@ impl Fixture {
         let Some(sandbox) = Sandbox::enter(&NEEDS)? else {
             return Ok(None);
         };
-        // The programs are mounted before /run is covered, as the checkout may be below it. libfaketime leaves files in
-        // /dev/shm.
+        // The programs are mounted before /run is covered, as the checkout may be below it.
         let setup = format!(
             r#"mkdir programs hearth; tar -xJ -C hearth
             for name in hearth hearthd; do touch programs/$name; mount --bind -o ro "$0/$name" programs/$name; done
-            mount --rbind . /run; mount -t tmpfs tmpfs /dev/shm; {}"#,
+            mount --rbind . /run; {}"#,
             expected["network"].as_str().context("no network")?
         );
         Cmd::new("bash")

@@ -3,7 +3,7 @@
 //! It does not know any service, and only tests and benchmarks depend on it.
 //!
 //! Entry points: [`free_port`], [`keep_port`], [`size`], [`requires_full`], [`skip`], [`unsupported`], [`S3Server`],
-//! [`run_in_guest`].
+//! [`run_in_guest`], [`kill`].
 //!
 //! Invariants:
 //! - no two port leases at one time are of the same port, and a lease leaves nothing behind;
@@ -12,9 +12,11 @@
 mod guest;
 mod level;
 mod ports;
+mod process;
 mod s3;
 
 pub use guest::{is_in_guest, run_in_guest};
 pub use level::{Level, requires_full, size, skip, unsupported};
 pub use ports::{PortLease, free_port, keep_port};
+pub use process::kill;
 pub use s3::S3Server;

@@ -124,5 +124,11 @@ impl Drop for S3Server {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
+        // SeaweedFS puts a socket for each gRPC port into /tmp, whatever TMPDIR says.
+        for (option, lease) in PORT_OPTIONS.iter().zip(&self.ports) {
+            if let Some(service) = option.strip_suffix(".port.grpc") {
+                let _ = fs::remove_file(format!("/tmp/seaweedfs-{service}-grpc-{}.sock", lease.port()));
+            }
+        }
     }
 }

@@ -55,9 +55,8 @@ fn given_hearthd() -> Option<PathBuf> {
 impl Member {
     /// SIGKILL, as a power cut for the process.
     pub fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            child.kill().unwrap();
-            child.wait().unwrap();
+        if let Some(child) = self.child.take() {
+            test_env::kill(child);
         }
     }
 
@@ -142,10 +141,7 @@ impl Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.kill();
     }
 }
 

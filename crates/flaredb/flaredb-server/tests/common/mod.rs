@@ -156,9 +156,8 @@ impl Server {
 
     /// Like a power cut for the process: SIGKILL.
     pub fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.kill();
-            let _ = child.wait();
+        if let Some(child) = self.child.take() {
+            test_env::kill(child);
         }
     }
 
