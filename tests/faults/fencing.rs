@@ -21,8 +21,6 @@ use test_env::size;
 
 /// The lease, and 30 s, as it is promised.
 const BACK_BY: Duration = Duration::from_secs(45);
-/// How often the observer looks at all processes.
-const LOOK: Duration = Duration::from_millis(20);
 /// How long the store is without quorum at least, in seconds.
 const WITHOUT_QUORUM_S: u32 = 16;
 /// Ports that the node's agent and guard reach through the wire: the members of the store, and the control plane.
@@ -126,6 +124,11 @@ struct Observer<'a> {
 }
 
 impl Observer<'_> {
+    /// Each look reads the whole process table.
+    fn pause() {
+        thread::sleep(Duration::from_millis(size(200, 20)));
+    }
+
     fn look(&mut self) -> Vec<u32> {
         let guests = self.platform.guests();
         let own = guests.iter().filter(|(_, line)| line.contains(&self.vm));
@@ -249,7 +252,7 @@ fn partition(platform: &Platform, wire: &Wire, run: u32) -> Result<()> {
             begin.elapsed() < BACK_BY,
             "it is not back after {BACK_BY:?}; ended {ended:?}, {pids:?}"
         );
-        thread::sleep(LOOK);
+        Observer::pause();
     }
     let shown = platform.vm("web")?;
     ensure!(shown["epoch"] == 2 && shown["node"] != "node01", "it is {shown}");
@@ -268,7 +271,7 @@ fn partition(platform: &Platform, wire: &Wire, run: u32) -> Result<()> {
     let calm = Instant::now();
     while calm.elapsed() < Duration::from_secs(5) {
         observer.look();
-        thread::sleep(LOOK);
+        Observer::pause();
     }
     println!(
         "run {run}: ended {:.1} s after the cut, elsewhere after {:.1} s; {} looks, at most {} at once",
@@ -377,7 +380,7 @@ fn without(platform: &Platform, vm: &str, services: &[&str], seconds: u32) -> Re
     let begin = Instant::now();
     while begin.elapsed().as_secs() < seconds.into() {
         ensure!(platform.guest(vm)? == before, "the guest was touched");
-        thread::sleep(Duration::from_millis(100));
+        thread::sleep(Duration::from_millis(500));
     }
     send(supervisor, Signal::SIGCONT);
     platform.is_healthy(90)?;

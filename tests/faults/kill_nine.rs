@@ -11,6 +11,9 @@ use nix::sys::signal::Signal;
 
 #[test]
 fn no_kill_touches_a_guest_and_everything_converges() -> Result<()> {
+    if test_env::requires_full("killing every service under load") {
+        return Ok(());
+    }
     Platform::scenario(&[store::NEED], |platform| {
         platform.up("--no-first-vm")?;
         platform

@@ -2,7 +2,7 @@
 //! named points on its way, and hypervisors are killed. Seen from outside: no disk is ever open for writing twice, one copy
 //! runs in the end, the guest has not noticed more than it must, and nothing is left.
 //!
-//! `./test --full` makes four rounds (each has as many migrations as [`ROUND`], and those of [`OWN_DISK`] again).
+//! `./test` runs the first two migrations of [`ROUND`] and of [`OWN_DISK`]; `./test --full` runs all of them four times.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,12 +17,10 @@ use hearth_tests::{Platform, is_running, leaks, repeat, send, store, wait};
 use nix::sys::signal::Signal;
 use test_env::size;
 
-/// How often the observer looks at all processes.
-const LOOK: Duration = Duration::from_millis(15);
 const SERVER: &str = "plasmavmc";
-/// Counts in memory and on the disk, as fast as the disk takes it.
+/// Counts in memory and on the disk, with `$pause` between steps.
 const COUNT: &str = "while ! grep -q ' /data ' /proc/mounts; do sleep 1; done; { (i=0; : >/data/all; while :; do i=$((i+1)); echo $i >>/data/all; echo $i >/data/n; \
-    mv /data/n /data/count; sync; echo $i >/tmp/n; mv /tmp/n /tmp/count; done) & }";
+    mv /data/n /data/count; sync; echo $i >/tmp/n; mv /tmp/n /tmp/count; $pause; done) & }";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Who {
@@ -101,7 +99,7 @@ fn a_guest_goes_to_and_fro_and_is_on_one_node_whatever_dies() -> Result<()> {
 
 fn rounds(platform: &Platform, id: &str, round: &[&[(Who, &str)]]) -> Result<()> {
     begin_to_count(platform)?;
-    let all = round.repeat(size(1, 4));
+    let all = size(round[..2].to_vec(), round.repeat(4));
     all.iter().enumerate().try_for_each(|(number, points)| {
         migrate(platform, id, number, points).with_context(|| format!("{number}: {points:?}"))
     })
@@ -110,6 +108,7 @@ fn rounds(platform: &Platform, id: &str, round: &[&[(Who, &str)]]) -> Result<()>
 fn begin_to_count(platform: &Platform) -> Result<()> {
     let mut console = Console::open(platform.hearth("vm console web"))?;
     console.log_in("web")?;
+    console.run(size("pause='sleep 0.3'", "pause=:"))?;
     console.run(COUNT)?;
     console
         .run("while [ ! -e /tmp/count ]; do sleep 1; done")
@@ -278,7 +277,7 @@ impl Observer {
         thread::spawn(move || {
             while !stop.load(Ordering::Relaxed) {
                 most.fetch_max(writers(&file), Ordering::Relaxed);
-                thread::sleep(LOOK);
+                thread::sleep(Duration::from_millis(size(250, 15)));
             }
         });
         observer

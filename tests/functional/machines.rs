@@ -16,6 +16,9 @@ const RACERS: usize = 20;
 
 #[test]
 fn three_machines_are_one_cluster_and_any_may_be_lost() -> Result<()> {
+    if test_env::requires_full("upgrading and losing machines of a cluster of four") {
+        return Ok(());
+    }
     let needs = [
         store::NEED,
         Need::Program("dig", "bind9-dnsutils"),

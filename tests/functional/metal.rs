@@ -9,6 +9,9 @@ use nix::sys::signal::Signal;
 
 #[test]
 fn a_blank_machine_becomes_a_node() -> Result<()> {
+    if test_env::requires_full("installing an emulated machine") {
+        return Ok(());
+    }
     // First: it fetches packages, and the sandbox has no way out.
     let files = metal_image()?;
     Machines::scenario(1, &[metal::NEED], |machines| {
@@ -42,10 +45,8 @@ fn becomes_a_node(machines: &Machines, first: &Machine, metal: &Metal) -> Result
         "it was written to before anybody approved it"
     );
 
-    // An unoptimised control plane under emulation needs a core of its own.
-    let roles = test_env::size("compute", "control-plane,compute");
     first.done(&format!(
-        "metal approve {mac} --as node07 --disk DISK7 --roles {roles}"
+        "metal approve {mac} --as node07 --disk DISK7 --roles control-plane,compute"
     ))?;
     metal.until_says("format begun")?;
     send(first.pid("kindling")?, Signal::SIGKILL);

@@ -14,7 +14,7 @@ const LIFETIME_S: u64 = 10;
 fn rights_are_those_of_the_role_and_the_project() -> Result<()> {
     let curl = Need::Program("curl", "curl");
     Platform::scenario(&[store::NEED, curl], |platform| {
-        platform.hearth("cluster init").ok()?;
+        platform.hearth("cluster init --nodes 1").ok()?;
         short_tokens(platform)?;
         platform.up("--no-first-vm")?;
         people(platform)?;

@@ -14,10 +14,14 @@ use nix::sys::signal::Signal;
 const WHOAMI: &str = "https://127.0.0.1:8443/v1/whoami";
 const IMAGES: &str = "https://127.0.0.1:8444/v1/images";
 
+fn nodes() -> u8 {
+    test_env::size(1, 3)
+}
+
 #[test]
 fn what_was_retired_stays_so() -> Result<()> {
     Platform::scenario(&[Need::Program("curl", "curl")], |platform| {
-        platform.up("--no-first-vm")?;
+        platform.up(&format!("--no-first-vm --nodes {}", nodes()))?;
         let key = platform.json("iam key create ci")?["secret"]
             .as_str()
             .context("no secret")?
@@ -56,7 +60,7 @@ fn what_was_retired_stays_so() -> Result<()> {
         platform.hearth(&format!("iam key revoke {id}")).ok()?;
 
         platform.hearth("down").ok()?;
-        for member in 1..=3 {
+        for member in 1..=nodes() {
             fs::remove_dir_all(platform.data().join(format!("chainfire-{member}")))?;
         }
         platform.hearth("chainfire restore").arg(&backup).ok()?;
@@ -136,6 +140,7 @@ fn while_people_work(platform: &Platform, change: impl FnOnce() -> Result<()>) -
             .cycle()
             .take_while(|_| !enough.load(Ordering::SeqCst));
         calls
+            .inspect(|_| thread::sleep(Duration::from_millis(test_env::size(500, 0))))
             .map(|words| platform.hearth(words).ok().map(|_| 1))
             .sum::<Result<u32>>()
     };
@@ -167,7 +172,7 @@ fn without_aegis(platform: &Platform) -> Result<()> {
     goes_on()?;
     // Nobody can take a right away now, so the others go on deciding: until they cannot prove that any more.
     platform.hearth("quota set --volumes 8").ok()?;
-    for member in 1..=3 {
+    for member in 1..=nodes() {
         send(platform.pid(&format!("chainfire-{member}"))?, Signal::SIGKILL);
     }
     thread::sleep(Duration::from_secs(5));

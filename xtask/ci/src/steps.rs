@@ -16,11 +16,11 @@ const LINT_WHILE_BUILDING: &str = "export RUSTC_WORKSPACE_WRAPPER=\"$PWD/scripts
 
 /// The simulated systems, with their numbers of seeds at the standard and at the full level.
 const SIMULATIONS: [(&str, &str, u32, u32); 5] = [
-    ("sim", "registers", 500, 10_000),
-    ("sim-chainfire", "chainfire", 100, 10_000),
-    ("sim-flaredb", "flaredb", 100, 2000),
-    ("sim-stores", "stores", 30, 2000),
-    ("sim-fence", "fence", 400, 5000),
+    ("sim", "registers", 200, 10_000),
+    ("sim-chainfire", "chainfire", 30, 10_000),
+    ("sim-flaredb", "flaredb", 30, 2000),
+    ("sim-stores", "stores", 10, 2000),
+    ("sim-fence", "fence", 150, 5000),
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

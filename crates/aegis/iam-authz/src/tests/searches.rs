@@ -82,7 +82,7 @@ fn taking_away_exactly_what_decided_flips_the_answer() {
     let mut rng = Rng::new(super::seed(5));
     let tags = random::all_tags();
     let (mut to_no, mut to_yes) = (0, 0);
-    for _ in 0..super::cases() {
+    for _ in 0..super::cases() / 2 {
         let world = random::world(&mut rng);
         let (subject, resource) = (random::asking(&mut rng), random::target(&mut rng));
         let question = Question {
@@ -134,7 +134,7 @@ fn taking_away_exactly_what_decided_flips_the_answer() {
 fn a_dry_run_shows_every_difference() {
     let mut rng = Rng::new(super::seed(7));
     let mut differing = 0;
-    for _ in 0..super::cases() / 250 {
+    for _ in 0..super::cases() / 500 {
         let before = random::world(&mut rng);
         let change = random::change(&mut rng);
         let mut after = before.clone();

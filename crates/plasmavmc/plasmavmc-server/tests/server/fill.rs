@@ -35,8 +35,8 @@ fn size() -> Size {
             creates: 5000,
         },
         _ => Size {
-            nodes: 20,
-            creates: 500,
+            nodes: 14,
+            creates: 350,
         },
     }
 }

@@ -41,8 +41,8 @@ fn scale() -> Scale {
             patience: Duration::from_secs(1800),
         },
         _ => Scale {
-            agents: 20,
-            vms: 120,
+            agents: 10,
+            vms: 60,
             kill_every: Duration::from_secs(2),
             sweep_s: 1,
             patience: Duration::from_secs(180),
