@@ -78,7 +78,8 @@ pub(crate) fn all(options: &Options, target: &Path) -> Vec<Step> {
          cargo nextest list --locked --workspace --cargo-profile {profile} --list-type binaries-only -T json >{binaries}; \
          cargo metadata --locked --format-version 1 >{metadata}"
     );
-    let threads = std::thread::available_parallelism().map_or(2, usize::from) * if full { 1 } else { 2 };
+    // At small sizes, a test waits for about two thirds of its time.
+    let threads = std::thread::available_parallelism().map_or(2, usize::from) * if full { 1 } else { 3 };
     let mut test = format!(
         "cargo nextest run --binaries-metadata {binaries} --cargo-metadata {metadata} --profile {} --test-threads {threads}",
         level.name()

@@ -82,7 +82,7 @@ fn taking_away_exactly_what_decided_flips_the_answer() {
     let mut rng = Rng::new(super::seed(5));
     let tags = random::all_tags();
     let (mut to_no, mut to_yes) = (0, 0);
-    for _ in 0..super::cases() / 2 {
+    for _ in 0..super::cases() {
         let world = random::world(&mut rng);
         let (subject, resource) = (random::asking(&mut rng), random::target(&mut rng));
         let question = Question {
