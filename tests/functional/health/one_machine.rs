@@ -138,6 +138,7 @@ fn permissions(platform: &Platform, viewer: &str) -> Result<()> {
     )?;
     for (key, path, expected) in [
         (tenant.as_str(), "/v1/monitoring/health", "403"),
+        (tenant.as_str(), "/v1/monitoring/liveness", "403"),
         (tenant.as_str(), "/v1/monitoring/targets", "403"),
         (tenant.as_str(), "/v1/monitoring/metrics", "403"),
         (

@@ -3,7 +3,7 @@
 //! What it does not know: how facts are gathered (`monitor-probe`), or who may see them (`monitor-server`).
 //!
 //! Entry points: [`facts::ClusterFacts`], [`diagnose`], [`diagnose_endpoints`], [`HealthReport`], [`CHECKS`],
-//! [`exposition`], [`logs`], [`redact`].
+//! [`LivenessReport`], [`exposition`], [`logs`], [`redact`].
 //!
 //! Invariants:
 //! - every finding belongs to a row of [`CHECKS`], and a healthy cluster has none;
@@ -14,10 +14,12 @@ mod checks;
 mod diagnosis;
 pub mod exposition;
 pub mod facts;
+mod liveness;
 pub mod logs;
 pub mod redact;
 mod report;
 
 pub use checks::{CHECKS, Check};
 pub use diagnosis::{diagnose, diagnose_client_clock, diagnose_endpoints};
+pub use liveness::{LivenessReport, Unresponsive};
 pub use report::{Finding, HealthReport, NodeHealth, NodeState, ProcessHealth, Severity};

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use hearth_service::socket::connect;
 use http_body_util::{BodyExt, Limited};
+use hyper::StatusCode;
 use hyper_util::rt::TokioIo;
 
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
@@ -23,6 +24,17 @@ pub async fn accepts(socket: &Path) -> bool {
 /// # Errors
 /// When the connection fails, or the status is not a success.
 pub async fn request(socket: &Path, method: &str, path: &str) -> io::Result<String> {
+    match exchange(socket, method, path).await? {
+        (status, body) if status.is_success() => Ok(body),
+        (status, body) => Err(io::Error::other(format!(
+            "the request failed with {status}: {}",
+            body.trim()
+        ))),
+    }
+}
+
+/// Sends one request and returns the status and body of its response.
+pub(crate) async fn exchange(socket: &Path, method: &str, path: &str) -> io::Result<(StatusCode, String)> {
     let stream = connect(socket).await.map_err(|error| {
         io::Error::new(
             error.kind(),
@@ -45,14 +57,7 @@ pub async fn request(socket: &Path, method: &str, path: &str) -> io::Result<Stri
             .into_parts();
         let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
         let body = String::from_utf8_lossy(&body.map_err(io::Error::other)?.to_bytes()).into_owned();
-        if head.status.is_success() {
-            return Ok(body);
-        }
-        Err(io::Error::other(format!(
-            "the request failed with {}: {}",
-            head.status,
-            body.trim()
-        )))
+        Ok((head.status, body))
     };
     tokio::join!(exchange, connection).0
 }

@@ -16,6 +16,7 @@ mod cluster;
 pub mod control;
 mod host;
 mod http;
+mod liveness;
 mod logs;
 mod machines;
 mod metrics;
@@ -35,6 +36,8 @@ pub use self::pid::Known;
 pub mod paths {
     /// The node's facts.
     pub const FACTS: &str = "/internal/facts";
+    /// Its processes that do not respond.
+    pub const LIVENESS: &str = "/internal/liveness";
     /// Its logs.
     pub const LOGS: &str = "/internal/logs";
     /// Its part of a support bundle.

@@ -7,7 +7,7 @@ use hearth_api::{Api, Json, Path, Query, TimeUnit};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef};
 use monitor_core::logs::{LogPage, LogQuery, MAX_LINES, MAX_SINCE_MS};
-use monitor_core::{HealthReport, exposition};
+use monitor_core::{HealthReport, LivenessReport, exposition};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -19,6 +19,7 @@ use crate::targets::{self, ScrapeTargetGroup};
 pub(crate) fn api() -> Api<App> {
     let routes = OpenApiRouter::new()
         .routes(routes!(get_cluster_health))
+        .routes(routes!(get_cluster_liveness))
         .routes(routes!(list_scrape_targets))
         .routes(routes!(scrape_health_metrics))
         .routes(routes!(scrape_process_metrics))
@@ -44,6 +45,18 @@ pub fn openapi_json() -> String {
 #[utoipa::path(get, path = "/v1/monitoring/health", tag = "monitoring", responses((status = 200, body = HealthReport)))]
 async fn get_cluster_health(_: HealthReader, State(app): State<App>) -> Result<Json<HealthReport>, ApiError> {
     Ok(Json(app.health().await?.1.clone()))
+}
+
+/// Get cluster liveness
+///
+/// Lists the machines and processes that do not respond within about two seconds. The health report has the causes, but
+/// waits much longer for them.
+#[utoipa::path(get, path = "/v1/monitoring/liveness", tag = "monitoring", responses((status = 200, body = LivenessReport)))]
+async fn get_cluster_liveness(
+    _: HealthReader,
+    State(app): State<App>,
+) -> Result<Json<LivenessReport>, ApiError> {
+    Ok(Json(app.liveness().await?.as_ref().clone()))
 }
 
 /// List scrape targets

@@ -1,19 +1,19 @@
 //! The state that handlers share.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use axum::extract::FromRef;
 use hearth_service::error::ApiError;
 use iam_client::Authorizer;
-use monitor_core::HealthReport;
 use monitor_core::facts::ClusterFacts;
+use monitor_core::{HealthReport, LivenessReport};
 use tokio::sync::Mutex;
 
 use crate::access::Accepted;
 use crate::peers::Node;
+use crate::shared_check::SharedCheck;
 
-type Checked = Arc<(ClusterFacts, HealthReport)>;
+type Checked = (ClusterFacts, HealthReport);
 
 /// Clones share the state.
 #[derive(Clone, Debug)]
@@ -21,8 +21,8 @@ pub(crate) struct App {
     pub(crate) node: Node,
     pub(crate) authorizer: Authorizer,
     pub(crate) accepted: Arc<Accepted>,
-    /// The last check and when it ended. Held during a check, so that concurrent requests share one.
-    last: Arc<Mutex<Option<(Instant, Checked)>>>,
+    health: Arc<SharedCheck<Checked>>,
+    liveness: Arc<SharedCheck<LivenessReport>>,
     /// Held while a support bundle is built in memory.
     pub(crate) bundling: Arc<Mutex<()>>,
 }
@@ -39,20 +39,21 @@ impl App {
             node,
             authorizer,
             accepted: Arc::default(),
-            last: Arc::default(),
+            health: Arc::default(),
+            liveness: Arc::default(),
             bundling: Arc::default(),
         }
     }
 
-    /// The result of a check that ends after this call began.
-    pub(crate) async fn health(&self) -> Result<Checked, ApiError> {
-        let asked = Instant::now();
-        let mut last = self.last.lock().await;
-        if let Some((_, checked)) = last.as_ref().filter(|(ended, _)| *ended >= asked) {
-            return Ok(checked.clone());
-        }
-        let checked = Arc::new(Box::pin(self.node.probe()?.health()).await);
-        *last = Some((Instant::now(), checked.clone()));
-        Ok(checked)
+    /// Diagnoses the cluster.
+    pub(crate) async fn health(&self) -> Result<Arc<Checked>, ApiError> {
+        let probe = self.node.probe()?;
+        Ok(self.health.run(Box::pin(probe.health())).await)
+    }
+
+    /// Finds what does not respond, also while a diagnosis waits for it.
+    pub(crate) async fn liveness(&self) -> Result<Arc<LivenessReport>, ApiError> {
+        let probe = self.node.probe()?;
+        Ok(self.liveness.run(Box::pin(probe.liveness())).await)
     }
 }

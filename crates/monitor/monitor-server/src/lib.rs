@@ -16,6 +16,7 @@ mod app;
 mod config;
 pub mod node;
 mod peers;
+mod shared_check;
 mod start;
 mod targets;
 

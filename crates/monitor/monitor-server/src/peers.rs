@@ -11,6 +11,7 @@ use hearth_api::{Json, Path, Query};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::health::{self, Health};
 use hearth_service::tls::{Identity, PeerIdentity};
+use monitor_core::LivenessReport;
 use monitor_core::facts::NodeFacts;
 use monitor_core::logs::{LogPage, LogQuery};
 use monitor_probe::{Http, Probe, ProbeError, paths};
@@ -70,6 +71,7 @@ pub(crate) fn router(node: Node, name: &str) -> Router {
     health.ready();
     Router::new()
         .route(paths::FACTS, get(facts))
+        .route(paths::LIVENESS, get(liveness))
         .route(paths::LOGS, get(logs))
         .route(paths::FILES, get(files))
         .route(&format!("{}{{process}}", paths::METRICS), get(metrics))
@@ -79,6 +81,10 @@ pub(crate) fn router(node: Node, name: &str) -> Router {
 
 async fn facts(ForMonitor(probe): ForMonitor) -> Json<NodeFacts> {
     Json(probe.node().await)
+}
+
+async fn liveness(ForMonitor(probe): ForMonitor) -> Json<LivenessReport> {
+    Json(probe.own_liveness().await)
 }
 
 async fn logs(ForMonitor(probe): ForMonitor, Query(query): Query<LogQuery>) -> Json<LogPage> {
