@@ -1,9 +1,11 @@
 //! `/v1/projects/{project}/vms/{vm}/console`, `/vnc` and `/backup`: WebSockets that lead to the VM's node.
 
+use std::future::pending;
+
 use axum::extract::State;
 use axum::extract::ws::WebSocketUpgrade;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
-use axum::http::Uri;
+use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Redirect, Response};
 use hearth_api::{Path, Query};
 use hearth_service::error::{ApiError, ErrorKind};
@@ -12,11 +14,14 @@ use plasmavmc_client::agent::open_console::Tunnel;
 use plasmavmc_client::agent::{Backup, Screen};
 use serde::Deserialize;
 
+use super::revocation::revoked;
 use crate::app::{App, vm};
 use crate::hub::carry;
 use crate::store::records::VmRecord;
 
 type Upgrade = Result<WebSocketUpgrade, WebSocketUpgradeRejection>;
+
+const CONSOLE: &str = "vmc.vm.console";
 
 /// Largest message of a person: a pasted text.
 const MAX_MESSAGE_BYTES: usize = 64 << 10;
@@ -34,11 +39,13 @@ pub(super) async fn open(
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
     uri: Uri,
+    headers: HeaderMap,
     upgrade: Upgrade,
 ) -> Result<Response, ApiError> {
-    let scope = app.in_project(&ctx, "vmc.vm.console", &project)?;
+    let scope = app.in_project(&ctx, CONSOLE, &project)?;
     let vm = vm::running(&scope, &vm).await?.record.value;
-    connect(&app, &vm, None, &uri, upgrade).await
+    let revoked = revoked(ctx, &headers, CONSOLE, vm.project_id);
+    connect(&app, &vm, None, &uri, upgrade, revoked).await
 }
 
 /// Open VNC display
@@ -54,11 +61,13 @@ pub(super) async fn vnc(
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
     uri: Uri,
+    headers: HeaderMap,
     upgrade: Upgrade,
 ) -> Result<Response, ApiError> {
-    let scope = app.in_project(&ctx, "vmc.vm.console", &project)?;
+    let scope = app.in_project(&ctx, CONSOLE, &project)?;
     let vm = vm::running(&scope, &vm).await?.record.value;
-    connect(&app, &vm, Some(Tunnel::Screen(Screen {})), &uri, upgrade).await
+    let revoked = revoked(ctx, &headers, CONSOLE, vm.project_id);
+    connect(&app, &vm, Some(Tunnel::Screen(Screen {})), &uri, upgrade, revoked).await
 }
 
 /// Parameters of a backup.
@@ -108,7 +117,7 @@ pub(super) async fn backup(
         name: wanted.name,
         since: wanted.since,
     };
-    connect(&app, &vm, Some(Tunnel::Backup(backup)), &uri, upgrade).await
+    connect(&app, &vm, Some(Tunnel::Backup(backup)), &uri, upgrade, pending()).await
 }
 
 async fn connect(
@@ -117,6 +126,7 @@ async fn connect(
     tunnel: Option<Tunnel>,
     uri: &Uri,
     upgrade: Upgrade,
+    revoked: impl Future<Output = String> + Send + 'static,
 ) -> Result<Response, ApiError> {
     let upgrade = upgrade.map_err(|_| {
         ApiError::new(
@@ -135,5 +145,5 @@ async fn connect(
     let (metrics, tasks) = (app.metrics().clone(), app.tasks().clone());
     Ok(upgrade
         .max_message_size(MAX_MESSAGE_BYTES)
-        .on_upgrade(move |socket| carry(socket, peer, metrics, tasks)))
+        .on_upgrade(move |socket| carry(socket, peer, revoked, metrics, tasks)))
 }

@@ -21,6 +21,7 @@ mod operations;
 mod orphans;
 mod projects;
 mod response;
+mod revocation;
 mod security;
 mod snapshots;
 mod trace;

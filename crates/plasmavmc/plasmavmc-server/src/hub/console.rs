@@ -173,10 +173,17 @@ pub(super) async fn attach(
 enum End {
     Normal,
     Broken(String),
+    Revoked(String),
 }
 
-/// Carries bytes both ways until either side ends.
-pub(crate) async fn carry(socket: WebSocket, peer: ConsolePeer, metrics: Metrics, tasks: Tasks) {
+/// Carries bytes both ways until either side ends, or `revoked` says why the person may no longer use it.
+pub(crate) async fn carry(
+    socket: WebSocket,
+    peer: ConsolePeer,
+    revoked: impl Future<Output = String> + Send,
+    metrics: Metrics,
+    tasks: Tasks,
+) {
     metrics.consoles_open.inc();
     let ConsolePeer {
         id,
@@ -226,12 +233,14 @@ pub(crate) async fn carry(socket: WebSocket, peer: ConsolePeer, metrics: Metrics
     let end = tokio::select! {
         end = up => end,
         end = down => end,
+        why = revoked => End::Revoked(why),
         () = tasks.stopping() => End::Broken("the server is shutting down; reconnect".to_owned()),
     };
     metrics.consoles_open.dec();
     let (code, reason) = match end {
         End::Normal => (close_code::NORMAL, String::new()),
         End::Broken(why) => (close_code::ERROR, shorten(why)),
+        End::Revoked(why) => (close_code::POLICY, shorten(why)),
     };
     // The person may be gone already.
     let _ = to_person
