@@ -266,6 +266,26 @@ func (c *Client) DeleteNetwork(ctx context.Context, project string, network stri
 	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "networks", network}}, nil)
 }
 
+// CreateBridgedNetwork calls POST /v1/bridged-networks.
+func (c *Client) CreateBridgedNetwork(ctx context.Context, body BridgedNetworkCreate) (*BridgedNetwork, error) {
+	return call[BridgedNetwork](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "bridged-networks"}, body: body})
+}
+
+// GetBridgedNetwork calls GET /v1/bridged-networks/{network}.
+func (c *Client) GetBridgedNetwork(ctx context.Context, network string) (*BridgedNetwork, error) {
+	return call[BridgedNetwork](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "bridged-networks", network}})
+}
+
+// UpdateBridgedNetwork calls PUT /v1/bridged-networks/{network}.
+func (c *Client) UpdateBridgedNetwork(ctx context.Context, network string, body BridgedNetworkConfig) (*BridgedNetwork, error) {
+	return call[BridgedNetwork](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "bridged-networks", network}, body: body})
+}
+
+// DeleteBridgedNetwork calls DELETE /v1/bridged-networks/{network}.
+func (c *Client) DeleteBridgedNetwork(ctx context.Context, network string) error {
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "bridged-networks", network}}, nil)
+}
+
 // CreateIPPool calls POST /v1/ip-pools.
 func (c *Client) CreateIPPool(ctx context.Context, body IpPoolCreate) (*IpPool, error) {
 	return call[IpPool](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "ip-pools"}, body: body})
@@ -319,6 +339,16 @@ func (c *Client) DetachFloatingIP(ctx context.Context, project string, floatingI
 // DeleteFloatingIP calls DELETE /v1/projects/{project}/floating-ips/{floating_ip}.
 func (c *Client) DeleteFloatingIP(ctx context.Context, project string, floatingIP string) error {
 	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "floating-ips", floatingIP}}, nil)
+}
+
+// CreatePortForward calls POST /v1/projects/{project}/floating-ips/{floating_ip}/forwards.
+func (c *Client) CreatePortForward(ctx context.Context, project string, floatingIP string, body PortForwardCreate) (*PortForward, error) {
+	return call[PortForward](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "floating-ips", floatingIP, "forwards"}, body: body})
+}
+
+// DeletePortForward calls DELETE /v1/projects/{project}/floating-ips/{floating_ip}/forwards/{protocol}/{port}.
+func (c *Client) DeletePortForward(ctx context.Context, project string, floatingIP string, protocol string, port string) error {
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "floating-ips", floatingIP, "forwards", protocol, port}}, nil)
 }
 
 // CreateLoadBalancer calls POST /v1/projects/{project}/load-balancers.
@@ -419,6 +449,41 @@ type BackupScheduleList struct {
 	Items []BackupSchedule `json:"items"`
 }
 
+type BridgedAddresses struct {
+	Subnet     string   `json:"subnet"`
+	Range      string   `json:"range"`
+	Gateway    *string  `json:"gateway,omitzero"`
+	DNSServers []string `json:"dns_servers,omitzero"`
+}
+
+type BridgedNetwork struct {
+	Name   string               `json:"name"`
+	Config BridgedNetworkConfig `json:"config"`
+	Nodes  []BridgedNetworkNode `json:"nodes,omitzero"`
+}
+
+type BridgedNetworkConfig struct {
+	Bridge         *string           `json:"bridge,omitzero"`
+	Uplink         *string           `json:"uplink,omitzero"`
+	NodeInterfaces map[string]string `json:"node_interfaces,omitzero"`
+	Vlan           *int64            `json:"vlan,omitzero"`
+	Projects       []string          `json:"projects,omitzero"`
+	AllProjects    *bool             `json:"all_projects,omitzero"`
+	CustomMacs     *bool             `json:"custom_macs,omitzero"`
+	Addresses      *BridgedAddresses `json:"addresses,omitzero"`
+}
+
+type BridgedNetworkCreate struct {
+	Name   string               `json:"name"`
+	Config BridgedNetworkConfig `json:"config"`
+}
+
+type BridgedNetworkNode struct {
+	Node   string  `json:"node"`
+	State  string  `json:"state"`
+	Reason *string `json:"reason,omitzero"`
+}
+
 type Cdrom struct {
 	Drive int64  `json:"drive"`
 	Image string `json:"image"`
@@ -429,12 +494,13 @@ type CdromInsert struct {
 }
 
 type FloatingIp struct {
-	Pool        string  `json:"pool"`
-	Address     string  `json:"address"`
-	Description string  `json:"description"`
-	VM          *string `json:"vm,omitzero"`
-	NIC         *int64  `json:"nic,omitzero"`
-	DNSName     string  `json:"dns_name"`
+	Pool        string        `json:"pool"`
+	Address     string        `json:"address"`
+	Description string        `json:"description"`
+	VM          *string       `json:"vm,omitzero"`
+	NIC         *int64        `json:"nic,omitzero"`
+	DNSName     string        `json:"dns_name"`
+	Forwards    []PortForward `json:"forwards"`
 }
 
 type FloatingIpAttach struct {
@@ -625,6 +691,24 @@ type Operation struct {
 
 type PendingChange struct {
 	Field string `json:"field"`
+}
+
+type PortForward struct {
+	Protocol   string `json:"protocol"`
+	Port       int64  `json:"port"`
+	LastPort   int64  `json:"last_port"`
+	VM         string `json:"vm"`
+	NIC        int64  `json:"nic"`
+	TargetPort int64  `json:"target_port"`
+}
+
+type PortForwardCreate struct {
+	Protocol   string `json:"protocol"`
+	Port       int64  `json:"port"`
+	LastPort   *int64 `json:"last_port,omitzero"`
+	VM         string `json:"vm"`
+	NIC        *int64 `json:"nic,omitzero"`
+	TargetPort *int64 `json:"target_port,omitzero"`
 }
 
 type ProjectImage struct {

@@ -1,6 +1,7 @@
 //! The Terraform provider with OpenTofu, and the inventory with Ansible, against a cluster.
 
 mod ansible;
+mod lan;
 mod refusals;
 mod tofu;
 
@@ -70,7 +71,7 @@ fn opentofu_applies_changes_repairs_imports_and_destroys() -> Result<()> {
             ("images.auto.tfvars.json", variables.as_str()),
         ];
         let first = Tofu::init(platform, &mirror, "first", &files)?;
-        is_documented(&first, &main).context("documentation")?;
+        is_documented(&first, &(configuration("lan/main.tf")? + &main)).context("documentation")?;
         create(platform, &first).context("creating")?;
         change(platform, &first).context("changing in place")?;
         ansible::reads_the_inventory(platform).context("Ansible")?;
@@ -118,7 +119,7 @@ fn variables(platform: &Platform) -> Result<String> {
     Ok(json!({"image_file": platform.image(), "image_url": url, "image_url_sha256": sha256}).to_string())
 }
 
-/// The guide has a section for each resource that names all of its attributes, and main.tf uses each resource.
+/// The guide has a section for each resource that names all of its attributes, and a configuration uses each resource.
 fn is_documented(tofu: &Tofu<'_>, main: &str) -> Result<()> {
     let guide = fs::read_to_string(root().join("docs/guides/terraform.md"))?;
     let schemas = tofu.json("providers schema -json")?;
@@ -161,8 +162,12 @@ fn expect(actions: &BTreeMap<String, String>, expected: &[(&str, &str)]) -> Resu
 
 /// Checks values in the JSON of CLI commands, each at its JSON pointer.
 fn shows(platform: &Platform, checks: &[(&str, &str, Value)]) -> Result<()> {
+    shows_in(platform, "shop", checks)
+}
+
+fn shows_in(platform: &Platform, project: &str, checks: &[(&str, &str, Value)]) -> Result<()> {
     for (command, pointer, expected) in checks {
-        let shown = platform.json(&format!("--project shop {command}"))?;
+        let shown = platform.json(&format!("--project {project} {command}"))?;
         ensure!(
             shown.pointer(pointer) == Some(expected),
             "`{command}` lacks {expected} at {pointer}: {shown}"
@@ -280,15 +285,21 @@ fn repair(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     is_changed(platform)
 }
 
+fn import_blocks(resources: &[(&str, &str)]) -> Result<String> {
+    let mut blocks = String::new();
+    for (address, id) in resources {
+        writeln!(blocks, "import {{\n  to = {address}\n  id = \"{id}\"\n}}")?;
+    }
+    Ok(blocks)
+}
+
 fn import(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     let bindings = platform.json("iam binding list --on project/shop")?;
     let binding = bindings[0]["id"].as_str().context("no binding")?;
-    let mut blocks = String::new();
-    for (address, id) in RESOURCES {
-        let id = id.replace("BINDING", binding);
-        writeln!(blocks, "import {{\n  to = {address}\n  id = \"{id}\"\n}}")?;
-    }
-    tofu.write("imports.tf", &blocks)?;
+    tofu.write(
+        "imports.tf",
+        &import_blocks(RESOURCES)?.replace("BINDING", binding),
+    )?;
     tofu.write("changed.auto.tfvars", "changed = true")?;
     let mut actions = tofu.converge()?;
     ensure!(actions.len() == RESOURCES.len(), "{actions:?}");

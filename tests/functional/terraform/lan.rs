@@ -1,0 +1,101 @@
+//! Port forwards and bridged networks, from their creation to their removal.
+
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+use hearth_tests::{Cmd, Platform};
+use serde_json::json;
+
+use super::tofu::{self, Tofu};
+use super::{configuration, expect, import_blocks, shows_in};
+
+/// Every resource of lan/main.tf, with its ID for an import.
+const RESOURCES: &[(&str, &str)] = &[
+    ("hearth_bridged_network.office", "office"),
+    ("hearth_floating_ip.door", "default/door"),
+    ("hearth_ip_pool.edge", "edge"),
+    ("hearth_port_forward.calls", "default/door/udp/5000"),
+    ("hearth_port_forward.ssh", "default/door/tcp/2201"),
+    ("hearth_vm.printer", "default/printer"),
+    ("hearth_vm.voice", "default/phones"),
+];
+
+#[test]
+fn opentofu_manages_port_forwards_and_bridged_networks() -> Result<()> {
+    if test_env::requires_full("port forwards and bridged networks with OpenTofu") {
+        return Ok(());
+    }
+    if !Path::new("/proc/sys/net/bridge").exists() {
+        test_env::unsupported("bridged networks need the kernel module br_netfilter");
+        return Ok(());
+    }
+    let Some(mirror) = tofu::install()? else {
+        return Ok(());
+    };
+    Platform::scenario(&[], |platform| life_cycle(platform, &mirror))
+}
+
+fn life_cycle(platform: &Platform, mirror: &Path) -> Result<()> {
+    platform.up("--nodes 1 --no-first-vm")?;
+    Cmd::new("ip").words("link add lan0 up type bridge").ok()?;
+    let main = configuration("lan/main.tf")?;
+    let first = Tofu::init(platform, mirror, "lan-first", &[("main.tf", &main)])?;
+    let created = first.converge()?;
+    ensure!(created.len() == RESOURCES.len(), "{created:?}");
+    let checks = [
+        ("vm show printer", "/address", json!("198.51.100.10")),
+        ("floating-ip show door", "/forwards/0/target_port", json!(22)),
+    ];
+    shows_in(platform, "default", &checks)?;
+
+    let changed = ("changed.auto.tfvars", "changed = true");
+    first.write(changed.0, changed.1)?;
+    let updated = "bridged_network.office vm.voice port_forward.calls";
+    expect(
+        &first.converge()?,
+        &[("update", updated), ("replace", "port_forward.ssh")],
+    )?;
+    is_changed(platform)?;
+
+    platform.hearth("port-forward delete door udp:5000").ok()?;
+    platform.hearth("bridge update office --custom-macs false").ok()?;
+    let repairs = [
+        ("update", "bridged_network.office"),
+        ("create", "port_forward.calls"),
+    ];
+    expect(&first.converge()?, &repairs)?;
+    is_changed(platform)?;
+
+    let imports = import_blocks(RESOURCES)?;
+    let files = [("main.tf", main.as_str()), ("imports.tf", &imports), changed];
+    let second = Tofu::init(platform, mirror, "lan-second", &files)?;
+    let mut actions = second.converge()?;
+    ensure!(actions.len() == RESOURCES.len(), "{actions:?}");
+    actions.retain(|_, action| action != "import");
+    expect(&actions, &[("update", "port_forward.calls")])?;
+    is_changed(platform)?;
+
+    second.command("destroy -auto-approve").ok()?;
+    for listing in ["bridge list", "port-forward list", "floating-ip list", "vm list"] {
+        let left = platform.json(listing)?;
+        ensure!(left == json!([]), "`{listing}` shows {left}");
+    }
+    Ok(())
+}
+
+fn is_changed(platform: &Platform) -> Result<()> {
+    let (bridge, door) = ("bridge show office", "floating-ip show door");
+    let checks = [
+        (bridge, "/config/custom_macs", json!(true)),
+        (
+            bridge,
+            "/config/addresses/range",
+            json!("198.51.100.10-198.51.100.30"),
+        ),
+        (bridge, "/config/addresses/dns_servers", json!(["198.51.100.53"])),
+        (door, "/forwards/0/target_port", json!(2222)),
+        (door, "/forwards/1/last_port", json!(5100)),
+        (door, "/forwards/1/vm", json!("phones")),
+    ];
+    shows_in(platform, "default", &checks)
+}
