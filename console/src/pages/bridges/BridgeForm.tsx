@@ -11,7 +11,7 @@ import {
   TextField,
   useForm,
 } from '../../kit';
-import { cli, flag } from '../../lib/command';
+import { cli, flag, terraform } from '../../lib/command';
 import { ProjectsField, boolFlag, pairs, words, type Closable } from '../shared';
 
 const ATTACHMENTS = [
@@ -77,6 +77,12 @@ export function BridgeForm({ existing, onClose }: { existing?: Vmc['BridgedNetwo
       onClose={onClose}
       disabled={!all && projects.length === 0}
       cli={cli('bridge', existing ? 'update' : 'create', name, options)}
+      terraform={terraform('hearth_bridged_network', name, {
+        name,
+        ...config,
+        all_projects: all || undefined,
+        custom_macs: customMacs || undefined,
+      })}
       onSubmit={() =>
         existing
           ? vmc.PUT('/v1/bridged-networks/{network}', { params: { path: { network: name } }, body: config })

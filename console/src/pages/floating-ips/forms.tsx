@@ -168,6 +168,16 @@ export function AddForward({ project, ip, onClose }: Props) {
         flag('nic', target.nic || undefined),
         flag('project', project),
       )}
+      terraform={terraform('hearth_port_forward', `${ip.name}_${protocol}_${port}`, {
+        project,
+        floating_ip: ip.name,
+        protocol,
+        port: port || undefined,
+        last_port,
+        vm: target.vm,
+        nic: target.nic || undefined,
+        target_port,
+      })}
       onSubmit={() =>
         vmc.POST('/v1/projects/{project}/floating-ips/{floating_ip}/forwards', {
           params: ipParams(project, ip.name),

@@ -7,34 +7,46 @@ import { vmPage, type Vm } from '../vms/vm';
 import { stateName, stateTone } from '../vms/VmState';
 import { isDenied, pollUnlessDenied } from './polling';
 
-/** The monitor waits up to 20 seconds for a machine that is silent, so a late report is itself a sign of trouble. */
+/** A liveness check takes less, so a late one is itself a sign of trouble, such as an election in Chainfire. */
 const LATE_MS = 3000;
 const MAX_SHOWN = 4;
 
+/** The health report waits up to 20 seconds for what hangs; the liveness check names it in the meantime. */
 export function useHealth() {
-  const { data, error, isFetching } = useQuery({
+  const { data, error } = useQuery({
     queryKey: ['overview', 'health'],
     queryFn: () => unwrap(monitor.GET('/v1/monitoring/health')),
     ...pollUnlessDenied,
   });
+  const liveness = useQuery({
+    queryKey: ['overview', 'liveness'],
+    queryFn: () => unwrap(monitor.GET('/v1/monitoring/liveness')),
+    ...pollUnlessDenied,
+  });
+  const { isFetching } = liveness;
   const [isLate, setLate] = useState(false);
   useEffect(() => {
     const timer = setTimeout(() => setLate(isFetching), isFetching ? LATE_MS : 0);
     return () => clearTimeout(timer);
   }, [isFetching]);
-  return { report: error ? undefined : data, error: isDenied(error) ? null : error, isLate };
+  return {
+    isLate,
+    report: error ? undefined : data,
+    error: isDenied(error) ? null : error,
+    unresponsive: liveness.error ? [] : (liveness.data?.unresponsive ?? []),
+  };
 }
 
-type Health = ReturnType<typeof useHealth>;
+export type Health = ReturnType<typeof useHealth>;
 
-export function HealthBadge({ health: { report, error, isLate } }: { health: Health }) {
+export function HealthBadge({ health: { report, error, unresponsive, isLate } }: { health: Health }) {
   if (error)
     return (
       <Badge tone="danger" dot>
         Health unknown
       </Badge>
     );
-  if (report && !report.healthy)
+  if ((report && !report.healthy) || unresponsive.length > 0)
     return (
       <Badge tone="danger" dot>
         Unhealthy
@@ -55,8 +67,8 @@ export function HealthBadge({ health: { report, error, isLate } }: { health: Hea
   );
 }
 
-/** Failed VMs and critical findings; warnings are folded away. */
-export function Alerts({ health: { report, error }, vms }: { health: Health; vms: Vm[] }) {
+/** What does not respond, failed VMs and critical findings; warnings are folded away. */
+export function Alerts({ health: { report, error, unresponsive }, vms }: { health: Health; vms: Vm[] }) {
   const failed = vms.filter((vm) => stateTone(vm) === 'danger' || vm.state === 'unknown');
   const findings = (severity: string) =>
     (report?.findings ?? [])
@@ -75,7 +87,16 @@ export function Alerts({ health: { report, error }, vms }: { health: Health; vms
           <Message text={sentence(fix)} />
         </Notice>
       ));
+  const isDiagnosed = (name: string) =>
+    report?.findings.some(({ node, severity }) => node === name && severity === 'critical');
+  const silentNodes = [...new Set(unresponsive.map(({ node }) => node))].filter((node) => !isDiagnosed(node));
   const urgent = [
+    ...silentNodes.map((name) => {
+      const processes = unresponsive.flatMap(({ node, process }) => (node === name && process ? [process] : []));
+      const title =
+        processes.length > 0 ? `${name}: no response from ${processes.join(', ')}` : `${name} is not responding`;
+      return <Notice key={name} tone="danger" title={title} />;
+    }),
     ...findings('critical'),
     ...failed.slice(0, 100).map((vm) => (
       <Notice

@@ -1,10 +1,11 @@
 import { useQuery } from '@tanstack/react-query';
 import { Server } from 'lucide-react';
-import { listAll, vmc, type Monitor, type Vmc } from '../../api/client';
+import { listAll, vmc, type Vmc } from '../../api/client';
 import { Badge, Card, EmptyState, ErrorText, Link, Meter, Section, type Tone } from '../../kit';
 import { formatBytes, plural } from '../../lib/format';
 import { vmPage, type Vm } from '../vms/vm';
 import { stateName, stateTone } from '../vms/VmState';
+import type { Health } from './Health';
 import { POLL_MS } from './polling';
 
 type MapVm = Pick<Vm, 'id' | 'name' | 'project' | 'state' | 'moving_to' | 'paused'>;
@@ -14,29 +15,29 @@ const TONE_ORDER: Tone[] = ['danger', 'warning', 'info', 'success', 'neutral'];
 
 interface NodeMapProps {
   nodes: Vmc['Node'][];
-  report?: Monitor['HealthReport'];
+  health: Health;
   /** The current project's VMs, which are newer than what was polled. */
   liveVms: Vm[];
 }
 
-export function NodeMap({ nodes, report, liveVms }: NodeMapProps) {
+export function NodeMap({ nodes, health, liveVms }: NodeMapProps) {
   const live = new Map(liveVms.map((vm) => [vm.id, vm]));
   // Larger clusters are polled less often, so that an open overview costs them about the same.
   const load = nodes.length / 8 + nodes.reduce((total, node) => total + node.vms, 0) / 500;
   const interval = 2 * POLL_MS * Math.ceil(load || 1);
-  const withoutVms = report?.nodes.filter(({ name }) => !nodes.some((node) => node.name === name)) ?? [];
+  const withoutVms = health.report?.nodes.filter(({ name }) => !nodes.some((node) => node.name === name)) ?? [];
   return (
     <Section title="Nodes" actions={<Legend />}>
       <div className="node-map">
         {nodes.map((node) => (
-          <NodeCard key={node.name} {...{ node, report, live, interval }} />
+          <NodeCard key={node.name} {...{ node, health, live, interval }} />
         ))}
         {withoutVms.map(({ name, state, roles }) => (
           <div key={name} className="card node" role="group" aria-label={name}>
             <div className="node-header">
               <h3>{name}</h3>
-              <Badge tone={state === 'up' ? 'success' : 'danger'} dot>
-                {state}
+              <Badge tone={state === 'up' && !isSilent(name, health) ? 'success' : 'danger'} dot>
+                {state === 'up' && isSilent(name, health) ? 'not responding' : state}
               </Badge>
             </div>
             <small>{roles.join(', ')}</small>
@@ -47,26 +48,32 @@ export function NodeMap({ nodes, report, liveVms }: NodeMapProps) {
   );
 }
 
+/** Whether a machine or its agent does not respond. */
+const isSilent = (name: string, { unresponsive }: Health) =>
+  unresponsive.some(({ node, process }) => node === name && (!process || process === `agent-${name}`));
+
 /** The monitor notices a failure sooner than the node's lease expires. */
-function nodeStatus(node: Vmc['Node'], report?: Monitor['HealthReport']): [string, Tone] {
+function nodeStatus(node: Vmc['Node'], health: Health): [string, Tone] {
+  const { report, unresponsive } = health;
   const machine = report?.nodes.find(({ name }) => name === node.name);
   if (node.state === 'down' || machine?.state === 'down') return ['down', 'danger'];
   const agent = report?.nodes.flatMap(({ processes }) => processes).find(({ name }) => name === `agent-${node.name}`);
   if (agent && !agent.ready) return ['agent down', 'danger'];
-  if (report?.findings.some((finding) => finding.node === node.name && finding.severity === 'critical'))
-    return ['degraded', 'danger'];
+  if (isSilent(node.name, health)) return ['not responding', 'danger'];
+  const problems = [...unresponsive, ...(report?.findings.filter(({ severity }) => severity === 'critical') ?? [])];
+  if (problems.some((problem) => problem.node === node.name)) return ['degraded', 'danger'];
   if (node.draining) return ['draining', 'warning'];
   return node.schedulable ? ['ready', 'success'] : ['cordoned', 'warning'];
 }
 
 function NodeCard({
   node,
-  report,
+  health,
   live,
   interval,
 }: {
   node: Vmc['Node'];
-  report?: Monitor['HealthReport'];
+  health: Health;
   live: Map<string, Vm>;
   interval: number;
 }) {
@@ -76,7 +83,7 @@ function NodeCard({
       listAll((query) => vmc.GET('/v1/nodes/{node}/vms', { params: { path: { node: node.name }, query } })),
     refetchInterval: interval,
   });
-  const [status, tone] = nodeStatus(node, report);
+  const [status, tone] = nodeStatus(node, health);
   return (
     <div className="card node" data-tone={tone} role="group" aria-label={node.name}>
       <div className="node-header">

@@ -71,7 +71,7 @@ export function Overview() {
                     format={formatBytes}
                   />
                 </div>
-                <NodeMap nodes={all} report={health.report} liveVms={vms.data ?? []} />
+                <NodeMap nodes={all} health={health} liveVms={vms.data ?? []} />
               </>
             );
           }}

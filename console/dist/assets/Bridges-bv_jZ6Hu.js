@@ -1,1 +1,0 @@
-export{t as BridgePage}from"./Bridges-By3Hksi5.js";
