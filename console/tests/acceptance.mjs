@@ -1,5 +1,4 @@
 // The order of the acceptance test. Each file in pages/ exports `run`, and may export `setup`, `finish` and `sweep`.
-import assert from 'node:assert/strict';
 import { readdir } from 'node:fs/promises';
 import * as session from './session.mjs';
 import * as vms from './vms.mjs';
@@ -13,7 +12,7 @@ export async function acceptance(t) {
   await vms.use(t);
   for (const area of areas) await area.run?.(t);
   await session.viewer(t);
-  await t.step('axe finds nothing serious', () =>
+  await t.step('check the pages with axe', () =>
     sweep(t, t.full ? [...vms.sweep, ...areas.flatMap((area) => area.sweep ?? [])] : vms.sweep.slice(0, 3)),
   );
   await vms.failures(t);
@@ -32,7 +31,7 @@ const LOOKS = [
 /** Checks pages with axe. The full level does so in both themes and on a phone, and keeps screenshots. */
 export async function sweep(t, paths) {
   const { page } = t;
-  const findings = [];
+  const { findings } = t;
   for (const [look, colorScheme, viewport] of t.full ? LOOKS : LOOKS.slice(0, 1)) {
     await page.emulateMedia({ colorScheme });
     await page.setViewportSize(viewport);
@@ -48,5 +47,4 @@ export async function sweep(t, paths) {
   }
   await page.emulateMedia({ colorScheme: 'light' });
   await page.setViewportSize(DESKTOP);
-  assert.deepEqual(findings, []);
 }

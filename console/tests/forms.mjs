@@ -44,7 +44,7 @@ export function forms(t, page = t.page) {
       await ui.fill(fields);
       const button = await dialog.getByRole('button', { name: label, exact }).elementHandle();
       if (t.full) {
-        assert.deepEqual(await t.axe(page), []);
+        t.findings.push(...(await t.axe(page)));
         await t.screenshot(`dialog ${await dialog.getByRole('heading').first().innerText()}`.slice(0, 60), page);
       }
       await button.click();

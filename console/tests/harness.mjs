@@ -55,6 +55,8 @@ export async function start() {
     full: process.env.HEARTH_TEST_LEVEL === 'full',
     /** Uncaught exceptions, violations of the content security policy, and markup that became elements. */
     problems: [],
+    /** What axe and the layout checks have found. They fail the test at its end, so that one run lists them all. */
+    findings: [],
     close: () => browser.close(),
 
     /** A page with its own cookies. */

@@ -1,7 +1,9 @@
-// Join tokens, bare metal and upgrades, on a cluster that has an address.
+// Joins, bare metal and upgrades, on a cluster that has an address. A second machine is ready to join it.
 import assert from 'node:assert/strict';
+import { execFile } from 'node:child_process';
 import { mkdtemp, writeFile } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
+import { promisify } from 'node:util';
 import { fileOf, forms } from './forms.mjs';
 import { MARKUP } from './harness.mjs';
 import * as commands from './pages/commands.mjs';
@@ -12,7 +14,7 @@ export async function machines(t) {
   await commands.setup(t);
   await t.page.goto('/console/');
   await t.signIn(t.admin);
-  for (const flows of [tokens, bareMetal, upgrades]) await flows(t, forms(t));
+  for (const flows of [tokens, joining, bareMetal, upgrades, removal]) await flows(t, forms(t));
   await commands.checkCli(t);
 }
 
@@ -24,6 +26,44 @@ async function tokens(t, ui) {
     await ui.row(/gpu-7.*invited.*compute/).waitFor();
     await ui.act('Revoke token', 'gpu-7', 'Revoke token');
     assert.doesNotMatch(await t.hearth('node', 'machines'), /gpu-7/);
+  });
+}
+
+function onSecondMachine(script) {
+  const { program, args, env } = JSON.parse(process.env.CONSOLE_SECOND_MACHINE);
+  return promisify(execFile)(program, [...args, script], { env: { ...process.env, ...Object.fromEntries(env) } });
+}
+
+async function joining(t, ui) {
+  const card = t.page.getByRole('group', { name: 'worker' });
+  await t.step('join a machine with the command that the console shows', async () => {
+    await ui.create('Add node', { Name: 'worker', Compute: true }, 'Create token');
+    await onSecondMachine(await ui.secret('Run this on the new machine'));
+    await ui.row(/worker.*ready/).waitFor();
+    await ui.look();
+  });
+
+  await t.step('the overview names a machine that falls silent', async () => {
+    await t.open('/');
+    await card.getByText('ready', { exact: true }).waitFor();
+    await ui.shows(/^Healthy/);
+    await onSecondMachine('ip link set eth0 down');
+    const started = performance.now();
+    await card.getByText('not responding', { exact: true }).waitFor();
+    console.log(`a silent machine: named after ${((performance.now() - started) / 1000).toFixed(1)} s`);
+    await t.screenshot('overview-silent-machine');
+    await card.getByText('down', { exact: true }).waitFor();
+    await onSecondMachine('ip link set eth0 up');
+    await card.getByText('ready', { exact: true }).waitFor();
+  });
+}
+
+async function removal(t, ui) {
+  await t.step('remove a node', async () => {
+    await t.open('/nodes');
+    await ui.act('Remove node', 'worker', 'Remove node', { confirm: 'worker' });
+    await ui.row('worker').waitFor({ state: 'hidden' });
+    assert.doesNotMatch(await t.hearth('node', 'list'), /worker/);
   });
 }
 
@@ -74,17 +114,18 @@ async function bareMetal(t, ui) {
 }
 
 async function upgrades(t, ui) {
-  const running = async () => (await t.json('cluster', 'releases'))[0].releases.running;
+  const running = async () => (await t.json('cluster', 'releases')).map(({ releases }) => releases.running);
   await t.step('upgrade and roll back', async () => {
     t.page.setDefaultTimeout(600_000);
     await t.open('/upgrades');
     const build = `#!/bin/sh\nexec '${join(dirname(t.hearthPath), 'hearthd')}' "$@"\n`;
     await ui.create('Upgrade', { 'The new hearthd binary': fileOf('hearthd', build) });
-    const release = await running();
+    const [release, other] = await running();
     assert.match(release, /^[0-9a-f]{16}$/);
-    await ui.row(release).waitFor();
+    assert.equal(other, release);
+    await ui.row(release).nth(1).waitFor();
     await ui.look();
     await ui.create('Roll back');
-    assert.equal(await running(), 'installed');
+    assert.deepEqual(await running(), ['installed', 'installed']);
   });
 }

@@ -1,4 +1,5 @@
 // Runs the scenario that the argument names.
+import assert from 'node:assert/strict';
 import { acceptance } from './acceptance.mjs';
 import { start } from './harness.mjs';
 import { machines } from './machines.mjs';
@@ -7,6 +8,7 @@ import { scale } from './scale.mjs';
 const t = await start();
 try {
   await { acceptance, machines, scale }[process.argv[2] ?? 'acceptance'](t);
+  assert.deepEqual(t.findings, []);
 } finally {
   await t.close();
 }

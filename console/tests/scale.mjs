@@ -1,41 +1,14 @@
-// A list of 5000 real, stopped VMs: only the rows on screen are rendered, and search, sorting and selection work.
+// A list of 5000 VMs, which tests/functional/console/copies.rs has stored: only the rows on screen are rendered, and
+// search, sorting and selection work.
 import assert from 'node:assert/strict';
 import { succeeded } from './harness.mjs';
 
 const COUNT = 5000;
-const CONCURRENCY = 4;
 const MAX_RENDERED_ROWS = 60;
 
 const nameOf = (number) => `vm-${String(number).padStart(4, '0')}`;
 
-async function createVms(t) {
-  const token = /hearth-ak\S+/.exec(await t.hearth('iam', 'key', 'create', 'scale'))[0];
-  const queue = Array.from({ length: COUNT }, (_, index) => index + 1).values();
-  async function work() {
-    for (const number of queue) {
-      const data = {
-        name: nameOf(number),
-        image: 'tiny',
-        memory_bytes: 64 << 20,
-        start: false,
-        labels: { shard: `s${number % 10}` },
-      };
-      const response = await t.page.request.post('/v1/projects/default/vms', {
-        data,
-        headers: { authorization: `Bearer ${token}` },
-      });
-      assert.equal(response.status(), 202, await response.text());
-    }
-  }
-  await Promise.all(Array.from({ length: CONCURRENCY }, work));
-}
-
 export async function scale(t) {
-  await t.step(`create ${COUNT} VMs`, () => createVms(t));
-  await useList(t);
-}
-
-export async function useList(t) {
   const { page } = t;
   const link = (number) => page.getByRole('link', { name: nameOf(number), exact: true });
   await t.step('open the list', async () => {
@@ -69,5 +42,7 @@ export async function useList(t) {
     await page.getByLabel(/to confirm/).fill('delete 1');
     await page.keyboard.press('Enter');
     await succeeded(page, 'Delete 1 VM');
+    await page.getByText('0 of 4,999 total').waitFor();
+    await assert.rejects(t.hearth('vm', 'show', nameOf(17)));
   });
 }

@@ -184,11 +184,12 @@ export async function failures(t) {
     const seconds = () => ((performance.now() - started) / 1000).toFixed(1);
     process.kill(pid, 'SIGSTOP');
     try {
-      await page.getByText(/^(Waiting for nodes to respond|Unhealthy)$/).waitFor();
-      const noticed = seconds();
-      await card.getByText(/down$/).waitFor();
-      console.log(`a hung agent: noticed after ${noticed} s, named after ${seconds()} s`);
+      await page.getByRole('region', { name: 'Alerts' }).getByText(`agent-${idle}`).first().waitFor();
+      await card.getByText(/^(not responding|.*down)$/).waitFor();
+      console.log(`a hung agent: named after ${seconds()} s`);
       await t.screenshot('overview-failure');
+      const { unresponsive } = await (await page.request.get('/v1/monitoring/liveness')).json();
+      assert(unresponsive.some(({ node, process }) => node === idle && process === `agent-${idle}`));
     } finally {
       process.kill(pid, 'SIGCONT');
     }

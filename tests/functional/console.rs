@@ -1,7 +1,14 @@
 //! The web console in Chromium, against a real cluster. The steps are in `console/tests`.
 
+mod copies;
+
+use std::ffi::OsStr;
+use std::path::Path;
+
 use anyhow::Result;
-use hearth_tests::{Cmd, Need, Platform, program, root};
+use hearth_tests::machines::{Machine, Machines};
+use hearth_tests::{Cmd, Need, Platform, program, root, store};
+use serde_json::{Value, json};
 
 const NEEDS: &[Need] = &[
     Need::Program("chromium", "chromium"),
@@ -16,24 +23,30 @@ fn has_playwright() -> bool {
     is_installed
 }
 
-fn browse(platform: &Platform, scenario: &str, limit_s: u64) -> Result<()> {
-    let scratch = platform.sandbox().path();
-    let output = Cmd::new("node")
+/// Runs a scenario of console/tests/main.mjs. `node` has the address of the console and the CLI's environment.
+fn run(node: Cmd, scratch: &Path, scenario: &str, limit_s: u64) -> Result<()> {
+    let output = node
         .arg(root().join("console/tests/main.mjs"))
         .arg(scenario)
-        .env("CONSOLE_URL", "https://127.0.0.1:8440")
         .env("CONSOLE_HEARTH", program("hearth")?)
         .env("CONSOLE_SCRATCH", scratch)
         .env("CONSOLE_SCREENSHOTS", root().join("target/console"))
-        .env("HEARTH_CONFIG", scratch.join("root.toml"))
-        .env("HEARTH_DATA_DIR", platform.data())
-        .env("HEARTH_TINY_IMAGE", platform.image())
-        .env("HOME", scratch)
         .env("TMPDIR", scratch)
         .limit_s(limit_s)
         .ok()?;
     println!("{}", output.stdout);
     Ok(())
+}
+
+fn browse(platform: &Platform, scenario: &str, limit_s: u64) -> Result<()> {
+    let scratch = platform.sandbox().path();
+    let node = Cmd::new("node")
+        .env("CONSOLE_URL", "https://127.0.0.1:8440")
+        .env("HEARTH_CONFIG", scratch.join("root.toml"))
+        .env("HEARTH_DATA_DIR", platform.data())
+        .env("HEARTH_TINY_IMAGE", platform.image())
+        .env("HOME", scratch);
+    run(node, scratch, scenario, limit_s)
 }
 
 #[test]
@@ -52,24 +65,40 @@ fn a_list_of_5000_vms_stays_usable() -> Result<()> {
     if test_env::requires_full("5000 VMs in the console") || !has_playwright() {
         return Ok(());
     }
-    Platform::scenario(NEEDS, |platform| {
+    Platform::scenario(&[NEEDS, &[store::NEED]].concat(), |platform| {
         platform.up("--nodes 1 --no-first-vm")?;
-        // The VMs stay stopped, so the node only has to claim that they fit.
-        let capacity = "agent.vcpus 2000 agent.memory_mib 400000 plasmavmc.disk_percent 1000";
-        platform.hearth("config set --restart").words(capacity).ok()?;
-        platform.is_healthy(120)?;
-        browse(platform, "scale", 3600)
+        copies::fill_project(platform, 5000)?;
+        browse(platform, "scale", 1800)
     })
 }
 
+/// The command and environment with which the browser test runs a script, its further argument, on a machine.
+fn shell_of(machine: &Machine) -> Value {
+    let shell = machine.shell("eval \"$0\"").into_command();
+    let arguments: Vec<_> = shell.get_args().map(OsStr::to_str).collect();
+    let variables: Vec<_> = shell
+        .get_envs()
+        .map(|(name, value)| (name.to_str(), value.and_then(OsStr::to_str)))
+        .collect();
+    json!({"program": shell.get_program().to_str(), "args": arguments, "env": variables})
+}
+
 #[test]
-fn the_console_installs_and_upgrades_machines() -> Result<()> {
-    if test_env::requires_full("bare metal and upgrades in the console") || !has_playwright() {
+fn the_console_joins_installs_and_upgrades_machines() -> Result<()> {
+    if test_env::requires_full("joins, bare metal and upgrades in the console") || !has_playwright() {
         return Ok(());
     }
-    Platform::scenario(NEEDS, |platform| {
-        Cmd::new("ip").words("address add 10.90.0.1/24 dev lo").ok()?;
-        platform.up("--no-first-vm --address 10.90.0.1")?;
-        browse(platform, "machines", 1800)
+    Machines::scenario(2, NEEDS, |machines| {
+        let (first, second) = (machines.get(1)?, machines.get(2)?);
+        first
+            .hearth("up --no-first-vm --address")
+            .arg(&first.address)
+            .ok()?;
+        let node = first
+            .shell("exec node \"$@\"")
+            .arg("bash")
+            .env("CONSOLE_URL", format!("https://{}:8440", first.address))
+            .env("CONSOLE_SECOND_MACHINE", shell_of(second).to_string());
+        run(node, machines.path(), "machines", 1800)
     })
 }

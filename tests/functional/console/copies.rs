@@ -1,0 +1,70 @@
+//! Thousands of VMs for the console to list. The API would take many minutes to create them, so the stored records of one
+//! real, stopped VM are copied. The copies are served like any VM, but no node is assigned them.
+
+use std::fmt::Write as _;
+use std::net::Ipv4Addr;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Cmd, Platform, store};
+use serde_json::{Value, json};
+
+/// The number of the real VM, which console/tests/scale.mjs deletes.
+const ORIGINAL: u32 = 17;
+/// Each has three keys, and a transaction at most 128 operations.
+const VMS_PER_TRANSACTION: usize = 40;
+const FIRST_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 100, 0);
+
+fn name_of(number: u32) -> String {
+    format!("vm-{number:04}")
+}
+
+fn shard_of(number: u32) -> String {
+    format!("s{}", number % 10)
+}
+
+/// `etcdctl` with the operator's certificate, which may write PlasmaVMC's keys.
+fn etcdctl(platform: &Platform) -> Cmd {
+    store::at(&["https://127.0.0.1:2379"])
+        .dir(&platform.data().join("pki"))
+        .words("--cacert ca.crt --cert root.crt --key root.key --command-timeout 60s")
+}
+
+/// Gives the default project the VMs `vm-0001` and up, each with the label `shard=sDIGIT`.
+pub(super) fn fill_project(platform: &Platform, count: u32) -> Result<()> {
+    // A sweep would assign the copies to the node.
+    platform
+        .hearth("config set --restart plasmavmc.sweep_s 86400")
+        .ok()?;
+    platform.is_healthy(120)?;
+    let (name, shard) = (name_of(ORIGINAL), shard_of(ORIGINAL));
+    let create = format!("vm create {name} --image tiny --label shard={shard} --wait");
+    platform.hearth(&create).ok()?;
+    platform.hearth("vm stop --force --wait").arg(&name).ok()?;
+    let id = platform.vm(&name)?["id"].as_str().context("no id")?.to_owned();
+    let mut records = vec![];
+    for kind in ["vms", "vmnames", "observed"] {
+        let prefix = format!("/plasmavmc/v1/{kind}/");
+        let listed = etcdctl(platform).words("get --prefix").arg(prefix).ok()?.stdout;
+        let (key, value) = listed.trim().split_once('\n').context(kind)?;
+        records.push((key.to_owned(), value.to_owned()));
+    }
+    let numbers: Vec<u32> = (1..=count).filter(|number| *number != ORIGINAL).collect();
+    for batch in numbers.chunks(VMS_PER_TRANSACTION) {
+        let mut puts = String::new();
+        for number in batch {
+            let new_id = format!("00000000-0000-7000-8000-{number:012}");
+            let rename = |text: &str| text.replace(&id, &new_id).replace(&name, &name_of(*number));
+            for (key, value) in &records {
+                let mut record: Value = serde_json::from_str(&rename(value))?;
+                if key.contains("/vms/") {
+                    record["labels"]["shard"] = json!(shard_of(*number));
+                    record["placed"]["address"] = json!(Ipv4Addr::from(FIRST_ADDRESS.to_bits() + number));
+                }
+                writeln!(puts, "put {} {}", rename(key), json!(record.to_string()))?;
+            }
+        }
+        let written = etcdctl(platform).arg("txn").stdin(format!("\n{puts}\n\n")).ok()?;
+        ensure!(written.stdout.starts_with("SUCCESS"), "{written}");
+    }
+    Ok(())
+}
