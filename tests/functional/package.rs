@@ -12,6 +12,13 @@ use hearth_tests::{Cmd, Need, Sandbox, program, root, tiny_image, wait};
 const ADDRESS: &str = "10.90.0.11";
 /// One instance of each template.
 const UNITS: &str = "hearth@aegis hearth-guard@packaged hearth-agent@packaged";
+/// A shared directory at a path that no unit names.
+const SHARED: &str = "/tank/shared";
+/// Makes the start of a unit fail if its sandbox stops the jailer, or leaves the system writable.
+const SANDBOX_CHECKS: &str = "[Service]
+ExecStartPre=unshare --mount sh /mnt/jailer-steps.sh
+ExecStartPre=test ! -w /usr -a ! -w /etc -a ! -w /run -a ! -w /var/lib/dpkg
+";
 
 #[test]
 fn a_packaged_machine_starts_by_itself_and_guests_outlive_its_units() -> Result<()> {
@@ -77,6 +84,8 @@ fn packed(sandbox: &Sandbox, image: &Path) -> Result<PathBuf> {
     listed.says(&[
         "./usr/bin/hearthd -> ../lib/hearth/bin/hearthd",
         "./usr/lib/hearth/images/tiny.qcow2",
+        "./usr/share/man/man1/hearth.1.gz",
+        "./usr/share/man/man8/hearthd.8.gz",
     ])?;
     Ok(package)
 }
@@ -116,8 +125,16 @@ fn scenario(sandbox: &Sandbox, machine: &Booted) -> Result<()> {
         .ok()?;
     let guest = guest(sandbox)?;
 
+    add_sandbox_checks(sandbox, machine)?;
+    machine.run("mkdir").arg("-p").arg(SHARED).ok()?;
+    machine
+        .run("touch")
+        .arg(format!("{SHARED}/.hearth-shared"))
+        .ok()?;
+    machine.hearth("config set agent.shared_dir").arg(SHARED).ok()?;
     machine.systemctl("restart hearth").ok()?;
     is_well(machine).context("after `systemctl restart hearth`")?;
+    create_shared_volume(machine, "first")?;
     is_same(sandbox, guest)?;
 
     machine.systemctl("start hearth.target").ok()?;
@@ -133,6 +150,7 @@ fn scenario(sandbox: &Sandbox, machine: &Booted) -> Result<()> {
         .says(&["active\nactive\nactive"])?;
     machine.systemctl("restart hearth-agent@packaged").ok()?;
     is_well(machine).context("after a restart of the agent")?;
+    create_shared_volume(machine, "second")?;
     is_same(sandbox, guest)?;
     machine
         .hearth("vm stop web --wait")
@@ -145,6 +163,31 @@ fn scenario(sandbox: &Sandbox, machine: &Booted) -> Result<()> {
     left.retain(|(_, line)| line.contains("hearthd") || line.starts_with("qemu"));
     ensure!(left.is_empty(), "after `systemctl stop hearth-guests`: {left:?}");
     Ok(())
+}
+
+fn add_sandbox_checks(sandbox: &Sandbox, machine: &Booted) -> Result<()> {
+    let share = Booted::share(sandbox.path());
+    fs::write(share.join("jailer-steps.sh"), include_str!("jailer-steps.sh"))?;
+    fs::write(share.join("checks.conf"), SANDBOX_CHECKS)?;
+    for unit in ["hearth", "hearth-agent@"] {
+        let words = format!("-D -m 644 -t /etc/systemd/system/{unit}.service.d /mnt/checks.conf");
+        machine.run("install").words(&words).ok()?;
+    }
+    machine.systemctl("daemon-reload").ok().map(drop)
+}
+
+fn create_shared_volume(machine: &Booted, name: &str) -> Result<()> {
+    let create =
+        format!("-o json --idempotency-key {name} volume create {name} --size 16MiB --class shared --wait");
+    // Refused until the restarted agent has registered its shared directory.
+    wait::until_ok("a shared volume is created", 60, || {
+        machine.hearth(&create).ok().map(drop)
+    })?;
+    let volume = machine.hearth("-o json volume show").arg(name).ok()?.json()?;
+    let files = machine.run("find").arg(SHARED).ok()?;
+    files
+        .says(&[volume["id"].as_str().context("the volume has no id")?])
+        .map(drop)
 }
 
 /// Nobody types anything: the machine begins the cluster, and its unit runs it from then on.
