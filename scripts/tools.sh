@@ -44,18 +44,18 @@ install_openapi_tools() {
   PATH=$prefix/bin:$PATH
 }
 
-# scim2-tester's Python environment, whose interpreter tests find as `scim-python`.
-install_scim_tester() {
-  local requirements=tests/compat/scim/requirements.txt prefix
-  prefix=$TOOLS/scim-$(sha256sum <"$requirements" | cut -c 1-12)
-  if [ ! -x "$prefix/bin/scim-python" ]; then
-    echo "installing scim2-tester into $prefix" >&2
+# install_python_environment NAME DIRECTORY : installs DIRECTORY/requirements.txt. Tests find the interpreter as `NAME-python`.
+install_python_environment() {
+  local requirements=$2/requirements.txt prefix
+  prefix=$TOOLS/$1-$(sha256sum <"$requirements" | cut -c 1-12)
+  if [ ! -x "$prefix/bin/$1-python" ]; then
+    echo "installing $requirements into $prefix" >&2
     rm -rf "$prefix"
     if python3 -m venv "$prefix/venv" && "$prefix/venv/bin/pip" install --quiet --no-compile --requirement "$requirements"; then
       # A symbolic link would lose the environment.
-      printf '#!/bin/sh\nexec "%s" "$@"\n' "$prefix/venv/bin/python" | install -D /dev/stdin "$prefix/bin/scim-python"
+      printf '#!/bin/sh\nexec "%s" "$@"\n' "$prefix/venv/bin/python" | install -D /dev/stdin "$prefix/bin/$1-python"
     else
-      echo "warning: scim2-tester could not be installed; it needs Python 3.11 with venv" >&2
+      echo "warning: $requirements could not be installed; it needs Python 3.11 with venv" >&2
     fi
   fi
   PATH=$prefix/bin:$PATH
@@ -110,5 +110,6 @@ install_tools() {
   install_openapi_tools
   install_npm_tools
   install_console_packages
-  [ "${1:-}" != full ] || install_scim_tester
+  [ "${1:-}" != full ] || install_python_environment scim tests/compat/scim
+  [ "${1:-}" != full ] || install_python_environment sushy tests/compat/redfish
 }

@@ -4,6 +4,7 @@ pub(crate) mod address;
 pub(crate) mod backups;
 pub(crate) mod bad_input;
 pub(crate) mod baseline;
+mod bmc;
 pub(crate) mod ceph;
 pub(crate) mod chainfire;
 pub(crate) mod cloud_image;

@@ -13,6 +13,14 @@ get    /v1/authority                 200 200 200 200 {}
 post   /v1/join                      400 400 400 400 {}
 post   /v1/join/plan                 403 403 403 403 {"node":"ghost","secret":""}
 post   /v1/join/reissue              403 403 403 403 {"certificate":"","valid_at":0,"csr":""}
+get    /v1/bmcs                      401 403 403 200 {}
+post   /v1/bmcs                      401 403 403 400 {"machine":"abcdefabcdef","address":"","username":"","password":""}
+get    /v1/bmcs/{machine}            401 403 403 404 {}
+patch  /v1/bmcs/{machine}            401 403 403 404 {}
+delete /v1/bmcs/{machine}            401 403 403 404 {}
+get    /v1/bmcs/{machine}/power      401 403 403 404 {}
+post   /v1/bmcs/{machine}/power      401 403 403 404 {"action":"on"}
+post   /v1/bmcs/{machine}/boot       401 403 403 404 {"device":"pxe"}
 get    /v1/membership                401 403 403 403 {}
 post   /v1/installer/hello           400 400 400 400 {}
 post   /v1/installer/reports         400 400 400 400 {}

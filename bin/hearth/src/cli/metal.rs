@@ -49,6 +49,8 @@ pub(crate) enum Metal {
         /// Its MAC address
         machine: Mac,
     },
+    #[command(flatten)]
+    Bmc(super::bmc::BmcCommand),
     /// Print a machine's installation log
     Log {
         /// Its MAC address

@@ -1,6 +1,7 @@
 //! The command tree. Each resource has its arguments in a module of its own.
 
 pub(crate) mod backup;
+pub(crate) mod bmc;
 pub(crate) mod bridge;
 pub(crate) mod chainfire;
 pub(crate) mod cluster;

@@ -4,6 +4,7 @@ mod audit;
 pub(crate) mod backup;
 mod backup_chain;
 mod backups;
+mod bmc;
 mod bridge;
 mod cdrom;
 mod chainfire;

@@ -10,6 +10,7 @@
 //! hash the token names; wire types only ever gain optional fields.
 
 mod authority;
+pub mod bmc;
 pub mod cluster;
 pub mod manifest;
 pub mod metal;

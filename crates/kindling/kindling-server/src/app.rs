@@ -34,6 +34,7 @@ pub(crate) struct Inner {
     pub(crate) address: SocketAddr,
     /// How fast machines without a system may change their records.
     pub(crate) hellos: Pace,
+    pub(crate) bmcs: crate::bmc::Bmcs,
 }
 
 impl std::ops::Deref for App {

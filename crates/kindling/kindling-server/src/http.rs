@@ -44,6 +44,7 @@ fn api() -> Api<App> {
         .routes(routes!(get_membership))
         .routes(routes!(list_machines))
         .routes(routes!(get_machine, remove_machine))
+        .merge(crate::bmc::http::routes())
         .merge(crate::metal::http::routes())
         .merge(crate::release::http::routes());
     Api::new("Kindling", DESCRIPTION, routes)

@@ -28,6 +28,7 @@
 )]
 
 mod app;
+mod bmc;
 mod config;
 mod http;
 mod join;

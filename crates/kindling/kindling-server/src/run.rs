@@ -118,6 +118,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
             config: config.kindling,
             releases: config.service.data_dir.join(kindling_client::release::FOLDER),
             hellos: Pace::default(),
+            bmcs: crate::bmc::Bmcs::new(&client, &seal_key, &tasks),
         });
         if let Some(entrance) = netboot {
             let (app, stop) = (app.clone(), tasks.clone());

@@ -7,7 +7,7 @@ use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 
 use crate::commands::secret_from_stdin;
 
-pub(super) fn has_terminal() -> bool {
+pub(crate) fn has_terminal() -> bool {
     stdin().is_terminal()
 }
 
@@ -21,7 +21,7 @@ fn read_line(prompt: &str) -> Result<String> {
 }
 
 /// A password from the terminal, without echo, or else from standard input.
-pub(super) fn password(prompt: &str) -> Result<String> {
+pub(crate) fn password(prompt: &str) -> Result<String> {
     let Ok(saved) = tcgetattr(stdin()) else {
         return secret_from_stdin();
     };

@@ -1,0 +1,243 @@
+//! Registered BMCs, and power and boot control through them.
+//!
+//! A BMC is keyed by its machine's MAC address, but is independent of the machine's provisioning record: it powers the
+//! machine on before the first network boot, and again after `hearth metal forget`.
+
+pub(crate) mod http;
+mod record;
+mod redfish;
+
+use chainfire_client::{Client, Table, Update};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::tasks::{Kind, Tasks};
+use kindling_client::bmc::seal::Sealer;
+use kindling_client::bmc::{Bmc, BmcCreate, BmcUpdate, Password};
+use kindling_client::metal::Mac;
+use tracing::Instrument;
+
+use crate::app::invalid;
+use record::{BmcRecord, FORMAT, VERSION};
+use redfish::{Connection, RedfishError, Target, Trust};
+
+const PREFIX: &str = "/kindling/v1/bmcs/";
+/// Keeps the list in one response. Concurrent registrations can exceed it by a few.
+const MAX_BMCS: usize = 2000;
+
+pub(crate) struct Bmcs {
+    table: Table<BmcRecord>,
+    sealer: Sealer,
+    tasks: Tasks,
+}
+
+fn not_found(machine: &Mac) -> ApiError {
+    ApiError::new(ErrorKind::NotFound, format!("machine `{machine}` has no BMC"))
+        .hint("register one with `hearth metal bmc add`")
+}
+
+fn already_exists(machine: &Mac) -> ApiError {
+    let message = format!("machine `{machine}` already has a BMC");
+    ApiError::new(ErrorKind::AlreadyExists, message).hint("change it with `hearth metal bmc update`")
+}
+
+/// Binds a sealed password to its machine and address.
+fn seal_context(machine: &Mac, address: &str) -> String {
+    format!("{machine} {address}")
+}
+
+impl Bmcs {
+    pub(crate) fn new(client: &Client, seal_key: &[u8], tasks: &Tasks) -> Self {
+        Self {
+            table: Table::new(client, PREFIX).versioned(FORMAT, "v"),
+            sealer: Sealer::new(seal_key),
+            tasks: tasks.clone(),
+        }
+    }
+
+    async fn record(&self, machine: &Mac) -> Result<BmcRecord, ApiError> {
+        let stored = self.table.get(&machine.to_string()).await?;
+        Ok(stored.ok_or_else(|| not_found(machine))?.value)
+    }
+
+    async fn get(&self, machine: Mac) -> Result<Bmc, ApiError> {
+        Ok(self.record(&machine).await?.into_view(machine))
+    }
+
+    async fn list(&self) -> Result<Vec<Bmc>, ApiError> {
+        let mut all = vec![];
+        for stored in self.table.list().await? {
+            let machine = stored.name.parse();
+            let machine = machine.map_err(|error| ApiError::internal("reading a BMC's key", error))?;
+            all.push(stored.value.into_view(machine));
+        }
+        Ok(all)
+    }
+
+    async fn create(&self, new: BmcCreate) -> Result<Bmc, ApiError> {
+        let machine = new.machine;
+        let target = Target {
+            address: record::parse_address(&new.address)?,
+            trust: record::parse_trust(new.ca_pem, new.fingerprint)?,
+            username: record::check_username(new.username)?,
+            password: record::check_password(new.password)?,
+            auth: new.auth,
+        };
+        let registered = self.list().await?;
+        if registered.iter().any(|bmc| bmc.machine == machine) {
+            return Err(already_exists(&machine));
+        }
+        if registered.len() >= MAX_BMCS {
+            let message = format!("the limit of {MAX_BMCS} BMCs is reached");
+            return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
+                .hint("delete some with `hearth metal bmc delete`"));
+        }
+        let record = self.verify(&machine, target, new.system).await?;
+        let create = |found: Option<BmcRecord>| match found {
+            None => Ok((Update::Put(record.clone()), ())),
+            Some(found) if found == record => Ok((Update::Keep, ())),
+            Some(_) => Err(already_exists(&machine)),
+        };
+        self.table.update(&machine.to_string(), create).await?;
+        Ok(record.into_view(machine))
+    }
+
+    async fn update(&self, machine: Mac, update: BmcUpdate) -> Result<Bmc, ApiError> {
+        let old = self.record(&machine).await?;
+        let address = record::parse_address(update.address.as_deref().unwrap_or(&old.address))?;
+        let trust = record::parse_trust(update.ca_pem, update.fingerprint)?;
+        let trust = trust.unwrap_or_else(|| old.trust.clone());
+        let password = match update.password {
+            Some(password) => record::check_password(password)?,
+            None if address == old.address && trust == old.trust => self.password(&machine, &old)?,
+            // Otherwise a caller could read the stored password by naming a server of their own.
+            None => {
+                return Err(invalid("a new address, CA or fingerprint requires the password")
+                    .hint("give it again, with `--password-stdin`"));
+            }
+        };
+        let target = Target {
+            address,
+            trust: Some(trust),
+            username: record::check_username(update.username.unwrap_or_else(|| old.username.clone()))?,
+            password,
+            auth: update.auth.unwrap_or(old.auth),
+        };
+        let system = update.system.unwrap_or_else(|| old.system.clone());
+        let record = self.verify(&machine, target, Some(system)).await?;
+        let replace = |found: Option<BmcRecord>| match found {
+            None => Err(not_found(&machine)),
+            Some(found) if found == old || found == record => Ok((Update::Put(record.clone()), ())),
+            Some(_) => {
+                let message = format!("the BMC of machine `{machine}` was changed by another request");
+                Err(ApiError::new(ErrorKind::Conflict, message).hint("check it, then retry"))
+            }
+        };
+        self.table.update(&machine.to_string(), replace).await?;
+        Ok(record.into_view(machine))
+    }
+
+    async fn delete(&self, machine: &Mac) -> Result<(), ApiError> {
+        let delete = |found: Option<BmcRecord>| match found {
+            Some(_) => Ok((Update::Delete, ())),
+            None => Err(not_found(machine)),
+        };
+        self.table.update(&machine.to_string(), delete).await.map(drop)
+    }
+
+    /// Logs in, finds the system, and returns the record to store.
+    async fn verify(
+        &self,
+        machine: &Mac,
+        target: Target,
+        system: Option<String>,
+    ) -> Result<BmcRecord, ApiError> {
+        let system = system.map(|id| record::check_text("system", id)).transpose()?;
+        let find = move |bmc: Connection| async move { bmc.find_system(system.as_deref()).await };
+        let found = self.connect(target.clone(), find).await?;
+        let Target {
+            address,
+            trust,
+            username,
+            password,
+            auth,
+        } = target;
+        // Catches a copied command line, which would later power off the wrong machine.
+        let is_same =
+            |bmc: &Bmc| bmc.machine != *machine && bmc.address == address && bmc.system == found.path;
+        if let Some(other) = self.list().await?.into_iter().find(is_same) {
+            let message = format!(
+                "system `{}` of this BMC is already registered for machine `{}`",
+                found.path, other.machine
+            );
+            return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+                .hint("check the address and the system, or delete that machine's BMC first"));
+        }
+        let trust: Trust = trust.ok_or_else(|| invalid("a CA certificate or a fingerprint is required"))?;
+        let sealed = self.sealer.seal(&seal_context(machine, &address), &password.0);
+        Ok(BmcRecord {
+            v: VERSION,
+            address,
+            trust,
+            username,
+            sealed_password: sealed
+                .ok_or_else(|| ApiError::new(ErrorKind::Internal, "cannot encrypt the password"))?,
+            auth,
+            system: found.path,
+            model: found.model,
+            serial: found.serial,
+        })
+    }
+
+    fn password(&self, machine: &Mac, record: &BmcRecord) -> Result<Password, ApiError> {
+        let context = seal_context(machine, &record.address);
+        let password = self.sealer.open(&context, &record.sealed_password);
+        password.map(Password).ok_or_else(|| {
+            let message =
+                format!("cannot decrypt the BMC password of machine `{machine}` with this node's seal key");
+            ApiError::new(ErrorKind::FailedPrecondition, message)
+                .hint("set it again with `hearth metal bmc update MACHINE --password-stdin`")
+        })
+    }
+
+    /// Runs `operation` with a connection to the machine's BMC and the path of its system.
+    async fn control<T, F>(
+        &self,
+        machine: &Mac,
+        operation: impl FnOnce(Connection, String) -> F + Send + 'static,
+    ) -> Result<T, ApiError>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, RedfishError>> + Send + 'static,
+    {
+        let record = self.record(machine).await?;
+        let target = Target {
+            password: self.password(machine, &record)?,
+            address: record.address,
+            trust: Some(record.trust),
+            username: record.username,
+            auth: record.auth,
+        };
+        let system = record.system;
+        self.connect(target, move |bmc| operation(bmc, system)).await
+    }
+
+    /// In a task of its own, so that a client that disconnects leaves no session open and no power cycle half done.
+    async fn connect<T, F>(
+        &self,
+        target: Target,
+        operation: impl FnOnce(Connection) -> F + Send + 'static,
+    ) -> Result<T, ApiError>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, RedfishError>> + Send + 'static,
+    {
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        let work = async move {
+            let result = Box::pin(redfish::with_connection(&target, operation)).await;
+            let _ = sender.send(result.map_err(|error| error.into_api(&target)));
+            Ok(())
+        };
+        self.tasks.spawn("bmc", Kind::Background, work.in_current_span());
+        let result = receiver.await;
+        result.map_err(|error| ApiError::internal("calling the BMC", error))?
+    }
+}

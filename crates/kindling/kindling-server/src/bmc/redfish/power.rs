@@ -1,0 +1,174 @@
+//! Power state and the `ComputerSystem.Reset` action.
+
+use std::time::Duration;
+
+use kindling_client::bmc::{MachinePowerAction as Action, MachinePowerResult, MachinePowerState as State};
+use reqwest::Method;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::connection::Connection;
+use super::error::RedfishError;
+use super::system::allowable;
+
+/// Assumed of a BMC that lists no reset types.
+const COMMON_RESET_TYPES: [&str; 4] = ["On", "ForceOff", "GracefulShutdown", "ForceRestart"];
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time that a two-step power cycle keeps for its second step.
+const POWER_ON_RESERVE: Duration = Duration::from_secs(10);
+
+pub(super) fn power_state(system: &Value) -> State {
+    let state = system["PowerState"].as_str().unwrap_or_default();
+    match state.to_ascii_lowercase().as_str() {
+        "on" => State::On,
+        "off" => State::Off,
+        "poweringon" => State::PoweringOn,
+        "poweringoff" => State::PoweringOff,
+        _ => State::Unknown,
+    }
+}
+
+/// The reset types to send; the machine must be off before a second one. BMCs refuse a reset to the current state, so none is sent.
+fn plan(action: Action, state: State, allowed: &[String]) -> Result<Vec<&'static str>, RedfishError> {
+    // `PushPowerButton` toggles, so it is a candidate only where the state is certain.
+    let candidates: &[&[&str]] = match (action, state) {
+        (Action::On, State::On | State::PoweringOn)
+        | (Action::Off, State::Off)
+        | (Action::Shutdown, State::Off | State::PoweringOff) => &[&[]],
+        (Action::On, State::PoweringOff) => {
+            return Err(RedfishError::Unable(
+                "is still powering the machine off".into(),
+                "retry when it is off, or use `hearth metal power cycle`",
+            ));
+        }
+        (Action::On | Action::Cycle, State::Off) => &[&["On"], &["ForceOn"], &["PushPowerButton"]],
+        (Action::On, State::Unknown) => &[&["On"], &["ForceOn"]],
+        (Action::Off, _) => &[&["ForceOff"]],
+        (Action::Shutdown, State::On) => &[&["GracefulShutdown"], &["PushPowerButton"]],
+        (Action::Shutdown, _) => &[&["GracefulShutdown"]],
+        // One request is preferred: the machine may be the one that sends it.
+        (Action::Cycle, _) => &[
+            &["PowerCycle"],
+            &["ForceRestart"],
+            &["ForceOff", "On"],
+            &["ForceOff", "ForceOn"],
+            &["ForceOff", "PushPowerButton"],
+        ],
+    };
+    let is_allowed = |reset: &&str| allowed.iter().any(|one| one == reset);
+    let found = candidates.iter().find(|resets| resets.iter().all(is_allowed));
+    found.map(|resets| resets.to_vec()).ok_or_else(|| {
+        RedfishError::Unable(
+            format!(
+                "allows no reset type for this action, only {}",
+                allowed.join(", ")
+            ),
+            "use another power action",
+        )
+    })
+}
+
+impl Connection {
+    pub(crate) async fn set_power(
+        &self,
+        path: &str,
+        action: Action,
+    ) -> Result<MachinePowerResult, RedfishError> {
+        let system = self.get(path).await?.body;
+        let reset = &system["Actions"]["#ComputerSystem.Reset"];
+        let target = reset["target"].as_str().ok_or_else(|| {
+            RedfishError::Unable(
+                "offers no power control for this system".into(),
+                "check `--system` and the BMC user's role",
+            )
+        })?;
+        let previous_state = power_state(&system);
+        let resets = plan(action, previous_state, &self.reset_types(reset).await?)?;
+        for (index, reset_type) in resets.iter().enumerate() {
+            if index > 0 {
+                self.wait_until_off(path).await?;
+            }
+            let body = json!({"ResetType": reset_type});
+            self.send(Method::POST, target, Some(&body), None).await?;
+        }
+        Ok(MachinePowerResult {
+            previous_state,
+            reset_types: resets.into_iter().map(str::to_owned).collect(),
+        })
+    }
+
+    /// They are listed in the action itself, in a separate `ActionInfo` resource, or not at all.
+    async fn reset_types(&self, reset: &Value) -> Result<Vec<String>, RedfishError> {
+        let mut listed = allowable(&reset["ResetType@Redfish.AllowableValues"]);
+        if let (None, Some(link)) = (&listed, reset["@Redfish.ActionInfo"].as_str()) {
+            let info = self.get(link).await?.body;
+            let mut parameters = info["Parameters"].as_array().into_iter().flatten();
+            let parameter = parameters.find(|parameter| parameter["Name"] == "ResetType");
+            listed = parameter.and_then(|parameter| allowable(&parameter["AllowableValues"]));
+        }
+        Ok(listed.unwrap_or_else(|| COMMON_RESET_TYPES.map(str::to_owned).into()))
+    }
+
+    async fn wait_until_off(&self, path: &str) -> Result<(), RedfishError> {
+        loop {
+            let state = power_state(&self.get(path).await?.body);
+            if state == State::Off {
+                return Ok(());
+            }
+            if Instant::now() + POWER_ON_RESERVE > self.deadline {
+                return Err(RedfishError::Unable(
+                    "did not power the machine off in time, so it was not powered on again".into(),
+                    "run `hearth metal power on` once it is off",
+                ));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_plan_follows_the_state_and_the_allowed_reset_types() {
+        let all = "On ForceOn ForceOff GracefulShutdown ForceRestart PowerCycle PushPowerButton";
+        for (action, state, allowed, expected) in [
+            (Action::On, State::Off, all, Some("On")),
+            (Action::On, State::Off, "ForceOn PushPowerButton", Some("ForceOn")),
+            (Action::On, State::Off, "PushPowerButton", Some("PushPowerButton")),
+            (Action::On, State::Unknown, "PushPowerButton", None),
+            (Action::On, State::PoweringOn, all, Some("")),
+            (Action::On, State::PoweringOff, all, None),
+            (Action::Off, State::Off, all, Some("")),
+            (Action::Off, State::PoweringOff, all, Some("ForceOff")),
+            (Action::Off, State::On, "GracefulShutdown PushPowerButton", None),
+            (Action::Shutdown, State::On, all, Some("GracefulShutdown")),
+            (
+                Action::Shutdown,
+                State::On,
+                "ForceOff PushPowerButton",
+                Some("PushPowerButton"),
+            ),
+            (Action::Shutdown, State::On, "ForceOff", None),
+            (Action::Cycle, State::Off, all, Some("On")),
+            (Action::Cycle, State::On, all, Some("PowerCycle")),
+            (
+                Action::Cycle,
+                State::On,
+                "On ForceOff ForceRestart",
+                Some("ForceRestart"),
+            ),
+            (Action::Cycle, State::On, "On ForceOff", Some("ForceOff On")),
+            (Action::Cycle, State::On, "ForceOff", None),
+        ] {
+            let types: Vec<String> = allowed.split(' ').map(str::to_owned).collect();
+            let planned = plan(action, state, &types).ok().map(|resets| resets.join(" "));
+            assert_eq!(
+                planned.as_deref(),
+                expected,
+                "{action:?} when {state} with {allowed}"
+            );
+        }
+    }
+}

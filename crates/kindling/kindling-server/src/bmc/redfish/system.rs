@@ -1,0 +1,97 @@
+//! Finds a machine's `ComputerSystem` among those that a BMC manages.
+
+use serde_json::Value;
+
+use super::connection::{Connection, SERVICE_ROOT};
+use super::error::{RedfishError, printable};
+
+/// Most pages of the collection that are read.
+const MAX_PAGES: usize = 32;
+const MAX_PATH_BYTES: usize = 256;
+const MAX_TEXT_CHARS: usize = 100;
+
+pub(crate) struct SystemInfo {
+    pub(crate) path: String,
+    pub(crate) model: String,
+    pub(crate) serial: String,
+}
+
+/// The last segment of a path, which by convention is the resource's `Id`.
+fn id_of(path: &str) -> &str {
+    path.trim_end_matches('/').rsplit('/').next().unwrap_or_default()
+}
+
+fn choose<'a>(paths: &'a [String], wanted: Option<&str>) -> Result<&'a str, RedfishError> {
+    let ids = || Vec::from_iter(paths.iter().map(|path| format!("`{}`", id_of(path)))).join(", ");
+    match (wanted, paths) {
+        (_, []) => Err(RedfishError::Invalid("it lists no systems".into())),
+        (None, [only]) => Ok(only),
+        (None, _) => Err(RedfishError::SystemNotChosen(format!(
+            "manages several systems: {}",
+            ids()
+        ))),
+        (Some(wanted), _) => {
+            let is_wanted = |path: &&String| {
+                id_of(path) == wanted || path.trim_end_matches('/') == wanted.trim_end_matches('/')
+            };
+            let missing =
+                || RedfishError::SystemNotChosen(format!("has no system `{wanted}`, only {}", ids()));
+            paths
+                .iter()
+                .find(is_wanted)
+                .map(String::as_str)
+                .ok_or_else(missing)
+        }
+    }
+}
+
+/// The strings of an array of allowable values. `None` if the BMC does not list any.
+pub(super) fn allowable(values: &Value) -> Option<Vec<String>> {
+    let values = values.as_array().filter(|values| !values.is_empty())?;
+    Some(
+        values
+            .iter()
+            .filter_map(Value::as_str)
+            .map(str::to_owned)
+            .collect(),
+    )
+}
+
+impl Connection {
+    /// `wanted` is an id or a path. Without it, the BMC must manage exactly one system.
+    pub(crate) async fn find_system(&self, wanted: Option<&str>) -> Result<SystemInfo, RedfishError> {
+        let paths = self.system_paths().await?;
+        let path = choose(&paths, wanted)?;
+        let system = self.get(path).await?.body;
+        let text = |property: &str| printable(system[property].as_str().unwrap_or_default(), MAX_TEXT_CHARS);
+        Ok(SystemInfo {
+            path: path.to_owned(),
+            model: format!("{} {}", text("Manufacturer"), text("Model"))
+                .trim()
+                .to_owned(),
+            serial: text("SerialNumber"),
+        })
+    }
+
+    async fn system_paths(&self) -> Result<Vec<String>, RedfishError> {
+        let root = self.get(SERVICE_ROOT).await?.body;
+        let mut next = root["Systems"]["@odata.id"].as_str().map(str::to_owned);
+        let mut paths = vec![];
+        for _ in 0..=MAX_PAGES {
+            let Some(link) = next else { return Ok(paths) };
+            let page = self.get(&link).await?.body;
+            let members = page["Members"].as_array().into_iter().flatten();
+            for link in members.filter_map(|member| member["@odata.id"].as_str()) {
+                let path = self.resolve(link)?.path().to_owned();
+                if path.len() > MAX_PATH_BYTES {
+                    return Err(RedfishError::Invalid("a system's path is too long".into()));
+                }
+                paths.push(path);
+            }
+            next = page["Members@odata.nextLink"].as_str().map(str::to_owned);
+        }
+        Err(RedfishError::Invalid(
+            "its list of systems has too many pages".into(),
+        ))
+    }
+}

@@ -1,0 +1,149 @@
+//! Verifies a BMC's certificate by CA or by pinned fingerprint.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+/// Part of the stored record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Trust {
+    /// CA certificates in PEM format. The BMC's certificate must be current and name its address.
+    Ca(String),
+    /// SHA-256 of the certificate in lower-case hexadecimal. Names and dates are ignored: factory certificates have wrong ones.
+    Fingerprint(String),
+}
+
+/// `None` unless `pem` holds at least one certificate, and only valid ones.
+pub(crate) fn parse_roots(pem: &str) -> Option<RootCertStore> {
+    let mut roots = RootCertStore::empty();
+    for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
+        roots.add(certificate.ok()?).ok()?;
+    }
+    (!roots.is_empty()).then_some(roots)
+}
+
+/// A certificate that failed verification.
+#[derive(Debug)]
+pub(crate) struct Rejection {
+    pub(super) fingerprint: String,
+    pub(super) reason: String,
+}
+
+#[derive(Debug)]
+pub(super) struct Verifier {
+    /// `None` rejects every certificate.
+    trust: Option<Trust>,
+    provider: Arc<CryptoProvider>,
+    rejection: Mutex<Option<Rejection>>,
+}
+
+impl Verifier {
+    pub(super) fn new(trust: Option<Trust>) -> Arc<Self> {
+        Arc::new(Self {
+            trust,
+            provider: Arc::new(rustls::crypto::aws_lc_rs::default_provider()),
+            rejection: Mutex::default(),
+        })
+    }
+
+    pub(super) fn client_config(self: &Arc<Self>) -> Result<ClientConfig, Error> {
+        Ok(ClientConfig::builder_with_provider(self.provider.clone())
+            .with_safe_default_protocol_versions()?
+            .dangerous()
+            .with_custom_certificate_verifier(self.clone())
+            .with_no_client_auth())
+    }
+
+    /// Why the last handshake failed, if the certificate was the cause.
+    pub(super) fn take_rejection(&self) -> Option<Rejection> {
+        self.rejection
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take()
+    }
+
+    fn verify_chain(
+        &self,
+        pem: &str,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let roots = parse_roots(pem).ok_or(CertificateError::UnknownIssuer)?;
+        let leaf = ParsedCertificate::try_from(leaf)?;
+        let algorithms = self.provider.signature_verification_algorithms.all;
+        verify_server_cert_signed_by_trust_anchor(&leaf, &roots, intermediates, now, algorithms)?;
+        verify_server_name(&leaf, name)
+    }
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let fingerprint = hex::encode(Sha256::digest(leaf));
+        let reason = match &self.trust {
+            None => "no CA certificate or fingerprint was given".to_owned(),
+            Some(Trust::Fingerprint(pinned)) if *pinned == fingerprint => {
+                return Ok(ServerCertVerified::assertion());
+            }
+            Some(Trust::Fingerprint(_)) => "it does not match the pinned fingerprint".to_owned(),
+            Some(Trust::Ca(pem)) => match self.verify_chain(pem, leaf, intermediates, name, now) {
+                Ok(()) => return Ok(ServerCertVerified::assertion()),
+                Err(error) => error.to_string(),
+            },
+        };
+        *self.rejection.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some(Rejection { fingerprint, reason });
+        Err(CertificateError::ApplicationVerificationFailure.into())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(
+            message,
+            cert,
+            signed,
+            &self.provider.signature_verification_algorithms,
+        )
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(
+            message,
+            cert,
+            signed,
+            &self.provider.signature_verification_algorithms,
+        )
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.provider
+            .signature_verification_algorithms
+            .supported_schemes()
+    }
+}

@@ -1,0 +1,290 @@
+//! The life of a BMC record, and the deviations of real BMCs, against `mock.py`.
+
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Cmd, Platform, root, send, wait};
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+
+use super::{Certificate, MACHINE, NEEDS, PASSWORD, PORT, Server, start_cluster, with_password};
+
+const EC_KEY: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-256";
+const OTHER_MACHINE: &str = "52-54-00-00-00-08";
+
+#[test]
+fn a_bmc_is_registered_and_controls_power_and_boot() -> Result<()> {
+    Platform::scenario(&NEEDS, |platform| {
+        start_cluster(platform)?;
+        let mock = Mock::new(platform)?;
+        let factory = Certificate::create(platform, "factory", EC_KEY)?;
+        let server = mock.serve(&factory)?;
+        mock.register(&factory).context("registering")?;
+        mock.control().context("power and boot")?;
+        mock.deviations().context("deviating BMCs")?;
+        mock.authentication().context("authentication")?;
+        drop(server);
+        mock.metal("power status").refused()?.says(&["is unreachable"])?;
+        let _server = mock.replace_certificate().context("a new certificate")?;
+        mock.secrecy_and_durability()?;
+        mock.metal("bmc delete").ok()?;
+        mock.metal("power on").refused()?.says(&["has no BMC"])?;
+        ensure!(platform.json("metal bmc list")? == json!([]));
+        Ok(())
+    })
+}
+
+struct Mock<'a> {
+    platform: &'a Platform,
+    file: PathBuf,
+}
+
+impl<'a> Mock<'a> {
+    fn new(platform: &'a Platform) -> Result<Self> {
+        let system = json!({
+            "power": "Off",
+            "resets": ["On", "ForceOff", "GracefulShutdown", "ForceRestart"],
+            "boot": {"BootSourceOverrideEnabled": "Disabled", "BootSourceOverrideTarget": "None"},
+            "boots": [],
+        });
+        let state = json!({
+            "username": "operator", "password": PASSWORD, "systems": {"Blade1": system, "Blade2": system},
+            "sessions": {}, "max_sessions": 1, "basic": false, "failed_logins": 0, "requests": [],
+        });
+        let file = platform.sandbox().path().join("bmc.json");
+        fs::write(&file, state.to_string())?;
+        Ok(Self { platform, file })
+    }
+
+    fn serve(&self, certificate: &Certificate) -> Result<Server> {
+        let python = Cmd::new("python3").arg(root().join("tests/functional/bmc/mock.py"));
+        let python = python.arg(PORT.to_string()).arg(&certificate.file);
+        Server::start(self.platform, python.arg(&certificate.key).arg(&self.file))
+    }
+
+    fn state(&self) -> Result<Value> {
+        Ok(serde_json::from_slice(&fs::read(&self.file)?)?)
+    }
+
+    fn set(&self, key: &str, value: Value) -> Result<()> {
+        let mut state = self.state()?;
+        state[key] = value;
+        Ok(fs::write(&self.file, state.to_string())?)
+    }
+
+    /// Changes the system that is registered.
+    fn set_system(&self, key: &str, value: Value) -> Result<()> {
+        let mut systems = self.state()?["systems"].take();
+        systems["Blade2"][key] = value;
+        self.set("systems", systems)
+    }
+
+    /// `hearth metal WORDS MACHINE`.
+    fn metal(&self, words: &str) -> Cmd {
+        self.platform.hearth(&format!("metal {words} {MACHINE}"))
+    }
+
+    fn boot(&self, device: &str) -> Cmd {
+        self.metal("boot").arg(device)
+    }
+
+    fn power_sends(&self, action: &str, reset_types: &[&str]) -> Result<()> {
+        let result = self.metal(&format!("power {action} -o json")).ok()?.json()?;
+        ensure!(result["reset_types"] == json!(reset_types), "{action}: {result}");
+        Ok(())
+    }
+
+    fn register(&self, certificate: &Certificate) -> Result<()> {
+        let add = |machine: &str, options: &str, password: &str| {
+            let words = format!("add {machine} --address 127.0.0.1:{PORT} --username operator {options}");
+            with_password(self.platform, &words, password)
+        };
+        let fingerprint = certificate.fingerprint.replace(':', "");
+        add(MACHINE, "", PASSWORD)
+            .refused()?
+            .says(&["untrusted", &fingerprint])?;
+        let state = self.state()?;
+        ensure!(
+            state["requests"] == json!([]),
+            "an untrusted server was sent {state}"
+        );
+
+        let pin = format!("--fingerprint {}", certificate.fingerprint);
+        let wrong = add(MACHINE, &pin, "wrong-password").refused()?;
+        wrong.says(&["HTTP 401", "The value *** is not valid. Correct the request."])?;
+        ensure!(
+            wrong.code == Some(8),
+            "it passes for an expired Hearth login: {wrong}"
+        );
+        ensure!(
+            self.state()?["failed_logins"] == 1,
+            "a wrong password was tried again"
+        );
+        let several = add(MACHINE, &pin, PASSWORD).refused()?;
+        several.says(&["several systems: `Blade1`, `Blade2`", "--system"])?;
+
+        let options = format!("{pin} --system Blade2");
+        add(MACHINE, &options, PASSWORD).ok()?;
+        add(MACHINE, &options, PASSWORD)
+            .refused()?
+            .says(&["already has a BMC"])?;
+        let copied = add(OTHER_MACHINE, &options, PASSWORD).refused()?;
+        copied.says(&["already registered", MACHINE])?;
+        let expected = json!([{
+            "machine": MACHINE, "address": format!("https://127.0.0.1:{PORT}"), "username": "operator",
+            "ca_pem": null, "fingerprint": fingerprint.to_lowercase(), "system": "/redfish/v1/Systems/Blade2",
+            "auth": "auto", "model": "Mock R1", "serial": "",
+        }]);
+        let listed = self.platform.json("metal bmc list")?;
+        ensure!(listed == expected, "{listed}");
+        Ok(())
+    }
+
+    fn control(&self) -> Result<()> {
+        self.boot("pxe").ok()?.says(&["off", "Pxe, once"])?;
+        self.power_sends("on", &["On"])?;
+        self.power_sends("on", &[])?;
+        self.power_sends("cycle", &["ForceRestart"])?;
+        self.boot("disk").ok()?;
+        self.power_sends("off --graceful", &["GracefulShutdown"])?;
+        self.metal("power status")
+            .ok()?
+            .says(&["powering off", "Hdd, once"])?;
+        self.power_sends("cycle", &["On"])?;
+        let off = self.metal("power off --wait -o json").ok()?.json()?;
+        ensure!(off == json!({"state": "off", "boot_override": null}), "{off}");
+        let state = self.state()?;
+        ensure!(
+            state["systems"]["Blade2"]["boots"] == json!(["Pxe", "default", "Hdd"])
+                && state["systems"]["Blade1"]["boots"] == json!([])
+                && state["sessions"] == json!({}),
+            "{state}"
+        );
+        Ok(())
+    }
+
+    fn deviations(&self) -> Result<()> {
+        self.set_system("power", json!("On"))?;
+        self.set_system("resets", json!(["ForceOn", "ForceOff"]))?;
+        self.set_system("action_info", json!(true))?;
+        self.power_sends("cycle", &["ForceOff", "ForceOn"])?;
+        let graceful = self.metal("power off --graceful").refused()?;
+        graceful.says(&["only ForceOn, ForceOff"])?;
+
+        self.set_system("weak_etag", json!(true))?;
+        self.set_system("settings", json!(true))?;
+        self.boot("pxe").ok()?.says(&["Pxe, once"])?;
+        self.set_system("racing_etag", json!(true))?;
+        self.boot("none").ok()?.says(&["none"])?;
+        self.set_system("ignore_patch", json!(true))?;
+        self.boot("pxe")
+            .refused()?
+            .says(&["reports the boot override None"])?;
+        self.set_system("sources", json!(["None", "Hdd"]))?;
+        self.boot("pxe").refused()?.says(&["only None, Hdd"])?;
+
+        // Another origin, at which the same mock listens.
+        let elsewhere = format!("https://localhost:{PORT}/redfish/v1/");
+        for (response, message) in [
+            (
+                json!([307, {"Location": elsewhere}, null]),
+                "redirects to another address",
+            ),
+            (json!([200, {}, "<html>"]), "not a JSON object"),
+            (
+                json!([200, {}, {"Oem": "x".repeat(1 << 20)}]),
+                "larger than 1 MiB",
+            ),
+        ] {
+            self.set("override", response)?;
+            self.metal("power status").refused()?.says(&[message])?;
+        }
+        self.set("override", Value::Null)?;
+        ensure!(
+            self.state()?["sessions"] == json!({}),
+            "a failure left a session open"
+        );
+        Ok(())
+    }
+
+    fn authentication(&self) -> Result<()> {
+        self.set("max_sessions", json!(0))?;
+        self.set("basic", json!(true))?;
+        self.metal("power status").ok()?;
+        let session = self.metal("bmc update --auth session").refused()?;
+        session.says(&["HTTP 503", "session limit"])?;
+        self.metal("bmc show").ok()?.says(&["auto"])?;
+        self.set("requests", json!([]))?;
+        self.metal("bmc update --auth basic").ok()?;
+        let requests = self.state()?["requests"].to_string();
+        ensure!(!requests.contains("Sessions"), "{requests}");
+        Ok(())
+    }
+
+    fn replace_certificate(&self) -> Result<Server> {
+        let ca = Certificate::create(self.platform, "ca", EC_KEY)?;
+        let other_ca = Certificate::create(self.platform, "other", EC_KEY)?;
+        let options =
+            "-CA ca.crt -CAkey ca.key -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE";
+        let issued = Certificate::create(self.platform, "issued", &format!("{EC_KEY} {options}"))?;
+        let server = self.serve(&issued)?;
+        self.set("requests", json!([]))?;
+        self.metal("power off")
+            .refused()?
+            .says(&["does not match the pinned"])?;
+        let update = |options: &str, ca: &Certificate| {
+            let words = format!("update {MACHINE} {options} --ca-file {}", ca.file.display());
+            with_password(self.platform, &words, PASSWORD)
+        };
+        let moved = format!("--address localhost:{PORT}");
+        update("", &other_ca).refused()?.says(&["UnknownIssuer"])?;
+        update(&moved, &ca).refused()?.says(&["not valid for name"])?;
+        for option in [moved, format!("--fingerprint {}", issued.fingerprint)] {
+            let refused = self.metal(&format!("bmc update {option}")).refused()?;
+            refused.says(&["requires the password"])?;
+        }
+        let state = self.state()?;
+        ensure!(
+            state["requests"] == json!([]),
+            "an untrusted server was sent {state}"
+        );
+        update("", &ca).ok()?.says(&["verified by CA"])?;
+        Ok(server)
+    }
+
+    fn secrecy_and_durability(&self) -> Result<()> {
+        let grep = |text: &str| {
+            let grep =
+                Cmd::new("grep").words("--recursive --files-with-matches --devices=skip --fixed-strings");
+            grep.arg(text).arg(self.platform.data()).run()
+        };
+        ensure!(
+            grep("sealed_password")?.code == Some(0),
+            "the search sees no stored record"
+        );
+        let found = grep(PASSWORD)?;
+        ensure!(found.stdout.is_empty(), "the password is in {found}");
+
+        let log = fs::read_to_string(self.platform.data().join("log/kindling.log"))?;
+        for event in [
+            "BMC registered",
+            "BMC updated",
+            "power action requested",
+            "boot override requested",
+        ] {
+            let is_logged = |line: &str| [event, MACHINE, "admin"].iter().all(|part| line.contains(part));
+            ensure!(
+                log.lines().any(is_logged),
+                "`{event}` is not logged with its user: {log}"
+            );
+        }
+
+        let pid = self.platform.pid("kindling")?;
+        send(pid, Signal::SIGKILL);
+        wait::until_ok("a new Kindling controls the machine", 90, || {
+            ensure!(self.platform.pid("kindling")? != pid);
+            self.metal("power status").ok().map(drop)
+        })
+    }
+}

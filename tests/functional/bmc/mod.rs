@@ -1,0 +1,86 @@
+//! Power and boot control over Redfish: against a mock, and against the emulator of `sushy-tools`.
+
+mod mock;
+mod sushy;
+
+use std::fs::File;
+use std::net::TcpStream;
+use std::path::PathBuf;
+use std::process::{Child, Stdio};
+
+use anyhow::{Context, Result};
+use hearth_tests::{Cmd, Need, Platform, wait};
+
+const MACHINE: &str = "52-54-00-00-00-07";
+const PORT: u16 = 9443;
+const PASSWORD: &str = "correct horse: bättery";
+const NEEDS: [Need; 2] = [
+    Need::Program("openssl", "openssl"),
+    Need::Program("python3", "python3"),
+];
+
+/// Starts a control plane. Kindling runs only on a node with an address.
+fn start_cluster(platform: &Platform) -> Result<()> {
+    Cmd::new("ip").words("address add 10.90.0.1/24 dev lo").ok()?;
+    platform.up("--only control-plane --no-first-vm --address 10.90.0.1")
+}
+
+/// `hearth metal bmc WORDS`, with a password.
+fn with_password(platform: &Platform, words: &str, password: &str) -> Cmd {
+    platform
+        .hearth(&format!("metal bmc {words} --password-stdin"))
+        .stdin(format!("{password}\n"))
+}
+
+struct Certificate {
+    file: PathBuf,
+    key: PathBuf,
+    /// As OpenSSL prints it.
+    fingerprint: String,
+}
+
+impl Certificate {
+    /// Self-signed and without a usable name, like a factory certificate, unless `options` say otherwise.
+    fn create(platform: &Platform, name: &str, options: &str) -> Result<Self> {
+        let directory = platform.sandbox().path();
+        let openssl = |words: &str| Cmd::new("openssl").dir(directory).words(words).ok();
+        openssl(&format!(
+            "req -x509 -noenc -days 2 -subj /CN={name} -keyout {name}.key -out {name}.crt {options}"
+        ))?;
+        let printed = openssl(&format!("x509 -noout -fingerprint -sha256 -in {name}.crt"))?.stdout;
+        Ok(Self {
+            file: directory.join(format!("{name}.crt")),
+            key: directory.join(format!("{name}.key")),
+            fingerprint: printed
+                .trim()
+                .split_once('=')
+                .context("no fingerprint")?
+                .1
+                .to_owned(),
+        })
+    }
+}
+
+/// A Redfish server on [`PORT`]. It is killed when this is dropped.
+struct Server(Child);
+
+impl Server {
+    fn start(platform: &Platform, command: Cmd) -> Result<Self> {
+        // Among the logs that a failed test shows.
+        let log = File::create(platform.data().join("log/redfish.log"))?;
+        let mut command = command.into_command();
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        let server = Self(command.spawn()?);
+        wait::until_ok("the Redfish server listens", 60, || {
+            Ok(TcpStream::connect(("127.0.0.1", PORT)).map(drop)?)
+        })?;
+        Ok(server)
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}

@@ -1,0 +1,104 @@
+//! OpenStack's Redfish emulator, unmodified, with its fake driver. It has Basic authentication, TLS 1.2, and power changes that take seconds.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use hearth_tests::{Cmd, Platform};
+use serde_json::{Value, json};
+
+use super::{Certificate, MACHINE, NEEDS, PASSWORD, PORT, Server, start_cluster, with_password};
+
+const SYSTEMS: [&str; 2] = [
+    "00000000-0000-4000-8000-000000000001",
+    "00000000-0000-4000-8000-000000000002",
+];
+const HASH_PASSWORD: &str =
+    "import bcrypt, sys; print(bcrypt.hashpw(sys.stdin.buffer.read(), bcrypt.gensalt(4)).decode())";
+
+#[test]
+fn sushy_emulator_is_powered_and_booted() -> Result<()> {
+    if test_env::requires_full("sushy-tools") {
+        return Ok(());
+    }
+    if Cmd::new("sushy-python").arg("--version").ok().is_err() {
+        test_env::skip("sushy-python is not on PATH; ./test --full installs it");
+        return Ok(());
+    }
+    Platform::scenario(&NEEDS, |platform| {
+        start_cluster(platform)?;
+        let certificate = Certificate::create(platform, "sushy", "-newkey rsa:2048")?;
+        let _server = start_emulator(platform, &certificate)?;
+        let add = format!(
+            "add {MACHINE} --address 127.0.0.1:{PORT} --username operator --fingerprint {}",
+            certificate.fingerprint
+        );
+        let wrong = with_password(platform, &add, "wrong").refused()?;
+        wrong.says(&["HTTP 401", "Incorrect username or password"])?;
+        with_password(platform, &add, PASSWORD)
+            .refused()?
+            .says(&SYSTEMS)?;
+        let added = with_password(platform, &format!("{add} --system {}", SYSTEMS[1]), PASSWORD).ok()?;
+        added.says(&["Sushy Emulator"])?;
+
+        for (words, power, boot) in [
+            ("boot MACHINE pxe", "Off", "Pxe"),
+            ("power on MACHINE --wait", "On", "Pxe"),
+            ("boot MACHINE disk", "On", "Hdd"),
+            ("power cycle MACHINE --wait", "On", "Hdd"),
+            ("power off MACHINE --graceful --wait", "Off", "Hdd"),
+            ("power cycle MACHINE --wait", "On", "Hdd"),
+            ("power off MACHINE --wait", "Off", "Hdd"),
+        ] {
+            let output = platform
+                .hearth("metal")
+                .words(&words.replace("MACHINE", MACHINE))
+                .ok()?;
+            // The emulator ignores `Once`.
+            output.says(&[&format!("{boot}, every boot")])?;
+            let (other, own) = (read_system(SYSTEMS[0])?, read_system(SYSTEMS[1])?);
+            ensure!(
+                own["PowerState"] == power && own["Boot"]["BootSourceOverrideTarget"] == boot,
+                "after `{words}`: {own}"
+            );
+            ensure!(other["PowerState"] == "Off", "after `{words}`: {other}");
+        }
+        let log = fs::read_to_string(platform.data().join("log/redfish.log"))?;
+        let resets = log.matches("/Actions/ComputerSystem.Reset").count();
+        ensure!(resets == 5, "{log}");
+        Ok(())
+    })
+}
+
+fn start_emulator(platform: &Platform, certificate: &Certificate) -> Result<Server> {
+    let directory = platform.sandbox().path();
+    let hash = Cmd::new("sushy-python").arg("-c").arg(HASH_PASSWORD);
+    let hash = hash.stdin(PASSWORD).ok()?.stdout;
+    fs::write(directory.join("htpasswd"), format!("operator:{hash}"))?;
+    let systems =
+        SYSTEMS.map(|id| json!({"uuid": id, "name": format!("fake-{id}"), "power_state": "Off", "nics": []}));
+    let config = format!(
+        "SUSHY_EMULATOR_AUTH_FILE = {}\nSUSHY_EMULATOR_STATE_DIR = {}\nSUSHY_EMULATOR_FAKE_SYSTEMS = {}\n",
+        json!(directory.join("htpasswd")),
+        json!(directory.join("sushy-state")),
+        json!(systems)
+    );
+    fs::write(directory.join("sushy.conf"), config)?;
+    let emulator = Cmd::new("sushy-python")
+        .dir(directory)
+        .words("-m sushy_tools.emulator.main --fake --config sushy.conf --interface 127.0.0.1")
+        .words(&format!("--port {PORT} --ssl-certificate"))
+        .arg(&certificate.file)
+        .arg("--ssl-key")
+        .arg(&certificate.key);
+    Server::start(platform, emulator)
+}
+
+/// Reads a system from the emulator itself, not through Kindling.
+fn read_system(id: &str) -> Result<Value> {
+    Cmd::new("curl")
+        .words("--silent --show-error --fail --insecure --noproxy * --user")
+        .arg(format!("operator:{PASSWORD}"))
+        .arg(format!("https://127.0.0.1:{PORT}/redfish/v1/Systems/{id}"))
+        .ok()?
+        .json()
+}
