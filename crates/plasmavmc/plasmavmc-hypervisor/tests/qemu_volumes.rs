@@ -1,13 +1,14 @@
 //! Volumes of a real QEMU with the tiny image's real kernel: given to a running guest, taken back, given to another,
 //! made larger while they are used.
 
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::shell::{LIMIT, Shell};
 use crate::sweep;
 use crate::tiny;
-use plasmavmc_hypervisor::kvm::volume_file;
+use plasmavmc_hypervisor::kvm::{Confinement, Settings, volume_file};
 use plasmavmc_hypervisor::{
     Accelerator, AcceleratorKind, DiskId, DiskSpec, Hypervisor, ImageFormat, KvmBackend, MachineId,
     MachineSpec, VolumeDisk,
@@ -209,4 +210,48 @@ async fn a_volume_comes_grows_goes_and_another_guest_reads_it() {
         backend.delete(&machine.id).await.unwrap();
     }
     assert_eq!(volume_file::size(&disk.path).await.unwrap(), Some(24 * MIB));
+}
+
+#[tokio::test]
+async fn volumes_get_free_ports_before_the_firmware_has_run() {
+    let Ok(image) = tiny::image().map_err(test_env::skip) else {
+        return;
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let _sweep = sweep::Sweep(dir.path().to_owned());
+    let program = dir.path().join("paused-qemu");
+    std::fs::write(&program, "#!/bin/sh\nexec qemu-system-x86_64 -S \"$@\"\n").unwrap();
+    std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
+    let settings = Settings {
+        program: program.to_str().unwrap().to_owned(),
+        confinement: Confinement::Off,
+        ..Settings::default()
+    };
+    let accelerator = Accelerator {
+        kind: AcceleratorKind::Tcg,
+        reason: "test".to_owned(),
+    };
+    let backend = KvmBackend::with_settings(&dir.path().join("vms"), accelerator, settings).unwrap();
+    let disks = [1, 2, 3, 4].map(|number| VolumeDisk {
+        id: DiskId::try_from(format!("0199c2f2-7d3c-7a53-9b7e-{number:012}")).unwrap(),
+        path: dir.path().join(format!("{number}.qcow2")),
+        rbd: None,
+    });
+    for disk in &disks {
+        volume_file::make(&disk.path, MIB, None).await.unwrap();
+    }
+    let mut machine = backend
+        .start(&spec("early", &image, disks[..1].to_vec()))
+        .await
+        .unwrap();
+    for disk in &disks[1..] {
+        machine.plug(disk).await.unwrap();
+    }
+    // The target of a migration learns the ports from this. `rp0` has the root disk, and `rp3` the random number generator.
+    let described = serde_json::to_value(machine.portrait().await.unwrap()).unwrap();
+    let mut ports: Vec<(DiskId, String)> = serde_json::from_value(described["disks"].clone()).unwrap();
+    ports.sort();
+    let ports: Vec<&str> = ports.iter().map(|(_, port)| port.as_str()).collect();
+    assert_eq!(ports, ["rp4", "rp1", "rp2", "rp5"]);
+    machine.end().await.unwrap();
 }

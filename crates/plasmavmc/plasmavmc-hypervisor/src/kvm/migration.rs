@@ -21,7 +21,7 @@ use super::machine::KvmMachine;
 use super::mirror::MIRROR;
 use super::profile::GuestProfile;
 use super::resize::Topology;
-use super::volumes::{root_ports, volume_of};
+use super::volumes::device_name;
 use crate::folders::timed_out;
 use crate::serial::{connect, listen};
 use crate::{ConsoleStream, DiskId, HypervisorError, MachineSpec, NicId, Passage, Portrait};
@@ -154,19 +154,16 @@ impl KvmMachine {
             .ask("qom-get", json!({ "path": "/machine", "property": "type" }))
             .await?;
         let board = board.as_str().unwrap_or_default();
-        let buses = self.ask("query-pci", json!({})).await?;
-        let mut disks = plugged(&buses);
-        let on_sata = self
-            .spec()
-            .boot_volume
-            .iter()
-            .filter(|_| self.spec().hardware.sata);
-        disks.extend(on_sata.map(|volume| (volume.id.clone(), "sata".to_owned())));
         let seen = self.seen().await?;
-        if seen.nodes.len() != disks.len() || seen.devices.len() != disks.len() {
+        if seen.nodes.len() != seen.devices.len() {
             return Err(HypervisorError::Monitor(
                 "a disk is being attached or detached".to_owned(),
             ));
+        }
+        let mut disks = Vec::new();
+        for id in seen.devices {
+            let port = self.port_of_device(&device_name(&id)).await?;
+            disks.push((id, port));
         }
         let guise = Guise {
             board: board.trim_end_matches("-machine").to_owned(),
@@ -253,13 +250,6 @@ impl KvmMachine {
             .map_err(|_| timed_out("the completion of a migration", CANCEL_LIMIT))??;
         self.clear_job(MIRROR, MIRROR).await
     }
-}
-
-/// The volumes that the guest has, and their ports.
-fn plugged(buses: &Value) -> Vec<(DiskId, String)> {
-    let disks =
-        root_ports(buses).filter_map(|(port, device)| Some((volume_of(device?, 'd')?, port.to_owned())));
-    disks.collect()
 }
 
 fn read(told: &Value) -> Passage {

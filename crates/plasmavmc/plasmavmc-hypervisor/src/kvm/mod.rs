@@ -21,6 +21,7 @@ mod machine;
 mod migration;
 mod mirror;
 mod nics;
+mod ports;
 pub mod probe;
 mod profile;
 mod qmp;

@@ -8,10 +8,9 @@ use serde_json::{Value, json};
 
 use super::command::{ROOT_PORTS, VHOST_NET};
 use super::machine::KvmMachine;
+use super::ports;
 use super::volumes::ASKED_ALREADY;
 use crate::{HypervisorError, NicId, SecondaryNic, tap};
-
-const DEVICES: &str = "/machine/peripheral";
 
 fn device_id(id: NicId) -> String {
     format!("nic{}-{}", id.index, id.serial)
@@ -47,17 +46,8 @@ pub(super) fn device(nic: &SecondaryNic, port: &str, e1000: bool) -> Value {
 }
 
 impl KvmMachine {
-    /// The names in an object of QEMU's tree. Unlike `query-pci`, this also sees devices that the firmware has not found yet.
-    async fn object_names(&mut self, path: &str) -> Result<Vec<String>, HypervisorError> {
-        let listed = self.ask("qom-list", json!({ "path": path })).await?;
-        let entries = listed.as_array().into_iter().flatten();
-        Ok(entries
-            .filter_map(|entry| Some(entry["name"].as_str()?.to_owned()))
-            .collect())
-    }
-
     pub(super) async fn plugged_nics(&mut self) -> Result<Vec<NicId>, HypervisorError> {
-        let devices = self.object_names(DEVICES).await?;
+        let devices = self.device_ids().await?;
         Ok(devices.iter().filter_map(|device| nic_of(device)).collect())
     }
 
@@ -65,25 +55,16 @@ impl KvmMachine {
     pub(super) async fn nic_ports(&mut self) -> Result<Vec<(NicId, String)>, HypervisorError> {
         let mut ports = Vec::new();
         for id in self.plugged_nics().await? {
-            let property =
-                json!({ "path": format!("{DEVICES}/{}", device_id(id)), "property": "parent_bus" });
-            let bus = self.ask("qom-get", property).await?;
-            let port = bus.as_str().and_then(|path| path.rsplit('/').next());
-            ports.push((id, port.unwrap_or_default().to_owned()));
+            ports.push((id, self.port_of_device(&device_id(id)).await?));
         }
         Ok(ports)
     }
 
     async fn port_for(&mut self, id: NicId) -> Result<String, HypervisorError> {
-        let mut ports: Vec<String> = (0..ROOT_PORTS).map(|port| format!("rp{port}")).collect();
-        ports.push(preferred_port(id));
-        while let Some(port) = ports.pop() {
-            let bus = self.object_names(&format!("{DEVICES}/{port}/{port}")).await?;
-            if !bus.iter().any(|name| name.starts_with("child[")) {
-                return Ok(port);
-            }
-        }
-        Err(no_free_port())
+        let ports = std::iter::once(preferred_port(id))
+            .chain(ports::all().rev())
+            .collect();
+        self.first_free_port(ports).await?.ok_or_else(no_free_port)
     }
 
     pub(super) async fn add_nic(&mut self, nic: &SecondaryNic) -> Result<(), HypervisorError> {

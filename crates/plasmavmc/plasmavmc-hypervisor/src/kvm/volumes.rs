@@ -8,8 +8,8 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::layers;
 use super::machine::KvmMachine;
+use super::{layers, ports};
 use crate::rbd::EraseKey;
 use crate::{DiskId, HypervisorError, PluggedDisk, VolumeDisk};
 
@@ -47,7 +47,7 @@ pub(super) fn volume_of(name: &str, letter: char) -> Option<DiskId> {
     Some(DiskId::of_number(number))
 }
 
-fn device_name(id: &DiskId) -> String {
+pub(super) fn device_name(id: &DiskId) -> String {
     node_name(id).replacen('v', "d", 1)
 }
 
@@ -63,23 +63,6 @@ pub(super) fn device(id: &DiskId, port: &str) -> Value {
     json!({
         "driver": "virtio-blk-pci", "id": device_name(id), "drive": node_name(id), "bus": port,
         "serial": id.serial(),
-    })
-}
-
-/// The root ports in the reply to `query-pci`, each with the id of its device (empty if that has none).
-pub(super) fn root_ports(buses: &Value) -> impl Iterator<Item = (&str, Option<&str>)> {
-    let buses = buses.as_array().into_iter().flatten();
-    let devices = buses.filter_map(|bus| bus.get("devices")?.as_array()).flatten();
-    devices.filter_map(|port| {
-        let name = port
-            .get("qdev_id")?
-            .as_str()
-            .filter(|name| name.starts_with("rp"))?;
-        let device = port.pointer("/pci_bridge/devices/0");
-        Some((
-            name,
-            device.map(|device| device["qdev_id"].as_str().unwrap_or_default()),
-        ))
     })
 }
 
@@ -110,11 +93,8 @@ impl KvmMachine {
         nodes.sort();
         nodes.dedup_by(|later, first| later.0 == first.0);
         let nodes = nodes.into_iter().map(|(id, _, size)| (id, size)).collect();
-        let devices = self
-            .ask("qom-list", json!({ "path": "/machine/peripheral" }))
-            .await?;
-        let devices = devices.as_array().into_iter().flatten();
-        let devices = devices.filter_map(|device| volume_of(device.get("name")?.as_str()?, 'd'));
+        let devices = self.device_ids().await?;
+        let devices = devices.iter().filter_map(|device| volume_of(device, 'd'));
         Ok(Seen {
             nodes,
             devices: devices.collect(),
@@ -133,8 +113,7 @@ impl KvmMachine {
 
     /// A root port that nothing is plugged into.
     async fn free_port(&mut self) -> Result<String, HypervisorError> {
-        let buses = self.ask("query-pci", json!({})).await?;
-        let free = root_ports(&buses).find_map(|(port, device)| device.is_none().then(|| port.to_owned()));
+        let free = self.first_free_port(ports::all().collect()).await?;
         free.ok_or_else(|| HypervisorError::Monitor("the guest has no free port for another disk".to_owned()))
     }
 

@@ -1,0 +1,54 @@
+//! The hot-plug ports of a QEMU guest, which its volumes and secondary NICs share.
+//!
+//! They are read from QEMU's object tree. `query-pci` sees nothing behind a port until the firmware has numbered its bus.
+
+use serde_json::json;
+
+use super::command::ROOT_PORTS;
+use super::machine::KvmMachine;
+use crate::HypervisorError;
+
+const DEVICES: &str = "/machine/peripheral";
+
+/// The names of all ports, lowest first.
+pub(super) fn all() -> impl DoubleEndedIterator<Item = String> {
+    (0..ROOT_PORTS).map(|port| format!("rp{port}"))
+}
+
+impl KvmMachine {
+    async fn object_names(&mut self, path: &str) -> Result<Vec<String>, HypervisorError> {
+        let listed = self.ask("qom-list", json!({ "path": path })).await?;
+        let entries = listed.as_array().into_iter().flatten();
+        Ok(entries
+            .filter_map(|entry| Some(entry["name"].as_str()?.to_owned()))
+            .collect())
+    }
+
+    /// The ids of all devices that have one.
+    pub(super) async fn device_ids(&mut self) -> Result<Vec<String>, HypervisorError> {
+        self.object_names(DEVICES).await
+    }
+
+    /// The bus that a device is plugged into.
+    pub(super) async fn port_of_device(&mut self, id: &str) -> Result<String, HypervisorError> {
+        let property = json!({ "path": format!("{DEVICES}/{id}"), "property": "parent_bus" });
+        let bus = self.ask("qom-get", property).await?;
+        let port = bus.as_str().and_then(|path| path.rsplit('/').next());
+        port.map(str::to_owned)
+            .ok_or_else(|| HypervisorError::Monitor(format!("the device `{id}` is on no bus")))
+    }
+
+    /// The first of these ports that has no device.
+    pub(super) async fn first_free_port(
+        &mut self,
+        ports: Vec<String>,
+    ) -> Result<Option<String>, HypervisorError> {
+        for port in ports {
+            let bus = self.object_names(&format!("{DEVICES}/{port}/{port}")).await?;
+            if !bus.iter().any(|name| name.starts_with("child[")) {
+                return Ok(Some(port));
+            }
+        }
+        Ok(None)
+    }
+}
