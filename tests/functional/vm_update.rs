@@ -117,7 +117,7 @@ fn rename_and_shrink(platform: &Platform) -> Result<()> {
     )?;
 
     let before = pending(platform, "www")?;
-    // Paused, because under TCG QEMU before 9.0 can lose memory writes of a guest with several vCPUs.
+    // Paused, because under TCG QEMU before 9.0 can lose writes to hot-plugged memory.
     for command in ["pause", "migrate", "resume"] {
         platform.hearth(&format!("vm {command} www --wait")).ok()?;
     }

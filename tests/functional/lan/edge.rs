@@ -52,18 +52,6 @@ fn migrate(lan: &Lan<'_>, vm: &str, node: &str, stream: &TcpStream) -> Result<()
         .context("the connection broke")
 }
 
-/// The same with a paused guest. Under emulation, QEMU before 9.0 sometimes corrupts a running one, so only one migrates that way.
-fn migrate_paused(lan: &Lan<'_>, vm: &str, node: &str, stream: &TcpStream) -> Result<()> {
-    for command in [
-        format!("pause {vm}"),
-        format!("migrate {vm} --to {node}"),
-        format!("resume {vm}"),
-    ] {
-        lan.control.done(&format!("vm {command} --wait"))?;
-    }
-    echoes(stream).context("the connection broke")
-}
-
 fn has_health(lan: &Lan<'_>, expected: [&str; 2]) -> Result<()> {
     wait::until_ok(&format!("the backends are {expected:?}"), 60, || {
         let balancer = lan.json("load-balancer show front")?;
@@ -94,7 +82,7 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     migrate(lan, "shared", "node01", &stream)?;
     done("floating-ip attach site private")?;
     reaches("10.90.0.200:80", "private")?;
-    migrate_paused(lan, "private", "node02", &connect("10.90.0.200:7")?)?;
+    migrate(lan, "private", "node02", &connect("10.90.0.200:7")?)?;
     done("floating-ip detach site")?;
 
     done("floating-ip create ports")?;
@@ -104,7 +92,7 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     reaches("10.90.0.201:8001", "shared")?;
     reaches("10.90.0.201:8002", "private")?;
     guest::answers_echo("10.90.0.201".parse()?, 60)?;
-    migrate_paused(lan, "private", "node03", &connect("10.90.0.201:7")?)?;
+    migrate(lan, "private", "node03", &connect("10.90.0.201:7")?)?;
 
     done("load-balancer create front --selector app=web --listen tcp:80")?;
     has_health(lan, ["healthy", "healthy"])?;

@@ -29,15 +29,16 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     };
     reaches_all(&mut one)?;
 
+    drop(two);
     done("vm migrate two --to node03 --wait")?;
+    // Its shell is still open, and the new node has no console history with a login prompt.
+    let mut two = Console::open(lan.control.hearth("vm console two"))?;
+    prints(&mut two, "ip address show eth1", "10.30.0.6/")?;
     reaches_all(&mut one)?;
     let queues = lan.machines.get(3)?.run("tc").arg("qdisc").ok()?;
     ensure!(queues.stdout.contains("rate 50Mbit"), "{}", queues.stdout);
 
     // The virtual IP fails over to the other machine.
-    drop(two);
-    // Its shell is still open, and the new node has no console history with a login prompt.
-    let mut two = Console::open(lan.control.hearth("vm console two"))?;
     two.run("ip addr del 10.30.0.100/32 dev eth1")?;
     one.run("ip addr add 10.30.0.100/32 dev eth1")?;
     prints(&mut two, &ping("10.30.0.100"), "up-0")?;

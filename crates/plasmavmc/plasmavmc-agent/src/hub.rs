@@ -47,6 +47,7 @@ const FEATURES: &[&str] = &[
     "restart_policy",
     "vm_update",
     "offline_migration",
+    "padded_memory",
 ];
 /// How often the node's status is sent.
 const STATUS_EVERY: Duration = Duration::from_secs(10);

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 mod qemu;
+mod qemu_dirty_pages;
 mod qemu_export;
 mod qemu_firmware;
 mod qemu_host;

@@ -241,10 +241,6 @@ async fn crash(machine: &mut dyn Machine) -> &'static str {
 /// Live-migrates a guest that boots from a volume.
 async fn migrate(shell: Shell, to: &KvmBackend, spec: &MachineSpec) -> Shell {
     let mut source = shell.machine;
-    // Before 9.0, TCG does not track every write to memory during a migration.
-    if source.platform().unwrap().qemu_version.starts_with(['7', '8']) {
-        source.pause().await.unwrap();
-    }
     let (mut target, mut into) = to.receive(spec, &source.portrait().await.unwrap()).await.unwrap();
     tokio::io::copy(&mut source.send().await.unwrap(), &mut into)
         .await

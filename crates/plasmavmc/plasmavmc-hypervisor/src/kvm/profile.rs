@@ -18,6 +18,8 @@ use crate::{HostInfo, HypervisorError, MachineSpec};
 pub(super) const IOTHREAD: &str = "io0";
 /// More queue pairs cost memory and interrupts, and gain little.
 const MAX_NET_QUEUES: u32 = 8;
+/// The limit of memory times vCPUs for [`needs_padding`]. The slower path blocks QEMU's monitor in proportion to that.
+const MAX_PADDED_VCPU_MIB: u64 = 4096;
 
 /// What a guest can see. The target of a migration must reproduce it exactly.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +34,8 @@ pub(crate) struct GuestProfile {
     pub(super) net_queues: u32,
     /// Visible too: QEMU's own backend offers virtio features that the kernel's may lack.
     pub(super) vhost_net: bool,
+    /// Its memory is 8 KiB larger than specified; see [`needs_padding`].
+    pub(super) padded_memory: bool,
 }
 
 /// How a QEMU process was started.
@@ -43,6 +47,16 @@ pub(crate) struct Profile {
     pub(super) direct_io: bool,
     pub(super) confined: bool,
     pub(super) cgroup: Option<Cgroup>,
+}
+
+/// Whether a guest's memory must have an odd size to survive a live migration.
+///
+/// Before 9.0, QEMU clears the dirty bits of a memory block whose size is a multiple of 256 KiB without resetting the emulator's
+/// TLBs, and so misses later writes to those pages (`cpu_physical_memory_sync_dirty_bitmap`). The guest arrives with some stale
+/// pages, and loses a device or crashes. Any other size takes a slower path that is correct.
+fn needs_padding(spec: &MachineSpec, host: &HostInfo) -> bool {
+    let is_small = spec.memory_mib.saturating_mul(spec.vcpus.into()) <= MAX_PADDED_VCPU_MIB;
+    !host.has(host::KVM) && !host::is_qemu_9_or_later(&host.qemu_version) && is_small
 }
 
 impl GuestProfile {
@@ -58,6 +72,7 @@ impl GuestProfile {
             pvpanic: host.has(host::PVPANIC),
             net_queues: queues.min(MAX_NET_QUEUES),
             vhost_net: true,
+            padded_memory: needs_padding(spec, host),
         }
     }
 
@@ -144,6 +159,32 @@ fn supports_direct_io(path: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_small_guests_of_an_old_emulator_are_padded() {
+        for (version, kvm, vcpus, memory_mib, expected) in [
+            ("7.2.22", false, 2, 2048, true),
+            ("8.2.0", false, 1, 96, true),
+            ("7.2.22", false, 4, 2048, false),
+            ("7.2.22", true, 1, 96, false),
+            ("10.0.0", false, 1, 96, false),
+        ] {
+            let host = HostInfo {
+                qemu_version: version.to_owned(),
+                features: vec![crate::HostFeature {
+                    name: host::KVM,
+                    missing: (!kvm).then(String::new),
+                }],
+                ..HostInfo::default()
+            };
+            let spec = json!({
+                "id": "a", "epoch": 1, "generation": 1, "name": "a", "vcpus": vcpus, "memory_mib": memory_mib,
+                "disk": { "image": "/i", "format": "raw", "size_bytes": 0 },
+            });
+            let profile = GuestProfile::for_boot(&serde_json::from_value(spec.clone()).unwrap(), None, &host);
+            assert_eq!(profile.padded_memory, expected, "{version} {kvm} {spec}");
+        }
+    }
 
     #[test]
     fn a_host_refuses_what_its_qemu_did_not_list() {

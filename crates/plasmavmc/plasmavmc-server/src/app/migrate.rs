@@ -18,7 +18,7 @@ use super::vm::{find, invalid, now_ms, runs};
 use super::{App, Scope, operation, pending, wire};
 use crate::nodes::NodeBook;
 use crate::store::migration::Departure;
-use crate::store::node::{DISK_MIRROR, MIGRATION, NodeSnapshot};
+use crate::store::node::{DISK_MIRROR, MIGRATION, NodeSnapshot, PADDED_MEMORY};
 use crate::store::operation::{PassageAim, beginning, replacing};
 use crate::store::quota::Basis;
 use crate::store::records::MigrationRecord;
@@ -193,6 +193,9 @@ fn live_features(view: &VmView, source: &NodeSnapshot) -> BTreeSet<String> {
         MIGRATION.to_owned(),
         reported.unwrap_or(&source.info.value.accelerator).clone(),
     ]);
+    if features.contains("tcg") && source.info.value.features.contains(PADDED_MEMORY) {
+        features.insert(PADDED_MEMORY.to_owned());
+    }
     if view.record.value.boot_volume().is_none() {
         features.insert(DISK_MIRROR.to_owned());
     }

@@ -71,6 +71,8 @@ pub(crate) const BOOT_VOLUMES: &str = "boot_volumes";
 pub(crate) const MIGRATION: &str = "migration";
 /// It takes a guest's own disk along.
 pub(crate) const DISK_MIRROR: &str = "disk_mirror";
+/// It gives emulated guests a little more memory where QEMU needs that to migrate them, and receives such guests.
+pub(crate) const PADDED_MEMORY: &str = "padded_memory";
 /// It starts a VM from another image.
 pub(crate) const RESCUE: &str = "rescue";
 /// Without it every guest is restarted on failure.

@@ -153,3 +153,40 @@ async fn a_vm_keeps_its_machine_type_and_goes_only_where_it_can_run() {
         assert!(refused.contains(expected), "{refused}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_emulated_guest_does_not_move_to_an_agent_that_cannot_pad_its_memory() {
+    const PADS: Size = Size {
+        features: &[
+            "migration",
+            "disk_mirror",
+            "vm_update",
+            "old_host",
+            "padded_memory",
+        ],
+        ..SMALL
+    };
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let hub = vec![server.endpoint()];
+    let _first = SimAgent::start(&cluster, "first", hub.clone(), PADS).await;
+    nodes(&client, 1).await;
+    client
+        .create_vm(&project, &VmCreate::new("web", "tiny"), None)
+        .await
+        .unwrap();
+    settled(&client, &project, "web").await;
+    let _old = SimAgent::start(&cluster, "old", hub.clone(), OLD).await;
+    nodes(&client, 2).await;
+    let (web, anywhere) = (name("web"), VmMigrate::default());
+    let refused = client
+        .migrate_vm(&project, &web, &anywhere)
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(refused.contains("padded_memory"), "{refused}");
+    let _second = SimAgent::start(&cluster, "second", hub, PADS).await;
+    nodes(&client, 3).await;
+    let begun = client.migrate_vm(&project, &web, &anywhere).await.unwrap();
+    assert_eq!(ended(&client, &project, &begun).await.state, OperationState::Done);
+}

@@ -3,16 +3,28 @@
 use super::{Board, Launch};
 use crate::kvm::resize::MEMORY_SLOTS;
 
+/// The smallest step of QEMU's memory size.
+const PADDING_KIB: u64 = 8;
+
 pub(super) fn add(launch: &mut Launch<'_>) {
     let (spec, hotplug) = (launch.spec, matches!(launch.board, Board::Q35(_)));
-    let (mut cpus, mut memory) = (spec.vcpus.to_string(), format!("{}M", spec.memory_mib));
+    let is_padded = launch.profile.guest.padded_memory;
+    let size = |mib: u64| {
+        if is_padded {
+            format!("{}K", (mib << 10) + PADDING_KIB)
+        } else {
+            format!("{mib}M")
+        }
+    };
+    let (mut cpus, mut memory) = (spec.vcpus.to_string(), size(spec.memory_mib));
     let (max_vcpus, max_memory_mib) = (spec.hotplug.max_vcpus, spec.hotplug.max_memory_mib);
     if hotplug && max_vcpus > spec.vcpus {
         // One socket, because some guests are licensed by the socket.
         cpus += &format!(",maxcpus={max_vcpus},sockets=1,cores={max_vcpus},threads=1");
     }
     if hotplug && max_memory_mib > spec.memory_mib {
-        memory += &format!(",slots={MEMORY_SLOTS},maxmem={max_memory_mib}M");
+        // The room for modules is the difference, so the maximum is padded too.
+        memory += &format!(",slots={MEMORY_SLOTS},maxmem={}", size(max_memory_mib));
     }
     launch.add(&["-smp", &cpus, "-m", &memory]);
 }

@@ -17,6 +17,7 @@ use crate::{Accelerator, AcceleratorKind, HostFeature, HostInfo, HypervisorError
 use query::Supported;
 
 const QEMU: &str = "qemu";
+pub(super) const KVM: &str = "kvm";
 pub(super) const CONFINEMENT: &str = "confinement";
 pub(super) const CGROUP: &str = "cgroup";
 pub(super) const VHOST_NET: &str = "vhost-net";
@@ -144,7 +145,7 @@ impl HostProbe {
         let vhost_net = kvm.ok_or_else(|| "it needs KVM".to_owned());
         let checks = [
             (QEMU, runs.clone()),
-            ("kvm", kvm.ok_or_else(|| accelerator.reason.clone())),
+            (KVM, kvm.ok_or_else(|| accelerator.reason.clone())),
             (CONFINEMENT, confinement),
             (
                 CGROUP,
@@ -202,12 +203,14 @@ impl HostProbe {
 /// Before 9.0, QEMU closes an NBD client in the disk's iothread. Since the fix of CVE-2024-7409 that fails an assertion,
 /// so every backup of a running guest would kill it.
 fn exports_from_iothread(qemu_version: &str) -> Result<(), String> {
-    match qemu_version.split('.').next().map(str::parse::<u32>) {
-        Some(Ok(9..)) => Ok(()),
-        _ => {
-            Err("it needs QEMU 9.0 or later; earlier versions abort when such a disk is backed up".to_owned())
-        }
+    if is_qemu_9_or_later(qemu_version) {
+        return Ok(());
     }
+    Err("it needs QEMU 9.0 or later; earlier versions abort when such a disk is backed up".to_owned())
+}
+
+pub(super) fn is_qemu_9_or_later(version: &str) -> bool {
+    matches!(version.split('.').next().map(str::parse::<u32>), Some(Ok(9..)))
 }
 
 /// A run of QEMU may have failed only because the host was busy, which must not leave guests unconfined for good.

@@ -1,0 +1,102 @@
+//! A live migration loses no write to memory, also under an emulator that needs padded memory for that.
+
+use std::time::{Duration, Instant};
+
+use plasmavmc_hypervisor::kvm::volume_file;
+use plasmavmc_hypervisor::{Hypervisor, ImageFormat, Machine, Passage};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::{sleep, timeout};
+
+use crate::qemu_migration::{Host, spec};
+use crate::shell::LIMIT;
+use crate::sweep;
+
+/// A boot sector. At every timer tick it increments a counter in each of 128 pages, and prints `+` if all of them agree with
+/// the one in `bx`, or else `!`. It never flushes its TLB, like an idle kernel that only answers packets.
+const COUNTER: &[&[u8]] = &[
+    &[0x31, 0xdb],             // xor bx, bx
+    &[0xb0, 0x2b],             // round: mov al, '+'
+    &[0xb9, 0x00, 0x10],       // mov cx, 0x1000
+    &[0x8e, 0xd9],             // page: mov ds, cx
+    &[0x85, 0xdb],             // test bx, bx
+    &[0x75, 0x04],             // jnz check
+    &[0x89, 0x1e, 0x00, 0x00], // mov [0], bx
+    &[0x39, 0x1e, 0x00, 0x00], // check: cmp [0], bx
+    &[0x74, 0x02],             // je ok
+    &[0xb0, 0x21],             // mov al, '!'
+    &[0xff, 0x06, 0x00, 0x00], // ok: inc word ptr [0]
+    &[0xfe, 0xc5],             // inc ch
+    &[0x80, 0xfd, 0x90],       // cmp ch, 0x90
+    &[0x75, 0xe3],             // jne page
+    &[0x43],                   // inc bx
+    &[0xba, 0xf8, 0x03],       // mov dx, 0x3f8
+    &[0xee],                   // out dx, al
+    &[0xfb],                   // sti
+    &[0xf4],                   // hlt
+    &[0xeb, 0xd5],             // jmp round
+];
+
+/// This much of the stream is passed on so slowly that QEMU sends the counters several times.
+const SLOW_BYTES: usize = 2 << 20;
+
+/// The next verdict that the guest prints.
+async fn verdict(machine: &dyn Machine) -> char {
+    let mut console = machine.console().await.unwrap();
+    loop {
+        let byte = timeout(LIMIT, console.read_u8()).await.unwrap().unwrap();
+        if b"+!".contains(&byte) {
+            return byte.into();
+        }
+    }
+}
+
+#[tokio::test]
+async fn no_write_is_lost_while_memory_is_copied() {
+    if std::process::Command::new("qemu-system-x86_64")
+        .arg("--version")
+        .output()
+        .is_err()
+    {
+        return test_env::skip("needs `qemu-system-x86_64`");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let _sweep = sweep::Sweep(dir.path().to_owned());
+    let (mut spec, image) = (spec(dir.path(), 1, &[]), dir.path().join("counter.raw"));
+    (spec.memory_mib, spec.seed, spec.seed_url) = (64, None, None);
+    let mut sector = COUNTER.concat();
+    sector.resize(510, 0);
+    sector.extend([0x55, 0xaa]);
+    std::fs::write(&image, sector).unwrap();
+    let contents = Some((image.as_path(), ImageFormat::Raw));
+    volume_file::make(&spec.disk.image, 16 << 20, contents)
+        .await
+        .unwrap();
+    let [first, second] = ["a", "b"].map(|name| Host::new(dir.path(), name));
+    let mut source = first.backend.start(&spec).await.unwrap();
+    assert_eq!(verdict(&*source).await, '+');
+
+    let portrait = source.portrait().await.unwrap();
+    let (mut target, mut into) = second.backend.receive(&spec, &portrait).await.unwrap();
+    let mut stream = source.send().await.unwrap();
+    let (mut chunk, mut copied) = (vec![0; 8 << 10], 0);
+    while let length @ 1.. = stream.read(&mut chunk).await.unwrap() {
+        into.write_all(&chunk[..length]).await.unwrap();
+        copied += length;
+        if copied < SLOW_BYTES {
+            sleep(Duration::from_millis(10)).await;
+        }
+    }
+    drop(into);
+    let begin = Instant::now();
+    while !matches!(target.passage().await.unwrap(), Passage::Complete { .. }) {
+        assert!(begin.elapsed() < LIMIT, "it does not arrive");
+        sleep(Duration::from_millis(10)).await;
+    }
+    source.end().await.unwrap();
+    target.resume().await.unwrap();
+    // The first verdict may be of a round that began before the guest was stopped.
+    for _ in 0..2 {
+        assert_eq!(verdict(&*target).await, '+', "the guest has stale pages");
+    }
+    target.end().await.unwrap();
+}
