@@ -26,6 +26,7 @@ mod peer;
 mod power;
 mod rbd;
 mod snapshots;
+mod stopped_volumes;
 mod transfer;
 mod update;
 
@@ -247,8 +248,7 @@ impl VmTask {
                     Some(why) => format!("{why}; the restart policy is `never`"),
                     None => "the guest shut down".to_owned(),
                 };
-                self.report(wanted, VmState::Stopped, reason);
-                Ok(self.idle())
+                Ok(self.stay_stopped(wanted, reason).await)
             }
             (true, false) => self.start(wanted, &*hypervisor).await,
             (false, true) => self.stop(wanted).await,
@@ -259,11 +259,20 @@ impl VmTask {
                 } else {
                     ""
                 };
-                self.report(wanted, VmState::Stopped, reason.to_owned());
+                let next = self.stay_stopped(wanted, reason.to_owned()).await;
                 self.notify_stopped();
-                Ok(self.idle())
+                Ok(next)
             }
         }
+    }
+
+    async fn stay_stopped(&mut self, wanted: &Assignment, reason: String) -> Next {
+        // Slow storage must not delay the report of a stop.
+        self.report(wanted, VmState::Stopped, reason.clone());
+        if Box::pin(self.grow_stopped_volumes(wanted)).await {
+            self.report(wanted, VmState::Stopped, reason);
+        }
+        self.idle()
     }
 
     fn hypervisor(&self, wanted: &Assignment) -> Result<Arc<dyn Hypervisor>, VmError> {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use plasmavmc_client::agent::{Assignment, Observed, Power, VmSpec, VmState, Volume, VolumeTask, VolumeWork};
 use plasmavmc_hypervisor::DiskId;
+use plasmavmc_hypervisor::kvm::volume_file;
 use tokio::runtime::Runtime;
 
 use crate::vm_tests::{World, id, start_node, wanted};
@@ -105,7 +106,7 @@ async fn a_running_guest_gets_a_volume_sees_it_grow_and_lets_go() {
         .unwrap();
     world
         .observed_with(VmState::Stopped, |seen| {
-            seen.observed_generation == 7 && seen.volumes_known && seen.volumes.is_empty()
+            seen.observed_generation == 7 && seen.volumes_known && seen.volumes.iter().all(|v| v.plugged)
         })
         .await;
     let on = Assignment {
@@ -115,6 +116,63 @@ async fn a_running_guest_gets_a_volume_sees_it_grow_and_lets_go() {
     world.assign(on).unwrap();
     told(&world, 8, |seen| seen.volumes.iter().any(|v| v.plugged)).await;
     assert_eq!(world.host.disks(&id()), [disk()]);
+    world.stop_agent().await;
+}
+
+#[tokio::test]
+async fn the_volume_of_a_stopped_vm_grows() {
+    let Some(mut world) = World::new().await.filter(|_| !no_qemu_img()) else {
+        return;
+    };
+    let path = world
+        .node
+        .volumes
+        .ready(&volume(1, 1), None)
+        .await
+        .unwrap()
+        .disk
+        .path;
+    let reported = async |world: &World, generation: u64, mib: u64| {
+        let is_it = |seen: &Observed| {
+            seen.observed_generation == generation && seen.volumes.iter().any(|v| v.size_bytes == mib * MIB)
+        };
+        world
+            .observed_with(VmState::Stopped, is_it)
+            .await
+            .volumes
+            .remove(0)
+    };
+    for (generation, mib) in [(1, 1), (2, 3)] {
+        world
+            .assign(having(generation, Power::OffForced, vec![volume(2, mib)]))
+            .unwrap();
+        let seen = reported(&world, generation, mib).await;
+        assert!(
+            seen.plugged && seen.epoch == 2 && seen.trouble.is_empty(),
+            "{seen:?}"
+        );
+    }
+    // The report of an agent that died after growing it is not lost.
+    world.restart().await;
+    reported(&world, 2, 3).await;
+
+    drop(world.node.volumes.claim(&volume(9, 3)).await.unwrap());
+    world
+        .assign(having(3, Power::OffForced, vec![volume(2, 5)]))
+        .unwrap();
+    let refused = reported(&world, 3, 0).await;
+    assert!(
+        refused.trouble.contains("epoch 9, which is later than 2"),
+        "{refused:?}"
+    );
+    assert_eq!(volume_file::size(&path).await.unwrap(), Some(3 * MIB));
+
+    // A volume that is detached is no longer listed, and so is released.
+    world.assign(having(4, Power::OffForced, Vec::new())).unwrap();
+    let released =
+        |seen: &Observed| seen.observed_generation == 4 && seen.volumes_known && seen.volumes.is_empty();
+    world.observed_with(VmState::Stopped, released).await;
+    assert_eq!(world.host.starts(), 0);
     world.stop_agent().await;
 }
 

@@ -43,6 +43,8 @@ pub(crate) struct Hotplug {
     unplugging: BTreeMap<DiskId, PendingUnplug>,
     /// The volume states last observed.
     seen: Vec<VolumeSeen>,
+    /// The volumes as they were measured while no guest ran.
+    stopped: Vec<VolumeSeen>,
     /// The assignment generation that `seen` corresponds to.
     generation: Option<u64>,
     /// Copies in progress, with their reply channels.
@@ -55,13 +57,43 @@ fn wanted_volumes(wanted: &Assignment) -> Vec<&Volume> {
         .collect()
 }
 
+fn is_about(seen: &VolumeSeen, volume: &Volume) -> bool {
+    seen.volume_id == volume.volume_id && seen.epoch == volume.epoch
+}
+
 impl Hotplug {
     /// Resets the state when no guest runs.
     pub(crate) fn clear(&mut self, wanted: &Assignment) {
+        let (volumes, mut stopped) = (wanted_volumes(wanted), std::mem::take(&mut self.stopped));
+        stopped.retain(|seen| volumes.iter().any(|volume| is_about(seen, volume)));
         *self = Self {
             generation: Some(wanted.generation),
+            seen: stopped.clone(),
+            stopped,
             ..Self::default()
         };
+    }
+
+    /// The volumes of a stopped VM that are not known to have their size.
+    pub(crate) fn possibly_too_small<'a>(&self, wanted: &'a Assignment) -> Vec<&'a Volume> {
+        let mut volumes = wanted_volumes(wanted);
+        volumes.retain(|volume| {
+            let has_size = |seen: &VolumeSeen| is_about(seen, volume) && seen.size_bytes >= volume.size_bytes;
+            !self.stopped.iter().any(has_size)
+        });
+        volumes
+    }
+
+    /// Records the size of a stopped VM's volume, or why it cannot grow.
+    pub(crate) fn record_stopped(&mut self, volume: &Volume, size_bytes: Result<u64, VmError>) {
+        let error = size_bytes.as_ref().err().map(|error| chain(error));
+        self.stopped.retain(|seen| seen.volume_id != volume.volume_id);
+        self.stopped.push(VolumeSeen {
+            // The guest will have it at its next start.
+            plugged: true,
+            ..seen(volume, size_bytes.unwrap_or(0), error)
+        });
+        self.seen.clone_from(&self.stopped);
     }
 
     /// Starts to copy a volume. Returns `false` if the guest does not have it open.
@@ -121,6 +153,7 @@ impl Hotplug {
         machine: &mut dyn Machine,
         wanted: &Assignment,
     ) -> Result<Option<Duration>, VmError> {
+        self.stopped.clear();
         self.poll_copies(machine).await;
         let volumes = wanted_volumes(wanted);
         let mut attached = machine.disks().await?;

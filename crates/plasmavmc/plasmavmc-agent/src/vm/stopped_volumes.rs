@@ -1,0 +1,50 @@
+//! Grows the volumes of a stopped VM, so that a resize does not wait for the next start.
+
+use hearth_service::tasks::chain;
+use plasmavmc_client::agent::{Assignment, Volume};
+use plasmavmc_hypervisor::kvm::layers::Chain;
+
+use super::VmTask;
+use crate::error::VmError;
+
+impl VmTask {
+    /// Measures the volumes that are not known to have their size, and grows them. A failure is reported with the volume and
+    /// tried again at the next poll. Returns whether it has tried any.
+    pub(super) async fn grow_stopped_volumes(&mut self, wanted: &Assignment) -> bool {
+        if self.hold.is_some() || self.lending.is_active() || wanted.migrate_out.is_some() {
+            return false;
+        }
+        let mut has_tried = false;
+        for volume in self.hotplug.possibly_too_small(wanted) {
+            let Some(size) = self.grow_stopped_volume(volume).await.transpose() else {
+                continue;
+            };
+            if let Err(error) = &size {
+                tracing::warn!(volume = volume.volume_id, error = %chain(error), "cannot grow the volume; retrying");
+            }
+            self.hotplug.record_stopped(volume, size);
+            has_tried = true;
+        }
+        has_tried
+    }
+
+    /// Its size afterwards. `None` if Ceph is down, or if it has no data yet: a start, clone or restore will create that.
+    async fn grow_stopped_volume(&mut self, volume: &Volume) -> Result<Option<u64>, VmError> {
+        let node = self.node.clone();
+        let ceph = node.volumes.ceph_for(&volume.class)?;
+        if node.volumes.is_missing(volume)? || ceph.is_some_and(|ceph| ceph.outage().is_some()) {
+            return Ok(None);
+        }
+        // Without a claim or a lock: most volumes need no change.
+        let disk = node.volumes.disk(volume)?;
+        let size_bytes = match &disk.rbd {
+            Some(image) => image.size().await?,
+            None => Some(Chain::read(&disk.path)?.size_bytes),
+        };
+        if size_bytes.is_none_or(|bytes| bytes >= volume.size_bytes) {
+            return Ok(size_bytes);
+        }
+        self.yield_disks().await;
+        Ok(Some(node.volumes.ready(volume, None).await?.size_bytes))
+    }
+}
