@@ -7,6 +7,7 @@ use iam_client::OpContext;
 use plasmavmc_client::networks::{NetworkConfig, NetworkDetails as Wire};
 use plasmavmc_core::Network;
 
+use super::edge::overlap;
 use super::once::{Once, RequestKey};
 use super::vm::{invalid, now_ms};
 use super::{App, Scope, network_ipv6, network_update, nic, wire};
@@ -142,8 +143,11 @@ pub(crate) async fn create(
             options: options.clone(),
         };
         let answer = wire::network(&name, &record, Vec::new());
+        let mut along = once.along(&answer)?;
+        along
+            .guards
+            .push(overlap::check_network(scope.store, &record).await?);
         networks.value.networks.insert(name.clone(), record);
-        let along = once.along(&answer)?;
         if scope
             .store
             .write_networks(scope.project.id, &networks, Number::Take(number), along)

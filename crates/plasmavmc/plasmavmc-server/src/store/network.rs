@@ -8,7 +8,7 @@ use hearth_types::ProjectId;
 
 use super::records::{NetworksRecord, NumberRecord, VERSION};
 use super::requests::Along;
-use super::{Store, StoreError, Stored, encode, keys, unchanged, while_doing};
+use super::{Store, StoreError, Stored, decode, encode, keys, unchanged, while_doing};
 
 /// What an agent says that it can do, if it keeps projects' networks apart.
 pub(crate) const NETWORKS: &str = "networks";
@@ -31,6 +31,19 @@ impl Store {
             },
             revision: 0,
         }))
+    }
+
+    /// The networks of all projects, and the revision at which they were read.
+    pub(crate) async fn all_networks(&self) -> Result<(i64, Vec<(ProjectId, NetworksRecord)>), StoreError> {
+        let listed = self.client().list(keys::NETWORKS).await;
+        let listed = listed.map_err(while_doing("reading all networks"))?;
+        let mut all = Vec::new();
+        for kv in &listed.kvs {
+            if let Some(project) = keys::last(&kv.key) {
+                all.push((project, decode(kv)?.value));
+            }
+        }
+        Ok((listed.revision, all))
     }
 
     /// Numbers of networks that are taken.

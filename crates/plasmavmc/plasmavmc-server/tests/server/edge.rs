@@ -48,6 +48,51 @@ async fn create_vms(client: &PlasmaClient, project: &Name, names: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pools_and_private_networks_do_not_overlap() {
+    let cluster = Cluster::start().await;
+    let (_server, client, project) = cluster.ready().await;
+    cluster.world.project("other").unwrap();
+    let network = async |request: Value| client.create_network_from(&name("other"), &body(request)).await;
+    network(json!({"name": "a", "subnet": "10.1.0.0/24", "ipv6_subnet": "fd01::/64"}))
+        .await
+        .unwrap();
+    for range in ["10.0.255.0-10.1.0.1", "fd01::10-fd01::20"] {
+        refused(
+            client.create_ip_pool(&pool("bad", range)).await,
+            "overlaps network `a`",
+        );
+    }
+    for (pool_name, range) in [("four", "10.2.0.10-10.2.0.20"), ("six", "fd02::/120")] {
+        client.create_ip_pool(&pool(pool_name, range)).await.unwrap();
+    }
+    let wider = body(json!({"ranges": ["10.0.0.0/14"]}));
+    refused(
+        client.update_ip_pool(&name("four"), &wider).await,
+        "of project `other`",
+    );
+    // The pools are not offered to that project, whose gateway would still take an address on the nodes.
+    for request in [
+        json!({"name": "b", "subnet": "10.2.0.0/24"}),
+        json!({"name": "b", "subnet": "10.3.0.0/24", "ipv6_subnet": "fd02::/64"}),
+    ] {
+        refused(network(request).await, "of an IP pool");
+    }
+
+    for round in 10..14 {
+        let subnet = format!("10.{round}.0.0/24");
+        let (pool, config) = (
+            pool(&format!("p{round}"), &subnet),
+            body(json!({"name": format!("n{round}"), "subnet": subnet})),
+        );
+        let (pool, network) = tokio::join!(
+            client.create_ip_pool(&pool),
+            client.create_network_from(&project, &config)
+        );
+        assert_ne!(pool.is_ok(), network.is_ok(), "{pool:?} {network:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pools_give_each_address_once_to_the_projects_that_they_are_offered_to() {
     let cluster = Cluster::start().await;
     let (_server, client, project) = cluster.ready().await;

@@ -1,6 +1,6 @@
 //! IP pools.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -14,6 +14,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::allocate::parse_address;
+use super::overlap;
 use super::project::{busy, count, parse_name, precondition};
 use crate::app::App;
 use crate::app::once::{Once, RequestKey};
@@ -125,6 +126,12 @@ impl EdgeSnapshot {
             })
     }
 
+    /// The ranges of all pools.
+    fn ranges(&self) -> BTreeSet<PoolRange> {
+        let pools = self.pools.value.pools.values();
+        pools.flat_map(|pool| &pool.ranges).copied().collect()
+    }
+
     /// The allocations from a pool, ordered by address.
     fn allocated(&self, pool: &Name) -> Vec<(ProjectId, AddressName, &Allocation)> {
         let mut all = Vec::new();
@@ -210,6 +217,7 @@ impl EdgeSnapshot {
 
 /// Applies `edit` to the pools and commits them with the further writes that it returns, again after a conflict.
 async fn commit<T>(
+    app: &App,
     store: &Store,
     once: Once<'_>,
     edit: impl Fn(&mut EdgeSnapshot) -> Result<(T, Along), ApiError> + Send + Sync,
@@ -223,7 +231,12 @@ where
         if let Some(earlier) = once.earlier().await? {
             return Ok(earlier);
         }
-        let (response, further) = edit(&mut snapshot)?;
+        let before = snapshot.ranges();
+        let (response, mut further) = edit(&mut snapshot)?;
+        let added: Vec<PoolRange> = snapshot.ranges().difference(&before).copied().collect();
+        further
+            .guards
+            .extend(overlap::check_ranges(app, store, &added).await?);
         let write = once
             .along(&response)?
             .and(pools_write(&snapshot.pools)?)
@@ -269,6 +282,7 @@ pub(crate) async fn create(
         Ok((snapshot.put_pool(&name, pool)?, Along::default()))
     };
     commit(
+        app,
         store,
         Once::new(store, None, key, "create_ip_pool", request)?,
         edit,
@@ -333,6 +347,7 @@ pub(crate) async fn update(
         Ok((snapshot.put_pool(&name, pool)?, Along::default()))
     };
     commit(
+        app,
         store,
         Once::new(store, None, key, "update_ip_pool", &(name, request))?,
         edit,
@@ -356,7 +371,13 @@ pub(crate) async fn delete(app: &App, ctx: &OpContext, name: &str, key: &Request
         snapshot.pools.value.pools.remove(&name);
         Ok(((), Along::default()))
     };
-    commit(store, Once::new(store, None, key, "delete_ip_pool", &name)?, edit).await
+    commit(
+        app,
+        store,
+        Once::new(store, None, key, "delete_ip_pool", &name)?,
+        edit,
+    )
+    .await
 }
 
 /// Deletes what holds an address, also in a project that no longer exists.
@@ -391,6 +412,7 @@ pub(crate) async fn release(
         Ok(((), project_write(project, before, &after)?))
     };
     commit(
+        app,
         store,
         Once::new(store, None, key, "release_ip_pool_address", &(name, address))?,
         edit,
