@@ -11,7 +11,7 @@ use plasmavmc_core::edge::HealthTracker;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpSocket;
 use tokio::sync::Notify;
-use tokio::time::MissedTickBehavior;
+use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::plan::Check;
@@ -84,17 +84,51 @@ impl Checker {
     }
 }
 
+/// When a backend is checked, and what follows from the results. It reads no clock.
+#[derive(Debug)]
+struct Schedule<'a> {
+    check: &'a Check,
+    tracker: HealthTracker,
+    /// The next check begins then, or when the one before it has ended.
+    due: Instant,
+}
+
+impl<'a> Schedule<'a> {
+    fn new(check: &'a Check, now: Instant) -> Self {
+        Self {
+            check,
+            tracker: HealthTracker::default(),
+            due: now,
+        }
+    }
+
+    /// Begins a check, and returns its deadline.
+    fn begin(&mut self, now: Instant) -> Instant {
+        self.due = now + self.check.interval;
+        now + self.check.timeout
+    }
+
+    /// Ends a check, and returns whether the backend is healthy.
+    fn end(&mut self, passed: bool) -> bool {
+        self.tracker.record(
+            passed,
+            self.check.healthy_threshold,
+            self.check.unhealthy_threshold,
+        )
+    }
+}
+
 async fn repeat(id: BackendId, probe: Probe, results: Arc<Results>) {
     let check = &probe.check;
-    let (mut tracker, mut ticks) = (HealthTracker::default(), tokio::time::interval(check.interval));
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut schedule = Schedule::new(check, Instant::now());
     loop {
-        ticks.tick().await;
-        let result = match tokio::time::timeout(check.timeout, once(id.0, &probe)).await {
+        tokio::time::sleep_until(schedule.due).await;
+        let deadline = schedule.begin(Instant::now());
+        let result = match tokio::time::timeout_at(deadline, once(id.0, &probe)).await {
             Ok(result) => result.map_err(|error| error.to_string()),
             Err(_) => Err(format!("no response within {} s", check.timeout.as_secs())),
         };
-        let healthy = tracker.record(result.is_ok(), check.healthy_threshold, check.unhealthy_threshold);
+        let healthy = schedule.end(result.is_ok());
         let mut health = results.lock();
         // The first reason is kept, so that a changing one causes no reports.
         if healthy == result.is_ok() && health.get(&id).is_none_or(|known| known.is_ok() != healthy) {
@@ -133,4 +167,50 @@ async fn once(host: IpAddr, probe: &Probe) -> io::Result<()> {
 fn status(line: &[u8]) -> Option<u16> {
     let rest = String::from_utf8_lossy(line.strip_prefix(b"HTTP/1.")?);
     rest.split_whitespace().nth(1)?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    /// On a virtual clock: how long a backend stays healthy after it has died at `death`. A silent one lets checks time out.
+    fn time_to_leave(check: &Check, death: Duration, is_silent: bool) -> Duration {
+        let mut now = Instant::now();
+        let (mut schedule, death) = (Schedule::new(check, now), now + death);
+        loop {
+            now = now.max(schedule.due);
+            let (deadline, passed) = (schedule.begin(now), now <= death);
+            if is_silent && !passed {
+                now = deadline;
+            }
+            if !schedule.end(passed) {
+                return now - death;
+            }
+        }
+    }
+
+    /// The server's `a_dead_backend_leaves_within_five_seconds_by_default` applies this formula to its defaults.
+    #[test]
+    fn a_dead_backend_leaves_within_the_documented_time() {
+        for (interval_s, timeout_s, failures, expected_s) in
+            [(1, 1, 3, 4), (5, 2, 3, 17), (1, 4, 2, 9), (2, 1, 1, 3)]
+        {
+            let check = Check {
+                http_path: None,
+                interval: Duration::from_secs(interval_s),
+                timeout: Duration::from_secs(timeout_s),
+                healthy_threshold: 2,
+                unhealthy_threshold: failures,
+            };
+            let documented =
+                check.interval + check.interval.max(check.timeout) * (failures - 1) + check.timeout;
+            let deaths = (0..100).map(|tenths| Duration::from_millis(100 * tenths));
+            let times = deaths
+                .flat_map(|death| [false, true].map(|is_silent| time_to_leave(&check, death, is_silent)));
+            assert_eq!(times.max(), Some(documented), "{check:?}");
+            assert_eq!(documented.as_secs(), expected_s);
+        }
+    }
 }

@@ -103,3 +103,21 @@ pub(super) fn health_check(
     }
     Ok(check)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The agent's `a_dead_backend_leaves_within_the_documented_time` shows that the formula is the worst case.
+    #[test]
+    fn a_dead_backend_leaves_within_five_seconds_by_default() {
+        let mut given = LoadBalancerHealthCheck::default();
+        given.port = Some(80);
+        let check = health_check(&given, &[]).unwrap();
+        let [interval_s, timeout_s, failures] =
+            [check.interval_s, check.timeout_s, check.unhealthy_threshold].map(Option::unwrap);
+        let worst_s = interval_s + interval_s.max(timeout_s) * (failures - 1) + timeout_s;
+        // The last second is for writing the rules.
+        assert!(worst_s <= 4, "{check:?}");
+    }
+}
