@@ -16,9 +16,11 @@ use rtnetlink::packet_route::route::{RouteMessage, RouteProtocol, RouteScope};
 use rtnetlink::{Handle, RouteMessageBuilder};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::unix::AsyncFd;
+use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
 use super::guest::Guest;
+use super::lan::Link;
 use super::{announce, ip, layout};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -59,8 +61,8 @@ pub(super) struct Follower {
     table: u32,
     targets: Vec<Target>,
     secondary_ranges: Vec<Ipv4Net>,
-    /// The device that leads to the network's guests on other nodes.
-    peers: Option<String>,
+    network: u16,
+    cluster_link: watch::Receiver<Option<Link>>,
 }
 
 /// Removes the routes of a port's follower, which must have been stopped. The network's other ports restore those that they share.
@@ -100,7 +102,12 @@ async fn next_sender(socket: &AsyncFd<Socket>) -> Option<Ipv4Addr> {
 }
 
 impl Follower {
-    pub(super) fn open(netlink: Handle, tap: &str, guest: &Guest, peers: Option<String>) -> io::Result<Self> {
+    pub(super) fn open(
+        netlink: Handle,
+        tap: &str,
+        guest: &Guest,
+        cluster_link: watch::Receiver<Option<Link>>,
+    ) -> io::Result<Self> {
         let link = getifaddrs()?
             .filter(|entry| entry.interface_name == tap)
             .find_map(|entry| entry.address?.as_link_addr().copied());
@@ -138,8 +145,17 @@ impl Follower {
             },
             targets: targets.collect(),
             secondary_ranges: guest.options.secondary_ranges.clone(),
-            peers,
+            network: guest.network,
+            cluster_link,
         })
+    }
+
+    /// The device that now leads to the network's guests on other nodes.
+    fn peer_device(&self) -> Option<String> {
+        self.cluster_link
+            .borrow()
+            .as_ref()
+            .map(|link| link.device(self.network))
     }
 
     /// Runs until it is dropped.
@@ -171,12 +187,12 @@ impl Follower {
                 tracing::info!(range = %target.range, "the guest has an allowed address");
                 target.announcements_left = ANNOUNCEMENTS;
             }
-            if let Some(device) = &self.peers
+            if let Some(device) = self.peer_device()
                 && target.announcements_left > 0
                 && target.range.prefix_len() == 32
             {
                 target.announcements_left -= 1;
-                if let Err(error) = announce::announce(device, sender) {
+                if let Err(error) = announce::announce(&device, sender) {
                     tracing::warn!(%error, device, %sender, "cannot announce a virtual IP");
                 }
             }
@@ -208,9 +224,8 @@ impl Follower {
         self.targets = targets;
         // The device may have been created again.
         let Some(peers) = self
-            .peers
-            .as_deref()
-            .and_then(|device| if_nametoindex(device).ok())
+            .peer_device()
+            .and_then(|device| if_nametoindex(device.as_str()).ok())
         else {
             return;
         };

@@ -27,6 +27,8 @@ pub(crate) struct HostFinding {
 #[derive(Debug, Clone, Copy)]
 struct Probe {
     hook: &'static str,
+    /// The prefix of the interface's name.
+    device: &'static str,
     /// The match on the guest's interface, and that on its address.
     interface: &'static str,
     address: &'static str,
@@ -35,9 +37,14 @@ struct Probe {
     ufw: &'static str,
 }
 
-const PROBES: [Probe; 3] = [
+/// The prefixes of taps, and of the bridges that filter the frames of bridged ports.
+const TAP: &str = "hv";
+const FILTER_BRIDGE: &str = "hbf";
+
+const PROBES: [Probe; 4] = [
     Probe {
         hook: "forward",
+        device: TAP,
         interface: "iifname",
         address: "saddr",
         iptables: "-i",
@@ -45,6 +52,7 @@ const PROBES: [Probe; 3] = [
     },
     Probe {
         hook: "forward",
+        device: TAP,
         interface: "oifname",
         address: "daddr",
         iptables: "-o",
@@ -52,15 +60,30 @@ const PROBES: [Probe; 3] = [
     },
     Probe {
         hook: "input",
+        device: TAP,
         interface: "iifname",
         address: "saddr",
         iptables: "-i",
         ufw: "allow in",
     },
+    // Frames in both directions enter and leave through that bridge.
+    Probe {
+        hook: "forward",
+        device: FILTER_BRIDGE,
+        interface: "iifname",
+        address: "saddr",
+        iptables: "-i",
+        ufw: "route allow in",
+    },
 ];
 
-/// Firewalls that drop the traffic of a guest, which has the address `guest` if one is known.
-pub(super) async fn findings(guest: Option<Ipv4Addr>) -> Result<Vec<HostFinding>, NetError> {
+/// Firewalls that drop the traffic of a guest, which has the address `guest` if one is known. With `bridged`, those that
+/// drop the traffic of bridged ports count too.
+pub(super) async fn findings(guest: Option<Ipv4Addr>, bridged: bool) -> Result<Vec<HostFinding>, NetError> {
+    let probes: Vec<Probe> = PROBES
+        .into_iter()
+        .filter(|probe| bridged || probe.device == TAP)
+        .collect();
     let chains = list(&["chains"]).await?;
     let tables: BTreeSet<(&str, &str)> = objects(&chains, "chain")
         .filter(|chain| matches!(text(chain, "hook"), "forward" | "input"))
@@ -69,14 +92,14 @@ pub(super) async fn findings(guest: Option<Ipv4Addr>) -> Result<Vec<HostFinding>
         .collect();
     let mut found = Vec::new();
     for (family, table) in tables {
-        found.extend(in_table(&list(&["table", family, table]).await?, guest));
+        found.extend(in_table(&list(&["table", family, table]).await?, &probes, guest));
     }
     // Listing a legacy table that is not loaded would load it.
     let legacy = std::fs::read_to_string("/proc/thread-self/net/ip_tables_names").unwrap_or_default();
     if legacy.lines().any(|table| table == "filter")
         && let Ok(listed) = Command::new("iptables-legacy").arg("-S").output().await
     {
-        found.extend(in_legacy_table(&String::from_utf8_lossy(&listed.stdout)));
+        found.extend(in_legacy_table(&String::from_utf8_lossy(&listed.stdout), &probes));
     }
     Ok(found)
 }
@@ -100,24 +123,30 @@ fn finding(firewall: &str, hook: &str, mut commands: Vec<String>) -> Option<Host
     })
 }
 
-fn in_table(listing: &Value, guest: Option<Ipv4Addr>) -> Vec<HostFinding> {
+fn in_table(listing: &Value, probes: &[Probe], guest: Option<Ipv4Addr>) -> Vec<HostFinding> {
     let has_chain =
         |prefix: &str| objects(listing, "chain").any(|chain| text(chain, "name").starts_with(prefix));
     let findings = objects(listing, "chain").filter_map(|chain| {
         let [family, table, name, hook] = ["family", "table", "name", "hook"].map(|key| text(chain, key));
-        let dropped = PROBES.iter().filter(|probe| {
+        let dropped = probes.iter().filter(|probe| {
             let accepts = || verdict(listing, name, probe, guest, MAX_DEPTH);
             probe.hook == hook && !accepts().unwrap_or(text(chain, "policy") != "drop")
         });
         let commands = |command: &dyn Fn(&Probe) -> String| dropped.clone().map(command).collect();
-        let iptables =
-            |chain: &str| commands(&|probe| format!("iptables -I {chain} {} hv+ -j ACCEPT", probe.iptables));
+        let iptables = |chain: &str| {
+            commands(&|probe| {
+                format!(
+                    "iptables -I {chain} {} {}+ -j ACCEPT",
+                    probe.iptables, probe.device
+                )
+            })
+        };
         let (firewall, commands) = if table == "firewalld" {
             ("firewalld".to_owned(), commands(&firewalld))
         } else if has_chain("ufw-") {
             (
                 "ufw".to_owned(),
-                commands(&|probe| format!("ufw {} on hv+", probe.ufw)),
+                commands(&|probe| format!("ufw {} on {}+", probe.ufw, probe.device)),
             )
         } else if hook == "forward" && has_chain("DOCKER-USER") {
             ("Docker's FORWARD chain".to_owned(), iptables("DOCKER-USER"))
@@ -125,8 +154,12 @@ fn in_table(listing: &Value, guest: Option<Ipv4Addr>) -> Vec<HostFinding> {
             (format!("the {name} chain of iptables"), iptables(name))
         } else {
             let chain = format!("{family} {table} {name}");
-            let insert =
-                |probe: &Probe| format!("nft 'insert rule {chain} {} \"hv*\" accept'", probe.interface);
+            let insert = |probe: &Probe| {
+                format!(
+                    "nft 'insert rule {chain} {} \"{}*\" accept'",
+                    probe.interface, probe.device
+                )
+            };
             (format!("the nftables chain `{chain}`"), commands(&insert))
         };
         finding(&firewall, hook, commands)
@@ -135,7 +168,10 @@ fn in_table(listing: &Value, guest: Option<Ipv4Addr>) -> Vec<HostFinding> {
 }
 
 fn firewalld(probe: &Probe) -> String {
-    let trust = "firewall-cmd --permanent --zone=trusted --add-interface=hv+";
+    let trust = format!(
+        "firewall-cmd --permanent --zone=trusted --add-interface={}+",
+        probe.device
+    );
     let policy = "firewall-cmd --permanent --policy=hearth";
     match probe.interface {
         "iifname" => format!("{trust}; firewall-cmd --reload"),
@@ -205,11 +241,12 @@ fn always_matches(condition: &Value, probe: &Probe, guest: Option<Ipv4Addr>) -> 
     if !matches!(text(condition, "op"), "==" | "in") {
         false
     } else if left["meta"]["key"] == probe.interface {
-        values.any(|name| matches!(name.as_str(), Some("hv*" | "h*")))
+        let mut prefixes = values.filter_map(|name| name.as_str()?.strip_suffix('*'));
+        prefixes.any(|prefix| probe.device.starts_with(prefix))
     } else if left["ct"]["key"] == "state" {
         let mut states = right.as_array().into_iter().flatten().chain(values);
         states.any(|state| state == "new")
-    } else if left["payload"]["field"] == probe.address {
+    } else if left["payload"]["field"] == probe.address && probe.device == TAP {
         values.any(|value| {
             let network = format!("{}/{}", text(&value["prefix"], "addr"), value["prefix"]["len"]);
             let network = network.parse::<Ipv4Net>().ok();
@@ -223,13 +260,13 @@ fn always_matches(condition: &Value, probe: &Probe, guest: Option<Ipv4Addr>) -> 
 }
 
 /// Judges the output of `iptables-legacy -S` by its policies.
-fn in_legacy_table(rules: &str) -> Vec<HostFinding> {
+fn in_legacy_table(rules: &str, probes: &[Probe]) -> Vec<HostFinding> {
     let findings = ["forward", "input"].into_iter().filter_map(|hook| {
         let chain = hook.to_uppercase();
         let drops = rules.lines().any(|rule| rule == format!("-P {chain} DROP"));
-        let missing = PROBES.iter().filter(|probe| drops && probe.hook == hook);
+        let missing = probes.iter().filter(|probe| drops && probe.hook == hook);
         let commands = missing
-            .map(|probe| format!("{} hv+ -j ACCEPT", probe.iptables))
+            .map(|probe| format!("{} {}+ -j ACCEPT", probe.iptables, probe.device))
             .filter(|allow| {
                 let in_hook = |rule: &&str| rule.to_lowercase().contains("input") == (hook == "input");
                 !rules.lines().filter(in_hook).any(|rule| rule.ends_with(allow))

@@ -110,7 +110,7 @@ async fn inside() {
 
 /// Each firewall blocks the guest and is named, and the suggested commands let the guest through.
 async fn firewalls(guest: &Neighbor, dir: &Path) {
-    let findings = async || host_firewall::findings(GUEST.parse().ok()).await.unwrap();
+    let findings = async || host_firewall::findings(GUEST.parse().ok(), false).await.unwrap();
     let docker =
         "iptables -N DOCKER-USER; iptables -A DOCKER-USER -j RETURN; iptables -A FORWARD -j DOCKER-USER
                   iptables -A FORWARD -i docker0 -j ACCEPT; iptables -P FORWARD DROP";
@@ -165,6 +165,9 @@ async fn firewalls(guest: &Neighbor, dir: &Path) {
         "iptables -P FORWARD DROP; iptables -A FORWARD -s 10.77.0.0/16 -j ACCEPT; iptables -A FORWARD -d 10.77.0.0/16 -j ACCEPT",
     );
     assert_eq!(findings().await, [], "the guests are allowed by address");
+    let bridged = host_firewall::findings(GUEST.parse().ok(), true).await.unwrap();
+    let cures: Vec<&str> = bridged.iter().map(|finding| finding.cure.as_str()).collect();
+    assert_eq!(cures, ["run: iptables -I FORWARD -i hbf+ -j ACCEPT"]);
     sh(
         "nft 'add table inet os; add chain inet os allow; add rule inet os allow iifname \"hv*\" accept
         add chain inet os input { type filter hook input priority 0; policy drop; }

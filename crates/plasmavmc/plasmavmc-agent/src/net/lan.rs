@@ -30,6 +30,16 @@ pub(super) struct Link {
     pub(super) encrypted: bool,
 }
 
+impl Link {
+    /// The device through which a network reaches the other nodes.
+    pub(super) fn device(&self, network: u16) -> String {
+        match network {
+            0 if !self.tunnels_shared => self.name.clone(),
+            network => layout::tunnel_device(network),
+        }
+    }
+}
+
 /// The MTU of a tap.
 pub(super) const ETHERNET_MTU: u16 = 1500;
 

@@ -226,10 +226,13 @@ impl Network {
         };
         let subnet = routed.shared_subnet().await;
         let guest = subnet.map(|(network, _)| (network.to_bits() + 2).into());
-        let mut findings = host_firewall::findings(guest).await.unwrap_or_else(|error| {
-            tracing::warn!(error = %chain(&error), "cannot check the host's firewall");
-            Vec::new()
-        });
+        let bridged = routed.has_bridged_networks().await;
+        let mut findings = host_firewall::findings(guest, bridged)
+            .await
+            .unwrap_or_else(|error| {
+                tracing::warn!(error = %chain(&error), "cannot check the host's firewall");
+                Vec::new()
+            });
         let overlap = subnet.and_then(|subnet| own::overlap_with_host(subnet).ok()?);
         findings.extend(overlap.map(|overlap| {
             HostFinding {

@@ -100,12 +100,8 @@ impl Routed {
         shaping::apply(&tap, options.rates()).await?;
         let stop = CancellationToken::new();
         if options.has_routes() && !guest.bridged {
-            let follower = allowed::Follower::open(
-                self.netlink.clone(),
-                &tap,
-                guest,
-                self.peer_device(guest.network).await,
-            );
+            let follower =
+                allowed::Follower::open(self.netlink.clone(), &tap, guest, self.cluster_link.clone());
             let follower = follower.map_err(|source| NetError::Io {
                 action: "watch the guest's allowed addresses",
                 source,

@@ -199,6 +199,8 @@ pub(crate) struct Routed {
     pub(super) netlink: Handle,
     pub(super) edge: Edge,
     pub(super) host_status: watch::Receiver<HostNetworkStatus>,
+    /// The link to the other nodes. It changes with the overlay, and when an uplink moves into a bridge.
+    pub(super) cluster_link: watch::Receiver<Option<lan::Link>>,
     resolvers: Resolvers,
     /// Directory of the guests' seed drives.
     pub(super) seeds: std::path::PathBuf,
@@ -298,6 +300,7 @@ impl Routed {
         let setup = Setup::new(node, Uplinks::open(data_dir).await?);
         let host_networks = HostState::open(node, data_dir, netlink.clone())?;
         let host_status = host_networks.status.subscribe();
+        let cluster_link = host_networks.link.subscribe();
         let (mut bridged, leases) = Bridged::open(node, data_dir, resolvers.ports(), tasks)?;
         bridged.set_networks(&host_networks.wanted);
         let state = State {
@@ -318,6 +321,7 @@ impl Routed {
             hub: None,
             edge: Edge::new(node, data_dir, netlink.clone(), tasks),
             host_status,
+            cluster_link,
             ports: Default::default(),
             netlink,
             resolvers,
@@ -473,12 +477,6 @@ impl Routed {
             return Err(error);
         }
         Ok(attachment)
-    }
-
-    /// The device that leads to a network's guests on other nodes.
-    pub(super) async fn peer_device(&self, network: u16) -> Option<String> {
-        let state = self.state.lock().await;
-        state.tunnels.as_ref().map(|tunnels| tunnels.device(network))
     }
 
     /// Puts a guest that is attached into other security groups.

@@ -60,10 +60,7 @@ impl Tunnels {
 
     /// The device through which a network reaches the other nodes.
     pub(super) fn device(&self, network: u16) -> String {
-        match network {
-            0 if !self.link.tunnels_shared => self.link.name.clone(),
-            own => tunnel_device(own),
-        }
+        self.link.device(network)
     }
 
     /// Makes the tunnels those of these networks. Others stay when `keep` says that somebody may still need them.

@@ -44,6 +44,7 @@ pub(super) struct HostState {
     /// The last attempt to set up the overlay has failed.
     is_behind: bool,
     pub(super) status: watch::Sender<HostNetworkStatus>,
+    pub(super) link: watch::Sender<Option<lan::Link>>,
     changed: Arc<Notify>,
 }
 
@@ -66,6 +67,7 @@ impl HostState {
             endpoint,
             is_behind: false,
             status: watch::Sender::new(status),
+            link: watch::Sender::new(None),
             changed: Arc::default(),
         })
     }
@@ -103,6 +105,7 @@ impl State {
             .apply(&link, (lan.guests, lan.guests_prefix), overlay)
             .await;
         let address = format!("{}/{}", link.address, link.prefix);
+        host.link.send_replace(Some(link.clone()));
         self.tunnels = Some(Tunnels::new(host.netlink.clone(), link, transport));
         let error = applied.and(self.settle().await).err().map(|error| chain(&error));
         let host = &mut self.host_networks;
@@ -217,6 +220,11 @@ impl Routed {
             state.join().await?;
         }
         state.settle().await.and(stored)
+    }
+
+    /// Whether the node has a bridged network.
+    pub(in crate::net) async fn has_bridged_networks(&self) -> bool {
+        !self.state.lock().await.bridged.networks().is_empty()
     }
 
     /// [`Self::attach`] for a port on a bridged network. The guest has no metadata service there, only its NoCloud drive.

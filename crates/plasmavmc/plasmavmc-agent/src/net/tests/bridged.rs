@@ -4,12 +4,12 @@ use dhcproto::v4::{DhcpOption, Message, MessageType, Opcode};
 use dhcproto::{Encodable, Encoder};
 use plasmavmc_client::agent::{BridgeStatus, BridgedDhcp, BridgedNetwork, HostNetworks};
 
-use super::packets::{ANSWER, arp};
+use super::packets::{ALL_NODES, ANSWER, arp, icmp, with_header};
 use super::*;
 use crate::net::isolation_tests::{
     in_namespace, nobody_speaks_as_another, projects_are_apart, rules_change_live, three_guests,
 };
-use crate::net::{layout, restore_host};
+use crate::net::{host_firewall, layout, restore_host};
 
 const NETWORK: u16 = 7;
 const BROADCAST: [u8; 6] = [0xff; 6];
@@ -206,6 +206,8 @@ async fn kept_apart_inside() {
     nobody_speaks_as_another(&node, &ann, &bob, &eve).await;
     only_the_lan_is_outside(&node, [&ann, &bob, &eve], &lan).await;
     spoofing_is_dropped(&node, &ann, &eve, &lan).await;
+    no_ipv6_passes(&node, &ann, &eve, &lan).await;
+    a_host_firewall_is_reported(&node, &ann, &lan).await;
     only_the_lan_grants_leases(&node, &ann, &eve, &lan).await;
     rules_change_live(&node, &ann, &bob).await;
 
@@ -272,18 +274,12 @@ async fn spoofing_is_dropped(node: &Node, ann: &Wire, eve: &Wire, lan: &Wire) {
             "spoofed",
         )
     };
-    let ipv6 = udp(
-        ("fd00::1".parse().unwrap(), 1),
-        ("fd00::2".parse().unwrap(), 7),
-        "spoofed",
-    );
     let mut tagged = to(ROUTER, (1, 7));
     tagged.splice(12..12, [0x81, 0, 0, 9]);
     let frames = [
         ("source", eve.text((ROUTER.into(), 6000), lan, 7, "spoofed")),
         ("arp", claim((e.mac, ROUTER))),
         ("arp", claim((a.mac, e.address))),
-        ("ipv6", eve.frame_for(lan, &ipv6)),
         ("ethertype", tagged),
         ("dhcp_server", to(ROUTER, (67, 68))),
         ("metadata", to(Ipv4Addr::new(169, 254, 169, 254), (7000, 80))),
@@ -319,6 +315,77 @@ async fn spoofing_is_dropped(node: &Node, ann: &Wire, eve: &Wire, lan: &Wire) {
             .take_while(|frame| !frame.ends_with(b"the next one"))
             .all(|frame| !frame.ends_with(b"not hers"))
     );
+}
+
+/// Bridged ports carry no IPv6, so a guest cannot pose as a router, a DHCPv6 server or another host, and IPv6 is no way around
+/// its security groups. Each frame is first shown to arrive without Eve's rules.
+async fn no_ipv6_passes(node: &Node, ann: &Wire, eve: &Wire, lan: &Wire) {
+    let [own, router, anns] =
+        ["fe80::13", "fe80::fe", "fd00::11"].map(|text| text.parse::<IpAddr>().unwrap());
+    let (all, mark) = (ALL_NODES.into(), b"over IPv6");
+    let to_all = |from: &Wire, packet: &[u8]| frame([0x33, 0x33, 0, 0, 0, 1], from.guest.mac, packet);
+    let message = |kind, body: &[u8]| icmp(kind, own, all, &[body, &mark[..]].concat());
+    let advertisement = message(134, &[0; 12]);
+    let claim = |address| message(136, &[vec![0x20, 0, 0, 0], packets::octets(address)].concat());
+    let packets = [
+        advertisement.clone(),
+        with_header(&advertisement, 60, [1, 4, 0, 0, 0, 0]),
+        message(137, &[0; 36]),
+        udp((own, 547), (all, 546), mark),
+        claim(router),
+        claim(anns),
+        udp((anns, 1), (all, 7), mark),
+    ];
+    let mut frames = Vec::from(packets.map(|packet| ("ipv6", to_all(eve, &packet))));
+    // Hosts accept a frame with VLAN 0 as untagged.
+    for tag in [[0x81, 0, 0, 0], [0x88, 0xa8, 0, 0]] {
+        let mut tagged = to_all(eve, &advertisement);
+        tagged.splice(12..12, tag);
+        frames.push(("ethertype", tagged));
+    }
+    let inbound = to_all(lan, &udp((router, 1), (all, 7), "from the LAN's router"));
+    node.nft(&format!("{}; flush chain bridge TABLE TAP_to", node.unguard), eve);
+    for (_, sent) in &frames {
+        while lan.heard.try_recv().is_ok() {}
+        eve.arrives(sent, lan, mark).await;
+    }
+    lan.arrives(&inbound, eve, b"from the LAN's router").await;
+    node.routed.write_anew().await;
+    for (reason, sent) in &frames {
+        node.is_dropped(eve, sent, (eve, reason), lan, mark).await;
+    }
+    // Ann's own rules have kept all of them from her.
+    assert!(!ann.has_heard(mark));
+    while eve.heard.try_recv().is_ok() {}
+    lan.send_frame(&inbound);
+    lan.send_frame(&lan.text((lan.address, 1), eve, 7, "over IPv4"));
+    let heard = std::iter::from_fn(|| Some(eve.heard.recv_timeout(LIMIT).unwrap()));
+    let mut before = heard.take_while(|frame| !frame.ends_with(b"over IPv4"));
+    assert!(before.all(|frame| frame != inbound));
+}
+
+/// A firewall that allows routed guests still drops the frames of bridged ones, until the suggested command is run.
+async fn a_host_firewall_is_reported(node: &Node, ann: &Wire, lan: &Wire) {
+    let bridged = node.routed.has_bridged_networks().await;
+    let findings = async || host_firewall::findings(None, bridged).await.unwrap();
+    assert_eq!(findings().await, []);
+    shell(
+        "nft 'table inet mine { chain pass { type filter hook forward priority 10; policy drop;
+              iifname \"hv*\" accept; oifname \"hv*\" accept; counter; }; }'",
+    );
+    ann.send_frame(&ann.text((ann.address, 6100), lan, 7, "walled in"));
+    until("the firewall drops the packet", || {
+        !shell("nft list table inet mine").contains("packets 0 ")
+    })
+    .await;
+    assert!(!lan.has_heard(b"walled in"));
+    let found = findings().await;
+    assert_eq!(found.len(), 1, "{found:?}");
+    shell(found[0].cure.strip_prefix("run: ").unwrap());
+    ann.text_arrives(6100, lan, 7, "let out").await;
+    lan.text_arrives(7, ann, 6100, "let in").await;
+    assert_eq!(findings().await, []);
+    shell("nft delete table inet mine");
 }
 
 async fn only_the_lan_grants_leases(node: &Node, ann: &Wire, eve: &Wire, lan: &Wire) {

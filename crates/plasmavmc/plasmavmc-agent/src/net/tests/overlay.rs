@@ -7,6 +7,7 @@ use plasmavmc_client::agent::{HostNetworkStatus, HostNetworks, Overlay, OverlayP
 use tokio::runtime::Runtime;
 
 use super::bridged::{datagram, has_programs, host_network, set_up, where_kernel_has};
+use super::packets::{ANSWER, arp};
 use super::*;
 use crate::config::LanConfig;
 use crate::net::isolation_tests::in_namespace;
@@ -28,6 +29,8 @@ const NETWORK: &str = r#"
     done
     nft 'table ip router { counter clear { }; chain prerouting { type filter hook prerouting priority 0;
         ip saddr 10.0.0.0/8 counter name clear drop; udp dport 14789 counter name clear; }; }'"#;
+
+const VIRTUAL_IP: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 100);
 
 #[test]
 fn networks_cross_a_router() {
@@ -162,6 +165,35 @@ impl Machine {
         }
     }
 
+    /// Allows [`VIRTUAL_IP`] for its guest in the shared network.
+    fn allow_virtual_ip(&self) {
+        let (runtime, routed) = (&self.runtime, &self.node.routed);
+        let mut guest = self.wires[1].guest.clone();
+        guest.options.allowed = vec![VIRTUAL_IP.into()];
+        on(&self.name, || {
+            runtime
+                .block_on(routed.attach_port(&guest, &["open".to_owned()]))
+                .unwrap()
+        });
+    }
+
+    /// That guest takes the address, and `other` hears of it on `device`.
+    fn announces_virtual_ip(&self, other: &Self, device: &str) {
+        let (wire, stale) = (&self.wires[1], "02:00:00:00:00:99");
+        let neighbor = |verb: &str| format!("ip -n {} neighbor {verb} {VIRTUAL_IP} dev {device}", other.name);
+        shell(&format!("{} lladdr {stale} nud stale", neighbor("replace")));
+        let claim = arp(ANSWER, (wire.guest.mac, VIRTUAL_IP), [0xff; 6], VIRTUAL_IP);
+        let started = Instant::now();
+        while word_after(&shell(&neighbor("show")), "lladdr").unwrap() == stale {
+            assert!(
+                started.elapsed() < LIMIT,
+                "the virtual IP was not announced on {device}"
+            );
+            wire.send_frame(&frame([0xff; 6], wire.guest.mac, &claim));
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+
     fn stop(self) {
         let (runtime, node, dir) = (&self.runtime, self.node, &self.dir);
         let left = on(&self.name, || {
@@ -207,7 +239,9 @@ fn routed_inside() {
         one.talks_with(other, network, "upgrading");
     }
 
+    first.allow_virtual_ip();
     machines.iter().for_each(|machine| machine.set(&overlay));
+    first.announces_virtual_ip(third, "hx0");
     assert!(!shell("ip -n node01 -d link show hx1").contains("239.255"));
     for (one, other, network) in [
         (first, second, 0),
