@@ -12,11 +12,12 @@ use std::time::Duration;
 use nix::sys::socket::{LinkAddr, MsgFlags, recvfrom, sendto};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 use tokio::io::Interest;
-use tokio::net::UdpSocket;
+use tokio::io::unix::AsyncFd;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::network::Uplink;
+use crate::net::async_socket;
 
 const ARP: [u8; 2] = [0x08, 0x06];
 const IPV6: [u8; 2] = [0x86, 0xdd];
@@ -160,22 +161,22 @@ fn advertisement((mac, own): ([u8; 6], Ipv6Addr), (to_mac, to): ([u8; 6], Ipv6Ad
     .concat()
 }
 
-/// Tokio has no type for packet sockets; this one is used only to wait for frames.
-fn packet_socket(ethertype: [u8; 2]) -> io::Result<UdpSocket> {
+fn packet_socket(ethertype: [u8; 2]) -> io::Result<AsyncFd<Socket>> {
     let protocol = Protocol::from(i32::from(u16::from_ne_bytes(ethertype)));
     let socket = Socket::new(Domain::PACKET, Type::RAW, Some(protocol))?;
     if ethertype == IPV6 {
         socket.attach_filter(&NDP_FILTER)?;
     }
     socket.set_nonblocking(true)?;
-    UdpSocket::from_std(socket.into())
+    async_socket::register(socket)
 }
 
 /// The next message, with the index of the interface that it came from.
-async fn receive(socket: &UdpSocket) -> io::Result<(usize, Message)> {
+async fn receive(socket: &AsyncFd<Socket>) -> io::Result<(usize, Message)> {
     let mut buffer = [0; 128];
     loop {
-        let read = || recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut buffer).map_err(io::Error::from);
+        let read =
+            |socket: &Socket| recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut buffer).map_err(io::Error::from);
         let (length, link) = socket.async_io(Interest::READABLE, read).await?;
         let link = link.filter(|link| link.pkttype() != PACKET_OTHERHOST);
         if let (Some(link), Some(message)) = (link, buffer.get(..length).and_then(parse)) {
@@ -211,14 +212,14 @@ impl Claim {
         }
     }
 
-    fn send(&self, socket: &UdpSocket, address: IpAddr, to: Option<Station>) {
+    fn send(&self, socket: &AsyncFd<Socket>, address: IpAddr, to: Option<Station>) {
         let frame = reply(self.uplink.mac, address, to);
         if let Err(error) = sendto(socket.as_raw_fd(), &frame, &self.uplink.link, MsgFlags::empty()) {
             tracing::debug!(%error, %address, "cannot announce an external address");
         }
     }
 
-    fn announce(&mut self, socket: &UdpSocket, address: IpAddr) {
+    fn announce(&mut self, socket: &AsyncFd<Socket>, address: IpAddr) {
         self.rival_heard = self.rival_heard.filter(|heard| heard.elapsed() < YIELD);
         if self.rival_heard.is_none() {
             self.send(socket, address, None);
