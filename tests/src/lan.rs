@@ -145,14 +145,17 @@ impl Lan<'_> {
         Ok(address.with_context(|| format!("no lease for {mac}"))?.parse()?)
     }
 
-    /// The devices, IPv4 addresses, routes, routing rules and nftables tables of every machine.
+    /// The devices, queues, addresses, routes, routing rules, NDP proxies and nftables tables of every machine. Link-local
+    /// IPv6 is left out: the kernel configures it in its own time.
     ///
     /// # Errors
     /// When they cannot be listed.
     pub fn host_networks(&self) -> Result<String> {
         let script =
             "ip -br link | cut -d' ' -f1 | sort; ip -4 -br address | sort; ip -4 route show table all | sort
-                      ip rule; nft list tables | sort";
+                      ip rule; nft list tables | sort; tc qdisc | cut -d' ' -f2,5 | sort
+                      ip -6 -br address show scope global | sort; ip -6 rule; ip -6 neighbor show proxy
+                      ip -6 route show table all | grep -v -e fe80: -e ff00: | sort";
         let mut all = String::new();
         for number in 1..=3 {
             let listed = self.machines.get(number)?.run("sh").arg("-ec").arg(script).ok()?;

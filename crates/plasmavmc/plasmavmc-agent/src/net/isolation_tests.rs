@@ -21,6 +21,15 @@ pub(super) fn in_namespace(inner: &str) {
     Variant::default().run(inner);
 }
 
+/// What a script lists of IPv6; nothing on a kernel without it.
+fn ipv6_state(script: &str) -> String {
+    if super::ipv6::is_available() {
+        shell(script)
+    } else {
+        String::new()
+    }
+}
+
 /// Defines one test per variant, so that each is reported and scheduled on its own.
 macro_rules! variants {
     ($($name:ident: $ipv6:literal, $nic:literal;)*) => {$(
@@ -272,7 +281,8 @@ async fn namesakes_are_told_apart(node: &Node, shared: &Wire) {
     for wire in [red5, red6, blue5, blue6] {
         node.routed.detach(&wire.guest.id).await.unwrap();
     }
-    assert!(!shell("ip rule; ip -6 rule || true").contains("fwmark"));
+    let rules = shell("ip rule") + &ipv6_state("ip -6 rule");
+    assert!(!rules.contains("fwmark"), "{rules}");
 }
 
 /// The rules stand while no agent runs, a new one keeps them for guests that it does not know yet, and removes all with the
@@ -348,7 +358,7 @@ async fn close(node: Node, guests: &[Guest]) {
     for guest in guests {
         node.routed.detach(&guest.id).await.unwrap();
     }
-    let left = shell("ip -o link; ip -6 route show table all || true; ip -6 neigh show proxy || true");
+    let left = shell("ip -o link") + &ipv6_state("ip -6 route show table all; ip -6 neigh show proxy");
     assert!(
         !left.contains(": hx") && !left.contains("fd77:") && !left.contains("fd10:"),
         "{left}"
