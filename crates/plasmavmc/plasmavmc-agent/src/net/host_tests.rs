@@ -167,7 +167,10 @@ async fn firewalls(guest: &Neighbor, dir: &Path) {
     assert_eq!(findings().await, [], "the guests are allowed by address");
     let bridged = host_firewall::findings(GUEST.parse().ok(), true).await.unwrap();
     let cures: Vec<&str> = bridged.iter().map(|finding| finding.cure.as_str()).collect();
-    assert_eq!(cures, ["run: iptables -I FORWARD -i hbf+ -j ACCEPT"]);
+    // The legacy table still has its policy from above.
+    let expected = ["iptables", "iptables-legacy"];
+    let expected = expected.map(|program| format!("run: {program} -I FORWARD -i hbf+ -j ACCEPT"));
+    assert_eq!(cures, expected);
     sh(
         "nft 'add table inet os; add chain inet os allow; add rule inet os allow iifname \"hv*\" accept
         add chain inet os input { type filter hook input priority 0; policy drop; }

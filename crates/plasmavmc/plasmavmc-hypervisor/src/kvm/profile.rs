@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::host::{self, cpu_model};
 use super::sandbox::Cgroup;
-use crate::{HostInfo, HypervisorError, MachineSpec};
+use crate::{Firmware, HostInfo, HypervisorError, MachineSpec};
 
 /// The id of the thread that serves all virtio disks of a guest.
 pub(super) const IOTHREAD: &str = "io0";
@@ -54,9 +54,12 @@ pub(crate) struct Profile {
 /// Before 9.0, QEMU clears the dirty bits of a memory block whose size is a multiple of 256 KiB without resetting the emulator's
 /// TLBs, and so misses later writes to those pages (`cpu_physical_memory_sync_dirty_bitmap`). The guest arrives with some stale
 /// pages, and loses a device or crashes. Any other size takes a slower path that is correct.
+///
+/// Only guests with a BIOS get it: OVMF with Secure Boot crashes on such a size.
 fn needs_padding(spec: &MachineSpec, host: &HostInfo) -> bool {
     let is_small = spec.memory_mib.saturating_mul(spec.vcpus.into()) <= MAX_PADDED_VCPU_MIB;
-    !host.has(host::KVM) && !host::is_qemu_9_or_later(&host.qemu_version) && is_small
+    let is_affected = !host.has(host::KVM) && !host::is_qemu_9_or_later(&host.qemu_version);
+    is_affected && is_small && spec.hardware.firmware == Firmware::Bios
 }
 
 impl GuestProfile {
