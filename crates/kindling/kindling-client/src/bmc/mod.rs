@@ -1,8 +1,6 @@
 //! Wire types of power and boot control through a machine's baseboard management controller (BMC).
 
 mod calls;
-#[doc(hidden)]
-pub mod seal;
 
 use std::fmt;
 

@@ -6,11 +6,11 @@
 pub(crate) mod http;
 mod record;
 mod redfish;
+mod seal;
 
 use chainfire_client::{Client, Table, Update};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::{Kind, Tasks};
-use kindling_client::bmc::seal::Sealer;
 use kindling_client::bmc::{Bmc, BmcCreate, BmcUpdate, Password};
 use kindling_client::metal::Mac;
 use tracing::Instrument;
@@ -18,6 +18,7 @@ use tracing::Instrument;
 use crate::app::invalid;
 use record::{BmcRecord, FORMAT, VERSION};
 use redfish::{Connection, RedfishError, Target, Trust};
+use seal::Sealer;
 
 const PREFIX: &str = "/kindling/v1/bmcs/";
 /// Keeps the list in one response. Concurrent registrations can exceed it by a few.

@@ -1,21 +1,14 @@
-//! Encrypts BMC passwords at rest with AES-256-GCM. For Kindling's server only: not part of the client API.
+//! Encrypts BMC passwords at rest with AES-256-GCM.
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use aws_lc_rs::hmac;
 
 /// Holds a key derived from the cluster's seal key.
-pub struct Sealer(hmac::Tag);
-
-impl std::fmt::Debug for Sealer {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Sealer(..)")
-    }
-}
+pub(super) struct Sealer(hmac::Tag);
 
 impl Sealer {
     /// `seal_key` must be random, and may have other uses.
-    #[must_use]
-    pub fn new(seal_key: &[u8]) -> Self {
+    pub(super) fn new(seal_key: &[u8]) -> Self {
         let key = hmac::Key::new(hmac::HMAC_SHA256, seal_key);
         Self(hmac::sign(&key, b"kindling bmc passwords"))
     }
@@ -25,8 +18,7 @@ impl Sealer {
     }
 
     /// Returns nonce, ciphertext and tag in hexadecimal, bound to `context`. `None` if the system has no randomness.
-    #[must_use]
-    pub fn seal(&self, context: &str, secret: &str) -> Option<String> {
+    pub(super) fn seal(&self, context: &str, secret: &str) -> Option<String> {
         let mut bytes = secret.as_bytes().to_vec();
         let aad = Aad::from(context.as_bytes());
         let nonce = self.cipher()?.seal_in_place_append_tag(aad, &mut bytes).ok()?;
@@ -34,8 +26,7 @@ impl Sealer {
     }
 
     /// Returns `None` for another key or context, and for modified text.
-    #[must_use]
-    pub fn open(&self, context: &str, sealed: &str) -> Option<String> {
+    pub(super) fn open(&self, context: &str, sealed: &str) -> Option<String> {
         let mut bytes = hex::decode(sealed).ok()?;
         let (nonce, body) = bytes.split_first_chunk_mut::<NONCE_LEN>()?;
         let (nonce, aad) = (
