@@ -1,31 +1,37 @@
 #!/usr/bin/env bash
 # Makes what machines without a system are installed from, out of Debian packages and built programs, without root:
-#   build.sh [--kernel cloud] [--no-guests] [--no-firmware] [--fast] [--ssh-keys FILE] [--tiny-image FILE] PROGRAMS OUT
-# What comes out and what is inside stands in README.md.
+#   build.sh [OPTION...] PROGRAMS OUT
+# README.md has the options and the contents.
 set -euo pipefail
 
 readonly HERE=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-1700000000} LC_ALL=C TZ=UTC
 
 # Kernel modules, by extended regular expressions for their paths; what they depend on is found.
-readonly BOOT_MODULES='^kernel/(drivers/(ata|block|hv|message|mmc|nvme|scsi|virtio|pci/controller|usb/(host|storage)|net/(ethernet|phy|mdio|usb|hyperv|vmxnet3|virtio_net)|char/hw_random|acpi/button)|fs/(efivarfs|ext4|fat|nls/nls_(ascii|cp437|utf8))|crypto/crc32c|arch/x86/crypto/crc32c)'
+readonly BOOT_MODULES='^kernel/(drivers/(ata|block|hid/(hid-generic|usbhid/usbhid)|hv|md/raid(0|1|10)[.]|message|mmc|nvme|scsi|virtio|pci/controller|usb/(host|storage)|net/(bonding|ethernet|phy|mdio|usb|hyperv|vmxnet3|virtio_net)|char/hw_random|acpi/button)|net/8021q|fs/(efivarfs|ext4|fat|isofs|nls/nls_(ascii|cp437|utf8))|crypto/crc32c|arch/x86/crypto/crc32c)'
 readonly NO_NODE_MODULES='^kernel/(sound|drivers/(accessibility|comedi|gpu|iio|infiniband|isdn|media|net/(can|wireless|wwan)|parport|pcmcia|staging|video)|fs/(ceph|cifs|gfs2|jfs|ocfs2|reiserfs|ubifs))/'
 # The packages of the installer's image, libraries included, and those of every node. The guests' have many libraries: apt
 # finds them.
 readonly INSTALLER_PACKAGES=(busybox libc6 libgcc-s1 fdisk libfdisk1 libsmartcols1 libblkid1 libuuid1 libreadline8 libtinfo6
-  e2fsprogs libext2fs2 libcom-err2 extlinux syslinux systemd-boot-efi dosfstools efibootmgr libefiboot1 libefivar1 libpopt0)
+  e2fsprogs libext2fs2 libcom-err2 extlinux syslinux systemd-boot-efi dosfstools efibootmgr libefiboot1 libefivar1 libpopt0
+  mdadm libudev1 chrony)
+readonly CHRONY_LIBRARIES=(libgnutls30 libcap2 libseccomp2 libedit2)
 # From Debian's component non-free-firmware: for network cards and host bus adapters that do not work without, and CPU microcode.
 readonly FIRMWARE_PACKAGES=(firmware-bnx2 firmware-bnx2x firmware-qlogic firmware-realtek)
 readonly MICROCODE_PACKAGES=(intel-microcode amd64-microcode)
 readonly NODE_PACKAGES=(busybox libc6 libgcc-s1)
+# What lets a first node, installed from the ISO image, boot the others from the network.
+readonly PXE_PACKAGES=(dnsmasq-base ipxe)
 readonly GUEST_PACKAGES=(qemu-system-x86 qemu-utils nftables iproute2 genisoimage)
 
 # shellcheck source=images/debian.sh
 . "$HERE/../debian.sh"
+# shellcheck source=images/metal/iso.sh
+. "$HERE/iso.sh"
 
-usage() { die "usage: build.sh [--kernel cloud] [--no-guests] [--no-firmware] [--fast] [--ssh-keys FILE] [--tiny-image FILE] PROGRAMS OUT"; }
+usage() { die "usage: build.sh [--kernel cloud] [--no-guests] [--no-firmware] [--fast] [--ssh-keys FILE] [--tiny-image FILE] [--iso [--iso-kernel-args TEXT]] PROGRAMS OUT"; }
 
-kernel=linux-image-amd64 guests=yes firmware=yes level=6 ssh_keys='' tiny=''
+kernel=linux-image-amd64 guests=yes firmware=yes level=6 ssh_keys='' tiny='' iso=no iso_args='console=tty0 console=ttyS0,115200'
 while [ $# -gt 2 ]; do
   case "$1" in
   --kernel) [ "$2" = cloud ] || usage; kernel=linux-image-cloud-amd64 firmware=no; shift ;;
@@ -34,6 +40,8 @@ while [ $# -gt 2 ]; do
   --fast) level=1 ;;
   --ssh-keys) ssh_keys=$2; shift ;;
   --tiny-image) tiny=$2; shift ;;
+  --iso) iso=yes ;;
+  --iso-kernel-args) iso_args=$2; shift ;;
   *) usage ;;
   esac
   shift
@@ -46,6 +54,11 @@ check() {
   need dpkg-deb dpkg "it unpacks the packages"
   need cpio cpio "it packs the initramfs"
   need strip binutils "it makes the programs smaller"
+  if [ "$iso" = yes ]; then
+    [ -n "$ssh_keys" ] || die "--iso needs --ssh-keys FILE: SSH is the only way to log in to the first node"
+    need xorriso xorriso "it writes the ISO image"
+    need mformat mtools "it makes the ISO image's EFI system partition"
+  fi
   local file
   for file in "$PROGRAMS"/{hearth,hearthd,kindling-installer} ${ssh_keys:+"$ssh_keys"} ${tiny:+"$tiny"}; do
     [ -r "$file" ] || die "there is no file \`$file\`. The programs are built by: cargo build -p hearth -p hearthd -p kindling-installer"
@@ -63,6 +76,16 @@ add_program() { # root, program, path below the root
     install -D -m 755 "$library" "$1/lib/x86_64-linux-gnu/${library##*/}"
   done
   install -D -m 755 "$TMP/pkg/lib64/ld-linux-x86-64.so.2" "$1/lib64/ld-linux-x86-64.so.2"
+}
+
+# What both systems need to check, assemble and replace disks.
+add_disk_tools() { # root
+  local program
+  for program in sbin/{sfdisk,e2fsck,mkfs.fat,mdadm} bin/efibootmgr usr/bin/extlinux; do
+    add_program "$1" "$TMP/pkg/$program" "$program"
+  done
+  install -m 755 "$HERE/assemble-raid" "$HERE/netboot/sbin/add-boot-entry" "$1/sbin/"
+  install -D -m 644 "$TMP/pkg/usr/lib/SYSLINUX/gptmbr.bin" "$1/usr/share/hearth/gptmbr.bin"
 }
 
 # The folders that everything expects, what both systems have, and busybox under all its names.
@@ -132,19 +155,14 @@ make_initrd() { # kernel version
   mkdir -p "$root"
   cp -R "$HERE/netboot/." "$root/"
   add_program "$root" "$TMP/pkg/bin/busybox" bin/busybox
-  add_program "$root" "$TMP/pkg/sbin/sfdisk" sbin/sfdisk
+  add_disk_tools "$root"
   add_program "$root" "$TMP/pkg/sbin/mkfs.ext4" sbin/mkfs.ext4
-  add_program "$root" "$TMP/pkg/sbin/e2fsck" sbin/e2fsck
-  add_program "$root" "$TMP/pkg/sbin/mkfs.fat" sbin/mkfs.fat
-  add_program "$root" "$TMP/pkg/bin/efibootmgr" sbin/efibootmgr
-  add_program "$root" "$TMP/pkg/usr/bin/extlinux" usr/bin/extlinux
   add_program "$root" "$PROGRAMS/kindling-installer" usr/bin/kindling-installer
   add_base "$root"
-  install -D -m 644 "$TMP/pkg/usr/lib/SYSLINUX/gptmbr.bin" "$root/usr/share/hearth/gptmbr.bin"
   install -D -m 644 "$TMP/pkg/usr/lib/systemd/boot/efi/systemd-bootx64.efi" "$root/usr/share/hearth/systemd-bootx64.efi"
   add_modules "$root" "$1" only "$BOOT_MODULES"
   add_firmware "$root"
-  chmod 755 "$root/init" "$root/etc/udhcpc" "$root/sbin/add-boot-entry"
+  chmod 755 "$root/init" "$root/etc/udhcpc" "$root"/sbin/{hearth-install,iso-consoles}
   pack "$root" "$OUT/initrd.new"
   prepend_microcode "$OUT/initrd.new"
 }
@@ -153,11 +171,15 @@ make_system() { # kernel version
   local root=$TMP/system more=()
   [ "$guests" = no ] || more+=("${GUEST_PACKAGES[@]}")
   [ -z "$ssh_keys" ] || more+=(dropbear-bin)
+  [ "$iso" = no ] || more+=("${PXE_PACKAGES[@]}")
   if [ ${#more[@]} -gt 0 ]; then mapfile -t more < <(with_dependencies "${more[@]}"); fi
   fetch "$root" "${NODE_PACKAGES[@]}" "${more[@]}"
   rm -rf "$root"/usr/share/{doc,man,info,locale,lintian,bug,iso-codes,xml} "$root"/usr/lib/x86_64-linux-gnu/gconv
   cp -R "$HERE/system/." "$root/"
-  chmod 755 "$root"/etc/{rc,hearth/*,acpi/PWRF/*}
+  chmod 755 "$root"/etc/{rc,hearth/*,acpi/PWRF/*} "$root/usr/sbin/hearth-replace-disk"
+  add_disk_tools "$root"
+  add_program "$root" "$TMP/pkg/usr/sbin/chronyd" usr/sbin/chronyd
+  add_program "$root" "$TMP/pkg/usr/bin/chronyc" usr/bin/chronyc
   add_program "$root" "$PROGRAMS/hearth" usr/bin/hearth
   add_program "$root" "$PROGRAMS/hearthd" usr/bin/hearthd
   add_base "$root"
@@ -178,10 +200,11 @@ main() {
   TMP=$(mktemp -d "${TMPDIR:-/tmp}/hearth-metal.XXXXXX")
   trap 'rm -rf "$TMP"' EXIT
   mkdir -p "$OUT"
-  local package version name
+  local package version name libraries
   package=$(kernel_package "$kernel")
   version=${package#linux-image-}
-  fetch "$TMP/pkg" "$package" "${INSTALLER_PACKAGES[@]}"
+  mapfile -t libraries < <(with_dependencies "${CHRONY_LIBRARIES[@]}")
+  fetch "$TMP/pkg" "$package" "${INSTALLER_PACKAGES[@]}" "${libraries[@]}"
   "$TMP/pkg/bin/busybox" depmod -b "$TMP/pkg" "$version" || die "cannot compute the kernel modules' dependencies"
   [ "$firmware" = no ] || fetch_firmware
   cp "$TMP/pkg/boot/vmlinuz-$version" "$OUT/kernel.new"
@@ -190,6 +213,7 @@ main() {
   for name in kernel initrd system.tar.gz; do mv "$OUT/$name.new" "$OUT/$name"; done
   printf '%s: kernel %s, initrd %s bytes, system %s bytes\n' "$OUT" "$version" \
     "$(stat -c %s "$OUT/initrd")" "$(stat -c %s "$OUT/system.tar.gz")"
+  [ "$iso" = no ] || make_iso "$OUT" "$iso_args" "$OUT/hearth.iso"
 }
 
 main

@@ -1,4 +1,4 @@
-# Everything that follows from an inventory: each machine's system, the network boot image and the rollout command.
+# Everything that follows from an inventory: each machine's system, the installer images and the rollout command.
 { nixpkgs, disko }:
 {
   # The contents of a file like cluster.nix.
@@ -37,18 +37,21 @@ let
     }
   ) inventory.nodes;
 
-  netboot = lib.nixosSystem {
-    inherit system;
-    modules = [
-      ../netboot/netboot-base.nix
-      {
-        hearth.netboot = {
-          cluster = inventory;
-          systems = lib.mapAttrs (_: machine: machine.config.system) machines;
-        };
-      }
-    ];
-  };
+  installer =
+    medium:
+    lib.nixosSystem {
+      inherit system;
+      modules = [
+        medium
+        {
+          hearth.netboot = {
+            cluster = inventory;
+            systems = lib.mapAttrs (_: machine: machine.config.system) machines;
+          };
+        }
+      ];
+    };
+  netboot = installer ../netboot/netboot-base.nix;
 
   plan = lib.concatMapStrings (
     node: "${node} ${inventory.nodes.${node}.address} ${machines.${node}.config.system.build.toplevel}\n"
@@ -69,6 +72,8 @@ in
         netboot.config.system.build.netbootIpxeScript
       ];
     };
+
+    iso = (installer ../netboot/iso.nix).config.system.build.isoImage;
 
     rollout = pkgs.writeShellScriptBin "hearth-rollout" ''
       HEARTH_PLAN=${pkgs.writeText "hearth-rollout-plan" plan}

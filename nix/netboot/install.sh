@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# Installs NixOS on the machine that has started this image from the network: the system that the cluster's inventory has
-# for it, on the disk that the inventory names, and on no other.
+# Installs NixOS on the machine that has started this image from the network or from a medium: the system that the cluster's inventory has
+# for it, on the disks that the inventory names, and on no other.
 #
 # Where Kindling has started it, people approve it there (`hearth metal approve`), and it says there how far it is. Without
 # Kindling the inventory alone decides; then a disk that holds something is kept, unless `hearth.wipe=NODE` stands on the
 # kernel's command line.
 set -euo pipefail
 
-# One line for each machine: MAC NODE DISK SYSTEM. DISK is a serial number or a path; SYSTEM has the script that makes its partitions.
+# One line for each machine: MAC NODE DISK SYSTEM [DISK...]. DISK is a serial number or a path; SYSTEM has the script that makes its partitions.
 machines=${HEARTH_MACHINES:-/etc/hearth/machines}
 command_line=${HEARTH_COMMAND_LINE:-/proc/cmdline}
 by_serial=${HEARTH_DISKS:-/dev/disk/by-serial}
@@ -51,7 +51,7 @@ may_wipe() {
   [ ! -e "$begun" ] || return 0
   case "$order" in
   alone) grep --quiet --line-regexp --fixed-strings "hearth.wipe=$node" < <(tr ' ' '\n' <"$command_line") ;;
-  *) [ "$order" = "install $node $serial wipe" ] ;;
+  *) [ "$order" = "install $node ${serials[0]} wipe" ] ;;
   esac
 }
 
@@ -75,9 +75,46 @@ is_ours() {
   fi
 }
 
+# Runs a function with `serial` and `disk` set to each of the machine's disks, and fails if any run does.
+each_disk() {
+  local serial disk status=0
+  for serial in "${serials[@]}"; do
+    disk=$(path_of "$serial")
+    "$1" || status=1
+  done
+  return $status
+}
+
+path_of() {
+  case "$1" in
+  /*) echo "$1" ;;
+  *) echo "$by_serial/$1" ;;
+  esac
+}
+
+# Stops the arrays and logical volumes on the disk, innermost first, without changing their metadata.
+release() {
+  local device kind
+  while read -r device kind; do
+    case "$kind" in
+    raid* | md | linear) mdadm --stop "$device" ;;
+    lvm | crypt | dm) dmsetup remove --retry "$device" ;;
+    esac
+  done < <(lsblk --noheadings --raw --paths --output NAME,TYPE "$disk" | tac)
+  return 0
+}
+
+# disko would remove an old volume group from all its disks, also from those that are not ours.
+clear_signatures() {
+  release
+  lsblk --noheadings --raw --paths --output NAME "$disk" | tac | xargs --no-run-if-empty wipefs --all --force
+  udevadm settle
+  return 0
+}
+
 # Zeroes the whole disk. A discard alone does not promise that, so it is only the fast way where the disk guarantees zeros.
 erase() {
-  is_unique &&
+  is_unique && release &&
     { fallocate --punch-hole --offset 0 --length "$(blockdev --getsize64 "$disk")" "$disk" || blkdiscard --force --zeroout "$disk"; } &&
     sync "$disk" && { blockdev --rereadpt "$disk" || true; }
 }
@@ -85,7 +122,10 @@ erase() {
 # disko keeps a file system that it finds in a new partition, and wipes only partitions that exist. So the first run
 # creates them, and the second wipes what they uncovered.
 partition() {
-  mkdir -p "$(dirname "$begun")" && touch "$begun" && { "$system/partition" || true; } && "$system/partition"
+  mkdir -p "$(dirname "$begun")" && touch "$begun" || return 1
+  # Of an attempt that failed.
+  ! mountpoint --quiet "$target" || umount --recursive "$target"
+  each_disk clear_signatures && { "$system/partition" || true; } && "$system/partition"
 }
 
 # nix-env would cut a path inside the link farm down to the farm itself.
@@ -97,11 +137,9 @@ configure() {
 }
 
 own=$(own_line)
-read -r _ node serial system <<<"$own"
-case "$serial" in
-/*) disk=$serial ;;
-*) disk=$by_serial/$serial ;;
-esac
+read -r _ node serial system others <<<"$own"
+read -r -a serials <<<"$serial $others"
+disk=$(path_of "$serial")
 # Kindling knows the disk by the inventory's name for it.
 export HEARTH_DISK=$disk HEARTH_DISK_NAME=$serial
 
@@ -116,7 +154,7 @@ while :; do
     exit 0
     ;;
   "erase $serial")
-    step erase erase
+    step erase each_disk erase
     rm -f "$begun"
     ;;
   *)
@@ -126,7 +164,7 @@ while :; do
   sleep "${HEARTH_PAUSE:-5}"
 done
 
-step disk is_ours
+step disk each_disk is_ours
 step partition partition
 step copy copy
 step configure configure

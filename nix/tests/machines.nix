@@ -31,6 +31,13 @@ let
         console = "ttyS1,115200";
         modules = [ { services.hearth.spec.overrides.agent.labels.rack = "b"; } ];
       };
+      nodes.beta = {
+        mac = "52:54:00:90:00:0c";
+        address = "10.90.0.22";
+        diskSerial = "first";
+        mirror = "second";
+        dataDisks = [ "data" ];
+      };
     };
   };
 
@@ -53,11 +60,14 @@ in
   machines = {
     node01 = describe flake.nixosConfigurations.node01;
     alpha = describe own.nixosConfigurations.alpha;
+    beta = describe own.nixosConfigurations.beta;
     netboot = describe own.nixosConfigurations.netboot;
   };
   rollout = own.packages.x86_64-linux.rollout.drvPath;
+  iso = own.packages.x86_64-linux.iso.drvPath;
   vmTest = flake.checks.x86_64-linux.cluster.driver.drvPath;
   # What the tests run for real.
   partition = node01.disko.devices._disko;
+  mirror = own.nixosConfigurations.beta.config.disko.devices._disko;
   firewall = node01.networking.nftables.tables.nixos-fw.content;
 }

@@ -136,6 +136,22 @@ fn the_inventory_is_sound() -> Result<()> {
         device(r#"disk = "/dev/sda""#).is_err(),
         "an unstable name is accepted"
     );
+    let disks = |own: &str| {
+        value(&format!(
+            r#"import ./lib/disks.nix {{ diskSerial = "S1"; {own}; }}"#
+        ))
+    };
+    let mirrored = disks(r#"mirror = "/dev/disk/by-id/m"; dataDisks = [ "a" "b" "c" ]"#)?;
+    ensure!(
+        mirrored["boot"][1] == "/dev/disk/by-id/m" && mirrored["dataLevel"] == 10,
+        "{mirrored}"
+    );
+    for wrong in [
+        r#"mirror = "S1""#,
+        r#"dataDisks = [ "a" "b" ]; dataRaid = "raid5""#,
+    ] {
+        ensure!(disks(wrong).is_err(), "{wrong} is accepted");
+    }
     Ok(())
 }
 
@@ -287,6 +303,7 @@ fn installing(folder: &Path, card: &str, disk: &str, command_line: &str) -> Resu
         "hearth-kindling",
         "nixos-install",
         "systemctl",
+        "udevadm",
         "umount",
         "wipefs",
     ] {

@@ -1,65 +1,308 @@
-//! The installer on disks and controllers that servers have, with Debian's full kernel.
+//! The installer on the disks, controllers and networks that servers have, with Debian's full kernel.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Stdio};
 
 use anyhow::{Result, ensure};
-use hearth_tests::machines::Machines;
+use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::metal::{self, Controller, Firmware, Metal};
-use hearth_tests::{Cmd, metal_image_for_servers};
+use hearth_tests::{Cmd, Need, Output, metal_image_for_servers, root, wait};
 
-/// Installs beside a disk with other data, boots, and erases.
-fn install_and_erase(firmware: Firmware, controller: Controller) -> Result<()> {
+const DISK_BYTES: u64 = 4 << 30;
+const ADDRESS: &str = "10.90.0.77";
+const SECOND_MAC: &str = "52:54:00:00:01:07";
+const USED: [&str; 4] = ["OLDER", "SAS", "DATA1", "DATA2"];
+const ALL: [&str; 5] = ["OLDER", "DATA1", "DATA2", "SAS", "NVME"];
+const NEEDS: [Need; 3] = [
+    metal::NEED,
+    Need::Program("ssh", "openssh-client"),
+    Need::Program("python3", "python3"),
+];
+
+fn script(name: &str) -> PathBuf {
+    root().join("tests/functional/server_hardware").join(name)
+}
+
+/// Root's shell on the installed machine.
+struct Ssh<'a> {
+    from: &'a Machine,
+    key: &'a Path,
+}
+
+impl Ssh<'_> {
+    fn command(&self, line: &str) -> Cmd {
+        let ssh = self.from.run("ssh").arg("-i").arg(self.key);
+        ssh.words("-F none -o BatchMode=yes -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null")
+            .words("-o ConnectTimeout=30 -o LogLevel=error -l root")
+            .arg(ADDRESS)
+            .arg(format!("export PATH=/sbin:/usr/sbin:/bin:/usr/bin; {line}"))
+            .limit_s(300)
+    }
+
+    /// Repeats a command until it succeeds.
+    fn until(&self, line: &str) -> Result<Output> {
+        wait::until(line, 300, || self.command(line).ok().map(Some))
+    }
+}
+
+/// `switch.py`, plugged into the machines' link.
+struct Switch(Child);
+
+impl Switch {
+    fn start() -> Result<Self> {
+        for words in [
+            "tuntap add dev trunk mode tap",
+            "link set trunk master lan up",
+            "address add 10.90.0.254/24 dev lan",
+        ] {
+            Cmd::new("ip").words(words).ok()?;
+        }
+        let mut python = Cmd::new("python3").arg(script("switch.py")).into_command();
+        Ok(Self(python.stdin(Stdio::null()).spawn()?))
+    }
+
+    /// QEMU's arguments for a network card at one of its ports.
+    fn card(port: u8, mac: &str) -> String {
+        format!(
+            " -netdev socket,id=port{port},udp=127.0.0.1:7000,localaddr=127.0.0.1:700{port} \
+             -device virtio-net-pci,netdev=port{port},mac={mac},romfile="
+        )
+    }
+}
+
+impl Drop for Switch {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Disk files with an older installation and real LVM and RAID signatures, and a blank one.
+fn used_disks(directory: &Path) -> Result<()> {
+    fs::File::create(directory.join("BLANK"))?.set_len(DISK_BYTES)?;
+    let mut devices = vec![];
+    for name in USED {
+        let file = directory.join(name);
+        fs::File::create(&file)?.set_len(DISK_BYTES)?;
+        devices.push(format!(
+            "-drive file={},format=raw,if=none,id={name},discard=unmap -device virtio-blk-pci,drive={name}",
+            file.display()
+        ));
+    }
+    let guest = Cmd::new(root().join("images/run-in-guest.sh"))
+        .env("HEARTH_GUEST_DEVICES", devices.join(" "))
+        .arg(script("used-disks.sh"))
+        .words("/dev/vdb /dev/vdc /dev/vdd /dev/vde");
+    guest
+        .limit_s(900)
+        .ok()?
+        .says(&["ok: the disks are used"])
+        .map(drop)
+}
+
+fn ensure_identical(one: &Path, other: &Path) -> Result<()> {
+    let compare = Cmd::new("qemu-img").words("compare -f raw -F raw");
+    compare.arg(one).arg(other).limit_s(600).ok().map(drop)
+}
+
+fn holds_a_private_key(disk: &Path) -> Result<bool> {
+    let search = Cmd::new("sh")
+        .arg("-c")
+        .arg("tar --sparse -cPf - \"$0\" | grep -q -a -F -e '-----END PRIVATE KEY-----'")
+        .arg(disk);
+    Ok(search.limit_s(600).run()?.code == Some(0))
+}
+
+/// One machine, because each emulated installation takes minutes. UEFI cannot boot from the MegaRAID controller here, nor a
+/// BIOS from 4 KiB sectors, so each half of the mirror boots with the other firmware.
+#[test]
+fn a_mirror_of_4kn_nvme_and_megaraid_with_data_disks_on_a_bonded_vlan() -> Result<()> {
     if test_env::requires_full("an installation with the full kernel") {
         return Ok(());
     }
-    let files = metal_image_for_servers()?;
-    Machines::scenario(1, &[metal::NEED], |machines| {
+    let (files, key) = metal_image_for_servers()?;
+    let before = tempfile::tempdir()?;
+    let before = before.path();
+    used_disks(before)?;
+    Machines::scenario(1, &NEEDS, |machines| {
         let first = machines.get(1)?;
         metal::lead_here(first, &files, metal::ADDRESSES)?;
-        let mut metal = Metal::new(machines, 7, firmware, 1)?;
-        metal.controller = controller;
-        let (mac, disks) = (metal.mac.clone(), ["OLDER", "DISK7"]);
-        Cmd::new("mke2fs")
-            .words("-q -t ext4 -L hearth")
-            .arg(metal.disk("OLDER")?)
-            .ok()?;
-        let older = metal.disk("OLDER")?.metadata()?.modified()?;
-        metal.switch_on(&disks)?;
-        metal.until_says("booting from the local disk")?;
-        first.done(&format!(
-            "metal approve {mac} --as node07 --disk DISK7 --roles compute"
-        ))?;
-        metal.until_says("hearth: node07 runs")?;
-        if matches!(firmware, Firmware::Uefi) {
-            first
-                .done(&format!("metal log {mac}"))?
-                .says(&["added the UEFI boot entry"])?;
+        let _switch = Switch::start()?;
+        let mut metal = Metal::new(machines, 7, Firmware::Bios, 1)?;
+        metal.controllers = vec![("NVME", Controller::Nvme4Kn), ("SAS", Controller::MegaRaid)];
+        let blank = [("BLANK", "NVME"), ("BLANK", "SPARE")];
+        for (from, to) in USED.map(|name| (name, name)).into_iter().chain(blank) {
+            Cmd::new("cp").arg(before.join(from)).arg(metal.disk(to)?).ok()?;
         }
-        let search = || Cmd::new("grep").words("-c -m 1 -a -F").arg("PRIVATE KEY-----");
-        search().arg(metal.disk("DISK7")?).limit_s(600).ok()?;
+        let ssh = Ssh {
+            from: first,
+            key: &key,
+        };
+        install(first, &mut metal)?;
+        runs_with_its_layout(&ssh, &mut metal)?;
+        boots_from_either_disk(&ssh, &mut metal)?;
 
-        metal.cut_power();
+        ensure!(holds_a_private_key(&metal.disk("DATA1")?)?, "no key to erase");
         first.done("node remove node07 --force")?;
-        first.done(&format!("metal wipe {mac}"))?;
-        metal.switch_on(&disks)?;
-        metal.until_says("disk DISK7 is erased")?;
+        first.done(&format!("metal wipe {}", metal.mac))?;
+        (metal.netboot, metal.devices) = (true, String::new());
+        metal.switch_on(&ALL)?;
+        metal.until_says("erase done")?;
         metal.cut_power();
-        let zeros = Cmd::new("cmp")
-            .words("--bytes 8G /dev/zero")
-            .arg(metal.disk("DISK7")?);
-        zeros.limit_s(600).ok()?;
-        ensure!(
-            metal.disk("OLDER")?.metadata()?.modified()? == older,
-            "the other disk was written to"
-        );
-        Ok(())
+        for name in ["NVME", "SAS", "DATA1", "DATA2"] {
+            ensure_identical(&metal.disk(name)?, &before.join("BLANK"))?;
+        }
+        ensure_identical(&metal.disk("OLDER")?, &before.join("OLDER"))
     })
 }
 
-#[test]
-fn a_4kn_nvme_disk_under_uefi() -> Result<()> {
-    install_and_erase(Firmware::Uefi, Controller::Nvme4Kn)
+fn install(first: &Machine, metal: &mut Metal) -> Result<()> {
+    let mac = metal.mac.clone();
+    metal.devices = Switch::card(2, SECOND_MAC);
+    metal.switch_on(&ALL)?;
+    metal.until_says("booting from the local disk")?;
+    metal.cut_power();
+    let shown = metal.shown(first)?;
+    let id = |name: &str, kind: &str| {
+        let mut disks = shown["devices"]["disks"].as_array().into_iter().flatten();
+        let found = disks.find(|disk| disk["name"] == name);
+        found.and_then(|disk| disk[kind].as_str()).unwrap_or("none")
+    };
+    let approve = format!(
+        "metal approve {mac} --as node07 --roles compute --disk {} --mirror {} --data-disk DATA1 --data-disk DATA2 \
+         --bond {SECOND_MAC} --bond-mode active-backup --vlan 7 --address {ADDRESS}/24 --ntp 10.90.0.254 --console ttyS1,115200",
+        id("nvme0n1", "wwid"),
+        id("sda", "path")
+    );
+    first
+        .hearth(&approve)
+        .refused()?
+        .says(&["is not empty", "--wipe"])?;
+    let approved = first.done(&format!("{approve} --wipe"))?;
+    approved.says(&["mirror", "DATA1, DATA2 (raid1)", "active-backup"])?;
+
+    metal.firmware = Firmware::UefiWithNvram;
+    metal.switch_on(&ALL)?;
+    metal.until("the installation ends", || {
+        Ok(["Restarting system", "FAILED"]
+            .iter()
+            .any(|end| metal.console().contains(end)))
+    })?;
+    metal.cut_power();
+    let log = first.done(&format!("-o json metal log {mac}"))?;
+    ensure!(metal.shown(first)?["state"] == "installed", "{log}");
+    ensure!(
+        log.stdout.matches("added the UEFI boot entry").count() == 2,
+        "{log}"
+    );
+    Ok(())
+}
+
+/// Both cards are on trunk ports now, the console is the second serial port, and the clock is years behind.
+fn runs_with_its_layout(ssh: &Ssh<'_>, metal: &mut Metal) -> Result<()> {
+    metal.netboot = false;
+    metal.devices = format!(
+        "-serial null -rtc base=2020-01-01{}{}",
+        Switch::card(1, &metal.mac),
+        Switch::card(2, SECOND_MAC)
+    );
+    metal.switch_on(&ALL)?;
+    metal.until_says("hearth: node07 runs")?;
+    let state = ssh.until("cat /proc/mdstat /proc/mounts; ip address; chronyc -n sources")?;
+    state.says(&[
+        "/dev/md0 / ",
+        "/dev/md1 /var/lib/hearth ",
+        "bond0.7",
+        "^* 10.90.0.254",
+    ])?;
+    ensure!(
+        state.stdout.matches("[UU]").count() == 2 && state.stdout.matches(" : active").count() == 2,
+        "{state}"
+    );
+    ssh.command("ip link set $(cat /sys/class/net/bond0/bonding/active_slave) down")
+        .ok()?;
+    ssh.until("hearth down && echo mirrored >/marker && sync")?;
+    metal.cut_power();
+    Ok(())
+}
+
+fn boots_from_either_disk(ssh: &Ssh<'_>, metal: &mut Metal) -> Result<()> {
+    let boot_degraded = |metal: &mut Metal, disks: &[&str]| {
+        metal.switch_on(disks)?;
+        metal.until_says("/dev/md0 is degraded")?;
+        metal.until_says("hearth: node07 at")?;
+        ssh.until("cat /marker")?.says(&["mirrored"]).map(drop)
+    };
+    metal.devices = format!("-serial null{}", Switch::card(1, &metal.mac));
+    boot_degraded(metal, &["OLDER", "NVME"])?;
+    metal.until_says("waiting for the data disks")?;
+
+    metal.firmware = Firmware::Bios;
+    metal.devices = format!("-serial null{}", Switch::card(2, SECOND_MAC));
+    boot_degraded(metal, &["SPARE", "OLDER", "SAS"])?;
+    for (disk, why) in [("sda", "in use"), ("vdb", "not empty")] {
+        let replace = ssh.command(&format!("hearth-replace-disk /dev/{disk}"));
+        replace.refused()?.says(&[why])?;
+    }
+    ssh.command("hearth-replace-disk /dev/vda").ok()?;
+    let rebuilt = ssh.command("mdadm --wait /dev/md0; sync; cat /proc/mdstat");
+    rebuilt.limit_s(1800).ok()?.says(&["[UU]"])?;
+    boot_degraded(metal, &["SPARE"])?;
+    metal.cut_power();
+    Ok(())
 }
 
 #[test]
-fn a_disk_behind_a_megaraid_controller() -> Result<()> {
-    install_and_erase(Firmware::Bios, Controller::MegaRaid)
+fn the_iso_installs_a_first_node_that_serves_the_installer() -> Result<()> {
+    if test_env::requires_full("an installation from the ISO image") {
+        return Ok(());
+    }
+    let (files, key) = metal_image_for_servers()?;
+    let iso = format!(
+        "-drive if=none,id=iso,format=raw,readonly=on,file={}",
+        files.join("hearth.iso").display()
+    );
+    Machines::scenario(1, &NEEDS, |machines| {
+        let mut metal = Metal::new(machines, 7, Firmware::UefiWithNvram, 1)?;
+        metal.netboot = false;
+        metal.devices = format!("{iso} -device ide-cd,drive=iso,bootindex=0");
+        metal.switch_on(&[])?;
+        metal.until_says("hearth-iso#")?;
+
+        let card = format!(
+            "-netdev tap,id=lan,ifname=metal7,script=no,downscript=no -device virtio-net-pci,netdev=lan,mac={},romfile=",
+            metal.mac
+        );
+        metal.firmware = Firmware::Bios;
+        metal.devices = format!("{card} {iso} -device ide-cd,drive=iso,bootindex=0");
+        metal.switch_on(&["DISK"])?;
+        metal.until_says("hearth-iso#")?;
+        let install = format!("hearth-install --name alpha --address {ADDRESS}/24 --ntp 127.0.0.1 --disk");
+        metal.type_line(&format!("{install} TYPO"))?;
+        metal.until_says("available disks: DISK")?;
+        ensure!(
+            metal.is_untouched("DISK")?,
+            "a refused installation wrote to the disk"
+        );
+        metal.type_line(&format!("{install} DISK"))?;
+        metal.until_says("alpha is installed")?;
+
+        metal.devices = card;
+        metal.switch_on(&["DISK"])?;
+        metal.until_says("hearth: alpha runs")?;
+        let from = machines.get(1)?;
+        let ssh = Ssh { from, key: &key };
+        ssh.until("hearth node list")?.says(&["alpha"])?;
+        ssh.command("hearth metal publish /usr/share/hearth/metal").ok()?;
+        ssh.command(&format!(
+            "hearth metal dhcp --serve --interface eth0 {}",
+            metal::ADDRESSES
+        ))
+        .ok()?;
+        let script = from.run("curl").words(&format!(
+            "--silent --fail --noproxy * http://{ADDRESS}:8446/boot.ipxe"
+        ));
+        script.ok()?.says(&["#!ipxe"]).map(drop)
+    })
 }

@@ -23,6 +23,7 @@ post   /v1/bmcs/{machine}/power      401 403 403 404 {"action":"on"}
 post   /v1/bmcs/{machine}/boot       401 403 403 404 {"device":"pxe"}
 get    /v1/membership                401 403 403 403 {}
 post   /v1/installer/hello           400 400 400 400 {}
+post   /v1/installer/register        400 400 400 400 {}
 post   /v1/installer/reports         400 400 400 400 {}
 post   /v1/installer/token           403 403 403 403 {"machine":"abcdefabcdef","secret":""}
 get    /v1/seal-key                  401 403 403 403 {}
@@ -36,6 +37,7 @@ put    /v1/machines/{node}/releases/{release} 401 403 403 404 {}
 get    /v1/metal                     401 403 200 200 {}
 get    /v1/metal/{machine}           401 403 404 404 {}
 delete /v1/metal/{machine}           401 403 403 404 {}
+get    /v1/metal/{machine}/setup     401 403 404 404 {}
 get    /v1/metal/{machine}/log       401 403 200 200 {}
 put    /v1/metal/{machine}/approval  401 403 403 404 {"node":"ghost"}
 delete /v1/metal/{machine}/approval  401 403 403 404 {}

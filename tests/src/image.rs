@@ -67,19 +67,26 @@ pub fn metal_image() -> Result<PathBuf> {
     metal("metal-image", "--kernel cloud --no-guests", &[])
 }
 
-/// Like [`metal_image`], with Debian's full kernel, firmware and microcode.
+/// Like [`metal_image`], with Debian's full kernel, firmware, microcode and `hearth.iso`; and root's private SSH key.
 ///
 /// # Errors
 /// When it cannot be built.
-pub fn metal_image_for_servers() -> Result<PathBuf> {
-    metal("metal-image-for-servers", "--no-guests", &[])
+pub fn metal_image_for_servers() -> Result<(PathBuf, PathBuf)> {
+    let key = metal_key()?;
+    let public = key.with_extension("pub");
+    let options = [
+        "--ssh-keys".as_ref(),
+        public.as_os_str(),
+        "--iso-kernel-args".as_ref(),
+        crate::metal::KERNEL_ARGS.as_ref(),
+    ];
+    Ok((
+        metal("metal-image-for-servers", "--no-guests --iso", &options)?,
+        key,
+    ))
 }
 
-/// The same with what guests need, and the private key with which root logs in there.
-///
-/// # Errors
-/// As [`metal_image`].
-pub fn metal_image_with_guests() -> Result<(PathBuf, PathBuf)> {
+fn metal_key() -> Result<PathBuf> {
     let key = programs()?.join("metal-key");
     let _lock = lock(&key)?;
     if !key.exists() {
@@ -90,6 +97,15 @@ pub fn metal_image_with_guests() -> Result<(PathBuf, PathBuf)> {
             .arg(&key)
             .ok()?;
     }
+    Ok(key)
+}
+
+/// Like [`metal_image`], with what guests need; and root's private SSH key.
+///
+/// # Errors
+/// As [`metal_image`].
+pub fn metal_image_with_guests() -> Result<(PathBuf, PathBuf)> {
+    let key = metal_key()?;
     let (public, tiny) = (key.with_extension("pub"), tiny_image()?);
     let options = [
         "--ssh-keys".as_ref(),

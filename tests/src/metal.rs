@@ -1,6 +1,7 @@
 //! Emulated machines with blank disks, on the link of [`Machines`]. What they start is real: firmware, iPXE, a kernel, the installer.
 
 use std::fs;
+use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
@@ -16,6 +17,9 @@ use crate::{Cmd, Need};
 pub const NEED: Need = Need::Program("dnsmasq", "dnsmasq-base");
 /// Options of `hearth metal dhcp` for a link without another server.
 pub const ADDRESSES: &str = "--first 10.90.0.100 --last 10.90.0.199";
+/// Kernel arguments for a quick emulated boot that asks no public NTP server.
+pub(crate) const KERNEL_ARGS: &str =
+    "console=ttyS0,115200 quiet loglevel=3 no_timer_check mitigations=off norandmaps hearth.ntp=127.0.0.1";
 /// Size of each disk: sparse files.
 const DISK_BYTES: u64 = 8 << 30;
 /// How long a machine may say nothing at all before the test gives up: emulated, and beside others, it is slow.
@@ -33,7 +37,7 @@ pub fn lead_here(first: &Machine, files: &Path, dhcp: &str) -> Result<()> {
     first
         .hearth(&format!("up --no-first-vm --address {}", first.address))
         .ok()?;
-    let kernel = "--kernel-args=console=ttyS0,115200 quiet loglevel=3 no_timer_check mitigations=off norandmaps hearth.ntp=127.0.0.1";
+    let kernel = format!("--kernel-args={KERNEL_ARGS}");
     first.hearth("metal publish").arg(files).arg(kernel).ok()?;
     first
         .hearth(&format!("metal dhcp --serve --interface eth0 {dhcp}"))
@@ -48,6 +52,8 @@ pub enum Firmware {
     Bios,
     /// Debian's `ovmf`; iPXE comes over the network.
     Uefi,
+    /// The same with flash memory for its variables. Without, it keeps them in a file on the first FAT partition.
+    UefiWithNvram,
 }
 
 /// What a machine's disks are attached to.
@@ -66,11 +72,16 @@ pub enum Controller {
 pub struct Metal {
     /// Its address on the link, and in the inventory.
     pub mac: String,
-    /// Of all its disks.
-    pub controller: Controller,
+    /// The disks that are not virtio-blk, by serial number.
+    pub controllers: Vec<(&'static str, Controller)>,
+    /// What it starts with.
+    pub firmware: Firmware,
+    /// Whether it has a card on the link, which it boots from first.
+    pub netboot: bool,
+    /// Further arguments for QEMU. Serial ports among them come before the console.
+    pub devices: String,
     name: String,
     folder: PathBuf,
-    firmware: Firmware,
     cpus: u8,
     qemu: Option<Child>,
 }
@@ -92,7 +103,9 @@ impl Metal {
             .ok()?;
         Ok(Metal {
             mac: format!("52:54:00:00:00:{number:02}"),
-            controller: Controller::Virtio,
+            controllers: vec![],
+            netboot: true,
+            devices: String::new(),
             name,
             folder,
             firmware,
@@ -107,34 +120,33 @@ impl Metal {
     /// When QEMU cannot be started.
     pub fn switch_on(&mut self, disks: &[&str]) -> Result<()> {
         self.cut_power();
-        fs::write(self.folder.join("console"), "")?;
-        let firmware = match self.firmware {
-            Firmware::Bios => " -boot reboot-timeout=1000",
-            Firmware::Uefi => {
-                ",romfile= -device virtio-rng-pci -bios /usr/share/ovmf/OVMF.fd -fw_cfg name=opt/org.tianocore/IPv6Support,string=no"
+        let uefi = "-device virtio-rng-pci -fw_cfg name=opt/org.tianocore/IPv6Support,string=no";
+        let (rom, firmware) = match self.firmware {
+            Firmware::Bios => ("", "-boot reboot-timeout=1000".to_owned()),
+            Firmware::Uefi => (",romfile=", format!("{uefi} -bios /usr/share/ovmf/OVMF.fd")),
+            Firmware::UefiWithNvram => {
+                let nvram = self.folder.join("nvram");
+                if !nvram.exists() {
+                    fs::copy("/usr/share/OVMF/OVMF_VARS_4M.fd", &nvram)?;
+                }
+                let flash = "-drive if=pflash,format=raw,file=";
+                let code = "/usr/share/OVMF/OVMF_CODE_4M.fd,readonly=on";
+                (
+                    ",romfile=",
+                    format!("{uefi} {flash}{code} {flash}{}", nvram.display()),
+                )
             }
         };
         let mut qemu = Cmd::new("qemu-system-x86_64")
             .words("-nodefaults -no-user-config -display none -machine q35 -accel tcg,thread=multi")
-            .words(&format!("-cpu {CPU} -smp {} -m 2560", self.cpus))
-            .words(&format!(
-                "-netdev tap,id=lan,ifname={},script=no,downscript=no",
-                self.name
-            ))
-            .words(&format!(
-                "-device virtio-net-pci,netdev=lan,mac={},bootindex=0{firmware}",
-                self.mac
-            ))
-            .arg("-serial")
-            .arg(format!("file:{}", self.folder.join("console").display()));
-        let kind = match self.controller {
-            Controller::Virtio => "virtio-blk-pci",
-            Controller::Nvme4Kn => "nvme,logical_block_size=4096,physical_block_size=4096",
-            Controller::MegaRaid => {
-                qemu = qemu.words("-device megasas-gen2");
-                "scsi-hd"
-            }
-        };
+            .words(&format!("-cpu {CPU} -smp {} -m 2560", self.cpus));
+        if self.netboot {
+            qemu = qemu.words(&format!(
+                "-netdev tap,id=lan,ifname={},script=no,downscript=no -device virtio-net-pci,netdev=lan,mac={},bootindex=0{rom}",
+                self.name, self.mac
+            ));
+        }
+        qemu = qemu.words(&firmware).words(&self.devices).words("-serial stdio");
         for serial in disks {
             let order = if disks.last() == Some(serial) {
                 ",bootindex=1"
@@ -142,19 +154,38 @@ impl Metal {
                 ""
             };
             let drive = format!(
-                "if=none,id={serial},format=raw,cache=unsafe,discard=unmap,file={}",
+                "if=none,id={serial},format=raw,cache=unsafe,discard=unmap,detect-zeroes=unmap,file={}",
                 self.disk(serial)?.display()
             );
+            let mut controllers = self.controllers.iter();
+            let kind = match controllers.find(|(disk, _)| disk == serial) {
+                None | Some((_, Controller::Virtio)) => "virtio-blk-pci",
+                Some((_, Controller::Nvme4Kn)) => "nvme,logical_block_size=4096,physical_block_size=4096",
+                Some((_, Controller::MegaRaid)) => {
+                    qemu = qemu.words("-device megasas-gen2");
+                    "scsi-hd"
+                }
+            };
             let device = format!("{kind},drive={serial},serial={serial}{order}");
             qemu = qemu.arg("-drive").arg(drive).arg("-device").arg(device);
         }
         self.qemu = Some(
             qemu.into_command()
-                .stdin(Stdio::null())
+                .stdin(Stdio::piped())
+                .stdout(fs::File::create(self.folder.join("console"))?)
                 .spawn()
                 .context("cannot start QEMU")?,
         );
         Ok(())
+    }
+
+    /// Types a line on its console.
+    ///
+    /// # Errors
+    /// When it is off.
+    pub fn type_line(&mut self, line: &str) -> Result<()> {
+        let console = self.qemu.as_mut().and_then(|qemu| qemu.stdin.as_mut());
+        Ok(writeln!(console.context("the machine is off")?, "{line}")?)
     }
 
     /// What it has not written to its disks is lost.

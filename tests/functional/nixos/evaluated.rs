@@ -52,6 +52,13 @@ fn machines_evaluate_from_the_inventory_alone() -> Result<()> {
             );
         }
     }
+    let mounts = &all["machines"]["beta"]["mounts"];
+    ensure!(
+        mounts["/"] == "/dev/md/beta-root"
+            && mounts["/boot-mirror"] == "/dev/disk/by-serial/second-part1"
+            && mounts["/var/lib/hearth"] == "/dev/disk/by-serial/data-part1",
+        "{mounts:#}"
+    );
     let alpha = &all["machines"]["alpha"];
     ensure!(
         alpha["mounts"]["/"] == "/dev/disk/by-id/wwn-0x5000c500a1b2c3d4-part2",
@@ -111,6 +118,57 @@ fn a_guest_behind_the_firewall_gets_its_address_metadata_and_dns() -> Result<()>
     })
 }
 
+/// Nothing is copied to the Nix store, so disko's helper comes from its checkout.
+fn disko_script(checkouts: &(String, String), attribute: &str) -> Result<String> {
+    let script = evaluate(checkouts, attribute)?;
+    let script = script.as_str().unwrap_or_default();
+    let helper = script
+        .split(' ')
+        .find(|word| word.ends_with("/disk-deactivate"))
+        .unwrap_or("?");
+    Ok(script.replace(
+        helper,
+        &format!("{}/disk-deactivate/disk-deactivate", checkouts.1),
+    ))
+}
+
+#[test]
+fn a_mirror_and_a_data_disk_replace_an_old_volume_group() -> Result<()> {
+    let Some(checkouts) = checkouts() else {
+        return Ok(());
+    };
+    if test_env::requires_full("an installation in a guest") {
+        return Ok(());
+    }
+    let directory = tempfile::tempdir()?;
+    let path = |name: &str| directory.path().join(name).display().to_string();
+    fs::write(path("partition"), disko_script(&checkouts, "mirror")?)?;
+    let mut devices = String::new();
+    for disk in ["first", "second", "data", "older"] {
+        fs::File::create(path(disk))?.set_len(1280 << 20)?;
+        devices += &format!(
+            " -drive file={},format=raw,if=none,id={disk},discard=unmap,cache=unsafe -device virtio-blk-pci,drive={disk},serial={disk}",
+            path(disk)
+        );
+    }
+    let guest = Cmd::new(root().join("images/run-in-guest.sh"))
+        .env("HEARTH_GUEST_DEVICES", devices)
+        .arg(root().join("tests/functional/nixos/mirror-in-guest.sh"))
+        .arg(root())
+        .arg(path("partition"));
+    guest
+        .limit_s(2000)
+        .ok()?
+        .says(&["disk data is not empty", "ok: erased"])?;
+    for disk in ["first", "second", "data"] {
+        Cmd::new("cmp")
+            .words("--bytes 1280M /dev/zero")
+            .arg(path(disk))
+            .ok()?;
+    }
+    Ok(())
+}
+
 #[test]
 fn disko_and_nixos_install_use_the_right_disk_and_an_erase_leaves_nothing() -> Result<()> {
     let Some(checkouts) = checkouts() else {
@@ -121,15 +179,7 @@ fn disko_and_nixos_install_use_the_right_disk_and_an_erase_leaves_nothing() -> R
     }
     let directory = tempfile::tempdir()?;
     let path = |name: &str| directory.path().join(name).display().to_string();
-    // Nothing is copied to the Nix store, so disko's helper comes from its checkout.
-    let script = evaluate(&checkouts, "partition")?;
-    let script = script.as_str().unwrap_or_default();
-    let helper = script
-        .split(' ')
-        .find(|word| word.ends_with("/disk-deactivate"))
-        .unwrap_or("?");
-    let from_checkout = format!("{}/disk-deactivate/disk-deactivate", checkouts.1);
-    fs::write(path("partition"), script.replace(helper, &from_checkout))?;
+    fs::write(path("partition"), disko_script(&checkouts, "partition")?)?;
     let mut devices = String::new();
     for (disk, device) in [
         (

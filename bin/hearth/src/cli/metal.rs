@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 use hearth_types::Name;
 use kindling_client::metal::Mac;
 
+use super::metal_layout::LayoutArgs;
 use super::node::JoinRoles;
 
 pub(crate) const DEFAULT_KERNEL_ARGS: &str = "console=tty0 console=ttyS0,115200";
@@ -15,7 +16,7 @@ pub(crate) const DEFAULT_KERNEL_ARGS: &str = "console=tty0 console=ttyS0,115200"
 pub(crate) enum Metal {
     /// List the machines that have booted from the network
     List,
-    /// Show a machine and its disks
+    /// Show a machine with its disks and network interfaces
     Show {
         /// Its MAC address
         machine: Mac,
@@ -27,19 +28,21 @@ pub(crate) enum Metal {
         /// Name of the new node
         #[arg(long = "as", value_name = "NODE")]
         node: Name,
-        /// Serial number of the target disk, as `hearth metal show` lists it (default: the only disk)
-        #[arg(long, value_name = "SERIAL")]
+        /// Serial number, WWID or path of the boot disk, as `hearth metal show` lists it (default: the only disk)
+        #[arg(long, value_name = "DISK")]
         disk: Option<String>,
         /// Approve only if the machine's console shows this fingerprint
         #[arg(long)]
         fingerprint: Option<String>,
-        /// Overwrite a disk that is not empty
+        /// Overwrite disks that are not empty
         #[arg(long)]
         wipe: bool,
         #[command(flatten)]
         roles: JoinRoles,
+        #[command(flatten)]
+        layout: Box<LayoutArgs>,
     },
-    /// Withdraw an approval; an installed disk is erased at the next network boot
+    /// Withdraw an approval; installed disks are erased at the next network boot
     Wipe {
         /// Its MAC address
         machine: Mac,

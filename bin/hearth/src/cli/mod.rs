@@ -18,6 +18,7 @@ pub(crate) mod iam;
 pub(crate) mod image;
 pub(crate) mod inventory;
 pub(crate) mod metal;
+mod metal_layout;
 pub(crate) mod monitoring;
 pub(crate) mod network;
 pub(crate) mod nic;

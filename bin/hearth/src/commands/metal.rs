@@ -7,7 +7,11 @@ use std::time::Duration;
 use anyhow::Result;
 use hearth_types::ErrorKind;
 use kindling_client::KindlingClient;
-use kindling_client::metal::{ApprovalRequest, Disk, LogEntry, Mac, MetalMachine, MetalState, Outcome};
+use kindling_client::metal::layout::Layout;
+use kindling_client::metal::{
+    ApprovalRequest, Disk, InstallRequest, LogEntry, Mac, MetalMachine, MetalSetup, MetalState, Outcome,
+};
+use serde::Serialize;
 
 use super::Env;
 use crate::cli::metal::Metal as Command;
@@ -73,7 +77,7 @@ pub(crate) async fn run(env: &Env, data: &Path, command: Command) -> Result<()> 
     let kindling = || env.context.kindling();
     match command {
         Command::List => env.out.list(&kindling().await?.metal().await?.machines),
-        Command::Show { machine } => show(env, &kindling().await?.metal_machine(&machine).await?),
+        Command::Show { machine } => show(env, &kindling().await?.metal_machine(&machine).await?).await,
         Command::Approve {
             machine,
             node,
@@ -81,21 +85,23 @@ pub(crate) async fn run(env: &Env, data: &Path, command: Command) -> Result<()> 
             fingerprint,
             wipe,
             roles,
+            layout,
         } => {
-            let approval = ApprovalRequest {
+            let mut approval = InstallRequest::from(ApprovalRequest {
                 node,
                 disk,
                 fingerprint,
                 wipe,
                 roles: roles.roles,
-            };
-            let approved = kindling().await?.approve_machine(&machine, &approval).await?;
+            });
+            approval.layout = (*layout).into();
+            let approved = kindling().await?.install_machine(&machine, &approval).await?;
             if approved.fingerprint.is_none() {
                 note("the machine is not waiting; boot it from the network");
             }
-            show(env, &approved)
+            show(env, &approved).await
         }
-        Command::Wipe { machine } => show(env, &kindling().await?.wipe_metal(&machine).await?),
+        Command::Wipe { machine } => show(env, &kindling().await?.wipe_metal(&machine).await?).await,
         Command::Forget { machine } => Ok(kindling().await?.forget_metal(&machine).await?),
         Command::Bmc(command) => super::bmc::run(env, command).await,
         Command::Log { machine } => {
@@ -155,7 +161,47 @@ async fn watch(kindling: &KindlingClient, only: Option<&Mac>) -> Result<()> {
     }
 }
 
-fn show(env: &Env, machine: &MetalMachine) -> Result<()> {
+#[derive(Serialize)]
+struct MachineWithSetup<'a> {
+    #[serde(flatten)]
+    machine: &'a MetalMachine,
+    #[serde(flatten)]
+    setup: &'a MetalSetup,
+}
+
+/// The settings that differ from the default.
+fn layout_rows(layout: &Layout) -> Vec<(&'static str, String)> {
+    let level = layout.data_level().map(|level| format!(" ({level})"));
+    let mode = (!layout.bond.is_empty()).then(|| format!(" ({})", layout.bond_mode.unwrap_or_default()));
+    let dns: Vec<String> = layout.dns.iter().map(ToString::to_string).collect();
+    let mut rows = vec![
+        ("mirror", layout.mirror.clone().unwrap_or_default()),
+        (
+            "data disks",
+            layout.data_disks.join(", ") + &level.unwrap_or_default(),
+        ),
+        ("bonded with", layout.bond.join(", ") + &mode.unwrap_or_default()),
+        ("vlan", layout.vlan.map(|id| id.to_string()).unwrap_or_default()),
+        ("address", layout.address.clone().unwrap_or_default()),
+        (
+            "gateway",
+            layout.gateway.map(|ip| ip.to_string()).unwrap_or_default(),
+        ),
+        ("dns", dns.join(", ")),
+        ("ntp", layout.ntp.join(", ")),
+        ("console", layout.console.clone().unwrap_or_default()),
+    ];
+    rows.retain(|(_, value)| !value.is_empty());
+    rows
+}
+
+async fn show(env: &Env, machine: &MetalMachine) -> Result<()> {
+    let setup = match env.context.kindling().await?.metal_setup(&machine.machine).await {
+        // An older server has no layouts.
+        Err(error) if error.kind() == Some(ErrorKind::NotFound) => MetalSetup::default(),
+        setup => setup?,
+    };
+    let devices = setup.devices.clone().unwrap_or_default();
     let facts = &machine.facts;
     let mut people = vec![
         ("machine", machine.machine.to_string()),
@@ -172,19 +218,28 @@ fn show(env: &Env, machine: &MetalMachine) -> Result<()> {
         ("cpus", facts.cpus.to_string()),
         ("memory", format!("{} MiB", facts.memory_bytes >> 20)),
     ];
+    people.extend(layout_rows(&setup.layout));
     for disk in &facts.disks {
         let serial = match disk.serial.as_str() {
             "" => "no serial number",
             serial => serial,
         };
         let holds = if disk.in_use { "not empty" } else { "blank" };
-        people.push((
-            "found disk",
-            format!("{serial}: {}, {}, {holds}", gib(disk), disk.name),
-        ));
+        let line = format!("{serial}: {}, {}, {holds}", gib(disk), disk.name);
+        let parts = [vec![line.as_str()], devices.ids_of(&disk.name)].concat();
+        people.push(("found disk", parts.join(", ")));
+    }
+    for interface in &devices.interfaces {
+        people.push(("interface", format!("{}: {}", interface.name, interface.mac)));
     }
     if let Some(last) = &machine.last {
         people.push(("last", format!("{} {} {}", last.step, last.outcome, last.log)));
     }
-    env.out.one(machine, &people)
+    env.out.one(
+        &MachineWithSetup {
+            machine,
+            setup: &setup,
+        },
+        &people,
+    )
 }

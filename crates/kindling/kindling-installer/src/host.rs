@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use kindling_client::metal::{Disk, Facts};
+use kindling_client::metal::{Devices, Disk, DiskIds, Facts, Interface};
 
 use crate::disk;
 
@@ -11,6 +11,8 @@ use crate::disk;
 const SECTOR: u64 = 512;
 /// Header of the page with a SCSI or SATA disk's serial number (SPC-4 section 7.8.14).
 const PAGE_HEADER: usize = 4;
+/// Kindling keeps the last so many characters of an identifier.
+const MAX_ID: usize = 100;
 
 /// Where the kernel shows it.
 #[derive(Debug)]
@@ -25,6 +27,8 @@ pub(crate) struct Host {
 pub(crate) struct Found {
     pub(crate) disk: Disk,
     pub(crate) device: PathBuf,
+    /// A BIOS reads only 512-byte sectors.
+    pub(crate) is_bios_bootable: bool,
 }
 
 fn word(path: &Path) -> String {
@@ -87,7 +91,47 @@ impl Host {
                 }
             }
         }
+        for Found { disk, .. } in &mut disks {
+            let excess = disk.serial.chars().count().saturating_sub(MAX_ID);
+            disk.serial = disk
+                .serial
+                .chars()
+                .skip(excess)
+                .collect::<String>()
+                .trim()
+                .to_owned();
+        }
         disks
+    }
+
+    /// The further identifiers of these disks, and the network interfaces.
+    pub(crate) fn devices(&self, disks: &[Disk]) -> Devices {
+        let ids = disks.iter().map(|disk| DiskIds {
+            name: disk.name.clone(),
+            // SATA disks pad theirs with spaces.
+            wwid: self
+                .wwid(&disk.name)
+                .map(|id| id.split_whitespace().collect::<Vec<_>>().join("_")),
+            path: self.bus_path(&disk.name),
+        });
+        let entries = fs::read_dir(self.sys.join("class/net"))
+            .into_iter()
+            .flatten()
+            .flatten();
+        let mut interfaces: Vec<Interface> = entries
+            .filter(|entry| entry.path().join("device").exists())
+            .filter_map(|entry| {
+                Some(Interface {
+                    name: entry.file_name().into_string().ok()?,
+                    mac: word(&entry.path().join("address")).parse().ok()?,
+                })
+            })
+            .collect();
+        interfaces.sort_by(|a, b| a.name.cmp(&b.name));
+        Devices {
+            disks: ids.collect(),
+            interfaces,
+        }
     }
 
     fn wwid(&self, name: &str) -> Option<String> {
@@ -133,12 +177,19 @@ impl Host {
         let folder = self.sys.join("block").join(name);
         let sectors: u64 = word(&folder.join("size")).parse().ok()?;
         let part = folder.join("device").exists() && word(&folder.join("removable")) != "1";
-        // Flash cards show their boot areas as disks, too.
-        if !part || sectors == 0 || name.contains("boot") {
+        // Flash cards show their boot areas as disks, too, and dual-port NVMe drives their paths.
+        if !part || sectors == 0 || name.contains("boot") || word(&folder.join("hidden")) == "1" {
             return None;
         }
         let device = self.dev.join(name);
+        let mounts = fs::read_to_string(self.proc.join("mounts")).unwrap_or_default();
+        let is_medium = |line: &str| line.starts_with(&format!("/dev/{name} ")) && line.contains(" iso9660 ");
+        // Some USB sticks claim not to be removable.
+        if mounts.lines().any(is_medium) {
+            return None;
+        }
         Some(Found {
+            is_bios_bootable: word(&folder.join("queue/logical_block_size")) != "4096",
             disk: Disk {
                 name: name.to_owned(),
                 serial: serial(&folder),
@@ -210,6 +261,9 @@ pub(crate) mod tests {
         std::os::unix::fs::symlink(device, dir.path().join("sys/block/sda/device")).unwrap();
         let serials: Vec<String> = host.disks().into_iter().map(|found| found.disk.serial).collect();
         assert_eq!(serials, ["eui.01", "eui.02", "pci-0000:00:1f.2-2-0:0:0"]);
+        let devices = host.devices(&host.facts().disks);
+        assert_eq!(devices.ids_of("nvme0n2"), ["eui.02"]);
+        assert_eq!(devices.ids_of("sda"), ["pci-0000:00:1f.2-2-0:0:0"]);
     }
 
     #[test]
@@ -232,6 +286,9 @@ pub(crate) mod tests {
                 ("sys/block/sdb/size", b"8\n"),
                 ("sys/block/sdb/removable", b"1\n"),
                 ("sys/block/sdb/device/model", b"Stick"),
+                ("sys/block/sdc/size", b"8\n"),
+                ("sys/block/sdc/device/model", b"The installation medium"),
+                ("proc/mounts", b"/dev/sdc /run/iso iso9660 ro 0 0\n"),
                 ("sys/block/loop0/size", b"8\n"),
                 ("sys/block/sr0/size", b"0\n"),
                 ("sys/block/sr0/device/model", b"CD"),

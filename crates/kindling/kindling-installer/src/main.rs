@@ -1,4 +1,4 @@
-//! `kindling-installer`: makes a node of a machine that started from the network.
+//! `kindling-installer`: makes a node of a machine that started from the network, or from the ISO image.
 //!
 //! ```text
 //!   kernel command line ──> Kindling, known by its authority's hash ──hello──> wait | leave | erase | install
@@ -7,11 +7,12 @@
 //! ```
 //!
 //! Does not know: who approves machines, what a node runs. It starts nothing of the installed system.
-//! Entry points: `main`, once the image's `/init` has a network; `install` is the work.
+//! Entry points: `main`, once the image's `/init` has a network; `install` follows Kindling's order, and `local` the
+//! command line of a first machine's console.
 //! Invariants:
 //! * Everything that is installed has been compared with the signed manifest before a disk is written to.
 //! * Kindling has been told, and has answered, before that too: an installation that is cut off begins anew, on the same
-//!   disk and on no other.
+//!   disks and on no other.
 //! * The token goes from Kindling's answer to a file of the disk that only root reads, and nowhere else.
 
 use std::path::{Path, PathBuf};
@@ -23,19 +24,26 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use clap::Parser;
 use hearth_service::pki::write_private;
+use hearth_types::ErrorKind;
 use kindling_client::KindlingClient;
-use kindling_client::metal::{Claim, Hello, Instruction, fingerprint};
+use kindling_client::metal::{Action, Claim, Hello, Registration, fingerprint};
 use sha2::{Digest, Sha256};
 
+mod boot;
 mod disk;
 mod fetch;
 mod host;
 mod install;
+mod local;
+mod program;
 mod settings;
+mod storage;
+mod system;
 mod talk;
 
 use host::Host;
-use install::{Installer, restart};
+use install::Installer;
+use program::restart;
 use settings::Settings;
 
 /// Pause between two questions whether the machine was approved.
@@ -55,15 +63,20 @@ struct Cli {
     /// File with the kernel command line, which names the Kindling server
     #[arg(long, default_value = "/proc/cmdline")]
     command_line: PathBuf,
+    #[command(subcommand)]
+    local: Option<local::Command>,
 }
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    let outcome = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .context("cannot start")
-        .and_then(|runtime| runtime.block_on(run(&cli.command_line)));
+    let outcome = match cli.local {
+        Some(command) => local::run(command, &cli.command_line),
+        None => tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .context("cannot start")
+            .and_then(|runtime| runtime.block_on(run(&cli.command_line))),
+    };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -131,28 +144,53 @@ async fn run(command_line: &Path) -> Result<()> {
 
 /// Asks what to do, and does it. None: the machine is to start again.
 async fn next(installer: &Installer<'_>) -> Result<Option<String>> {
-    let hello = Hello {
-        machine: installer.claim.machine.clone(),
-        secret: installer.claim.secret.clone(),
-        facts: installer.host.facts(),
-    };
-    match installer.kindling.hello(&hello).await? {
-        Instruction::Wait => Ok(Some(format!(
+    match register(installer).await? {
+        Action::Wait => Ok(Some(format!(
             "waiting for `hearth metal approve {} --as NODE`",
-            hello.machine
+            installer.claim.machine
         ))),
-        Instruction::Leave => {
+        Action::Leave => {
             println!("hearth: booting from the local disk");
             Ok(None)
         }
-        Instruction::Erase(serial) => {
-            installer.erase(&serial).await?;
-            Ok(Some(format!("disk {serial} is erased")))
+        Action::Erase(serials) => {
+            installer.erase(&serials).await?;
+            let lines: Vec<String> = serials
+                .iter()
+                .map(|serial| format!("disk {serial} is erased"))
+                .collect();
+            Ok(Some(lines.join("; ")))
         }
-        Instruction::Install(order) => {
-            installer.install(&order).await?;
+        Action::Install { order, layout } => {
+            installer.install(&order, &layout).await?;
             Ok(None)
         }
+    }
+}
+
+async fn register(installer: &Installer<'_>) -> Result<Action> {
+    let facts = installer.host.facts();
+    let registration = Registration {
+        claim: installer.claim.clone(),
+        devices: installer.host.devices(&facts.disks),
+        facts,
+    };
+    match installer.kindling.register(&registration).await {
+        // An older server, or more devices than it stores. Neither prevents a plain installation.
+        Err(error)
+            if matches!(
+                error.kind(),
+                Some(ErrorKind::NotFound | ErrorKind::InvalidArgument)
+            ) =>
+        {
+            let hello = Hello {
+                machine: registration.claim.machine,
+                secret: registration.claim.secret,
+                facts: registration.facts,
+            };
+            Ok(installer.kindling.hello(&hello).await?.into())
+        }
+        action => Ok(action?),
     }
 }
 

@@ -6,6 +6,8 @@
 //! ```
 
 mod calls;
+mod install;
+pub mod layout;
 
 use std::fmt;
 use std::str::FromStr;
@@ -15,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 pub use calls::Download;
+pub use install::{Action, Devices, DiskIds, InstallRequest, Interface, MetalSetup, Registration};
 
 /// A machine before it is a node: the MAC address that it starts from the network with, as `52-54-00-12-34-56`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -268,7 +271,7 @@ pub struct Approval {
     pub wipe: bool,
 }
 
-/// Approval to install a machine as a node.
+/// Approval to install a machine as a node. See [`InstallRequest`] to choose its disk and network layout.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = Approval)]

@@ -6,7 +6,7 @@ use hearth_api::{Json, ListQuery, Pagination, Path, etag_of};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use kindling_client::metal::{
-    ApprovalRequest, Claim, Hello, Instruction, Mac, MetalLogPage, MetalMachine, MetalPage, Report,
+    Claim, Hello, InstallRequest, Instruction, Mac, MetalLogPage, MetalMachine, MetalPage, Report,
 };
 use kindling_client::types::MadeToken;
 use serde::Deserialize;
@@ -18,6 +18,7 @@ use crate::app::App;
 
 pub(crate) fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
+        .merge(super::setup::routes())
         .routes(routes!(hello))
         .routes(routes!(report))
         .routes(routes!(claim_token))
@@ -29,10 +30,10 @@ pub(crate) fn routes() -> OpenApiRouter<App> {
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
-struct MachinePath {
+pub(super) struct MachinePath {
     /// MAC address.
     #[param(value_type = String, pattern = "^[0-9a-fA-F]{2}([:-]?[0-9a-fA-F]{2}){5}$")]
-    machine: Mac,
+    pub(super) machine: Mac,
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -120,22 +121,22 @@ async fn forget_metal(
 
 /// Approve bare-metal machine
 ///
-/// The machine installs itself on the chosen disk and joins the cluster with the given name and roles.
-#[utoipa::path(put, path = "/v1/metal/{machine}/approval", tag = "metal", request_body = ApprovalRequest, params(MachinePath),
-    responses((status = 200, body = MetalMachine), (status = 409, description = "The node name is taken"),
-        (status = 412, description = "No disk is usable, several are, or the disk is not empty")))]
+/// The machine installs itself on the chosen disks and joins the cluster with the given name and roles.
+#[utoipa::path(put, path = "/v1/metal/{machine}/approval", tag = "metal", request_body = InstallRequest, params(MachinePath),
+    responses((status = 200, body = MetalMachine), (status = 409, description = "The node name or the address is taken"),
+        (status = 412, description = "No disk is usable, several are, a disk is not empty, or the layout does not fit the machine")))]
 async fn approve_metal(
     ctx: OpContext,
     State(app): State<App>,
     Path(path): Path<MachinePath>,
-    Json(approval): Json<ApprovalRequest>,
+    Json(approval): Json<InstallRequest>,
 ) -> Result<Json<MetalMachine>, ApiError> {
     app.approve_metal(&ctx, path.machine, &approval).await.map(Json)
 }
 
 /// Withdraw approval
 ///
-/// Revokes the machine's unused join token. A disk that the installer has written to is erased at the next network boot.
+/// Revokes the machine's unused join token. The disks that the installer has written to are erased at the next network boot.
 #[utoipa::path(delete, path = "/v1/metal/{machine}/approval", tag = "metal", params(MachinePath),
     responses((status = 200, body = MetalMachine), (status = 412, description = "The machine is in the cluster, or has no approval")))]
 async fn wipe_metal(

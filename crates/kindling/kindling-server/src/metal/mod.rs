@@ -8,6 +8,7 @@ pub(crate) mod http;
 pub(crate) mod netboot;
 mod record;
 mod script;
+mod setup;
 mod store;
 
 use std::sync::{Mutex, PoisonError};
@@ -19,8 +20,8 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::{OpContext, ResourceRef};
 use kindling_client::metal::{
-    ApprovalRequest, Claim, Facts, Hello, Instruction, LogEntry, Mac, MetalLogPage, MetalMachine, MetalPage,
-    Order, Report,
+    Action, Claim, Devices, Facts, Hello, InstallRequest, LogEntry, Mac, MetalLogPage, MetalMachine,
+    MetalPage, Order, Report,
 };
 use kindling_client::types::MadeToken;
 
@@ -72,11 +73,15 @@ fn plain(text: &str, most: usize) -> String {
     kept.iter().skip(kept.len().saturating_sub(most)).collect()
 }
 
+/// The same on one line.
+fn word(text: &str) -> String {
+    plain(text, MAX_TEXT).replace('\n', " ").trim().to_owned()
+}
+
 fn checked(facts: &Facts) -> Result<Facts, ApiError> {
     if facts.disks.len() > MAX_DISKS {
         return Err(invalid(format!("a machine has at most {MAX_DISKS} disks")));
     }
-    let word = |text: &str| plain(text, MAX_TEXT).replace('\n', " ").trim().to_owned();
     let mut facts = facts.clone();
     for text in [&mut facts.model, &mut facts.serial, &mut facts.firmware] {
         *text = word(text);
@@ -159,7 +164,7 @@ impl App {
     }
 
     /// A machine says that it is there, and hears what to do.
-    pub(crate) async fn hello(&self, hello: &Hello) -> Result<Instruction, ApiError> {
+    async fn register(&self, hello: &Hello, devices: Option<&Devices>) -> Result<Action, ApiError> {
         let netboot = self.netboot()?;
         if !SECRET.contains(&hello.secret.len()) {
             return Err(invalid("the secret must be 20 to 100 bytes long"));
@@ -172,10 +177,11 @@ impl App {
             let revision = stored.as_ref().map_or(0, |stored| stored.revision);
             let before = stored.map(|stored| stored.value);
             let found = || MetalRecord::new(facts.clone(), now_s());
-            let (next, answer) = before
+            let (mut next, answer) = before
                 .clone()
                 .unwrap_or_else(found)
                 .greet(&key, facts.clone(), now_s());
+            next.devices = devices.cloned();
             let changed = before.as_ref() != Some(&next);
             if changed && !self.hellos.allows(now_s()) {
                 return Err(busy());
@@ -189,7 +195,7 @@ impl App {
                 if before.as_ref().map(|before| &before.stage) != Some(&next.stage) {
                     tracing::info!(%machine, stage = ?next.stage, "machine registered");
                 }
-                return Ok(instruction(answer, netboot));
+                return Ok(action(answer, netboot));
             }
         }
     }
@@ -282,11 +288,13 @@ impl App {
         &self,
         ctx: &OpContext,
         machine: Mac,
-        approval: &ApprovalRequest,
+        approval: &InstallRequest,
     ) -> Result<MetalMachine, ApiError> {
         ctx.check("vmc.node.update", &ResourceRef::Root)?;
         let node = &approval.node;
         let roles = Roles::parse(&approval.roles)?;
+        let layout = &approval.layout;
+        layout.validate().map_err(|error| invalid(error.to_string()))?;
         self.is_out(&machine).await?;
         if self.has_joined(node).await? {
             return Err(already_joined(node));
@@ -299,9 +307,16 @@ impl App {
                 )
                 .hint("choose another name, withdraw that approval with `hearth metal wipe`, or use `hearth metal forget` if that machine is gone"));
             }
+            if let Some(address) = layout.ip()
+                && other != machine
+                && stored.value.address() == Some(address)
+            {
+                let message = format!("machine `{other}` is already approved with the address {address}");
+                return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another address"));
+            }
         }
-        let change = |record: &MetalRecord| record.approve(approval, &roles);
-        let shown = self.change_metal(machine, change).await?;
+        let change = |record: &MetalRecord| record.approve(&machine, approval, &roles);
+        let shown = self.change_metal(machine.clone(), change).await?;
         tracing::info!(machine = %shown.machine, %node, by = ctx.actor().name(), "machine approved");
         Ok(shown)
     }
@@ -387,19 +402,22 @@ impl App {
     }
 }
 
-fn instruction(answer: Answer, netboot: &Netboot) -> Instruction {
+fn action(answer: Answer, netboot: &Netboot) -> Action {
     match answer {
-        Answer::Wait => Instruction::Wait,
-        Answer::Leave => Instruction::Leave,
-        Answer::Erase(disk) => Instruction::Erase(disk),
-        Answer::Install(plan) => Instruction::Install(Order {
-            wipe: plan.may_wipe(),
-            node: plan.node,
-            disk: plan.disk,
-            artifacts: format!("http://{}/artifacts", netboot.listen),
-            key: netboot.key.clone(),
-            kernel_args: netboot.kernel_args.clone(),
-        }),
+        Answer::Wait => Action::Wait,
+        Answer::Leave => Action::Leave,
+        Answer::Erase(disks) => Action::Erase(disks),
+        Answer::Install(plan) => Action::Install {
+            order: Order {
+                wipe: plan.may_wipe(),
+                node: plan.node,
+                disk: plan.disk,
+                artifacts: format!("http://{}/artifacts", netboot.listen),
+                key: netboot.key.clone(),
+                kernel_args: netboot.kernel_args.clone(),
+            },
+            layout: plan.layout,
+        },
     }
 }
 

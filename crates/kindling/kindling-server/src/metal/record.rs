@@ -11,9 +11,13 @@
 //!        └──── erasing <───┴─────────────────── wipe ───────────────────┘
 //! ```
 
+use std::net::Ipv4Addr;
+
 use hearth_types::Name;
+use kindling_client::metal::layout::{Layout, LayoutError, MIN_DISK_BYTES};
 use kindling_client::metal::{
-    ApprovalRequest, Disk, Facts, LogEntry, Mac, MetalMachine, MetalState, Outcome, Step, fingerprint,
+    Devices, Disk, Facts, InstallRequest, LogEntry, Mac, MetalMachine, MetalSetup, MetalState, Outcome, Step,
+    fingerprint,
 };
 use serde::{Deserialize, Serialize};
 
@@ -23,9 +27,9 @@ use crate::roles::Roles;
 const VERSION: u32 = 1;
 /// The version while a machine may still claim a token for fewer than all roles. Release 0.1.0 would give it one for all roles,
 /// and refuses a record of this version instead.
-pub(super) const VERSION_WITH_ROLES: u32 = 2;
-/// Smallest disk that is installed on.
-const LEAST_DISK: u64 = 4 << 30;
+const VERSION_WITH_ROLES: u32 = 2;
+/// The version of an approval with a layout. Older builds would install, and erase, only the first disk.
+pub(super) const VERSION_WITH_LAYOUT: u32 = 3;
 /// How often at most it is noted that a machine was heard of.
 const SEEN_STEP_S: u64 = 60;
 
@@ -38,6 +42,9 @@ pub(crate) struct MetalRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     key: Option<String>,
     facts: Facts,
+    /// None: its installer cannot apply a layout.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) devices: Option<Devices>,
     pub(crate) stage: Stage,
     seen_s: u64,
     /// Its last report; the number says how many there were.
@@ -69,12 +76,18 @@ pub(crate) struct Plan {
     begun: bool,
     #[serde(default, skip_serializing_if = "Roles::is_all")]
     pub(crate) roles: Roles,
+    #[serde(default, skip_serializing_if = "Layout::is_default")]
+    pub(crate) layout: Box<Layout>,
 }
 
 impl Plan {
     /// Whether the disk may hold something.
     pub(crate) const fn may_wipe(&self) -> bool {
         self.wipe || self.begun
+    }
+
+    fn disks(&self) -> Vec<String> {
+        self.layout.disks(&self.disk)
     }
 }
 
@@ -83,7 +96,7 @@ impl Plan {
 pub(crate) enum Answer {
     Wait,
     Leave,
-    Erase(String),
+    Erase(Vec<String>),
     Install(Plan),
 }
 
@@ -98,16 +111,20 @@ pub(crate) enum Refusal {
     Erasing,
     #[error("it has no approval to withdraw")]
     Discovered,
-    #[error("it has no disk of {} GiB or more with a serial number", LEAST_DISK >> 30)]
+    #[error("it has no disk of {} GiB or more with a serial number", MIN_DISK_BYTES >> 30)]
     NoDisk,
     #[error("it has several disks: {0}")]
     SeveralDisks(String),
-    #[error("it has no disk `{wanted}` of {} GiB or more; available disks: {there}", LEAST_DISK >> 30)]
+    #[error("it has no disk `{wanted}` of {} GiB or more; available disks: {there}", MIN_DISK_BYTES >> 30)]
     UnknownDisk { wanted: String, there: String },
     #[error("disk `{0}` is not empty")]
     InUse(String),
     #[error("the waiting machine does not have that fingerprint")]
     Fingerprint,
+    #[error("its installer cannot apply a disk or network layout")]
+    NoLayouts,
+    #[error(transparent)]
+    Layout(#[from] LayoutError),
 }
 
 impl Refusal {
@@ -123,6 +140,10 @@ impl Refusal {
             Self::NoDisk => "`hearth metal show` lists its disks",
             Self::SeveralDisks(_) | Self::UnknownDisk { .. } => "choose one with --disk SERIAL",
             Self::InUse(_) => "use --wipe to overwrite it, or choose another disk with --disk SERIAL",
+            Self::NoLayouts => {
+                "NixOS takes these settings from its inventory; otherwise run `./hearth metal image` and `hearth metal forget`, and boot the machine from the network again"
+            }
+            Self::Layout(_) => "`hearth metal show` lists its disks and interfaces",
             Self::Fingerprint => {
                 "if the console still shows that fingerprint, another machine on the network is using the same MAC address"
             }
@@ -149,6 +170,7 @@ impl MetalRecord {
             v: VERSION,
             key: None,
             facts,
+            devices: None,
             stage: Stage::Discovered,
             seen_s: now_s,
             last: None,
@@ -167,7 +189,7 @@ impl MetalRecord {
             Stage::Discovered | Stage::Doubted(_) => Answer::Wait,
             Stage::Approved(plan) | Stage::Installing(plan) => Answer::Install(plan.clone()),
             Stage::Installed(_) => Answer::Leave,
-            Stage::Erasing(plan) => Answer::Erase(plan.disk.clone()),
+            Stage::Erasing(plan) => Answer::Erase(plan.disks()),
         };
         let next = Self {
             // Whoever leaves forgets its secret.
@@ -199,7 +221,12 @@ impl MetalRecord {
     }
 
     /// Has it installed.
-    pub(crate) fn approve(&self, approval: &ApprovalRequest, roles: &Roles) -> Result<Self, Refusal> {
+    pub(crate) fn approve(
+        &self,
+        machine: &Mac,
+        approval: &InstallRequest,
+        roles: &Roles,
+    ) -> Result<Self, Refusal> {
         let waiting = self.key.as_deref().map(fingerprint);
         if approval.fingerprint.is_some() && approval.fingerprint != waiting {
             return Err(Refusal::Fingerprint);
@@ -212,12 +239,26 @@ impl MetalRecord {
             Stage::Installed(_) => return Err(Refusal::Installed),
             Stage::Erasing(_) => return Err(Refusal::Erasing),
         };
-        let disk = self.disk(approval.disk.as_deref())?;
-        let begun = before.is_some_and(|plan| plan.begun && plan.disk == disk.serial);
-        if disk.in_use && !approval.wipe && !begun {
-            return Err(Refusal::InUse(disk.serial.clone()));
+        let devices = match &self.devices {
+            None if !approval.layout.is_default() => return Err(Refusal::NoLayouts),
+            devices => devices.clone().unwrap_or_default(),
+        };
+        let wanted = approval.disk.as_deref();
+        let disk = self.disk(wanted.map(|id| devices.serial_of(id, &self.facts)))?;
+        let layout = approval
+            .layout
+            .resolve(&disk.serial, machine, &self.facts, &devices)?;
+        let serials = layout.disks(&disk.serial);
+        let begun = before.is_some_and(|plan| plan.begun && plan.disks() == serials);
+        let is_taken = |disk: &&Disk| disk.in_use && serials.contains(&disk.serial);
+        if let Some(taken) = self.facts.disks.iter().find(is_taken)
+            && !approval.wipe
+            && !begun
+        {
+            return Err(Refusal::InUse(taken.serial.clone()));
         }
         Ok(self.at(Stage::Approved(Plan {
+            layout: Box::new(layout),
             node: approval.node.clone(),
             disk: disk.serial.clone(),
             wipe: approval.wipe,
@@ -228,7 +269,7 @@ impl MetalRecord {
 
     fn disk(&self, serial: Option<&str>) -> Result<&Disk, Refusal> {
         let mut usable = self.facts.disks.clone();
-        usable.retain(|disk| !disk.serial.is_empty() && disk.size_bytes >= LEAST_DISK);
+        usable.retain(|disk| !disk.serial.is_empty() && disk.size_bytes >= MIN_DISK_BYTES);
         let wanted = match (serial, usable.as_slice()) {
             (Some(serial), _) => serial,
             (None, [only]) => only.serial.as_str(),
@@ -304,6 +345,20 @@ impl MetalRecord {
         plan.map(|plan| &plan.node)
     }
 
+    /// The static address of that node.
+    pub(crate) fn address(&self) -> Option<Ipv4Addr> {
+        self.node().and(self.plan())?.layout.ip()
+    }
+
+    pub(crate) fn setup(&self) -> MetalSetup {
+        let mut setup = MetalSetup::default();
+        setup.devices.clone_from(&self.devices);
+        if let Some(plan) = self.plan() {
+            setup.layout.clone_from(&plan.layout);
+        }
+        setup
+    }
+
     pub(crate) const fn last(&self) -> Option<&LogEntry> {
         self.last.as_ref()
     }
@@ -320,6 +375,15 @@ impl MetalRecord {
     /// The same machine, further on.
     pub(crate) fn at(&self, stage: Stage) -> Self {
         let v = match &stage {
+            Stage::Approved(plan)
+            | Stage::Doubted(plan)
+            | Stage::Installing(plan)
+            | Stage::Installed(plan)
+            | Stage::Erasing(plan)
+                if !plan.layout.is_default() =>
+            {
+                VERSION_WITH_LAYOUT
+            }
             Stage::Approved(plan) | Stage::Doubted(plan) | Stage::Installing(plan)
                 if !plan.roles.is_all() =>
             {
@@ -362,7 +426,13 @@ impl MetalRecord {
 
 #[cfg(test)]
 mod tests {
+    use kindling_client::metal::DiskIds;
+
     use super::*;
+
+    fn mac() -> Mac {
+        "525400000007".parse().unwrap()
+    }
 
     fn disk(serial: &str, gib: u64, in_use: bool) -> Disk {
         Disk {
@@ -381,14 +451,8 @@ mod tests {
         }
     }
 
-    fn approval(disk: Option<&str>, wipe: bool) -> ApprovalRequest {
-        ApprovalRequest {
-            roles: vec![],
-            node: "node07".parse().unwrap(),
-            disk: disk.map(str::to_owned),
-            fingerprint: None,
-            wipe,
-        }
+    fn approval(disk: Option<&str>, wipe: bool) -> InstallRequest {
+        serde_json::from_value(serde_json::json!({"node": "node07", "disk": disk, "wipe": wipe})).unwrap()
     }
 
     fn entry(step: Step, outcome: Outcome) -> LogEntry {
@@ -413,7 +477,9 @@ mod tests {
         let disks = [disk("A", 100, false)];
         let found = waiting(&disks);
         assert!(found.starts_installer() && found.claims("k").is_none());
-        let approved = found.approve(&approval(None, false), &Roles::default()).unwrap();
+        let approved = found
+            .approve(&mac(), &approval(None, false), &Roles::default())
+            .unwrap();
         let (approved, answer) = approved.greet("k", facts(&disks), 2);
         let Answer::Install(plan) = answer else {
             panic!("{answer:?}")
@@ -441,13 +507,13 @@ mod tests {
         assert_eq!(done.report("k", entry(Step::Finish, Outcome::Done)), None);
         assert_eq!(done.greet("k", facts(&half), 4).1, Answer::Leave);
         assert_eq!(
-            done.approve(&approval(None, true), &Roles::default()),
+            done.approve(&mac(), &approval(None, true), &Roles::default()),
             Err(Refusal::Installed)
         );
 
         let erasing = done.wipe().unwrap();
         let (erasing, answer) = erasing.greet("new", facts(&half), 5);
-        assert_eq!(answer, Answer::Erase("A".into()));
+        assert_eq!(answer, Answer::Erase(vec!["A".into()]));
         let blank = erasing.report("new", entry(Step::Erase, Outcome::Done)).unwrap();
         assert_eq!(blank.stage, Stage::Discovered);
     }
@@ -459,11 +525,11 @@ mod tests {
         assert_eq!(answer, Answer::Leave);
         assert!(!found.starts_installer());
         assert_eq!(
-            found.approve(&approval(Some("A"), false), &Roles::default()),
+            found.approve(&mac(), &approval(Some("A"), false), &Roles::default()),
             Err(Refusal::InUse("A".into()))
         );
         let approved = found
-            .approve(&approval(Some("A"), true), &Roles::default())
+            .approve(&mac(), &approval(Some("A"), true), &Roles::default())
             .unwrap();
         // It was not waiting: whoever comes next is it.
         let (approved, answer) = approved.greet("k2", facts(&disks), 9);
@@ -477,7 +543,7 @@ mod tests {
     fn whoever_comes_in_the_place_of_an_approved_machine_gets_nothing() {
         let disks = [disk("A", 100, false)];
         let approved = waiting(&disks)
-            .approve(&approval(None, false), &Roles::default())
+            .approve(&mac(), &approval(None, false), &Roles::default())
             .unwrap();
         let (doubted, answer) = approved.greet("other", facts(&disks), 2);
         assert_eq!(answer, Answer::Wait);
@@ -487,7 +553,7 @@ mod tests {
             None
         );
         let again = doubted
-            .approve(&approval(None, false), &Roles::default())
+            .approve(&mac(), &approval(None, false), &Roles::default())
             .unwrap();
         assert!(matches!(
             again.greet("other", facts(&disks), 3).1,
@@ -499,7 +565,7 @@ mod tests {
             .unwrap();
         let (doubted, _) = begun.greet("other", facts(&[disk("A", 100, true)]), 4);
         assert_eq!(
-            doubted.approve(&approval(None, false), &Roles::default()),
+            doubted.approve(&mac(), &approval(None, false), &Roles::default()),
             Err(Refusal::InUse("A".into()))
         );
     }
@@ -508,7 +574,7 @@ mod tests {
     fn an_approval_fixes_the_roles_of_the_token() {
         let roles = Roles::parse(&["compute".to_owned()]).unwrap();
         let approved = waiting(&[disk("A", 100, false)])
-            .approve(&approval(None, false), &roles)
+            .approve(&mac(), &approval(None, false), &roles)
             .unwrap();
         let begun = approved
             .report("k", entry(Step::Partition, Outcome::Begun))
@@ -522,22 +588,53 @@ mod tests {
     fn an_approval_may_say_whom_it_means() {
         let found = waiting(&[disk("A", 100, false)]);
         let approved = |key: &str| {
-            found.approve(
-                &ApprovalRequest {
-                    fingerprint: Some(fingerprint(key)),
-                    ..approval(None, false)
-                },
-                &Roles::default(),
-            )
+            let mut request = approval(None, false);
+            request.fingerprint = Some(fingerprint(key));
+            found.approve(&mac(), &request, &Roles::default())
         };
         assert!(approved("k").is_ok());
         assert_eq!(approved("other"), Err(Refusal::Fingerprint));
     }
 
+    #[test]
+    fn every_disk_of_a_layout_is_protected_and_erased() {
+        let disks = [disk("A", 100, false), disk("B", 100, false), disk("C", 100, true)];
+        let mut found = MetalRecord::new(facts(&disks), 1);
+        let mut request = approval(Some("naa.5a"), false);
+        request.layout.mirror = Some("B".into());
+        request.layout.data_disks = vec!["C".into()];
+        let roles = Roles::default();
+        assert_eq!(found.approve(&mac(), &request, &roles), Err(Refusal::NoLayouts));
+        found.devices = Some(Devices {
+            disks: vec![DiskIds {
+                name: "sda".into(),
+                wwid: Some("naa.5a".into()),
+                path: None,
+            }],
+            interfaces: vec![],
+        });
+        assert_eq!(
+            found.approve(&mac(), &request, &roles),
+            Err(Refusal::InUse("C".into()))
+        );
+        request.wipe = true;
+        let approved = found.approve(&mac(), &request, &roles).unwrap();
+        let begun = approved
+            .report("k", entry(Step::Partition, Outcome::Begun))
+            .unwrap();
+        let (erasing, answer) = begun.wipe().unwrap().greet("k", facts(&disks), 2);
+        assert_eq!(answer, Answer::Erase(["A", "B", "C"].map(String::from).into()));
+        let erased = erasing.report("k", entry(Step::Erase, Outcome::Done)).unwrap();
+        assert_eq!([found.v, approved.v, erasing.v, erased.v], [1, 3, 3, 1]);
+    }
+
     /// The disk that is taken.
     fn approve(disks: &[Disk], serial: Option<&str>) -> Result<String, Refusal> {
         let found = MetalRecord::new(facts(disks), 1);
-        match found.approve(&approval(serial, false), &Roles::default())?.stage {
+        match found
+            .approve(&mac(), &approval(serial, false), &Roles::default())?
+            .stage
+        {
             Stage::Approved(plan) => Ok(plan.disk),
             stage => panic!("{stage:?}"),
         }

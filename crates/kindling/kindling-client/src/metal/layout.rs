@@ -1,0 +1,445 @@
+//! A machine's disk and network layout, and its validation against the machine's hardware.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::Ipv4Addr;
+use std::str::FromStr;
+
+use serde::de::IntoDeserializer;
+use serde::de::value::Error as ParseError;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::{Devices, Disk, Facts, Mac};
+
+/// Smallest disk that is installed on.
+pub const MIN_DISK_BYTES: u64 = 4 << 30;
+const MAX_DATA_DISKS: usize = 32;
+const MAX_BOND_PORTS: usize = 7;
+/// The C library's resolver reads no more.
+const MAX_DNS: usize = 3;
+const MAX_NTP: usize = 8;
+const MAX_HOST_NAME: usize = 253;
+
+/// Disk and network layout. The default is one disk, and the boot interface with the address that DHCP assigned.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = MetalLayout)]
+#[non_exhaustive]
+pub struct Layout {
+    /// Second boot disk, which mirrors the first (RAID 1): its serial number, WWID or path.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mirror: Option<String>,
+    /// Disks for the data directory. Default: it is on the boot disk.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(max_items = 32)]
+    pub data_disks: Vec<String>,
+    /// RAID level of several data disks. Default: `raid1` for two, `raid10` for more.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data_raid: Option<RaidLevel>,
+    /// Interfaces to bond with the boot interface, by MAC address or name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(max_items = 7)]
+    pub bond: Vec<String>,
+    /// Bonding mode. Default: `802.3ad`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bond_mode: Option<BondMode>,
+    /// VLAN ID of the node's address. Requires `address`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 1, maximum = 4094)]
+    pub vlan: Option<u16>,
+    /// Static IPv4 address with its prefix length, such as `10.0.0.7/24`. Default: from DHCP.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<String>,
+    /// Default gateway. Default: from DHCP, or none on a VLAN.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, format = "ipv4")]
+    pub gateway: Option<Ipv4Addr>,
+    /// DNS servers. Default: from DHCP.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>, max_items = 3)]
+    pub dns: Vec<Ipv4Addr>,
+    /// NTP servers. Default: from the kernel arguments or DHCP, else Debian's pool.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(max_items = 8)]
+    pub ntp: Vec<String>,
+    /// Console of the installed system, such as `ttyS1,115200`. Default: the installer's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub console: Option<String>,
+}
+
+/// RAID level of the data disks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum RaidLevel {
+    /// Striped, without redundancy.
+    Raid0,
+    /// Mirrored on every disk.
+    Raid1,
+    /// Striped, with two copies of each block.
+    Raid10,
+}
+
+/// Linux bonding mode.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum BondMode {
+    /// LACP, which the switch must speak too.
+    #[default]
+    #[serde(rename = "802.3ad")]
+    Lacp,
+    /// One port at a time. Works with any switch.
+    ActiveBackup,
+    /// Static link aggregation.
+    BalanceXor,
+}
+
+impl fmt::Display for RaidLevel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+impl FromStr for RaidLevel {
+    type Err = ParseError;
+
+    fn from_str(text: &str) -> Result<Self, ParseError> {
+        Self::deserialize(text.into_deserializer())
+    }
+}
+
+impl fmt::Display for BondMode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+impl FromStr for BondMode {
+    type Err = ParseError;
+
+    fn from_str(text: &str) -> Result<Self, ParseError> {
+        Self::deserialize(text.into_deserializer())
+    }
+}
+
+/// Why a layout is invalid, or does not fit a machine.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct LayoutError(String);
+
+fn require(holds: bool, message: impl Into<String>) -> Result<(), LayoutError> {
+    if holds {
+        Ok(())
+    } else {
+        Err(LayoutError(message.into()))
+    }
+}
+
+/// A host address and its netmask.
+fn parse_address(text: &str) -> Option<(Ipv4Addr, u32)> {
+    let (address, length) = text.split_once('/')?;
+    let address: Ipv4Addr = address.parse().ok()?;
+    let length = (1..=31_u32).find(|candidate| candidate.to_string() == length)?;
+    let mask = u32::MAX << (32 - length);
+    let host = address.to_bits() & !mask;
+    let is_host = length == 31 || (host != 0 && host != !mask);
+    let is_unicast = matches!(address.octets()[0], 1..=126 | 128..=223);
+    (is_host && is_unicast).then_some((address, mask))
+}
+
+fn is_host_name(text: &str) -> bool {
+    text.len() <= MAX_HOST_NAME
+        && text.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || ".-".contains(c))
+}
+
+fn is_console(text: &str) -> bool {
+    let (device, speed) = text.split_once(',').unwrap_or((text, "115200"));
+    let is_serial = (0..32).any(|port| device == format!("ttyS{port}"));
+    let speed = speed.strip_suffix("n8").unwrap_or(speed);
+    text == "tty0" || (is_serial && ["9600", "19200", "38400", "57600", "115200"].contains(&speed))
+}
+
+impl Layout {
+    /// Whether nothing is set.
+    #[must_use]
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// The static address, without its prefix length.
+    #[must_use]
+    pub fn ip(&self) -> Option<Ipv4Addr> {
+        Some(parse_address(self.address.as_deref()?)?.0)
+    }
+
+    /// The RAID level of the data disks, if there are several.
+    #[must_use]
+    pub fn data_level(&self) -> Option<RaidLevel> {
+        match self.data_disks.len() {
+            0 | 1 => None,
+            2 => Some(self.data_raid.unwrap_or(RaidLevel::Raid1)),
+            _ => Some(self.data_raid.unwrap_or(RaidLevel::Raid10)),
+        }
+    }
+
+    /// Every disk that an installation on `boot` overwrites: the boot disks, then the data disks.
+    #[must_use]
+    pub fn disks(&self, boot: &str) -> Vec<String> {
+        let others = self.mirror.iter().chain(&self.data_disks).cloned();
+        std::iter::once(boot.to_owned()).chain(others).collect()
+    }
+
+    /// Checks what does not depend on the hardware. A layout that passes is safe to write into shell variables and kernel
+    /// arguments, except for its disks and bond ports, which [`Layout::resolve`] checks.
+    ///
+    /// # Errors
+    /// The first setting that is invalid.
+    pub fn validate(&self) -> Result<(), LayoutError> {
+        for (count, limit, what) in [
+            (self.data_disks.len(), MAX_DATA_DISKS, "data disks"),
+            (self.bond.len(), MAX_BOND_PORTS, "further bond ports"),
+            (self.dns.len(), MAX_DNS, "DNS servers"),
+            (self.ntp.len(), MAX_NTP, "NTP servers"),
+        ] {
+            require(count <= limit, format!("a machine has at most {limit} {what}"))?;
+        }
+        require(
+            self.data_raid.is_none() || self.data_disks.len() > 1,
+            "a RAID level needs at least two data disks",
+        )?;
+        require(
+            self.bond_mode.is_none() || !self.bond.is_empty(),
+            "a bond mode needs an interface to bond with",
+        )?;
+        for server in &self.ntp {
+            require(
+                is_host_name(server),
+                format!("NTP server `{server}` is not a host name or an IPv4 address"),
+            )?;
+        }
+        if let Some(console) = &self.console {
+            require(
+                is_console(console),
+                format!("console `{console}` is neither `tty0` nor a serial port such as `ttyS1,115200`"),
+            )?;
+        }
+        self.validate_address()
+    }
+
+    fn validate_address(&self) -> Result<(), LayoutError> {
+        require(
+            self.vlan.is_none_or(|id| (1..=4094).contains(&id)),
+            "a VLAN ID is between 1 and 4094",
+        )?;
+        let Some(text) = &self.address else {
+            require(
+                self.vlan.is_none(),
+                "a VLAN needs a static address, because the DHCP lease belongs to the untagged network",
+            )?;
+            return require(self.gateway.is_none(), "a gateway needs a static address");
+        };
+        let (address, mask) = parse_address(text).ok_or_else(|| {
+            LayoutError(format!(
+                "`{text}` is not a host address with a prefix length, such as `10.0.0.7/24`"
+            ))
+        })?;
+        self.gateway.map_or(Ok(()), |gateway| {
+            require(
+                gateway != address && gateway.to_bits() & mask == address.to_bits() & mask,
+                format!("gateway {gateway} is not another host in the network of {text}"),
+            )
+        })
+    }
+
+    /// Validates the layout for a machine that boots from the disk with the serial number `boot` and the interface `machine`.
+    /// The result names disks by serial number and interfaces by MAC address.
+    ///
+    /// # Errors
+    /// An invalid setting, or a device that is missing, too small or named twice.
+    pub fn resolve(
+        &self,
+        boot: &str,
+        machine: &Mac,
+        facts: &Facts,
+        devices: &Devices,
+    ) -> Result<Self, LayoutError> {
+        self.validate()?;
+        let disk = |id: &String| Ok(usable_disk(id, facts, devices)?.serial.clone());
+        let port = |id: &String| Ok(interface(id, devices)?.with_colons());
+        let resolved = Self {
+            mirror: self.mirror.as_ref().map(disk).transpose()?,
+            data_disks: self
+                .data_disks
+                .iter()
+                .map(disk)
+                .collect::<Result<_, LayoutError>>()?,
+            bond: self.bond.iter().map(port).collect::<Result<_, LayoutError>>()?,
+            ..self.clone()
+        };
+        let mut used = BTreeSet::new();
+        for serial in resolved.disks(boot) {
+            require(
+                used.insert(serial.clone()),
+                format!("disk `{serial}` is named twice"),
+            )?;
+        }
+        let mut used = BTreeSet::from([machine.with_colons()]);
+        for port in &resolved.bond {
+            require(
+                used.insert(port.clone()),
+                format!("interface {port} is in the bond twice; the boot interface is always part of it"),
+            )?;
+        }
+        Ok(resolved)
+    }
+}
+
+/// The disk with this serial number, WWID or path.
+///
+/// # Errors
+/// When there is none that is large enough; the message lists those that are.
+pub fn usable_disk<'a>(id: &str, facts: &'a Facts, devices: &Devices) -> Result<&'a Disk, LayoutError> {
+    let usable = || {
+        let disks = facts.disks.iter();
+        disks.filter(|disk| !disk.serial.is_empty() && disk.size_bytes >= MIN_DISK_BYTES)
+    };
+    let serial = devices.serial_of(id, facts);
+    usable().find(|disk| disk.serial == serial).ok_or_else(|| {
+        let available: Vec<&str> = usable().map(|disk| disk.serial.as_str()).collect();
+        LayoutError(format!(
+            "there is no disk `{id}` of {} GiB or more; available disks: {}",
+            MIN_DISK_BYTES >> 30,
+            available.join(", ")
+        ))
+    })
+}
+
+/// The MAC address of the interface with this name or MAC address.
+///
+/// # Errors
+/// When there is none; the message lists the interfaces.
+pub fn interface<'a>(id: &str, devices: &'a Devices) -> Result<&'a Mac, LayoutError> {
+    let mac = id.parse::<Mac>().ok();
+    let mut all = devices.interfaces.iter();
+    let found = all.find(|found| found.name == id || Some(&found.mac) == mac.as_ref());
+    found.map(|found| &found.mac).ok_or_else(|| {
+        let available: Vec<String> = devices
+            .interfaces
+            .iter()
+            .map(|found| format!("{} ({})", found.name, found.mac))
+            .collect();
+        LayoutError(format!(
+            "there is no interface `{id}`; available interfaces: {}",
+            available.join(", ")
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn resolve(layout: Value) -> Result<Layout, LayoutError> {
+        let disk = |name: &str, gib: u64| Disk {
+            name: name.into(),
+            serial: name.to_uppercase(),
+            size_bytes: gib << 30,
+            ..Disk::default()
+        };
+        let facts = Facts {
+            disks: vec![
+                disk("a", 8),
+                disk("b", 8),
+                disk("c", 8),
+                disk("d", 8),
+                disk("small", 1),
+            ],
+            ..Facts::default()
+        };
+        let devices = json!({
+            "disks": [{"name": "b", "wwid": "naa.5b"}, {"name": "c", "path": "pci-0000:00:1f.2-3"}],
+            "interfaces": [{"name": "eth0", "mac": "020000000000"}, {"name": "eth1", "mac": "020000000001"}],
+        });
+        let (machine, devices) = (
+            "020000000000".parse().unwrap(),
+            serde_json::from_value(devices).unwrap(),
+        );
+        serde_json::from_value::<Layout>(layout)
+            .unwrap()
+            .resolve("A", &machine, &facts, &devices)
+    }
+
+    #[test]
+    fn devices_are_resolved_to_stable_names() {
+        let layout = resolve(json!({
+            "mirror": "naa.5b", "data_disks": ["pci-0000:00:1f.2-3", "D"], "bond": ["eth1"], "vlan": 7,
+            "address": "10.0.0.7/24", "gateway": "10.0.0.1", "ntp": ["ntp.example.com"], "console": "ttyS1,115200n8",
+        }))
+        .unwrap();
+        assert_eq!(layout.disks("A"), ["A", "B", "C", "D"]);
+        assert_eq!(layout.bond, ["02:00:00:00:00:01"]);
+        assert_eq!(layout.data_level(), Some(RaidLevel::Raid1));
+        assert_eq!(layout.ip(), Some(Ipv4Addr::new(10, 0, 0, 7)));
+        let three = resolve(json!({"data_disks": ["B", "C", "D"]})).unwrap();
+        assert_eq!(three.data_level(), Some(RaidLevel::Raid10));
+        assert!(resolve(json!({})).unwrap().is_default());
+    }
+
+    #[test]
+    fn an_invalid_layout_is_explained() {
+        for (layout, expected) in [
+            (json!({"mirror": "A"}), "`A` is named twice"),
+            (
+                json!({"mirror": "B", "data_disks": ["naa.5b"]}),
+                "`B` is named twice",
+            ),
+            (json!({"mirror": "SMALL"}), "available disks: A, B, C, D"),
+            (json!({"mirror": ""}), "no disk ``"),
+            (json!({"mirror": "b"}), "no disk `b`"),
+            (json!({"data_disks": vec!["B"; 33]}), "at most 32"),
+            (
+                json!({"data_disks": ["B"], "data_raid": "raid0"}),
+                "two data disks",
+            ),
+            (json!({"bond": ["eth0"]}), "in the bond twice"),
+            (json!({"bond": ["eth9"]}), "eth1 (02-00-00-00-00-01)"),
+            (json!({"bond_mode": "active-backup"}), "to bond with"),
+            (json!({"vlan": 7}), "needs a static address"),
+            (
+                json!({"vlan": 4095, "address": "10.0.0.7/24"}),
+                "between 1 and 4094",
+            ),
+            (json!({"gateway": "10.0.0.1"}), "needs a static address"),
+            (
+                json!({"address": "10.0.0.7/24", "gateway": "10.0.1.1"}),
+                "in the network",
+            ),
+            (json!({"address": "10.0.0.7"}), "prefix length"),
+            (json!({"address": "10.0.0.7/+8"}), "prefix length"),
+            (json!({"address": "10.0.0.0/24"}), "host address"),
+            (json!({"address": "224.0.0.7/24"}), "host address"),
+            (json!({"ntp": ["a'; reboot"]}), "not a host name"),
+            (json!({"console": "ttyS1 init=/bin/sh"}), "serial port"),
+        ] {
+            let error = resolve(layout.clone()).unwrap_err().to_string();
+            assert!(error.contains(expected), "{layout}: {error}");
+        }
+    }
+
+    #[test]
+    fn modes_and_levels_have_the_kernels_names() {
+        for name in ["802.3ad", "active-backup", "balance-xor"] {
+            assert_eq!(name.parse::<BondMode>().unwrap().to_string(), name);
+        }
+        assert_eq!("raid10".parse::<RaidLevel>().unwrap().to_string(), "raid10");
+        let error = "raid5".parse::<RaidLevel>().unwrap_err().to_string();
+        assert!(error.contains("`raid0`, `raid1`, `raid10`"), "{error}");
+    }
+}

@@ -1,0 +1,66 @@
+//! Boot loaders. Every boot disk gets its own, with a copy of the kernel, so that each boots without the others.
+
+use std::fs::{self, OpenOptions};
+use std::io::Write;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use kindling_client::manifest::{INITRD, KERNEL};
+
+use crate::host::Found;
+use crate::program::{run, text};
+use crate::storage::partition_device;
+
+/// Where a boot partition is mounted.
+pub(crate) const MOUNT: &str = "/run/hearth/boot";
+/// Boot code and boot manager, which the image has.
+const BOOT_CODE: &str = "/usr/share/hearth/gptmbr.bin";
+const BOOT_MANAGER: &str = "/usr/share/hearth/systemd-bootx64.efi";
+/// Bytes of boot code that fit before the partition table.
+const MAX_BOOT_CODE: usize = 440;
+
+/// Formats and fills a disk's boot partition. For UEFI: systemd-boot, where every firmware looks. For BIOS: extlinux, and
+/// code in the disk's first sector.
+pub(crate) fn install(found: &Found, files: &Path, arguments: &str) -> Result<String> {
+    let (boot, partition) = (Path::new(MOUNT), text(&partition_device(&found.device, 1)));
+    // With larger clusters, a disk with 4 KiB sectors would have too few for FAT32, and firmware would not read it.
+    let mut log = run(
+        "mkfs.fat",
+        &["-F", "32", "-s", "1", "-n", "HEARTH", &partition],
+        "",
+    )?;
+    fs::create_dir_all(boot)?;
+    run("mount", &["-t", "vfat", &partition, MOUNT], "")?;
+    for name in [KERNEL, INITRD] {
+        fs::copy(files.join(name), boot.join(name)).with_context(|| format!("cannot copy `{name}`"))?;
+    }
+    fs::create_dir_all(boot.join("EFI/BOOT"))?;
+    fs::create_dir_all(boot.join("loader/entries"))?;
+    fs::copy(BOOT_MANAGER, boot.join("EFI/BOOT/BOOTX64.EFI"))
+        .with_context(|| format!("cannot copy `{BOOT_MANAGER}`"))?;
+    fs::write(boot.join("loader/loader.conf"), "timeout 0\n")?;
+    let uefi = format!("title Hearth\nlinux /{KERNEL}\ninitrd /{INITRD}\noptions {arguments}\n");
+    fs::write(boot.join("loader/entries/hearth.conf"), uefi)?;
+    // On every disk, because a replacement disk gets a copy of these files.
+    let bios = format!(
+        "DEFAULT hearth\nPROMPT 0\nTIMEOUT 0\nLABEL hearth\n  KERNEL /{KERNEL}\n  INITRD /{INITRD}\n  APPEND {arguments}\n"
+    );
+    fs::write(boot.join("syslinux.cfg"), bios)?;
+    if found.is_bios_bootable {
+        log = format!("{log}\n{}", run("extlinux", &["--install", MOUNT], "")?);
+        let code = fs::read(BOOT_CODE).with_context(|| format!("cannot read `{BOOT_CODE}`"))?;
+        ensure!(code.len() <= MAX_BOOT_CODE, "the boot code is too long");
+        let mut disk = OpenOptions::new().write(true).open(&found.device)?;
+        disk.write_all(&code)?;
+        disk.sync_all()?;
+    }
+    run("umount", &[MOUNT], "")?;
+    Ok(log)
+}
+
+/// Adds UEFI boot entries. Most firmware boots a disk without one, and some cannot store one, so a failure is a warning.
+pub(crate) fn add_entries(disks: &[Found]) -> String {
+    let devices: Vec<String> = disks.iter().map(|found| text(&found.device)).collect();
+    let devices: Vec<&str> = devices.iter().map(String::as_str).collect();
+    run("add-boot-entry", &devices, "").unwrap_or_else(|error| format!("warning: {error:#}"))
+}

@@ -1,0 +1,196 @@
+//! Installation of a cluster's first machine from the ISO image, without Kindling. The console's `hearth-install` runs it.
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::path::Path;
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::{Args, Subcommand};
+use hearth_types::Name;
+use kindling_client::manifest::ARTIFACTS;
+use kindling_client::metal::layout::{BondMode, Layout, RaidLevel, interface, usable_disk};
+
+use crate::host::Host;
+use crate::program::{self, restart};
+use crate::storage::Storage;
+use crate::system::{self, System};
+
+/// Where the image's `/init` has mounted the ISO.
+const MEDIUM: &str = "/run/iso";
+/// Where the new node keeps the image's files for `hearth metal publish`.
+const PUBLISHABLE: &str = "usr/share/hearth/metal";
+
+#[derive(Subcommand)]
+pub(crate) enum Command {
+    /// List the disks and network interfaces
+    Devices,
+    /// Install the first node of a new cluster from the ISO image
+    #[command(override_usage = "hearth-install [OPTIONS] --disk <DISK> --address <IP/PREFIX>")]
+    Install(Box<Install>),
+}
+
+/// The layout flags are those of `hearth metal approve`.
+#[derive(Args)]
+pub(crate) struct Install {
+    /// Serial number, WWID or path of the boot disk
+    #[arg(long)]
+    disk: String,
+    /// Static address, such as 10.0.0.1/24
+    #[arg(long, value_name = "IP/PREFIX")]
+    address: String,
+    /// Name of the node
+    #[arg(long, default_value = "node01")]
+    name: Name,
+    /// DNS domain of the cluster
+    #[arg(long, default_value = "hearth.internal")]
+    domain: String,
+    /// Overwrite disks that are not empty
+    #[arg(long)]
+    wipe: bool,
+    /// Second boot disk, which mirrors the first (RAID 1)
+    #[arg(long, value_name = "DISK")]
+    mirror: Option<String>,
+    /// Disk for the data directory; repeat it for a RAID array
+    #[arg(long = "data-disk", value_name = "DISK")]
+    data_disks: Vec<String>,
+    /// RAID level of the data disks: raid0, raid1 or raid10 (default: raid1 for two, raid10 for more)
+    #[arg(long, value_name = "LEVEL")]
+    data_raid: Option<RaidLevel>,
+    /// Network interface, by name or MAC address (default: the only one)
+    #[arg(long)]
+    interface: Option<String>,
+    /// Interfaces to bond with it
+    #[arg(long, value_name = "INTERFACE", value_delimiter = ',')]
+    bond: Vec<String>,
+    /// Bonding mode: 802.3ad (default), active-backup or balance-xor
+    #[arg(long, value_name = "MODE")]
+    bond_mode: Option<BondMode>,
+    /// VLAN of the address
+    #[arg(long, value_name = "ID")]
+    vlan: Option<u16>,
+    /// Default gateway
+    #[arg(long, value_name = "IP")]
+    gateway: Option<Ipv4Addr>,
+    /// DNS servers
+    #[arg(long, value_name = "IP", value_delimiter = ',')]
+    dns: Vec<Ipv4Addr>,
+    /// NTP servers (default: Debian's pool)
+    #[arg(long, value_name = "HOST", value_delimiter = ',')]
+    ntp: Vec<String>,
+    /// Console of the installed system, such as ttyS1,115200 (default: the ISO's)
+    #[arg(long, value_name = "DEVICE")]
+    console: Option<String>,
+}
+
+impl Install {
+    fn layout(&self) -> Layout {
+        let mut layout = Layout::default();
+        layout.mirror.clone_from(&self.mirror);
+        layout.data_disks.clone_from(&self.data_disks);
+        layout.data_raid = self.data_raid;
+        layout.bond.clone_from(&self.bond);
+        layout.bond_mode = self.bond_mode;
+        layout.vlan = self.vlan;
+        layout.address = Some(self.address.clone());
+        layout.gateway = self.gateway;
+        layout.dns.clone_from(&self.dns);
+        layout.ntp.clone_from(&self.ntp);
+        layout.console.clone_from(&self.console);
+        layout
+    }
+}
+
+pub(crate) fn run(command: Command, command_line: &Path) -> Result<()> {
+    let host = Host::real();
+    let Command::Install(wanted) = command else {
+        list(&host);
+        return Ok(());
+    };
+    install(&host, &wanted, &fs::read_to_string(command_line)?)?;
+    println!(
+        "hearth: {} is installed; remove the medium and press Enter to reboot",
+        wanted.name
+    );
+    std::io::stdin().read_line(&mut String::new())?;
+    restart()
+}
+
+fn list(host: &Host) {
+    let facts = host.facts();
+    let devices = host.devices(&facts.disks);
+    println!("Disks:");
+    for disk in &facts.disks {
+        let contents = if disk.in_use { "not empty" } else { "blank" };
+        let ids = devices.ids_of(&disk.name).join(", ");
+        let gib = disk.size_bytes >> 30;
+        println!("  {}: {gib} GiB, {contents}, {ids} {}", disk.serial, disk.model);
+    }
+    println!("Interfaces:");
+    for found in &devices.interfaces {
+        println!("  {}: {}", found.name, found.mac);
+    }
+}
+
+fn install(host: &Host, wanted: &Install, command_line: &str) -> Result<()> {
+    let facts = host.facts();
+    let devices = host.devices(&facts.disks);
+    let machine = match (&wanted.interface, devices.interfaces.as_slice()) {
+        (Some(id), _) => interface(id, &devices)?,
+        (None, [only]) => &only.mac,
+        (None, all) => bail!(
+            "this machine has {} network interfaces; choose one with --interface",
+            all.len()
+        ),
+    };
+    ensure!(
+        wanted.domain.contains('.')
+            && wanted
+                .domain
+                .split('.')
+                .all(|label| label.parse::<Name>().is_ok()),
+        "`{}` is not a domain name such as `hearth.internal`",
+        wanted.domain
+    );
+    let boot = &usable_disk(&wanted.disk, &facts, &devices)?.serial;
+    let layout = wanted.layout().resolve(boot, machine, &facts, &devices)?;
+    let storage = Storage::select(host, boot, &layout, wanted.wipe)?;
+    println!("{}\nhearth: verifying the medium", storage.describe());
+    program::run(
+        "sh",
+        &["-c", &format!("cd {MEDIUM} && sha256sum -c SHA256SUMS")],
+        "",
+    )
+    .context("the medium is missing or damaged; nothing was written")?;
+
+    let system = System {
+        node: &wanted.name,
+        machine,
+        layout: &layout,
+        storage: &storage,
+        files: Path::new(MEDIUM),
+    };
+    println!("hearth: partitioning");
+    system::release()?;
+    storage.partition(None)?;
+    storage.format()?;
+    println!("hearth: copying");
+    system.unpack()?;
+    system.configure("", &format!("BEGIN=yes\nDOMAIN={}\n", wanted.domain))?;
+    let copies = Path::new(system::ROOT).join(PUBLISHABLE);
+    fs::create_dir_all(&copies)?;
+    for name in ARTIFACTS {
+        fs::copy(system.files.join(name), copies.join(name))
+            .with_context(|| format!("cannot copy `{name}`"))?;
+    }
+    let is_own = |word: &str| {
+        ["hearth.iso=", "initrd=", "BOOT_IMAGE="]
+            .iter()
+            .any(|own| word.starts_with(own))
+    };
+    let arguments: Vec<&str> = command_line
+        .split_whitespace()
+        .filter(|word| !is_own(word))
+        .collect();
+    println!("{}", system.make_bootable(&arguments.join(" "), host.is_uefi())?);
+    system::release()
+}

@@ -1,0 +1,332 @@
+//! The disks of an installation: selection, partitions, RAID arrays and file systems.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use kindling_client::metal::layout::{Layout, RaidLevel};
+
+use crate::disk;
+use crate::host::{Found, Host};
+use crate::program::{run, text};
+
+/// How long the kernel may take to show new partitions.
+const DEVICE_LIMIT: Duration = Duration::from_secs(20);
+const LOOK: Duration = Duration::from_millis(100);
+/// The first partition of a boot disk, for BIOS and UEFI. `hearth-replace-disk` creates the same partitions.
+const BOOT_PARTITION: &str =
+    "name=hearth-boot, size=512MiB, type=C12A7328-F81F-11D2-BA4B-00A0C93EC93B, attrs=LegacyBIOSBootable\n";
+const ROOT_TYPE: &str = "4F68BCE3-E8CD-4DB1-96E7-FBCAF984B709";
+const DATA_TYPE: &str = "0FC63DAF-8483-4772-8E79-3D69D8477DE4";
+const RAID_TYPE: &str = "A19D880F-05FC-4D3B-A006-743F0F84911E";
+
+/// A file system, on one disk or on an array of several.
+#[derive(Debug)]
+pub(crate) struct Volume {
+    is_root: bool,
+    pub(crate) disks: Vec<Found>,
+    level: Option<RaidLevel>,
+    /// The file system is mounted by this, because an older installation has the same labels.
+    pub(crate) uuid: String,
+    raid_uuid: String,
+}
+
+/// The disks that an installation overwrites.
+#[derive(Debug)]
+pub(crate) struct Storage {
+    pub(crate) root: Volume,
+    pub(crate) data: Option<Volume>,
+}
+
+impl Storage {
+    /// Finds the approved disks and checks that they may be overwritten. Writes nothing.
+    pub(crate) fn select(host: &Host, boot: &str, layout: &Layout, wipe: bool) -> Result<Self> {
+        let present = host.disks();
+        let mut disks = vec![];
+        for serial in layout.disks(boot) {
+            let found = with_serial(present.clone(), &serial)?;
+            ensure!(
+                wipe || !found.disk.in_use,
+                "disk `{serial}` is not empty, and --wipe was not given; nothing was written"
+            );
+            disks.push(found);
+        }
+        let data = disks.split_off(disks.len() - layout.data_disks.len());
+        if let Some(found) = disks
+            .iter()
+            .find(|found| !found.is_bios_bootable && !host.is_uefi())
+        {
+            bail!(
+                "a BIOS cannot boot from disk `{}`, which has 4 KiB sectors; nothing was written; switch the machine to UEFI",
+                found.disk.serial
+            );
+        }
+        let mirror = layout.mirror.as_ref().map(|_| RaidLevel::Raid1);
+        Ok(Self {
+            root: Volume::new(true, disks, mirror),
+            data: (!data.is_empty()).then(|| Volume::new(false, data, layout.data_level())),
+        })
+    }
+
+    fn volumes(&self) -> impl Iterator<Item = &Volume> {
+        std::iter::once(&self.root).chain(&self.data)
+    }
+
+    /// One line for each disk.
+    pub(crate) fn describe(&self) -> String {
+        let lines = self.volumes().flat_map(|volume| {
+            volume.disks.iter().map(|Found { disk, .. }| {
+                let label = volume.label();
+                format!(
+                    "{} ({}, {} bytes): {label}",
+                    disk.serial, disk.name, disk.size_bytes
+                )
+            })
+        });
+        lines.collect::<Vec<_>>().join("\n")
+    }
+
+    /// Replaces the partition tables. The installer's `secret` stays on the disks until [`Storage::forget`].
+    pub(crate) fn partition(&self, secret: Option<&str>) -> Result<String> {
+        let mut log = vec![];
+        for volume in self.volumes() {
+            for Found { device, .. } in &volume.disks {
+                disk::erase(device)?;
+                if let Some(secret) = secret {
+                    disk::remember(device, secret)?;
+                }
+                log.push(volume.partition(device)?);
+            }
+        }
+        Ok(log.join("\n"))
+    }
+
+    /// Creates the arrays and their file systems.
+    pub(crate) fn format(&self) -> Result<String> {
+        let logs: Result<Vec<String>> = self.volumes().map(Volume::format).collect();
+        Ok(logs?.join("\n"))
+    }
+
+    pub(crate) fn forget(&self) -> Result<()> {
+        for found in self.volumes().flat_map(|volume| &volume.disks) {
+            disk::forget(&found.device).context("cannot remove the installer's secret from the disk")?;
+        }
+        Ok(())
+    }
+}
+
+impl Volume {
+    fn new(is_root: bool, disks: Vec<Found>, level: Option<RaidLevel>) -> Self {
+        Self {
+            is_root,
+            disks,
+            level,
+            uuid: new_uuid(),
+            raid_uuid: new_uuid(),
+        }
+    }
+
+    const fn label(&self) -> &'static str {
+        if self.is_root { "hearth" } else { "hearth-data" }
+    }
+
+    /// The UUID of its array, if it has one.
+    pub(crate) fn array(&self) -> Option<&str> {
+        self.level.map(|_| self.raid_uuid.as_str())
+    }
+
+    fn member(&self, disk: &Path) -> PathBuf {
+        partition_device(disk, if self.is_root { 2 } else { 1 })
+    }
+
+    fn members(&self) -> Vec<String> {
+        let members = self.disks.iter().map(|found| text(&self.member(&found.device)));
+        members.collect()
+    }
+
+    /// The block device of the file system. The installed system gives its arrays the same names.
+    pub(crate) fn device(&self) -> String {
+        match (self.level, self.is_root) {
+            (None, _) => self.members().concat(),
+            (Some(_), true) => "/dev/md0".to_owned(),
+            (Some(_), false) => "/dev/md1".to_owned(),
+        }
+    }
+
+    fn partition(&self, device: &Path) -> Result<String> {
+        let (first, plain) = if self.is_root {
+            (BOOT_PARTITION, ROOT_TYPE)
+        } else {
+            ("", DATA_TYPE)
+        };
+        let kind = self.level.map_or(plain, |_| RAID_TYPE);
+        let table = format!("label: gpt\n{first}name={}, type={kind}\n", self.label());
+        let log = run(
+            "sfdisk",
+            &["--wipe", "always", "--wipe-partitions", "always", &text(device)],
+            &table,
+        )?;
+        let (member, begin) = (self.member(device), Instant::now());
+        while !member.exists() {
+            ensure!(
+                begin.elapsed() < DEVICE_LIMIT,
+                "timed out waiting for the new partition devices"
+            );
+            std::thread::sleep(LOOK);
+        }
+        // The new partition may cover an old LVM or RAID member that no partition table showed.
+        disk::erase(&member)?;
+        Ok(log)
+    }
+
+    fn format(&self) -> Result<String> {
+        let device = self.device();
+        let mut log = String::new();
+        if let Some(level) = self.level {
+            run("modprobe", &[&level.to_string()], "")?;
+            let members = self.members();
+            let options = [
+                format!("--level={level}"),
+                format!("--raid-devices={}", members.len()),
+                format!("--name={}", self.label()),
+                format!("--uuid={}", self.raid_uuid),
+            ];
+            let mut arguments = vec!["--create", &device, "--run", "--metadata=1.2", "--homehost=any"];
+            if level != RaidLevel::Raid0 {
+                // Without parity, blocks that were never written need no initial resync.
+                arguments.extend(["--assume-clean", "--bitmap=internal"]);
+            }
+            arguments.extend(options.iter().chain(&members).map(String::as_str));
+            log = run("mdadm", &arguments, "")?;
+        }
+        let arguments = [
+            "-q",
+            "-F",
+            "-b",
+            "4096",
+            "-L",
+            self.label(),
+            "-U",
+            &self.uuid,
+            &device,
+        ];
+        Ok(log + &run("mkfs.ext4", &arguments, "")?)
+    }
+}
+
+fn new_uuid() -> String {
+    let bytes: [u8; 16] = rand::random();
+    [0..4, 4..6, 6..8, 8..10, 10..16]
+        .map(|range| hex::encode(&bytes[range]))
+        .join("-")
+}
+
+/// Stops the arrays that this boot has created. The installer never assembles any other.
+pub(crate) fn stop_arrays() -> Result<()> {
+    for array in ["md0", "md1"] {
+        let state = fs::read_to_string(format!("/sys/block/{array}/md/array_state"));
+        if state.is_ok_and(|state| state.trim() != "clear") {
+            run("mdadm", &["--stop", &format!("/dev/{array}")], "")?;
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn with_serial(disks: Vec<Found>, serial: &str) -> Result<Found> {
+    let there: Vec<String> = disks
+        .iter()
+        .map(|found| format!("`{}` ({})", found.disk.serial, found.disk.name))
+        .collect();
+    let mut same = disks.into_iter().filter(|found| found.disk.serial == serial);
+    match (same.next(), same.next()) {
+        (Some(found), None) if !serial.is_empty() => Ok(found),
+        (Some(_), Some(_)) => bail!("several disks have the serial number `{serial}`; nothing was written"),
+        _ => bail!(
+            "there is no disk with the serial number `{serial}`; nothing was written; available disks: {}",
+            there.join(", ")
+        ),
+    }
+}
+
+/// `sda1`, but `nvme0n1p1`.
+pub(crate) fn partition_device(device: &Path, number: u32) -> PathBuf {
+    let name = text(device);
+    let between = if name.ends_with(|c: char| c.is_ascii_digit()) {
+        "p"
+    } else {
+        ""
+    };
+    PathBuf::from(format!("{name}{between}{number}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host::tests::machine;
+
+    #[test]
+    fn only_the_disk_that_was_approved_is_taken() {
+        let dir = tempfile::tempdir().unwrap();
+        let host = machine(
+            dir.path(),
+            &[
+                ("sys/block/sda/size", b"8"),
+                ("sys/block/sda/device/serial", b"BLANK"),
+                ("dev/sda", &[0; 4096]),
+                ("sys/block/sdb/size", b"8"),
+                ("sys/block/sdb/device/serial", b"FULL"),
+                ("dev/sdb", &[1; 4096]),
+                ("sys/block/sdc/size", b"8"),
+                ("sys/block/sdc/device/serial", b"TWIN"),
+                ("dev/sdc", &[0; 4096]),
+                ("sys/block/sdd/size", b"8"),
+                ("sys/block/sdd/device/serial", b"TWIN"),
+                ("dev/sdd", &[0; 4096]),
+                ("sys/block/sde/size", b"8"),
+                ("sys/block/sde/device/model", b"nameless"),
+                ("dev/sde", &[0; 4096]),
+                ("sys/block/sdf/size", b"8"),
+                ("sys/block/sdf/device/serial", b"4KN"),
+                ("sys/block/sdf/queue/logical_block_size", b"4096"),
+                ("dev/sdf", &[0; 4096]),
+            ],
+        );
+        let name = |serial, wipe| {
+            Storage::select(&host, serial, &Layout::default(), wipe)
+                .map(|storage| storage.root.disks[0].disk.name.clone())
+                .map_err(|error| error.to_string())
+        };
+        assert_eq!(name("BLANK", false).unwrap(), "sda");
+        assert_eq!(name("FULL", true).unwrap(), "sdb");
+        assert!(name("FULL", false).unwrap_err().contains("is not empty"));
+        assert!(name("TWIN", true).unwrap_err().contains("several disks"));
+        assert!(name("OTHER", true).unwrap_err().contains("`BLANK` (sda)"));
+        assert!(name("", true).is_err());
+        assert!(
+            name("4KN", false)
+                .unwrap_err()
+                .contains("switch the machine to UEFI")
+        );
+
+        let mut layout = Layout::default();
+        layout.mirror = Some("FULL".into());
+        layout.data_disks = vec!["4KN".into()];
+        let error = Storage::select(&host, "BLANK", &layout, false).unwrap_err();
+        assert!(error.to_string().contains("`FULL` is not empty"), "{error}");
+        let storage = Storage::select(&host, "BLANK", &layout, true).unwrap();
+        assert_eq!(storage.root.device(), "/dev/md0");
+        assert!(storage.data.unwrap().device().ends_with("/sdf1"));
+    }
+
+    #[test]
+    fn partitions_have_names_by_the_kind_of_disk() {
+        for (device, expected) in [
+            ("/dev/sda", "/dev/sda2"),
+            ("/dev/nvme0n1", "/dev/nvme0n1p2"),
+            ("/dev/mmcblk0", "/dev/mmcblk0p2"),
+        ] {
+            assert_eq!(partition_device(Path::new(device), 2), Path::new(expected));
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! The installed system: its files, the settings that its boot scripts read, and its kernel arguments.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use hearth_types::Name;
+use kindling_client::manifest::SYSTEM;
+use kindling_client::metal::Mac;
+use kindling_client::metal::layout::Layout;
+
+use crate::boot;
+use crate::program::{run, text};
+use crate::storage::{self, Storage};
+
+/// Where the new root file system is mounted.
+pub(crate) const ROOT: &str = "/run/hearth/root";
+
+/// A system to install on formatted disks.
+pub(crate) struct System<'a> {
+    pub(crate) node: &'a Name,
+    /// The interface that has the node's address.
+    pub(crate) machine: &'a Mac,
+    /// It must be valid: its values become shell variables.
+    pub(crate) layout: &'a Layout,
+    pub(crate) storage: &'a Storage,
+    /// The directory with the verified kernel, initrd and system.
+    pub(crate) files: &'a Path,
+}
+
+impl System<'_> {
+    /// Mounts the root file system and fills it.
+    pub(crate) fn unpack(&self) -> Result<String> {
+        fs::create_dir_all(ROOT)?;
+        run("mount", &["-t", "ext4", &self.storage.root.device(), ROOT], "")?;
+        run("tar", &["-xzf", &text(&self.files.join(SYSTEM)), "-C", ROOT], "")
+    }
+
+    /// Writes the settings, and returns their directory. `lease` has DHCP's variables, and `cluster` those that say how
+    /// to join or create the cluster.
+    pub(crate) fn configure(&self, lease: &str, cluster: &str) -> Result<PathBuf> {
+        let root = Path::new(ROOT);
+        let folder = root.join("etc/hearth");
+        fs::create_dir_all(&folder)?;
+        fs::write(root.join("etc/hostname"), format!("{}\n", self.node))?;
+        let data = self.storage.data.as_ref();
+        let machine = variables([
+            ("NODE", Some(self.node.to_string())),
+            ("MAC", Some(self.machine.with_colons())),
+            ("DATA_UUID", data.map(|data| data.uuid.clone())),
+            ("DATA_RAID", data.and_then(|data| data.array()).map(str::to_owned)),
+        ]);
+        fs::write(folder.join("machine"), machine + cluster)?;
+        fs::write(folder.join("network"), lease.to_owned() + &network(self.layout))?;
+        Ok(folder)
+    }
+
+    /// Installs the boot loaders, with `given` as the basis of the kernel arguments.
+    pub(crate) fn make_bootable(&self, given: &str, is_uefi: bool) -> Result<String> {
+        let root = &self.storage.root;
+        let mut arguments = vec![format!("hearth.root=UUID={}", root.uuid)];
+        arguments.extend(root.array().map(|uuid| format!("hearth.raid={uuid}")));
+        arguments.extend(kernel_arguments(given, self.layout));
+        let mut log = vec![];
+        for disk in &root.disks {
+            log.push(boot::install(disk, self.files, &arguments.join(" "))?);
+        }
+        log.extend(is_uefi.then(|| boot::add_entries(&root.disks)));
+        Ok(log.join("\n"))
+    }
+}
+
+/// Unmounts what an installation has mounted, whether it finished or failed, and stops its arrays.
+pub(crate) fn release() -> Result<()> {
+    let mounts = fs::read_to_string("/proc/mounts")?;
+    for path in [boot::MOUNT, ROOT] {
+        if mounts.split(' ').any(|word| word == path) {
+            run("umount", &[path], "")?;
+        }
+    }
+    storage::stop_arrays()?;
+    run("sync", &[], "").map(drop)
+}
+
+fn variables<const N: usize>(all: [(&str, Option<String>); N]) -> String {
+    let set = all
+        .into_iter()
+        .filter_map(|(name, value)| Some(format!("{name}='{}'\n", value?)));
+    set.collect()
+}
+
+/// The variables that override the lease's.
+fn network(layout: &Layout) -> String {
+    let list = |items: &[String]| (!items.is_empty()).then(|| items.join(" "));
+    let dns: Vec<String> = layout.dns.iter().map(ToString::to_string).collect();
+    let gateway = layout.gateway.map(|gateway| gateway.to_string());
+    let mode = layout.bond_mode.unwrap_or_default();
+    variables([
+        ("ADDRESS", layout.address.clone()),
+        // The lease's gateway is not on the VLAN.
+        ("GATEWAY", gateway.or(layout.vlan.map(|_| String::new()))),
+        ("DNS", list(&dns)),
+        ("BOND", list(&layout.bond)),
+        ("BOND_MODE", (!layout.bond.is_empty()).then(|| mode.to_string())),
+        ("VLAN", layout.vlan.map(|id| id.to_string())),
+    ])
+}
+
+/// `given`, with the layout's console and NTP servers in place of its own.
+fn kernel_arguments(given: &str, layout: &Layout) -> Vec<String> {
+    let is_replaced = |word: &str| {
+        (layout.console.is_some() && word.starts_with("console="))
+            || (!layout.ntp.is_empty() && word.starts_with("hearth.ntp="))
+    };
+    let kept = given.split_whitespace().filter(|word| !is_replaced(word));
+    let mut words: Vec<String> = kept.map(str::to_owned).collect();
+    if let Some(console) = &layout.console {
+        // The last one becomes /dev/console.
+        words.push("console=tty0".to_owned());
+        words.extend((console != "tty0").then(|| format!("console={console}")));
+    }
+    words.extend(layout.ntp.iter().map(|server| format!("hearth.ntp={server}")));
+    words
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn a_layout_overrides_only_what_it_sets() {
+        let given = "console=tty0 console=ttyS0,115200 quiet hearth.ntp=old";
+        assert_eq!(kernel_arguments(given, &Layout::default()).join(" "), given);
+        assert_eq!(network(&Layout::default()), "");
+        let layout = json!({
+            "console": "ttyS1,115200", "ntp": ["a", "b"], "vlan": 7, "address": "10.0.0.7/24", "bond": ["02:00:00:00:00:01"],
+        });
+        let layout = from_value(layout).unwrap();
+        assert_eq!(
+            kernel_arguments(given, &layout).join(" "),
+            "quiet console=tty0 console=ttyS1,115200 hearth.ntp=a hearth.ntp=b"
+        );
+        assert_eq!(
+            network(&layout),
+            "ADDRESS='10.0.0.7/24'\nGATEWAY=''\nBOND='02:00:00:00:00:01'\nBOND_MODE='802.3ad'\nVLAN='7'\n"
+        );
+    }
+}

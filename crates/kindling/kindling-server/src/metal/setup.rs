@@ -1,0 +1,89 @@
+//! Disk and network layouts: registration of the installers that apply them, and their REST API.
+
+use axum::extract::State;
+use hearth_api::{Json, Path};
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::{OpContext, ResourceRef};
+use kindling_client::metal::{Action, Devices, Facts, Hello, Instruction, Mac, MetalSetup, Registration};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::http::MachinePath;
+use super::{MAX_DISKS, MAX_FACTS, unknown, word};
+use crate::app::{App, invalid};
+
+pub(super) fn routes() -> OpenApiRouter<App> {
+    OpenApiRouter::new()
+        .routes(routes!(register_installer))
+        .routes(routes!(show_metal_setup))
+}
+
+/// Register installer
+///
+/// Like `hello`, for an installer that can apply a disk and network layout.
+#[utoipa::path(post, path = "/v1/installer/register", tag = "installing", request_body = Registration,
+    responses((status = 200, body = Action), (status = 412, description = "Network boot is not enabled on this node")))]
+async fn register_installer(
+    State(app): State<App>,
+    Json(registration): Json<Registration>,
+) -> Result<Json<Action>, ApiError> {
+    let devices = sanitized(registration.devices, &registration.facts)?;
+    let hello = Hello {
+        machine: registration.claim.machine,
+        secret: registration.claim.secret,
+        facts: registration.facts,
+    };
+    app.register(&hello, Some(&devices)).await.map(Json)
+}
+
+/// Get devices and layout
+///
+/// Returns the network interfaces and disk identifiers of a machine, and the layout that it was approved with.
+#[utoipa::path(get, path = "/v1/metal/{machine}/setup", tag = "metal", params(MachinePath),
+    responses((status = 200, body = MetalSetup), (status = 404, description = "No such machine")))]
+async fn show_metal_setup(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(path): Path<MachinePath>,
+) -> Result<Json<MetalSetup>, ApiError> {
+    app.metal_setup(&ctx, &path.machine).await.map(Json)
+}
+
+/// Anybody may register, so the text is made safe for terminals, and shares the inventory's size limit.
+fn sanitized(mut devices: Devices, facts: &Facts) -> Result<Devices, ApiError> {
+    if devices.disks.len() > MAX_DISKS {
+        return Err(invalid(format!("a machine has at most {MAX_DISKS} disks")));
+    }
+    if crate::store::json(&(facts, &devices))?.len() > MAX_FACTS {
+        return Err(invalid("the hardware inventory is larger than 16 KiB"));
+    }
+    for disk in &mut devices.disks {
+        disk.name = word(&disk.name);
+        for id in [&mut disk.wwid, &mut disk.path].into_iter().flatten() {
+            *id = word(id);
+        }
+    }
+    for interface in &mut devices.interfaces {
+        interface.name = word(&interface.name);
+    }
+    Ok(devices)
+}
+
+impl App {
+    /// Registers an installer that knows no layouts. It would silently install without one, so it gets an error instead.
+    pub(crate) async fn hello(&self, hello: &Hello) -> Result<Instruction, ApiError> {
+        self.register(hello, None).await?.without_layout().ok_or_else(|| {
+            ApiError::new(
+                ErrorKind::FailedPrecondition,
+                "this machine has a disk or network layout, which its installer cannot apply",
+            )
+            .hint("publish the current installer with `./hearth metal image`, and boot the machine again")
+        })
+    }
+
+    async fn metal_setup(&self, ctx: &OpContext, machine: &Mac) -> Result<MetalSetup, ApiError> {
+        ctx.check("vmc.node.list", &ResourceRef::Root)?;
+        let stored = self.store.metal(machine).await?;
+        Ok(stored.ok_or_else(|| unknown(machine))?.value.setup())
+    }
+}
