@@ -88,7 +88,7 @@ func (v *volume) update(ctx context.Context, s *session, old *volume) error {
 		return err
 	}
 	return poll(ctx, func() (string, error) {
-		// While its VM is stopped, the new size is recorded but the operation stays pending.
+		// If its stopped VM has never created the volume, or has an older agent, the operation stays pending until the VM starts.
 		if now, err := s.GetVolume(ctx, *v.Project, v.Name); err == nil && now.VM != nil {
 			if vm, err := s.GetVM(ctx, *v.Project, *now.VM); err == nil && vm.State == "stopped" {
 				return "", nil
