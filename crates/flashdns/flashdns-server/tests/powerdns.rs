@@ -455,7 +455,7 @@ fn sync(world: &World, octodns: &Path, zone: &str, records: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn octodns_creates_and_changes_a_zone_of_2000_names() {
-    if !test_env::requires_full("octoDNS with 2000 names") {
+    if test_env::requires_full("octoDNS with 2000 names") {
         return;
     }
     let Some(octodns) = octodns() else { return };

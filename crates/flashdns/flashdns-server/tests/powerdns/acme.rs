@@ -70,7 +70,7 @@ async fn start_pebble(world: &World) -> (Daemon, String) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lego_and_certbot_get_certificates_with_a_limited_key() {
-    if !test_env::requires_full("certificates from Pebble") || !has_programs(&["pebble", "lego", "certbot"]) {
+    if test_env::requires_full("certificates from Pebble") || !has_programs(&["pebble", "lego", "certbot"]) {
         return;
     }
     let Some(world) = World::new().await else { return };
