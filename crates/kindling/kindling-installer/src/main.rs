@@ -26,7 +26,7 @@ use clap::Parser;
 use hearth_service::pki::write_private;
 use hearth_types::ErrorKind;
 use kindling_client::KindlingClient;
-use kindling_client::metal::{Action, Claim, Hello, Registration, fingerprint};
+use kindling_client::metal::{Action, Claim, Hello, Installation, Registration, fingerprint};
 use sha2::{Digest, Sha256};
 
 mod boot;
@@ -161,7 +161,7 @@ async fn next(installer: &Installer<'_>) -> Result<Option<String>> {
                 .collect();
             Ok(Some(lines.join("; ")))
         }
-        Action::Install { order, layout } => {
+        Action::Install(Installation { order, layout }) => {
             installer.install(&order, &layout).await?;
             Ok(None)
         }

@@ -98,12 +98,17 @@ pub enum Action {
     /// Erase the disks with these serial numbers, then register again.
     Erase(Vec<String>),
     /// Install the system.
-    Install {
-        /// What to install, and on which disk.
-        order: Order,
-        /// Further disks, and the network.
-        layout: Box<Layout>,
-    },
+    Install(Installation),
+}
+
+/// An installation plan with its layout.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = MetalInstallation)]
+pub struct Installation {
+    /// What to install, and on which disk.
+    pub order: Order,
+    /// Further disks, and the network.
+    pub layout: Box<Layout>,
 }
 
 impl From<Instruction> for Action {
@@ -112,10 +117,10 @@ impl From<Instruction> for Action {
             Instruction::Wait => Self::Wait,
             Instruction::Leave => Self::Leave,
             Instruction::Erase(disk) => Self::Erase(vec![disk]),
-            Instruction::Install(order) => Self::Install {
+            Instruction::Install(order) => Self::Install(Installation {
                 order,
                 layout: Box::default(),
-            },
+            }),
         }
     }
 }
@@ -130,7 +135,9 @@ impl Action {
             Self::Erase(disks) => <[String; 1]>::try_from(disks)
                 .ok()
                 .map(|[disk]| Instruction::Erase(disk)),
-            Self::Install { order, layout } => layout.is_default().then_some(Instruction::Install(order)),
+            Self::Install(Installation { order, layout }) => {
+                layout.is_default().then_some(Instruction::Install(order))
+            }
         }
     }
 }

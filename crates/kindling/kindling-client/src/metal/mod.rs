@@ -17,7 +17,9 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 pub use calls::Download;
-pub use install::{Action, Devices, DiskIds, InstallRequest, Interface, MetalSetup, Registration};
+pub use install::{
+    Action, Devices, DiskIds, InstallRequest, Installation, Interface, MetalSetup, Registration,
+};
 
 /// A machine before it is a node: the MAC address that it starts from the network with, as `52-54-00-12-34-56`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

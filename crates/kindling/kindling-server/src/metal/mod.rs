@@ -20,8 +20,8 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::{OpContext, ResourceRef};
 use kindling_client::metal::{
-    Action, Claim, Devices, Facts, Hello, InstallRequest, LogEntry, Mac, MetalLogPage, MetalMachine,
-    MetalPage, Order, Report,
+    Action, Claim, Devices, Facts, Hello, InstallRequest, Installation, LogEntry, Mac, MetalLogPage,
+    MetalMachine, MetalPage, Order, Report,
 };
 use kindling_client::types::MadeToken;
 
@@ -407,7 +407,7 @@ fn action(answer: Answer, netboot: &Netboot) -> Action {
         Answer::Wait => Action::Wait,
         Answer::Leave => Action::Leave,
         Answer::Erase(disks) => Action::Erase(disks),
-        Answer::Install(plan) => Action::Install {
+        Answer::Install(plan) => Action::Install(Installation {
             order: Order {
                 wipe: plan.may_wipe(),
                 node: plan.node,
@@ -417,7 +417,7 @@ fn action(answer: Answer, netboot: &Netboot) -> Action {
                 kernel_args: netboot.kernel_args.clone(),
             },
             layout: plan.layout,
-        },
+        }),
     }
 }
 
