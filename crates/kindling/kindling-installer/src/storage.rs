@@ -216,10 +216,7 @@ impl Volume {
 }
 
 fn new_uuid() -> String {
-    let bytes: [u8; 16] = rand::random();
-    [0..4, 4..6, 6..8, 8..10, 10..16]
-        .map(|range| hex::encode(&bytes[range]))
-        .join("-")
+    uuid::Uuid::from_bytes(rand::random()).to_string()
 }
 
 /// Stops the arrays that this boot has created. The installer never assembles any other.
