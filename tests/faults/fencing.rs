@@ -380,7 +380,7 @@ fn without(platform: &Platform, vm: &str, services: &[&str], seconds: u32) -> Re
     let begin = Instant::now();
     while begin.elapsed().as_secs() < seconds.into() {
         ensure!(platform.guest(vm)? == before, "the guest was touched");
-        thread::sleep(Duration::from_millis(500));
+        thread::sleep(Duration::from_millis(100));
     }
     send(supervisor, Signal::SIGCONT);
     platform.is_healthy(90)?;

@@ -56,13 +56,13 @@ impl Sandbox {
             )
             .context("cannot hide the watchdog")?;
         }
-        // /sys goes on showing the network outside, as under `unshare --net`: nothing may rely on it.
         // What killed processes leave in shared memory goes with the namespace.
         if !crate::root().starts_with("/dev/shm") {
             let tmpfs = Some("tmpfs");
             mount(tmpfs, "/dev/shm", tmpfs, MsFlags::empty(), None::<&str>)
                 .context("cannot mount /dev/shm")?;
         }
+        // /sys goes on showing the network outside, as under `unshare --net`: nothing may rely on it.
         Cmd::new("ip").words("link set lo up").ok()?;
         // A short path: sockets below it have names of at most 107 bytes.
         let mut dir = tempfile::Builder::new().prefix("hearth-").tempdir_in("/tmp")?;
