@@ -448,6 +448,51 @@ fn sound() -> Vec<Vec<u8>> {
     all
 }
 
+/// The header's ID, which a forwarder may change: TSIG signs the original ID in its own record (RFC 8945, section 4.3.2).
+const HEADER_ID: std::ops::Range<usize> = 0..2;
+
+/// Whether the byte is a letter of the key's or the algorithm's name. TSIG signs these in lowercase (RFC 8945, section 4.3.3).
+fn is_letter_of_tsig_name(signed: &[u8], at: usize) -> bool {
+    let names: [&[u8]; 2] = [b"\x01k\x07example\0", b"\x0bhmac-sha256\0"];
+    let contains = |name: &[u8]| {
+        let start = signed
+            .windows(name.len())
+            .rposition(|bytes| bytes == name)
+            .unwrap();
+        (start..start + name.len()).contains(&at)
+    };
+    signed[at].is_ascii_alphabetic() && names.into_iter().any(contains)
+}
+
+/// Whether this is the signed message, apart from its ID and the case of its TSIG record's names.
+fn is_authentic(message: &[u8]) -> bool {
+    let signed = &sound()[3];
+    let matches = |at: usize| {
+        message[at] == signed[at]
+            || is_letter_of_tsig_name(signed, at) && message[at].eq_ignore_ascii_case(&signed[at])
+    };
+    message.len() == signed.len() && (HEADER_ID.end..signed.len()).all(matches)
+}
+
+#[test]
+fn a_signature_covers_every_bit_but_the_id_and_the_case_of_its_own_names() {
+    let (key, signed) = (key(Algorithm::Sha256), &sound()[3]);
+    for (at, bit) in (0..signed.len()).flat_map(|at| (0..8).map(move |bit| (at, 1 << bit))) {
+        let mut message = signed.clone();
+        message[at] ^= bit;
+        let verifies = tsig::find(&message).ok().flatten().is_some_and(|request| {
+            matches!(request.verify(Some(&key), 1000), Ok(Ok(_))) && request.key() == key.name()
+        });
+        let is_case_change = bit == 0x20 && is_letter_of_tsig_name(signed, at);
+        assert_eq!(
+            verifies,
+            is_case_change || HEADER_ID.contains(&at),
+            "byte {at} of {}, bit {bit:#x}",
+            signed.len()
+        );
+    }
+}
+
 /// Everything that a message from outside goes through.
 fn swallow(message: &[u8], snapshot: &Snapshot) {
     let key = key(Algorithm::Sha256);
@@ -455,7 +500,7 @@ fn swallow(message: &[u8], snapshot: &Snapshot) {
     if let Ok(Some(request)) = tsig::find(message) {
         let verdict = request.verify(Some(&key), 1000);
         let is_good = matches!(verdict, Ok(Ok(_))) && request.key() == key.name();
-        assert!(!is_good || message == sound()[3], "forged");
+        assert!(!is_good || is_authentic(message), "forged");
         tsig::refuse(message, &request, Some(&key), Refusal::BadTime, 9, &mut out);
     }
     let _ = tsig::may_be_signed(message);
