@@ -7,22 +7,71 @@ use std::time::Duration;
 
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
+use tokio::time::Instant;
 
 use crate::net::error::NetError;
 use crate::net::ip;
 
 /// How long one round waits for a reply.
 const ROUND: Duration = Duration::from_secs(1);
+/// How long the host may be without its neighbors.
+const PROBE_LIMIT: Duration = Duration::from_secs(if cfg!(test) { 3 } else { 15 });
+/// Most peers, and most other neighbors, that are probed in each address family.
+const MAX_PROBED: usize = 4;
 const ECHO_ID: [u8; 2] = [0x48, 0x48];
 
 /// How well the best of some hosts is reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Reachability {
+enum Reachability {
     None,
     /// By ARP or neighbor discovery.
     Link,
     /// By ping.
     Ip,
+}
+
+/// The probed hosts and their reachability, for IPv4 and IPv6 separately: a firewall can block one and not the other.
+#[derive(Debug)]
+pub(super) struct Connectivity([(BTreeSet<IpAddr>, Reachability); 2]);
+
+impl Connectivity {
+    /// Probes the gateways, some other nodes and some neighbors through an interface.
+    pub(super) async fn measure(
+        interface: &str,
+        gateways: &BTreeSet<IpAddr>,
+        peers: &[IpAddr],
+    ) -> Result<Self, NetError> {
+        let neighbors = &neighbors(interface, false).await?;
+        let family = |ipv4: bool| async move {
+            let in_family = |host: &&IpAddr| host.is_ipv4() == ipv4;
+            let mut hosts: BTreeSet<IpAddr> = gateways.iter().filter(in_family).copied().collect();
+            hosts.extend(peers.iter().filter(in_family).take(MAX_PROBED));
+            hosts.extend(neighbors.iter().filter(in_family).take(MAX_PROBED));
+            let mut reachability = probe(interface, &hosts).await?;
+            if reachability < Reachability::Ip {
+                reachability = reachability.max(probe(interface, &hosts).await?);
+            }
+            Ok::<_, NetError>((hosts, reachability))
+        };
+        Ok(Self(tokio::try_join!(family(true), family(false))?.into()))
+    }
+
+    /// Waits until the hosts are reached through the bridge as well as they were before.
+    pub(super) async fn wait_until_restored(&self, bridge: &str) -> Result<(), NetError> {
+        let deadline = Instant::now() + PROBE_LIMIT;
+        for (hosts, before) in &self.0 {
+            while *before > Reachability::None && probe(bridge, hosts).await? < *before {
+                if Instant::now() > deadline {
+                    let hosts: Vec<String> = hosts.iter().map(ToString::to_string).collect();
+                    return Err(NetError::Host(format!(
+                        "the node no longer reached {}",
+                        hosts.join(" or ")
+                    )));
+                }
+            }
+        }
+        Ok(())
+    }
 }
 
 /// The Internet checksum (RFC 1071).
@@ -69,7 +118,7 @@ async fn ping(device: &str, host: IpAddr) -> io::Result<()> {
 }
 
 /// The neighbors on a device that have a link-layer address, or only those that were confirmed just now.
-pub(super) async fn neighbors(device: &str, confirmed: bool) -> Result<BTreeSet<IpAddr>, NetError> {
+async fn neighbors(device: &str, confirmed: bool) -> Result<BTreeSet<IpAddr>, NetError> {
     let all = ip::list(&format!("ip -j neighbour show dev {device}")).await?;
     let known = all.iter().filter(|entry| entry["lladdr"].is_string());
     let known = known.filter(|entry| !confirmed || entry["state"][0] == "REACHABLE");
@@ -79,12 +128,12 @@ pub(super) async fn neighbors(device: &str, confirmed: bool) -> Result<BTreeSet<
 }
 
 /// One round of probes. It takes [`ROUND`] unless a ping is answered.
-pub(super) async fn probe(device: &str, hosts: &BTreeSet<IpAddr>) -> Result<Reachability, NetError> {
+async fn probe(device: &str, hosts: &BTreeSet<IpAddr>) -> Result<Reachability, NetError> {
     if hosts.is_empty() {
         return Ok(Reachability::None);
     }
     let pings = hosts.iter().map(|host| Box::pin(ping(device, *host)));
-    let deadline = tokio::time::Instant::now() + ROUND;
+    let deadline = Instant::now() + ROUND;
     if let Ok(Ok(_)) = tokio::time::timeout_at(deadline, futures::future::select_ok(pings)).await {
         return Ok(Reachability::Ip);
     }

@@ -8,11 +8,10 @@
 //! A shell of its own does the move and the rollback, so that it outlives the agent. If both are killed, the next agent finds the
 //! pending record and rolls back.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::Duration;
 
 use hearth_service::format::Format;
 use plasmavmc_hypervisor::host_boot_id;
@@ -20,20 +19,15 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, Command};
-use tokio::time::Instant;
 
 use super::addressing::Addressing;
-use super::probe::{self, Reachability};
+use super::probe::Connectivity;
 use crate::net::error::NetError;
 use crate::net::sysctl::{read_sysctl, write_sysctl};
 use crate::net::{ip, layout, stored};
 
 const FILE: &str = "uplinks.json";
 const FORMAT: Format = Format::new("the record of bridged uplinks", 1);
-/// How long the host may be without its neighbors.
-const PROBE_LIMIT: Duration = Duration::from_secs(if cfg!(test) { 3 } else { 15 });
-/// Most peers, and most other neighbors, that are probed.
-const MAX_PROBED: usize = 4;
 /// The settings that the bridge takes over.
 const SETTINGS: [(&str, &str); 6] = [
     ("ipv4", "rp_filter"),
@@ -139,25 +133,6 @@ async fn obstacle(interface: &str, link: &Value) -> Result<Option<String>, NetEr
     }))
 }
 
-/// Waits until the hosts are reached as well as before.
-async fn check_connectivity(
-    bridge: &str,
-    hosts: &BTreeSet<IpAddr>,
-    before: Reachability,
-) -> Result<(), NetError> {
-    let deadline = Instant::now() + PROBE_LIMIT;
-    while before > Reachability::None && probe::probe(bridge, hosts).await? < before {
-        if Instant::now() > deadline {
-            let hosts: Vec<String> = hosts.iter().map(ToString::to_string).collect();
-            return Err(NetError::Host(format!(
-                "the node no longer reached {}",
-                hosts.join(" or ")
-            )));
-        }
-    }
-    Ok(())
-}
-
 impl Uplinks {
     /// Reads the record, and rolls back what an earlier agent has left half done.
     pub(in crate::net) async fn open(data_dir: &Path) -> Result<Self, NetError> {
@@ -206,18 +181,7 @@ impl Uplinks {
                 "`{interface}` cannot be an uplink: {reason}; create a bridge in the host's network configuration, and offer it with --bridge"
             )));
         }
-        let mut hosts = addressing.gateways.clone();
-        hosts.extend(peers.iter().take(MAX_PROBED));
-        hosts.extend(
-            probe::neighbors(interface, false)
-                .await?
-                .into_iter()
-                .take(MAX_PROBED),
-        );
-        let mut before = probe::probe(interface, &hosts).await?;
-        if before < Reachability::Ip {
-            before = before.max(probe::probe(interface, &hosts).await?);
-        }
+        let before = Connectivity::measure(interface, &addressing.gateways, peers).await?;
         let mut uplink = Uplink {
             addressing,
             was_up: link["flags"]
@@ -230,7 +194,7 @@ impl Uplinks {
             let mut change = start_move(interface, &link, &uplink).await?;
             let mut outcome = finish_move(&mut change).await;
             if outcome.is_ok() {
-                outcome = check_connectivity(&bridge, &hosts, before).await;
+                outcome = before.wait_until_restored(&bridge).await;
             }
             if let (Ok(()), Some(input)) = (&outcome, &mut change.stdin) {
                 outcome = input.write_all(b"keep\n").await.map_err(io_error);

@@ -12,6 +12,8 @@ const HOST: &str = "
     ip netns add router
     ip link add eth0 up mtu 1400 type veth peer name eth0 netns router
     ip -n router address add 192.0.2.254/24 dev eth0
+    ip -n router address add fe80::1/64 dev eth0 nodad
+    ip -n router address add 2001:db8::fe/64 dev eth0 nodad
     ip -n router link set eth0 up
     ip address add 192.0.2.1/24 broadcast + dev eth0
     ip address add 192.0.2.2/24 dev eth0
@@ -20,8 +22,9 @@ const HOST: &str = "
     ip route add 198.51.100.0/24 via 203.0.113.1 dev eth0 onlink table 7 src 192.0.2.2
     ip route add 203.0.113.0/24 dev eth0
     ip route add default via fe80::1 dev eth0
+    ip route add 2001:db8:1::/64 via 2001:db8::fe
     until ip -br link show eth0 | grep -q ' UP ' && ! ip route | grep -q linkdown; do sleep 0.1; done";
-/// A firewall that lets nothing in through a bridge.
+/// A firewall that lets no IPv4 in through a bridge. The router still answers over IPv6.
 const CUT_OFF: &str =
     "nft 'table ip host { chain input { type filter hook input priority 0; iifname \"hbr*\" drop; }; }'";
 
@@ -80,6 +83,12 @@ async fn inside() {
             "was rolled back: the node no longer reached 192.0.2.254",
             "nft delete table ip host",
         ),
+        (
+            5,
+            &CUT_OFF.replace("table ip", "table ip6"),
+            "was rolled back: the node no longer reached 2001:db8::fe",
+            "nft delete table ip6 host",
+        ),
     ] {
         shell(obstacle);
         let error = offer(&node, uplink(generation)).await;
@@ -91,7 +100,7 @@ async fn inside() {
 
     // The agent ends between the move and its confirmation. The rollback does not wait for another agent.
     shell(CUT_OFF);
-    set_networks(&node, vec![uplink(5)]).await;
+    set_networks(&node, vec![uplink(6)]).await;
     until("the routes have moved", || {
         routes().contains("via fe80::1 dev hbr-eth0")
     })
@@ -106,7 +115,7 @@ async fn inside() {
         "ip link add hbr-eth0 up type bridge && ip link set eth0 master hbr-eth0 && ip -4 address flush dev eth0",
     );
     let node = start(dir.path()).await;
-    assert_eq!(offer(&node, uplink(5)).await, "");
+    assert_eq!(offer(&node, uplink(6)).await, "");
     assert_eq!(routes(), routes_before.replace("eth0", "hbr-eth0"));
     node.stop().await;
     restore_host(dir.path()).await.unwrap();
