@@ -171,7 +171,8 @@ fn move_stopped(platform: &Platform) -> Result<()> {
     says(platform, "www", "echo $(cat /data/file /data/boots)", "kept 2")?;
 
     // A guest that has shut itself down is not started by a drain.
-    Console::open(platform.hearth("vm console www"))?.type_line("poweroff")?;
+    let mut console = Console::open(platform.hearth("vm console www"))?;
+    console.type_line("poweroff")?;
     platform.settled("www", "stopped", 60)?;
     let node = text(platform, "www", "node")?;
     platform.hearth(&format!("node drain {node} --wait")).ok()?;
