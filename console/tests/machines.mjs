@@ -86,7 +86,8 @@ async function bareMetal(t, ui) {
     const files = await mkdtemp(join(t.scratch, 'installer-'));
     for (const name of ['kernel', 'initrd', 'system.tar.gz']) await writeFile(join(files, name), name);
     await t.hearth('metal', 'publish', files);
-    assert.match(await call('hello', { ...claim, facts }), /wait/);
+    // Its disk is in use, so the installer leaves it alone until it is approved.
+    assert.match(await call('hello', { ...claim, facts }), /leave/);
     await t.open('/metal');
     await ui.row(MARKUP).waitFor();
     await ui.choose('Approve', MAC);
