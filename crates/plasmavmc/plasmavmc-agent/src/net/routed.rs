@@ -297,7 +297,7 @@ impl Routed {
                 table.forget(&tap);
             }
         }
-        let setup = Setup::new(node, Uplinks::open(data_dir).await?);
+        let setup = Setup::new(node, Uplinks::open(node, data_dir).await?);
         let host_networks = HostState::open(node, data_dir, netlink.clone())?;
         let host_status = host_networks.status.subscribe();
         let cluster_link = host_networks.link.subscribe();

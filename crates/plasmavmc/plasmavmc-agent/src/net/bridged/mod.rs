@@ -6,6 +6,7 @@ mod dhcp;
 mod networks;
 mod probe;
 mod rules;
+mod sharing;
 mod uplink;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -357,7 +358,7 @@ pub(super) async fn restore_host(node: &str, data_dir: &Path) -> Result<(), NetE
         table::apply(&rules::removal(&rules::table_name(node))).await?;
         stored::write::<Record>(&path, None)?;
     }
-    let mut uplinks = Uplinks::open(data_dir).await?;
+    let mut uplinks = Uplinks::open(node, data_dir).await?;
     for interface in uplinks.interfaces() {
         uplinks.release(&interface).await?;
     }

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! A shell of its own does the move and the rollback, so that it outlives the agent. If both are killed, the next agent finds the
-//! pending record and rolls back.
+//! pending record and rolls back. Of the agents of one machine, the first moves the interface and the last moves it back.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -22,6 +22,7 @@ use tokio::process::{Child, Command};
 
 use super::addressing::Addressing;
 use super::probe::Connectivity;
+use super::sharing::{Lock, Users};
 use crate::net::error::NetError;
 use crate::net::sysctl::{read_sysctl, write_sysctl};
 use crate::net::{ip, layout, stored};
@@ -37,8 +38,9 @@ const SETTINGS: [(&str, &str); 6] = [
     ("ipv6", "accept_ra"),
     ("ipv6", "autoconf"),
 ];
-/// Runs `$1`, prints one line with its errors, and runs `$2` unless it reads `keep` within a minute.
+/// Runs `$1`, prints one line with its errors, and runs `$2` unless it reads `keep` within a minute. Its standard error is the lock.
 const GUARDED_CHANGE: &str = r#"trap '' PIPE HUP TERM
+exec 3<&2 2>/dev/null
 errors=$(printf %s "$1" | ip -batch - 2>&1) && errors=done
 printf '%s\n' "$errors" | head -n 1
 [ "$(timeout -s KILL 60 head -n 1)" = keep ] || printf %s "$2" | ip -force -batch -"#;
@@ -61,6 +63,7 @@ struct Record {
 /// The node's uplinks.
 #[derive(Debug)]
 pub(in crate::net) struct Uplinks {
+    node: String,
     path: PathBuf,
     record: Record,
 }
@@ -94,12 +97,12 @@ fn io_error(source: std::io::Error) -> NetError {
 }
 
 /// Starts [`GUARDED_CHANGE`]. Closing its input rolls back.
-fn start_change(change: &str, rollback: &str) -> Result<Child, NetError> {
+fn start_change(change: &str, rollback: &str, lock: &Lock) -> Result<Child, NetError> {
     Command::new("sh")
         .args(["-c", GUARDED_CHANGE, "hearth-uplink", change, rollback])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
-        .stderr(Stdio::null())
+        .stderr(lock.inherited()?)
         .process_group(0)
         .spawn()
         .map_err(io_error)
@@ -135,17 +138,21 @@ async fn obstacle(interface: &str, link: &Value) -> Result<Option<String>, NetEr
 
 impl Uplinks {
     /// Reads the record, and rolls back what an earlier agent has left half done.
-    pub(in crate::net) async fn open(data_dir: &Path) -> Result<Self, NetError> {
+    pub(in crate::net) async fn open(node: &str, data_dir: &Path) -> Result<Self, NetError> {
         let path = data_dir.join(FILE);
         let record = stored::read::<Record>(&path, FORMAT)?.filter(|record| record.boot_id == host_boot_id());
         let record = record.unwrap_or_else(|| Record {
             boot_id: host_boot_id(),
             ..Record::default()
         });
-        let mut uplinks = Self { path, record };
+        let mut uplinks = Self {
+            node: node.to_owned(),
+            path,
+            record,
+        };
         for (interface, uplink) in uplinks.record.uplinks.clone() {
             if uplink.pending {
-                uplinks.roll_back(&interface, &uplink).await?;
+                uplinks.release(&interface).await?;
             }
         }
         Ok(uplinks)
@@ -171,9 +178,14 @@ impl Uplinks {
 
     /// Puts an interface into its bridge, or leaves it as it was. `peers` are other nodes' addresses.
     pub(super) async fn bridge(&mut self, interface: &str, peers: &[IpAddr]) -> Result<(), NetError> {
-        let bridge = bridge_of(interface);
+        let (bridge, lock) = (bridge_of(interface), Lock::acquire().await?);
         let link = ip::link(interface).await?;
         let link = link.ok_or_else(|| NetError::Host(format!("the node has no interface `{interface}`")))?;
+        if link["master"] == bridge.as_str()
+            && let Some(users) = Users::of(&bridge, &lock).await?
+        {
+            return self.share(interface, users, &lock).await;
+        }
         let (addressing, unmovable) = Addressing::of(interface).await?;
         let taken = ip::exists(&bridge).then(|| format!("a device `{bridge}` exists already"));
         if let Some(reason) = obstacle(interface, &link).await?.or(unmovable).or(taken) {
@@ -191,10 +203,17 @@ impl Uplinks {
         };
         self.write(interface, Some(uplink.clone()))?;
         let moved = async {
-            let mut change = start_move(interface, &link, &uplink).await?;
+            let mut change = start_move(interface, &link, &uplink, &lock).await?;
             let mut outcome = finish_move(&mut change).await;
             if outcome.is_ok() {
                 outcome = before.wait_until_restored(&bridge).await;
+            }
+            if outcome.is_ok() {
+                let users = Users {
+                    was_up: uplink.was_up,
+                    nodes: [self.node.clone()].into(),
+                };
+                outcome = users.store(&bridge, &lock).await;
             }
             if let (Ok(()), Some(input)) = (&outcome, &mut change.stdin) {
                 outcome = input.write_all(b"keep\n").await.map_err(io_error);
@@ -203,7 +222,7 @@ impl Uplinks {
             outcome
         };
         if let Err(error) = moved.await {
-            self.roll_back(interface, &uplink).await?;
+            self.roll_back(interface, &uplink, &lock).await?;
             return Err(NetError::Host(format!(
                 "bridging `{interface}` was rolled back: {error}"
             )));
@@ -217,26 +236,53 @@ impl Uplinks {
         self.write(interface, Some(uplink))
     }
 
-    /// Gives an interface the addresses and routes that its bridge has now, and deletes the bridge.
+    /// Starts using a bridge that another agent of this machine has made.
+    async fn share(&mut self, interface: &str, mut users: Users, lock: &Lock) -> Result<(), NetError> {
+        let bridge = bridge_of(interface);
+        let uplink = Uplink {
+            addressing: Addressing::of(&bridge).await?.0,
+            was_up: users.was_up,
+            pending: false,
+        };
+        // The record first: a user without one would never release the bridge.
+        self.write(interface, Some(uplink))?;
+        users.nodes.insert(self.node.clone());
+        let stored = users.store(&bridge, lock).await;
+        if stored.is_err() {
+            self.write(interface, None)?;
+        }
+        stored
+    }
+
+    /// Stops using an uplink. Its last user gives it the addresses and routes that its bridge has now, and deletes the bridge.
     pub(in crate::net) async fn release(&mut self, interface: &str) -> Result<(), NetError> {
         let Some(mut uplink) = self.record.uplinks.get(interface).cloned() else {
             return Ok(());
         };
+        let (bridge, lock) = (bridge_of(interface), Lock::acquire().await?);
+        let mut users = Users::of(&bridge, &lock).await?;
+        if let Some(users) = &mut users {
+            users.nodes.remove(&self.node);
+            users.store(&bridge, &lock).await?;
+        }
+        if users.is_some_and(|users| !users.nodes.is_empty()) {
+            return self.write(interface, None);
+        }
         if self.is_bridged(interface) {
-            uplink.addressing = Addressing::of(&bridge_of(interface)).await?.0;
+            uplink.addressing = Addressing::of(&bridge).await?.0;
             uplink.pending = true;
             // A full disk must not keep the host from getting its network back.
             if let Err(error) = self.write(interface, Some(uplink.clone())) {
                 tracing::warn!(%error, interface, "cannot record the release of an uplink");
             }
         }
-        self.roll_back(interface, &uplink).await
+        self.roll_back(interface, &uplink, &lock).await
     }
 
-    async fn roll_back(&mut self, interface: &str, uplink: &Uplink) -> Result<(), NetError> {
+    async fn roll_back(&mut self, interface: &str, uplink: &Uplink, lock: &Lock) -> Result<(), NetError> {
         let bridge = bridge_of(interface);
         if uplink.pending || ip::exists(&bridge) {
-            let mut change = start_change("", &uplink.rollback(interface))?;
+            let mut change = start_change("", &uplink.rollback(interface), lock)?;
             change.wait().await.map_err(io_error)?;
         }
         if ip::exists(&bridge) {
@@ -247,7 +293,7 @@ impl Uplinks {
 }
 
 /// Creates the bridge, and starts moving the interface there.
-async fn start_move(interface: &str, link: &Value, uplink: &Uplink) -> Result<Child, NetError> {
+async fn start_move(interface: &str, link: &Value, uplink: &Uplink, lock: &Lock) -> Result<Child, NetError> {
     let (bridge, addressing) = (bridge_of(interface), &uplink.addressing);
     let (mac, mtu) = (link["address"].as_str().unwrap_or_default(), &link["mtu"]);
     ip::batch(&format!(
@@ -266,7 +312,7 @@ async fn start_move(interface: &str, link: &Value, uplink: &Uplink) -> Result<Ch
         addressing.remove(interface),
         addressing.add_routes(&bridge)
     );
-    start_change(&change, &uplink.rollback(interface))
+    start_change(&change, &uplink.rollback(interface), lock)
 }
 
 async fn finish_move(change: &mut Child) -> Result<(), NetError> {

@@ -33,6 +33,11 @@ fn an_uplink_is_bridged_without_cutting_off_the_host() {
     in_namespace("tests::uplink::inside");
 }
 
+#[test]
+fn agents_of_one_machine_share_an_uplink() {
+    in_namespace("tests::uplink::shared_inside");
+}
+
 fn uplink(generation: u64) -> BridgedNetwork {
     BridgedNetwork {
         uplink: true,
@@ -121,4 +126,45 @@ async fn inside() {
     restore_host(dir.path()).await.unwrap();
     assert_eq!(host_network(), untouched);
     is_reachable();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by `agents_of_one_machine_share_an_uplink` in a network namespace of its own"]
+async fn shared_inside() {
+    set_up(HOST);
+    let untouched = host_network();
+    let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let one = Node::start("node01", dirs[0].path()).await;
+    let two = Node::start("node02", dirs[1].path()).await;
+    let three = Node::start("node03", dirs[2].path()).await;
+    let (before, bridged_routes) = (host_network(), routes().replace("eth0", "hbr-eth0"));
+    let offer_to_all = async |generation| {
+        let to = |node| offer(node, uplink(generation));
+        let errors: [String; 3] = tokio::join!(to(&one), to(&two), to(&three)).into();
+        assert_eq!(errors, ["", "", ""]);
+        assert_eq!(routes(), bridged_routes);
+        is_reachable();
+    };
+
+    offer_to_all(1).await;
+    for node in [&one, &two, &three] {
+        set_networks(node, Vec::new()).await;
+    }
+    until("the deleted network is undone", || host_network() == before).await;
+    until("every agent has released the uplink", || {
+        dirs.iter().all(|dir| !dir.path().join("uplinks.json").exists())
+    })
+    .await;
+
+    // The bridge stays, and is the same device, until its last user has gone.
+    offer_to_all(2).await;
+    let index = || shell("ip -o link show hbr-eth0 | cut -d: -f1");
+    let first = index();
+    for (node, dir) in [one, two, three].into_iter().zip(&dirs) {
+        assert_eq!((index(), routes()), (first.clone(), bridged_routes.clone()));
+        node.stop().await;
+        restore_host(dir.path()).await.unwrap();
+        is_reachable();
+    }
+    assert_eq!(host_network(), untouched);
 }
