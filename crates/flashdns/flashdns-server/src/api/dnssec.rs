@@ -228,10 +228,14 @@ impl App {
         let zone = self.signable(ctx, "dns.zone.get", zone)?;
         let found = match zone.primary() {
             Some(primary) => self.latest(primary).await?.head.dnssec.clone(),
-            None => dnssec::table(&self.store)
-                .get(&zone.id())
-                .await?
-                .map(|found| found.value),
+            None => {
+                let found = dnssec::table(&self.store).get(&zone.id()).await?;
+                if let Some(found) = &found {
+                    // Keys also change by themselves, and whoever sees a new state may query it at once.
+                    self.served(found.revision).await;
+                }
+                found.map(|found| found.value)
+            }
         };
         self.shown(zone.name(), &existing(zone.name(), found)?)
     }
