@@ -107,6 +107,11 @@ install_tools() {
     # Gitea's environment has its own git, perl and curl, which must not replace the machine's.
     if [ "$name" = gitea ]; then PATH=$PATH:$prefix/bin; else PATH=$prefix/bin:$PATH; fi
   done
+  if [ "${1:-}" != full ] && command -v go >/dev/null; then
+    # Unoptimised Go packages compile a quarter faster.
+    GOFLAGS="$(go env GOFLAGS) '-gcflags=all=-N -l -dwarf=false'"
+    export GOFLAGS
+  fi
   install_openapi_tools
   install_npm_tools
   install_console_packages

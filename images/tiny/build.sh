@@ -87,7 +87,8 @@ main() {
   boot_disk "$TMP/disk.raw" "$FAT_MIB" "$TMP/boot"
   truncate -s "${DISK_MIB}M" "$TMP/disk.raw"
   mkdir -p "$(dirname "$OUT")"
-  qemu-img convert -c -O qcow2 "$TMP/disk.raw" "$OUT.part"
+  # Not compressed: the BIOS reads in small pieces, and inflating a cluster for each takes a third of an emulated boot.
+  qemu-img convert -O qcow2 "$TMP/disk.raw" "$OUT.part"
   size=$(stat -c %s "$OUT.part")
   if [ "$size" -gt $((MAX_IMAGE_MIB * 1024 * 1024)) ]; then
     rm -f "$OUT.part"

@@ -32,7 +32,7 @@ const CYCLES: [(Points, Points); 4] = [
 
 #[test]
 fn a_crash_at_any_point_makes_no_second_vm_and_leaves_nothing() -> Result<()> {
-    Platform::scenario(&[store::NEED], |platform| {
+    Platform::light_scenario(&[store::NEED], |platform| {
         // A process looks for the folder when it starts.
         platform.hearth("cluster init --nodes 1").ok()?;
         for service in [AGENT, SERVER] {

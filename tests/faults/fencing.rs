@@ -164,9 +164,7 @@ fn create_on(platform: &Platform, vm: &str, node: &str, more: &str) -> Result<St
         platform.hearth(&format!("node cordon {other}")).ok()?;
     }
     platform
-        .hearth(&format!(
-            "vm create {vm} --image tiny --cpus 1 --memory 128MiB --wait {more}"
-        ))
+        .hearth(&format!("vm create {vm} --cpus 1 --memory 128MiB --wait {more}"))
         .ok()?;
     for other in &others {
         platform.hearth(&format!("node uncordon {other}")).ok()?;
@@ -185,7 +183,8 @@ fn a_cut_off_node_never_runs_a_guest_twice() -> Result<()> {
             .ok()?;
         let wire = rewire(platform, "node01")?;
         platform.up("--no-first-vm")?;
-        let own = create_on(platform, "own", "node01", "")?;
+        platform.import_light_image()?;
+        let own = create_on(platform, "own", "node01", "--image light")?;
         let own_pid = platform.guest(&own)?;
         for run in 1..=size(1, 20) {
             partition(platform, &wire, run)?;
@@ -198,7 +197,7 @@ fn a_cut_off_node_never_runs_a_guest_twice() -> Result<()> {
         if outage_s > 0 {
             frozen(platform)?;
         }
-        let vm = create_on(platform, "web", "node02", "--ha")?;
+        let vm = create_on(platform, "web", "node02", "--image light --ha")?;
         without(
             platform,
             &vm,
@@ -215,7 +214,12 @@ fn a_cut_off_node_never_runs_a_guest_twice() -> Result<()> {
 }
 
 fn partition(platform: &Platform, wire: &Wire, run: u32) -> Result<()> {
-    let vm = create_on(platform, "web", "node01", "--ha --volume-class shared")?;
+    let vm = create_on(
+        platform,
+        "web",
+        "node01",
+        "--image tiny --ha --volume-class shared",
+    )?;
     platform
         .hearth("vm explain web")
         .ok()?
@@ -345,7 +349,12 @@ fn find_marks(platform: &Platform, run: u32, observer: &mut Observer<'_>) -> Res
 /// A whole node stands still, its guard too, and goes on after its guest was given away. The disk's lock is all there is then: the guest
 /// runs elsewhere only when the old one has ended.
 fn frozen(platform: &Platform) -> Result<()> {
-    let vm = create_on(platform, "web", "node03", "--ha --volume-class shared")?;
+    let vm = create_on(
+        platform,
+        "web",
+        "node03",
+        "--image tiny --ha --volume-class shared",
+    )?;
     let old = platform.guest(&vm)?;
     let node = [old, platform.pid("agent-node03")?, platform.pid("guard-node03")?];
     node.iter().for_each(|pid| send(*pid, Signal::SIGSTOP));

@@ -28,6 +28,7 @@ fn clients_outlive_the_first_machine_through_the_cluster_name() -> Result<()> {
         return Ok(());
     }
     Machines::scenario(4, &needs, |machines| {
+        machines.share_kvm_verdict()?;
         let nodes = [machines.get(1)?, machines.get(2)?, machines.get(3)?];
         let laptop = Laptop::new(machines, &nodes)?;
         start_cluster(machines.path(), &nodes).context("a cluster with a public certificate")?;

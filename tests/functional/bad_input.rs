@@ -10,7 +10,7 @@ use hearth_tests::{Cmd, Platform, leaks, program, store, wait};
 
 const MIB: u64 = 1 << 20;
 /// Room for PlasmaVMC's images: the tiny one fits in twice, the test's own does not.
-const IMAGE_ROOM: u64 = 34 * MIB;
+const IMAGE_ROOM: u64 = 41 * MIB;
 /// Room for the agent's copies of images: less than the tiny one.
 const CACHE_ROOM: u64 = 4 * MIB;
 /// A key that is in the store's log once.

@@ -29,7 +29,7 @@ const UNREACHABLE: i32 = 10;
 
 #[test]
 fn commands_backup_and_two_lost_disks() -> Result<()> {
-    Platform::scenario(&[store::NEED], |platform| {
+    Platform::light_scenario(&[store::NEED], |platform| {
         platform.up("--no-first-vm")?;
         looking(platform).context("looking")?;
         leadership_history_space(platform).context("leadership, history, space")?;

@@ -9,6 +9,11 @@ use hearth_tests::{Need, Platform, leaks, store, wait};
 
 const NAMES: [&str; 3] = ["one", "two", "three"];
 
+/// The guests that run Linux. The others only run.
+fn linux_guests() -> &'static [&'static str] {
+    &NAMES[..test_env::size(1, NAMES.len())]
+}
+
 #[test]
 fn three_vms_from_up_to_nothing_left() -> Result<()> {
     let needs = [
@@ -18,12 +23,13 @@ fn three_vms_from_up_to_nothing_left() -> Result<()> {
     ];
     Platform::scenario(&needs, |platform| {
         platform.up("--no-first-vm")?;
+        platform.import_light_image()?;
         let clean = leaks::Traces::of(platform)?;
         create(platform).context("create")?;
-        for name in NAMES {
+        for name in linux_guests() {
             login_name_and_network(platform, name).with_context(|| format!("guest `{name}`"))?;
         }
-        super::guest_agent::basics(platform, "two").context("the guest agent")?;
+        super::guest_agent::basics(platform, "one").context("the guest agent")?;
         stop_and_start(platform).context("stop and start")?;
         metrics(platform).context("metrics")?;
         up_again(platform).context("`hearth up` on a running platform")?;
@@ -35,8 +41,15 @@ fn three_vms_from_up_to_nothing_left() -> Result<()> {
 fn create(platform: &Platform) -> Result<()> {
     // All three are asked for before any is waited for: they boot side by side.
     for name in NAMES {
+        let image = if linux_guests().contains(&name) {
+            "tiny"
+        } else {
+            "light"
+        };
         platform
-            .hearth(&format!("vm create {name} --image tiny --cpus 1 --memory 128MiB"))
+            .hearth(&format!(
+                "vm create {name} --image {image} --cpus 1 --memory 128MiB"
+            ))
             .ok()?;
     }
     for name in NAMES {
@@ -47,6 +60,9 @@ fn create(platform: &Platform) -> Result<()> {
         let vm = platform.vm(name)?;
         nodes.insert(vm["node"].as_str().context("no node")?.to_owned());
         platform.guest(vm["id"].as_str().context("no id")?)?;
+        wait::until_ok("its name resolves", 30, || {
+            names_resolve(name, platform.address(name)?)
+        })?;
     }
     ensure!(nodes.len() == 3, "not on three nodes: {nodes:?}");
     let listed = platform.json("vm list")?;
@@ -170,8 +186,8 @@ fn down_and_up(platform: &Platform) -> Result<()> {
     for field in ["id", "address", "node", "created_at"] {
         ensure!(again[field] == three[field], "{field} changed: {three} {again}");
     }
-    let mut console = Console::open(platform.hearth("vm console three"))?;
-    console.log_in("three")?;
+    let mut console = Console::open(platform.hearth("vm console one"))?;
+    console.log_in("one")?;
     names_resolve("three", platform.address("three")?)
 }
 

@@ -16,7 +16,7 @@ fn foreign_tools_validate_generate_from_and_fuzz_the_served_document() -> Result
         test_env::skip("schemathesis is not on PATH; ./test installs it");
         return Ok(());
     };
-    Platform::scenario(&[], |platform| {
+    Platform::light_scenario(&[], |platform| {
         // With an address, Kindling runs too.
         Cmd::new("ip").words("address add 10.90.0.1/24 dev lo").ok()?;
         platform.up("--nodes 1 --no-first-vm --address 10.90.0.1")?;

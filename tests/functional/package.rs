@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::booted::Booted;
-use hearth_tests::{Cmd, Need, Sandbox, program, root, tiny_image, wait};
+use hearth_tests::{Cmd, Need, Sandbox, light_image, program, root, wait};
 
 /// The machine's address for others.
 const ADDRESS: &str = "10.90.0.11";
@@ -27,7 +27,7 @@ fn a_packaged_machine_starts_by_itself_and_guests_outlive_its_units() -> Result<
         Need::Program("dpkg-deb", "dpkg"),
         Need::Program("systemd-analyze", "systemd"),
     ];
-    let image = tiny_image()?;
+    let image = light_image()?;
     let Some(sandbox) = Sandbox::enter(&needs)? else {
         return Ok(());
     };

@@ -13,7 +13,7 @@ const LIFETIME_S: u64 = 10;
 #[test]
 fn rights_are_those_of_the_role_and_the_project() -> Result<()> {
     let curl = Need::Program("curl", "curl");
-    Platform::scenario(&[store::NEED, curl], |platform| {
+    Platform::light_scenario(&[store::NEED, curl], |platform| {
         platform.hearth("cluster init --nodes 1").ok()?;
         short_tokens(platform)?;
         platform.up("--no-first-vm")?;

@@ -16,6 +16,48 @@ pub fn tiny_image() -> Result<PathBuf> {
     built("tiny", "")
 }
 
+/// A guest without an operating system: it starts at once, uses no CPU, and powers off when asked to.
+fn idle_image() -> Result<PathBuf> {
+    #[rustfmt::skip]
+    const BOOT_CODE: &[u8] = &[
+        0xba, 0x02, 0x06, 0xb8, 0x00, 0x01, 0xef, // out PM1_EN, PWRBTN
+        0xfb, 0xf4,                               // wait: sti; hlt
+        0xba, 0x00, 0x06, 0xed,                   // in PM1_STS
+        0xf6, 0xc4, 0x01, 0x74, 0xf5,             // test PWRBTN; jz wait
+        0xba, 0x04, 0x06, 0xb8, 0x00, 0x20, 0xef, // out PM1_CNT, SLP_EN
+        0xf4,                                     // hlt
+    ];
+    let file = directory()?.join("idle.qcow2");
+    let _lock = lock(&file)?;
+    if !file.is_file() {
+        let (raw, partial) = (file.with_extension("raw"), file.with_extension("part"));
+        let mut disk = BOOT_CODE.to_vec();
+        disk.resize(510, 0);
+        disk.extend([0x55, 0xaa]);
+        disk.resize(1 << 20, 0);
+        std::fs::write(&raw, disk)?;
+        let convert = Cmd::new("qemu-img").words("convert -f raw -O qcow2");
+        convert.arg(&raw).arg(&partial).ok()?;
+        std::fs::rename(partial, &file)?;
+    }
+    Ok(file)
+}
+
+/// For tests that never look inside a guest: a boot sector, which saves an emulated boot of Linux. `--full` boots it anyway.
+///
+/// # Errors
+/// When it cannot be built.
+pub fn light_image() -> Result<PathBuf> {
+    test_env::size(idle_image as fn() -> Result<PathBuf>, tiny_image)()
+}
+
+/// Where images are kept between runs.
+pub(crate) fn directory() -> Result<PathBuf> {
+    let profile_dir = target_dir()?;
+    let target = profile_dir.parent().context("the target folder has no parent")?;
+    Ok(target.join("test-images"))
+}
+
 /// The file of a cloud image of this Debian suite. To build it takes root and a few minutes.
 ///
 /// # Errors
@@ -42,9 +84,7 @@ fn built(name: &str, suite: &str) -> Result<PathBuf> {
         ))
         .dir(&root())
         .ok()?;
-    let profile_dir = target_dir()?;
-    let target = profile_dir.parent().context("the target folder has no parent")?;
-    let folder = target.join("test-images");
+    let folder = directory()?;
     let extension = if name == "installer" { "iso" } else { "qcow2" };
     let file = folder.join(format!("{name}{suite}-{}.{extension}", sources.stdout.trim()));
     let _lock = lock(&file)?;

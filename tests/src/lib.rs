@@ -19,6 +19,7 @@ mod cmd;
 pub mod exec;
 pub mod guest;
 mod image;
+mod kvm_verdict;
 pub mod lan;
 pub mod leaks;
 pub mod machines;
@@ -31,7 +32,8 @@ pub mod wait;
 
 pub use cmd::{Cmd, Output};
 pub use image::{
-    cloud_image, installer_image, metal_image, metal_image_for_servers, metal_image_with_guests, tiny_image,
+    cloud_image, installer_image, light_image, metal_image, metal_image_for_servers, metal_image_with_guests,
+    tiny_image,
 };
 pub use platform::Platform;
 pub use repeat::repeat;

@@ -7,7 +7,7 @@ use std::process::{Child, Stdio};
 use anyhow::{Context, Result};
 
 use crate::sandbox::{QEMU, is_running, send};
-use crate::{Cmd, Need, Output, Sandbox, program, tiny_image, wait};
+use crate::{Cmd, Need, Output, Sandbox, kvm_verdict, program, tiny_image, wait};
 
 /// Lines of each log that a failed test shows.
 const TAIL_LINES: usize = 12;
@@ -62,6 +62,15 @@ impl Machines {
             machines.machines.iter().for_each(Machine::show_logs);
         }
         outcome
+    }
+
+    /// Saves each machine its KVM probe. This creates their data directories.
+    ///
+    /// # Errors
+    /// When a file cannot be copied.
+    pub fn share_kvm_verdict(&self) -> Result<()> {
+        let mut machines = self.machines.iter();
+        machines.try_for_each(|machine| kvm_verdict::load(&machine.data))
     }
 
     /// A machine, counted from 1.

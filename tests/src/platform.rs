@@ -2,14 +2,13 @@
 
 use std::fs;
 use std::net::IpAddr;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use serde_json::Value;
 
 use crate::sandbox::{QEMU, is_running};
-use crate::{Cmd, Need, Sandbox, program, tiny_image, wait};
+use crate::{Cmd, Need, Sandbox, kvm_verdict, light_image, program, tiny_image, wait};
 
 /// Lines of each log that a failed test shows.
 const TAIL_LINES: usize = 15;
@@ -30,12 +29,25 @@ impl Platform {
     /// # Errors
     /// The scenario's own.
     pub fn scenario(needs: &[Need], scenario: impl FnOnce(&Platform) -> Result<()>) -> Result<()> {
-        let Some(platform) = Platform::enter(needs)? else {
+        Platform::enter(needs)?.map_or(Ok(()), |platform| platform.run(scenario))
+    }
+
+    /// As [`Platform::scenario`], with [`light_image`] as `tiny`.
+    ///
+    /// # Errors
+    /// The scenario's own.
+    pub fn light_scenario(needs: &[Need], scenario: impl FnOnce(&Platform) -> Result<()>) -> Result<()> {
+        let Some(mut platform) = Platform::enter(needs)? else {
             return Ok(());
         };
-        let outcome = scenario(&platform);
+        platform.image = light_image()?;
+        platform.run(scenario)
+    }
+
+    fn run(&self, scenario: impl FnOnce(&Platform) -> Result<()>) -> Result<()> {
+        let outcome = scenario(self);
         if outcome.is_err() {
-            platform.show_logs();
+            self.show_logs();
         }
         outcome
     }
@@ -80,27 +92,27 @@ impl Platform {
         &self.data
     }
 
-    /// `hearth up` with more words. Tests share the outcome of the KVM probe, which holds until the host reboots: where
-    /// KVM hangs, the probe burns a core for 12 s.
+    /// `hearth up` with more words.
     ///
     /// # Errors
     /// When it fails.
     pub fn up(&self, words: &str) -> Result<()> {
-        let verdict = self.data.join("accelerator/kvm-verdict.json");
-        let shared = self.image.with_file_name("kvm-verdict.json");
-        if shared.exists() && !verdict.exists() {
-            fs::DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(self.data.join("accelerator"))?;
-            fs::copy(&shared, &verdict)?;
-        }
+        kvm_verdict::load(&self.data)?;
         self.up_command(words).ok()?;
-        if verdict.exists() {
-            // An agent that reads half of this file probes again.
-            fs::copy(&verdict, &shared)?;
+        // Only Linux passes the probe.
+        if self.image == tiny_image()? {
+            kvm_verdict::store(&self.data)?;
         }
         Ok(())
+    }
+
+    /// Imports [`light_image`] as `light`.
+    ///
+    /// # Errors
+    /// When it fails.
+    pub fn import_light_image(&self) -> Result<()> {
+        let import = self.hearth("image import --name light");
+        import.arg(light_image()?).ok().map(drop)
     }
 
     /// `hearth up` with more words, not yet run.

@@ -24,13 +24,8 @@ const NEEDS: [Need; 5] = [
 
 /// As [`Machines::scenario`], and the machines share the outcome of the KVM probe, which is slow where KVM hangs.
 fn scenario(count: u8, run: impl FnOnce(&Machines) -> Result<()>) -> Result<()> {
-    let verdict = hearth_tests::tiny_image()?.with_file_name("kvm-verdict.json");
     Machines::scenario(count, &NEEDS, |machines| {
-        for number in (1..=count).filter(|_| verdict.exists()) {
-            let directory = machines.get(number.into())?.data().join("accelerator");
-            fs::create_dir_all(&directory)?;
-            fs::copy(&verdict, directory.join("kvm-verdict.json"))?;
-        }
+        machines.share_kvm_verdict()?;
         run(machines)
     })
 }

@@ -22,6 +22,7 @@ const NAME: &str = "rack-b-1";
 #[test]
 fn a_compute_only_node_runs_a_vm_and_is_lost_without_touching_the_quorum() -> Result<()> {
     Machines::scenario(2, &[store::NEED, Need::Program("curl", "curl")], |machines| {
+        machines.share_kvm_verdict()?;
         let (control, compute) = (machines.get(1)?, machines.get(2)?);
         control
             .hearth(&format!(

@@ -61,7 +61,7 @@ fn opentofu_applies_changes_repairs_imports_and_destroys() -> Result<()> {
     let Some(mirror) = tofu::install()? else {
         return Ok(());
     };
-    Platform::scenario(&[store::NEED], |platform| {
+    Platform::light_scenario(&[store::NEED], |platform| {
         platform.up("--nodes 1 --no-first-vm")?;
         platform.hearth("iam user create ada --no-password").ok()?;
         let before = Traces::of(platform)?;

@@ -85,7 +85,7 @@ struct Runner {
 }
 
 impl Runner {
-    /// Tests spend much of their time waiting, so lints and simulations run beside them at idle priority.
+    /// Tests spend much of their time waiting, so other checks and the simulations run beside them at idle priority.
     fn run_all(&self, steps: &[Step]) -> Result<Vec<Done>> {
         let mut done = self.run_lane(steps, Lane::First)?;
         if done

@@ -116,7 +116,8 @@ pub(crate) fn all(options: &Options, target: &Path) -> Vec<Step> {
     if level >= Level::Standard {
         let deny = "cargo deny --locked --log-level error check bans licenses sources";
         steps.push(step("deny", Lane::Background, deny));
-        steps.push(step("lint", Lane::Background, "scripts/lint"));
+        // Before the tests, which then find the Go packages compiled; side by side, each would compile them.
+        steps.push(step("lint", Lane::First, "scripts/lint"));
         steps.push(step("console", Lane::Background, "scripts/check-console"));
         steps.extend(SIMULATIONS.map(|(name, system, standard, many)| {
             let seeds = if full { many } else { standard };
