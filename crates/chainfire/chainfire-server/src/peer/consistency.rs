@@ -32,6 +32,9 @@ use crate::{
 const PERIOD: Duration = Duration::from_secs(5);
 /// Time that one member has to answer.
 const ATTEMPT: Duration = Duration::from_secs(2);
+/// How often, and after what pause, the members that could break a tie are asked again.
+const TIE_ATTEMPTS: usize = 10;
+const TIE_PAUSE: Duration = Duration::from_millis(300);
 /// Time for the alarm to get into the log before a wrong member stops.
 const ALARM_PATIENCE: Duration = Duration::from_secs(5);
 
@@ -174,7 +177,8 @@ async fn check(node: &Node) -> Option<(u64, Verdict)> {
     let mut stamps = ask(node, &reached, index).await;
     stamps.retain(|_, stamp| stamp.index == index);
     stamps.insert(node.id, node.shared.stamp(index)?);
-    let verdict = judge(node.id, &stamps, &voters);
+    let ask_again = |members: Vec<NodeId>| async move { ask(node, &members, index).await };
+    let verdict = break_tie(node.id, index, &mut stamps, &voters, ask_again).await;
     // Only what everybody has been asked about need not be asked again.
     let verdict = if verdict == Verdict::Agree && stamps.len() < membership.members.len() {
         Verdict::Incomparable
@@ -182,6 +186,30 @@ async fn check(node: &Node) -> Option<(u64, Verdict)> {
         verdict
     };
     Some((index, verdict))
+}
+
+/// Judges the hashes of one index. A tie blocks all writes, so a voter that only lags gets time to reach the index and decide it.
+async fn break_tie<F: Future<Output = BTreeMap<NodeId, StateHash>>>(
+    own: NodeId,
+    index: u64,
+    stamps: &mut BTreeMap<NodeId, StateHash>,
+    voters: &[NodeId],
+    ask: impl Fn(Vec<NodeId>) -> F,
+) -> Verdict {
+    for _ in 0..TIE_ATTEMPTS {
+        let missing: Vec<NodeId> = voters
+            .iter()
+            .copied()
+            .filter(|id| !stamps.contains_key(id))
+            .collect();
+        if missing.is_empty() || judge(own, stamps, voters) != Verdict::Unclear {
+            break;
+        }
+        sleep(TIE_PAUSE).await;
+        let replies = ask(missing).await;
+        stamps.extend(replies.into_iter().filter(|(_, stamp)| stamp.index == index));
+    }
+    judge(own, stamps, voters)
 }
 
 /// The hashes of some members at an index, or at their newest one where that is older.
@@ -256,6 +284,32 @@ mod tests {
         assert_eq!(judge(1, &stamps(&[(1, 7), (2, 8)]), &voters), Verdict::Unclear);
         assert_eq!(judge(1, &stamps(&[(1, 7), (2, 7)]), &voters), Verdict::Agree);
         assert_eq!(judge(1, &stamps(&[(1, 7)]), &voters), Verdict::Agree);
+    }
+
+    #[tokio::test]
+    async fn a_voter_that_lags_breaks_a_tie_and_one_that_is_down_does_not() {
+        for (third_index, expected) in [(Some(8), Verdict::OwnWrong), (None, Verdict::Unclear)] {
+            let applied = std::cell::Cell::new(third_index);
+            let ask = |missing: Vec<NodeId>| {
+                assert_eq!(missing, [3]);
+                let mut reply = BTreeMap::new();
+                if let Some(index) = applied.replace(applied.get().map(|index| index + 1)) {
+                    // Before index 10 its hash is another one.
+                    let digest = Digest::resume(if index == 10 { 7 } else { 1 });
+                    reply.insert(
+                        3,
+                        StateHash {
+                            index,
+                            since: 0,
+                            digest,
+                        },
+                    );
+                }
+                std::future::ready(reply)
+            };
+            let mut tied = stamps(&[(1, 8), (2, 7)]);
+            assert_eq!(break_tie(1, 10, &mut tied, &[1, 2, 3], ask).await, expected);
+        }
     }
 
     #[test]
