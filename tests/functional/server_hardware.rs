@@ -222,6 +222,8 @@ fn runs_with_its_layout(ssh: &Ssh<'_>, metal: &mut Metal) -> Result<()> {
     );
     ssh.command("ip link set $(cat /sys/class/net/bond0/bonding/active_slave) down")
         .ok()?;
+    ssh.until("sync && mdadm /dev/md1 --fail /dev/vdc1")?;
+    ssh.until("hearth doctor 2>&1 | grep '/dev/md1 lacks 1 of its disks'")?;
     ssh.until("hearth down && echo mirrored >/marker && sync")?;
     metal.cut_power();
     Ok(())

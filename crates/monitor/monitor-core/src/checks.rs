@@ -51,6 +51,7 @@ checks! {
     CERTIFICATE_EXPIRING "certificate-expiring" Warning;
     DISK_FULL "disk-full" Critical;
     DISK_LOW "disk-low" Warning;
+    RAID_DEGRADED "raid-degraded" Warning;
     FORWARD_DROP "forward-drop" Critical;
     INPUT_DROP "input-drop" Critical;
     NETWORK_OVERLAP "network-overlap" Critical;

@@ -65,6 +65,8 @@ pub struct NodeFacts {
     pub certificates: Vec<CertificateFacts>,
     /// The file systems with its data.
     pub disks: Vec<DiskFacts>,
+    /// Its software RAID arrays that lack a disk.
+    pub degraded_arrays: Vec<DegradedArray>,
     /// Absent on a node without a Chainfire member.
     pub chainfire: Option<ChainfireFacts>,
     /// Absent unless its placement driver is the leader.
@@ -135,6 +137,18 @@ pub struct DiskFacts {
     pub available_bytes: u64,
     /// Whether it has no inode left.
     pub out_of_inodes: bool,
+}
+
+/// A software RAID array that lacks a disk.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DegradedArray {
+    /// Its device, such as `/dev/md0`.
+    pub device: String,
+    /// How many of its disks are absent, have failed or are being rebuilt.
+    pub missing_disks: u32,
+    /// Whether a replacement is being rebuilt.
+    pub rebuilding: bool,
 }
 
 /// Chainfire as one node sees it.

@@ -11,7 +11,7 @@ use monitor_core::facts::{GuardFacts, NodeFacts, ProcessFacts};
 use serde::Deserialize;
 
 use crate::http::{NO_QUERY, TIMED_OUT, listens, parse};
-use crate::{Known, Probe, chainfire, control, host, logs};
+use crate::{Known, Probe, chainfire, control, host, logs, raid};
 
 /// How long a process may take to say that it is ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -108,6 +108,7 @@ impl Probe {
             config_errors: host::config_errors(&layout, &own),
             certificates: host::certificates(&layout, &own),
             disks: host::disks(&layout, &own),
+            degraded_arrays: raid::degraded_arrays(raid::BLOCK_DEVICES.as_ref()),
             ..NodeFacts::default()
         });
         let states = self.processes(&processes).await;

@@ -6,9 +6,11 @@ use crate::Finding;
 use crate::checks::{
     ADDRESS_LOST, CERTIFICATE_EXPIRED, CERTIFICATE_EXPIRING, CERTIFICATE_NOT_YET_VALID,
     CERTIFICATE_UNREADABLE, CONFIG_INVALID, DISK_FULL, DISK_LOW, FORWARD_DROP, HOST_NETWORK, INPUT_DROP,
-    NETWORK_OVERLAP, PORT_IN_USE, PROCESS_DOWN, PROCESS_NOT_READY, SERVICES_STOPPED,
+    NETWORK_OVERLAP, PORT_IN_USE, PROCESS_DOWN, PROCESS_NOT_READY, RAID_DEGRADED, SERVICES_STOPPED,
 };
-use crate::facts::{CertificateFacts, CertificateKind, DiskFacts, Machine, NodeFacts, ProcessFacts};
+use crate::facts::{
+    CertificateFacts, CertificateKind, DegradedArray, DiskFacts, Machine, NodeFacts, ProcessFacts,
+};
 
 /// Below this, Chainfire refuses its clients' writes.
 const FULL_BYTES: u64 = 64 << 20;
@@ -41,6 +43,7 @@ pub(super) fn host(machine: &Machine, facts: &NodeFacts, findings: &mut Vec<Find
         certificates(node, facts, kind, findings);
     }
     findings.extend(facts.disks.iter().filter_map(|one| disk(node, one)));
+    findings.extend(facts.degraded_arrays.iter().map(|one| array(node, one)));
     for problem in facts.agents.iter().flat_map(|agent| &agent.network) {
         let mut known = [FORWARD_DROP, INPUT_DROP, NETWORK_OVERLAP].into_iter();
         let check = known.find(|check| check.name == problem.check);
@@ -135,6 +138,19 @@ fn disk(node: &str, disk: &DiskFacts) -> Option<Finding> {
     }
     let is_low = disk.available_bytes < LOW_BYTES.min(disk.size_bytes / 100 * LOW_PERCENT);
     is_low.then(|| DISK_LOW.finding(node, format!("the disk of {path} is almost full: {free}"), fix))
+}
+
+fn array(node: &str, array: &DegradedArray) -> Finding {
+    let cause = format!(
+        "the RAID array {} lacks {} of its disks",
+        array.device, array.missing_disks
+    );
+    let fix = if array.rebuilding {
+        "wait for the rebuild; /proc/mdstat on the node shows its progress"
+    } else {
+        "replace the disk (docs/guides/bare-metal.md); /proc/mdstat on the node shows which one"
+    };
+    RAID_DEGRADED.finding(node, cause, fix)
 }
 
 pub(super) fn processes(

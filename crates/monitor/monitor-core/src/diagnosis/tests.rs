@@ -269,6 +269,13 @@ const FAULTS: &[(&str, &str, Plant)] = &[
     ("disk-full@b", "no inodes", |c| {
         c.node(1).disks[0].out_of_inodes = true
     }),
+    ("raid-degraded@b", "/dev/md1 lacks 1 of its disks", |c| {
+        c.node(1).degraded_arrays.push(DegradedArray {
+            device: "/dev/md1".to_owned(),
+            missing_disks: 1,
+            rebuilding: false,
+        })
+    }),
     ("disk-low@b", "almost full", |c| {
         c.node(1).disks[0].available_bytes = GIB
     }),
