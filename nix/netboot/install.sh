@@ -107,9 +107,8 @@ release() {
 # disko would remove an old volume group from all its disks, also from those that are not ours.
 clear_signatures() {
   release
-  lsblk --noheadings --raw --paths --output NAME "$disk" | tac | xargs --no-run-if-empty wipefs --all --force
-  udevadm settle
-  return 0
+  lsblk --noheadings --raw --paths --output NAME "$disk" | tac | xargs --no-run-if-empty wipefs --all --force || return 1
+  udevadm settle || true
 }
 
 # Zeroes the whole disk. A discard alone does not promise that, so it is only the fast way where the disk guarantees zeros.

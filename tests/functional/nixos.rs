@@ -286,6 +286,8 @@ const STAND_IN: &str = "#!/bin/sh\n\
     case \"$(basename \"$0\") $1\" in\n\
     'hearth-kindling greet') echo alone ;;\n\
     'wipefs --no-act') [ ! -e \"$HOME/used\" ] || echo dos ;;\n\
+    'wipefs --all') ! grep -q write-protected \"$HOME/command-line\" || { echo 'cannot wipe'; exit 1; } ;;\n\
+    'lsblk --noheadings') echo \"$HOME/disks/right\" ;;\n\
     *) echo \"$(basename \"$0\") $*\" >>\"$HOME/calls\" ;;\n\
     esac\n";
 
@@ -301,6 +303,7 @@ fn installing(folder: &Path, card: &str, disk: &str, command_line: &str) -> Resu
     };
     for program in [
         "hearth-kindling",
+        "lsblk",
         "nixos-install",
         "systemctl",
         "udevadm",
@@ -352,6 +355,7 @@ fn the_installer_writes_to_no_disk_but_the_right_one() -> Result<()> {
         (card, "other", "", "available disks: other"),
         (card, "right", "quiet", "is not empty"),
         (card, "right", "hearth.wipe=node01", "is not empty"),
+        (card, "right", "hearth.wipe=node02 write-protected", "cannot wipe"),
     ] {
         let (output, calls) = installing(&folder, card, disk, command_line)?;
         output.says(&[why])?;
