@@ -109,8 +109,8 @@ install_tools() {
   done
   if [ "${1:-}" != full ] && command -v go >/dev/null; then
     # Unoptimised Go packages compile a quarter faster.
-    GOFLAGS="$(go env GOFLAGS) '-gcflags=all=-N -l -dwarf=false'"
-    export GOFLAGS
+    # shellcheck disable=SC2155
+    export GOFLAGS="$(go env GOFLAGS) '-gcflags=all=-N -l -dwarf=false'"
   fi
   install_openapi_tools
   install_npm_tools

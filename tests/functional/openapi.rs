@@ -11,7 +11,24 @@ const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_co
     response_headers_conformance,response_schema_conformance";
 
 #[test]
-fn foreign_tools_validate_generate_from_and_fuzz_the_served_document() -> Result<()> {
+fn foreign_tools_validate_and_generate_from_the_served_document() -> Result<()> {
+    scenario(|run| {
+        run.validate().context("validating")?;
+        run.use_generated_client().context("using a generated client")
+    })
+}
+
+#[test]
+fn schemathesis_fuzzes_the_served_document() -> Result<()> {
+    scenario(|run| {
+        run.validate().context("validating")?;
+        // This leaves a VM and an image for the fuzzer to find.
+        run.use_generated_client().context("using a generated client")?;
+        run.fuzz()
+    })
+}
+
+fn scenario(steps: impl FnOnce(&Run<'_>) -> Result<()>) -> Result<()> {
     let Some(tools) = tools() else {
         test_env::skip("schemathesis is not on PATH; ./test installs it");
         return Ok(());
@@ -25,9 +42,7 @@ fn foreign_tools_validate_generate_from_and_fuzz_the_served_document() -> Result
             tools,
             token: access_token(platform)?,
         };
-        run.validate().context("validating")?;
-        run.use_generated_client().context("using a generated client")?;
-        run.fuzz().context("fuzzing")
+        steps(&run)
     })
 }
 

@@ -15,6 +15,7 @@ use crate::options::{Level, Options, USAGE};
 use crate::report::{Counts, Results};
 use crate::steps::{Kind, Lane, Step};
 
+mod long;
 mod options;
 mod process;
 mod report;
@@ -119,7 +120,10 @@ impl Runner {
         let outcome = process::run(step.name, &mut self.command(step), step.limit, &self.logs)?;
         let (mut results, mut shown) = match &step.kind {
             Kind::Tests(junit) if junit.exists() => {
-                let results = Results::from_junit(&std::fs::read_to_string(junit)?)?;
+                let mut results = Results::from_junit(&std::fs::read_to_string(junit)?)?;
+                for (name, _) in long::SCENARIOS.iter().filter(|_| step.skips_long_scenarios) {
+                    results.add_skipped(name, long::REASON);
+                }
                 std::fs::write(self.logs.join("test-times.txt"), results.times(usize::MAX))?;
                 let shown = results.details(self.level);
                 (results, shown)

@@ -60,6 +60,8 @@ struct Check {
     seconds: f64,
     ok: bool,
     output: String,
+    /// The output of a failed first attempt, if the second one passed.
+    flaky: Option<String>,
 }
 
 impl Check {
@@ -91,6 +93,7 @@ impl Results {
             seconds: 0.0,
             ok,
             output: output.to_owned(),
+            flaky: None,
         }])
     }
 
@@ -107,7 +110,17 @@ impl Results {
                     .filter(move |child| tags.contains(&child.tag_name().name()))
             };
             let output = children(["system-out", "system-err"]).filter_map(|node| node.text());
+            let flaky = children(["flakyFailure", "flakyError"]).next().map(|attempt| {
+                let streams = attempt
+                    .children()
+                    .filter(|node| node.tag_name().name().starts_with("system-"));
+                streams
+                    .filter_map(|node| node.text())
+                    .collect::<Vec<_>>()
+                    .join("\n")
+            });
             Check {
+                flaky,
                 name: format!("{} {}", attribute("classname"), attribute("name")),
                 seconds: attribute("time").parse().unwrap_or_default(),
                 ok: children(["failure", "error"]).next().is_none(),
@@ -117,6 +130,11 @@ impl Results {
         let mut checks: Vec<Check> = checks.collect();
         checks.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
         Ok(Results(checks))
+    }
+
+    pub(crate) fn add_skipped(&mut self, name: &str, reason: &str) {
+        self.0
+            .extend(Results::of_step(name, true, &format!("{SKIPPED}{reason}")).0);
     }
 
     pub(crate) fn counts(&self, level: Level) -> Counts {
@@ -131,12 +149,17 @@ impl Results {
         })
     }
 
-    /// Every skip with its reason, and every failure with the end of its output.
+    /// Every skip with its reason, and every failure, also of a first attempt, with the end of its output.
     pub(crate) fn problems(&self, level: Level) -> String {
         let mut text = String::new();
         for check in &self.0 {
             for reason in check.skips() {
                 let _ = writeln!(text, "   {SKIPPED}{}: {reason}", check.name);
+            }
+        }
+        for check in &self.0 {
+            if let Some(output) = &check.flaky {
+                let _ = write!(text, "   FLAKY: {}\n{}", check.name, tail(output, TAIL_LINES));
             }
         }
         for check in self.0.iter().filter(|check| check.count(level) == Counts::FAILED) {
@@ -216,6 +239,19 @@ SKIPPED: not supported on this machine: no KVM</system-out></testcase>
         assert_eq!(
             tail(&"line\n".repeat(1000), TAIL_LINES).lines().count(),
             TAIL_LINES
+        );
+    }
+
+    #[test]
+    fn a_test_that_passed_at_its_second_attempt_is_shown() {
+        let report = r#"<testsuites><testsuite name="a"><testcase name="racy" classname="a" time="1.0">
+<flakyFailure type="test failure"><system-err>why it failed</system-err></flakyFailure>
+<system-out>noise</system-out></testcase></testsuite></testsuites>"#;
+        let results = Results::from_junit(report).unwrap();
+        assert_eq!(results.counts(Level::Standard), Counts::PASSED);
+        assert_eq!(
+            results.problems(Level::Standard),
+            "   FLAKY: a racy\n   | why it failed\n"
         );
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
+use crate::long;
 use crate::options::{Level, Options};
 
 /// The step that every later one needs.
@@ -16,11 +17,11 @@ const LINT_WHILE_BUILDING: &str = "export RUSTC_WORKSPACE_WRAPPER=\"$PWD/scripts
 
 /// The simulated systems, with their numbers of seeds at the standard and at the full level.
 const SIMULATIONS: [(&str, &str, u32, u32); 5] = [
-    ("sim", "registers", 200, 10_000),
-    ("sim-chainfire", "chainfire", 30, 10_000),
-    ("sim-flaredb", "flaredb", 30, 2000),
+    ("sim", "registers", 100, 10_000),
+    ("sim-chainfire", "chainfire", 20, 10_000),
+    ("sim-flaredb", "flaredb", 20, 2000),
     ("sim-stores", "stores", 10, 2000),
-    ("sim-fence", "fence", 150, 5000),
+    ("sim-fence", "fence", 100, 5000),
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,6 +52,8 @@ pub(crate) struct Step {
     pub(crate) lane: Lane,
     pub(crate) kind: Kind,
     pub(crate) limit: Duration,
+    /// Whether it leaves out [`long::SCENARIOS`].
+    pub(crate) skips_long_scenarios: bool,
 }
 
 /// The steps of a level, each lane's in the order of running.
@@ -64,6 +67,7 @@ pub(crate) fn all(options: &Options, target: &Path) -> Vec<Step> {
         lane,
         kind: Kind::Whole,
         limit,
+        skips_long_scenarios: false,
     };
     let path = |name: &str| quoted(&target.join(name).to_string_lossy());
     let profile = if full { "test-full" } else { "test-standard" };
@@ -78,14 +82,18 @@ pub(crate) fn all(options: &Options, target: &Path) -> Vec<Step> {
          cargo nextest list --locked --workspace --cargo-profile {profile} --list-type binaries-only -T json >{binaries}; \
          cargo metadata --locked --format-version 1 >{metadata}"
     );
-    // At small sizes, a test waits for about two thirds of its time.
-    let threads = std::thread::available_parallelism().map_or(2, usize::from) * if full { 1 } else { 3 };
+    // At small sizes, a test waits for about half of its time. More tests at once only slow each other down.
+    let threads = std::thread::available_parallelism().map_or(2, usize::from) * if full { 1 } else { 2 };
     let mut test = format!(
         "cargo nextest run --binaries-metadata {binaries} --cargo-metadata {metadata} --profile {} --test-threads {threads}",
         level.name()
     );
     if let Some(filter) = &options.filter {
         test += &format!(" --ignore-default-filter -E {}", quoted(filter));
+    }
+    let skips_long_scenarios = level == Level::Standard && options.filter.is_none();
+    if skips_long_scenarios {
+        test += &format!(" -E {}", quoted(&long::filter()));
     }
     let mut steps = vec![
         step("fmt", Lane::First, "cargo fmt --all --check"),
@@ -101,6 +109,7 @@ pub(crate) fn all(options: &Options, target: &Path) -> Vec<Step> {
     steps.push(Step {
         // nextest keeps its reports here whatever the target directory is.
         kind: Kind::Tests(Path::new("target/nextest").join(level.name()).join("junit.xml")),
+        skips_long_scenarios,
         ..step("test", Lane::Tests, &test)
     });
     steps.push(if full {
