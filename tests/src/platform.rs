@@ -19,6 +19,7 @@ pub struct Platform {
     sandbox: Sandbox,
     hearth: PathBuf,
     image: PathBuf,
+    boots_linux: bool,
     data: PathBuf,
 }
 
@@ -40,7 +41,9 @@ impl Platform {
         let Some(mut platform) = Platform::enter(needs)? else {
             return Ok(());
         };
-        platform.image = light_image()?;
+        let image = light_image()?;
+        platform.boots_linux = image == platform.image;
+        platform.image = image;
         platform.run(scenario)
     }
 
@@ -70,6 +73,7 @@ impl Platform {
             sandbox,
             hearth,
             image,
+            boots_linux: true,
             data,
         }))
     }
@@ -100,7 +104,7 @@ impl Platform {
         kvm_verdict::load(&self.data)?;
         self.up_command(words).ok()?;
         // Only Linux passes the probe.
-        if self.image == tiny_image()? {
+        if self.boots_linux {
             kvm_verdict::store(&self.data)?;
         }
         Ok(())
