@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use crate::engine::{Caller, ENGINE, Slice, Target, Verdict};
-use crate::{Attributes, Context, Node, PolicyRef, ResourceRef, RoleRef, Subject, World, action};
+use crate::{
+    Attributes, Context, Node, PolicyRef, ResourceRef, RoleRef, Subject, World, action, unconditional,
+};
 
 /// May `subject` do `action` to `resource`?
 #[derive(Clone, Copy, Debug)]
@@ -118,7 +120,8 @@ fn ask(world: &World, question: &Question<'_>, forbids: bool) -> Decision {
         attributes: question.attributes,
     };
     let slice = slice(world, &subjects, &target, question.subject, forbids);
-    let verdict = ENGINE.ask(world, &caller, &target, &question.context, &slice);
+    let verdict = unconditional::verdict(&caller, &target, &question.context, &slice)
+        .or_else(|| ENGINE.ask(world, &caller, &target, &question.context, &slice));
     let cap = question.context.cap;
     let outside = cap.is_some_and(|cap| !world.within(&cap, question.action, &chain));
     verdict.map_or(Decision::NOTHING_PERMITS, |verdict| capped(verdict, outside))

@@ -22,6 +22,9 @@ use crate::{ACTIONS, Binding, Cap, Condition, Deny, Node, ResourceRef, Role, Rol
 /// The schema that the policies are validated against (a test does, strictly).
 pub const SCHEMA: &str = include_str!("schema.cedarschema");
 
+pub(crate) const EVERYONE_SIGNED_IN: &str = "everyone-signed-in";
+pub(crate) const BREAK_GLASS: &str = "break-glass";
+
 /// Policies that hold everywhere and are in every slice: name and Cedar text.
 pub const PLATFORM_POLICIES: &[(&str, &str)] = &[
     (
@@ -29,12 +32,12 @@ pub const PLATFORM_POLICIES: &[(&str, &str)] = &[
         "forbid(principal, action, resource) when { principal has disabled && principal.disabled };",
     ),
     (
-        "everyone-signed-in",
+        EVERYONE_SIGNED_IN,
         "permit(principal, action in Iam::Action::\"everyone\", resource);",
     ),
     (
         // The root shell of the machine holds the cluster's keys anyway; a token can never claim to be it.
-        "break-glass",
+        BREAK_GLASS,
         "permit(principal == Iam::Workload::\"operator/root\", action, resource) \
          when { context.authenticated_by == \"certificate\" };",
     ),

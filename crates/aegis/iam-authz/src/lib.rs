@@ -3,8 +3,8 @@
 //! The engine is Cedar, and this is the only crate that names it. Cedar scans every policy for every question, so a
 //! question is answered over a slice: the bindings whose principal is the caller or a group above it, and whose
 //! resource is the target or something above it. A binding outside of the slice has a false scope and cannot decide.
-//! The same holds for entities: Cedar sees the handful of the question, never the whole graph. Tests compare the slice
-//! with Cedar over everything.
+//! The same holds for entities: Cedar sees the handful of the question, never the whole graph. A slice without
+//! conditions and forbids is decided without Cedar. Tests compare both ways with Cedar over everything.
 //!
 //! What it does not know: tokens, certificates, where the world is stored, time, HTTP.
 //!
@@ -27,6 +27,7 @@ mod policies;
 mod search;
 #[cfg(test)]
 mod tests;
+mod unconditional;
 mod world;
 
 pub use actions::{ACTIONS, Action, Role, RoleError, action};
