@@ -57,7 +57,7 @@ impl KeyRange {
     }
 
     /// The same range in memory of its own.
-    pub(crate) fn to_owned_bytes(&self) -> KeyRange {
+    pub fn to_owned_bytes(&self) -> KeyRange {
         let end = match &self.end {
             End::Before(end) => End::Before(Bytes::copy_from_slice(end)),
             other => other.clone(),

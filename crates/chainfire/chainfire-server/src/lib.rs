@@ -24,6 +24,7 @@ mod auth;
 mod backups;
 mod compaction;
 mod config;
+mod continuations;
 mod dashboards;
 mod error;
 mod gateway;

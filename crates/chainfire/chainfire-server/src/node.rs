@@ -25,6 +25,7 @@ use crate::status::{status, storage_status};
 use crate::{
     auth::{Caller, TokenProvider, record::CallerRecord},
     config::Chainfire,
+    continuations::Continuations,
     dashboards::Proposals,
     leaderless::Leaderless,
     peer::outbox::Peers,
@@ -69,6 +70,7 @@ pub(crate) struct NodeInner {
     pub(crate) tasks: Tasks,
     pub(crate) no_space: AtomicBool,
     pub(crate) proposals: Proposals,
+    pub(crate) continuations: Continuations,
 }
 
 impl std::ops::Deref for Node {
@@ -146,21 +148,46 @@ impl Node {
 
     /// Answers a range from the local state.
     pub(crate) async fn read(&self, range: &Range) -> Result<RangeOutcome, Status> {
+        let outcome = match self.continuations.take_count(range) {
+            Some(count) => self.read_page(range, count).await?,
+            None => self.read_and_count(range).await?,
+        };
+        self.continuations.remember(range, &outcome);
+        Ok(outcome)
+    }
+
+    /// The first keys of a range whose revision and count are known.
+    async fn read_page(&self, range: &Range, count: i64) -> Result<RangeOutcome, Status> {
+        let (limit, keys_only) = (
+            usize::try_from(range.limit).unwrap_or(usize::MAX),
+            range.keys_only,
+        );
+        let page = self.shared.store().page(&range.keys, range.revision, limit);
+        let page = page.map_err(status)?;
+        let revision = page.now;
+        let fetch = move |tables: &Tables| page.fetch(tables, keys_only, usize::MAX);
+        let fetched = self.scan(fetch).await?;
+        let (kvs, more) = fetched.ok_or_else(|| status(OpError::Compacted))?;
+        Ok(RangeOutcome {
+            revision,
+            kvs,
+            more,
+            count,
+        })
+    }
+
+    async fn read_and_count(&self, range: &Range) -> Result<RangeOutcome, Status> {
         for _ in 0..MAX_REPLANS {
             let plan = self.shared.store().plan(range).map_err(status)?;
-            let tables = self.shared.tables.clone();
             let fetched = if plan.cost() <= INLINE_PAIRS {
-                plan.fetch(&tables)
+                plan.fetch(&self.shared.tables)
+                    .map_err(|error| storage_status(&error))?
             } else {
-                tokio::task::spawn_blocking(move || plan.fetch(&tables))
-                    .await
-                    .map_err(|_| status(OpError::Stopped))?
+                self.scan(move |tables| plan.fetch(tables)).await?
             };
-            match fetched {
-                Ok(Some(outcome)) => return Ok(outcome),
-                // Compacted between plan and fetch.
-                Ok(None) => {}
-                Err(error) => return Err(storage_status(&error)),
+            // Otherwise it was compacted between plan and fetch.
+            if let Some(outcome) = fetched {
+                return Ok(outcome);
             }
         }
         Err(status(OpError::Compacted))
@@ -315,13 +342,13 @@ impl Node {
         }
     }
 
-    /// Computes a checksum of the local state, which reads all of it, on a thread that may block.
-    pub(crate) async fn hash<T: Send + 'static>(
+    /// Reads much of the local state, on a thread that may block.
+    pub(crate) async fn scan<T: Send + 'static>(
         &self,
-        hash: impl FnOnce(&Tables) -> Result<T, StorageError> + Send + 'static,
+        scan: impl FnOnce(&Tables) -> Result<T, StorageError> + Send + 'static,
     ) -> Result<T, Status> {
         let tables = self.shared.tables.clone();
-        tokio::task::spawn_blocking(move || hash(&tables))
+        tokio::task::spawn_blocking(move || scan(&tables))
             .await
             .map_err(|_| status(OpError::Stopped))?
             .map_err(|error| storage_status(&error))

@@ -26,6 +26,7 @@ use crate::{
     auth::{Hasher, TokenConfig, TokenProvider, service::AuthService},
     backups, compaction,
     config::Config,
+    continuations::Continuations,
     dashboards::Proposals,
     gateway::{self, Policy},
     grpc::{
@@ -255,6 +256,7 @@ async fn open_node<F: FileSystem + 'static>(
         tasks: tasks.clone(),
         no_space: false.into(),
         proposals: Proposals::default(),
+        continuations: Continuations::default(),
     });
     let token_ttl = Duration::from_secs(config.chainfire.auth_token_ttl_s);
     node.shared.auth.tokens.set_ttl(token_ttl);

@@ -14,6 +14,7 @@ mod faults;
 mod local_users;
 mod members;
 mod npm_etcd3;
+mod pagination;
 mod recovery;
 mod scale;
 mod services;

@@ -160,7 +160,7 @@ impl Maintenance for MaintenanceService {
         let caller = self.node.caller(&credential).await.map_err(status)?;
         caller.administer().map_err(status)?;
         let wanted = request.into_inner().revision;
-        let hashed = self.node.hash(move |tables| hash_kv(tables, wanted)).await?;
+        let hashed = self.node.scan(move |tables| hash_kv(tables, wanted)).await?;
         let hashed = hashed.map_err(|none| match none {
             NoHash::Future => status(OpError::FutureRevision),
             NoHash::Compacted => status(OpError::Compacted),
@@ -200,7 +200,7 @@ impl Maintenance for MaintenanceService {
         let caller = self.node.caller(&credential).await.map_err(status)?;
         caller.known().map_err(status)?;
         credential.rights().not_local_user().map_err(status)?;
-        let hashed = self.node.hash(hash_all).await?;
+        let hashed = self.node.scan(hash_all).await?;
         Ok(Response::new(pb::HashResponse {
             header: self.node.header_at(hashed.revision),
             hash: hashed.hash,

@@ -11,13 +11,7 @@ use tokio::sync::mpsc;
 use tokio_stream::{Stream, wrappers::ReceiverStream};
 use tonic::Status;
 
-use crate::{
-    auth::Caller,
-    config::DEFAULT_REQUEST_BYTES,
-    node::Node,
-    state::convert,
-    status::{status, storage_status},
-};
+use crate::{auth::Caller, config::DEFAULT_REQUEST_BYTES, node::Node, state::convert, status::status};
 
 /// Pieces that wait for a slow client.
 const PIECE_QUEUE: usize = 2;
@@ -166,16 +160,12 @@ impl Answer<'_> {
                 self.revision = page.now;
             }
         }
-        let (tables, keys_only) = (self.node.shared.tables.clone(), self.range.keys_only);
-        let fetched = tokio::task::spawn_blocking(move || page.fetch(&tables, keys_only, PIECE_BYTES))
-            .await
-            .map_err(|_| status(OpError::Stopped))?;
-        match fetched {
-            Ok(Some(page)) => Ok(page),
-            // Nothing that the pinned revision shows goes away but by compaction beyond it.
-            Ok(None) => Err(status(OpError::Compacted)),
-            Err(error) => Err(storage_status(&error)),
-        }
+        let keys_only = self.range.keys_only;
+        let fetched = self
+            .node
+            .scan(move |tables| page.fetch(tables, keys_only, PIECE_BYTES));
+        // Nothing that the pinned revision shows goes away but by compaction beyond it.
+        fetched.await?.ok_or_else(|| status(OpError::Compacted))
     }
 
     fn last(&self, kvs: Vec<KeyValue>, more: bool, count: i64) -> pb::RangeStreamResponse {

@@ -1,0 +1,85 @@
+//! A list in pages, as Kubernetes reads it: each page continues after the last key, at the first page's revision.
+
+use chainfire_client::wire::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, kv_client::KvClient,
+};
+use tonic::{Code, transport::Channel};
+
+use crate::common::Cluster;
+
+const KEYS: usize = 30;
+const LIMIT: usize = 4;
+
+fn key(number: usize) -> String {
+    format!("/pods/{number:02}")
+}
+
+async fn put(kv: &mut KvClient<Channel>, key: String, value: &'static str) -> i64 {
+    let request = PutRequest {
+        key: key.into(),
+        value: value.into(),
+        ..Default::default()
+    };
+    let reply = kv.put(request).await.unwrap().into_inner();
+    reply.header.unwrap().revision
+}
+
+fn first_page() -> RangeRequest {
+    RangeRequest {
+        key: "/pods/".into(),
+        range_end: "/pods0".into(),
+        limit: LIMIT as i64,
+        ..Default::default()
+    }
+}
+
+fn page_after(page: &RangeResponse, revision: i64) -> RangeRequest {
+    RangeRequest {
+        key: [&page.kvs.last().unwrap().key[..], b"\0"].concat().into(),
+        revision,
+        ..first_page()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_page_has_the_keys_and_the_count_of_the_first_revision() {
+    let cluster = Cluster::start(1).await;
+    let address = format!("http://{}", cluster.members[0].client);
+    let mut kv = KvClient::connect(address).await.unwrap();
+    let mut revision = 0;
+    for number in 0..KEYS {
+        revision = put(&mut kv, key(number), "old").await;
+    }
+
+    let (mut request, mut now) = (first_page(), revision);
+    for first in (0..KEYS).step_by(LIMIT) {
+        let page = kv.range(request).await.unwrap().into_inner();
+        let keys: Vec<_> = page.kvs.iter().map(|kv| kv.key.clone()).collect();
+        let expected: Vec<_> = (first..KEYS).take(LIMIT).map(key).collect();
+        assert_eq!(keys, expected);
+        assert!(page.kvs.iter().all(|kv| kv.value == "old"), "{page:?}");
+        assert_eq!(page.count, (KEYS - first) as i64);
+        assert_eq!(page.more, first + LIMIT < KEYS);
+        assert_eq!(page.header.as_ref().unwrap().revision, now);
+        request = page_after(&page, revision);
+        // The second page is read while its revision is still the newest.
+        if first > 0 {
+            let delete = DeleteRangeRequest {
+                key: key(first + LIMIT).into(),
+                ..Default::default()
+            };
+            kv.delete_range(delete).await.unwrap();
+            put(&mut kv, key(KEYS - 1), "new").await;
+            now = put(&mut kv, key(KEYS + first), "new").await;
+        }
+    }
+
+    let page = kv.range(first_page()).await.unwrap().into_inner();
+    let compaction = CompactionRequest {
+        revision: put(&mut kv, key(0), "new").await,
+        physical: false,
+    };
+    kv.compact(compaction).await.unwrap();
+    let refusal = kv.range(page_after(&page, now)).await.unwrap_err();
+    assert_eq!(refusal.code(), Code::OutOfRange, "{refusal}");
+}
