@@ -187,6 +187,7 @@ export async function failures(t) {
       await page.getByRole('region', { name: 'Alerts' }).getByText(`agent-${idle}`).first().waitFor();
       await card.getByText(/^(not responding|.*down)$/).waitFor();
       console.log(`a hung agent: named after ${seconds()} s`);
+      await page.getByText('1 of 2 nodes ready').waitFor();
       await t.screenshot('overview-failure');
       const { unresponsive } = await (await page.request.get('/v1/monitoring/liveness')).json();
       assert(unresponsive.some(({ node, process }) => node === idle && process === `agent-${idle}`));

@@ -66,6 +66,10 @@ function nodeStatus(node: Vmc['Node'], health: Health): [string, Tone] {
   return node.schedulable ? ['ready', 'success'] : ['cordoned', 'warning'];
 }
 
+/** Whether the node and its agent are up, so that its capacity counts. */
+export const isUp = (node: Vmc['Node'], health: Health) =>
+  node.state === 'ready' && !['down', 'agent down', 'not responding'].includes(nodeStatus(node, health)[0]);
+
 function NodeCard({
   node,
   health,

@@ -7,7 +7,7 @@ import { useLiveVms } from '../vms/useLiveVms';
 import type { Vm } from '../vms/vm';
 import { Alerts, HealthBadge, useHealth } from './Health';
 import { isDenied, pollUnlessDenied } from './polling';
-import { NodeMap, ProjectMap } from './NodeMap';
+import { isUp, NodeMap, ProjectMap } from './NodeMap';
 import { Stat, Usage } from './Stat';
 import './overview.css';
 
@@ -45,7 +45,7 @@ export function Overview() {
       {seesNodes ? (
         <Loaded query={nodes}>
           {(all) => {
-            const ready = all.filter(({ state }) => state === 'ready');
+            const ready = all.filter((node) => isUp(node, health));
             return (
               <>
                 <div className="stats">
