@@ -238,6 +238,9 @@ pub(crate) fn secret(path: &Path, contents: &[u8]) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::linux::net::SocketAddrExt;
+    use std::os::unix::net::{SocketAddr, UnixListener};
+
     use hearth_service::tls::Identity;
 
     use super::*;
@@ -266,11 +269,16 @@ mod tests {
         }
     }
 
-    /// A range that nobody uses now; tests do not start servers on it.
+    /// A range of this test's own, because checking a port binds it for a moment. An abstract socket reserves it until the
+    /// process ends, and it lies below the ports of test servers and of outgoing connections.
     fn free_range() -> u16 {
-        (30000..60000)
+        let reserve = |base: u16| {
+            let name = SocketAddr::from_abstract_name(format!("hearth-test-ports-{base}")).unwrap();
+            UnixListener::bind_addr(&name).map(std::mem::forget).is_ok()
+        };
+        (12_000..20_000)
             .step_by(50)
-            .find(|b| (*b..b + 23).all(|p| holder_of(p).is_none()))
+            .find(|base| reserve(*base) && (*base..base + 50).all(|port| holder_of(port).is_none()))
             .unwrap()
     }
 
