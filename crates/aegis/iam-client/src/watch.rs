@@ -4,7 +4,7 @@
 //! writes [`POLICY_KEY`], so a linearizable read of that key tells the revision that the snapshot must have reached.
 //! A watch that has silently stopped is found by that, and the snapshot is loaded again.
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use chainfire_client::{Client, ListWatchUpdate, WatchEvent};
 use hearth_service::tasks::{Kind, Tasks};
@@ -14,8 +14,8 @@ use crate::{Authorizer, Snapshot};
 
 /// How long `start` waits for the first snapshot.
 pub(crate) const FIRST_LOAD: Duration = Duration::from_secs(5);
-/// How often freshness is proven.
-const PROOF_PERIOD: Duration = Duration::from_secs(1);
+/// Shortest pause between two proofs of freshness.
+const MIN_PROOF_PAUSE: Duration = Duration::from_millis(250);
 /// Longest a proof may take.
 const PROOF_DEADLINE: Duration = Duration::from_secs(2);
 /// How long the watch may lag behind a proof before the snapshot is loaded again.
@@ -116,8 +116,34 @@ async fn prove_forever(client: &Client, authorizer: &Authorizer) {
             Err(error) => tracing::debug!(%error, "the freshness of the policy cannot be proven now"),
         }
         tokio::select! {
-            () = tokio::time::sleep(PROOF_PERIOD) => {}
+            () = tokio::time::sleep(until_next_proof(SystemTime::now())) => {}
             () = authorizer.inner.poke.notified() => {}
+        }
+    }
+}
+
+/// All services prove on the full second, so that their reads share one round of Raft messages.
+fn until_next_proof(now: SystemTime) -> Duration {
+    let earliest = (now + MIN_PROOF_PAUSE).duration_since(SystemTime::UNIX_EPOCH);
+    let past_the_second = Duration::from_nanos(earliest.unwrap_or_default().subsec_nanos().into());
+    MIN_PROOF_PAUSE + Duration::from_secs(1) - past_the_second
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_next_proof_is_on_a_full_second_and_not_at_once() {
+        for (now_ms, pause_ms) in [
+            (7_000, 1000),
+            (7_003, 997),
+            (7_749, 251),
+            (7_750, 1250),
+            (7_999, 1001),
+        ] {
+            let now = SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms);
+            assert_eq!(until_next_proof(now), Duration::from_millis(pause_ms), "{now_ms}");
         }
     }
 }
