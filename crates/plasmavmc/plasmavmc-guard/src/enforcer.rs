@@ -29,7 +29,9 @@ pub(crate) fn start(shared: Arc<Shared>, agent_data_dir: PathBuf) -> std::io::Re
             // It ends with the process.
             while !alive.is_closed() {
                 enforcer.tick();
-                std::thread::sleep(TICK);
+                // Without guests, there is nothing to do between two scans.
+                let is_idle = enforcer.machines.is_empty() && enforcer.shared.level().0 == Level::Run;
+                std::thread::sleep(if is_idle { LOOK_EVERY } else { TICK });
             }
         })?;
     Ok(ended)

@@ -49,7 +49,8 @@ fn members(listed: &[Member]) -> Members {
 pub(crate) async fn ask(identity: Identity, shared: Arc<Shared>) {
     let (mut known, mut chainfire) = (Members::default(), None);
     loop {
-        if shared.without_renewal_ms().is_none_or(|ms| ms > ASK_AFTER_MS) {
+        let without_renewal_ms = shared.without_renewal_ms();
+        if is_round_due(without_renewal_ms, shared.has_guests()) {
             let members = shared.members();
             if members != known {
                 chainfire = Client::connect(&ClientConfig::new(&members.asked), Some(identity.clone())).ok();
@@ -64,7 +65,17 @@ pub(crate) async fn ask(identity: Identity, shared: Arc<Shared>) {
                 shared.hear_round(began_ms, &said);
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        let until_due_ms = without_renewal_ms.map_or(0, |ms| ASK_AFTER_MS.saturating_sub(ms));
+        tokio::time::sleep(PAUSE.max(Duration::from_millis(until_due_ms))).await;
+    }
+}
+
+/// Rounds only keep highly available guests running, and they load a store that is already in trouble. So a node without such
+/// guests stops asking, but not before every guest that was started under the last renewal has been seen.
+fn is_round_due(without_renewal_ms: Option<u64>, has_guests: bool) -> bool {
+    match without_renewal_ms {
+        Some(ms) => ms > ASK_AFTER_MS && (has_guests || ms <= TIMES.pause_ms),
+        None => has_guests,
     }
 }
 
@@ -80,6 +91,20 @@ const fn said(answer: LeaderAnswer) -> Said {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_node_without_guests_stops_asking_when_none_can_start_any_more() {
+        for (without_renewal_ms, with_guests, without_guests) in [
+            (Some(TIMES.renew_ms), false, false),
+            (Some(ASK_AFTER_MS + 1), true, true),
+            (Some(TIMES.start_ms + 1_000), true, true),
+            (Some(TIMES.pause_ms + 1), true, false),
+            (None, true, false),
+        ] {
+            let due = [true, false].map(|has_guests| is_round_due(without_renewal_ms, has_guests));
+            assert_eq!(due, [with_guests, without_guests], "{without_renewal_ms:?}");
+        }
+    }
 
     #[test]
     fn all_members_are_counted_and_each_voter_is_asked_once() {

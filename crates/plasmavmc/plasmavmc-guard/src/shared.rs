@@ -9,12 +9,13 @@ use std::time::Duration;
 use plasmavmc_client::guard::{self, GuardState, Members, StoppedProcess};
 use plasmavmc_core::fence::{Guard, GuardInput, Level, Said, TIMES};
 use plasmavmc_hypervisor::{ProcessIdentity, host_boot_id};
+use tokio::sync::Notify;
 
 use crate::clock::now_ms;
 use crate::watchdog::Watchdog;
 
-/// How often the file is compared with what is.
-const WRITE_EVERY: Duration = Duration::from_millis(100);
+/// Pause before a failed write of the file is repeated.
+const WRITE_RETRY: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 struct Inner {
@@ -32,6 +33,8 @@ struct Inner {
 #[derive(Debug)]
 pub(crate) struct Shared {
     inner: Mutex<Inner>,
+    /// What the state file holds may have changed.
+    changed: Notify,
     boot_id: String,
     pub(crate) watchdog: Watchdog,
 }
@@ -73,6 +76,7 @@ impl Shared {
         };
         Self {
             inner: Mutex::new(inner),
+            changed: Notify::new(),
             boot_id,
             watchdog,
         }
@@ -88,14 +92,17 @@ impl Shared {
             inner.trouble.clear();
         }
         inner.guard.hear(input, now_ms());
+        self.changed.notify_one();
     }
 
     pub(crate) fn hear_round(&self, began_ms: u64, said: &[Said]) {
         self.lock().guard.hear_round(began_ms, now_ms(), said);
+        self.changed.notify_one();
     }
 
     pub(crate) fn note_members(&self, members: Members) {
         self.lock().members = members;
+        self.changed.notify_one();
     }
 
     pub(crate) fn members(&self) -> Members {
@@ -116,6 +123,11 @@ impl Shared {
         Some((now_ms() + TIMES.start_ms).saturating_sub(until))
     }
 
+    /// Whether the enforcer has seen highly available guests.
+    pub(crate) fn has_guests(&self) -> bool {
+        self.lock().movable > 0
+    }
+
     /// What movable guests may do, and which of them stand still because of us.
     pub(crate) fn level(&self) -> (Level, Vec<ProcessIdentity>) {
         let inner = self.lock();
@@ -125,6 +137,9 @@ impl Shared {
     /// What the enforcer has done.
     pub(crate) fn note(&self, level: Level, still: Vec<ProcessIdentity>, movable: usize, killed: u64) {
         let mut inner = self.lock();
+        if inner.still != still {
+            self.changed.notify_one();
+        }
         inner.level = level;
         inner.still = still;
         inner.movable = movable;
@@ -192,7 +207,11 @@ pub(crate) async fn keep_file(shared: Arc<Shared>, data_dir: PathBuf) {
                 Err(_) => {}
             }
         }
-        tokio::time::sleep(WRITE_EVERY).await;
+        if failing {
+            tokio::time::sleep(WRITE_RETRY).await;
+        } else {
+            shared.changed.notified().await;
+        }
     }
 }
 
