@@ -89,8 +89,14 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
 pub(crate) fn start_supervisor(layout: &Layout) -> Result<()> {
     if let Some(running) = Known::from_file(&layout.pid_file("supervisor")) {
         if supervisor_follows_spec(&layout.data) {
-            return std::fs::write(layout.data.join(RELOAD_FILE), "")
-                .context("cannot ask the supervisor to reload");
+            let request = layout.data.join(RELOAD_FILE);
+            std::fs::write(&request, "").context("cannot ask the supervisor to reload")?;
+            // It removes the file when it begins; one that is still starting does so later.
+            let begin = Instant::now();
+            while request.exists() && begin.elapsed() < Duration::from_secs(1) {
+                std::thread::sleep(Duration::from_millis(20));
+            }
+            return Ok(());
         }
         // That of release 0.1.0 cannot reload. Its processes keep running, and the next one adopts them.
         running.signal(nix::sys::signal::Signal::SIGKILL);

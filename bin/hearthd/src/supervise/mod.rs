@@ -15,13 +15,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use futures::FutureExt as _;
 use hearth_node::plan::{Entry, FOLLOWS_SPEC_FILE, Plan, RELOAD_FILE};
 use hearth_service::config::ServiceConfig;
 use kindling_client::release::Release;
 use nix::fcntl::{Flock, FlockArg};
 use tokio::net::UnixListener;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
 mod added_roles;
 mod alone;
@@ -42,6 +41,8 @@ use releases::ReleaseStore;
 /// How long a stage may take to become ready before the next one starts anyway. Services wait for each other by
 /// themselves; the order only keeps their logs quiet.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often a reload request is looked for while every process runs.
+const IDLE_TICK: Duration = Duration::from_millis(500);
 /// The processes that forward upgrade requests to the supervisor.
 const UPGRADE_CLIENTS: [&str; 2] = [KINDLING, "relay"];
 
@@ -157,10 +158,11 @@ impl Supervisor {
         let requests = takes_upgrades.then(|| self.releases.listen()).transpose()?;
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
+        let exits = signal(SignalKind::child())?;
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
-            () = self.supervise(requests) => {}
+            () = self.supervise(requests, exits) => {}
         }
         tracing::info!("stopping");
         let _ = fs::remove_file(self.data_dir.join("run/started"));
@@ -176,16 +178,28 @@ impl Supervisor {
     }
 
     /// Starts the stages in order, then keeps everything running. Ends only by being dropped.
-    async fn supervise(&mut self, requests: Option<UnixListener>) {
+    async fn supervise(&mut self, requests: Option<UnixListener>, mut exits: Signal) {
         let stages: BTreeSet<u32> = self.processes.iter().map(|process| process.entry.stage).collect();
         for stage in stages {
             let begin = Instant::now();
+            let in_stage = self
+                .processes
+                .iter()
+                .filter(|process| process.entry.stage == stage);
+            let mut waiting: Vec<String> = in_stage.map(|process| process.entry.ready.clone()).collect();
             while begin.elapsed() < STAGE_TIMEOUT {
                 self.tick(stage);
-                if self.stage_is_ready(stage).await {
+                let probing = Instant::now();
+                while let Some(target) = waiting.last()
+                    && self.probe.is_ready(target).await
+                {
+                    waiting.pop();
+                }
+                if waiting.is_empty() {
                     break;
                 }
-                tokio::time::sleep(TICK).await;
+                // Each probe is a TLS handshake; on a slow machine they must leave time for the services.
+                tokio::time::sleep((4 * probing.elapsed()).clamp(TICK, 10 * TICK)).await;
             }
             let ready = begin.elapsed() < STAGE_TIMEOUT;
             tracing::info!(
@@ -201,13 +215,18 @@ impl Supervisor {
         self.roll_back_interrupted_trial().await;
         loop {
             self.tick(u32::MAX);
-            tokio::time::sleep(TICK).await;
+            // The exit of an adopted process sends no signal.
+            let all_are_children = self.processes.iter().all(Process::is_running_child);
+            let pause = if all_are_children { IDLE_TICK } else { TICK };
+            let request = tokio::select! {
+                () = tokio::time::sleep(pause) => None,
+                _ = exits.recv() => None,
+                Some(Ok((stream, _))) = async { Some(requests.as_ref()?.accept().await) } => Some(stream),
+            };
             if fs::remove_file(self.data_dir.join(RELOAD_FILE)).is_ok() {
                 self.reload().await;
             }
-            if let Some(Ok((stream, _))) = requests
-                .as_ref()
-                .and_then(|socket| socket.accept().now_or_never())
+            if let Some(stream) = request
                 && let Err(error) = self.handle_request(stream).await
             {
                 tracing::debug!(error = format!("{error:#}"), "cannot handle an upgrade request");
@@ -225,18 +244,5 @@ impl Supervisor {
         {
             process.tick(now);
         }
-    }
-
-    async fn stage_is_ready(&self, stage: u32) -> bool {
-        for process in self
-            .processes
-            .iter()
-            .filter(|process| process.entry.stage == stage)
-        {
-            if !self.probe.is_ready(&process.entry.ready).await {
-                return false;
-            }
-        }
-        true
     }
 }

@@ -171,6 +171,11 @@ impl Process {
         }
     }
 
+    /// Whether it was last seen running and its exit will send SIGCHLD.
+    pub(super) const fn is_running_child(&self) -> bool {
+        matches!(self.state, State::Running { child: Some(_), .. })
+    }
+
     /// When it was started or taken over, as long as it lives.
     pub(crate) fn running_since(&mut self) -> Option<Instant> {
         let State::Running { since, .. } = self.state else {
