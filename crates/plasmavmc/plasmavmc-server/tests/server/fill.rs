@@ -81,6 +81,8 @@ async fn every_slot_is_filled_once_and_quotas_are_exact() {
     let cluster = Cluster::start_on_chainfire().await;
     let Three { servers, clients } = three(&cluster).await;
     cluster.world.project("limited").unwrap();
+    // Records the cluster's id, as an agent's first session would. Nodes that are older than it are waited for as after a restore.
+    clients[0].list_orphans().await.unwrap();
     let lease = cluster.store.lease_grant(3600).await.unwrap();
     let simulated = (0..nodes).map(|number| {
         let (cluster, lease) = (&cluster, lease.id());
