@@ -1,6 +1,7 @@
 //! The test level (`HEARTH_TEST_LEVEL`) and the lines by which a test reports a skip to `./test`.
 
 use std::fmt::Display;
+use std::hash::{BuildHasher, RandomState};
 
 const VARIABLE: &str = "HEARTH_TEST_LEVEL";
 
@@ -49,6 +50,24 @@ pub fn size<T>(standard: T, full: T) -> T {
     } else {
         standard
     }
+}
+
+/// The seed of a randomised test, which it prints: `SEED` if that is set, a new one under `./test --full`, otherwise `fixed`.
+///
+/// # Panics
+/// When `SEED` is not a number.
+#[must_use]
+pub fn seed(fixed: u64) -> u64 {
+    let seed = match std::env::var("SEED") {
+        Ok(text) => {
+            let seed = text.parse().ok();
+            assert!(seed.is_some(), "SEED is `{text}`; use a number");
+            seed.unwrap_or(fixed)
+        }
+        Err(_) => size(fixed, RandomState::new().hash_one(fixed)),
+    };
+    println!("SEED={seed}");
+    seed
 }
 
 /// Returns true, and reports the skip, unless this is `./test --full`. The test then returns at once.

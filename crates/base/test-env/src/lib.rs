@@ -2,7 +2,7 @@
 //!
 //! It does not know any service, and only tests and benchmarks depend on it.
 //!
-//! Entry points: [`free_port`], [`keep_port`], [`size`], [`requires_full`], [`skip`], [`unsupported`], [`S3Server`],
+//! Entry points: [`free_port`], [`keep_port`], [`size`], [`seed`], [`requires_full`], [`skip`], [`unsupported`], [`S3Server`],
 //! [`run_in_guest`], [`kill`].
 //!
 //! Invariants:
@@ -16,7 +16,7 @@ mod process;
 mod s3;
 
 pub use guest::{is_in_guest, run_in_guest};
-pub use level::{Level, requires_full, size, skip, unsupported};
+pub use level::{Level, requires_full, seed, size, skip, unsupported};
 pub use ports::{PortLease, free_port, keep_port};
 pub use process::kill;
 pub use s3::S3Server;

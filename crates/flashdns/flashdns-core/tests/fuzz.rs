@@ -333,10 +333,7 @@ fn check_text(text: &[u8]) -> u64 {
 
 #[test]
 fn nothing_that_strangers_send_ends_or_fills_the_server() {
-    let clock = std::time::UNIX_EPOCH.elapsed().unwrap().subsec_nanos();
-    let seed = std::env::var("SEED").map_or(clock.into(), |seed| seed.parse().unwrap());
-    println!("SEED={seed}");
-    let mut random = Random(seed);
+    let mut random = Random(test_env::seed(1));
     let World {
         snapshot,
         queries,

@@ -125,8 +125,7 @@ fn registers_are_linearizable_and_transactions_isolated_through_faults() {
 }
 
 async fn work_through_faults(island: Option<&Island>) {
-    let seed = std::env::var("SEED").map_or_else(|_| rand::random(), |text| text.parse::<u64>().unwrap());
-    println!("SEED={seed}");
+    let seed = test_env::seed(1);
     let options = Options {
         stores: 4,
         region_max_keys: 100,

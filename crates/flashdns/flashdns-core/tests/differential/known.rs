@@ -63,14 +63,13 @@ pub fn reason(kind: Kind, rtype: u16, zone: &str, ours: &Reply, theirs: &Reply) 
         Kind::Bind if rtype == ANY && ours.answer.iter().any(|(_, rtype, ..)| *rtype == DNAME) => {
             Some("BIND does not follow a DNAME for ANY")
         }
-        Kind::Bind | Kind::Nsd
-            if theirs.tc
-                && !ours.tc
-                && ours.rcode == theirs.rcode
-                && theirs.answer.is_subset(&ours.answer)
-                && theirs.authority.is_subset(&ours.authority) =>
+        _ if theirs.tc
+            && !ours.tc
+            && ours.rcode == theirs.rcode
+            && theirs.answer.is_subset(&ours.answer)
+            && theirs.authority.is_subset(&ours.authority) =>
         {
-            Some("BIND and NSD compress less and so cut sooner")
+            Some("the other server compresses names less, and so truncates sooner")
         }
         _ => None,
     }

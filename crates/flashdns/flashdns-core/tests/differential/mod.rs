@@ -30,19 +30,12 @@ const ZONES: usize = 400;
 const QUESTIONS: usize = 100;
 /// Kinds of differences that are shown, each with its first example.
 const MOST_SHOWN: usize = 20;
-
-fn seed() -> u64 {
-    let clock = || {
-        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-        now.unwrap().subsec_nanos().into()
-    };
-    std::env::var("SEED").map_or_else(|_| clock(), |seed| seed.parse().unwrap())
-}
+/// Among its queries is a chain of DNAMEs that fits our response but not Knot's.
+const SEED: u64 = 525_705_148;
 
 #[test]
 fn equal_to_nsd_knot_and_bind() {
-    let seed = seed();
-    println!("SEED={seed}");
+    let seed = test_env::seed(SEED);
     let folder = tempfile::tempdir().unwrap();
     std::fs::create_dir(folder.path().join("knot")).unwrap();
     let mut random = Random(seed);

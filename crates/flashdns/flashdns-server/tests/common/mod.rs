@@ -54,12 +54,8 @@ pub fn free_port() -> u16 {
 pub struct Dice(u64);
 
 impl Dice {
-    /// One that rolls otherwise each time, unless `SEED` is set.
     pub fn new() -> Self {
-        let seed =
-            std::env::var("SEED").map_or(std::process::id() as usize, |text| text.parse().unwrap()) | 1;
-        println!("SEED={seed}");
-        Self(seed as u64)
+        Self(test_env::seed(0x9e37_79b9) | 1)
     }
 
     pub fn roll(&mut self, sides: u64) -> u64 {
