@@ -32,6 +32,7 @@
 //!   peers  --HostHandle::step--^               '--> Transport::send --> peers
 //! ```
 
+mod barriers;
 mod config;
 mod convert;
 mod error;

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 
+use crate::barriers::{Admission, Barriers, Reader};
 use crate::host::{Host, Input, Output, Reply, RequestId};
 use crate::{
     Applied, ConfChange, ConfChangeError, Fatal, FileSystem, GroupConfig, GroupId, HostConfig, LeaderInfo,
@@ -34,6 +35,8 @@ where
 {
     let tick = config.tick;
     let queue = config.queue;
+    let barriers = Arc::new(Barriers::new(queue));
+    let next = Arc::new(AtomicU64::new(1));
     let leases = config.lease_ticks > 0;
     let ids: Vec<GroupId> = groups.iter().map(|g| g.id).collect();
     let host = Host::open(config, file_system, groups)?;
@@ -50,7 +53,9 @@ where
             memberships: BTreeMap::new(),
             waiting: HashMap::new(),
             overview: overview.clone(),
+            barriers: barriers.clone(),
         },
+        next: next.clone(),
         watches: watches.clone(),
         failed,
         clock: leases.then(Instant::now),
@@ -64,7 +69,8 @@ where
         .map_err(|e| OpenError::Config(format!("no thread for the host: {e}")))?;
     let inner = Inner {
         sender,
-        next: AtomicU64::new(1),
+        next,
+        barriers,
         watches,
         overview,
         failed: failed_watch,
@@ -79,19 +85,23 @@ enum Request {
     Status(GroupId, oneshot::Sender<Option<Status>>),
     Add(Box<GroupConfig>, oneshot::Sender<Result<(), OpenError>>),
     Remove(GroupId, oneshot::Sender<bool>),
+    /// Readers wait for a barrier.
+    Wake,
     Shutdown,
 }
 
 enum Waiter {
     Propose(oneshot::Sender<Result<Applied, ProposeError>>),
     Read(oneshot::Sender<Result<u64, ReadError>>),
+    Barrier(GroupId, Vec<Reader>),
     Conf(oneshot::Sender<Result<Membership, ConfChangeError>>),
     Transfer(oneshot::Sender<Result<(), TransferError>>),
 }
 
 struct Inner {
     sender: SyncSender<Request>,
-    next: AtomicU64,
+    next: Arc<AtomicU64>,
+    barriers: Arc<Barriers>,
     watches: Watches,
     overview: Arc<Overview>,
     failed: watch::Receiver<Option<Fatal>>,
@@ -166,6 +176,21 @@ impl HostHandle {
             Ok(()) => rx.await.unwrap_or(Err(ReadError::Stopped)),
             Err(true) => Err(ReadError::Busy),
             Err(false) => Err(ReadError::Stopped),
+        }
+    }
+
+    /// [`HostHandle::read_index`] without the index. Concurrent callers share one request to the leader, and a group's only member
+    /// needs none.
+    pub async fn read_barrier(&self, group: GroupId) -> Result<(), ReadError> {
+        match self.inner.barriers.admit(group) {
+            Admission::Done(outcome) => outcome,
+            Admission::Wait { outcome, wake_host } => {
+                if wake_host {
+                    // A full queue keeps the thread awake anyway.
+                    let _ = self.send(Request::Wake);
+                }
+                outcome.await.unwrap_or(Err(ReadError::Stopped))
+            }
         }
     }
 
@@ -309,6 +334,7 @@ struct Owner<F: FileSystem, T> {
     host: Host<F>,
     receiver: Receiver<Request>,
     outside: Outside<T>,
+    next: Arc<AtomicU64>,
     watches: Watches,
     failed: watch::Sender<Option<Fatal>>,
     /// Where the clock of leases begins, if there are any.
@@ -379,6 +405,7 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
         let Ok(Some(replies)) = self.host.remove_group(id) else {
             return false;
         };
+        self.outside.barriers.not_alone(std::iter::once(id));
         self.outside.leaders.remove(&id);
         self.outside.overview.note(id, LeaderInfo::default());
         self.outside.memberships.remove(&id);
@@ -397,10 +424,12 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
     fn collect(&mut self, next_tick: &mut Instant, tick: Duration) -> (Vec<Input>, bool) {
         let mut inputs = Vec::new();
         let mut stop = false;
-        let mut request = match self
-            .receiver
-            .recv_timeout(next_tick.saturating_duration_since(Instant::now()))
-        {
+        let wait = if self.outside.barriers.any_due() {
+            Duration::ZERO
+        } else {
+            next_tick.saturating_duration_since(Instant::now())
+        };
+        let mut request = match self.receiver.recv_timeout(wait) {
             Ok(request) => Some(request),
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => return (inputs, true),
@@ -416,6 +445,7 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
                 Request::Status(group, reply) => drop(reply.send(self.host.status(group))),
                 Request::Add(group, reply) => drop(reply.send(self.add(*group))),
                 Request::Remove(group, reply) => drop(reply.send(self.remove(group))),
+                Request::Wake => {}
                 Request::Shutdown => {
                     stop = true;
                     break;
@@ -425,6 +455,11 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
                 break;
             }
             request = self.receiver.try_recv().ok();
+        }
+        for (group, readers) in self.outside.barriers.take_due(Instant::now() >= *next_tick) {
+            let id = self.next.fetch_add(1, Ordering::Relaxed);
+            self.outside.waiting.insert(id, Waiter::Barrier(group, readers));
+            inputs.push(Input::ReadIndex { group, id });
         }
         let now = Instant::now();
         let clock = self.clock.map(|began| Input::Clock(now - began));
@@ -446,10 +481,33 @@ struct Outside<T> {
     memberships: BTreeMap<GroupId, watch::Sender<Membership>>,
     waiting: HashMap<RequestId, Waiter>,
     overview: Arc<Overview>,
+    barriers: Arc<Barriers>,
+}
+
+impl<T> Drop for Outside<T> {
+    fn drop(&mut self) {
+        self.barriers.stop();
+    }
 }
 
 impl<T: Transport> Outside<T> {
+    /// Whether this node leads the group and is its only member.
+    fn is_alone(&self, group: GroupId) -> bool {
+        let leads = |leader: &watch::Sender<LeaderInfo>| leader.borrow().role == Role::Leader;
+        let is_one = |membership: &watch::Sender<Membership>| {
+            let membership = membership.borrow();
+            membership.members.len() == 1 && membership.outgoing.is_empty()
+        };
+        self.leaders.get(&group).is_some_and(leads) && self.memberships.get(&group).is_some_and(is_one)
+    }
+
     fn deliver(&mut self, output: Output) {
+        let is_silent = output.messages.is_empty();
+        let sending = output.messages.iter().map(|message| message.group);
+        let reconfigured = output.memberships.iter().map(|(group, _)| *group);
+        let elected = output.leaders.iter().map(|(group, _)| *group);
+        self.barriers
+            .not_alone(sending.chain(reconfigured).chain(elected));
         for (node, address) in &output.addresses {
             self.transport.peer_changed(*node, address.as_deref());
         }
@@ -475,6 +533,13 @@ impl<T: Transport> Outside<T> {
             match (self.waiting.remove(&reply.id()), reply) {
                 (Some(Waiter::Propose(tx)), Reply::Proposed(_, r)) => drop(tx.send(r)),
                 (Some(Waiter::Read(tx)), Reply::Read(_, r)) => drop(tx.send(r)),
+                (Some(Waiter::Barrier(group, readers)), Reply::Read(_, r)) => {
+                    let alone = r.is_ok() && is_silent && self.is_alone(group);
+                    self.barriers.answered(group, alone);
+                    for reader in readers {
+                        let _ = reader.send(r.clone().map(drop));
+                    }
+                }
                 (Some(Waiter::Conf(tx)), Reply::ConfChanged(_, r)) => drop(tx.send(r)),
                 (Some(Waiter::Transfer(tx)), Reply::Transferred(_, r)) => drop(tx.send(r)),
                 _ => {}

@@ -446,8 +446,50 @@ async fn a_restarted_host_has_its_log_and_a_busy_folder_is_refused() {
     let lines = Lines::default();
     let host = start(1, dir.path(), &[peer(1)], &lines, &routes);
     leader(&host).await;
-    host.read_index(1).await.unwrap();
+    host.read_barrier(1).await.unwrap();
     assert_eq!(lines.all().len(), 30);
+    stop(host.clone(), &routes, 1).await;
+    assert_eq!(host.read_barrier(1).await, Err(raft_host::ReadError::Stopped));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn shared_barriers_see_every_acknowledged_write() {
+    let three = Arc::new(three());
+    let mut readers = tokio::task::JoinSet::new();
+    for reader in 0..30 {
+        let three = three.clone();
+        readers.spawn(async move {
+            let (writes_at, reads_at) = (1 + reader % 3, 1 + (reader + 1) % 3);
+            for round in 0..5 {
+                let text = format!("{reader}/{round}");
+                propose(&three.hosts[&writes_at], text.clone()).await;
+                three.hosts[&reads_at].read_barrier(1).await.unwrap();
+                assert!(three.lines[&reads_at].all().contains(&text), "{text} is missing");
+            }
+        });
+    }
+    readers.join_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_only_member_needs_a_majority_for_reads_once_it_has_a_second_voter() {
+    let (dir, routes) = (tempfile::tempdir().unwrap(), Routes::default());
+    let settings = HostConfig {
+        request_timeout_ticks: 60,
+        ..config(1, dir.path())
+    };
+    let host = start_as(settings, &[peer(1)], &Lines::default(), &routes);
+    propose(&host, "first".to_owned()).await;
+    for _ in 0..2 {
+        host.read_barrier(1).await.unwrap();
+    }
+    // It never starts.
+    host.conf_change(1, ConfChange::AddVoter(peer(2))).await.unwrap();
+    let outcome = host.read_barrier(1).await;
+    assert!(
+        matches!(outcome, Err(raft_host::ReadError::TimedOut { .. })),
+        "{outcome:?}"
+    );
     stop(host, &routes, 1).await;
 }
 

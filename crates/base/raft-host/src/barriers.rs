@@ -1,0 +1,179 @@
+//! Read barriers that all waiting readers of a group share.
+//!
+//! One read index is in flight at a time. Readers that arrive meanwhile share the next, which is requested when that one is
+//! answered or at the next tick. A reader never joins a request that was made before it arrived.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::oneshot;
+
+use crate::{GroupId, ReadError};
+
+pub(crate) type Reader = oneshot::Sender<Result<(), ReadError>>;
+
+#[derive(Default)]
+struct Group {
+    /// Readers for the next request.
+    waiting: Vec<Reader>,
+    in_flight: usize,
+    /// This node is the only member and has confirmed a read as its leader, so it applies every entry before anybody learns of
+    /// it. Then its state machine is always current.
+    alone: bool,
+}
+
+#[derive(Default)]
+struct State {
+    groups: BTreeMap<GroupId, Group>,
+    stopped: bool,
+}
+
+/// What a reader has to do.
+pub(crate) enum Admission {
+    Done(Result<(), ReadError>),
+    Wait {
+        outcome: oneshot::Receiver<Result<(), ReadError>>,
+        /// Nothing else will make the host's thread look.
+        wake_host: bool,
+    },
+}
+
+/// Shared by the host's thread and its handles.
+pub(crate) struct Barriers {
+    state: Mutex<State>,
+    max_waiting: usize,
+}
+
+impl Barriers {
+    pub(crate) fn new(max_waiting: usize) -> Self {
+        Self {
+            state: Mutex::default(),
+            max_waiting,
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn admit(&self, group: GroupId) -> Admission {
+        let mut state = self.state();
+        if state.stopped {
+            return Admission::Done(Err(ReadError::Stopped));
+        }
+        let group = state.groups.entry(group).or_default();
+        if group.alone {
+            return Admission::Done(Ok(()));
+        }
+        if group.waiting.len() >= self.max_waiting {
+            return Admission::Done(Err(ReadError::Busy));
+        }
+        let wake_host = group.waiting.is_empty() && group.in_flight == 0;
+        let (reader, outcome) = oneshot::channel();
+        group.waiting.push(reader);
+        Admission::Wait { outcome, wake_host }
+    }
+
+    /// Whether [`Self::take_due`] has readers even without a tick.
+    pub(crate) fn any_due(&self) -> bool {
+        let state = self.state();
+        let mut groups = state.groups.values();
+        groups.any(|group| group.in_flight == 0 && !group.waiting.is_empty())
+    }
+
+    /// The readers for which a read index must be requested now.
+    pub(crate) fn take_due(&self, ticked: bool) -> Vec<(GroupId, Vec<Reader>)> {
+        let mut due = Vec::new();
+        for (id, group) in &mut self.state().groups {
+            if (ticked || group.in_flight == 0) && !group.waiting.is_empty() {
+                group.in_flight += 1;
+                due.push((*id, std::mem::take(&mut group.waiting)));
+            }
+        }
+        due
+    }
+
+    /// A request was answered. `alone`: successfully, by the group's only member.
+    pub(crate) fn answered(&self, group: GroupId, alone: bool) {
+        if let Some(group) = self.state().groups.get_mut(&group) {
+            group.in_flight -= 1;
+            group.alone = alone;
+        }
+    }
+
+    /// Must precede every message of the group, and every change of its members or leader.
+    pub(crate) fn not_alone(&self, groups: impl Iterator<Item = GroupId>) {
+        let mut state = self.state();
+        for id in groups {
+            if let Some(group) = state.groups.get_mut(&id) {
+                group.alone = false;
+            }
+        }
+    }
+
+    /// Fails all present and future readers.
+    pub(crate) fn stop(&self) {
+        let mut state = self.state();
+        state.stopped = true;
+        state.groups.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn wakes(barriers: &Barriers) -> bool {
+        match barriers.admit(1) {
+            Admission::Wait { wake_host, .. } => wake_host,
+            Admission::Done(outcome) => panic!("it did not wait: {outcome:?}"),
+        }
+    }
+
+    fn due(barriers: &Barriers, ticked: bool) -> usize {
+        let due = barriers.take_due(ticked);
+        due.iter().map(|(_, readers)| readers.len()).sum()
+    }
+
+    #[test]
+    fn readers_that_arrive_during_a_request_share_the_next() {
+        let barriers = Barriers::new(10);
+        assert!(wakes(&barriers));
+        assert_eq!(due(&barriers, false), 1);
+        assert!(!wakes(&barriers) && !wakes(&barriers));
+        assert!(!barriers.any_due());
+        assert_eq!(due(&barriers, false), 0);
+        barriers.answered(1, false);
+        assert!(barriers.any_due());
+        assert_eq!(due(&barriers, false), 2);
+    }
+
+    #[test]
+    fn an_unanswered_request_delays_others_until_the_tick() {
+        let barriers = Barriers::new(1);
+        wakes(&barriers);
+        due(&barriers, false);
+        wakes(&barriers);
+        assert!(matches!(barriers.admit(1), Admission::Done(Err(ReadError::Busy))));
+        assert_eq!(due(&barriers, true), 1);
+    }
+
+    #[test]
+    fn an_only_member_skips_the_barrier_until_it_has_a_peer_or_stops() {
+        let barriers = Barriers::new(10);
+        let confirm = || {
+            assert!(wakes(&barriers));
+            due(&barriers, false);
+            barriers.answered(1, true);
+            assert!(matches!(barriers.admit(1), Admission::Done(Ok(()))));
+        };
+        confirm();
+        barriers.not_alone([1].into_iter());
+        confirm();
+        barriers.stop();
+        assert!(matches!(
+            barriers.admit(1),
+            Admission::Done(Err(ReadError::Stopped))
+        ));
+    }
+}
