@@ -6,29 +6,34 @@
 mod authority;
 mod external;
 mod forwarded;
+mod inline;
 mod linger;
 mod loopback_user;
 mod rejected;
 mod socket_owner;
+#[cfg(test)]
+mod tests;
+mod unary;
 mod unknown_path;
+mod unread;
 
+use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
-use std::task::{Context, Poll};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
 use axum::extract::ConnectInfo;
 use axum::response::Response;
-use http::{HeaderName, HeaderValue, Request};
-use http_body_util::BodyExt;
-use hyper::body::{Body as _, Frame, Incoming};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use futures::future::BoxFuture;
+use http::{Extensions, HeaderName, HeaderValue, Request};
+use hyper::body::Incoming;
+use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, Semaphore};
@@ -41,6 +46,7 @@ pub use self::external::{ExternalClient, ExternalConnection, serve_external};
 pub use self::forwarded::{CLIENT_ADDRESS, PROXY_IDENTITY};
 pub use self::loopback_user::LoopbackUser;
 pub use self::rejected::{log_failed_handshake, log_rejected};
+pub use self::unary::{MESSAGE_PREFIX, UnaryFuture, UnaryReply, UnaryService};
 use crate::error::{ApiError, ErrorBody, ErrorDetail, ErrorKind};
 use crate::machines::PeerNames;
 use crate::socket::Stream;
@@ -57,10 +63,6 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 pub const DRAIN: Duration = Duration::from_secs(3);
 /// How long a new connection may take to bring its first call when the server stops meanwhile.
 const FIRST_CALL: Duration = Duration::from_secs(1);
-/// Most bytes of an unread request body that are taken before the answer.
-const MAX_DRAINED: usize = 64 * 1024;
-/// Longest wait for them.
-const DRAIN_BODY: Duration = Duration::from_millis(500);
 /// Concurrent HTTP/2 streams on one connection, by default.
 const MAX_STREAMS: u32 = 4096;
 /// Bytes of a response that wait on one HTTP/2 stream for a client that does not read: what a stuck one costs.
@@ -89,12 +91,41 @@ pub struct Listener {
     /// Replaces the TLS configuration of the server's identity.
     tls_config: Option<Arc<rustls::ServerConfig>>,
     max_streams: u32,
+    dispatch: Dispatch,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct ConnectionLimits {
-    max_streams: u32,
-    drain: Duration,
+/// Where the calls of an HTTP/2 connection run.
+#[derive(Clone, Default)]
+pub enum Dispatch {
+    /// Each in a task of its own.
+    #[default]
+    Spawned,
+    /// All in the connection's task. Short calls cost much less, but a connection uses one core at most, and a handler that
+    /// blocks delays the connection's other calls.
+    Inline,
+    /// The same, and some methods bypass the router.
+    Direct(Arc<dyn UnaryService>),
+}
+
+impl std::fmt::Debug for Dispatch {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(match self {
+            Self::Spawned => "Spawned",
+            Self::Inline => "Inline",
+            Self::Direct(_) => "Direct",
+        })
+    }
+}
+
+/// How each connection of a port is served.
+#[derive(Clone, Debug)]
+pub struct ConnectionOptions {
+    /// HTTP/2 streams that may be open at once.
+    pub max_streams: u32,
+    /// How long the calls under way get to end after a stop was asked for.
+    pub drain: Duration,
+    /// Where the calls run.
+    pub dispatch: Dispatch,
 }
 
 /// A port that could not be bound.
@@ -139,6 +170,7 @@ impl Listener {
             data_dir: None,
             tls_config: None,
             max_streams: MAX_STREAMS,
+            dispatch: Dispatch::Spawned,
         })
     }
 
@@ -175,6 +207,13 @@ impl Listener {
     #[must_use]
     pub const fn with_max_streams(mut self, max_streams: u32) -> Self {
         self.max_streams = max_streams;
+        self
+    }
+
+    /// Sets where calls run.
+    #[must_use]
+    pub fn with_dispatch(mut self, dispatch: Dispatch) -> Self {
+        self.dispatch = dispatch;
         self
     }
 
@@ -242,7 +281,11 @@ pub async fn serve(
         let port = Port {
             data_dir: listener.data_dir.clone(),
             tls_config: listener.tls_config.clone(),
-            max_streams: listener.max_streams,
+            limits: ConnectionOptions {
+                max_streams: listener.max_streams,
+                drain: options.drain,
+                dispatch: listener.dispatch.clone(),
+            },
         };
         tasks.spawn("connection", Kind::Background, async move {
             let _slot = slot;
@@ -261,7 +304,7 @@ type ConnectionError = Box<dyn std::error::Error + Send + Sync>;
 struct Port {
     data_dir: Option<PathBuf>,
     tls_config: Option<Arc<rustls::ServerConfig>>,
-    max_streams: u32,
+    limits: ConnectionOptions,
 }
 
 async fn accept(
@@ -275,12 +318,8 @@ async fn accept(
     let Port {
         data_dir,
         tls_config,
-        max_streams,
+        limits,
     } = port;
-    let limits = ConnectionLimits {
-        max_streams,
-        drain: options.drain,
-    };
     let reject = |reason: &'static str| {
         log_rejected(&remote, &reason);
         ConnectionError::from(reason)
@@ -382,21 +421,28 @@ async fn drive(
     remote: SocketAddr,
     peer: Peer,
     router: Router,
-    limits: ConnectionLimits,
-    ending: futures::future::BoxFuture<'_, ()>,
+    limits: ConnectionOptions,
+    ending: BoxFuture<'_, ()>,
 ) -> Result<(), ConnectionError> {
     let stopping = Arc::new(AtomicBool::new(false));
     let stream = linger::Lingering::new(stream, stopping.clone());
     let stream = authority::Repaired::new(Box::new(stream));
+    let (mut driver, stream, executor) = match limits.dispatch {
+        Dispatch::Spawned => (
+            None,
+            Box::new(stream) as Box<dyn Stream>,
+            inline::Executor::default(),
+        ),
+        Dispatch::Inline | Dispatch::Direct(_) => {
+            let (driver, stream, executor) = inline::Driver::new(Box::new(stream));
+            (Some(driver), stream, executor)
+        }
+    };
     let young = Instant::now() + FIRST_CALL;
-    let called = Arc::new(Notify::new());
-    let first_call = called.clone();
-    let service = hyper::service::service_fn(move |request: Request<Incoming>| {
-        called.notify_one();
-        let (router, peer) = (router.clone(), peer.clone());
-        async move { Ok::<_, std::convert::Infallible>(answer(router, request, remote, peer).await) }
-    });
-    let mut builder = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
+    let handler = Arc::new(Handler::new(router, remote, peer, &limits.dispatch));
+    let own = handler.clone();
+    let service = hyper::service::service_fn(move |request: Request<Incoming>| own.clone().handle(request));
+    let mut builder = hyper_util::server::conn::auto::Builder::new(executor);
     builder
         .http1()
         .timer(TokioTimer::new())
@@ -415,39 +461,101 @@ async fn drive(
     let leaving = async {
         ending.await;
         // Closed before it has begun, a connection takes along a call that is on its way.
-        let _ = tokio::time::timeout_at(young, first_call.notified()).await;
+        let _ = tokio::time::timeout_at(young, handler.called.notified()).await;
     };
     tokio::select! {
-        ended = connection.as_mut() => return ended,
+        ended = run(&mut driver, connection.as_mut()) => return ended,
         () = leaving => connection.as_mut().graceful_shutdown(),
     }
     stopping.store(true, Ordering::Relaxed);
     // Streams that never end by themselves are cut when the time is over.
-    tokio::time::timeout(limits.drain, connection)
+    tokio::time::timeout(limits.drain, run(&mut driver, connection))
         .await
         .unwrap_or(Ok(()))
 }
 
-async fn answer(router: Router, request: Request<Incoming>, remote: SocketAddr, peer: Peer) -> Response {
-    let (parts, incoming) = request.into_parts();
-    let unread = Arc::new(Mutex::new(Some(incoming)));
-    let body = Body::new(ReadOnDemand {
-        unread: unread.clone(),
-        reading: None,
-    });
+async fn run(
+    driver: &mut Option<inline::Driver>,
+    mut connection: Pin<&mut (dyn Future<Output = Result<(), ConnectionError>> + Send + '_)>,
+) -> Result<(), ConnectionError> {
+    match driver {
+        Some(driver) => std::future::poll_fn(|context| driver.poll(context, connection.as_mut())).await,
+        None => connection.await,
+    }
+}
+
+/// Handles the requests of one connection.
+struct Handler {
+    router: Router,
+    remote: SocketAddr,
+    peer: Peer,
+    direct: Option<unary::Direct>,
+    called: Notify,
+}
+
+impl Handler {
+    fn new(router: Router, remote: SocketAddr, peer: Peer, dispatch: &Dispatch) -> Self {
+        let direct = match dispatch {
+            // The proxy's requests are of many clients.
+            Dispatch::Direct(service) if !forwarded::is_proxy(&peer) => {
+                let mut origin = Extensions::new();
+                note_origin(&mut origin, remote, peer.clone());
+                let service = service.clone();
+                Some(unary::Direct { service, origin })
+            }
+            _ => None,
+        };
+        Self {
+            router,
+            remote,
+            peer,
+            direct,
+            called: Notify::new(),
+        }
+    }
+
+    /// Boxed, because hyper moves the future several times.
+    fn handle(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+    ) -> BoxFuture<'static, Result<Response, Infallible>> {
+        self.called.notify_one();
+        Box::pin(async move {
+            let request = match self.direct.as_ref().filter(|direct| direct.accepts(&request)) {
+                Some(direct) => match direct.answer(request).await {
+                    Ok(response) => return Ok(response),
+                    Err(request) => *request,
+                },
+                None => request.map(Body::new),
+            };
+            Ok(Box::pin(answer(
+                self.router.clone(),
+                request,
+                self.remote,
+                self.peer.clone(),
+            ))
+            .await)
+        })
+    }
+}
+
+async fn answer(router: Router, request: Request<Body>, remote: SocketAddr, peer: Peer) -> Response {
+    let (parts, body) = request.into_parts();
+    let (body, unread) = unread::ReadOnDemand::wrap(body);
     let mut request = Request::from_parts(parts, body);
     let grpc = unknown_path::is_grpc(request.headers());
     let echo = request.headers().get(REQUEST_ID).cloned();
     let id = request_id(&request).unwrap_or_else(next_id);
     let (remote, peer) = forwarded::client(request.headers(), remote, peer);
-    note_origin(&mut request, &id, remote, peer);
+    note_origin(request.extensions_mut(), remote, peer);
+    request.extensions_mut().insert(RequestId(id.clone()));
     let span = if grpc {
         tracing::info_span!("request", id = %id, path = %request.uri().path())
     } else {
         tracing::info_span!("request", id = %id, method = %request.method(), path = %request.uri().path())
     };
     let mut response = route(router, request, grpc).instrument(span.clone()).await;
-    drain(unread).await;
+    unread::drain(unread).await;
     if let Some(error) = response.extensions_mut().remove::<ApiError>() {
         response = span.in_scope(|| finish_error(response, error, &id));
     }
@@ -472,11 +580,9 @@ async fn route(router: Router, request: Request<Body>, grpc: bool) -> Response {
     unknown_path::for_http(&method, &uri, response)
 }
 
-/// Says in the request's extensions who asks, and the request's id.
-fn note_origin(request: &mut Request<Body>, id: &str, remote: SocketAddr, peer: Peer) {
-    let extensions = request.extensions_mut();
+/// Records who the client is.
+fn note_origin(extensions: &mut Extensions, remote: SocketAddr, peer: Peer) {
     extensions.insert(ConnectInfo(remote));
-    extensions.insert(RequestId(id.to_owned()));
     match peer {
         Peer::Plaintext(user) => {
             extensions.insert(Plaintext);
@@ -508,80 +614,6 @@ fn next_id() -> String {
         PROCESS.as_u128() as u64,
         NEXT.fetch_add(1, Ordering::Relaxed)
     )
-}
-
-/// A request's body that stays with the connection until somebody reads it.
-#[derive(Debug)]
-struct ReadOnDemand {
-    unread: Arc<Mutex<Option<Incoming>>>,
-    reading: Option<Incoming>,
-}
-
-impl hyper::body::Body for ReadOnDemand {
-    type Data = bytes::Bytes;
-    type Error = hyper::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
-        if self.reading.is_none() {
-            let body = self.unread.lock().unwrap_or_else(PoisonError::into_inner).take();
-            self.reading = body;
-        }
-        match &mut self.reading {
-            Some(body) => Pin::new(body).poll_frame(context),
-            None => Poll::Ready(None),
-        }
-    }
-
-    fn is_end_stream(&self) -> bool {
-        match &self.reading {
-            Some(body) => body.is_end_stream(),
-            None => with(&self.unread, hyper::body::Body::is_end_stream).unwrap_or(true),
-        }
-    }
-
-    fn size_hint(&self) -> hyper::body::SizeHint {
-        match &self.reading {
-            Some(body) => body.size_hint(),
-            None => with(&self.unread, hyper::body::Body::size_hint).unwrap_or_default(),
-        }
-    }
-}
-
-fn with<T>(slot: &Mutex<Option<Incoming>>, look: impl FnOnce(&Incoming) -> T) -> Option<T> {
-    slot.lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .as_ref()
-        .map(look)
-}
-
-/// Reads a small body that the handler has dropped unread, a 401 for example. Without this the stream is reset while
-/// the body still arrives, and curl 7.88 then loses the answer (RFC 9113 section 8.1 lets the server reset, and tells
-/// the client to keep the answer).
-async fn drain(unread: Arc<Mutex<Option<Incoming>>>) {
-    // A handler that still holds the body may read it later: streams do.
-    let Some(mut body) =
-        Arc::into_inner(unread).and_then(|slot| slot.into_inner().unwrap_or_else(PoisonError::into_inner))
-    else {
-        return;
-    };
-    let read = async {
-        let mut left = MAX_DRAINED;
-        while !body.is_end_stream() {
-            let Some(Ok(frame)) = body.frame().await else {
-                return;
-            };
-            let length = frame.data_ref().map_or(0, bytes::Bytes::len);
-            let Some(rest) = left.checked_sub(length) else {
-                return;
-            };
-            left = rest;
-        }
-    };
-    // Whoever sends no end of a body in time gets the answer all the same.
-    let _ = tokio::time::timeout(DRAIN_BODY, read).await;
 }
 
 /// Writes the request's id into an error answer and logs the cause, once.

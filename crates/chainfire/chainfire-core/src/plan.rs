@@ -168,10 +168,10 @@ impl Page {
             let value = if keys_only {
                 Bytes::new()
             } else {
-                let Some(event) = storage.get(version.at)? else {
+                let Some(value) = storage.value(version.at)? else {
                     return Ok(None);
                 };
-                event.kv.value
+                value
             };
             bytes += key.len() + value.len();
             kvs.push(pair(key, version, value));
@@ -242,10 +242,10 @@ fn finish<S: RevisionReader>(
         let value = if range.keys_only && by_value.is_none() {
             Bytes::new()
         } else {
-            let Some(event) = storage.get(version.at)? else {
+            let Some(value) = storage.value(version.at)? else {
                 return Ok(None);
             };
-            event.kv.value
+            value
         };
         kvs.push(pair(key, version, value));
     }

@@ -14,6 +14,11 @@ pub trait RevisionReader {
     /// The event at a point.
     fn get(&self, at: Point) -> Result<Option<Event>, Self::Error>;
 
+    /// The value of the event at a point.
+    fn value(&self, at: Point) -> Result<Option<Bytes>, Self::Error> {
+        Ok(self.get(at)?.map(|event| event.kv.value))
+    }
+
     /// Up to `limit` events from a point on, in order.
     fn scan(&self, from: Point, limit: usize) -> Result<Vec<(Point, Event)>, Self::Error>;
 

@@ -137,8 +137,8 @@ impl Node {
 
     /// After this, the local state holds everything that was acknowledged before the call.
     pub(crate) async fn read_barrier(&self) -> Result<(), OpError> {
-        match self.raft.read_index(GROUP).await {
-            Ok(_) => Ok(()),
+        match self.raft.read_barrier(GROUP).await {
+            Ok(()) => Ok(()),
             Err(ReadError::TimedOut { leader: None }) => Err(OpError::NoLeader),
             Err(ReadError::TimedOut { leader: Some(_) }) => Err(OpError::Timeout),
             Err(ReadError::Busy) => Err(OpError::TooManyRequests),
@@ -290,12 +290,7 @@ impl Node {
     pub(crate) fn check_space(&self, may_use_reserve: bool) -> Result<(), OpError> {
         let full = (self.disk_full() && !(may_use_reserve && crate::reserve::make_room(&self.data_dir)))
             || self.shared.live_bytes() > self.config.quota_bytes
-            || self
-                .shared
-                .store()
-                .alarms()
-                .iter()
-                .any(|alarm| alarm.kind == AlarmKind::NoSpace);
+            || self.shared.has_no_space_alarm();
         if full { Err(OpError::NoSpace) } else { Ok(()) }
     }
 

@@ -13,7 +13,7 @@ use chainfire_client::wire::{
 };
 use hearth_service::{
     health::{self, Health},
-    server::{Listener, ServeOptions, serve},
+    server::{Dispatch, Listener, ServeOptions, serve},
     tasks::{Kind, RoleFuture, Tasks},
     tls::{ClientAuth, Identity, TlsError},
 };
@@ -32,6 +32,7 @@ use crate::{
     grpc::{
         call_metrics::{self, CallMetrics},
         cluster::ClusterService,
+        direct::DirectKv,
         election::ElectionService,
         kv::KvService,
         lease::LeaseService,
@@ -109,6 +110,7 @@ where
         max_connections: started.max_clients,
         drain: started.drain,
     };
+    let client_port = client_port.with_dispatch(started.client_dispatch);
     let clients = serve(client_port, started.client_router, options, tasks.clone());
     tasks.spawn("client port", Kind::Critical, async move { Ok(clients.await?) });
     let options = ServeOptions {
@@ -116,6 +118,7 @@ where
         ..ServeOptions::tls(identity, ClientAuth::Required)
     };
     let foundation = tasks.foundation();
+    let peer_port = peer_port.with_dispatch(Dispatch::Inline);
     let peers = serve(peer_port, started.peer_router, options, foundation.clone());
     foundation.spawn("peer port", Kind::Critical, async move { Ok(peers.await?) });
     Ok(())
@@ -151,6 +154,7 @@ fn load_identity(config: &Config) -> Result<Identity, ServerError> {
 pub(crate) struct Started {
     pub(crate) node: Node,
     pub(crate) client_router: Router,
+    pub(crate) client_dispatch: Dispatch,
     /// The probes and metrics alone.
     pub(crate) probe_router: Router,
     /// To be served in the tasks' foundation.
@@ -188,7 +192,7 @@ pub(crate) async fn member<F: FileSystem + 'static>(
     give_way_in(tasks, &node, drain);
 
     let routes = client_routes(&node, &lessor, &hub, &changer).add_service(grpc_health);
-    let routes = counted(without_learners(&node, routes), &health)?;
+    let (routes, metrics) = counted(without_learners(&node, routes), &health)?;
     let gateway = gateway::router(&routes, &node, policy)
         .map_err(|error| ServerError::State(format!("cannot create the JSON gateway: {error}")))?;
     let probe_router = probes::router(&node).merge(health::metrics_router(health));
@@ -198,6 +202,10 @@ pub(crate) async fn member<F: FileSystem + 'static>(
             .into_axum_router()
             .merge(gateway)
             .merge(probe_router.clone()),
+        client_dispatch: Dispatch::Direct(Arc::new(DirectKv {
+            node: node.clone(),
+            metrics,
+        })),
         probe_router,
         peer_router: Routes::new(peer_service.max_decoding_message_size(MAX_FRAME_BYTES)).into_axum_router(),
         node,
@@ -388,12 +396,12 @@ fn without_learners(node: &Node, routes: Routes) -> Routes {
 }
 
 /// The services with their calls counted, the refused ones too.
-fn counted(routes: Routes, health: &Health) -> Result<Routes, ServerError> {
+fn counted(routes: Routes, health: &Health) -> Result<(Routes, CallMetrics), ServerError> {
     let calls = CallMetrics::new()
         .map_err(|error| ServerError::State(format!("cannot create the gRPC metrics: {error}")))?;
     health.register(|registry| registry.register_collector(Box::new(calls.clone())));
-    let count = middleware::from_fn_with_state(calls, call_metrics::count);
-    Ok(Routes::from(routes.into_axum_router().layer(count)))
+    let count = middleware::from_fn_with_state(calls.clone(), call_metrics::count);
+    Ok((Routes::from(routes.into_axum_router().layer(count)), calls))
 }
 
 /// Hands leadership over when the member is asked to stop.

@@ -11,7 +11,7 @@ use flaredb_client::wire::own::{JoinReply, JoinRequest, Sender};
 use flaredb_client::wire::tikvpb::tikv_server::TikvServer;
 use flaredb_client::{Fates, Pd};
 use hearth_service::health::{self, Health};
-use hearth_service::server::{BindError, Listener, ServeOptions, serve};
+use hearth_service::server::{BindError, Dispatch, Listener, ServeOptions, serve};
 use hearth_service::tasks::{Kind, RoleFuture, Tasks};
 use hearth_service::tls::{ClientAuth, Identity, TlsError};
 use kv_engine::{Engine, EngineConfig};
@@ -396,7 +396,7 @@ async fn serve_in(
         drain: DRAIN,
         ..ServeOptions::tls(identity, ClientAuth::Required)
     };
-    let stop = tasks.clone();
+    let (port, stop) = (port.with_dispatch(Dispatch::Inline), tasks.clone());
     tasks.spawn("port", Kind::Critical, async move {
         Ok(serve(port, router, options, stop).await?)
     });

@@ -1,11 +1,10 @@
 //! Serves connections that were accepted outside Hearth's PKI, by a server that runs with its user's own certificates or none.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use axum::Router;
 
-use super::{ConnectionLimits, Peer, drive};
+use super::{ConnectionOptions, Peer, drive};
 use crate::socket::Stream;
 use crate::tasks::{Tasks, chain};
 use crate::tls::CommonName;
@@ -35,19 +34,17 @@ impl std::fmt::Debug for ExternalConnection {
     }
 }
 
-/// Serves one connection as [`super::serve`] does, until it ends or `tasks` has stopped and `drain` has passed.
+/// Serves one connection as [`super::serve`] does, until it ends or `tasks` has stopped and its calls have drained.
 pub async fn serve_external(
     connection: ExternalConnection,
     router: Router,
-    max_streams: u32,
-    drain: Duration,
+    options: ConnectionOptions,
     tasks: &Tasks,
 ) {
     let remote = connection.remote;
     let peer = Peer::External(connection.client, connection.common_name);
-    let limits = ConnectionLimits { max_streams, drain };
     let ending = Box::pin(tasks.stopping());
-    if let Err(error) = drive(connection.stream, remote, peer, router, limits, ending).await {
+    if let Err(error) = drive(connection.stream, remote, peer, router, options, ending).await {
         tracing::debug!(%remote, error = %chain(error.as_ref()), "connection ended");
     }
 }

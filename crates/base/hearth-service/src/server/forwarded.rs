@@ -11,10 +11,14 @@ pub const PROXY_IDENTITY: &str = "service/api";
 /// The header in which the proxy gives the client's IP address. Ignored from every other peer.
 pub const CLIENT_ADDRESS: HeaderName = HeaderName::from_static("x-hearth-client-address");
 
+pub(super) fn is_proxy(peer: &Peer) -> bool {
+    matches!(peer, Peer::Certificate(identity, _) if identity.path == PROXY_IDENTITY)
+}
+
 /// The client of a request. The proxy's certificate authenticates the header only: a request with it is anonymous, so a
 /// client without a token never acts as a service.
 pub(super) fn client(headers: &HeaderMap, remote: SocketAddr, peer: Peer) -> (SocketAddr, Peer) {
-    if !matches!(&peer, Peer::Certificate(identity, _) if identity.path == PROXY_IDENTITY) {
+    if !is_proxy(&peer) {
         return (remote, peer);
     }
     let header = headers.get(CLIENT_ADDRESS).and_then(|value| value.to_str().ok());

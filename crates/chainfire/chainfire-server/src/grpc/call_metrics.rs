@@ -1,6 +1,6 @@
 //! Counts gRPC calls by method and status, under the metric names that dashboards and alerts for etcd expect.
 //!
-//! The table is built once from the descriptors; a call costs two lookups and a few atomic additions.
+//! The table is built once from the descriptors; a call costs one lookup and a few atomic additions.
 
 use std::{
     collections::HashMap,
@@ -18,6 +18,7 @@ use axum::{
     middleware::Next,
     response::Response,
 };
+use hearth_service::server::{MESSAGE_PREFIX, UnaryReply};
 use http::HeaderMap;
 use http_body_util::BodyExt;
 use prometheus_client::{
@@ -30,7 +31,7 @@ use prometheus_client::{
     },
 };
 use prost_reflect::{DescriptorError, DescriptorPool, MethodDescriptor};
-use tonic::Code;
+use tonic::{Code, Status};
 
 /// gRPC's codes under the names that the metric has for them, by number.
 const CODES: [&str; 17] = [
@@ -70,7 +71,7 @@ struct Method {
 /// The counts. Clones share them.
 #[derive(Clone, Debug)]
 pub(crate) struct CallMetrics {
-    methods: Arc<HashMap<String, Method>>,
+    methods: Arc<HashMap<String, Arc<Method>>>,
     received_bytes: Counter,
     sent_bytes: Counter,
 }
@@ -100,7 +101,7 @@ impl CallMetrics {
                     handled: Default::default(),
                     seconds: Histogram::new(BUCKETS),
                 };
-                table.insert(path, method);
+                table.insert(path, Arc::new(method));
             }
         }
         Ok(CallMetrics {
@@ -110,12 +111,12 @@ impl CallMetrics {
         })
     }
 
-    fn start(&self, path: &str) -> Option<Call> {
+    pub(super) fn start(&self, path: &str) -> Option<Call> {
         let method = self.methods.get(path)?;
         method.started.fetch_add(1, Ordering::Relaxed);
         Some(Call {
             calls: self.clone(),
-            path: path.to_owned(),
+            method: method.clone(),
             started: Instant::now(),
             ended: false,
         })
@@ -123,9 +124,9 @@ impl CallMetrics {
 }
 
 /// A call under way. One that is dropped before it said how it ended was given up by its caller.
-struct Call {
+pub(super) struct Call {
     calls: CallMetrics,
-    path: String,
+    method: Arc<Method>,
     started: Instant,
     ended: bool,
 }
@@ -135,13 +136,21 @@ impl Call {
         if std::mem::replace(&mut self.ended, true) {
             return;
         }
-        let Some(method) = self.calls.methods.get(&self.path) else {
-            return;
-        };
+        let method = &self.method;
         method.seconds.observe(self.started.elapsed().as_secs_f64());
         if let Some(count) = method.handled.get(code as usize) {
             count.fetch_add(1, Ordering::Relaxed);
         }
+    }
+
+    /// Ends a call on the direct path, whose request message had `received` bytes.
+    pub(super) fn end_unary(mut self, received: usize, reply: &Result<UnaryReply, Status>) {
+        let sent = reply.as_ref().map_or(0, UnaryReply::wire_len);
+        self.calls
+            .received_bytes
+            .inc_by((MESSAGE_PREFIX + received) as u64);
+        self.calls.sent_bytes.inc_by(sent as u64);
+        self.end(reply.as_ref().map_or_else(Status::code, |_| Code::Ok));
     }
 
     /// Ends it if these headers or trailers say how.
@@ -189,7 +198,7 @@ type Labels<'a> = [(&'static str, &'a str); 4];
 
 impl Collector for CallMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let mut methods: Vec<&Method> = self.methods.values().collect();
+        let mut methods: Vec<&Method> = self.methods.values().map(Arc::as_ref).collect();
         methods.sort_by_key(|method| (&method.service, &method.name));
         // All from the start: a rate needs a zero to begin at.
         let mut started = encoder.encode_descriptor(

@@ -28,6 +28,11 @@ impl KvService {
     pub(crate) fn new(node: Node) -> KvService {
         KvService { node }
     }
+
+    fn admit<T>(&self, request: &Request<T>) -> Result<(Node, Credential), Status> {
+        self.node.require_leader(request.metadata())?;
+        Ok((self.node.clone(), Credential::of(request)))
+    }
 }
 
 /// A reply of another kind than the command's: a defect.
@@ -56,34 +61,130 @@ fn writes_data(txn: &Txn) -> bool {
     })
 }
 
-#[tonic::async_trait]
-impl Kv for KvService {
-    async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
-        self.node.require_leader(request.metadata())?;
-        let credential = Credential::of(&request);
-        let message = request.into_inner();
-        let serializable = message.serializable;
-        let range = convert::range(message).map_err(status)?;
-        check::range(&range).map_err(status)?;
-        credential.rights().read(&range.keys).map_err(status)?;
-        if !serializable && self.node.is_learner() {
-            return Err(status(OpError::NotSupportedForLearner));
+pub(super) async fn range(
+    node: Node,
+    credential: Credential,
+    message: pb::RangeRequest,
+) -> Result<pb::RangeResponse, Status> {
+    let serializable = message.serializable;
+    let range = convert::range(message).map_err(status)?;
+    check::range(&range).map_err(status)?;
+    credential.rights().read(&range.keys).map_err(status)?;
+    if !serializable && node.is_learner() {
+        return Err(status(OpError::NotSupportedForLearner));
+    }
+    if !serializable {
+        node.read_barrier().await.map_err(status)?;
+    }
+    let outcome = loop {
+        // After the barrier: by the rights of the state that is read.
+        let caller = node.caller(&credential).await.map_err(status)?;
+        caller.read(&range.keys).map_err(status)?;
+        let outcome = node.read(&range).await?;
+        if caller.unchanged() {
+            break outcome;
         }
-        if !serializable {
-            self.node.read_barrier().await.map_err(status)?;
+    };
+    let mut reply = convert::range_reply(outcome);
+    node.fill(&mut reply.header);
+    Ok(reply)
+}
+
+pub(super) async fn put(
+    node: Node,
+    credential: Credential,
+    message: pb::PutRequest,
+) -> Result<pb::PutResponse, Status> {
+    check::put(&convert::put(message.clone())).map_err(status)?;
+    let caller = node.caller(&credential).await.map_err(status)?;
+    caller
+        .propose_write(&KeyRange::single(message.key.clone()))
+        .map_err(status)?;
+    node.check_leases(&credential, &[message.lease])
+        .await
+        .map_err(status)?;
+    node.check_space_for(&credential, message.encoded_len())
+        .map_err(status)?;
+    let command = LogBody::Put(message);
+    let reply = node.propose_for(&caller, command).await.map_err(status)?;
+    let ReplyBody::Put(mut reply) = reply else {
+        return Err(wrong_reply());
+    };
+    node.fill(&mut reply.header);
+    Ok(reply)
+}
+
+pub(super) async fn delete_range(
+    node: Node,
+    credential: Credential,
+    message: pb::DeleteRangeRequest,
+) -> Result<pb::DeleteRangeResponse, Status> {
+    let delete = convert::delete(message.clone());
+    check::delete(&delete).map_err(status)?;
+    let caller = node.caller(&credential).await.map_err(status)?;
+    caller.propose_write(&delete.keys).map_err(status)?;
+    let command = LogBody::Delete(message);
+    let reply = node.propose_for(&caller, command).await.map_err(status)?;
+    let ReplyBody::Delete(mut reply) = reply else {
+        return Err(wrong_reply());
+    };
+    node.fill(&mut reply.header);
+    Ok(reply)
+}
+
+pub(super) async fn txn(
+    node: Node,
+    credential: Credential,
+    message: pb::TxnRequest,
+) -> Result<pb::TxnResponse, Status> {
+    let txn = convert::txn(message.clone()).map_err(status)?;
+    check::txn_within(&txn, node.config.max_txn_ops).map_err(status)?;
+    credential.rights().txn(&txn).map_err(status)?;
+    let mut reply = if txn.is_read_only() {
+        if !is_serializable(&message) {
+            node.read_barrier().await.map_err(status)?;
         }
         let outcome = loop {
-            // After the barrier: by the rights of the state that is read.
-            let caller = self.node.caller(&credential).await.map_err(status)?;
-            caller.read(&range.keys).map_err(status)?;
-            let outcome = self.node.read(&range).await?;
+            let caller = node.caller(&credential).await.map_err(status)?;
+            let store = node.shared.store();
+            caller.txn(store.leases(), &txn).map_err(status)?;
+            let outcome = store.read_txn(&txn);
             if caller.unchanged() {
                 break outcome;
             }
         };
-        let mut reply = convert::range_reply(outcome);
-        self.node.fill(&mut reply.header);
-        Ok(Response::new(reply))
+        convert::txn_reply(outcome.map_err(|failure| match failure {
+            Failure::Refused(error) => status(error),
+            Failure::Storage(error) => storage_status(&error),
+        })?)
+    } else {
+        let caller = node.caller(&credential).await.map_err(status)?;
+        caller.propose_txn(&txn).map_err(status)?;
+        if writes_data(&txn) {
+            node.check_leases(&credential, &leases_in(&txn))
+                .await
+                .map_err(status)?;
+            node.check_space_for(&credential, message.encoded_len())
+                .map_err(status)?;
+        }
+        let command = LogBody::Txn(message);
+        let reply = node.propose_for(&caller, command).await.map_err(status)?;
+        let ReplyBody::Txn(reply) = reply else {
+            return Err(wrong_reply());
+        };
+        reply
+    };
+    node.fill(&mut reply.header);
+    Ok(reply)
+}
+
+#[tonic::async_trait]
+impl Kv for KvService {
+    async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
+        let (node, credential) = self.admit(&request)?;
+        range(node, credential, request.into_inner())
+            .await
+            .map(Response::new)
     }
 
     type RangeStreamStream = Pin<Box<dyn Stream<Item = Result<pb::RangeStreamResponse, Status>> + Send>>;
@@ -109,95 +210,27 @@ impl Kv for KvService {
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
-        self.node.require_leader(request.metadata())?;
-        let credential = Credential::of(&request);
-        let message = request.into_inner();
-        check::put(&convert::put(message.clone())).map_err(status)?;
-        let caller = self.node.caller(&credential).await.map_err(status)?;
-        caller
-            .propose_write(&KeyRange::single(message.key.clone()))
-            .map_err(status)?;
-        self.node
-            .check_leases(&credential, &[message.lease])
+        let (node, credential) = self.admit(&request)?;
+        put(node, credential, request.into_inner())
             .await
-            .map_err(status)?;
-        self.node
-            .check_space_for(&credential, message.encoded_len())
-            .map_err(status)?;
-        let command = LogBody::Put(message);
-        let reply = self.node.propose_for(&caller, command).await.map_err(status)?;
-        let ReplyBody::Put(mut reply) = reply else {
-            return Err(wrong_reply());
-        };
-        self.node.fill(&mut reply.header);
-        Ok(Response::new(reply))
+            .map(Response::new)
     }
 
     async fn delete_range(
         &self,
         request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
-        self.node.require_leader(request.metadata())?;
-        let credential = Credential::of(&request);
-        let message = request.into_inner();
-        let delete = convert::delete(message.clone());
-        check::delete(&delete).map_err(status)?;
-        let caller = self.node.caller(&credential).await.map_err(status)?;
-        caller.propose_write(&delete.keys).map_err(status)?;
-        let command = LogBody::Delete(message);
-        let reply = self.node.propose_for(&caller, command).await.map_err(status)?;
-        let ReplyBody::Delete(mut reply) = reply else {
-            return Err(wrong_reply());
-        };
-        self.node.fill(&mut reply.header);
-        Ok(Response::new(reply))
+        let (node, credential) = self.admit(&request)?;
+        delete_range(node, credential, request.into_inner())
+            .await
+            .map(Response::new)
     }
 
     async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
-        self.node.require_leader(request.metadata())?;
-        let credential = Credential::of(&request);
-        let message = request.into_inner();
-        let txn = convert::txn(message.clone()).map_err(status)?;
-        check::txn_within(&txn, self.node.config.max_txn_ops).map_err(status)?;
-        credential.rights().txn(&txn).map_err(status)?;
-        let mut reply = if txn.is_read_only() {
-            if !is_serializable(&message) {
-                self.node.read_barrier().await.map_err(status)?;
-            }
-            let outcome = loop {
-                let caller = self.node.caller(&credential).await.map_err(status)?;
-                let store = self.node.shared.store();
-                caller.txn(store.leases(), &txn).map_err(status)?;
-                let outcome = store.read_txn(&txn);
-                if caller.unchanged() {
-                    break outcome;
-                }
-            };
-            convert::txn_reply(outcome.map_err(|failure| match failure {
-                Failure::Refused(error) => status(error),
-                Failure::Storage(error) => storage_status(&error),
-            })?)
-        } else {
-            let caller = self.node.caller(&credential).await.map_err(status)?;
-            caller.propose_txn(&txn).map_err(status)?;
-            if writes_data(&txn) {
-                self.node
-                    .check_leases(&credential, &leases_in(&txn))
-                    .await
-                    .map_err(status)?;
-                self.node
-                    .check_space_for(&credential, message.encoded_len())
-                    .map_err(status)?;
-            }
-            let command = LogBody::Txn(message);
-            let reply = self.node.propose_for(&caller, command).await.map_err(status)?;
-            let ReplyBody::Txn(reply) = reply else {
-                return Err(wrong_reply());
-            };
-            reply
-        };
-        self.node.fill(&mut reply.header);
-        Ok(Response::new(reply))
+        let (node, credential) = self.admit(&request)?;
+        txn(node, credential, request.into_inner())
+            .await
+            .map(Response::new)
     }
 
     async fn compact(

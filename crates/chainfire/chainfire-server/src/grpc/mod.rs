@@ -3,6 +3,7 @@
 pub(crate) mod call_metrics;
 pub(crate) mod candidacy;
 pub(crate) mod cluster;
+pub(crate) mod direct;
 pub(crate) mod election;
 pub(crate) mod kv;
 pub(crate) mod lease;

@@ -11,8 +11,8 @@ use axum::Router;
 use hearth_service::{
     external_tls::ExternalTls,
     server::{
-        ExternalClient, ExternalConnection, HANDSHAKE_TIMEOUT, TLS_HANDSHAKE_RECORD, log_failed_handshake,
-        log_rejected, serve_external,
+        ConnectionOptions, ExternalClient, ExternalConnection, HANDSHAKE_TIMEOUT, TLS_HANDSHAKE_RECORD,
+        log_failed_handshake, log_rejected, serve_external,
     },
     socket::Stream,
     tasks::{Kind, Tasks},
@@ -53,8 +53,7 @@ pub(super) struct Service {
     pub(super) tls: Option<ExternalTls>,
     pub(super) common_name_users: bool,
     pub(super) connections: Arc<Semaphore>,
-    pub(super) max_streams: u32,
-    pub(super) drain: Duration,
+    pub(super) options: ConnectionOptions,
     pub(super) tasks: Tasks,
 }
 
@@ -151,15 +150,8 @@ impl Service {
                     () = service.tasks.stopping() => None,
                 };
                 if let Some(connection) = connection {
-                    let router = service.router.clone();
-                    serve_external(
-                        connection,
-                        router,
-                        service.max_streams,
-                        service.drain,
-                        &service.tasks,
-                    )
-                    .await;
+                    let (router, options) = (service.router.clone(), service.options.clone());
+                    serve_external(connection, router, options, &service.tasks).await;
                 }
                 Ok(())
             });

@@ -15,6 +15,7 @@ use std::{
 
 use hearth_service::{
     format::Format,
+    server::{ConnectionOptions, Dispatch},
     tasks::{Kind, Tasks},
 };
 use raft_host::DefaultFileSystem;
@@ -71,13 +72,18 @@ async fn start(settings: &Settings, config: Config, tasks: &Tasks) -> Result<(),
     let file_system = Arc::new(DefaultFileSystem);
     let member = start::member(config, dialer, settings.gateway.clone(), tasks, file_system).await?;
 
-    let service = |router, tls, connections, tasks| Service {
+    let options = |max_streams, dispatch| ConnectionOptions {
+        max_streams,
+        drain: member.drain,
+        dispatch,
+    };
+    let max_streams = member.node.config.max_concurrent_streams;
+    let service = |router, tls, connections, options, tasks| Service {
         router,
         tls,
         common_name_users: settings.common_name_users,
         connections: Arc::new(Semaphore::new(connections)),
-        max_streams: member.node.config.max_concurrent_streams,
-        drain: member.drain,
+        options,
         tasks,
     };
     // Each port holds one permit while it waits for a connection.
@@ -86,16 +92,25 @@ async fn start(settings: &Settings, config: Config, tasks: &Tasks) -> Result<(),
         member.client_router,
         tls.client_ports.clone(),
         clients,
+        options(max_streams, member.client_dispatch),
         tasks.clone(),
     )
     .spawn("client port", client_ports);
-    service(member.probe_router, tls.client_ports, MAX_SCRAPERS, tasks.clone())
-        .spawn("metrics port", metrics_ports);
-    let peers = service(member.peer_router, tls.peer_ports, MAX_PEERS, tasks.foundation());
-    Service {
-        max_streams: u32::MAX,
-        ..peers
-    }
+    service(
+        member.probe_router,
+        tls.client_ports,
+        MAX_SCRAPERS,
+        options(max_streams, Dispatch::Spawned),
+        tasks.clone(),
+    )
+    .spawn("metrics port", metrics_ports);
+    service(
+        member.peer_router,
+        tls.peer_ports,
+        MAX_PEERS,
+        options(u32::MAX, Dispatch::Inline),
+        tasks.foundation(),
+    )
     .spawn("peer port", peer_ports);
     announce_readiness(member.node, tasks);
     Ok(())

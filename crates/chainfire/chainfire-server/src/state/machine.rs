@@ -9,7 +9,7 @@ use std::{
     path::Path,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Instant,
 };
@@ -17,8 +17,8 @@ use std::{
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb as pb;
 use chainfire_core::{
-    Applied, Digest, Event, Reply, Saved, SavedLease, Store, auth::AuthChange, storage::RevisionReader,
-    timers::LeaseTimers, watch::EventRing,
+    AlarmKind, Applied, Digest, Event, Reply, Saved, SavedLease, Store, auth::AuthChange,
+    storage::RevisionReader, timers::LeaseTimers, watch::EventRing,
 };
 use kv_engine::{Engine, EngineConfig, Export, Import};
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
@@ -79,6 +79,8 @@ pub(crate) struct SharedState {
     digests: Mutex<Digests>,
     /// Logical bytes of all events ever stored.
     stored_bytes: AtomicU64,
+    /// A copy of the store's `NOSPACE` alarm, so that a proposal does not wait for the lock that an apply holds.
+    no_space_alarm: AtomicBool,
     /// Seconds that writes to the engine, and its syncs, took.
     pub(crate) commit_times: Histogram,
     clock: Clock,
@@ -143,6 +145,18 @@ impl SharedState {
         (self.tables.engine.disk_bytes().unwrap_or(0).max(in_use), in_use)
     }
 
+    pub(crate) fn has_no_space_alarm(&self) -> bool {
+        self.no_space_alarm.load(Ordering::Relaxed)
+    }
+
+    fn note_alarms(&self, store: &Store<EngineStore>) {
+        let is_on = store
+            .alarms()
+            .iter()
+            .any(|alarm| alarm.kind == AlarmKind::NoSpace);
+        self.no_space_alarm.store(is_on, Ordering::Relaxed);
+    }
+
     pub(crate) fn revisions(&self) -> watch::Receiver<i64> {
         self.revision.subscribe()
     }
@@ -188,7 +202,8 @@ impl Machine {
         dir: &Path,
         ring_bytes: usize,
     ) -> Result<(Machine, Arc<SharedState>), StorageError> {
-        Machine::open(Engine::open(dir, &ENGINE)?, Clock::start(), ring_bytes)
+        let tables = Tables::open(Engine::open(dir, &ENGINE)?)?;
+        Machine::with_tables(tables.with_value_cache(), Clock::start(), ring_bytes)
     }
 
     /// Opens the state that an engine holds.
@@ -197,7 +212,14 @@ impl Machine {
         clock: Clock,
         ring_bytes: usize,
     ) -> Result<(Machine, Arc<SharedState>), StorageError> {
-        let tables = Tables::open(engine)?;
+        Machine::with_tables(Tables::open(engine)?, clock, ring_bytes)
+    }
+
+    fn with_tables(
+        tables: Tables,
+        clock: Clock,
+        ring_bytes: usize,
+    ) -> Result<(Machine, Arc<SharedState>), StorageError> {
         let loaded = load(&tables)?;
         let revision = loaded.store.revision();
         let auth = AuthState::new(loaded.store.auth().clone(), loaded.stamp.index);
@@ -206,6 +228,7 @@ impl Machine {
             ring: RwLock::new(EventRing::new(revision, ring_bytes)),
             revision: watch::Sender::new(revision),
             stored_bytes: AtomicU64::new(loaded.store.storage().stored_bytes()),
+            no_space_alarm: AtomicBool::new(false),
             store: RwLock::new(loaded.store),
             leading: Mutex::new(None),
             members: RwLock::new(tables.members()?),
@@ -216,6 +239,7 @@ impl Machine {
             tables,
             clock,
         });
+        shared.note_alarms(&shared.store());
         Ok((
             Machine {
                 shared: shared.clone(),
@@ -550,6 +574,7 @@ impl StateMachine for Machine {
             self.shared.auth.publish(store.auth(), index);
         }
         self.note_leases(&leases);
+        self.shared.note_alarms(&store);
         drop(members);
         drop(store);
         self.shared.note(meta.stored_bytes, stamps, compacted);
@@ -584,6 +609,7 @@ impl StateMachine for Machine {
         let mut store = self.shared.store_mut();
         let pause = self.shared.reclaimer.pause();
         sink.0.finish()?;
+        tables.clear_value_cache();
         #[cfg(feature = "planted-bugs")]
         let planted = store.planted();
         let Loaded {
@@ -602,6 +628,7 @@ impl StateMachine for Machine {
             .store(restored.storage().stored_bytes(), Ordering::Relaxed);
         *self.shared.digests() = Digests::new(stamp);
         self.shared.reclaimer.reload()?;
+        self.shared.note_alarms(&restored);
         *store = restored;
         #[cfg(feature = "planted-bugs")]
         store.plant(planted);

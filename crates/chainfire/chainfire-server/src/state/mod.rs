@@ -16,3 +16,4 @@ pub(crate) mod storage;
 pub(crate) mod tables;
 #[cfg(test)]
 mod tests;
+mod values;

@@ -124,6 +124,13 @@ impl RevisionReader for EngineStore {
         }
     }
 
+    fn value(&self, at: Point) -> Result<Option<Bytes>, StorageError> {
+        match self.staged.get(&at) {
+            Some(staged) => Ok(Some(staged.kv.value.clone())),
+            None => self.tables.value(at),
+        }
+    }
+
     fn scan(&self, from: Point, limit: usize) -> Result<Vec<(Point, Event)>, StorageError> {
         assert!(self.staged.is_empty(), "nobody scans in the middle of a round");
         self.tables.scan(from, limit)

@@ -1,6 +1,7 @@
 //! A member's keyspaces in the engine, and reads of committed data that need no lock.
 
 use std::ops::{Bound, ControlFlow};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use chainfire_core::{Event, KeyRange, Point, SavedLease, Version, auth::Auth, storage::RevisionReader};
@@ -8,6 +9,7 @@ use kv_engine::{Batch, Engine, EngineError, Exported, Keyspace, Snapshot};
 use prost::Message;
 
 use crate::state::error::{StorageError, unreadable};
+use crate::state::values::ValueCache;
 use crate::{
     auth,
     state::{
@@ -35,6 +37,7 @@ pub(crate) struct Tables {
     pub(crate) meta: Keyspace,
     pub(crate) members: Keyspace,
     all: Vec<Keyspace>,
+    values: Option<Arc<ValueCache>>,
 }
 
 impl Tables {
@@ -55,7 +58,19 @@ impl Tables {
             members: open("members")?,
             all,
             engine,
+            values: None,
         })
+    }
+
+    pub(crate) fn with_value_cache(self) -> Tables {
+        let values = Some(Arc::new(ValueCache::for_this_machine()));
+        Tables { values, ..self }
+    }
+
+    pub(crate) fn clear_value_cache(&self) {
+        if let Some(cache) = &self.values {
+            cache.clear();
+        }
     }
 
     /// All of them, for snapshots of the state.
@@ -330,6 +345,18 @@ impl RevisionReader for Tables {
             return Ok(None);
         };
         decode_event(at, bytes).map(Some)
+    }
+
+    fn value(&self, at: Point) -> Result<Option<Bytes>, StorageError> {
+        let cache = self.values.as_deref();
+        if let Some(value) = cache.and_then(|cache| cache.get(at)) {
+            return Ok(Some(value));
+        }
+        let value = self.get(at)?.map(|event| event.kv.value);
+        if let (Some(cache), Some(value)) = (cache, &value) {
+            cache.insert(at, value);
+        }
+        Ok(value)
     }
 
     fn scan(&self, from: Point, limit: usize) -> Result<Vec<(Point, Event)>, StorageError> {

@@ -1,0 +1,253 @@
+//! Runs an HTTP/2 connection and all its streams in one task.
+//!
+//! With a task for each stream, most of a short call's CPU time goes to waking threads, to h2's connection lock and to one
+//! write for each response. Here the streams are polled between two polls of the connection, and whatever they have sent
+//! leaves in one write.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Wake, Waker, ready};
+
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::task::AtomicWaker;
+use hyper_util::rt::TokioExecutor;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::socket::Stream;
+
+/// Output that is collected before it is written.
+const MAX_BUFFERED: usize = 128 << 10;
+/// A larger buffer is freed once it is empty.
+const KEPT_CAPACITY: usize = 16 << 10;
+/// Polls of the connection before other tasks get the thread.
+const MAX_ROUNDS: usize = 16;
+
+/// Bits of [`Wakeups::state`].
+const CONNECTION: u8 = 1;
+const STREAMS: u8 = 2;
+const RUNNING: u8 = 4;
+
+/// Gives hyper's streams to a [`Driver`], or by default to the runtime.
+#[derive(Clone, Default)]
+pub(super) struct Executor(Option<Arc<Shared>>);
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
+    fn execute(&self, stream: F) {
+        match &self.0 {
+            Some(shared) => {
+                shared.is_http2.store(true, Ordering::Relaxed);
+                lock(&shared.new_streams).push(Box::pin(stream));
+            }
+            None => TokioExecutor::new().execute(stream),
+        }
+    }
+}
+
+struct Shared {
+    new_streams: Mutex<Vec<BoxFuture<'static, ()>>>,
+    /// An HTTP/1 connection is not buffered: after an upgrade it outlives the driver.
+    is_http2: AtomicBool,
+    socket: Mutex<Socket>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+struct Socket {
+    stream: Box<dyn Stream>,
+    buffer: Vec<u8>,
+    written: usize,
+}
+
+impl Socket {
+    fn poll_drain(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.written < self.buffer.len() {
+            match ready!(Pin::new(&mut self.stream).poll_write(context, &self.buffer[self.written..]))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                count => self.written += count,
+            }
+        }
+        self.buffer.clear();
+        self.written = 0;
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_drain(context))?;
+        if self.buffer.capacity() > KEPT_CAPACITY {
+            self.buffer = Vec::new();
+        }
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+}
+
+/// The socket as hyper sees it. The [`Driver`] flushes it.
+struct Buffered(Arc<Shared>);
+
+impl AsyncRead for Buffered {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut lock(&self.0.socket).stream).poll_read(context, buffer)
+    }
+}
+
+impl AsyncWrite for Buffered {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[io::IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let mut socket = lock(&self.0.socket);
+        if !self.0.is_http2.load(Ordering::Relaxed) {
+            return Pin::new(&mut socket.stream).poll_write_vectored(context, slices);
+        }
+        if socket.buffer.len() == MAX_BUFFERED {
+            ready!(socket.poll_drain(context))?;
+        }
+        let (buffer, mut taken) = (&mut socket.buffer, 0);
+        for slice in slices {
+            let count = slice.len().min(MAX_BUFFERED - buffer.len());
+            if buffer.len() + count > KEPT_CAPACITY {
+                buffer.reserve_exact(MAX_BUFFERED - buffer.len());
+            }
+            buffer.extend_from_slice(&slice[..count]);
+            taken += count;
+        }
+        Poll::Ready(Ok(taken))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.0.is_http2.load(Ordering::Relaxed) {
+            return Poll::Ready(Ok(()));
+        }
+        lock(&self.0.socket).poll_flush(context)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut socket = lock(&self.0.socket);
+        ready!(socket.poll_drain(context))?;
+        Pin::new(&mut socket.stream).poll_shutdown(context)
+    }
+}
+
+/// Which parts of the task want a poll. The task is not woken while it runs: tokio would hand it to another thread.
+#[derive(Default)]
+struct Wakeups {
+    state: AtomicU8,
+    task: AtomicWaker,
+}
+
+impl Wakeups {
+    /// Whether the part was woken since this was last asked.
+    fn take(&self, part: u8) -> bool {
+        self.state.fetch_and(!part, Ordering::AcqRel) & part != 0
+    }
+}
+
+struct PartWaker(Arc<Wakeups>, u8);
+
+impl Wake for PartWaker {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        if self.0.state.fetch_or(self.1, Ordering::AcqRel) == 0 {
+            self.0.task.wake();
+        }
+    }
+}
+
+/// Polls a connection and its streams.
+pub(super) struct Driver {
+    shared: Arc<Shared>,
+    streams: FuturesUnordered<BoxFuture<'static, ()>>,
+    wakeups: Arc<Wakeups>,
+    connection_waker: Waker,
+    streams_waker: Waker,
+}
+
+impl Driver {
+    /// A driver, with the socket and the executor that hyper must be given.
+    pub(super) fn new(stream: Box<dyn Stream>) -> (Self, Box<dyn Stream>, Executor) {
+        let shared = Arc::new(Shared {
+            new_streams: Mutex::default(),
+            is_http2: AtomicBool::new(false),
+            socket: Mutex::new(Socket {
+                stream,
+                buffer: Vec::new(),
+                written: 0,
+            }),
+        });
+        let wakeups = Arc::new(Wakeups::default());
+        let waker = |part| Waker::from(Arc::new(PartWaker(wakeups.clone(), part)));
+        let driver = Self {
+            shared: shared.clone(),
+            streams: FuturesUnordered::new(),
+            connection_waker: waker(CONNECTION),
+            streams_waker: waker(STREAMS),
+            wakeups,
+        };
+        (driver, Box::new(Buffered(shared.clone())), Executor(Some(shared)))
+    }
+
+    /// Polls until nothing is left to do or the connection has ended.
+    pub(super) fn poll<E: From<io::Error>>(
+        &mut self,
+        context: &mut Context<'_>,
+        mut connection: Pin<&mut (dyn Future<Output = Result<(), E>> + Send + '_)>,
+    ) -> Poll<Result<(), E>> {
+        let wakeups = &self.wakeups;
+        wakeups.task.register(context.waker());
+        // The caller may have changed the connection, as a graceful shutdown does.
+        wakeups.state.fetch_or(RUNNING | CONNECTION, Ordering::AcqRel);
+        let mut of_connection = Context::from_waker(&self.connection_waker);
+        let mut of_streams = Context::from_waker(&self.streams_waker);
+        for _ in 0..MAX_ROUNDS {
+            if wakeups.take(STREAMS) {
+                while self.streams.poll_next_unpin(&mut of_streams) == Poll::Ready(Some(())) {}
+            }
+            if wakeups.take(CONNECTION) {
+                if let Poll::Ready(ended) = connection.as_mut().poll(&mut of_connection) {
+                    return Poll::Ready(ended);
+                }
+                let mut new_streams = lock(&self.shared.new_streams);
+                if !new_streams.is_empty() {
+                    self.streams.extend(new_streams.drain(..));
+                    wakeups.state.fetch_or(STREAMS, Ordering::AcqRel);
+                }
+            }
+            if wakeups.state.load(Ordering::Acquire) == RUNNING {
+                break;
+            }
+        }
+        if self.shared.is_http2.load(Ordering::Relaxed) {
+            let mut socket = lock(&self.shared.socket);
+            let was_full = socket.buffer.len() == MAX_BUFFERED;
+            // h2 may be waiting for the room, and the socket will not tell it.
+            if socket.poll_flush(&mut of_connection)?.is_ready() && was_full {
+                wakeups.state.fetch_or(CONNECTION, Ordering::AcqRel);
+            }
+        }
+        if wakeups.state.fetch_and(!RUNNING, Ordering::AcqRel) != RUNNING {
+            context.waker().wake_by_ref();
+        }
+        Poll::Pending
+    }
+}

@@ -1,0 +1,125 @@
+//! The inline driver and the direct path, seen from a plain HTTP/2 client.
+
+use bytes::Bytes;
+use http::request::Parts;
+
+use super::*;
+
+const DIRECT: &str = "/test.Echo/Direct";
+
+/// Answers with `direct:` and the message, and leaves `decline` to the router.
+struct Echo;
+
+impl UnaryService for Echo {
+    fn serves(&self, path: &str) -> bool {
+        path == DIRECT
+    }
+
+    fn call(&self, _: &mut Parts, origin: &Extensions, message: Bytes) -> Option<UnaryFuture> {
+        assert!(origin.get::<Plaintext>().is_some());
+        let text = match &message[..] {
+            b"decline" => return None,
+            b"fail" => return Some(Box::pin(async { Err(tonic::Status::not_found("no")) })),
+            b"hang" => return Some(Box::pin(std::future::pending())),
+            b"large" => vec![7; 6 << 20],
+            _ => [b"direct:", &message[..]].concat(),
+        };
+        Some(Box::pin(async move {
+            tokio::task::yield_now().await;
+            UnaryReply::new(text.len(), |bytes| bytes.extend(&text))
+        }))
+    }
+}
+
+async fn connect(tasks: &Tasks) -> h2::client::SendRequest<Bytes> {
+    let router = Router::new().fallback(async |body: Bytes| [b"routed:", &body[..]].concat());
+    let listener = Listener::bind(([127, 0, 0, 1], 0).into()).await.unwrap();
+    let socket = TcpStream::connect(listener.local_addr()).await.unwrap();
+    let options = ServeOptions {
+        tls: None,
+        plaintext_loopback: true,
+        common_names: false,
+        max_connections: 1,
+        drain: Duration::ZERO,
+    };
+    let listener = listener.with_dispatch(Dispatch::Direct(Arc::new(Echo)));
+    let serving = serve(listener, router, options, tasks.clone());
+    tasks.spawn("server", Kind::Background, async { Ok(serving.await?) });
+    // Windows larger than the socket's buffers, so that the server's writes block.
+    let mut builder = h2::client::Builder::new();
+    builder
+        .initial_window_size(1 << 30)
+        .initial_connection_window_size(1 << 30);
+    let (client, connection) = builder.handshake(socket).await.unwrap();
+    tasks.spawn("client", Kind::Background, async { Ok(connection.await?) });
+    client
+}
+
+fn framed(message: &[u8]) -> Vec<u8> {
+    [&[0], &(message.len() as u32).to_be_bytes()[..], message].concat()
+}
+
+/// Sends each piece as a DATA frame. Returns the response's body and its `grpc-status`.
+async fn call(client: &h2::client::SendRequest<Bytes>, pieces: &[&[u8]]) -> (Vec<u8>, Option<HeaderValue>) {
+    let request = Request::post(format!("http://test{DIRECT}")).header("content-type", "application/grpc");
+    let mut client = client.clone().ready().await.unwrap();
+    let (response, mut stream) = client.send_request(request.body(()).unwrap(), false).unwrap();
+    for (at, piece) in pieces.iter().enumerate() {
+        stream
+            .send_data(Bytes::copy_from_slice(piece), at + 1 == pieces.len())
+            .unwrap();
+    }
+    let (parts, mut body) = response.await.unwrap().into_parts();
+    let mut received = Vec::new();
+    while let Some(data) = body.data().await {
+        received.extend_from_slice(&data.unwrap());
+    }
+    let headers = body.trailers().await.unwrap().unwrap_or(parts.headers);
+    (received, headers.get("grpc-status").cloned())
+}
+
+#[tokio::test]
+async fn only_one_whole_message_takes_the_direct_path() {
+    let tasks = Tasks::new();
+    let client = connect(&tasks).await;
+    let one = framed(b"a");
+    let direct = (framed(b"direct:a"), Some(HeaderValue::from_static("0")));
+    assert_eq!(call(&client, &[&one]).await, direct);
+    assert_eq!(call(&client, &[&one, b""]).await, direct);
+    let failed = (vec![], Some(HeaderValue::from_static("5")));
+    assert_eq!(call(&client, &[&framed(b"fail")]).await, failed);
+
+    let (declined, compressed) = (framed(b"decline"), [&[1], &one[1..]].concat());
+    let routed: [&[&[u8]]; 6] = [
+        &[&one[..3], &one[3..]],
+        &[&one, &one],
+        &[&one[..5]],
+        &[&compressed],
+        &[&declined],
+        &[b""],
+    ];
+    for pieces in routed {
+        let whole = [&b"routed:"[..], &pieces.concat()].concat();
+        assert_eq!(call(&client, pieces).await.0, whole);
+    }
+    tasks.stop("done");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_on_one_connection_do_not_hold_each_other_up() {
+    let tasks = Tasks::new();
+    let client = connect(&tasks).await;
+    let small = (0..500_u32).map(async |number| {
+        let message = number.to_be_bytes();
+        let expected = framed(&[&b"direct:"[..], &message].concat());
+        assert_eq!(call(&client, &[&framed(&message)]).await.0, expected);
+    });
+    let large = async { assert!(call(&client, &[&framed(b"large")]).await.0 == framed(&vec![7; 6 << 20])) };
+    let others = async { tokio::join!(futures::future::join_all(small), large) };
+    tokio::select! {
+        biased;
+        ended = async { call(&client, &[&framed(b"hang")]).await } => panic!("{ended:?}"),
+        _ = others => {}
+    }
+    tasks.stop("done");
+}

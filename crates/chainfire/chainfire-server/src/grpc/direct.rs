@@ -1,0 +1,73 @@
+//! Serves `Range`, `Put`, `DeleteRange` and `Txn` on the listener's direct path. Learners, and messages that are too large or
+//! malformed, are left to the router.
+
+use bytes::Bytes;
+use hearth_service::server::{UnaryFuture, UnaryReply, UnaryService};
+use http::{Extensions, request::Parts};
+use prost::Message;
+use tonic::{Status, metadata::MetadataMap};
+
+use crate::{
+    auth::Credential,
+    grpc::{call_metrics::CallMetrics, kv},
+    node::Node,
+};
+
+const SERVICE: &str = "/etcdserverpb.KV/";
+
+pub(crate) struct DirectKv {
+    pub(crate) node: Node,
+    pub(crate) metrics: CallMetrics,
+}
+
+impl DirectKv {
+    fn start<Request, Reply, Call>(
+        &self,
+        (request, origin, message): (&mut Parts, &Extensions, Bytes),
+        handler: fn(Node, Credential, Request) -> Call,
+    ) -> Option<UnaryFuture>
+    where
+        Request: Message + Default + 'static,
+        Reply: Message,
+        Call: Future<Output = Result<Reply, Status>> + Send + 'static,
+    {
+        let length = message.len();
+        let decoded = Request::decode(message).ok()?;
+        let counted = self.metrics.start(request.uri.path())?;
+        let metadata = MetadataMap::from_headers(std::mem::take(&mut request.headers));
+        let admitted = self.node.require_leader(&metadata);
+        let (node, credential) = (self.node.clone(), Credential::new(origin, &metadata));
+        Some(Box::pin(async move {
+            let reply = match admitted {
+                Ok(()) => handler(node, credential, decoded).await,
+                Err(status) => Err(status),
+            };
+            let encode = |reply: Reply| UnaryReply::new(reply.encoded_len(), |bytes| reply.encode_raw(bytes));
+            let reply = reply.and_then(encode);
+            counted.end_unary(length, &reply);
+            reply
+        }))
+    }
+}
+
+impl UnaryService for DirectKv {
+    fn serves(&self, path: &str) -> bool {
+        matches!(
+            path.strip_prefix(SERVICE),
+            Some("Range" | "Put" | "DeleteRange" | "Txn")
+        )
+    }
+
+    fn call(&self, request: &mut Parts, origin: &Extensions, message: Bytes) -> Option<UnaryFuture> {
+        if self.node.is_learner() || message.len() > self.node.config.max_message_bytes() {
+            return None;
+        }
+        match request.uri.path().strip_prefix(SERVICE)? {
+            "Range" => self.start((request, origin, message), kv::range),
+            "Put" => self.start((request, origin, message), kv::put),
+            "DeleteRange" => self.start((request, origin, message), kv::delete_range),
+            "Txn" => self.start((request, origin, message), kv::txn),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! The values that were read last, by their place in history. What is stored there never changes, so nothing is invalidated.
+
+use bytes::Bytes;
+use chainfire_core::Point;
+use quick_cache::{Weighter, sync::Cache};
+
+/// The cache gets this part of the machine's memory, within the bounds below. It grows only by reads.
+const MEMORY_DIVISOR: u64 = 256;
+const MIN_BYTES: u64 = 8 << 20;
+const MAX_BYTES: u64 = 256 << 20;
+/// What an entry takes besides its value.
+const OVERHEAD: u64 = 128;
+/// Sizes the shards and the history of evictions.
+const TYPICAL_ENTRY: u64 = 4096;
+
+#[derive(Clone, Copy, Debug)]
+struct BySize;
+
+impl Weighter<Point, Bytes> for BySize {
+    fn weight(&self, _: &Point, value: &Bytes) -> u64 {
+        OVERHEAD + value.len() as u64
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct ValueCache(Cache<Point, Bytes, BySize>);
+
+impl ValueCache {
+    pub(crate) fn for_this_machine() -> ValueCache {
+        let memory = nix::sys::sysinfo::sysinfo().map_or(0, |info| info.ram_total());
+        let bytes = (memory / MEMORY_DIVISOR).clamp(MIN_BYTES, MAX_BYTES);
+        let entries = usize::try_from(bytes / TYPICAL_ENTRY).unwrap_or(usize::MAX);
+        ValueCache(Cache::with_weighter(entries, bytes, BySize))
+    }
+
+    pub(crate) fn get(&self, at: Point) -> Option<Bytes> {
+        self.0.get(&at)
+    }
+
+    /// Keeps a copy: the engine's bytes may be a slice of a whole block.
+    pub(crate) fn insert(&self, at: Point, value: &[u8]) {
+        self.0.insert(at, Bytes::copy_from_slice(value));
+    }
+
+    pub(crate) fn clear(&self) {
+        self.0.clear();
+    }
+}
