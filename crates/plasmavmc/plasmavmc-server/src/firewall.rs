@@ -13,7 +13,7 @@ use hearth_service::tasks::{Tasks, chain};
 use hearth_types::{Name, ProjectId};
 use plasmavmc_client::agent;
 use plasmavmc_core::{DEFAULT_GROUP, Direction, Network, Peer, SecurityRule, Subnet6, Traffic};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::store::records::{ClaimRecord, Record, SecurityGroupRecord, VmRecord};
 use crate::store::security::untouched_default;
@@ -21,6 +21,10 @@ use crate::store::{Store, StoreError, decode, keys, while_doing};
 
 /// Pause before a broken watch is begun anew.
 const RETRY: Duration = Duration::from_secs(1);
+
+/// Every announcement wakes every session, so the next one waits this long for each session, and at most the second.
+const PAUSE_PER_SESSION: Duration = Duration::from_millis(2);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// A security group, as the agents know it: `PROJECT_ID/NAME`.
 pub(crate) type GroupId = String;
@@ -34,6 +38,7 @@ pub(crate) struct FirewallBook {
     inner: Arc<Mutex<Inner>>,
     /// Number of the last change; 0: nothing is known yet.
     changes: watch::Sender<u64>,
+    unannounced: Arc<Notify>,
     routed: Network,
     routed6: Option<Subnet6>,
     user: Network,
@@ -178,6 +183,7 @@ impl FirewallBook {
         Self {
             inner: Arc::default(),
             changes: watch::Sender::new(0),
+            unannounced: Arc::default(),
             routed,
             routed6,
             user,
@@ -204,8 +210,20 @@ impl FirewallBook {
             };
             tokio::select! {
                 () = followed => {}
+                () = self.announce() => {}
                 () = tasks.stopping() => return,
             }
+        }
+    }
+
+    /// Tells the sessions of changes: the first at once, a burst of them together.
+    async fn announce(&self) {
+        loop {
+            self.unannounced.notified().await;
+            let change = self.lock().change;
+            self.changes.send_replace(change);
+            let sessions = u32::try_from(self.changes.receiver_count()).unwrap_or(u32::MAX);
+            tokio::time::sleep(PAUSE_PER_SESSION.saturating_mul(sessions).min(MAX_PAUSE)).await;
         }
     }
 
@@ -254,18 +272,15 @@ impl FirewallBook {
     }
 
     fn events(&self, events: &[WatchEvent]) {
-        let change = {
-            let mut inner = self.lock();
-            inner.change += 1;
-            for event in events {
-                match event {
-                    WatchEvent::Put { kv, .. } => inner.put(kv),
-                    WatchEvent::Delete { key, .. } => inner.deleted(key),
-                }
+        let mut inner = self.lock();
+        inner.change += 1;
+        for event in events {
+            match event {
+                WatchEvent::Put { kv, .. } => inner.put(kv),
+                WatchEvent::Delete { key, .. } => inner.deleted(key),
             }
-            inner.change
-        };
-        self.changes.send_replace(change);
+        }
+        self.unannounced.notify_one();
     }
 
     /// What has changed, for VMs in the groups `used`, since `told`, which is brought up to date. `None`: nothing.

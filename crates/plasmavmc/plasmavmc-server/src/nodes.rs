@@ -13,7 +13,7 @@ use std::time::Duration;
 use chainfire_client::{KeyValue, ListWatchUpdate, WatchEvent};
 use hearth_service::tasks::{Tasks, chain};
 use hearth_types::{Name, VmId};
-use plasmavmc_core::{Cluster, Decision, NoPlace, NodeVerdict, Pick, Placement, Policy};
+use plasmavmc_core::{Cluster, Decision, NoPlace, NodeVerdict, Pick, Placement, Policy, Resources};
 
 use crate::store::node::{NodeSnapshot, name_of, no_claims};
 use crate::store::records::{AllocRecord, NodeRecord, Record};
@@ -146,6 +146,32 @@ impl Inner {
             Some(node) => self.cluster.upsert(node.view()),
             None => drop(self.cluster.remove(name.as_str())),
         }
+    }
+}
+
+/// Placements that each see the claims of those before.
+pub(crate) struct Plan<'a> {
+    inner: &'a mut Inner,
+    nodes: BTreeMap<Name, NodeSnapshot>,
+}
+
+impl Plan<'_> {
+    /// Chooses a node for a VM and claims its resources there.
+    pub(crate) fn claim(&mut self, vm: VmId, resources: Resources, wanted: &Placement) -> Option<Name> {
+        let decision = self
+            .inner
+            .cluster
+            .decide(wanted, Pick::Near, rand::random())
+            .ok()?;
+        let name: Name = decision.node.parse().ok()?;
+        let mut node = match self.nodes.get(&name) {
+            Some(node) => node.clone(),
+            None => self.inner.entries.get(&name)?.snapshot(&name)?,
+        };
+        node.alloc.value.alloc.claim(vm, resources, decision.room).ok()?;
+        self.inner.cluster.upsert(node.view());
+        self.nodes.insert(name.clone(), node);
+        Some(name)
     }
 }
 
@@ -291,6 +317,20 @@ impl NodeBook {
         }
     }
 
+    /// Places several VMs. Returns the chosen nodes with their new claims and the revisions that these replace; the cache keeps
+    /// none of them.
+    pub(crate) fn plan(&self, place: impl FnOnce(&mut Plan<'_>)) -> BTreeMap<Name, NodeSnapshot> {
+        let mut inner = self.lock();
+        let mut plan = Plan {
+            inner: &mut inner,
+            nodes: BTreeMap::new(),
+        };
+        place(&mut plan);
+        let nodes = plan.nodes;
+        nodes.keys().for_each(|name| inner.show(name));
+        nodes
+    }
+
     /// The nodes whose agent has a feature, and whether each is being drained.
     pub(crate) fn with_feature(&self, feature: &str) -> BTreeMap<Name, bool> {
         let inner = self.lock();
@@ -305,8 +345,9 @@ impl NodeBook {
     pub(crate) fn draining(&self) -> Vec<NodeSnapshot> {
         let inner = self.lock();
         let all = inner.entries.iter();
-        let all = all.filter_map(|(name, entry)| entry.snapshot(name));
-        all.filter(|node| node.info.value.draining).collect()
+        all.filter(|(_, entry)| entry.info.as_ref().is_some_and(|info| info.value.draining))
+            .filter_map(|(name, entry)| entry.snapshot(name))
+            .collect()
     }
 
     /// Chooses another node than `from`: the one that is wished for, or any.

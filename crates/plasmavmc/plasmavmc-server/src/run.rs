@@ -125,7 +125,7 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
         aegis_url: own_aegis.unwrap_or_else(|| config.aegis_url.clone()),
         address: address.map(|ip| (ip, listener.local_addr().port()).into()),
     };
-    let store = Store::new(chainfire.clone(), fail_points);
+    let store = Store::new(chainfire.clone(), fail_points, tasks.clone());
     let repositories = Repositories::new(config.seal_key_file.clone());
     Box::pin(cluster::restore::prepare(&store, &repositories, &data_dir))
         .await

@@ -46,6 +46,14 @@ impl Turns {
         })
     }
 
+    /// A turn, if nobody has or waits for the project's and the server has one to spare.
+    pub(crate) fn try_take(&self, project: ProjectId) -> Option<Turn> {
+        Some(Turn {
+            _project: self.project(project).try_acquire_owned().ok()?,
+            _all: Arc::clone(&self.all).try_acquire_owned().ok()?,
+        })
+    }
+
     fn project(&self, project: ProjectId) -> Arc<Semaphore> {
         let mut projects = self.projects.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = projects.get(&project).and_then(Weak::upgrade) {

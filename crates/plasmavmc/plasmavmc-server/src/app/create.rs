@@ -14,6 +14,7 @@ use plasmavmc_core::{
     VmRequest, validate,
 };
 
+use super::create_batch::{self, Prepared};
 use super::group::missing as missing_group;
 use super::media::Media;
 use super::nic::draft::{Draft, check_devices};
@@ -74,6 +75,12 @@ pub(crate) struct Extension<'a> {
     pub(crate) complete: Option<Complete<'a>>,
 }
 
+impl Extension<'_> {
+    fn is_empty(&self) -> bool {
+        self.features.is_empty() && self.spare_disk_bytes == 0 && self.complete.is_none()
+    }
+}
+
 /// Validates and places a VM that the caller may create.
 pub(crate) async fn place(
     app: &App,
@@ -88,8 +95,6 @@ pub(crate) async fn place(
     let valid = validated(app, request, &root)?;
     scope.store.check_all_reported().await?;
     let placing = async {
-        let turn = app.turns().take(scope.project.id).await;
-        let _turn = turn.map_err(|error| ApiError::internal("placing a VM", error))?;
         let placing = Placing {
             app,
             scope,
@@ -100,6 +105,16 @@ pub(crate) async fn place(
             ctx,
             id: VmId::from_uuid(uuid::Uuid::now_v7()),
         };
+        if let Some(_turn) = app.turns().try_take(scope.project.id) {
+            return placing.run(root).await;
+        }
+        if let Some(prepared) = placing.prepare(&root).await
+            && let Some(created) = create_batch::create(app, scope.store, prepared).await?
+        {
+            return Ok(created);
+        }
+        let turn = app.turns().take(scope.project.id).await;
+        let _turn = turn.map_err(|error| ApiError::internal("placing a VM", error))?;
         placing.run(root).await
     };
     let refused = match in_time(ctx, placing).await {
@@ -131,6 +146,37 @@ struct Placing<'a> {
 }
 
 impl Placing<'_> {
+    /// The VM for a batch. `None` if it needs more than a node and an address, or if [`Self::run`] would refuse it.
+    async fn prepare(&self, root: &Root) -> Option<Prepared> {
+        let (app, scope, request) = (self.app, self.scope, self.request);
+        let is_plain = self.extension.is_empty()
+            && self.valid.groups.is_empty()
+            && request.volume_class.is_none()
+            && request.boot_volume.is_none()
+            && request.cdroms.is_empty()
+            && request.data_disks.as_deref().unwrap_or_default().is_empty()
+            && request.nics.is_empty();
+        if !is_plain {
+            return None;
+        }
+        let nics = Draft::of_vm(app, scope, request).await.ok()?;
+        let mut wanted = root.placement(ungrouped(request, self.valid, root.image.as_ref()));
+        wanted.features.extend(nics.features());
+        // The address depends on the node's network mode, so the batch must choose a node with the same.
+        let (decision, node) = app.nodes().decide(&wanted, Pick::Near, rand::random()).ok()?;
+        wanted.network_mode = Some(decision.network_mode);
+        let mut vm = self.record(root.image.as_ref(), &node.name, decision.network_mode);
+        let nics = nics.give(app, scope, &mut vm).await.ok()?;
+        let image = root.give(&mut vm, self.valid.resources.disk_bytes).ok()?;
+        let begun = operation::begin(self.ctx, OperationKind::Create, &mut vm, now_ms());
+        Some(Prepared {
+            along: beginning(&begun).ok()?.and(image).and(nics),
+            request: self.once.keyed(),
+            vm,
+            wanted,
+        })
+    }
+
     /// Decides and writes, again and again while others are faster.
     async fn run(&self, mut root: Root) -> Result<VmDetails, ApiError> {
         let (app, scope) = (self.app, self.scope);
@@ -214,8 +260,7 @@ impl Placing<'_> {
                             revision,
                         },
                     );
-                    app.metrics().vms_created.inc();
-                    tracing::info!(vm = %self.id, name = %vm.name, node = %node.name, address = %vm.placed.address, "VM placed");
+                    note_created(app, vm);
                     return Ok(answer);
                 }
                 Created::NameTaken(holder) => {
@@ -271,6 +316,11 @@ impl Placing<'_> {
     }
 }
 
+pub(super) fn note_created(app: &App, vm: &VmRecord) {
+    app.metrics().vms_created.inc();
+    tracing::info!(vm = %vm.id, name = %vm.name, node = %vm.placed.node, address = %vm.placed.address, "VM placed");
+}
+
 /// The request, checked.
 pub(crate) fn validated(app: &App, request: &VmConfig, root: &Root) -> Result<VmRequest, ApiError> {
     let restart = request.restart.unwrap_or_default();
@@ -316,14 +366,20 @@ pub(crate) fn wishes(
             None => return Err(missing_group(name.as_str(), &scope.project.name)),
         }
     }
+    Ok(Placement {
+        groups,
+        ..ungrouped(request, valid, image)
+    })
+}
+
+fn ungrouped(request: &VmConfig, valid: &VmRequest, image: Option<&ImageUse>) -> Placement {
     let mut placement = Placement {
         image: image.map(|image| image.sha256.clone()),
-        groups,
         platform: super::platform::to_create(&request.settings),
         ..Placement::from(valid)
     };
     placement.features.extend(required_features(&request.settings));
-    Ok(placement)
+    placement
 }
 
 /// An address of a project's network, or of the one that all projects share on such nodes.

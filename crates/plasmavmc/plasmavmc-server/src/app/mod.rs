@@ -6,6 +6,7 @@ pub(crate) mod bridge;
 pub(crate) mod cdrom;
 pub(crate) mod clone;
 pub(crate) mod create;
+mod create_batch;
 pub(crate) mod edge;
 pub(crate) mod event;
 pub(crate) mod explain;
@@ -80,6 +81,7 @@ struct Inner {
     tasks: Tasks,
     nodes: NodeBook,
     turns: Turns,
+    creations: create_batch::Queues,
     followers: Arc<Semaphore>,
     repositories: backup::Repositories,
 }
@@ -118,6 +120,7 @@ impl App {
             tasks,
             nodes,
             turns: Turns::new(),
+            creations: create_batch::Queues::default(),
             followers: Arc::new(Semaphore::new(event::MAX_FOLLOWERS)),
         }))
     }

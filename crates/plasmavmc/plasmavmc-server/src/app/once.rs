@@ -32,11 +32,36 @@ pub(crate) struct Once<'a> {
     keyed: Option<Keyed>,
 }
 
-struct Keyed {
+/// A request that has an idempotency key.
+#[derive(Clone, Debug)]
+pub(super) struct Keyed {
     /// Where its record is.
     at: String,
     call: &'static str,
     sha256: String,
+}
+
+impl Keyed {
+    pub(super) fn at(&self) -> &str {
+        &self.at
+    }
+
+    /// Stores the request's response, unless the key is spent.
+    pub(super) fn along<T: Serialize>(&self, answer: &T) -> Result<Along, ApiError> {
+        let answer = serde_json::to_value(answer)
+            .map_err(|error| ApiError::internal("storing the response of a request", error))?;
+        let record = RequestRecord {
+            version: VERSION,
+            call: self.call.to_owned(),
+            sha256: self.sha256.clone(),
+            answer,
+            at_ms: now_ms(),
+        };
+        Ok(Along {
+            guards: vec![Compare::absent(&self.at)],
+            writes: vec![encode(&self.at, &record)?],
+        })
+    }
 }
 
 impl<'a> Once<'a> {
@@ -82,22 +107,13 @@ impl<'a> Once<'a> {
 
     /// What goes into the transaction that carries it out.
     pub(crate) fn along<T: Serialize>(&self, answer: &T) -> Result<Along, ApiError> {
-        let Some(keyed) = &self.keyed else {
-            return Ok(Along::default());
-        };
-        let answer = serde_json::to_value(answer)
-            .map_err(|error| ApiError::internal("storing the response of a request", error))?;
-        let record = RequestRecord {
-            version: VERSION,
-            call: keyed.call.to_owned(),
-            sha256: keyed.sha256.clone(),
-            answer,
-            at_ms: now_ms(),
-        };
-        Ok(Along {
-            guards: vec![Compare::absent(&keyed.at)],
-            writes: vec![encode(&keyed.at, &record)?],
-        })
+        self.keyed
+            .as_ref()
+            .map_or_else(|| Ok(Along::default()), |keyed| keyed.along(answer))
+    }
+
+    pub(super) fn keyed(&self) -> Option<Keyed> {
+        self.keyed.clone()
     }
 
     /// Keeps the answer to a request that found everything as it asks for. False: the same request was faster.
@@ -116,7 +132,7 @@ impl<'a> Once<'a> {
 
     /// Where the record of it is, if it has a key.
     pub(crate) fn at(&self) -> Option<&str> {
-        self.keyed.as_ref().map(|keyed| keyed.at.as_str())
+        self.keyed.as_ref().map(Keyed::at)
     }
 }
 

@@ -22,6 +22,7 @@ pub(crate) mod port;
 pub(crate) mod port_claims;
 pub(crate) mod power;
 pub(crate) mod quota;
+mod reads;
 pub(crate) mod records;
 pub(crate) mod requests;
 pub(crate) mod security;
@@ -31,6 +32,7 @@ pub(crate) mod takeover;
 pub(crate) mod update;
 pub(crate) mod usage;
 pub(crate) mod vm;
+pub(crate) mod vm_batch;
 pub(crate) mod vm_config;
 pub(crate) mod volume;
 pub(crate) mod volume_sweep;
@@ -41,6 +43,7 @@ use chainfire_client::{Client, Compare, KeyValue, Op, OpOutcome, Table, TableErr
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::fail_points::FailPoints;
 use hearth_service::format::{Format, VersionError};
+use hearth_service::tasks::Tasks;
 use hearth_types::{ProjectId, VmId};
 use records::{NEWEST_VERSION, Record, VERSION};
 
@@ -130,13 +133,15 @@ impl<T> From<chainfire_client::Stored<T>> for Stored<T> {
 #[derive(Clone, Debug)]
 pub(crate) struct Store {
     client: Client,
+    reads: Arc<reads::Reads>,
     freeing: Arc<Turns>,
     fail_points: FailPoints,
 }
 
 impl Store {
-    pub(crate) fn new(client: Client, fail_points: FailPoints) -> Self {
+    pub(crate) fn new(client: Client, fail_points: FailPoints, tasks: Tasks) -> Self {
         Self {
+            reads: Arc::new(reads::Reads::new(client.clone(), tasks)),
             client,
             freeing: Arc::new(Turns::new()),
             fail_points,
@@ -156,8 +161,9 @@ impl Store {
     }
 
     pub(crate) async fn get<T: Record>(&self, key: &str) -> Result<Option<Stored<T>>, StoreError> {
-        let found = self.table("").get(key).await;
-        Ok(found.map_err(table_error("reading a record"))?.map(Stored::from))
+        let found = self.reads.get(key).await;
+        let found = found.map_err(while_doing("reading a record"))?;
+        found.as_ref().map(decode).transpose()
     }
 
     /// Records below a prefix after a position, at most `limit`, and whether there are more.

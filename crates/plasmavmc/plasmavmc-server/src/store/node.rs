@@ -101,11 +101,9 @@ impl Store {
                 continue;
             };
             let alloc_key = keys::node_alloc(&name);
-            let alloc = below
-                .iter()
-                .find(|kv| kv.key == alloc_key.as_bytes())
-                .map(decode)
-                .transpose()?;
+            // Pairs are in the order of their keys.
+            let at = below.binary_search_by(|kv| kv.key.as_ref().cmp(alloc_key.as_bytes()));
+            let alloc = at.ok().and_then(|at| below.get(at)).map(decode).transpose()?;
             nodes.push(NodeSnapshot {
                 alive: alive.contains(&name),
                 info: decode(kv)?,

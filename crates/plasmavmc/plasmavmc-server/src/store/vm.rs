@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use chainfire_client::wire::etcdserverpb::RangeRequest;
-use chainfire_client::{Compare, KeyValue, Op, Txn, prefix_end};
+use chainfire_client::{Compare, KeyValue, Op, Txn, TxnOutcome, prefix_end};
 use hearth_types::{Name, ProjectId, VmId};
 use plasmavmc_core::{Phase, Reading, Usage};
 
@@ -68,12 +68,10 @@ pub(crate) enum Created {
 impl Store {
     /// Creates a VM with its claim, address, name and assignment, or nothing at all.
     pub(crate) async fn create_vm(&self, creation: &Creation<'_>) -> Result<Created, StoreError> {
-        self.fail_points.reach("create.decided").await;
-        let outcome = self.txn("creating a VM", creation_txn(creation)?).await;
-        self.fail_points.reach("create.written").await;
-        match outcome {
-            Ok(outcome) if outcome.succeeded => Ok(Created::Done(outcome.revision)),
-            Ok(outcome) => {
+        match self.commit_creation(creation_txn(creation)?, creation.vm).await? {
+            None => Ok(Created::Done(0)),
+            Some(outcome) if outcome.succeeded => Ok(Created::Done(outcome.revision)),
+            Some(outcome) => {
                 let claim = |index| {
                     pairs(&outcome, index)
                         .first()
@@ -103,13 +101,24 @@ impl Store {
                     revision: outcome.revision,
                 })
             }
+        }
+    }
+
+    /// Runs a transaction that creates `vm`. `None`: its response was lost, but the VM exists.
+    pub(super) async fn commit_creation(
+        &self,
+        txn: Txn,
+        vm: &VmRecord,
+    ) -> Result<Option<TxnOutcome>, StoreError> {
+        self.fail_points.reach("create.decided").await;
+        let outcome = self.txn("creating a VM", txn).await;
+        self.fail_points.reach("create.written").await;
+        match outcome {
             Err(error) if is_unknown(&error) => {
-                // It may have been applied: the record itself tells.
-                let vm = creation.vm;
                 let found: Option<Stored<VmRecord>> = self.get(&keys::vm(vm.project_id, vm.id)).await?;
-                found.map_or(Err(error), |_| Ok(Created::Done(0)))
+                found.map_or(Err(error), |_| Ok(None))
             }
-            Err(error) => Err(error),
+            outcome => outcome.map(Some),
         }
     }
 
@@ -309,11 +318,11 @@ pub(crate) fn is_unknown(error: &StoreError) -> bool {
 }
 
 /// The keys of a node that a placement is guarded by.
-fn node_keys(node: &Name) -> [String; 3] {
+pub(super) fn node_keys(node: &Name) -> [String; 3] {
     [keys::node_info(node), keys::node_alloc(node), keys::session(node)]
 }
 
-fn basis_guards(project: ProjectId, basis: &Basis) -> Vec<Compare> {
+pub(super) fn basis_guards(project: ProjectId, basis: &Basis) -> Vec<Compare> {
     let groups = basis.groups.iter().map(|(name, group)| {
         let revision = group.as_ref().map_or(0, |group| group.revision);
         unchanged(&keys::group(project, name), revision)
@@ -324,7 +333,7 @@ fn basis_guards(project: ProjectId, basis: &Basis) -> Vec<Compare> {
 }
 
 /// The quota with what is used from now on, and the groups with their members changed.
-fn basis_writes(
+pub(super) fn basis_writes(
     project: ProjectId,
     basis: &Basis,
     used: Usage,
@@ -345,9 +354,21 @@ fn basis_writes(
     Ok(writes)
 }
 
-fn creation_txn(creation: &Creation<'_>) -> Result<Txn, StoreError> {
-    let vm = creation.vm;
-    let node = &vm.placed.node;
+/// Writes `alloc` as the claims of a node that is alive and as it was read.
+pub(super) fn node_claim(node: &NodeSnapshot, alloc: &AllocRecord) -> Result<Along, StoreError> {
+    let [info_key, alloc_key, session_key] = node_keys(&node.name);
+    Ok(Along {
+        guards: vec![
+            Compare::exists(session_key),
+            unchanged(&info_key, node.info.revision),
+            unchanged(&alloc_key, node.alloc.revision),
+        ],
+        writes: vec![encode(&alloc_key, alloc)?],
+    })
+}
+
+/// Writes a new VM's record, name, address and assignment.
+pub(super) fn own_keys(vm: &VmRecord) -> Result<Along, StoreError> {
     let claim = ClaimRecord {
         version: VERSION,
         project_id: vm.project_id,
@@ -361,24 +382,29 @@ fn creation_txn(creation: &Creation<'_>) -> Result<Txn, StoreError> {
     let vm_key = keys::vm(vm.project_id, vm.id);
     let name_key = keys::vm_name(vm.project_id, &vm.name);
     let address_key = keys::address(vm.network_number(), vm.placed.address);
-    let alloc_key = keys::node_alloc(node);
     let mut guards = vec![
         Compare::absent(&name_key),
         Compare::absent(&address_key),
         Compare::absent(&vm_key),
-        Compare::exists(keys::session(node)),
-        unchanged(&keys::node_info(node), creation.node.info.revision),
-        unchanged(&alloc_key, creation.node.alloc.revision),
     ];
-    guards.extend(basis_guards(vm.project_id, creation.basis));
     guards.extend(present(vm.project_id, &vm.security_groups));
     let mut writes = vec![
         encode(&vm_key, vm)?,
         encode(&name_key, &claim)?,
-        encode(&alloc_key, creation.alloc)?,
-        encode(&keys::assign(node, vm.id), &assign)?,
+        encode(&keys::assign(&vm.placed.node, vm.id), &assign)?,
     ];
     writes.extend(claim_address(vm)?);
+    Ok(Along { guards, writes })
+}
+
+fn creation_txn(creation: &Creation<'_>) -> Result<Txn, StoreError> {
+    let vm = creation.vm;
+    let node = &vm.placed.node;
+    let Along {
+        mut guards,
+        mut writes,
+    } = own_keys(vm)?.and(node_claim(creation.node, creation.alloc)?);
+    guards.extend(basis_guards(vm.project_id, creation.basis));
     writes.extend(basis_writes(
         vm.project_id,
         creation.basis,
@@ -389,7 +415,10 @@ fn creation_txn(creation: &Creation<'_>) -> Result<Txn, StoreError> {
     )?);
     guards.extend(creation.along.guards.iter().cloned());
     writes.extend(creation.along.writes.iter().cloned());
-    let reads = [Op::get(&name_key), Op::get(&address_key)];
+    let reads = [
+        Op::get(keys::vm_name(vm.project_id, &vm.name)),
+        Op::get(keys::address(vm.network_number(), vm.placed.address)),
+    ];
     let reads = reads
         .into_iter()
         .chain(node_keys(node).into_iter().map(Op::get))

@@ -159,3 +159,40 @@ async fn a_small_network_is_used_to_its_last_address() {
     assert_eq!((placed.len(), addresses.len()), (13, 13));
     assert_eq!(refused, vec![ErrorKind::ResourceExhausted; 3]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_burst_shares_transactions_and_is_still_spread_and_idempotent() {
+    const NODES: usize = 3;
+    const VMS: usize = 30;
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let mut agents = Vec::new();
+    for node in 0..NODES {
+        let size = Size { vcpus: 64, ..SMALL };
+        agents.push(SimAgent::start(&cluster, &format!("node{node}"), vec![server.endpoint()], size).await);
+    }
+    until("all nodes register", async || {
+        (client.list_nodes().await.unwrap().items.len() == NODES).then_some(())
+    })
+    .await;
+    // Each request twice, as after a broken connection.
+    let requests =
+        (0..2 * VMS).map(|number| crate::fill::create(&client, &project, format!("vm-{}", number / 2)));
+    let created = futures::future::try_join_all(requests).await.unwrap();
+    assert!(created.chunks(2).all(|pair| pair[0].id == pair[1].id));
+
+    let names = cluster.store.list("/plasmavmc/v1/vmnames/").await.unwrap().kvs;
+    let transactions: BTreeSet<i64> = names.iter().map(|name| name.create_revision).collect();
+    assert_eq!(names.len(), VMS);
+    assert!(transactions.len() < VMS, "no two VMs were created together");
+    assert_eq!(client.get_quota(&project).await.unwrap().vms_used as usize, VMS);
+    until("every guest runs", async || {
+        (agents.iter().map(|agent| agent.guests().len()).sum::<usize>() == VMS).then_some(())
+    })
+    .await;
+    let spread: Vec<usize> = agents.iter().map(|agent| agent.guests().len()).collect();
+    assert!(
+        spread.iter().all(|guests| (7..=13).contains(guests)),
+        "{spread:?}"
+    );
+}
