@@ -295,6 +295,17 @@ fn inherit(spec: &mut NodeSpec, answer: JoinAnswer, settings: Option<ClusterSett
         spec.public.name = settings.public_name;
         spec.public.url = settings.public_url;
         spec.public.trusted_proxies = settings.trusted_proxies;
+        // A member with a shorter timeout than the leader's heartbeats would call one election after another.
+        let timing = [
+            ("heartbeat_interval_ms", settings.chainfire_heartbeat_interval_ms),
+            ("election_timeout_ms", settings.chainfire_election_timeout_ms),
+        ];
+        for (key, ms) in timing {
+            if let Some(ms) = ms.filter(|_| spec.roles.contains(&RoleSet::ControlPlane)) {
+                let overrides = spec.overrides.entry("chainfire".to_owned()).or_default();
+                overrides.insert(key.to_owned(), i64::from(ms).into());
+            }
+        }
     }
     Ok(())
 }
@@ -472,6 +483,28 @@ fn summary(layout: &Layout) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_new_member_inherits_the_raft_timing() {
+        let inherited = |roles: &[RoleSet], timing: &str| {
+            let answer = r#"{"machine":"m","domain":"d","issuer":"i","certificates":[],"others":[]}"#;
+            let settings = format!(
+                r#"{{"issuer":"i","routed_network":"10.77.0.0/16","user_network":"127.77.0.0/16"{timing}}}"#
+            );
+            let mut spec = NodeSpec::new("node02".parse().unwrap());
+            spec.roles = roles.to_vec();
+            let (answer, settings) = (serde_json::from_str(answer), serde_json::from_str(&settings));
+            inherit(&mut spec, answer.unwrap(), settings.unwrap()).unwrap();
+            spec.overrides.get("chainfire").map(ToString::to_string)
+        };
+        let slow = r#","chainfire_election_timeout_ms":5000"#;
+        assert_eq!(
+            inherited(&[RoleSet::ControlPlane], slow).unwrap(),
+            "election_timeout_ms = 5000\n"
+        );
+        assert_eq!(inherited(&[RoleSet::ControlPlane], ""), None);
+        assert_eq!(inherited(&[RoleSet::Compute], slow), None);
+    }
 
     #[test]
     fn an_existing_spec_must_match_the_token() {

@@ -123,6 +123,12 @@ pub struct ClusterSettings {
     /// Addresses or networks of trusted reverse proxies.
     #[serde(default)]
     pub trusted_proxies: Vec<String>,
+    /// Chainfire's heartbeat interval in milliseconds, if it is not the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub chainfire_heartbeat_interval_ms: Option<u32>,
+    /// Chainfire's election timeout in milliseconds, if it is not the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub chainfire_election_timeout_ms: Option<u32>,
 }
 
 /// A process that gets a certificate.

@@ -51,7 +51,17 @@ fn machine_name(node: &Name) -> String {
 fn cluster_settings(node_dir: &Path) -> Result<ClusterSettings, ApiError> {
     let layout =
         Layout::load(node_dir).map_err(|error| ApiError::internal("reading the node spec", error))?;
+    let member = layout.processes_of("chainfire").into_iter().next();
+    // Edits in the member's own file count if this process may read it.
+    let member = member.map(|member| {
+        layout
+            .config(&member)
+            .unwrap_or_else(|_| layout.config_from_spec(&member))
+    });
+    let timing = |key: &str| u32::try_from(member.as_ref()?.get("chainfire")?.get(key)?.as_integer()?).ok();
     Ok(ClusterSettings {
+        chainfire_heartbeat_interval_ms: timing("heartbeat_interval_ms"),
+        chainfire_election_timeout_ms: timing("election_timeout_ms"),
         issuer: layout.internal_issuer(),
         routed_network: layout.spec.networks.routed.to_string(),
         routed_network6: layout.spec.networks.routed6.map(|network| network.to_string()),
