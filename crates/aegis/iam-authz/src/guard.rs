@@ -416,7 +416,7 @@ fn holds(
         return Ok(());
     };
     let is_root_shell = asker.context.authenticated_by == AuthenticatedBy::Certificate
-        && *asker.subject == Subject::Workload("operator/root".to_owned());
+        && *asker.subject == Subject::Workload(crate::search::ROOT_SHELL.to_owned());
     if is_root_shell {
         return Ok(());
     }

@@ -13,7 +13,7 @@ use crate::{
 pub const MAX_DIFFERENCES: usize = 1000;
 /// Most questions that a dry run asks of each world.
 const MAX_QUESTIONS: usize = 100_000;
-const ROOT_SHELL: &str = "operator/root";
+pub(crate) const ROOT_SHELL: &str = "operator/root";
 
 /// An answer that a change turns.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

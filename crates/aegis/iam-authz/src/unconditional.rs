@@ -21,7 +21,8 @@ pub(crate) fn verdict(
     if action(target.action).is_some_and(|action| action.everyone) {
         determining.push(PolicyRef::Platform(EVERYONE_SIGNED_IN));
     }
-    let is_operator = matches!(caller.subjects.first()?, Subject::Workload(path) if path == "operator/root");
+    let is_operator =
+        matches!(caller.subjects.first()?, Subject::Workload(path) if path == crate::search::ROOT_SHELL);
     if is_operator && context.authenticated_by == AuthenticatedBy::Certificate {
         determining.push(PolicyRef::Platform(BREAK_GLASS));
     }
