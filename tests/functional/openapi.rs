@@ -40,7 +40,7 @@ fn scenario(steps: impl FnOnce(&Run<'_>) -> Result<()>) -> Result<()> {
         let run = Run {
             platform,
             tools,
-            token: access_token(platform)?,
+            token: platform.access_token()?,
         };
         steps(&run)
     })
@@ -52,14 +52,6 @@ fn tools() -> Option<PathBuf> {
     let program = std::env::split_paths(&path)
         .find_map(|directory| directory.join("schemathesis").canonicalize().ok())?;
     program.parent().map(Path::to_owned)
-}
-
-fn access_token(platform: &Platform) -> Result<String> {
-    let context = fs::read_to_string(platform.sandbox().path().join("root.toml"))?;
-    let token = context
-        .lines()
-        .find_map(|line| line.strip_prefix("access_token = "));
-    Ok(token.context("no token")?.trim_matches('"').to_owned())
 }
 
 struct Run<'a> {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-use crate::{Cmd, program, programs, root, target_dir};
+use crate::{Cmd, programs, root, target_dir};
 
 /// The tiny guest image's file.
 ///
@@ -153,18 +153,29 @@ pub fn metal_image_with_guests() -> Result<(PathBuf, PathBuf)> {
         "--tiny-image".as_ref(),
         tiny.as_os_str(),
     ];
-    Ok((metal("metal-image-with-guests", "--kernel cloud", &options)?, key))
+    let programs = match std::env::var_os("HEARTH_DIST_PROGRAMS") {
+        Some(folder) => root().join(folder),
+        None => programs()?,
+    };
+    Ok((
+        metal_of(&programs, "metal-image-with-guests", "--kernel cloud", &options)?,
+        key,
+    ))
 }
 
 fn metal(name: &str, flags: &str, options: &[&OsStr]) -> Result<PathBuf> {
-    let folder = programs()?.join(name);
+    metal_of(&programs()?, name, flags, options)
+}
+
+fn metal_of(programs: &Path, name: &str, flags: &str, options: &[&OsStr]) -> Result<PathBuf> {
+    let folder = programs.join(name);
     let _lock = lock(&folder)?;
     let made = folder.join("system.tar.gz");
     let mut newer = Cmd::new("find")
         .words("images/metal images/debian.sh")
         .dir(&root());
     for name in ["hearth", "hearthd", "kindling-installer"] {
-        newer = newer.arg(program(name)?);
+        newer = newer.arg(programs.join(name));
     }
     if !made.is_file() || !newer.words("-newer").arg(&made).ok()?.stdout.is_empty() {
         let build = Cmd::new(root().join("images/metal/build.sh"))
@@ -173,7 +184,7 @@ fn metal(name: &str, flags: &str, options: &[&OsStr]) -> Result<PathBuf> {
         options
             .iter()
             .fold(build, Cmd::arg)
-            .arg(programs()?)
+            .arg(programs)
             .arg(&folder)
             .limit_s(600)
             .ok()?;

@@ -47,6 +47,14 @@ impl Platform {
         platform.run(scenario)
     }
 
+    /// As [`Platform::scenario`], with another build of `hearth`, which has its `hearthd` beside it.
+    ///
+    /// # Errors
+    /// The scenario's own.
+    pub fn scenario_of(hearth: PathBuf, scenario: impl FnOnce(&Platform) -> Result<()>) -> Result<()> {
+        Platform::enter_with(hearth, &[])?.map_or(Ok(()), |platform| platform.run(scenario))
+    }
+
     fn run(&self, scenario: impl FnOnce(&Platform) -> Result<()>) -> Result<()> {
         let outcome = scenario(self);
         if outcome.is_err() {
@@ -60,8 +68,11 @@ impl Platform {
     /// # Errors
     /// When the programs or the image are missing.
     pub fn enter(needs: &[Need]) -> Result<Option<Platform>> {
-        let hearth = program("hearth")?;
         program("hearthd")?;
+        Platform::enter_with(program("hearth")?, needs)
+    }
+
+    fn enter_with(hearth: PathBuf, needs: &[Need]) -> Result<Option<Platform>> {
         let needs: Vec<Need> = [QEMU].iter().chain(needs).copied().collect();
         // The image first: fetching its packages needs the machine's network.
         let image = tiny_image()?;
@@ -132,6 +143,18 @@ impl Platform {
     #[must_use]
     pub fn hearth(&self, words: &str) -> Cmd {
         self.hearth_as("root", words)
+    }
+
+    /// The access token of whoever `hearth up` signed in.
+    ///
+    /// # Errors
+    /// Before that.
+    pub fn access_token(&self) -> Result<String> {
+        let context = fs::read_to_string(self.sandbox().path().join("root.toml"))?;
+        let token = context
+            .lines()
+            .find_map(|line| line.strip_prefix("access_token = "));
+        Ok(token.context("no token")?.trim_matches('"').to_owned())
     }
 
     /// `hearth` with these words and a sign-in file of its own: another person at another desk.

@@ -104,7 +104,15 @@ pub(crate) fn all(options: &Options, target: &Path) -> Vec<Step> {
         let baseline = path("baseline");
         let script = format!("scripts/build-commit {BASELINE} {baseline}");
         steps.push(step("baseline", Lane::First, &script));
-        test = format!("HEARTH_BASELINE_PROGRAMS={baseline} {test}");
+        // What users install: emulated machines cannot keep up with less, and the documented ratios are of it.
+        let programs = "cargo build --locked --profile dist -p hearth -p hearthd -p kindling-installer";
+        steps.push(step("dist", Lane::First, programs));
+        // Before the tests, so that it has the machine to itself.
+        let (dist, scratch) = (path("dist"), path(""));
+        let speed =
+            format!("cargo xtask-fast bench summary --check --hearthd {dist}/hearthd --dir {scratch}");
+        steps.push(step("speed", Lane::First, &speed));
+        test = format!("HEARTH_BASELINE_PROGRAMS={baseline} HEARTH_DIST_PROGRAMS={dist} {test}");
     }
     steps.push(Step {
         // nextest keeps its reports here whatever the target directory is.
@@ -196,7 +204,7 @@ mod tests {
         assert_eq!(names(&steps(Level::Standard)), format!("fmt build tidy {checks}"));
         assert_eq!(
             names(&steps(Level::Full)),
-            format!("fmt build tidy baseline {checks} doc advisories attacks mutants")
+            format!("fmt build tidy baseline dist speed {checks} doc advisories attacks mutants")
         );
     }
 

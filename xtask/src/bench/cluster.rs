@@ -46,6 +46,14 @@ pub(super) fn cpu_of(process: u32) -> Result<Duration> {
     Ok(Duration::from_secs_f64(used.sum::<f64>() / ticks as f64))
 }
 
+/// A size in a file of /proc.
+pub(super) fn mib_of(process: u32, file: &str, mark: &str) -> Result<f64> {
+    let text = std::fs::read_to_string(format!("/proc/{process}/{file}"))?;
+    let line = text.lines().find_map(|line| line.strip_prefix(mark));
+    let kib = line.and_then(|line| line.split_whitespace().next());
+    Ok(kib.with_context(|| format!("no {mark}"))?.parse::<f64>()? / 1024.0)
+}
+
 /// What the servers of a cluster use together.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Usage {
@@ -209,6 +217,14 @@ impl Cluster {
     /// Where the first member serves clients.
     pub(super) fn endpoint(&self) -> String {
         format!("127.0.0.1:{}", self.clients[0])
+    }
+
+    /// Where all members serve clients.
+    pub(super) fn endpoints(&self) -> Vec<String> {
+        self.clients
+            .iter()
+            .map(|port| format!("127.0.0.1:{port}"))
+            .collect()
     }
 
     /// What the servers have used so far.

@@ -15,6 +15,7 @@ mod dns;
 mod flaredb;
 mod loads;
 mod scheduler;
+mod summary;
 mod table;
 mod vm;
 
@@ -37,12 +38,18 @@ const SIZES: [usize; 2] = [1, 3];
 pub(crate) struct BenchArgs {
     #[arg(value_enum)]
     what: What,
-    /// Interleaved rounds; the median is shown.
-    #[arg(long, default_value_t = 3)]
-    rounds: usize,
-    /// Seconds for each measurement.
-    #[arg(long, default_value_t = 4)]
-    seconds: u64,
+    /// Interleaved rounds; the median is shown (default: 3; for `summary`, 5).
+    #[arg(long)]
+    rounds: Option<usize>,
+    /// Seconds for each measurement (default: 4; for `summary`, 10).
+    #[arg(long)]
+    seconds: Option<u64>,
+    /// Only these parts of the summary.
+    #[arg(long, value_enum)]
+    part: Vec<summary::Part>,
+    /// Fail if a ratio of the summary is a quarter below the one in SPECIFICATION.md.
+    #[arg(long)]
+    check: bool,
     /// Only these loads (put, get, serializable-get, txn, range-1000, watch); all when left out.
     #[arg(long, value_enum)]
     load: Vec<Load>,
@@ -72,9 +79,23 @@ pub(crate) struct BenchArgs {
     dir: PathBuf,
 }
 
+impl BenchArgs {
+    fn rounds(&self) -> usize {
+        self.rounds
+            .unwrap_or(if self.what == What::Summary { 5 } else { 3 })
+    }
+
+    fn seconds(&self) -> u64 {
+        self.seconds
+            .unwrap_or(if self.what == What::Summary { 10 } else { 4 })
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum What {
-    /// Aegis's decisions, tokens and changes; no option counts.
+    /// Every service beside its peer, in one table. Builds etcd with Go, and takes about half an hour.
+    Summary,
+    /// Aegis's remote decisions and policy changes; no option counts.
     Aegis,
     /// Chainfire beside etcd.
     Chainfire,
@@ -140,17 +161,18 @@ type Figures = BTreeMap<(Cell, Product), Vec<Figure>>;
 /// Runs a benchmark and prints its table.
 pub(crate) fn run(args: &BenchArgs) -> Result<()> {
     match args.what {
+        What::Summary => summary::run(args),
         What::Aegis => aegis(),
         What::Chainfire => chainfire(args),
         What::Dns => dns::run(args),
         What::Firewall => firewall(),
         What::Flaredb => flaredb::run(args, &with_etcd(args)?),
-        What::Scheduler => scheduler::run(args.seconds),
-        What::Vm => vm::run(&args.hearth, args.rounds),
+        What::Scheduler => scheduler::run(args.seconds()),
+        What::Vm => vm::run(&args.hearth, args.rounds()),
     }
 }
 
-/// A target of its own crate: this program would have to be built with the policy engine for it.
+/// A target of its own crate, whose test harness it uses.
 fn aegis() -> Result<()> {
     let bench = "bench --profile release-lite -p iam-server --bench aegis";
     let status = Command::new("cargo").args(bench.split(' ')).status()?;
@@ -181,10 +203,10 @@ fn chainfire(args: &BenchArgs) -> Result<()> {
         args.load.clone()
     };
     let clients = chosen(&args.clients, &CLIENTS);
-    let length = Duration::from_secs(args.seconds);
+    let length = Duration::from_secs(args.seconds());
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let mut figures = Figures::new();
-    for round in 1..=args.rounds {
+    for round in 1..=args.rounds() {
         for members in chosen(&args.members, &SIZES) {
             for product in [Product::Etcd, Product::Chainfire] {
                 eprintln!(
@@ -226,12 +248,12 @@ fn with_etcd(args: &BenchArgs) -> Result<Programs> {
 /// The programs, and a folder that can hold their data.
 fn programs(args: &BenchArgs) -> Result<Programs> {
     ensure!(
-        args.rounds > 0 && args.seconds > 0,
+        args.rounds() > 0 && args.seconds() > 0,
         "at least one round and one second"
     );
     let hearthd = args.hearthd.canonicalize().with_context(|| {
         format!(
-            "no {}: build it with `cargo build --release -p hearthd`",
+            "no {}: build it with `HEARTH_PROFILE=dist ./hearth build`",
             args.hearthd.display()
         )
     })?;

@@ -32,7 +32,8 @@ pub(super) fn print(figures: &Figures, args: &BenchArgs, etcd: &str) {
     println!(
         "median of {} interleaved rounds of {} s; {cores} cores shared by client and servers; the client was built \
          {build}; peer: {etcd}",
-        args.rounds, args.seconds
+        args.rounds(),
+        args.seconds()
     );
     println!(
         "operations per second | p50 / p99 ms | servers' processor microseconds an operation | servers' memory MiB"

@@ -1,4 +1,4 @@
-//! How fast Aegis decides, and how soon a change is known to every server. `cargo xtask bench aegis` runs it.
+//! How fast Aegis decides for other programs, and how soon a change is known to every server. `cargo xtask bench aegis` runs it.
 //!
 //! Everything is in one process: three members of Chainfire, Aegis, the servers that decide for themselves, the clients. So
 //! rates are for all of them together, and say what one machine of this kind does at least.
@@ -19,18 +19,11 @@ use std::time::{Duration, Instant, SystemTime};
 use common::members::Members;
 use common::{DOMAIN, URL, tls};
 use hearth_service::tasks::Tasks;
-use hearth_types::{BindingId, OrganisationId, PrincipalId, ProjectId};
-use iam_authn::token::{AccessClaims, PublicKey, SigningKey, sign};
-use iam_authz::{Binding, Node, Organisation, Principal, PrincipalKind, Project, ResourceRef, Role, Subject};
-use iam_client::records::{SigningKeyRecord, VERSION, signing_key_key};
+use iam_authz::{ResourceRef, Role};
 use iam_client::wire::CheckRequest;
-use iam_client::{AegisClient, Authorizer, AuthorizerConfig, DEFAULT_AUDIENCE, Snapshot};
-use rcgen::PublicKeyData as _;
+use iam_client::{AegisClient, Authorizer, AuthorizerConfig};
 use serde_json::json;
-use uuid::Uuid;
 
-/// Decisions that are timed.
-const DECISIONS: usize = 200_000;
 /// Servers that decide for themselves.
 const SERVERS: usize = 5;
 /// Changes of rights that are timed.
@@ -47,9 +40,6 @@ fn show(what: &str, mut times: Vec<Duration>) {
 
 fn main() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    for bindings in [10_000, 100_000] {
-        embedded(bindings);
-    }
     whole_cedar(10_000);
     runtime.block_on(remote());
     runtime.block_on(spread());
@@ -105,117 +95,6 @@ fn keystone() {
             .unwrap()
             .success()
     );
-}
-
-/// A world with as many bindings, nine in ten on projects, the others on organisations.
-fn embedded(bindings: usize) {
-    let (users, projects) = (bindings / 4, bindings / 10);
-    let id = |kind: u128, n: usize| Uuid::from_u128(kind << 64 | n as u128);
-    let user = |n: usize| PrincipalId::from_uuid(id(1, n % users));
-    let project = |n: usize| ProjectId::from_uuid(id(2, n % projects));
-    let organisation = |n: usize| OrganisationId::from_uuid(id(3, n % 10));
-    let pair = rcgen::KeyPair::generate().unwrap();
-    let key = SigningKey::from_pkcs8_der("bench", &pair.serialize_der());
-    let public = SigningKeyRecord {
-        v: VERSION,
-        key: PublicKey::from_point("bench", pair.der_bytes()).unwrap(),
-    };
-    let mut snapshot = Snapshot::empty();
-    snapshot.apply(
-        &signing_key_key("bench"),
-        Some(&serde_json::to_vec(&public).unwrap()),
-    );
-    let world = snapshot.world_mut();
-    for n in 0..10 {
-        world.put_organisation(
-            organisation(n),
-            Organisation {
-                name: format!("o{n}").parse().unwrap(),
-            },
-        );
-    }
-    for n in 0..projects {
-        let name = format!("p{n}").parse().unwrap();
-        world.put_project(
-            project(n),
-            Project {
-                name,
-                organisation: organisation(n),
-                folder: None,
-            },
-        );
-    }
-    for n in 0..users {
-        let name = format!("u{n}").parse().unwrap();
-        let (kind, disabled, epoch) = (PrincipalKind::User, false, 1);
-        world.put_principal(
-            user(n),
-            Principal {
-                kind,
-                name,
-                disabled,
-                epoch,
-                project: None,
-                boundary: None,
-            },
-        );
-    }
-    for n in 0..bindings {
-        let node = if n % 10 == 0 {
-            Node::Organisation(organisation(n / 10))
-        } else {
-            Node::Project(project(n * 7))
-        };
-        world.put_binding(Binding {
-            id: BindingId::from_uuid(id(4, n)),
-            subject: Subject::User(user(n)),
-            role: Role::ALL[n % 3].into(),
-            node,
-            condition: None,
-        });
-    }
-    let authorizer = Authorizer::from_snapshot(AuthorizerConfig::new(URL, DOMAIN), snapshot, Duration::ZERO);
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
-    let (mut actors, mut known) = (Vec::new(), Vec::new());
-    for n in 0..2000 {
-        let claims = AccessClaims {
-            iss: URL.to_owned(),
-            sub: user(n * 13),
-            aud: DEFAULT_AUDIENCE.to_owned(),
-            exp: now + 600,
-            iat: now,
-            jti: n.to_string(),
-            client_id: "bench".to_owned(),
-            epoch: 1,
-            scope: None,
-            mfa_at: None,
-        };
-        let token = sign(&claims, &key).unwrap();
-        let begun = Instant::now();
-        actors.push(authorizer.authenticate(&token, SystemTime::now()).unwrap());
-        known.push(begun.elapsed());
-    }
-    let (mut times, mut allowed) = (Vec::with_capacity(DECISIONS), 0);
-    for n in 0..DECISIONS {
-        let actor = &actors[n % actors.len()];
-        // Every other one is about a project that the user has a binding on.
-        let binding = n % actors.len() * 13 % users;
-        let about = if n % 2 == 0 { binding * 7 } else { n };
-        let vm = ResourceRef::Child {
-            project: project(about),
-            kind: "vm",
-            id: "one".to_owned(),
-        };
-        let begun = Instant::now();
-        let answer = authorizer.check(actor, "vmc.vm.get", &vm);
-        times.push(begun.elapsed());
-        allowed += usize::from(answer.is_ok());
-    }
-    show(
-        &format!("{bindings} bindings, a decision in the server ({allowed} of {DECISIONS} allowed)"),
-        times,
-    );
-    show(&format!("{bindings} bindings, whose token it is"), known);
 }
 
 /// Another program asks over HTTPS.

@@ -114,7 +114,7 @@ fn dnsperf(server: &Server, questions: &Path, load: Load, length: Duration, more
     Ok(said)
 }
 
-fn flood(server: &Server, questions: &Path, load: Load, length: Duration) -> Result<Rate> {
+pub(super) fn flood(server: &Server, questions: &Path, load: Load, length: Duration) -> Result<Rate> {
     let before = server.cpu()?;
     // Without a rate dnsperf 2.10 waits between questions over TCP.
     let said = dnsperf(server, questions, load, length, &["-Q", "10000000"])?;

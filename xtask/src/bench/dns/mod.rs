@@ -23,7 +23,16 @@ use nix::{
     unistd::Pid,
 };
 
-use super::{BenchArgs, cluster::Cluster, load_average, table::median};
+use super::summary::{
+    LARGE,
+    table::{Sample, Table},
+};
+use super::{
+    BenchArgs,
+    cluster::{Cluster, Programs},
+    load_average,
+    table::median,
+};
 use load::{Editor, Latency, Load, Rate};
 use servers::{Place, Product, Server};
 
@@ -56,17 +65,56 @@ struct Figures {
     load_averages: Vec<f64>,
 }
 
-pub(super) fn run(args: &BenchArgs) -> Result<()> {
+/// Checks that the programs are installed, and leaves the first core to the servers.
+fn prepare() -> Result<()> {
     for (program, package) in PROGRAMS {
         ensure!(
             Path::new(program).is_file(),
             "{program} is missing (apt install {package})"
         );
     }
-    let programs = super::programs(args)?;
     let mut own = CpuSet::new();
     own.set(OTHER_CORE)?;
     sched_setaffinity(Pid::from_raw(0), &own).context("two cores are needed")?;
+    Ok(())
+}
+
+/// The summary's rows: FlashDNS beside Knot.
+pub(super) fn summarize(
+    table: &mut Table,
+    programs: &Programs,
+    rounds: usize,
+    length: Duration,
+) -> Result<()> {
+    prepare()?;
+    let runtime = tokio::runtime::Runtime::new()?;
+    let _entered = runtime.enter();
+    for (records, rounds) in [(EDITED, rounds), (EDITED * LARGE, 1)] {
+        let store = Cluster::start(super::Product::Chainfire, 1, programs)?;
+        runtime.block_on(store.connect())?;
+        let place = Place::new(&store, programs, &[records])?;
+        servers::copy_zones(&place, &runtime)?;
+        for product in std::iter::repeat_n([Product::Knot, Product::FlashDns], rounds).flatten() {
+            let server = Server::start(product, &place)?;
+            server.serves(&place)?;
+            std::thread::sleep(SETTLE);
+            let mut add = |what: &str, sample| {
+                let name = format!("FlashDNS, {records} records: {what}");
+                table.add(&name, product == Product::FlashDns, sample);
+            };
+            for (what, load) in [("UDP query", Load::Found), ("TCP query", Load::Stream)] {
+                let rate = load::flood(&server, &place.questions(records, load), load, length)?;
+                add(what, Sample::rate(rate.per_cpu_second, None));
+            }
+            add("memory, MiB", Sample::cost(server.memory_mib()?));
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn run(args: &BenchArgs) -> Result<()> {
+    prepare()?;
+    let programs = super::programs(args)?;
     let sizes = if args.records.is_empty() {
         SIZES.to_vec()
     } else {
@@ -81,9 +129,9 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
     servers::copy_zones(&place, &runtime)?;
 
     let edited = sizes.iter().copied().filter(|size| *size <= EDITED).max();
-    let length = Duration::from_secs(args.seconds);
+    let length = Duration::from_secs(args.seconds());
     let mut figures = Figures::default();
-    for round in 1..=args.rounds {
+    for round in 1..=args.rounds() {
         for product in Product::ALL {
             let load_average = load_average();
             eprintln!("round {round}: {product:?}, load average {load_average:.2}");
@@ -124,8 +172,8 @@ fn print(figures: &Figures, args: &BenchArgs) {
     let loads = &figures.load_averages;
     println!(
         "median of {} interleaved rounds of {} s; load average {:.1} to {:.1}; {}",
-        args.rounds,
-        args.seconds,
+        args.rounds(),
+        args.seconds(),
         loads.iter().copied().fold(f64::INFINITY, f64::min),
         loads.iter().copied().fold(0.0, f64::max),
         servers::versions()

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use chainfire_client::{Client, ClientConfig};
 use hearth_service::{config::TlsConfig, tls::Identity};
 use nix::{
@@ -20,7 +20,7 @@ use nix::{
 use tokio::runtime::Runtime;
 
 use super::load::Load;
-use crate::bench::cluster::{Cluster, Programs, cpu_of};
+use crate::bench::cluster::{Cluster, Programs, cpu_of, mib_of};
 
 /// The core that a server has to itself.
 const CORE: &str = "0";
@@ -307,14 +307,6 @@ impl Server {
     }
 }
 
-/// A size in a file of /proc.
-fn mib_of(process: u32, file: &str, mark: &str) -> Result<f64> {
-    let text = fs::read_to_string(format!("/proc/{process}/{file}"))?;
-    let line = text.lines().find_map(|line| line.strip_prefix(mark));
-    let kib = line.and_then(|line| line.split_whitespace().next());
-    Ok(kib.with_context(|| format!("no {mark}"))?.parse::<f64>()? / 1024.0)
-}
-
 /// Whether a server answers with one record.
 fn has(socket: &UdpSocket, name: &str, rtype: u8) -> bool {
     let mut query = vec![0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0];
@@ -344,7 +336,7 @@ pub(super) fn copy_zones(place: &Place, runtime: &Runtime) -> Result<()> {
     }
     let mut copy = Server::start(Product::FlashDns, place)?;
     copy.serves(place)?;
-    println!("FlashDNS, first transfer of all zones: {}", copy.cost()?);
+    eprintln!("FlashDNS, first transfer of all zones: {}", copy.cost()?);
     // It writes what it has when it ends.
     copy.end(PATIENCE)
 }

@@ -16,6 +16,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 
 use super::cluster::{Cluster, Programs};
+use super::summary::table::{Sample, Table};
 use super::table::median;
 use super::{BenchArgs, Figure, Product, load_average};
 use postgres::Postgres;
@@ -51,10 +52,10 @@ pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
     } else {
         args.clients.clone()
     };
-    let length = Duration::from_secs(args.seconds);
+    let length = Duration::from_secs(args.seconds());
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let mut figures = Figures::new();
-    for round in 1..=args.rounds {
+    for round in 1..=args.rounds() {
         for (peer, name) in PEERS {
             eprintln!("round {round}: {name}, load average {:.2}", load_average());
             let mut note = |workload, clients, figure| {
@@ -93,7 +94,40 @@ pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
         }
     }
     print(&figures, args);
-    engines::run(&programs.dir, args.rounds)
+    engines::run(&programs.dir, args.rounds())
+}
+
+/// The summary's rows: three stores beside three members of etcd.
+pub(super) fn summarize(
+    table: &mut Table,
+    programs: &Programs,
+    rounds: usize,
+    length: Duration,
+) -> Result<()> {
+    tokio::runtime::Runtime::new()?.block_on(async {
+        let mut both = Vec::new();
+        for peer in [Peer::Etcd, Peer::ThreeStores] {
+            let (database, servers) = start(peer, programs).await?;
+            ycsb::fill(&database).await.context("filling")?;
+            both.push((peer == Peer::ThreeStores, database, servers));
+        }
+        for workload in std::iter::repeat_n([Workload::A, Workload::F], rounds).flatten() {
+            for (is_ours, database, servers) in &both {
+                let figure = ycsb::measure(database, servers.as_ref(), workload, CLIENTS, length).await?;
+                let (title, p99_ms) = (
+                    format!("FlareDB, 3 stores: YCSB {workload:?}"),
+                    f64::from(figure.p99_us) / 1000.0,
+                );
+                table.add(&title, *is_ours, Sample::rate(1e6 / figure.cpu_us, Some(p99_ms)));
+                table.add(
+                    &format!("{title}, a second"),
+                    *is_ours,
+                    Sample::rate(figure.per_second, None),
+                );
+            }
+        }
+        Ok(())
+    })
 }
 
 /// The processes behind a database; they end with it.
@@ -130,8 +164,8 @@ fn print(figures: &Figures, args: &BenchArgs) {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     println!(
         "median of {} interleaved rounds of {} s; {} records of {} bytes; {cores} cores shared by client and servers",
-        args.rounds,
-        args.seconds,
+        args.rounds(),
+        args.seconds(),
         ycsb::RECORDS,
         ycsb::VALUE_BYTES
     );

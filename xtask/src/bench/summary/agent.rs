@@ -1,0 +1,76 @@
+//! A simulated agent: it speaks the real protocol over mutual TLS, and reports every assigned VM as started at once.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use anyhow::{Result, bail};
+use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
+use plasmavmc_client::agent::{
+    AgentMessage, Hello, NodeStatus, Observed, VmState, agent_message::Kind, hub_message,
+};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+
+/// What all agents have done.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    pub(super) connected: AtomicUsize,
+    pub(super) assignments: AtomicUsize,
+}
+
+/// Runs until the session fails.
+pub(super) async fn run(hub: Channel, node: String, progress: Arc<Progress>) -> Result<()> {
+    let (to_hub, messages) = mpsc::channel(256);
+    let send = async |kind| to_hub.send(AgentMessage { kind: Some(kind) }).await;
+    let status = NodeStatus {
+        vcpus: 256,
+        memory_bytes: 1 << 40,
+        disk_bytes: 1 << 44,
+        network_mode: "routed".to_owned(),
+        accelerator: "kvm".to_owned(),
+        architecture: "x86_64".to_owned(),
+        ..NodeStatus::default()
+    };
+    send(Kind::Hello(Hello {
+        boot_id: node.clone(),
+        incarnation: node.clone(),
+        node,
+        agent_version: "simulated".to_owned(),
+        protocol_min: 1,
+        protocol_max: 1,
+        status: Some(status),
+        features: Vec::new(),
+    }))
+    .await?;
+    let session = AgentHubClient::new(hub)
+        .session(ReceiverStream::new(messages))
+        .await?;
+    let (mut from_hub, mut seq) = (session.into_inner(), 0);
+    while let Some(message) = from_hub.message().await? {
+        let assignments = match message.kind {
+            Some(hub_message::Kind::FullSync(_)) => {
+                progress.connected.fetch_add(1, Ordering::Relaxed);
+                continue;
+            }
+            Some(hub_message::Kind::Delta(delta)) => delta.upserts,
+            _ => continue,
+        };
+        for assignment in assignments {
+            for state in [VmState::Preparing, VmState::Starting, VmState::Running] {
+                seq += 1;
+                send(Kind::Observed(Observed {
+                    vm_id: assignment.vm_id.clone(),
+                    epoch: assignment.epoch,
+                    observed_generation: assignment.generation,
+                    seq,
+                    state: state.into(),
+                    ..Observed::default()
+                }))
+                .await?;
+            }
+            progress.assignments.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+    bail!("the server closed the session")
+}

@@ -1,0 +1,219 @@
+//! Chainfire beside etcd under etcd's `benchmark`: 100 clients on 10 connections, values of 256 bytes.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use chainfire_client::wire::etcdserverpb::{RangeRequest, TxnRequest, kv_client::KvClient};
+use chainfire_client::{Op, Txn, prefix_end};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
+use tonic::transport::Channel;
+
+use super::LARGE;
+use super::table::{Sample, Table};
+use crate::bench::Product;
+use crate::bench::cluster::{Cluster, Programs};
+
+/// Keys in the store before the loads begin.
+const KEYS: usize = 20_000;
+const PREFIX: &str = "key/";
+const PAGE: i64 = 500;
+const WATCHERS: usize = 1000;
+
+/// A command of `benchmark`.
+struct Load {
+    name: &'static str,
+    /// Ends with the option that takes the number of requests.
+    arguments: &'static str,
+    /// Requests of the first, short run, from which the rate is estimated.
+    first: usize,
+    /// Operations that one request causes.
+    operations: usize,
+}
+
+const fn load(name: &'static str, arguments: &'static str, first: usize, operations: usize) -> Load {
+    Load {
+        name,
+        arguments,
+        first,
+        operations,
+    }
+}
+
+const GET: Load = load("get", "range key/0000000 --total", 3000, 1);
+const READS: [Load; 3] = [
+    GET,
+    load(
+        "serializable get",
+        "range key/0000000 --consistency s --total",
+        3000,
+        1,
+    ),
+    load(
+        "range of 1000 keys",
+        "range key/0000000 key/0001000 --total",
+        100,
+        1,
+    ),
+];
+const WATCHES: [Load; 2] = [
+    load(
+        "watch event, 1000 watchers on 10 streams",
+        "watch-latency --streams 10 --watchers-per-stream 100 --val-size 256 --put-rate 100000 --put-total",
+        50,
+        WATCHERS,
+    ),
+    load(
+        "watch event, 1000 watchers on 1000 streams",
+        "watch-latency --streams 1000 --watchers-per-stream 1 --val-size 256 --put-rate 100000 --put-total",
+        50,
+        WATCHERS,
+    ),
+];
+const PUT: Load = load(
+    "put",
+    "put --key-size 8 --val-size 256 --key-space-size 100000 --total",
+    2000,
+    1,
+);
+
+pub(super) fn measure(
+    table: &mut Table,
+    programs: &Programs,
+    benchmark: &Path,
+    rounds: usize,
+    length: Duration,
+) -> Result<()> {
+    let runtime = tokio::runtime::Runtime::new()?;
+    let usual = std::iter::repeat_n([(1, KEYS), (3, KEYS)], rounds).flatten();
+    for (members, keys) in usual.chain([(1, KEYS * LARGE)]) {
+        let title = match (members, keys) {
+            (1, KEYS) => "Chainfire, 1 member".to_owned(),
+            (_, KEYS) => format!("Chainfire, {members} members"),
+            _ => format!("Chainfire, {keys} keys"),
+        };
+        for product in [Product::Etcd, Product::Chainfire] {
+            let cluster = Cluster::start(product, members, programs)?;
+            let channel = runtime.block_on(cluster.connect())?.swap_remove(0);
+            runtime.block_on(fill(channel.clone(), keys))?;
+            let mut add = |what: &str, sample| {
+                table.add(&format!("{title}: {what}"), product == Product::Chainfire, sample)
+            };
+            let run = |load: &Load| {
+                run(benchmark, &cluster, load, length).with_context(|| format!("{product:?}, {}", load.name))
+            };
+            for load in if keys == KEYS { &READS[..] } else { &[GET] } {
+                add(load.name, run(load)?);
+            }
+            if members == 1 {
+                add(
+                    "key in a paged list",
+                    runtime.block_on(list(&cluster, channel, keys, length))?,
+                );
+            }
+            // Before the writes, of which the faster server would have to keep more.
+            add("memory, MiB", Sample::cost(cluster.usage()?.memory_mib));
+            for load in WATCHES.iter().filter(|_| (members, keys) == (1, KEYS)) {
+                add(load.name, run(load)?);
+            }
+            add(PUT.name, run(&PUT)?);
+        }
+    }
+    Ok(())
+}
+
+async fn fill(channel: Channel, keys: usize) -> Result<()> {
+    let (mut kv, mut random) = (KvClient::new(channel), SmallRng::seed_from_u64(1));
+    for first in (0..keys).step_by(100) {
+        let put = |n| Op::put(format!("{PREFIX}{n:07}"), random.random::<[u8; 256]>());
+        kv.txn(TxnRequest::from(Txn::new().then((first..first + 100).map(put))))
+            .await?;
+    }
+    Ok(())
+}
+
+/// Operations for each CPU-second of the servers. The tool counts requests, not time, so it is run until the time is over.
+fn run(benchmark: &Path, cluster: &Cluster, load: &Load, length: Duration) -> Result<Sample> {
+    let (started, before) = (Instant::now(), cluster.usage()?.cpu);
+    let (mut done, mut next, mut largest) = (0, load.first, (0, 0.0));
+    loop {
+        let output = Command::new(benchmark)
+            .args([
+                "--conns",
+                "10",
+                "--clients",
+                "100",
+                "--endpoints",
+                &cluster.endpoints().join(","),
+            ])
+            .args(load.arguments.split(' '))
+            .arg(next.to_string())
+            .output()?;
+        let report = String::from_utf8_lossy(&output.stdout);
+        ensure!(
+            output.status.success() && !report.contains("Error distribution"),
+            "benchmark failed: {report}{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        if next > largest.0 {
+            largest = (
+                next,
+                p99_ms(&report).with_context(|| format!("no p99 in {report}"))?,
+            );
+        }
+        done += next;
+        let Some(left) = length.checked_sub(started.elapsed()) else {
+            break;
+        };
+        next = load
+            .first
+            .max((done as f64 * left.div_duration_f64(started.elapsed())) as usize);
+    }
+    let cpu = cluster.usage()?.cpu.saturating_sub(before);
+    Ok(Sample::rate(
+        (done * load.operations) as f64 / cpu.as_secs_f64(),
+        Some(largest.1),
+    ))
+}
+
+/// From the last line such as `  99% in 0.0238 secs.`; the watch command reports its puts first.
+fn p99_ms(report: &str) -> Option<f64> {
+    let rest = report
+        .lines()
+        .rev()
+        .find_map(|line| line.trim().strip_prefix("99% in "))?;
+    Some(rest.split(' ').next()?.parse::<f64>().ok()? * 1000.0)
+}
+
+/// Keys for each CPU-second, listed as Kubernetes does: in pages, at a revision that has been overtaken.
+async fn list(cluster: &Cluster, channel: Channel, keys: usize, length: Duration) -> Result<Sample> {
+    let mut kv = KvClient::new(channel);
+    let write = kv
+        .txn(TxnRequest::from(Txn::new().then([Op::put("other", "")])))
+        .await?;
+    let revision = write.into_inner().header.context("no header")?.revision - 1;
+    let (started, before, mut lists) = (Instant::now(), cluster.usage()?.cpu, 0);
+    while started.elapsed() < length {
+        let mut request = RangeRequest {
+            key: PREFIX.into(),
+            range_end: prefix_end(PREFIX.as_bytes()),
+            limit: PAGE,
+            revision,
+            ..RangeRequest::default()
+        };
+        let mut seen = 0;
+        loop {
+            let page = kv.range(request.clone()).await?.into_inner();
+            seen += page.kvs.len();
+            let Some(last) = page.kvs.last().filter(|_| page.more) else {
+                break;
+            };
+            request.key = [&last.key[..], &[0]].concat().into();
+        }
+        ensure!(seen == keys, "a list had {seen} of {keys} keys");
+        lists += 1;
+    }
+    let cpu = cluster.usage()?.cpu.saturating_sub(before);
+    Ok(Sample::rate((lists * keys) as f64 / cpu.as_secs_f64(), None))
+}

@@ -1,0 +1,208 @@
+//! A one-node cloud as `hearth up` starts it, in namespaces of its own: idle, then creating VMs on 1000 simulated agents.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use chainfire_client::{Client, ClientConfig};
+use futures::{StreamExt, TryStreamExt};
+use hearth_service::client::{ChannelOptions, channel};
+use hearth_service::{config::TlsConfig, pki::Authority, tls::Identity};
+use hearth_tests::Platform;
+use hearth_types::Name;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use plasmavmc_client::types::VmCreate;
+use plasmavmc_client::{PlasmaClient, StaticToken, tls_from_ca};
+use tokio::task::JoinSet;
+
+use super::agent::{self, Progress};
+use super::table::{Sample, Table};
+use crate::bench::cluster::{Programs, cpu_of, mib_of, write_certificate};
+
+const AGENTS: usize = 1000;
+/// Agents that connect at once.
+const CONNECTING: usize = 50;
+/// VMs of one round.
+const VMS: usize = 2000;
+const AT_ONCE: usize = 100;
+const PROJECTS: usize = 40;
+/// Start-up work is over by then.
+const SETTLE: Duration = Duration::from_secs(15);
+const PATIENCE: Duration = Duration::from_secs(120);
+const SERVER: &str = "127.0.0.1:8444";
+
+pub(super) fn measure(table: &mut Table, programs: &Programs, rounds: usize, length: Duration) -> Result<()> {
+    let (_, open_files) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, open_files, open_files)?;
+    Platform::scenario_of(programs.hearthd.with_file_name("hearth"), |platform| {
+        platform.up("--no-first-vm --nodes 1")?;
+        std::thread::sleep(SETTLE);
+        for _ in 0..rounds {
+            let before = cpu(platform)?;
+            std::thread::sleep(length);
+            let share = cpu(platform)?.saturating_sub(before).div_duration_f64(length);
+            table.add(
+                "idle one-node cloud: % of a core",
+                true,
+                Sample::cost(100.0 * share),
+            );
+            table.add(
+                "idle one-node cloud: memory, MiB",
+                true,
+                Sample::cost(memory_mib(platform)?),
+            );
+        }
+        platform.hearth("node cordon node01").ok()?;
+        let mut projects: Vec<Name> = Vec::new();
+        for number in 0..PROJECTS {
+            platform.hearth(&format!("iam project create p{number}")).ok()?;
+            projects.push(format!("p{number}").parse()?);
+        }
+        tokio::runtime::Runtime::new()?.block_on(creations(table, platform, &projects, rounds))
+    })
+}
+
+fn pids(platform: &Platform) -> impl Iterator<Item = u32> {
+    platform.sandbox().processes().into_iter().map(|(pid, _)| pid)
+}
+
+fn cpu(platform: &Platform) -> Result<Duration> {
+    pids(platform).map(cpu_of).sum()
+}
+
+/// The processes share one program, which is counted once.
+fn memory_mib(platform: &Platform) -> Result<f64> {
+    pids(platform)
+        .map(|pid| mib_of(pid, "smaps_rollup", "Pss:"))
+        .sum()
+}
+
+async fn creations(table: &mut Table, platform: &Platform, projects: &[Name], rounds: usize) -> Result<()> {
+    let read = |name: &str| std::fs::read_to_string(platform.data().join("pki").join(name));
+    let authority = Authority::load(&read("ca.crt")?, &read("ca.key")?)?;
+    let mut agents = Agents::default();
+    let store = agents.connect(platform, &authority).await?;
+    let tls = tls_from_ca(authority.cert_pem().as_bytes())?;
+    let token = Arc::new(StaticToken(platform.access_token()?));
+    let client = PlasmaClient::new(&format!("https://{SERVER}"), tls, token)?;
+    let mut created = 0;
+    for round in 0..2 * rounds {
+        let (shape, projects) = match round % 2 {
+            0 => ("one project".to_owned(), &projects[..1]),
+            _ => (format!("{PROJECTS} projects"), projects),
+        };
+        let sample = create(&client, projects, created).await?;
+        created += VMS;
+        table.add(&format!("VMs created a second, {shape}"), true, sample);
+        agents
+            .until(|progress| progress.assignments.load(Ordering::Relaxed) >= created)
+            .await?;
+        until_published(&store, created).await?;
+        if round == 0 || round + 1 == 2 * rounds {
+            let title = format!("{AGENTS} nodes, {created} VMs");
+            table.add(&format!("{title}: VMs created a second"), true, sample);
+            table.add(
+                &format!("{title}: memory, MiB"),
+                true,
+                Sample::cost(memory_mib(platform)?),
+            );
+        }
+    }
+    Ok(())
+}
+
+/// One round: VMs accepted and placed a second.
+async fn create(client: &PlasmaClient, projects: &[Name], first: usize) -> Result<Sample> {
+    let started = Instant::now();
+    let requests = futures::stream::iter(first..first + VMS).map(async |number| {
+        let (name, sent) = (format!("vm-{number}"), Instant::now());
+        let project = &projects[number % projects.len()];
+        client
+            .create_vm(project, &VmCreate::new(&name, "tiny"), Some(&name))
+            .await?;
+        anyhow::Ok(sent.elapsed())
+    });
+    let mut times: Vec<Duration> = requests.buffer_unordered(AT_ONCE).try_collect().await?;
+    let rate = VMS as f64 / started.elapsed().as_secs_f64();
+    times.sort_unstable();
+    Ok(Sample::rate(
+        rate,
+        Some(times[VMS * 99 / 100].as_secs_f64() * 1000.0),
+    ))
+}
+
+/// Waits until the server has processed the agents' reports: every VM has its DNS name.
+async fn until_published(store: &Client, vms: usize) -> Result<()> {
+    let prefix = plasmavmc_client::names::PREFIX;
+    let count = chainfire_client::wire::etcdserverpb::RangeRequest {
+        key: prefix.into(),
+        range_end: chainfire_client::prefix_end(prefix.as_bytes()),
+        count_only: true,
+        ..Default::default()
+    };
+    let started = Instant::now();
+    while store.range(count.clone()).await?.count < i64::try_from(vms)? {
+        ensure!(started.elapsed() < PATIENCE, "not all VMs got their DNS names");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    eprintln!(
+        "{vms} VMs run {:.1?} after the last was assigned",
+        started.elapsed()
+    );
+    Ok(())
+}
+
+#[derive(Default)]
+struct Agents {
+    sessions: JoinSet<Result<()>>,
+    progress: Arc<Progress>,
+}
+
+impl Agents {
+    /// Returns the client of the store that holds their session keys.
+    async fn connect(&mut self, platform: &Platform, authority: &Authority) -> Result<Client> {
+        let folder = platform.sandbox().path();
+        let identity = |name: &str, path: &str| {
+            write_certificate(folder, authority, name, path)?;
+            anyhow::Ok(Identity::load(&TlsConfig {
+                ca: folder.join("ca"),
+                cert: folder.join(format!("{name}.crt")),
+                key: folder.join(format!("{name}.key")),
+            })?)
+        };
+        let operator = identity("operator", "operator/root")?;
+        let store = Client::connect(&ClientConfig::new(["127.0.0.1:2379".to_owned()]), Some(operator))?;
+        let lease = store.lease_grant(3600).await?;
+        for number in 1..=AGENTS {
+            let node = format!("sim{number:04}");
+            store
+                .put_with_lease(format!("/plasmavmc/v1/sessions/{node}"), "{}", lease.id())
+                .await?;
+            let identity = identity(&node, &format!("node/{node}"))?;
+            let hub = channel(SERVER, Some(&identity), &ChannelOptions::default())?;
+            self.sessions.spawn(agent::run(hub, node, self.progress.clone()));
+            if number % CONNECTING == 0 {
+                self.until(|progress| progress.connected.load(Ordering::Relaxed) >= number)
+                    .await?;
+            }
+        }
+        Ok(store)
+    }
+
+    async fn until(&mut self, is_reached: impl Fn(&Progress) -> bool) -> Result<()> {
+        let started = Instant::now();
+        while !is_reached(&self.progress) {
+            if let Some(ended) = self.sessions.try_join_next() {
+                ended?.context("an agent's session ended")?;
+            }
+            ensure!(
+                started.elapsed() < PATIENCE,
+                "the agents are stuck at {:?}",
+                self.progress
+            );
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,169 @@
+//! An authorization decision inside a service, which has all bindings in memory.
+
+use std::time::{Duration, Instant, SystemTime};
+
+use anyhow::{Result, ensure};
+use hearth_types::{BindingId, OrganisationId, PrincipalId, ProjectId};
+use iam_authn::token::{AccessClaims, PublicKey, SigningKey, sign};
+use iam_authz::{Binding, Node, Organisation, Principal, PrincipalKind, Project, ResourceRef, Role, Subject};
+use iam_client::records::{SigningKeyRecord, VERSION, signing_key_key};
+use iam_client::{Authorizer, AuthorizerConfig, DEFAULT_AUDIENCE, Snapshot};
+use rcgen::PublicKeyData as _;
+use uuid::Uuid;
+
+use super::LARGE;
+use super::table::{Sample, Table};
+use crate::bench::cluster::mib_of;
+use crate::bench::table::median;
+
+const BINDINGS: usize = 10_000;
+/// Decisions of one round, and the users that they are about.
+const DECISIONS: usize = 200_000;
+const ACTORS: usize = 2000;
+const ORGANISATIONS: usize = 10;
+const ISSUER: &str = "https://aegis.test";
+
+/// A policy with a user for every four bindings, and a project for every ten.
+#[derive(Clone, Copy)]
+struct Policy {
+    bindings: usize,
+}
+
+fn id(kind: u128, n: usize) -> Uuid {
+    Uuid::from_u128(kind << 64 | n as u128)
+}
+
+fn organisation(n: usize) -> OrganisationId {
+    OrganisationId::from_uuid(id(3, n % ORGANISATIONS))
+}
+
+impl Policy {
+    fn user(self, n: usize) -> PrincipalId {
+        PrincipalId::from_uuid(id(1, n % (self.bindings / 4)))
+    }
+
+    fn project(self, n: usize) -> ProjectId {
+        ProjectId::from_uuid(id(2, n % (self.bindings / 10)))
+    }
+
+    /// Nine in ten bindings are on projects, the others on organisations.
+    fn snapshot(self) -> Result<Snapshot> {
+        let mut snapshot = Snapshot::empty();
+        let world = snapshot.world_mut();
+        for n in 0..ORGANISATIONS {
+            let name = format!("o{n}").parse()?;
+            world.put_organisation(organisation(n), Organisation { name });
+        }
+        for n in 0..self.bindings / 10 {
+            let project = Project {
+                name: format!("p{n}").parse()?,
+                organisation: organisation(n),
+                folder: None,
+            };
+            world.put_project(self.project(n), project);
+        }
+        for n in 0..self.bindings / 4 {
+            let user = Principal {
+                kind: PrincipalKind::User,
+                name: format!("u{n}").parse()?,
+                disabled: false,
+                epoch: 1,
+                project: None,
+                boundary: None,
+            };
+            world.put_principal(self.user(n), user);
+        }
+        for n in 0..self.bindings {
+            world.put_binding(Binding {
+                id: BindingId::from_uuid(id(4, n)),
+                subject: Subject::User(self.user(n)),
+                role: Role::ALL[n % 3].into(),
+                node: match n % 10 {
+                    0 => Node::Organisation(organisation(n / 10)),
+                    _ => Node::Project(self.project(n * 7)),
+                },
+                condition: None,
+            });
+        }
+        Ok(snapshot)
+    }
+
+    fn token(self, user: usize, key: &SigningKey) -> Result<String> {
+        let now = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
+        let claims = AccessClaims {
+            iss: ISSUER.to_owned(),
+            sub: self.user(user),
+            aud: DEFAULT_AUDIENCE.to_owned(),
+            exp: now + 600,
+            iat: now,
+            jti: user.to_string(),
+            client_id: "bench".to_owned(),
+            epoch: 1,
+            scope: None,
+            mfa_at: None,
+        };
+        Ok(sign(&claims, key)?)
+    }
+}
+
+pub(super) fn measure(table: &mut Table, rounds: usize) -> Result<()> {
+    let pair = rcgen::KeyPair::generate()?;
+    let key = SigningKey::from_pkcs8_der("bench", &pair.serialize_der());
+    let public = SigningKeyRecord {
+        v: VERSION,
+        key: PublicKey::from_point("bench", pair.der_bytes())?,
+    };
+    let resident = || mib_of(std::process::id(), "status", "RssAnon:");
+    // Kept, so that the larger policy does not reuse the smaller one's memory.
+    let mut loaded = Vec::new();
+    for (bindings, rounds) in [(BINDINGS, rounds), (BINDINGS * LARGE, 1)] {
+        let (policy, before) = (Policy { bindings }, resident()?);
+        let mut snapshot = policy.snapshot()?;
+        let memory = resident()? - before;
+        snapshot.apply(&signing_key_key("bench"), Some(&serde_json::to_vec(&public)?));
+        let config = AuthorizerConfig::new(ISSUER, "hearth.internal");
+        let authorizer = Authorizer::from_snapshot(config, snapshot, Duration::ZERO);
+        for _ in 0..rounds {
+            let micros = decide(&authorizer, policy, &key)?;
+            table.add(
+                &format!("Aegis, {bindings} bindings: a decision, us"),
+                true,
+                Sample::cost(micros),
+            );
+        }
+        table.add(
+            &format!("Aegis, {bindings} bindings: memory, MiB"),
+            true,
+            Sample::cost(memory),
+        );
+        loaded.push(authorizer);
+    }
+    Ok(())
+}
+
+/// The median time of a decision in microseconds.
+fn decide(authorizer: &Authorizer, policy: Policy, key: &SigningKey) -> Result<f64> {
+    let mut actors = Vec::new();
+    for n in 0..ACTORS {
+        actors.push(authorizer.authenticate(&policy.token(n * 13, key)?, SystemTime::now())?);
+    }
+    let (mut times, mut allowed) = (Vec::with_capacity(DECISIONS), 0);
+    for n in 0..DECISIONS {
+        // Every other one is about a project on which the user has a binding.
+        let binding = n % ACTORS * 13 % (policy.bindings / 4);
+        let vm = ResourceRef::Child {
+            project: policy.project(if n % 2 == 0 { binding * 7 } else { n }),
+            kind: "vm",
+            id: "one".to_owned(),
+        };
+        let started = Instant::now();
+        let decision = authorizer.check(&actors[n % ACTORS], "vmc.vm.get", &vm);
+        times.push(started.elapsed());
+        allowed += usize::from(decision.is_ok());
+    }
+    ensure!(
+        (DECISIONS / 4..DECISIONS * 3 / 4).contains(&allowed),
+        "{allowed} of {DECISIONS} requests were allowed; about half should be"
+    );
+    Ok(median(&times, |time| time.as_secs_f64() * 1e6))
+}

@@ -1,0 +1,78 @@
+//! `cargo xtask-fast bench summary`: the table of SPECIFICATION.md's section "Speed". Each service and its peer take turns
+//! under the peer's own load generator, where it has one.
+
+mod agent;
+mod chainfire;
+mod cloud;
+mod decisions;
+pub(super) mod table;
+
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+
+use super::{BenchArgs, dns, flaredb};
+use table::Table;
+
+/// The factor of the rows that show how time and memory grow. They are measured once.
+pub(super) const LARGE: usize = 10;
+
+/// A part of the table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum Part {
+    Chainfire,
+    Flaredb,
+    Dns,
+    Aegis,
+    /// An idle one-node cloud, then VM creation. Needs root.
+    Cloud,
+}
+
+pub(super) fn run(args: &BenchArgs) -> Result<()> {
+    let mut programs = super::programs(args)?;
+    let tools = args.dir.canonicalize()?.join("etcd");
+    let built = Command::new("go")
+        .args(["build", "-gcflags=all=", "-o"])
+        .arg(tools.join(""))
+        .arg("tool")
+        .current_dir(hearth_tests::root().join("tests/compat/etcd"))
+        .status();
+    let built = built.context("cannot run Go, which builds etcd; `./test` installs it")?;
+    ensure!(built.success(), "building etcd ended with {built}");
+    programs.etcd = tools.join("server");
+
+    let (rounds, length) = (args.rounds(), Duration::from_secs(args.seconds()));
+    let mut table = Table::default();
+    for part in <Part as clap::ValueEnum>::value_variants() {
+        if !args.part.is_empty() && !args.part.contains(part) {
+            continue;
+        }
+        eprintln!("{part:?}, load average {:.2}", super::load_average());
+        let measure = || match part {
+            Part::Chainfire => {
+                chainfire::measure(&mut table, &programs, &tools.join("benchmark"), rounds, length)
+            }
+            Part::Flaredb => flaredb::summarize(&mut table, &programs, rounds, length),
+            Part::Dns => dns::summarize(&mut table, &programs, rounds, length),
+            Part::Aegis => decisions::measure(&mut table, rounds),
+            Part::Cloud => cloud::measure(&mut table, &programs, rounds, length),
+        };
+        // A part may pin its thread to a core, or move it into namespaces.
+        let ended = std::thread::scope(|scope| scope.spawn(measure).join());
+        ended
+            .ok()
+            .context("the benchmark panicked")?
+            .with_context(|| format!("{part:?}"))?;
+    }
+    println!(
+        "medians of {rounds} rounds of {length:?}; {}\n\n{table}",
+        super::version(&programs)
+    );
+    if args.check {
+        let specification = std::fs::read_to_string(hearth_tests::root().join("SPECIFICATION.md"))?;
+        let regressions = table.regressions(&specification);
+        ensure!(regressions.is_empty(), "{}", regressions.join("\n"));
+    }
+    Ok(())
+}

@@ -1,0 +1,191 @@
+//! The summary's rows, and their comparison with the documented ones.
+
+use std::fmt;
+
+use crate::bench::table::median;
+
+/// A ratio below this part of the documented one is a regression.
+const TOLERATED: f64 = 0.75;
+/// The position of the ratio among a row's cells.
+const RATIO_CELL: usize = 3;
+
+/// One round's result.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::bench) struct Sample {
+    value: f64,
+    p99_ms: Option<f64>,
+    more_is_better: bool,
+}
+
+impl Sample {
+    /// Work for each second or CPU-second.
+    pub(in crate::bench) const fn rate(value: f64, p99_ms: Option<f64>) -> Self {
+        Self {
+            value,
+            p99_ms,
+            more_is_better: true,
+        }
+    }
+
+    /// Time or memory.
+    pub(in crate::bench) const fn cost(value: f64) -> Self {
+        Self {
+            value,
+            p99_ms: None,
+            more_is_better: false,
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Row {
+    name: String,
+    ours: Vec<Sample>,
+    peer: Vec<Sample>,
+}
+
+impl Row {
+    /// Round by round; above 1 where Hearth is better.
+    fn ratios(&self) -> Vec<f64> {
+        let ratio = |(ours, peer): (&Sample, &Sample)| {
+            if ours.more_is_better {
+                ours.value / peer.value
+            } else {
+                peer.value / ours.value
+            }
+        };
+        self.ours.iter().zip(&self.peer).map(ratio).collect()
+    }
+}
+
+/// Three significant digits, or the whole number.
+fn number(value: f64) -> String {
+    let decimals = usize::from(value < 100.0) + usize::from(value < 10.0);
+    format!("{value:.decimals$}")
+}
+
+fn cell(samples: &[Sample]) -> String {
+    let Some(first) = samples.first() else {
+        return "-".to_owned();
+    };
+    let value = number(median(samples, |sample| sample.value));
+    match first.p99_ms {
+        Some(_) => {
+            let p99 = median(samples, |sample| sample.p99_ms.unwrap_or(f64::NAN));
+            format!("{value} (p99 {} ms)", number(p99))
+        }
+        None => value,
+    }
+}
+
+fn spread(values: &[f64]) -> String {
+    if values.len() < 2 {
+        return "one round".to_owned();
+    }
+    let least = values.iter().copied().fold(f64::INFINITY, f64::min);
+    let most = values.iter().copied().fold(0.0, f64::max);
+    format!("{} to {}", number(least), number(most))
+}
+
+/// Rows in the order of their first samples.
+#[derive(Debug, Default)]
+pub(in crate::bench) struct Table(Vec<Row>);
+
+impl Table {
+    /// Adds one round of Hearth's, or of the peer's.
+    pub(in crate::bench) fn add(&mut self, name: &str, is_ours: bool, sample: Sample) {
+        let at = self
+            .0
+            .iter()
+            .position(|row| row.name == name)
+            .unwrap_or(self.0.len());
+        if at == self.0.len() {
+            let name = name.to_owned();
+            self.0.push(Row {
+                name,
+                ..Row::default()
+            });
+        }
+        let row = &mut self.0[at];
+        if is_ours { &mut row.ours } else { &mut row.peer }.push(sample);
+    }
+
+    /// What has fallen a quarter below the same row in `document`, or is missing there. Rows without a peer depend on the
+    /// machine, and single rounds on chance; neither is compared.
+    pub(super) fn regressions(&self, document: &str) -> Vec<String> {
+        let regression = |row: &Row| {
+            let ratios = Some(row.ratios()).filter(|ratios| ratios.len() > 1)?;
+            let (name, ratio) = (&row.name, median(&ratios, |ratio| *ratio));
+            let line = document
+                .lines()
+                .find(|line| line.starts_with(&format!("| {name} |")));
+            let documented =
+                line.and_then(|line| line.split('|').nth(1 + RATIO_CELL)?.trim().parse::<f64>().ok());
+            match documented {
+                None => Some(format!("`{name}` has no ratio in SPECIFICATION.md; add its row")),
+                Some(documented) if ratio >= TOLERATED * documented => None,
+                Some(documented) => Some(format!(
+                    "`{name}`: the ratio is {ratio:.2}, and documented is {documented}"
+                )),
+            }
+        };
+        self.0.iter().filter_map(regression).collect()
+    }
+}
+
+impl fmt::Display for Table {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(
+            out,
+            "| measurement | Hearth | peer | ratio | spread |\n|---|---|---|---|---|"
+        )?;
+        for row in &self.0 {
+            let ratios = row.ratios();
+            let (ratio, spread) = if ratios.is_empty() {
+                let values: Vec<f64> = row.ours.iter().map(|sample| sample.value).collect();
+                ("-".to_owned(), spread(&values))
+            } else {
+                (number(median(&ratios, |ratio| *ratio)), spread(&ratios))
+            };
+            let (name, ours, peer) = (&row.name, cell(&row.ours), cell(&row.peer));
+            writeln!(out, "| {name} | {ours} | {peer} | {ratio} | {spread} |")?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn table(puts: f64, memory: f64) -> Table {
+        let mut table = Table::default();
+        for noise in [0.1, 1.0, 1.5] {
+            table.add("put", true, Sample::rate(puts * noise, Some(2.0)));
+            table.add("put", false, Sample::rate(100.0, Some(30.0)));
+            table.add("memory", true, Sample::cost(memory));
+            table.add("memory", false, Sample::cost(100.0));
+            table.add("idle", true, Sample::cost(memory));
+        }
+        table
+    }
+
+    #[test]
+    fn rows_have_the_median_ratio_and_its_spread() {
+        let text = table(400.0, 50.0).to_string();
+        assert!(
+            text.contains("| put | 400 (p99 2.00 ms) | 100 (p99 30.0 ms) | 4.00 | 0.40 to 6.00 |"),
+            "{text}"
+        );
+        assert!(text.contains("| memory | 50.0 | 100 | 2.00 |"), "{text}");
+    }
+
+    #[test]
+    fn a_ratio_may_fall_by_a_quarter_and_no_more() {
+        let documented = table(400.0, 50.0).to_string();
+        assert_eq!(table(300.0, 66.0).regressions(&documented), [""; 0]);
+        assert_eq!(table(299.0, 50.0).regressions(&documented).len(), 1);
+        assert_eq!(table(400.0, 67.0).regressions(&documented).len(), 1);
+        assert_eq!(table(400.0, 50.0).regressions("no table").len(), 2);
+    }
+}
