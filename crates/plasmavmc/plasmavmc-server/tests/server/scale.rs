@@ -16,7 +16,7 @@ use crate::races::SERVERS;
 
 /// VMs asked for at once.
 const AT_ONCE: usize = 100;
-/// Projects that they are in: creations in one project follow each other.
+/// Projects that they are in.
 const PROJECTS: usize = 40;
 /// Agents that come at once.
 const COMING: usize = 32;
