@@ -14,7 +14,7 @@ readonly NO_NODE_MODULES='^kernel/(sound|drivers/(accessibility|comedi|gpu|iio|i
 # finds them.
 readonly INSTALLER_PACKAGES=(busybox libc6 libgcc-s1 fdisk libfdisk1 libsmartcols1 libblkid1 libuuid1 libreadline8 libtinfo6
   e2fsprogs libext2fs2 libcom-err2 extlinux syslinux systemd-boot-efi dosfstools efibootmgr libefiboot1 libefivar1 libpopt0
-  mdadm libudev1 chrony)
+  mdadm libudev1 chrony tar libacl1 libselinux1 libpcre2-8-0 pigz zlib1g)
 readonly CHRONY_LIBRARIES=(libgnutls30 libcap2 libseccomp2 libedit2)
 # From Debian's component non-free-firmware: for network cards and host bus adapters that do not work without, and CPU microcode.
 readonly FIRMWARE_PACKAGES=(firmware-bnx2 firmware-bnx2x firmware-qlogic firmware-realtek)
@@ -157,6 +157,9 @@ make_initrd() { # kernel version
   add_program "$root" "$TMP/pkg/bin/busybox" bin/busybox
   add_disk_tools "$root"
   add_program "$root" "$TMP/pkg/sbin/mkfs.ext4" sbin/mkfs.ext4
+  # pigz decompresses the system faster than busybox, whose tar cannot call it.
+  add_program "$root" "$TMP/pkg/bin/tar" bin/tar
+  add_program "$root" "$TMP/pkg/usr/bin/pigz" bin/gzip
   add_program "$root" "$PROGRAMS/kindling-installer" usr/bin/kindling-installer
   add_base "$root"
   install -D -m 644 "$TMP/pkg/usr/lib/systemd/boot/efi/systemd-bootx64.efi" "$root/usr/share/hearth/systemd-bootx64.efi"
@@ -175,6 +178,9 @@ make_system() { # kernel version
   if [ ${#more[@]} -gt 0 ]; then mapfile -t more < <(with_dependencies "${more[@]}"); fi
   fetch "$root" "${NODE_PACKAGES[@]}" "${more[@]}"
   rm -rf "$root"/usr/share/{doc,man,info,locale,lintian,bug,iso-codes,xml} "$root"/usr/lib/x86_64-linux-gnu/gconv
+  # Emulators and firmware for other machine types, and the file types that genisoimage needs only for HFS.
+  rm -f "$root"/usr/{libexec/qemu-system-i386,bin/qemu-system-{i386,x86_64-microvm},lib/file/magic.mgc} \
+    "$root"/usr/share/qemu/{skiboot.lid,slof.bin,openbios-*,opensbi-*,hppa-*,s390-*,palcode-*}
   cp -R "$HERE/system/." "$root/"
   chmod 755 "$root"/etc/{rc,hearth/*,acpi/PWRF/*} "$root/usr/sbin/hearth-replace-disk"
   add_disk_tools "$root"
