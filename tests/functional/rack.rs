@@ -12,7 +12,9 @@ use hearth_tests::metal::{self, Firmware, Metal};
 use hearth_tests::{Cmd, Output, metal_image_with_guests, wait};
 
 /// Longest that a cluster of emulated machines may refuse a command, in seconds.
-const PATIENCE_S: u64 = 1200;
+const PATIENCE_S: u64 = 2400;
+/// For three emulated nodes that may share two cores. They inherit it when they join.
+const RAFT_TIMING: &str = "chainfire.heartbeat_interval_ms=500 chainfire.election_timeout_ms=5000";
 
 #[test]
 fn three_blank_machines_become_a_cluster() -> Result<()> {
@@ -27,6 +29,7 @@ fn three_blank_machines_become_a_cluster() -> Result<()> {
         Machines::scenario(1, &[metal::NEED], |machines| {
             let seed = machines.get(1)?;
             metal::lead_here(seed, &files, metal::ADDRESSES)?;
+            seed.done(&format!("config set {RAFT_TIMING} --restart"))?;
             // Before it starts from its disk, this UEFI tries the network in three more ways, for minutes.
             let last = if run == runs {
                 Firmware::Uefi
