@@ -103,6 +103,14 @@ impl Node<'_> {
     fn done(&self, line: &str) -> Result<Output> {
         wait::until(line, PATIENCE_S, || self.ssh(line)?.ok().map(Some))
     }
+
+    /// The same for `hearth` commands, which sign in when they have no session. An overloaded cluster may lose the response to
+    /// a token refresh, and the next attempt then ends the session.
+    fn signed_in(&self, line: &str) -> Result<Output> {
+        let password = self.seed.password()?;
+        let login = format!("echo {password} | hearth login --username admin --password-stdin");
+        self.done(&format!("(hearth whoami || {login}) >/dev/null && ({line})"))
+    }
 }
 
 fn installed_again(node: &mut Node<'_>) -> Result<()> {
@@ -131,22 +139,16 @@ fn installed_again(node: &mut Node<'_>) -> Result<()> {
 }
 
 fn by_themselves(machines: &Machines, first: &Node<'_>, last: &Node<'_>) -> Result<()> {
-    let login = format!(
-        "echo {} | hearth login --username admin --password-stdin",
-        first.seed.password()?
-    );
-    first.done(&login)?;
-    first.done("hearth node remove node01; hearth node machines >/tmp/all && ! grep node01 /tmp/all")?;
+    first.signed_in("hearth node remove node01; hearth node machines >/tmp/all && ! grep node01 /tmp/all")?;
     first.seed.cut_power(machines)?;
-    let members = first.done("hearth chainfire member list")?;
+    let members = first.signed_in("hearth chainfire member list")?;
     members.says(&["node02", "node03", "node04"])?;
     ensure!(
         members.stdout.matches("voter").count() == 3 && !members.stdout.contains("node01"),
         "{members}"
     );
-    first.done("hearth iam project create from-the-first || [ $? = 7 ]")?;
-    last.done(&login)?;
-    last.done("hearth iam project list | grep from-the-first")
+    first.signed_in("hearth iam project create from-the-first || [ $? = 7 ]")?;
+    last.signed_in("hearth iam project list | grep from-the-first")
         .map(drop)
 }
 
@@ -157,8 +159,8 @@ fn guest(at: &Node<'_>) -> Result<()> {
          kill $pid && while kill -0 $pid; do sleep 1; done",
     )?;
     // The image was imported on the machine that has gone.
-    at.done(&format!("hearth node label {} place=here", at.name))?;
-    at.done("hearth --idempotency-key web vm create web --image tiny --memory 96MiB --node-label place=here --wait")?;
+    at.signed_in(&format!("hearth node label {} place=here", at.name))?;
+    at.signed_in("hearth --idempotency-key web vm create web --image tiny --memory 96MiB --node-label place=here --wait")?;
     at.done("until grep -q 'web login:' /var/lib/hearth/agent-*/vms/*/console.log; do sleep 5; done")?;
     at.done("nslookup -type=a web.default.hearth.internal 127.0.0.1:5300 | grep 10.77.")
         .map(drop)
