@@ -162,6 +162,7 @@ fn guest(at: &Node<'_>) -> Result<()> {
     at.signed_in(&format!("hearth node label {} place=here", at.name))?;
     at.signed_in("hearth --idempotency-key web vm create web --image tiny --memory 96MiB --node-label place=here --wait")?;
     at.done("until grep -q 'web login:' /var/lib/hearth/agent-*/vms/*/console.log; do sleep 5; done")?;
+    at.done("grep 'populated 1' /sys/fs/cgroup/hearth/cgroup.events")?;
     at.done("nslookup -type=a web.default.hearth.internal 127.0.0.1:5300 | grep 10.77.")
         .map(drop)
 }
