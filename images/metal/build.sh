@@ -92,6 +92,7 @@ add_disk_tools() { # root
 add_base() { # root
   local applet
   mkdir -p "$1"/{bin,sbin,usr/bin,usr/sbin,dev,proc,sys,run,tmp,root,mnt,var/log,etc}
+  install -d -m 1777 "$1/var/tmp"
   install -D -m 755 "$HERE/load-modules" "$1/sbin/load-modules"
   for applet in $("$1/bin/busybox" --list); do
     [ -e "$1/bin/$applet" ] || [ -e "$1/sbin/$applet" ] || [ -e "$1/usr/bin/$applet" ] || [ -e "$1/usr/sbin/$applet" ] ||
