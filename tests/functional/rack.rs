@@ -56,6 +56,8 @@ fn three_blank_machines_become_a_cluster() -> Result<()> {
             }
             by_themselves(machines, &nodes[0], &nodes[2])?;
             reached("three voters by themselves");
+            prepare_for_guest(&nodes[0], &nodes[1..])?;
+            reached("node02 is ready for a guest");
             guest(&nodes[0])?;
             reached("a guest is up");
             Ok(())
@@ -111,6 +113,16 @@ impl Node<'_> {
         let login = format!("echo {password} | hearth login --username admin --password-stdin");
         self.done(&format!("(hearth whoami || {login}) >/dev/null && ({line})"))
     }
+
+    /// Stops every service whose name does not start with a word of `kept`, and suspends the supervisor, which would restart them.
+    fn stop_services_except(&self, kept: &str) -> Result<()> {
+        let kept = kept.replace(' ', "*|");
+        self.done(&format!(
+            "cd /var/lib/hearth/run && read pid rest <supervisor.pid && kill -STOP $pid && for file in *.pid; do \
+             case $file in supervisor.pid|{kept}*) ;; *) read pid rest <$file && kill $pid;; esac; done; true"
+        ))
+        .map(drop)
+    }
 }
 
 fn installed_again(node: &mut Node<'_>) -> Result<()> {
@@ -152,13 +164,20 @@ fn by_themselves(machines: &Machines, first: &Node<'_>, last: &Node<'_>) -> Resu
         .map(drop)
 }
 
-fn guest(at: &Node<'_>) -> Result<()> {
-    // The emulated processor has SVM. A kernel comes up with it in 20 s, too late for the agent's trial; emulated twice over it takes 240.
-    at.done(
-        "cd /var/lib/hearth && sed -i '/^accelerator/s/auto/kvm/' conf/agent-*.toml && read pid rest <$(ls run/agent-*.pid); \
-         kill $pid && while kill -0 $pid; do sleep 1; done",
-    )?;
+/// Emulated, the idle services of three nodes fill two cores, and a nested guest then needs a quarter of an hour to boot.
+/// So the other nodes keep only their Chainfire members, and `host` keeps what a VM needs.
+fn prepare_for_guest(host: &Node<'_>, others: &[Node<'_>]) -> Result<()> {
     // The image was imported on the machine that has gone.
+    host.done("ls /var/lib/hearth/plasmavmc/images | grep -xE '[0-9a-f]{64}'")?;
+    for node in others {
+        node.stop_services_except("chainfire")?;
+    }
+    // The emulated processor has SVM. A kernel comes up with it in 20 s, too late for the agent's trial; emulated twice over it takes 240.
+    host.done("hearth config set agent.accelerator kvm --restart")?;
+    host.stop_services_except("chainfire aegis api plasmavmc flashdns guard agent")
+}
+
+fn guest(at: &Node<'_>) -> Result<()> {
     at.signed_in(&format!("hearth node label {} place=here", at.name))?;
     at.signed_in("hearth --idempotency-key web vm create web --image tiny --memory 96MiB --node-label place=here --wait")?;
     at.done("until grep -q 'web login:' /var/lib/hearth/agent-*/vms/*/console.log; do sleep 5; done")?;
