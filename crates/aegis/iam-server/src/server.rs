@@ -114,6 +114,7 @@ fn settings(config: &Config, identity: &Identity) -> Result<Settings, RunError> 
         )),
     };
     Ok(Settings {
+        incarnation: identity.incarnation(),
         audit_database,
         public_url: public_url.to_owned(),
         domain: config.aegis.domain.clone(),
@@ -170,7 +171,10 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         watch_readiness(&aegis, &health, &tasks);
         crate::user_tasks::spawn(&aegis, &tasks);
         sweep_forever(&aegis, &tasks);
-        send_logout_tokens_forever(&aegis, &tasks);
+        // The applications' sessions belong to the original cluster.
+        if !identity.is_drill() {
+            send_logout_tokens_forever(&aegis, &tasks);
+        }
         tend_forever(&aegis, witness, config.aegis.ca_key.clone(), &tasks);
         // Aegis renews its own certificate as every service does, at itself.
         let url = itself(config.aegis.listen);

@@ -5,6 +5,7 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::time::{Duration, SystemTime};
 
+use hearth_service::incarnation::Incarnation;
 use hearth_service::machines::{self, PeerNames};
 use hearth_service::pki::{Authority, LEAF_LIFETIME, LeafRequest, write_private};
 use hearth_service::tls::Identity;
@@ -17,6 +18,8 @@ use crate::{Layout, NodeError, Process};
 const RENEW_BELOW: Duration = Duration::from_secs(3 * 24 * 3600);
 
 const OPERATOR: &str = "operator/root";
+/// In `pki/` of a restored cluster's nodes.
+const INCARNATION_FILE: &str = "incarnation";
 
 fn names(layout: &Layout, certificate: &str) -> Option<PeerNames> {
     let leaf = CertificateDer::from_pem_file(layout.tls(certificate).cert).ok()?;
@@ -34,6 +37,34 @@ pub fn machine_name(layout: &Layout) -> String {
             // It is a DNS label, too.
             format!("{:.57}-first", layout.spec.name.as_str())
         })
+}
+
+fn recorded_incarnation(layout: &Layout) -> Option<Incarnation> {
+    Incarnation::parse(fs::read_to_string(layout.pki(INCARNATION_FILE)).ok()?.trim())
+}
+
+/// The restore that the node's cluster came from. A node that joins learns it from its first certificates.
+#[must_use]
+pub fn incarnation(layout: &Layout) -> Option<Incarnation> {
+    recorded_incarnation(layout).or_else(|| Incarnation::of(&names(layout, &layout.operator())?))
+}
+
+/// Whether the node's cluster is a restore drill.
+#[must_use]
+pub fn is_drill(layout: &Layout) -> bool {
+    incarnation(layout).is_some_and(|incarnation| incarnation.is_drill())
+}
+
+/// Records the incarnation for all certificates that this node issues.
+///
+/// # Errors
+/// When the file cannot be written.
+pub fn record_incarnation(layout: &Layout, incarnation: &Incarnation) -> Result<(), NodeError> {
+    let _lock = layout.lock(true)?;
+    Ok(write_private(
+        &layout.pki(INCARNATION_FILE),
+        format!("{incarnation}\n").as_bytes(),
+    )?)
 }
 
 fn public_name<'a>(layout: &'a Layout, process: &Process) -> Option<&'a String> {
@@ -54,11 +85,13 @@ fn is_valid(layout: &Layout, certificate: &str) -> bool {
     })
 }
 
-/// Whether peers refuse a certificate now: it has expired, a wrong clock has dated it ahead, or it lacks the node's address.
+/// Whether peers refuse a certificate now: it has expired, a wrong clock has dated it ahead, or it lacks the node's address
+/// or incarnation.
 #[must_use]
 pub fn is_lapsed(layout: &Layout, identity: &Identity) -> bool {
     let (not_before, not_after) = identity.validity();
     !(not_before..not_after).contains(&SystemTime::now())
+        || recorded_incarnation(layout).is_some_and(|own| identity.incarnation() != Some(own))
         || layout
             .spec
             .address
@@ -90,6 +123,9 @@ pub fn renew_lapsed(layout: &Layout) -> Result<(), NodeError> {
     }
     if needs_renewal("root") {
         ensure_operator(layout)?;
+    }
+    if let (None, Some(learned)) = (recorded_incarnation(layout), incarnation(layout)) {
+        record_incarnation(layout, &learned)?;
     }
     Ok(())
 }
@@ -152,6 +188,7 @@ fn issue(
         dns: ["localhost".to_owned()]
             .into_iter()
             .chain(machine)
+            .chain(incarnation(layout).map(|incarnation| incarnation.dns_name(&spec.domain)))
             .chain(public_name.cloned())
             .collect(),
         ips: [Ipv4Addr::LOCALHOST.into()]

@@ -17,6 +17,8 @@ pub const FOLLOWS_SPEC_FILE: &str = "run/supervisor.follows-spec";
 pub const RESTORING_FILE: &str = "restoring";
 /// Replaces [`RESTORING_FILE`]. In Kindling's data directory, it says that the recorded machines are lost.
 pub const RESTORED_FILE: &str = "restored";
+/// While this file is there too, Chainfire still has the leases of the original's processes, and runs alone.
+pub const STALE_LEASES_FILE: &str = "run/stale-leases";
 /// The roles that a restore needs before all others.
 pub const RESTORE_ROLES: [&str; 3] = ["chainfire", "flaredb-pd", "flaredb-server"];
 
@@ -73,7 +75,12 @@ impl Plan {
         // The readiness probes need a valid certificate before any process runs. Each process reports its own failure.
         let _ = crate::pki::renew_lapsed(&layout);
         if data.join(RESTORING_FILE).exists() {
-            let is_needed = |process: Process| RESTORE_ROLES.contains(&process.role.name);
+            let roles: &[&str] = if data.join(STALE_LEASES_FILE).exists() {
+                &["chainfire"]
+            } else {
+                &RESTORE_ROLES
+            };
+            let is_needed = |process: Process| roles.contains(&process.role.name);
             plan.process
                 .retain(|entry| layout.process(&entry.name).is_some_and(is_needed));
         }

@@ -12,7 +12,8 @@
 //! Invariants: no task runs without a name and a kind; no connection is accepted beyond a named limit; a request that
 //! came over TLS with a client certificate carries its verified `PeerIdentity` and [`machines::PeerNames`], one that came
 //! in plain text carries [`tls::Plaintext`], and nothing but this crate puts them there; nobody is served whose machine
-//! was removed. A server outside Hearth's PKI ([`external_tls`]) gets [`server::ExternalClient`] instead.
+//! was removed; no connection joins two [`incarnation`]s of a cluster.
+//! A server outside Hearth's PKI ([`external_tls`]) gets [`server::ExternalClient`] instead.
 
 pub mod client;
 pub mod clock;
@@ -23,6 +24,7 @@ pub mod fail_points;
 pub mod format;
 pub mod fs;
 pub mod health;
+pub mod incarnation;
 pub mod machines;
 pub mod pki;
 pub mod rest;
@@ -32,6 +34,7 @@ mod sync_arc;
 pub mod tasks;
 pub mod telemetry;
 pub mod tls;
+pub mod volatile;
 
 pub use sync_arc::SyncArc;
 

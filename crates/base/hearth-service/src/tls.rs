@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
+use rustls::client::WebPkiServerVerifier;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
@@ -19,6 +20,7 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate, X509Name};
 
 use crate::config::TlsConfig;
+use crate::incarnation::{Incarnation, SameIncarnation};
 use crate::machines::{self, PeerNames};
 
 /// How often the files are looked at again, at most.
@@ -140,6 +142,19 @@ impl Identity {
     #[must_use]
     pub fn names(&self) -> PeerNames {
         self.current().names.clone()
+    }
+
+    /// The restore that our cluster came from; `None` if it was never restored.
+    #[must_use]
+    pub fn incarnation(&self) -> Option<Incarnation> {
+        Incarnation::of(&self.current().names)
+    }
+
+    /// Whether our cluster is a restore drill, which must change nothing outside its own machines.
+    #[must_use]
+    pub fn is_drill(&self) -> bool {
+        self.incarnation()
+            .is_some_and(|incarnation| incarnation.is_drill())
     }
 
     /// From when until when our certificate is valid.
@@ -317,11 +332,15 @@ impl Loaded {
                 .map_err(|error| unusable(rustls::Error::General(error.to_string())))
         });
         let (anybody, clients) = (anybody?, clients?);
-        let server = |verifier| -> Result<Arc<ServerConfig>, TlsError> {
+        let servers = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider())
+            .build()
+            .map_err(|error| unusable(rustls::Error::General(error.to_string())))?;
+        let names = PeerNames::of(leaf);
+        let server = |verifier: Arc<dyn ClientCertVerifier>| -> Result<Arc<ServerConfig>, TlsError> {
             let mut config = ServerConfig::builder_with_provider(provider())
                 .with_safe_default_protocol_versions()
                 .map_err(unusable)?
-                .with_client_cert_verifier(verifier)
+                .with_client_cert_verifier(SameIncarnation::<dyn ClientCertVerifier>::new(&names, verifier))
                 .with_single_cert(certs.clone(), key.clone_key())
                 .map_err(unusable)?;
             config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
@@ -330,7 +349,8 @@ impl Loaded {
         let mut client = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .map_err(unusable)?
-            .with_root_certificates(roots.clone())
+            .dangerous()
+            .with_custom_certificate_verifier(SameIncarnation::<WebPkiServerVerifier>::new(&names, servers))
             .with_client_auth_cert(certs.clone(), key.clone_key())
             .map_err(unusable)?;
         client.alpn_protocols = vec![b"h2".to_vec()];
@@ -346,7 +366,7 @@ impl Loaded {
         })?;
         Ok(Self {
             own,
-            names: PeerNames::of(leaf),
+            names,
             not_before,
             not_after,
             server_required,

@@ -12,6 +12,7 @@ use axum::{Router, response::IntoResponse};
 use hearth_service::client::{ChannelOptions, channel};
 use hearth_service::config::TlsConfig;
 use hearth_service::error::{ApiError, ErrorBody, ErrorKind};
+use hearth_service::incarnation::Incarnation;
 use hearth_service::pki::{Authority, LEAF_LIFETIME, LeafRequest};
 use hearth_service::server::{Listener, ServeOptions, serve};
 use hearth_service::tasks::{Kind, Tasks};
@@ -22,10 +23,15 @@ use tower::ServiceExt;
 const DOMAIN: &str = "test.internal";
 
 fn write_identity(dir: &Path, authority: &Authority, path: &str) -> Identity {
+    write_restored_identity(dir, authority, path, None)
+}
+
+fn write_restored_identity(dir: &Path, authority: &Authority, path: &str, restore: Option<u64>) -> Identity {
+    let incarnation = restore.map(|id| Incarnation::new(id, false).dns_name(DOMAIN));
     let request = LeafRequest {
         trust_domain: DOMAIN.to_owned(),
         path: path.to_owned(),
-        dns: vec!["localhost".to_owned()],
+        dns: ["localhost".to_owned()].into_iter().chain(incarnation).collect(),
         ips: vec![IpAddr::V4(Ipv4Addr::LOCALHOST)],
         lifetime: LEAF_LIFETIME,
     };
@@ -137,6 +143,42 @@ async fn one_port_serves_tls_and_plain_text_and_knows_its_peers() {
 
     tasks.stop("test over");
     assert!(tasks.finished(Duration::from_secs(10)).await);
+}
+
+#[tokio::test]
+async fn a_restored_cluster_refuses_other_incarnations_and_serves_its_users() {
+    let dir = tempfile::tempdir().unwrap();
+    let authority = Authority::create(DOMAIN, SystemTime::now()).unwrap();
+    let identity = |path, restore| write_restored_identity(dir.path(), &authority, path, restore);
+    let tasks = Tasks::new();
+    let original = start(identity("service/original", None), &tasks).await;
+    let restored = start(identity("service/restored", Some(1)), &tasks).await;
+
+    let own = identity("node/own", Some(1));
+    ask(restored, "/who", Some(&own), None).await.unwrap();
+    let error = ask(original, "/who", Some(&own), None).await.unwrap_err();
+    assert!(error.contains("another incarnation"), "{error}");
+
+    // These clients verify only the CA, as older builds and users' programs do.
+    for (path, restore, is_served) in [
+        ("service/old", None, false),
+        ("node/old", None, false),
+        ("operator/root", None, false),
+        ("node/sibling", Some(2), false),
+        ("database/project/shop/1", None, true),
+    ] {
+        let client = identity(path, restore);
+        let mut tls = hearth_service::tls::anonymous_client_config(&client.files().ca).unwrap();
+        tls.client_auth_cert_resolver = client.client_config().client_auth_cert_resolver.clone();
+        let http = reqwest::Client::builder()
+            .no_proxy()
+            .tls_backend_preconfigured(tls)
+            .build()
+            .unwrap();
+        let response = http.get(format!("https://{restored}/who")).send().await;
+        assert_eq!(response.is_ok(), is_served, "{path}: {response:?}");
+    }
+    tasks.stop("test over");
 }
 
 #[tokio::test]

@@ -30,6 +30,8 @@ use crate::{
 pub(crate) struct ServerContext {
     pub(crate) published: Arc<ArcSwap<Snapshot>>,
     pub(crate) metrics: Metrics,
+    /// The cluster is a restore drill, so its zones' secondaries are the original's and get no NOTIFY.
+    pub(crate) is_drill: bool,
     /// TSIG keys.
     pub(crate) keys: Arc<ArcSwap<Keyring>>,
     /// DNS cookie secrets.

@@ -204,6 +204,7 @@ impl Server {
         });
         let (tap, told) = tap.unzip();
         let shared = SyncArc::new(ServerContext {
+            is_drill: identity.is_drill(),
             tap,
             forwarder,
             zones: zones.clone(),

@@ -69,8 +69,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         let (machine, address) = machine.zip(config.service.address).ok_or(RunError::Alone)?;
 
         let netboot = match &config.kindling.netboot {
-            Some(netboot) => Some(Entrance::bind(netboot.listen).await?),
-            None => None,
+            Some(netboot) if !identity.is_drill() => Some(Entrance::bind(netboot.listen).await?),
+            _ => None,
         };
 
         let client = Client::connect(&config.chainfire_client, Some(identity.clone()))?;
@@ -96,10 +96,13 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         let (stop, node) = (tasks.clone(), config.kindling.node.clone());
         let (own, file, ready) = (store.clone(), refused_file(&config.tls.ca), health.clone());
         let roster = config.service.data_dir.join(crate::roster::FILE);
-        let data_dir = config.service.data_dir.clone();
+        // Before anybody can list them and connect to their addresses.
+        tokio::select! {
+            () = crate::restored::remove_lost_machines(&store, &config.service.data_dir, &machine) => {}
+            () = tasks.stopping() => return Ok(()),
+        }
         tasks.spawn("machines", Kind::Background, async move {
             let work = async {
-                crate::restored::remove_lost_machines(&own, &data_dir, &machine).await;
                 register(&own, &node, machine, address, roles).await;
                 refused::run(own.clone(), file, roster, ready).await;
             };
@@ -118,7 +121,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
             config: config.kindling,
             releases: config.service.data_dir.join(kindling_client::release::FOLDER),
             hellos: Pace::default(),
-            bmcs: crate::bmc::Bmcs::new(&client, &seal_key, &tasks),
+            bmcs: crate::bmc::Bmcs::new(&client, &seal_key, &tasks, identity.is_drill()),
         });
         if let Some(entrance) = netboot {
             let (app, stop) = (app.clone(), tasks.clone());

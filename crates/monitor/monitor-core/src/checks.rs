@@ -72,6 +72,10 @@ checks! {
     ORPHANS "orphans" Warning;
     BACKUP_OVERDUE "backup-overdue" Critical;
     BACKUP_FAILED "backup-failed" Critical;
+    REPOSITORY_MISSING "backup-repository-missing" Critical;
+    TARGET_UNREACHABLE "backup-target-unreachable" Warning;
+    VOLATILE_DIRECTORY "volatile-directory" Critical;
+    RESTORE_DRILL "restore-drill" Warning;
     CHECK_FAILED "check-failed" Warning;
     API_UNREACHABLE "api-unreachable" Critical;
 }

@@ -57,6 +57,8 @@ pub struct NodeFacts {
     pub finished_ms: u64,
     /// Whether no interface has the node's address.
     pub address_missing: bool,
+    /// Whether its cluster is a restore drill.
+    pub drill: bool,
     /// Why the node spec or a configuration file cannot be used.
     pub config_errors: Vec<String>,
     /// Its processes, in start order.
@@ -207,6 +209,8 @@ pub struct ComputeFacts {
     pub failed_vms: Vec<FailedVm>,
     /// The enabled backup schedules.
     pub backups: Vec<BackupFacts>,
+    /// The backup targets, as this server finds them.
+    pub backup_targets: Vec<BackupTargetFacts>,
     /// VMs and volumes that are newer than a restored backup.
     pub orphans: u64,
 }
@@ -233,6 +237,20 @@ pub struct FailedVm {
     pub node: String,
     /// What its agent reported.
     pub reason: String,
+}
+
+/// A backup target.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BackupTargetFacts {
+    /// Its name.
+    pub name: String,
+    /// What was found instead of its repository.
+    pub missing: Option<String>,
+    /// Why its location cannot be read.
+    pub unreachable: Option<String>,
+    /// Why its directory would lose its backups.
+    pub volatility: Option<String>,
 }
 
 /// A backup schedule.
@@ -263,6 +281,8 @@ pub struct AgentFacts {
     pub volumes: Vec<String>,
     /// Whether the shared directory is mounted.
     pub shared_mounted: bool,
+    /// Why the shared directory would lose its volumes.
+    pub shared_volatility: Option<String>,
     /// What on the host is in the way of guests' traffic.
     pub network: Vec<NetworkProblem>,
 }

@@ -105,6 +105,7 @@ impl Probe {
         let (layout, own) = (self.layout.clone(), processes.clone());
         let on_disk = tokio::task::spawn_blocking(move || NodeFacts {
             address_missing: host::address_is_missing(&layout),
+            drill: hearth_node::pki::is_drill(&layout),
             config_errors: host::config_errors(&layout, &own),
             certificates: host::certificates(&layout, &own),
             disks: host::disks(&layout, &own),

@@ -111,6 +111,12 @@ pub struct AgentConfig {
 }
 
 impl AgentConfig {
+    /// Takes away the host's network and all storage that other machines use, whatever is configured.
+    pub(crate) fn confine_to_drill(&mut self) {
+        (self.network, self.user_outbound) = (NetworkPreference::User, false);
+        (self.shared_dir, self.ceph) = (None, None);
+    }
+
     /// `resolver` followed by `resolvers`, without duplicates.
     #[must_use]
     pub fn all_resolvers(&self) -> Vec<SocketAddr> {

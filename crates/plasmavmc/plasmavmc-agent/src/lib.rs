@@ -140,7 +140,7 @@ fn start_error<E: std::error::Error + Send + Sync + 'static>(
 ///
 /// # Errors
 /// [`AgentError`] when it cannot start; later failures end the group through `tasks`.
-pub fn run(config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
+pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
     Box::pin(async move {
         if config.agent.hubs.is_empty() {
             return Err(AgentError::NoHubs);
@@ -149,6 +149,9 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
             return Err(AgentError::NoResolvers);
         }
         let identity = Identity::load(&config.tls)?;
+        if identity.is_drill() {
+            config.agent.confine_to_drill();
+        }
         let (found, node_name) = (identity.own().path, config.agent.node.to_string());
         if found != format!("node/{node_name}") {
             return Err(AgentError::WrongIdentity {

@@ -18,6 +18,7 @@ use std::time::Duration;
 use hearth_service::fail_points::FailPoints;
 use hearth_service::format::Format;
 use hearth_service::fs::write_atomic;
+use hearth_service::volatile::Volatility;
 use nix::fcntl::{Flock, FlockArg};
 use plasmavmc_client::agent::Volume;
 use plasmavmc_core::fence::{OpenRefused, Owner, may_open};
@@ -43,6 +44,8 @@ pub(crate) enum VolumeError {
     Class(String),
     #[error("the shared directory `{0}` has no marker file `{MARK}`; check that it is mounted")]
     NotMounted(PathBuf),
+    #[error("the shared directory is {0}; set `agent.shared_dir` to a permanent directory")]
+    Volatile(Volatility),
     #[error(transparent)]
     Refused(#[from] OpenRefused),
     #[error(transparent)]
@@ -133,6 +136,11 @@ impl Volumes {
         self.classes().into_iter().filter_map(with_root).collect()
     }
 
+    /// Why the shared directory would lose its volumes.
+    pub(crate) fn shared_volatility(&self) -> Option<Volatility> {
+        Volatility::relative_to(self.shared.as_ref()?, &self.local)
+    }
+
     fn root(&self, class: &str) -> Result<PathBuf, VolumeError> {
         match (class, &self.shared) {
             ("local", _) => Ok(self.local.clone()),
@@ -151,13 +159,24 @@ impl Volumes {
             .ceph_for(&volume.class)?
             .map(|ceph| ceph.image(id.as_str()))
             .transpose()?;
-        Ok(VolumeDisk { id, path, rbd })
+        Ok(VolumeDisk {
+            id,
+            path,
+            rbd,
+            serial: volume.serial.clone(),
+        })
     }
 
     /// Claims a volume in its epoch.
     pub(crate) async fn claim(&self, volume: &Volume) -> Result<Claimed, VolumeError> {
         let id = DiskId::try_from(volume.volume_id.clone())?;
         let folder = self.root(&volume.class)?.join(id.as_str());
+        if volume.class == "shared"
+            && !folder.exists()
+            && let Some(why) = self.shared_volatility()
+        {
+            return Err(VolumeError::Volatile(why));
+        }
         // Nobody else looks inside, whatever the mode of the shared directory is.
         let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder);
         made.map_err(VolumeError::io("make", &folder))?;
@@ -237,7 +256,12 @@ impl Volumes {
             size_bytes = volume.size_bytes;
         }
         Ok(Ready {
-            disk: VolumeDisk { id, path, rbd: None },
+            disk: VolumeDisk {
+                id,
+                path,
+                rbd: None,
+                serial: volume.serial.clone(),
+            },
             size_bytes,
             _claimed: claimed,
         })

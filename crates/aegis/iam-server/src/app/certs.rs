@@ -90,13 +90,17 @@ impl Aegis {
             .machine
             .parse()
             .map_err(|_| invalid(format!("invalid node name `{}`", request.machine)))?;
-        let names = PeerNames {
+        let mut names = PeerNames {
             dns: vec![
                 LOCAL_NAME.to_owned(),
                 machines::dns_name(machine.as_str(), &self.settings().domain),
             ],
             ips: vec![LOCAL_ADDRESS, request.address],
         };
+        let incarnation = self.settings().incarnation.as_ref();
+        names
+            .dns
+            .extend(incarnation.map(|own| own.dns_name(&self.settings().domain)));
         self.sign(
             context,
             "certificate.issue",

@@ -156,6 +156,17 @@ impl Aegis {
     }
 
     pub(super) async fn mailer(&self) -> Result<Mailer, ApiError> {
+        if self
+            .settings()
+            .incarnation
+            .as_ref()
+            .is_some_and(|own| own.is_drill())
+        {
+            return Err(
+                ApiError::new(ErrorKind::FailedPrecondition, "a restore drill sends no mail")
+                    .hint("use the original cluster"),
+            );
+        }
         Ok(Mailer {
             server: self.smtp_record(ErrorKind::FailedPrecondition).await?,
             organisation: self.branding().name,

@@ -96,6 +96,8 @@ pub struct Settings {
     pub audit_keep_days: u32,
     /// FlareDB's keyspace `iam`, to which older records move; `None`: they stay in the store.
     pub audit_database: Option<flaredb_client::Raw>,
+    /// The restore that the cluster came from.
+    pub incarnation: Option<hearth_service::incarnation::Incarnation>,
 }
 
 /// The application. Clones share everything; what must survive is in the store, so that any number of replicas serve.

@@ -32,6 +32,7 @@ pub(crate) const PASSWORD: &str = "canary correct horse";
 
 pub(crate) fn settings() -> Settings {
     Settings {
+        incarnation: None,
         public_url: URL.to_owned(),
         domain: DOMAIN.to_owned(),
         access_token_lifetime_s: 600,

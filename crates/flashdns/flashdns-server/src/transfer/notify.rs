@@ -104,6 +104,10 @@ impl Attempt<'_> {
         wait: Duration,
         shared: &ServerContext,
     ) -> std::io::Result<()> {
+        if shared.is_drill {
+            left.clear();
+            return Ok(());
+        }
         let Self {
             target,
             snapshot,

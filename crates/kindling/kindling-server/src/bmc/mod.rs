@@ -28,6 +28,7 @@ pub(crate) struct Bmcs {
     table: Table<BmcRecord>,
     sealer: Sealer,
     tasks: Tasks,
+    is_drill: bool,
 }
 
 fn not_found(machine: &Mac) -> ApiError {
@@ -46,8 +47,9 @@ fn seal_context(machine: &Mac, address: &str) -> String {
 }
 
 impl Bmcs {
-    pub(crate) fn new(client: &Client, seal_key: &[u8], tasks: &Tasks) -> Self {
+    pub(crate) fn new(client: &Client, seal_key: &[u8], tasks: &Tasks, is_drill: bool) -> Self {
         Self {
+            is_drill,
             table: Table::new(client, PREFIX).versioned(FORMAT, "v"),
             sealer: Sealer::new(seal_key),
             tasks: tasks.clone(),
@@ -231,6 +233,12 @@ impl Bmcs {
         T: Send + 'static,
         F: Future<Output = Result<T, RedfishError>> + Send + 'static,
     {
+        if self.is_drill {
+            return Err(
+                ApiError::new(ErrorKind::FailedPrecondition, "a restore drill contacts no BMC")
+                    .hint("use the original cluster"),
+            );
+        }
         let (sender, receiver) = tokio::sync::oneshot::channel();
         let work = async move {
             let result = Box::pin(redfish::with_connection(&target, operation)).await;

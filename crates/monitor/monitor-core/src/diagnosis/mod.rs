@@ -2,6 +2,7 @@
 
 mod client;
 mod compute;
+mod durability;
 mod machines;
 mod node;
 mod stores;
@@ -33,6 +34,7 @@ pub fn diagnose(facts: &ClusterFacts) -> Vec<Finding> {
         stores::flaredb(facts, &mut findings);
         compute::all(facts, &mut findings);
     }
+    durability::all(facts, &mut findings);
     findings
 }
 

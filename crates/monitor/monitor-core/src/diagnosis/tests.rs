@@ -87,6 +87,7 @@ fn healthy_node(name: &str) -> NodeFacts {
             node: name.to_owned(),
             volumes: vec![format!("on-{name}"), "shared".to_owned()],
             shared_mounted: true,
+            shared_volatility: None,
             network: vec![],
         }],
         guards: vec![GuardFacts {
@@ -368,6 +369,45 @@ const FAULTS: &[(&str, &str, Plant)] = &[
     }),
     ("backup-failed@", "failed: no route", |c| {
         c.compute(|compute| compute.backups[0].error = Some("no route".to_owned()))
+    }),
+    ("backup-repository-missing@b", "not mounted", |c| {
+        c.node(1)
+            .compute
+            .as_mut()
+            .unwrap()
+            .backup_targets
+            .push(BackupTargetFacts {
+                missing: Some("not mounted".to_owned()),
+                ..BackupTargetFacts::default()
+            });
+    }),
+    ("backup-target-unreachable@b", "no route", |c| {
+        c.node(1)
+            .compute
+            .as_mut()
+            .unwrap()
+            .backup_targets
+            .push(BackupTargetFacts {
+                unreachable: Some("no route".to_owned()),
+                ..BackupTargetFacts::default()
+            });
+    }),
+    ("volatile-directory@b", "in memory", |c| {
+        c.node(1)
+            .compute
+            .as_mut()
+            .unwrap()
+            .backup_targets
+            .push(BackupTargetFacts {
+                volatility: Some("in memory".to_owned()),
+                ..BackupTargetFacts::default()
+            });
+    }),
+    ("volatile-directory@a", "the shared directory is in memory", |c| {
+        c.node(0).agents[0].shared_volatility = Some("in memory".to_owned());
+    }),
+    ("restore-drill@", "is a restore drill", |c| {
+        c.each(|node| node.drill = true)
     }),
     ("check-failed@a", "cannot check flaredb-pd", |c| {
         c.node(0).flaredb = None;

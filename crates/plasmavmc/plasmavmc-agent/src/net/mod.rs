@@ -87,11 +87,9 @@ impl Network {
         tasks: &Tasks,
     ) -> Result<Self, NetError> {
         let user = || {
-            Self::User(UserNetwork::new(
-                data_dir,
-                &agent.forward_ports,
-                agent.user_outbound,
-            ))
+            let mut network = UserNetwork::new(data_dir, &agent.forward_ports, agent.user_outbound);
+            network.is_drill = identity.is_some_and(Identity::is_drill);
+            Self::User(network)
         };
         let resolvers = Resolvers::new(&agent.all_resolvers(), &agent.hubs, identity)?;
         let routed = async || {

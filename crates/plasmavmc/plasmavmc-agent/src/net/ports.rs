@@ -192,6 +192,9 @@ impl Network {
             .ok_or_else(|| NetError::Invalid("it has no network interface".to_owned()))?;
         let attachment = self.attach(&primary.guest, &primary.groups, running).await?;
         let mut secondary = Vec::new();
+        if matches!(self, Self::User(user) if user.is_drill) {
+            return Ok((attachment, secondary));
+        }
         for port in others {
             let attached = self.attach(&port.guest, &port.groups, running).await?;
             secondary.push(port.secondary_nic(&attached.nic)?);

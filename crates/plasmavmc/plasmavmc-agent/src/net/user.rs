@@ -19,6 +19,8 @@ pub(crate) struct UserNetwork {
     seeds: PathBuf,
     ports: Vec<u16>,
     pub(super) outbound: bool,
+    /// In a restore drill, guests of routed networks run here too, with only NIC 0 and no forwarded ports.
+    pub(super) is_drill: bool,
 }
 
 impl UserNetwork {
@@ -27,11 +29,13 @@ impl UserNetwork {
             seeds: seed::directory(data_dir),
             ports: ports.to_vec(),
             outbound,
+            is_drill: false,
         }
     }
 
     pub(crate) async fn attach(&self, guest: &Guest, running: bool) -> Result<Attachment, NetError> {
-        if !guest.address.is_loopback() {
+        let is_routed = !guest.address.is_loopback();
+        if is_routed && !self.is_drill {
             let text = format!(
                 "`{}` is not a loopback address, but this node uses user-mode networking",
                 guest.address
@@ -39,7 +43,11 @@ impl UserNetwork {
             return Err(NetError::Invalid(text));
         }
         // A running guest has its forwards and its drive; a look at its ports would find them taken.
-        let forwards = if running { Vec::new() } else { self.forwards(guest) };
+        let forwards = if running || is_routed {
+            Vec::new()
+        } else {
+            self.forwards(guest)
+        };
         let seed = seed::make(&self.seeds, guest, Syntax::Yaml).await?;
         let backend = NetBackend::User {
             forwards,

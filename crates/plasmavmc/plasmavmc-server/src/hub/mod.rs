@@ -120,6 +120,10 @@ impl<V> Drop for Forget<'_, V> {
 }
 
 impl Hub {
+    pub(crate) fn identity(&self) -> &hearth_service::tls::Identity {
+        &self.0.reach.identity
+    }
+
     pub(crate) fn new(
         store: Store,
         authorizer: Authorizer,

@@ -214,6 +214,14 @@ impl Session {
     /// Registers the node, makes this its session, and tells the agent everything.
     async fn welcome(&mut self, number: u64, replaced: &CancellationToken) -> Result<(), Ended> {
         let status = self.hello.status.clone().unwrap_or_default();
+        if self.hub.identity().is_drill()
+            && (status.network_mode != "user" || status.storage_classes.iter().any(|class| class != "local"))
+        {
+            return Err(Ended::Refused(
+                "this cluster is a restore drill, and this agent cannot isolate its guests; upgrade it"
+                    .to_owned(),
+            ));
+        }
         // Such an agent would send guests' traffic in the clear.
         if status.network.is_none()
             && status.network_mode == "routed"

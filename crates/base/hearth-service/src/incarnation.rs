@@ -1,0 +1,187 @@
+//! Keeps a restored cluster and its original apart.
+//!
+//! They have the same CA, so that users' clients keep working. Each restore therefore draws an [`Incarnation`], which the
+//! certificates of its processes carry as the DNS name `ID.incarnation.DOMAIN`; a cluster that was never restored has none.
+//! Every [`crate::tls::Identity`] refuses a peer of another incarnation in the handshake, as a client and as a server. So it is
+//! enough that one of the two clusters runs a build with this check.
+
+use std::fmt;
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
+
+use crate::machines::PeerNames;
+use crate::tls::peer_identity;
+
+const LABEL: &str = ".incarnation.";
+const RESTORE_PREFIX: &str = "restore-";
+const DRILL_PREFIX: &str = "drill-";
+/// The identities of a cluster's own processes and operators. Certificates that were issued to users stay valid.
+const INTERNAL_IDENTITIES: [&str; 3] = ["service/", "node/", "operator/"];
+
+/// Identifies one restore of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Incarnation(String);
+
+impl Incarnation {
+    /// The incarnation with the random number `id`.
+    #[must_use]
+    pub fn new(id: u64, is_drill: bool) -> Self {
+        let prefix = if is_drill { DRILL_PREFIX } else { RESTORE_PREFIX };
+        Self(format!("{prefix}{id:016x}"))
+    }
+
+    /// Reads its displayed form.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let id = text
+            .strip_prefix(RESTORE_PREFIX)
+            .or_else(|| text.strip_prefix(DRILL_PREFIX))?;
+        (id.len() == 16 && id.bytes().all(|byte| byte.is_ascii_hexdigit())).then(|| Self(text.to_owned()))
+    }
+
+    /// The incarnation in a certificate's names.
+    #[must_use]
+    pub fn of(names: &PeerNames) -> Option<Self> {
+        names
+            .dns
+            .iter()
+            .find_map(|name| Self::parse(name.split_once(LABEL)?.0))
+    }
+
+    /// Its DNS name in certificates.
+    #[must_use]
+    pub fn dns_name(&self, domain: &str) -> String {
+        format!("{self}{LABEL}{domain}")
+    }
+
+    /// Whether the restore is a drill, which must change nothing outside its own machines.
+    #[must_use]
+    pub fn is_drill(&self) -> bool {
+        self.0.starts_with(DRILL_PREFIX)
+    }
+}
+
+impl fmt::Display for Incarnation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// Adds the check of the incarnation to a certificate verifier.
+#[derive(Debug)]
+pub(crate) struct SameIncarnation<V: ?Sized> {
+    own: Option<Incarnation>,
+    inner: Arc<V>,
+}
+
+impl<V: ?Sized> SameIncarnation<V> {
+    pub(crate) fn new(own: &PeerNames, inner: Arc<V>) -> Arc<Self> {
+        Arc::new(Self {
+            own: Incarnation::of(own),
+            inner,
+        })
+    }
+
+    fn check(&self, peer: &CertificateDer<'_>) -> Result<(), Error> {
+        let is_internal = || {
+            peer_identity(peer).is_some_and(|identity| {
+                INTERNAL_IDENTITIES
+                    .iter()
+                    .any(|kind| identity.path.starts_with(kind))
+            })
+        };
+        let theirs = Incarnation::of(&PeerNames::of(peer));
+        if theirs == self.own || !is_internal() {
+            return Ok(());
+        }
+        let [theirs, own] =
+            [&theirs, &self.own].map(|side| side.as_ref().map_or("original", |side| side.0.as_str()));
+        Err(Error::General(format!(
+            "the peer belongs to another incarnation of this cluster (`{theirs}`, not `{own}`); a restored cluster and its original refuse each other"
+        )))
+    }
+}
+
+impl<V: ServerCertVerifier + ?Sized> ServerCertVerifier for SameIncarnation<V> {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let verified = self
+            .inner
+            .verify_server_cert(leaf, intermediates, name, ocsp, now)?;
+        self.check(leaf).map(|()| verified)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.inner.verify_tls12_signature(message, leaf, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.inner.verify_tls13_signature(message, leaf, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.inner.supported_verify_schemes()
+    }
+}
+
+impl<V: ClientCertVerifier + ?Sized> ClientCertVerifier for SameIncarnation<V> {
+    fn verify_client_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        let verified = self.inner.verify_client_cert(leaf, intermediates, now)?;
+        self.check(leaf).map(|()| verified)
+    }
+
+    fn client_auth_mandatory(&self) -> bool {
+        self.inner.client_auth_mandatory()
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.inner.root_hint_subjects()
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.inner.verify_tls12_signature(message, leaf, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.inner.verify_tls13_signature(message, leaf, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.inner.supported_verify_schemes()
+    }
+}

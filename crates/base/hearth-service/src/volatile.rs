@@ -1,0 +1,164 @@
+//! Directories whose contents the system deletes by itself.
+
+use std::fmt;
+use std::path::{Component, Path, PathBuf};
+
+/// Why a directory does not keep its contents, from the least to the most short-lived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Volatility {
+    /// `/var/tmp`, where systemd-tmpfiles deletes old files unless they have the sticky bit.
+    VarTmp,
+    /// `/tmp`.
+    Tmp,
+    /// A tmpfs or ramfs.
+    Memory,
+    /// A unit's own `/tmp` or `/var/tmp` (`PrivateTmp=`).
+    Private,
+}
+
+/// Completes "the directory is ...".
+impl fmt::Display for Volatility {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::VarTmp => "below /var/tmp, where the system deletes old files",
+            Self::Tmp => "below /tmp, which the system empties at boot",
+            Self::Memory => "on a file system in memory (tmpfs), which is lost at shutdown",
+            Self::Private => "private to a systemd unit (PrivateTmp), and deleted when the unit stops",
+        })
+    }
+}
+
+impl Volatility {
+    /// The volatility of `directory`, which need not exist. Follows symbolic links, so it blocks while a network file system hangs.
+    #[must_use]
+    pub fn of(directory: &Path) -> Option<Self> {
+        classify(&resolve(directory), &mount_table()).map(|(volatility, _)| volatility)
+    }
+
+    /// The same, but `None` if the cluster's `data_dir` lasts no longer: a throwaway cluster in `/tmp` may keep everything there.
+    #[must_use]
+    pub fn relative_to(directory: &Path, data_dir: &Path) -> Option<Self> {
+        relative(&resolve(directory), &resolve(data_dir), &mount_table())
+    }
+}
+
+/// The absolute form of a path that need not exist, without symbolic links.
+#[must_use]
+pub fn resolve(path: &Path) -> PathBuf {
+    let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    let mut resolved = PathBuf::new();
+    for part in absolute.components() {
+        if part == Component::ParentDir {
+            resolved.pop();
+            continue;
+        }
+        let next = resolved.join(part);
+        let dangling = |_| next.read_link().map(|target| resolved.join(target));
+        resolved = next.canonicalize().or_else(dangling).unwrap_or(next);
+    }
+    resolved
+}
+
+/// Without `/proc`, only paths are judged.
+fn mount_table() -> String {
+    String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo").unwrap_or_default()).into_owned()
+}
+
+/// A line of `proc_pid_mountinfo(5)`.
+#[derive(Default)]
+struct Mount<'a> {
+    device: &'a str,
+    root: &'a str,
+    point: PathBuf,
+    file_system: &'a str,
+}
+
+fn parse_mount(line: &str) -> Option<Mount<'_>> {
+    let mut fields = line.split(' ').skip(2);
+    Some(Mount {
+        device: fields.next()?,
+        root: fields.next()?,
+        point: fields.next()?.replace("\\040", " ").into(),
+        file_system: fields.skip_while(|field| *field != "-").nth(1)?,
+    })
+}
+
+/// The volatility of a resolved path, and its device.
+fn classify<'a>(path: &Path, mounts: &'a str) -> Option<(Volatility, &'a str)> {
+    let above = mounts
+        .lines()
+        .filter_map(parse_mount)
+        .filter(|mount| path.starts_with(&mount.point));
+    // Of several mounts at one point, the last is on top.
+    let mount = above
+        .max_by_key(|mount| mount.point.as_os_str().len())
+        .unwrap_or_default();
+    // Cleaning does not enter a file system that is mounted further down.
+    let is_cleaned_with = |top: &str| path.starts_with(top) && Path::new(top).starts_with(&mount.point);
+    let rules = [
+        (mount.root.contains("/systemd-private-"), Volatility::Private),
+        (
+            matches!(mount.file_system, "tmpfs" | "ramfs" | "devtmpfs" | "rootfs"),
+            Volatility::Memory,
+        ),
+        (is_cleaned_with("/tmp"), Volatility::Tmp),
+        (is_cleaned_with("/var/tmp"), Volatility::VarTmp),
+    ];
+    rules
+        .into_iter()
+        .find_map(|(applies, volatility)| applies.then_some((volatility, mount.device)))
+}
+
+fn relative(directory: &Path, data_dir: &Path, mounts: &str) -> Option<Volatility> {
+    let (volatility, device) = classify(directory, mounts)?;
+    let is_throwaway =
+        classify(data_dir, mounts).is_some_and(|(own, own_device)| own >= volatility && own_device == device);
+    (!is_throwaway).then_some(volatility)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Volatility::{Memory, Private, Tmp, VarTmp};
+    use super::*;
+
+    const HOST: &str = "1 0 8:1 / / rw shared:1 - ext4 /dev/sda1 rw
+2 1 0:20 / /mnt/ram\\040disk rw - tmpfs none rw
+3 1 0:21 / /tmp/nas rw - nfs4 nas:/ rw
+";
+
+    #[test]
+    fn a_directory_is_judged_by_its_mount_and_its_path() {
+        let unit = format!(
+            "{HOST}4 1 8:1 /var/tmp/systemd-private-1-hearth.service-a/tmp /var/tmp rw - ext4 /dev/sda1 rw"
+        );
+        for (directory, data_dir, mounts, expected) in [
+            ("/srv/backups", "/data", HOST, None),
+            ("/tmpfiles", "/data", HOST, None),
+            ("/tmp/nas/backups", "/data", HOST, None),
+            ("/tmp/backups", "/data", HOST, Some(Tmp)),
+            ("/tmp/backups", "/data", "", Some(Tmp)),
+            ("/tmp/backups", "/var/tmp/data", HOST, Some(Tmp)),
+            ("/tmp/backups", "/tmp/data", HOST, None),
+            ("/mnt/ram disk/backups", "/tmp/data", HOST, Some(Memory)),
+            ("/var/tmp/backups", "/data", HOST, Some(VarTmp)),
+            ("/var/tmp/backups", "/data", unit.as_str(), Some(Private)),
+        ] {
+            assert_eq!(
+                relative(Path::new(directory), Path::new(data_dir), mounts),
+                expected,
+                "{directory} {data_dir}"
+            );
+        }
+    }
+
+    #[test]
+    fn links_are_followed_in_paths_that_do_not_exist_yet() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().canonicalize().unwrap();
+        std::os::unix::fs::symlink("target", root.join("link")).unwrap();
+        assert_eq!(
+            resolve(&root.join("new/../link/backups")),
+            root.join("target/backups")
+        );
+    }
+}
