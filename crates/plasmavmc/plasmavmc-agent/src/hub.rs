@@ -46,6 +46,7 @@ const FEATURES: &[&str] = &[
     "virtual_hardware",
     "restart_policy",
     "vm_update",
+    "guest_identity",
     "offline_migration",
     "padded_memory",
 ];

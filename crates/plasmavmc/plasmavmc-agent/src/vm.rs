@@ -824,6 +824,8 @@ fn machine_spec(
         rescue: None,
         platform: crate::host::platform(spec),
         hardware: Default::default(),
+        uuid: spec.guest_uuid.clone(),
+        root_serial: spec.root_serial.clone(),
     }
 }
 

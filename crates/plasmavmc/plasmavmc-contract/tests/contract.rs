@@ -42,6 +42,8 @@ fn spec(name: &str, image: &Path, format: ImageFormat) -> MachineSpec {
         rescue: None,
         platform: plasmavmc_hypervisor::Platform::default(),
         hardware: Default::default(),
+        uuid: None,
+        root_serial: None,
     }
 }
 

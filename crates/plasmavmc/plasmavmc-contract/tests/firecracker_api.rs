@@ -112,6 +112,8 @@ fn backend_s_requests(dir: &Path) -> Vec<Request> {
         rescue: None,
         platform: plasmavmc_hypervisor::Platform::default(),
         hardware: Default::default(),
+        uuid: None,
+        root_serial: None,
     };
     let boot = Boot {
         kernel: dir.join("kernel"),

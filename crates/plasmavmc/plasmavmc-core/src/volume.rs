@@ -121,6 +121,9 @@ pub struct Volume {
     /// It is a snapshot: nobody writes to it any more.
     #[serde(default)]
     pub frozen: bool,
+    /// The serial number that it has inherited from the volume that it was restored from.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub serial: Option<String>,
 }
 
 /// Why something cannot be done with a volume. The text is for people.
@@ -264,6 +267,7 @@ impl Volume {
             seen_bytes: 0,
             trouble: None,
             frozen: false,
+            serial: None,
         }
     }
 

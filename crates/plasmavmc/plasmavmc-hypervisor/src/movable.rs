@@ -108,6 +108,8 @@ mod tests {
             rescue: None,
             platform: crate::Platform::default(),
             hardware: Default::default(),
+            uuid: None,
+            root_serial: None,
         };
         let mut intent = Intent::new(spec, "tcg", host_boot_id());
         intent.run = Some(Run {

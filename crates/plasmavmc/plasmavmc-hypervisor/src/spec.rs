@@ -188,6 +188,9 @@ pub struct VolumeDisk {
     /// The image that has the data. `path` then names no file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rbd: Option<crate::rbd::RbdImage>,
+    /// Replaces [`DiskId::serial`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub serial: Option<String>,
 }
 
 /// A volume that a running machine has open.
@@ -329,6 +332,12 @@ pub struct MachineSpec {
     /// Its firmware and emulated devices.
     #[serde(default, skip_serializing_if = "Hardware::is_default")]
     pub hardware: Hardware,
+    /// The SMBIOS UUID. Default: `id`.
+    #[serde(default)]
+    pub uuid: Option<String>,
+    /// Replaces the serial number of the boot disk.
+    #[serde(default)]
+    pub root_serial: Option<String>,
 }
 
 impl MachineSpec {

@@ -60,6 +60,8 @@ fn spec(image: &Path, host: Ipv4Addr) -> MachineSpec {
         rescue: None,
         platform: plasmavmc_hypervisor::Platform::default(),
         hardware: Default::default(),
+        uuid: None,
+        root_serial: None,
     }
 }
 

@@ -72,6 +72,7 @@ async fn exports_are_of_one_point_in_time_and_incremental_only_when_that_is_safe
         id: id.clone(),
         path: dir.path().join("volume/disk.qcow2"),
         rbd: None,
+        serial: None,
     };
     volume_file::make(&disk.path, 6 * CHUNK + (1 << 20), None)
         .await

@@ -42,6 +42,7 @@ pub(crate) fn spec(dir: &Path, epoch: u64, volumes: &[VolumeDisk]) -> MachineSpe
         id: DiskId::try_from("0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d".to_owned()).unwrap(),
         path: dir.join("boot.qcow2"),
         rbd: None,
+        serial: None,
     };
     fs::write(dir.join("seed.iso"), b"seed".repeat(16 << 10)).unwrap();
     MachineSpec {
@@ -66,6 +67,8 @@ pub(crate) fn spec(dir: &Path, epoch: u64, volumes: &[VolumeDisk]) -> MachineSpe
         rescue: None,
         platform: plasmavmc_hypervisor::Platform::default(),
         hardware: Default::default(),
+        uuid: None,
+        root_serial: None,
     }
 }
 
@@ -150,6 +153,7 @@ async fn a_guest_goes_to_another_host_and_back_and_writes_all_the_time() {
         id: DiskId::try_from("0199c2f2-7d3c-7a53-9b7e-000000000002".to_owned()).unwrap(),
         path: dir.path().join("extra.qcow2"),
         rbd: None,
+        serial: None,
     };
     let first = spec(dir.path(), 1, &[]);
     let boot = Some((image.as_path(), ImageFormat::Qcow2));

@@ -40,6 +40,8 @@ pub(crate) fn spec(name: &str, image: &Path, volumes: Vec<VolumeDisk>) -> Machin
         rescue: None,
         platform: plasmavmc_hypervisor::Platform::default(),
         hardware: Default::default(),
+        uuid: None,
+        root_serial: None,
     }
 }
 
@@ -113,6 +115,7 @@ async fn a_volume_comes_grows_goes_and_another_guest_reads_it() {
         id: id.clone(),
         path: dir.path().join("volume.qcow2"),
         rbd: None,
+        serial: None,
     };
     volume_file::make(&disk.path, 16 * MIB, None).await.unwrap();
 
@@ -150,6 +153,7 @@ async fn a_volume_comes_grows_goes_and_another_guest_reads_it() {
         id: DiskId::try_from("0199c2f2-7d3c-7a53-9b7e-000000000002".to_owned()).unwrap(),
         path: dir.path().join("copy.qcow2"),
         rbd: None,
+        serial: None,
     };
     a.machine.copy(&id, &copy.path).await.unwrap();
     a.run(&format!(
@@ -236,6 +240,7 @@ async fn volumes_get_free_ports_before_the_firmware_has_run() {
         id: DiskId::try_from(format!("0199c2f2-7d3c-7a53-9b7e-{number:012}")).unwrap(),
         path: dir.path().join(format!("{number}.qcow2")),
         rbd: None,
+        serial: None,
     });
     for disk in &disks {
         volume_file::make(&disk.path, MIB, None).await.unwrap();

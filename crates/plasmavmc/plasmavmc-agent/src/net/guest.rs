@@ -29,6 +29,8 @@ pub(crate) struct Guest {
     pub(crate) id: MachineId,
     /// The VM's id.
     pub(crate) instance: MachineId,
+    /// Replaces the VM's id in the instance id of a restored guest.
+    pub(crate) uuid: Option<String>,
     /// How often its keys or user data were changed.
     pub(crate) revision: u32,
     /// The guest is still migrating here, so no traffic is routed to it.
@@ -107,6 +109,7 @@ impl Guest {
         Ok(Self {
             id: port_id(id, options.index),
             instance: id.clone(),
+            uuid: spec.guest_uuid.clone(),
             multiqueue: options.index == 0
                 && spec.vcpus > 1
                 && matches!(spec.hypervisor.as_str(), "" | "kvm"),
@@ -141,9 +144,10 @@ impl Guest {
 
     /// cloud-init applies keys and user data once per instance id, so the id changes with them.
     pub(super) fn instance_id(&self) -> String {
+        let uuid = self.uuid.as_deref().unwrap_or_else(|| self.instance.as_str());
         match self.revision {
-            0 => self.instance.to_string(),
-            revision => format!("{}-{revision}", self.instance),
+            0 => uuid.to_owned(),
+            revision => format!("{uuid}-{revision}"),
         }
     }
 
@@ -183,6 +187,7 @@ pub(crate) mod tests {
             project: "default".into(),
             id: MachineId::try_from(id.to_owned()).unwrap(),
             instance: MachineId::try_from(id.to_owned()).unwrap(),
+            uuid: None,
             revision: 0,
             standby: false,
             gateway_mac: None,

@@ -516,6 +516,7 @@ pub(super) fn new_record(
         migration: None,
         spent_epoch: 0,
         pinned_machine_type: None,
+        inherited: Default::default(),
         snapshots: Default::default(),
         updates: Default::default(),
         hold: None,

@@ -31,9 +31,6 @@ use crate::store::vm::VmView;
 /// The `image_id` of a VM without an image; the field is required.
 const NO_IMAGE: ImageId = ImageId::from_uuid(uuid::Uuid::nil());
 
-/// The serial number of a volume's disk has room for the rest of its id: 20 characters.
-const SERIAL_SKIPS: usize = 16;
-
 /// Milliseconds since 1970 as RFC 3339; empty when a damaged record holds a time that is none.
 pub(crate) fn rfc3339(unix_ms: i64) -> String {
     u64::try_from(unix_ms)
@@ -270,7 +267,7 @@ pub(crate) fn volume(record: &VolumeRecord, vms: &BTreeMap<VmId, Name>) -> Volum
         image: record.image.as_ref().map(ImageUse::display_name),
         source: record.source.as_ref().map(|source| source.name.to_string()),
         snapshot: volume.frozen,
-        serial: record.id.to_string().chars().skip(SERIAL_SKIPS).collect(),
+        serial: crate::store::identity::serial(record.id, volume.serial.as_deref()),
         epoch: volume.epoch,
         operation: record.operation.map(|last| last.id.to_string()),
         created_at: rfc3339(record.created_at_ms),

@@ -285,6 +285,8 @@ fn spec(vm: &VmRecord, config: &PlasmaConfig) -> VmSpec {
             .collect(),
         security_groups: groups_of(vm),
         guest_data_revision: vm.updates.guest_data_revision,
+        guest_uuid: vm.inherited.uuid.map(|uuid| uuid.to_string()),
+        root_serial: vm.inherited.root_serial.clone(),
         settings_json: vm.settings.to_wire(),
         hypervisor: vm.hypervisor.as_str().to_owned(),
         volumes: vm
@@ -309,6 +311,7 @@ fn volume_of_vm(volume: &VmVolume) -> agent::Volume {
     agent::Volume {
         volume_id: volume.id.to_string(),
         epoch: volume.epoch,
+        serial: volume.serial.clone(),
         class: volume.class.as_str().to_owned(),
         exists: volume.exists,
         size_bytes: volume.size_bytes,

@@ -53,6 +53,7 @@ fn vm_after(record: &VmRecord, node: &Name, held: &Assignment) -> Option<VmRecor
         // A disk cannot shrink, and another instance id would make cloud-init run again.
         after.resources.disk_bytes = record.resources.disk_bytes.max(spec.disk_bytes);
         after.updates.guest_data_revision = spec.guest_data_revision;
+        after.inherited = spec.into();
         after.updates.ha_unconfirmed |= record.ha && !spec.movable;
         after.keep_charged(record.claim().each_max(Resources {
             vcpus: spec.vcpus,

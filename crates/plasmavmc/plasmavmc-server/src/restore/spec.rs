@@ -78,6 +78,7 @@ pub(super) fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
         generation: held.generation,
         paused: held.paused,
         pinned_machine_type: spec.pinned_machine_type.clone(),
+        inherited: spec.into(),
         resets: held.resets,
         power_generation: power_generation(held),
         placed: Placed {
@@ -163,6 +164,7 @@ fn volume(held: &Volume, boot: bool) -> Option<VmVolume> {
         id,
         name: default_name("volume", id.as_uuid()),
         epoch: held.epoch,
+        serial: held.serial.clone(),
         since: 0,
         class: held.class.parse().ok()?,
         size_bytes: held.size_bytes,

@@ -9,6 +9,7 @@ pub(crate) mod changes;
 pub(crate) mod edge;
 pub(crate) mod hold;
 mod hubs;
+pub(crate) mod identity;
 pub(crate) mod image;
 pub(crate) mod keys;
 pub(crate) mod maintenance;

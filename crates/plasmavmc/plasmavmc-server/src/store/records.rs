@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::identity::Inherited;
 use super::operation::OperationRef;
 use super::port::Nics;
 use super::snapshot::Snapshots;
@@ -169,6 +170,8 @@ pub(crate) struct VmRecord {
     pub(crate) settings: VmSettings,
     #[serde(default, skip_serializing_if = "UpdateState::is_default")]
     pub(crate) updates: UpdateState,
+    #[serde(default, skip_serializing_if = "Inherited::is_empty")]
+    pub(crate) inherited: Inherited,
     /// The machine type that it last ran with. Written when that is first reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) pinned_machine_type: Option<String>,
@@ -217,6 +220,9 @@ impl VmRecord {
 pub(crate) struct VmVolume {
     pub(crate) id: VolumeId,
     pub(crate) name: Name,
+    /// See [`Volume::serial`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) serial: Option<String>,
     /// The volume's epoch.
     pub(crate) epoch: u64,
     /// The VM's generation in which it was last attached or was to be detached.
@@ -278,6 +284,7 @@ impl VolumeRecord {
         VmVolume {
             id: self.id,
             name: self.name.clone(),
+            serial: self.volume.serial.clone(),
             epoch: self.volume.epoch,
             since,
             class: self.volume.class,

@@ -142,8 +142,9 @@ impl<'a> Launch<'a> {
     fn add_process(&mut self) -> Result<(), HypervisorError> {
         let spec = self.spec;
         self.add(&["-name", &format!("guest={},debug-threads=on", escape(&spec.name))]);
-        if spec.id.as_str().len() == 36 {
-            self.add(&["-uuid", spec.id.as_str()]);
+        let uuid = spec.uuid.as_deref().unwrap_or_else(|| spec.id.as_str());
+        if uuid.len() == 36 {
+            self.add(&["-uuid", uuid]);
         }
         if let Some(source) = spec.seed_source() {
             self.add(&["-smbios", &format!("type=1,serial={}", escape(&source))]);
@@ -226,6 +227,8 @@ mod tests {
             rescue: None,
             platform: crate::Platform::default(),
             hardware: Default::default(),
+            uuid: None,
+            root_serial: None,
         };
         let args = arguments(&spec, AcceleratorKind::Tcg, Board::Q35(None));
         assert!(args.contains(&"guest=x,,debug-threads=off,debug-threads=on".to_owned()));
