@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::wait::until;
-use hearth_tests::{Platform, exec};
+use hearth_tests::{Platform, backup_target, exec};
 use serde_json::Value;
 
 fn text(value: &Value) -> Result<&str> {
@@ -116,5 +116,80 @@ fn a_guest_comes_back_from_its_backups() -> Result<()> {
             "{listed}"
         );
         Ok(())
+    })
+}
+
+/// The UUID, MAC address and disk serials that QEMU shows the one guest, and the instance id on its seed drive.
+fn identity(platform: &Platform) -> Result<Vec<String>> {
+    let mut processes = platform.sandbox().processes().into_iter();
+    let (_, qemu) = processes
+        .find(|(_, line)| line.contains("guest=web"))
+        .context("no guest runs")?;
+    let vm = platform.json("vm show web")?;
+    let seed = fs::read(
+        platform
+            .data()
+            .join(format!("agent-node01/seeds/{}.iso", text(&vm["id"])?)),
+    )?;
+    let all = format!("{qemu} {}", String::from_utf8_lossy(&seed));
+    let mut found = vec![
+        vm["address"].to_string(),
+        platform.json("volume show data")?["serial"].to_string(),
+    ];
+    for key in ["-uuid ", "52:54:", "\"serial\":\"", "\"instance-id\": \""] {
+        ensure!(all.contains(key), "no {key} in {qemu}");
+        found.extend(
+            all.split(key)
+                .skip(1)
+                .filter_map(|rest| rest.split([' ', ',', '"']).next())
+                .map(str::to_owned),
+        );
+    }
+    Ok(found)
+}
+
+#[test]
+fn a_guest_keeps_its_identity_through_rollback_and_restore() -> Result<()> {
+    Platform::light_scenario(&[], |platform| {
+        let run = |commands: &[&str]| {
+            commands
+                .iter()
+                .try_for_each(|words| platform.hearth(words).arg("--wait").ok().map(drop))
+        };
+        let create = [
+            "vm create web --image tiny --memory 96MiB --volume-class shared --no-start",
+            "volume create data --size 1MiB",
+            "volume attach data web",
+            "vm start web",
+        ];
+        let delete = ["vm delete web", "volume delete data"];
+        platform.up("--no-first-vm --nodes 1")?;
+        backup_target::directory(platform, "nas")?;
+        run(&create)?;
+        let (original, backup) = (identity(platform)?, back_up(platform, "web")?);
+        let is_original = |after: &str| {
+            let now = identity(platform)?;
+            ensure!(now == original, "after {after}: {now:?} instead of {original:?}");
+            Ok(())
+        };
+
+        let user_data = platform.sandbox().path().join("user-data");
+        fs::write(&user_data, "#!/bin/sh\n")?;
+        run(&[
+            "vm snapshot create web before",
+            &format!("vm update web --user-data {}", user_data.display()),
+            "vm snapshot rollback web before",
+        ])?;
+        is_original("a rollback")?;
+
+        let restore = format!("vm restore {} --start", text(&backup["id"])?);
+        run(&delete)?;
+        run(&[&format!("{restore} --volume-class local")])?;
+        is_original("a restore")?;
+
+        run(&delete)?;
+        run(&create[..3])?;
+        run(&[&format!("{restore} --overwrite")])?;
+        is_original("a restore into another VM")
     })
 }

@@ -20,6 +20,7 @@ mod chunk;
 mod crypto;
 mod error;
 mod key_file;
+mod location;
 mod lock;
 mod maintenance;
 mod manifest;

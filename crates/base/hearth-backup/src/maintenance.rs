@@ -41,6 +41,33 @@ impl Repository {
     /// A damaged chunk is moved to `damaged/`, so that no later backup builds on it and the next one that has its
     /// contents stores it again.
     pub async fn verify(&self, backup: &Manifest) -> Result<Verification> {
+        self.verify_except(backup, &BTreeSet::new()).await
+    }
+
+    /// Checks that `backup` is intact if any of the backups that it is to replace is. It reads only the chunks that one of
+    /// those lacks.
+    pub async fn verify_replacement(
+        &self,
+        backup: &Manifest,
+        replaced: &[&Manifest],
+    ) -> Result<Verification> {
+        let mut common: Option<BTreeSet<ChunkId>> = None;
+        for other in replaced {
+            let mut chunks = BTreeSet::new();
+            for file in &other.files {
+                match self.read_index(&other.namespace, file).await {
+                    Ok(index) => chunks.extend(index.values().map(|chunk| chunk.id)),
+                    Err(BackupError::Damaged { .. }) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            chunks.retain(|id| common.as_ref().is_none_or(|common| common.contains(id)));
+            common = Some(chunks);
+        }
+        self.verify_except(backup, &common.unwrap_or_default()).await
+    }
+
+    async fn verify_except(&self, backup: &Manifest, skipped: &BTreeSet<ChunkId>) -> Result<Verification> {
         self.check().await?;
         let mut report = Verification::default();
         for file in &backup.files {
@@ -50,7 +77,11 @@ impl Repository {
                 .await?;
             if report.damaged_chunks == before {
                 let index = self.read_index(&backup.namespace, file).await?;
-                let data_chunks = index.values().map(|chunk| chunk.id).collect();
+                let data_chunks = index
+                    .values()
+                    .map(|chunk| chunk.id)
+                    .filter(|id| !skipped.contains(id))
+                    .collect();
                 self.verify_chunks(&backup.namespace, file, data_chunks, &mut report)
                     .await?;
             }

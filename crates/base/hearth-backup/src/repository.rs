@@ -38,8 +38,23 @@ impl Repository {
     /// `holder` names this server in locks. It must be the same after a restart, which then frees its old locks at once,
     /// and no other running process may use it.
     pub async fn open(location: &Location, passphrase: &str, holder: &str) -> Result<Self> {
-        let store = Store::new(location)?;
-        let location = location.to_string();
+        Self::unlock(Store::new(location)?, passphrase, holder).await
+    }
+
+    /// Opens an existing repository so that every write and deletion fails with the message `why`.
+    pub async fn open_read_only(location: &Location, passphrase: &str, why: String) -> Result<Self> {
+        let mut store = Store::new(location)?;
+        store.read_only = Some(why);
+        Self::unlock(store, passphrase, "").await
+    }
+
+    /// Fails if it was opened read-only.
+    pub fn check_writable(&self) -> Result<()> {
+        self.store().check_writable()
+    }
+
+    async fn unlock(store: Store, passphrase: &str, holder: &str) -> Result<Self> {
+        let location = store.to_string();
         let Some(bytes) = store.get(KEY_FILE).await? else {
             return Err(BackupError::NoRepository(location));
         };

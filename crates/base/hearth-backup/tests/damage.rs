@@ -98,3 +98,43 @@ async fn a_repository_that_is_gone_or_newer_is_not_taken_for_an_empty_one() {
     assert!(matches!(keyless, Err(BackupError::Damaged { .. })));
     assert!(!key_file.exists());
 }
+
+#[tokio::test]
+async fn systemd_tmpfiles_leaves_a_repository_in_var_tmp_alone() {
+    let directory = tempfile::tempdir_in("/var/tmp").unwrap();
+    if hearth_service::volatile::Volatility::of(directory.path())
+        != Some(hearth_service::volatile::Volatility::VarTmp)
+    {
+        return test_env::unsupported("/var/tmp is not on a disk");
+    }
+    let location = hearth_backup::Location::Directory(directory.path().join("backups"));
+    let repository = hearth_backup::Repository::open_or_create(&location, "secret", "test")
+        .await
+        .unwrap();
+    let rule = directory.path().join("clean.conf");
+    std::fs::write(&rule, format!("e {} - - - 0", directory.path().display())).unwrap();
+    let back_up = async |namespace| {
+        let mut writer = repository.begin(namespace, "backup").await.unwrap();
+        writer
+            .add_file("file", std::fs::File::open(&rule).unwrap())
+            .await
+            .unwrap();
+        writer.commit(serde_json::Value::Null).await.unwrap();
+    };
+    back_up("before").await;
+    location.exempt_from_cleaning().await.unwrap();
+    back_up("after").await;
+
+    let Ok(status) = std::process::Command::new("systemd-tmpfiles")
+        .arg("--clean")
+        .arg(&rule)
+        .status()
+    else {
+        return test_env::skip("systemd-tmpfiles is not installed");
+    };
+    assert!(status.success() && !rule.exists());
+    for namespace in ["before", "after"] {
+        let backup = repository.manifest(namespace, "backup").await.unwrap();
+        assert_eq!(repository.verify(&backup).await.unwrap().damaged_chunks, 0);
+    }
+}

@@ -126,7 +126,7 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
         address: address.map(|ip| (ip, listener.local_addr().port()).into()),
     };
     let store = Store::new(chainfire.clone(), fail_points, tasks.clone());
-    let repositories = Repositories::new(config.seal_key_file.clone());
+    let repositories = Repositories::new(config.seal_key_file.clone(), &data_dir, identity.incarnation());
     Box::pin(cluster::restore::prepare(&store, &repositories, &data_dir))
         .await
         .map_err(RunError::Restore)?;
@@ -198,7 +198,7 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
     let app = App::new(
         store,
         authorizer,
-        images,
+        (images, repositories),
         hub.clone(),
         nodes,
         config,

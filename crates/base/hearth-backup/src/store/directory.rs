@@ -1,17 +1,22 @@
 //! Objects as files in a directory.
 
 use std::fmt;
-use std::fs::{self, DirBuilder, File, Metadata, OpenOptions};
+use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use hearth_service::fs::rename_durably;
+use hearth_service::volatile::Volatility;
 
-use super::{MAX_OBJECT_BYTES, Object, TEMPORARY_SUFFIX, too_large};
+use super::{DATA_PREFIXES, MAX_OBJECT_BYTES, Object, TEMPORARY_SUFFIX, too_large};
 use crate::crypto::random;
 use crate::error::{BackupError, Result, blocking};
 use crate::key_file::KEY_FILE;
+
+const FILE_MODE: u32 = 0o600;
+/// systemd-tmpfiles deletes no old file that has this bit. Objects inherit it from the key file.
+const STICKY: u32 = 0o1000;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Directory(PathBuf);
@@ -23,7 +28,14 @@ impl fmt::Display for Directory {
 }
 
 fn failed(action: &str, path: &Path) -> impl FnOnce(io::Error) -> BackupError {
-    move |error| BackupError::Unavailable(format!("cannot {action} `{}`: {error}", path.display()))
+    move |error| {
+        let hint = if error.kind() == io::ErrorKind::ReadOnlyFilesystem {
+            "; under systemd, home and system directories are read-only, so use one such as /var/backups/hearth"
+        } else {
+            ""
+        };
+        BackupError::Unavailable(format!("cannot {action} `{}`: {error}{hint}", path.display()))
+    }
 }
 
 fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
@@ -45,7 +57,7 @@ fn create_directories(path: &Path) -> io::Result<()> {
     }
 }
 
-fn write(path: &Path, contents: &[u8]) -> Result<()> {
+fn write(path: &Path, contents: &[u8], mode: u32) -> Result<()> {
     // The name is unique, because two writers may store the same chunk at once.
     let temporary = path.with_extension(hex::encode(random::<8>()?) + TEMPORARY_SUFFIX);
     let written = (|| {
@@ -53,7 +65,7 @@ fn write(path: &Path, contents: &[u8]) -> Result<()> {
         let mut file = OpenOptions::new()
             .write(true)
             .create_new(true)
-            .mode(0o600)
+            .mode(mode)
             .open(&temporary)?;
         file.write_all(contents)?;
         file.sync_all()?;
@@ -90,7 +102,7 @@ impl Directory {
         if path.exists() {
             Ok(())
         } else {
-            write(&path, key_file)
+            write(&path, key_file, FILE_MODE)
         }
     }
 
@@ -111,10 +123,44 @@ impl Directory {
 
     pub(super) fn put(&self, name: &str, contents: &[u8]) -> Result<()> {
         // An empty mount point must not be filled in place of the file system that belongs there.
-        if !self.0.join(KEY_FILE).exists() {
+        let Ok(key_file) = self.0.join(KEY_FILE).metadata() else {
             return Err(BackupError::NoRepository(self.to_string()));
+        };
+        write(
+            &self.0.join(name),
+            contents,
+            FILE_MODE | (key_file.permissions().mode() & STICKY),
+        )
+    }
+
+    pub(super) fn exempt_from_cleaning(&self) -> Result<()> {
+        if !matches!(
+            Volatility::of(&self.0),
+            Some(Volatility::VarTmp | Volatility::Tmp)
+        ) {
+            return Ok(());
         }
-        write(&self.0.join(name), contents)
+        let mark = |name: &str| {
+            let path = self.0.join(name);
+            let marked = path
+                .symlink_metadata()
+                .and_then(|found| match found.permissions().mode() {
+                    mode if found.is_file() && mode & STICKY == 0 => {
+                        fs::set_permissions(&path, Permissions::from_mode(mode | STICKY))
+                    }
+                    _ => Ok(()),
+                });
+            optional(marked)
+                .map(drop)
+                .map_err(failed("set the sticky bit of", &path))
+        };
+        mark(KEY_FILE)?;
+        for prefix in DATA_PREFIXES {
+            self.list(prefix)?
+                .iter()
+                .try_for_each(|object| mark(&object.name))?;
+        }
+        Ok(())
     }
 
     /// Durable, so that a deleted backup cannot come back after its chunks were collected.

@@ -14,6 +14,8 @@ use crate::key_file::KEY_FILE;
 
 /// The largest object that is read. Chunks are just over 4 MiB at most, and manifests are smaller.
 const MAX_OBJECT_BYTES: u64 = 16 << 20;
+/// Everything that backups consist of, besides the key file. Chunks come before the manifests that name them.
+pub(crate) const DATA_PREFIXES: [&str; 2] = ["chunks/", "backups/"];
 const TEMPORARY_SUFFIX: &str = ".tmp";
 
 /// Where a repository is.
@@ -48,16 +50,23 @@ impl Object {
 }
 
 #[derive(Debug)]
-pub(crate) enum Store {
+pub(crate) struct Store {
+    backend: Backend,
+    /// Why nothing may be written or deleted.
+    pub(crate) read_only: Option<String>,
+}
+
+#[derive(Debug)]
+enum Backend {
     Directory(Directory),
     S3(Box<S3>),
 }
 
 impl fmt::Display for Store {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Directory(directory) => directory.fmt(f),
-            Self::S3(s3) => s3.location().fmt(f),
+        match &self.backend {
+            Backend::Directory(directory) => directory.fmt(f),
+            Backend::S3(s3) => s3.location().fmt(f),
         }
     }
 }
@@ -68,74 +77,94 @@ fn too_large(name: &str) -> BackupError {
 
 impl Store {
     pub(crate) fn new(location: &Location) -> Result<Self> {
-        Ok(match location {
-            Location::Directory(path) => Self::Directory(Directory::new(path)?),
-            Location::S3(location) => Self::S3(Box::new(S3::new(location)?)),
+        let backend = match location {
+            Location::Directory(path) => Backend::Directory(Directory::new(path)?),
+            Location::S3(location) => Backend::S3(Box::new(S3::new(location)?)),
+        };
+        Ok(Self {
+            backend,
+            read_only: None,
         })
+    }
+
+    pub(crate) fn check_writable(&self) -> Result<()> {
+        self.read_only
+            .clone()
+            .map_or(Ok(()), |why| Err(BackupError::Refused(why)))
+    }
+
+    /// Keeps the system from deleting old objects.
+    pub(crate) async fn exempt_from_cleaning(&self) -> Result<()> {
+        match &self.backend {
+            Backend::Directory(directory) => directory.run("", |this, _| this.exempt_from_cleaning()).await,
+            Backend::S3(_) => Ok(()),
+        }
     }
 
     /// Makes the directory or bucket, and writes the key file unless there is one.
     pub(crate) async fn create(&self, key_file: Vec<u8>) -> Result<()> {
-        if let Self::S3(s3) = self {
+        if let Backend::S3(s3) = &self.backend {
             s3.ensure_bucket().await?;
         }
-        if !self.list("backups/").await?.is_empty() {
+        if !self.list("backups/").await?.is_empty() || !self.list("chunks/").await?.is_empty() {
             return Err(BackupError::damaged(
                 KEY_FILE,
                 "is missing, and the backups there cannot be read without it; put it back or choose another location",
             ));
         }
-        match self {
-            Self::Directory(directory) => {
+        match &self.backend {
+            Backend::Directory(directory) => {
                 let directory = directory.clone();
                 blocking(move || directory.create(&key_file)).await
             }
-            Self::S3(s3) => s3.put(KEY_FILE, key_file, true).await,
+            Backend::S3(s3) => s3.put(KEY_FILE, key_file, true).await,
         }
     }
 
     pub(crate) async fn get(&self, name: &str) -> Result<Option<Vec<u8>>> {
-        match self {
-            Self::Directory(directory) => directory.run(name, Directory::get).await,
-            Self::S3(s3) => s3.get(name).await,
+        match &self.backend {
+            Backend::Directory(directory) => directory.run(name, Directory::get).await,
+            Backend::S3(s3) => s3.get(name).await,
         }
     }
 
     pub(crate) async fn put(&self, name: &str, contents: Vec<u8>) -> Result<()> {
+        self.check_writable()?;
         if contents.len() as u64 > MAX_OBJECT_BYTES {
             return Err(BackupError::Invalid(format!("`{name}` is larger than 16 MiB")));
         }
-        match self {
-            Self::Directory(directory) => {
+        match &self.backend {
+            Backend::Directory(directory) => {
                 directory
                     .run(name, move |this, name| this.put(name, &contents))
                     .await
             }
-            Self::S3(s3) => s3.put(name, contents, false).await,
+            Backend::S3(s3) => s3.put(name, contents, false).await,
         }
     }
 
     /// Succeeds if the object does not exist.
     pub(crate) async fn delete(&self, name: &str) -> Result<()> {
-        match self {
-            Self::Directory(directory) => directory.run(name, Directory::delete).await,
-            Self::S3(s3) => s3.delete(name).await,
+        self.check_writable()?;
+        match &self.backend {
+            Backend::Directory(directory) => directory.run(name, Directory::delete).await,
+            Backend::S3(s3) => s3.delete(name).await,
         }
     }
 
     /// All objects below a prefix that ends with `/`.
     pub(crate) async fn list(&self, prefix: &str) -> Result<Vec<Object>> {
-        match self {
-            Self::Directory(directory) => directory.run(prefix, Directory::list).await,
-            Self::S3(s3) => Ok(s3.list(prefix, false).await?.0),
+        match &self.backend {
+            Backend::Directory(directory) => directory.run(prefix, Directory::list).await,
+            Backend::S3(s3) => Ok(s3.list(prefix, false).await?.0),
         }
     }
 
     /// The names of the directories directly below a prefix that ends with `/`.
     pub(crate) async fn directories(&self, prefix: &str) -> Result<Vec<String>> {
-        match self {
-            Self::Directory(directory) => directory.run(prefix, Directory::directories).await,
-            Self::S3(s3) => Ok(s3.list(prefix, true).await?.1),
+        match &self.backend {
+            Backend::Directory(directory) => directory.run(prefix, Directory::directories).await,
+            Backend::S3(s3) => Ok(s3.list(prefix, true).await?.1),
         }
     }
 }

@@ -65,6 +65,10 @@ pub struct BackupRestore {
     /// Storage class of all restored volumes. Default: their classes in the backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_class: Option<String>,
+    /// Give the guest a new instance id and SMBIOS UUID, and a new VM also new addresses and disk serials, even if the
+    /// original no longer exists. cloud-init then runs the user data again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub new_identity: bool,
     /// Ignore the node labels, features, CPU model and machine type that the VM required.
     #[serde(default)]
     pub any_node: bool,

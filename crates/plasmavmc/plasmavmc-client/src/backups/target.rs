@@ -101,6 +101,9 @@ pub struct BackupTargetCreate {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct BackupTargetUpdate {
+    /// The directory to which the target's repository was moved.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub directory: Option<String>,
     /// Offer the target to all projects (true), or only to `projects` (false).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub all_projects: Option<bool>,
@@ -141,6 +144,9 @@ pub struct BackupTarget {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub last_gc: Option<BackupGarbageCollection>,
+    /// What to know about a target that was just created.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// Creation time (RFC 3339).
     pub created_at: String,
 }

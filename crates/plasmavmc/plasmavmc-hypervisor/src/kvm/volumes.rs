@@ -59,10 +59,11 @@ pub(super) fn blockdev(volume: &VolumeDisk, folder: &Path) -> Result<Value, Hype
     layers::blockdev(&node_name(&volume.id), &volume.path, None)
 }
 
-pub(super) fn device(id: &DiskId, port: &str) -> Value {
+pub(super) fn device(disk: &VolumeDisk, port: &str) -> Value {
+    let id = &disk.id;
     json!({
         "driver": "virtio-blk-pci", "id": device_name(id), "drive": node_name(id), "bus": port,
-        "serial": id.serial(),
+        "serial": disk.serial.as_deref().unwrap_or_else(|| id.serial()),
     })
 }
 
@@ -134,7 +135,7 @@ impl KvmMachine {
             self.add_node(disk).await?;
         }
         let plugged = match self.free_port().await {
-            Ok(port) => self.ask("device_add", device(&disk.id, &port)).await.map(drop),
+            Ok(port) => self.ask("device_add", device(disk, &port)).await.map(drop),
             Err(error) => Err(error),
         };
         if plugged.is_err() {

@@ -23,6 +23,7 @@ use super::root::Root;
 use super::vm::{DEFAULT_STOP_TIMEOUT_S, invalid, now_ms};
 use super::{App, Scope, operation, settings, wire};
 use crate::store::Stored;
+use crate::store::identity::Identity;
 use crate::store::node::NodeSnapshot;
 use crate::store::operation::beginning;
 use crate::store::quota::Basis;
@@ -72,6 +73,8 @@ pub(crate) struct Extension<'a> {
     pub(crate) features: BTreeSet<String>,
     /// Disk space that the node must have free beyond the VM's own.
     pub(crate) spare_disk_bytes: u64,
+    /// The identity of the VM that this one replaces. No other VM may have it.
+    pub(crate) identity: Option<&'a Identity>,
     pub(crate) complete: Option<Complete<'a>>,
 }
 
@@ -200,7 +203,18 @@ impl Placing<'_> {
                     "request less, delete unused resources or ask for a higher quota; see `hearth quota show`",
                 )
             })?;
-            let nics = Draft::of_vm(app, scope, self.request).await?;
+            let mut nics = Draft::of_vm(app, scope, self.request).await?;
+            if let Some(identity) = self.extension.identity {
+                // After the quota was read, which guards against another restore in the project.
+                if super::identity::is_in_use(scope.store, identity.uuid).await? {
+                    return Err(ApiError::new(
+                        ErrorKind::Unavailable,
+                        "another request is restoring the same VM",
+                    )
+                    .hint("try again"));
+                }
+                nics.saved.clone_from(&identity.nics);
+            }
             let wanted = root.placement(wishes(
                 scope,
                 self.request,

@@ -90,6 +90,11 @@ pub(crate) fn placement_of(record: &VmRecord) -> Placement {
             .chain((record.image.is_none() && record.boot_volume().is_none()).then(|| EMPTY_DISK.to_owned()))
             .chain(required_features(&record.settings))
             .chain((record.updates.guest_data_revision > 0).then(|| VM_UPDATE.to_owned()))
+            .chain(
+                record
+                    .has_inherited_identity()
+                    .then(|| crate::store::identity::FEATURE.to_owned()),
+            )
             .chain(wishes.features.iter().cloned())
             .collect(),
         image: record.image.as_ref().map(|image| image.sha256.clone()),

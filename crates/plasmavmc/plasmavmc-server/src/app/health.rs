@@ -43,6 +43,7 @@ async fn report(ctx: OpContext, State(app): State<App>) -> Result<Json<Value>, A
         "volumes": volumes(store).await?,
         "failed_vms": failed_vms(store).await?,
         "backups": backups(&app, store).await?,
+        "backup_targets": super::backup::health::targets(&app).await?,
         "orphans": orphans,
     })))
 }
@@ -102,6 +103,10 @@ async fn failed_vms(store: &Store) -> Result<Vec<Value>, ApiError> {
 }
 
 async fn backups(app: &App, store: &Store) -> Result<Vec<Value>, ApiError> {
+    // A drill runs no schedule.
+    if app.hub().identity().is_drill() {
+        return Ok(Vec::new());
+    }
     let schedules = store
         .backup_schedules(None)
         .await?

@@ -14,6 +14,7 @@ pub(crate) mod group;
 pub(crate) mod guest;
 pub(crate) mod hardware;
 pub(crate) mod health;
+mod identity;
 pub(crate) mod image;
 mod image_contents;
 pub(crate) mod image_create;
@@ -102,7 +103,7 @@ impl App {
     pub(crate) fn new(
         store: Store,
         authorizer: Authorizer,
-        images: ImageFiles,
+        (images, repositories): (ImageFiles, backup::Repositories),
         hub: Hub,
         nodes: NodeBook,
         config: PlasmaConfig,
@@ -110,7 +111,7 @@ impl App {
     ) -> Self {
         let metrics = hub.metrics().clone();
         Self(SyncArc::new(Inner {
-            repositories: backup::Repositories::new(config.seal_key_file.clone()),
+            repositories,
             store,
             authorizer,
             images,

@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::once::{Once, RequestKey};
 use super::vm::{find, invalid, now_ms};
-use super::{App, Scope, operation, update, wire};
+use super::{App, Scope, identity, operation, update, wire};
 use crate::restore::spec::created_at_ms;
 use crate::store::operation::{OperationRecord, beginning, replacing};
 use crate::store::power::Wanted;
@@ -283,6 +283,7 @@ async fn decide_create(
         id: entry.id,
         description: description.to_owned(),
         config: old.config(),
+        identity: Some(old.identity()),
     };
     let along = Along {
         guards: vec![unchanged(&keys::quota(old.project_id), quota.revision)],
@@ -412,15 +413,17 @@ async fn decide_rollback(
     let mut others = old.clone();
     others.snapshots.rollback = None;
     others.check_disks_idle()?;
-    let mut config = scope
+    let (mut config, saved) = scope
         .store
         .snapshot(old, snapshot)
         .await?
-        .map_or_else(|| old.config(), |record| record.config);
+        .map_or_else(|| (old.config(), None), |record| (record.config, record.identity));
+    let saved = saved.unwrap_or_else(|| old.identity_with(&config));
     // Disks never shrink.
     config.disk_bytes = old.resources.disk_bytes;
     let mut after = before.clone();
-    let (record, mut along) = update::reconfigure(app, scope, before, &config).await?;
+    let (mut record, along) = update::reconfigure(app, scope, before, &config).await?;
+    let mut along = along.and(Box::pin(identity::restore(app, scope, before, &mut record, &saved)).await?);
     after.record.value = record;
     let (vm, now) = (&mut after.record.value, now_ms());
     vm.boot_generation = vm.generation;

@@ -190,6 +190,8 @@ pub(crate) struct BackupTask {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RestoreTask {
+    /// What the VM takes over, with the volumes under their new names. `None`: it has its own.
+    pub(crate) identity: Option<Box<super::identity::Identity>>,
     pub(crate) purpose: Purpose,
     /// Whether the VM is started after a successful restore.
     pub(crate) start: bool,

@@ -1,8 +1,19 @@
 //! What a guest knows itself and its disks by. It follows from the ids of its VM and volumes, unless a restore has inherited it.
 
-use hearth_types::{VmId, VolumeId};
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use hearth_types::{Name, VmId, VolumeId};
 use plasmavmc_client::agent::VmSpec;
+use plasmavmc_client::settings::VmConfig;
+use plasmavmc_core::nic::MacAddress;
 use serde::{Deserialize, Serialize};
+
+use super::port::Port;
+use super::records::{VmRecord, VmVolume};
+
+/// The agent shows a guest an inherited UUID and inherited serial numbers.
+pub(crate) const FEATURE: &str = "guest_identity";
 
 /// A disk's serial number has room for the last 20 characters of an id.
 const SERIAL_SKIPS: usize = 16;
@@ -37,4 +48,117 @@ pub(crate) fn serial(id: VolumeId, inherited: Option<&str>) -> String {
         || id.to_string().chars().skip(SERIAL_SKIPS).collect(),
         str::to_owned,
     )
+}
+
+/// A guest's identity in a backup or snapshot. It must open in every later build.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Identity {
+    pub(crate) uuid: VmId,
+    /// The instance id is `UUID-REVISION`, or the UUID alone at 0.
+    pub(crate) revision: u32,
+    pub(crate) root_serial: Option<String>,
+    /// The serial numbers of the other volumes, by name.
+    pub(crate) serials: BTreeMap<Name, String>,
+    pub(crate) nics: Vec<SavedNic>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SavedNic {
+    pub(crate) index: u8,
+    pub(crate) network: Option<Name>,
+    /// `None` if the LAN assigns it. The IPv6 address follows from it.
+    pub(crate) address: Option<Ipv4Addr>,
+    pub(crate) mac: MacAddress,
+}
+
+impl SavedNic {
+    pub(crate) fn is_in_network_of(&self, port: &Port) -> bool {
+        self.network.as_ref() == port.network.as_ref().map(|network| &network.name)
+    }
+
+    /// Whether `port` takes this NIC's place.
+    pub(crate) fn matches(&self, port: &Port) -> bool {
+        match (self.index, port.index) {
+            (0, 0) => true,
+            (0, _) | (_, 0) => false,
+            _ => self.is_in_network_of(port),
+        }
+    }
+}
+
+impl Identity {
+    /// An identity of which only the UUID is known.
+    pub(crate) const fn of_uuid(uuid: VmId) -> Self {
+        Self {
+            uuid,
+            revision: 0,
+            root_serial: None,
+            serials: BTreeMap::new(),
+            nics: Vec::new(),
+        }
+    }
+}
+
+impl VmVolume {
+    pub(crate) fn guest_serial(&self) -> String {
+        serial(self.id, self.serial.as_deref())
+    }
+}
+
+impl VmRecord {
+    pub(crate) fn guest_uuid(&self) -> VmId {
+        self.inherited.uuid.unwrap_or(self.id)
+    }
+
+    pub(crate) fn identity(&self) -> Identity {
+        let volumes = self.volumes.iter().filter(|volume| !volume.boot);
+        let nics = self.ports().into_iter().map(|port| SavedNic {
+            index: port.index,
+            address: port
+                .bridge()
+                .is_none_or(|bridge| bridge.addresses.is_some())
+                .then_some(port.address),
+            mac: port.mac(),
+            network: port.network.map(|network| network.name),
+        });
+        Identity {
+            uuid: self.guest_uuid(),
+            revision: self.updates.guest_data_revision,
+            root_serial: self
+                .boot_volume()
+                .map(VmVolume::guest_serial)
+                .or_else(|| self.inherited.root_serial.clone()),
+            serials: volumes
+                .map(|volume| (volume.name.clone(), volume.guest_serial()))
+                .collect(),
+            nics: nics.collect(),
+        }
+    }
+
+    /// Its identity when it had `config`, for a backup or snapshot that an older build took. After a change of keys or user
+    /// data, that is the first instance id: cloud-init remembers every id that it has run for.
+    pub(crate) fn identity_with(&self, config: &VmConfig) -> Identity {
+        let mut identity = self.identity();
+        if (&self.ssh_keys, &self.user_data) != (&config.ssh_keys, &config.user_data) {
+            identity.revision = 0;
+        }
+        identity
+    }
+
+    /// Takes over the parts of an identity that need no other record.
+    pub(crate) fn inherit(&mut self, identity: &Identity) {
+        self.updates.guest_data_revision = identity.revision;
+        self.inherited = Inherited {
+            uuid: Some(identity.uuid).filter(|uuid| *uuid != self.id),
+            root_serial: identity
+                .root_serial
+                .clone()
+                .filter(|_| self.boot_volume().is_none()),
+        };
+    }
+
+    /// Whether its node needs [`FEATURE`].
+    pub(crate) fn has_inherited_identity(&self) -> bool {
+        !self.inherited.is_empty() || self.volumes.iter().any(|volume| volume.serial.is_some())
+    }
 }

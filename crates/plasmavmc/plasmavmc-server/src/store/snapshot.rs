@@ -77,6 +77,8 @@ pub(crate) struct SnapshotRecord {
     pub(crate) id: Uuid,
     pub(crate) description: String,
     pub(crate) config: VmConfig,
+    /// Absent in the snapshots of older builds.
+    pub(crate) identity: Option<super::identity::Identity>,
 }
 
 impl Record for SnapshotRecord {

@@ -138,6 +138,8 @@ pub struct Handover {
     pub move_to: Option<String>,
     /// Shared and RBD volumes have survived, and must not be overwritten.
     pub keep_shared_volumes: bool,
+    /// In a drill: the first node. Shared and RBD volumes become local ones, on this node if no VM has them.
+    pub drill_node: Option<String>,
     /// What the command itself could not restore.
     pub not_restored: Vec<String>,
 }

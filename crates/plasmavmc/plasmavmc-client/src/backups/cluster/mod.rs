@@ -133,6 +133,9 @@ pub struct ClusterBackupStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct ClusterRestore {
+    /// Whether `not_restored` includes the data of a VM, volume or database.
+    #[serde(default)]
+    pub data_missing: bool,
     /// The id of the backup.
     pub backup: String,
     /// Images, VMs and volumes whose data is still to be restored.

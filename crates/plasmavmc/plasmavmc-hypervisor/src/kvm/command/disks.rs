@@ -20,13 +20,16 @@ pub(super) fn add_root(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     let (node, mut device) = match &spec.boot_volume {
         Some(volume) => (
             volumes::blockdev(volume, launch.folder)?,
-            volumes::device(&volume.id, &port),
+            volumes::device(volume, &port),
         ),
         None => (
             overlay(ROOT, &launch.folder.join(DISK), &spec.disk)?,
             json!({ "driver": "virtio-blk-pci", "drive": ROOT, "bus": port }),
         ),
     };
+    if let Some(serial) = &spec.root_serial {
+        device["serial"] = serial.as_str().into();
+    }
     if let Some(rescue) = &spec.rescue {
         launch.blockdev(&overlay("rescue", &launch.folder.join(RESCUE_DISK), rescue)?);
         launch.add(&["-device", "virtio-blk-pci,drive=rescue,bus=rp0,bootindex=0"]);
@@ -52,7 +55,7 @@ pub(super) fn add_volumes(launch: &mut Launch<'_>) -> Result<(), HypervisorError
             Board::Q35(Some(source)) => source.port_of(&volume.id)?.to_owned(),
             board => board.bus(VOLUME_PORT + index),
         };
-        launch.device(volumes::device(&volume.id, &port));
+        launch.device(volumes::device(volume, &port));
     }
     Ok(())
 }

@@ -13,6 +13,7 @@ use serde_json::Value;
 
 use super::precondition;
 use super::repositories::api_error;
+use crate::store::identity::Identity;
 
 pub(super) const VERSION: u32 = 1;
 const FORMAT: Format = Format::new("the VM backup", VERSION);
@@ -38,6 +39,8 @@ pub(super) struct Metadata {
     pub(super) read_bytes: u64,
     /// A [`VmConfig`]. It is parsed only for a restore, so that a build can list backups whose settings it does not know.
     pub(super) config: Value,
+    /// Absent in the backups of older builds.
+    pub(super) identity: Option<Identity>,
     /// The machine type that the VM was pinned to.
     pub(super) machine_type: Option<String>,
     /// In the order in which they were attached.
@@ -90,8 +93,11 @@ impl Metadata {
 }
 
 impl Verification {
-    /// Stores this in the backup, keeping the fields that this build does not know.
+    /// Stores this in the backup, keeping the fields that this build does not know. Does nothing in a read-only repository.
     pub(super) async fn record(&self, repository: &Repository, backup: &Manifest) -> Result<(), ApiError> {
+        if repository.check_writable().is_err() {
+            return Ok(());
+        }
         let mut metadata = backup.metadata.clone();
         if let Some(fields) = metadata.as_object_mut() {
             fields.insert("verification".to_owned(), serde_json::json!(self));

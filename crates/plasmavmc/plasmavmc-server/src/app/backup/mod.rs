@@ -11,11 +11,15 @@
 pub(crate) mod catalog;
 pub(crate) mod cluster;
 mod garbage;
+pub(crate) mod health;
 pub(crate) mod jobs;
+mod location;
 mod metadata;
 mod probe;
 mod repositories;
+mod rescue;
 pub(crate) mod restore;
+mod retention;
 mod scheduler;
 pub(crate) mod schedules;
 pub(crate) mod targets;
@@ -39,6 +43,7 @@ pub(crate) fn spawn(app: &App, address: SocketAddr) {
             () = jobs::runner::run(&server, address) => {}
             () = probe::answer_forever(&server.0.store, address) => {}
             () = cluster::publish_spec_forever(&server) => {}
+            () = rescue::run(&server) => {}
             () = server.tasks().stopping() => {}
         }
         Ok(())

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use hearth_backup::{BackupError, Location, Repository, S3Location, Sealer};
 use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::incarnation::Incarnation;
+use hearth_service::volatile::Volatility;
 use hearth_types::Name;
 use plasmavmc_client::backups::cluster::format::NAMESPACE_PREFIX;
 use plasmavmc_client::backups::{BackupS3Credentials, BackupSecret};
@@ -17,6 +19,8 @@ use sha2::{Digest, Sha256};
 use super::precondition;
 use crate::store::backups::{TargetLocation, TargetRecord};
 
+const DRILL: &str =
+    "this cluster is a restore drill, which writes to no backup repository; use the original cluster";
 const SEAL_KEY_BYTES: usize = 32;
 /// How long a request waits for a repository; clients give up after 30 seconds.
 const REQUEST_LIMIT: Duration = Duration::from_secs(25);
@@ -30,18 +34,50 @@ pub(super) struct Secrets {
 #[derive(Debug)]
 pub(crate) struct Repositories {
     seal_key_file: Option<PathBuf>,
+    pub(super) data_dir: PathBuf,
+    incarnation: Option<Incarnation>,
+    pub(super) checks: super::health::Checks,
     address: OnceLock<SocketAddr>,
-    /// Opening stretches the passphrase. An entry is valid as long as the target has the same sealed secrets.
-    opened: Mutex<BTreeMap<Name, (String, Repository)>>,
+    /// Opening stretches the passphrase. An entry is valid as long as the target is unchanged.
+    opened: Mutex<BTreeMap<Name, (TargetRecord, Repository)>>,
 }
 
 impl Repositories {
-    pub(crate) const fn new(seal_key_file: Option<PathBuf>) -> Self {
+    pub(crate) fn new(
+        seal_key_file: Option<PathBuf>,
+        data_dir: &Path,
+        incarnation: Option<Incarnation>,
+    ) -> Self {
         Self {
             seal_key_file,
+            data_dir: data_dir.to_owned(),
+            incarnation,
+            checks: Default::default(),
             address: OnceLock::new(),
             opened: Mutex::new(BTreeMap::new()),
         }
+    }
+
+    pub(super) fn is_drill(&self) -> bool {
+        self.incarnation.as_ref().is_some_and(Incarnation::is_drill)
+    }
+
+    /// Refuses early what a drill's read-only repositories would refuse later.
+    pub(super) fn check_no_drill(&self) -> Result<(), ApiError> {
+        if self.is_drill() {
+            Err(precondition(DRILL))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Why a location would lose backups. The machine's `/var/tmp` keeps them, because they are exempt from its cleaning.
+    pub(super) async fn volatility(&self, at: &TargetLocation) -> Result<Option<Volatility>, ApiError> {
+        let (TargetLocation::Directory(directory), data_dir) = (at.clone(), self.data_dir.clone()) else {
+            return Ok(None);
+        };
+        let found = blocking(move || Volatility::relative_to(&directory, &data_dir)).await?;
+        Ok(found.filter(|found| *found != Volatility::VarTmp))
     }
 
     pub(super) fn set_address(&self, address: SocketAddr) {
@@ -66,6 +102,12 @@ impl Repositories {
     /// Names this server in repository locks, across restarts. Servers of different clusters can have the same address.
     async fn holder(&self) -> Result<String, ApiError> {
         let cluster = Sha256::new_with_prefix("backup lock holder").chain_update(self.seal_key().await?);
+        let cluster = cluster.chain_update(
+            self.incarnation
+                .as_ref()
+                .map(ToString::to_string)
+                .unwrap_or_default(),
+        );
         let address = self.address.get().map(ToString::to_string).unwrap_or_default();
         Ok(format!(
             "{address} of cluster {:.8}",
@@ -109,9 +151,12 @@ impl Repositories {
         secrets: &Secrets,
     ) -> Result<Repository, ApiError> {
         let (location, holder) = (location(at, secrets), self.holder().await?);
-        Repository::open_or_create(&location, secrets.passphrase.expose(), &holder)
+        self.check_no_drill()?;
+        let repository = Repository::open_or_create(&location, secrets.passphrase.expose(), &holder)
             .await
-            .map_err(api_error)
+            .map_err(api_error)?;
+        location.exempt_from_cleaning().await.map_err(api_error)?;
+        Ok(repository)
     }
 
     /// Opens a target's repository with the given secrets.
@@ -121,9 +166,15 @@ impl Repositories {
         secrets: &Secrets,
     ) -> Result<Repository, ApiError> {
         let (location, holder) = (location(&target.location, secrets), self.holder().await?);
-        let repository = Repository::open(&location, secrets.passphrase.expose(), &holder)
-            .await
-            .map_err(api_error)?;
+        let volatile = self.volatility(&target.location).await?.map(|why| {
+            format!("no backup is written to {location}, because it is {why}; see `hearth status`")
+        });
+        let passphrase = secrets.passphrase.expose();
+        let repository = match self.is_drill().then(|| DRILL.to_owned()).or(volatile) {
+            Some(why) => Repository::open_read_only(&location, passphrase, why).await,
+            None => Repository::open(&location, passphrase, &holder).await,
+        };
+        let repository = repository.map_err(api_error)?;
         if repository.id() != target.repository {
             let message = format!(
                 "{location} holds another repository than that of backup target `{}`",
@@ -138,16 +189,25 @@ impl Repositories {
     pub(super) async fn open(&self, target: &TargetRecord) -> Result<Repository, ApiError> {
         let opened = || self.opened.lock().unwrap_or_else(PoisonError::into_inner);
         let cached = opened().get(&target.name).cloned();
-        if let Some((_, repository)) = cached.filter(|(secrets, _)| *secrets == target.secrets) {
+        if let Some((_, repository)) = cached.filter(|(known, _)| known == target) {
             return Ok(repository);
         }
         let repository = self.open_with(target, &self.unseal(target).await?).await?;
-        opened().insert(target.name.clone(), (target.secrets.clone(), repository.clone()));
+        opened().insert(target.name.clone(), (target.clone(), repository.clone()));
         Ok(repository)
     }
 }
 
-fn location(at: &TargetLocation, secrets: &Secrets) -> Location {
+/// Runs file system calls, which hang with a network file system, off the async runtime.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, ApiError> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| ApiError::internal("examining a backup directory", error))
+}
+
+pub(super) fn location(at: &TargetLocation, secrets: &Secrets) -> Location {
     match at {
         TargetLocation::Directory(path) => Location::Directory(path.clone()),
         TargetLocation::S3(bucket) => {

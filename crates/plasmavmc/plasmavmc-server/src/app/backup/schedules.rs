@@ -317,6 +317,7 @@ pub(crate) async fn run_now(
     key: &RequestKey,
 ) -> Result<BackupSchedule, ApiError> {
     let scope = app.in_project(ctx, WRITE, project)?;
+    app.0.repositories.check_no_drill()?;
     let once = Once::new(
         scope.store,
         Some(scope.project.id),

@@ -15,7 +15,7 @@ use plasmavmc_client::backups::{
 use uuid::Uuid;
 
 use super::repositories::{Secrets, api_error, in_request};
-use super::{contended, parse_name, precondition, probe};
+use super::{contended, location, parse_name, precondition, probe};
 use crate::app::once::{Once, RequestKey};
 use crate::app::vm::{invalid, now_ms};
 use crate::app::wire::rfc3339;
@@ -85,15 +85,7 @@ fn summary(target: &TargetRecord) -> BackupTarget {
 
 async fn details(app: &App, store: &Store, target: &TargetRecord) -> Result<BackupTarget, ApiError> {
     let mut shown = summary(target);
-    shown.location = Some(match &target.location {
-        TargetLocation::Directory(path) => path.display().to_string(),
-        TargetLocation::S3(s3) => format!(
-            "{}/{}/{}",
-            s3.endpoint.trim_end_matches('/'),
-            s3.bucket,
-            s3.prefix
-        ),
-    });
+    shown.location = Some(location::text(&target.location));
     let projects = target
         .projects
         .iter()
@@ -234,10 +226,11 @@ pub(crate) async fn create(
             let message = format!("the cluster has reached its limit of {MAX_TARGETS} backup targets");
             return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete unused targets"));
         }
-        let repository = in_request(&name, async {
+        let (repository, location, warnings) = in_request(&name, async {
+            let (location, warnings) = location::admit(app, &location, &secrets, &others).await?;
             let repository = app.0.repositories.open_or_create(&location, &secrets).await?;
             exercise(store, &repository, &location).await?;
-            Ok(repository)
+            Ok((repository, location, warnings))
         })
         .await?;
         if let Some(other) = others
@@ -256,12 +249,13 @@ pub(crate) async fn create(
             version: VERSION,
             name: name.clone(),
             repository: repository.id().to_owned(),
-            location: location.clone(),
+            location,
             secrets: app.0.repositories.seal(&name, &secrets).await?,
             projects: projects.clone(),
             created_at_ms: now_ms(),
         };
-        let answer = details(app, store, &target).await?;
+        let mut answer = details(app, store, &target).await?;
+        answer.warnings = warnings;
         let mut change = once.along(&answer)?;
         change.guards.push(Compare::absent(target_key(&name)));
         change.writes.push(encode(&target_key(&name), &target)?);
@@ -344,6 +338,7 @@ pub(crate) async fn update(
         &update.projects,
         access_key,
         update.passphrase.is_some(),
+        &update.directory,
     );
     let once = Once::new(store, None, key, "update_backup_target", &public)?;
     let mut retry = Retry::new();
@@ -362,7 +357,21 @@ pub(crate) async fn update(
             (Some(false), None) => Some(target.projects.unwrap_or_default()),
             (None, None) => target.projects,
         };
-        if update.s3_credentials.is_some() || update.passphrase.is_some() {
+        if let Some(directory) = &update.directory {
+            if matches!(target.location, TargetLocation::S3(_)) {
+                return Err(
+                    invalid("an S3 target has no directory").hint("delete it, and create a directory target")
+                );
+            }
+            target.location = TargetLocation::Directory(directory.into());
+            if let Some(why) =
+                in_request(&target.name, app.0.repositories.volatility(&target.location)).await?
+            {
+                return Err(location::volatile(&target.location, why));
+            }
+            check_idle(store, &target.name).await?;
+        }
+        if update.directory.is_some() || update.s3_credentials.is_some() || update.passphrase.is_some() {
             target.secrets = in_request(&target.name, new_secrets(app, store, &target, update)).await?;
         }
         let answer = details(app, store, &target).await?;
@@ -431,6 +440,7 @@ pub(crate) async fn collect_garbage(
 ) -> Result<BackupTarget, ApiError> {
     let store = app.in_cluster(ctx, MANAGE)?;
     let target = find(store, name).await?.value;
+    app.0.repositories.check_no_drill()?;
     let namespaces = async {
         app.0
             .repositories
@@ -456,7 +466,8 @@ pub(crate) async fn delete(app: &App, ctx: &OpContext, name: &str, key: &Request
         }
         let listing = store.client().list(backups::TARGETS).await;
         let revision = listing.map_err(while_doing("reading backup targets"))?.revision;
-        let target = find(store, name).await?.value.name;
+        let record = find(store, name).await?.value;
+        let target = record.name.clone();
         check_unused(app, store, &target).await?;
         super::cluster::api::check_unused(store, &target).await?;
         let mut change = once.along(&())?;
@@ -466,6 +477,7 @@ pub(crate) async fn delete(app: &App, ctx: &OpContext, name: &str, key: &Request
             .push(Compare::mod_revision(backups::ALL).of_prefix().less(revision + 1));
         change.writes.extend([
             Op::delete(target_key(&target)),
+            location::remember(&record),
             Op::delete(collection_key(&target)),
             Op::delete_prefix(garbage_key(&target, "")),
         ]);
@@ -488,6 +500,10 @@ async fn check_unused(app: &App, store: &Store, target: &Name) -> Result<(), Api
             return Err(precondition(message).hint("delete that schedule, or give it another target"));
         }
     }
+    check_idle(store, target).await
+}
+
+async fn check_idle(store: &Store, target: &Name) -> Result<(), ApiError> {
     match store
         .backup_jobs(None)
         .await?

@@ -16,7 +16,8 @@ use plasmavmc_core::{Hypervisor, Network, NetworkMode};
 use super::bridged;
 use crate::app::create::choose_address;
 use crate::app::vm::invalid;
-use crate::app::{App, Scope, network, security};
+use crate::app::{App, Scope, identity, network, security};
+use crate::store::identity::SavedNic;
 use crate::store::keys;
 use crate::store::port::{Port, PortOptions};
 use crate::store::port_claims::{Claims, Taken};
@@ -31,6 +32,8 @@ const BLIND_ADDRESSES: usize = 4;
 #[derive(Debug, Default)]
 pub(crate) struct Draft {
     pub(crate) ports: Vec<Port>,
+    /// The NICs of the VM that a new one is restored from.
+    pub(crate) saved: Vec<SavedNic>,
     /// That their networks stay as they are.
     guards: Along,
 }
@@ -217,6 +220,7 @@ impl Draft {
             port.derive_ipv6(app.config().routed_network6.filter(|_| is_routed));
             vm.set_port(port);
         }
+        identity::restore_nics(app, scope, vm, &self.saved).await?;
         Ok(self.guards)
     }
 

@@ -1,6 +1,8 @@
 //! Backups with a simulated agent and a directory target.
 
 mod crash;
+mod identity;
+mod loss;
 mod restore;
 mod schedules;
 mod targets;
@@ -33,6 +35,8 @@ const NODE: Size = Size {
         "disk_transfer",
         "vm_update",
         "restart_policy",
+        "guest_identity",
+        "snapshots",
     ],
     ..SMALL
 };

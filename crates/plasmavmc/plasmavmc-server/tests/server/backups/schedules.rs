@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::{Fixture, body, refused};
 use crate::harness::{name, until};
 
-async fn finished_run(it: &Fixture) -> BackupScheduleRun {
+pub(super) async fn finished_run(it: &Fixture) -> BackupScheduleRun {
     until("the run ends", async || {
         let schedule = it
             .client

@@ -84,6 +84,7 @@ pub(crate) async fn create(
     request: ClusterBackupCreate,
 ) -> Result<ClusterBackupRun, ApiError> {
     let store = app.in_cluster(ctx, CREATE)?;
+    app.0.repositories.check_no_drill()?;
     if request.description.chars().count() > MAX_DESCRIPTION_CHARS {
         return Err(invalid(format!(
             "a description is limited to {MAX_DESCRIPTION_CHARS} characters"

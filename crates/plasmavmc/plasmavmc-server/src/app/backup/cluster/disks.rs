@@ -57,14 +57,18 @@ pub(super) async fn open_volume(
 ) -> Result<(VolumeRecord, Opener), ApiError> {
     let project = app.authorizer().project_by_id(volume.project_id);
     let project = project.ok_or_else(|| precondition("its project was not found"))?;
-    open(
+    let (found, opener) = open(
         &Scope {
             store: &app.0.store,
             project,
         },
         volume.name.as_str(),
     )
-    .await
+    .await?;
+    if found.id != volume.id {
+        return Err(precondition("it was deleted, and another volume has its name"));
+    }
+    Ok((found, opener))
 }
 
 pub(super) async fn add_all(
@@ -88,9 +92,12 @@ pub(super) async fn add_all(
                     .iter()
                     .map(|item| item_file(&vm, &item.item))
                     .collect();
-                copy(export, names, writer, &mut handled).await?;
+                if let Err(error) = copy(export, names, writer, &mut handled).await {
+                    return Err(restart_if(is_vm_deleted(app, &vm).await?, error));
+                }
             }
             Ok(None) => {}
+            Err(_) if is_vm_deleted(app, &vm).await? => {}
             Err(error) => {
                 omitted.push(format!("the disks of {}: {}", vm_label(&vm), error.message));
                 handled.extend(vm.volumes.iter().map(|volume| volume_file(volume.id)));
@@ -110,11 +117,38 @@ pub(super) async fn add_all(
             .step(&format!("copying {}", volume_label(&volume)))
             .await?;
         match export_volume(app, &volume).await {
-            Ok(export) => copy(export, vec![volume_file(volume.id)], writer, &mut handled).await?,
+            Ok(export) => {
+                if let Err(error) = copy(export, vec![volume_file(volume.id)], writer, &mut handled).await {
+                    return Err(restart_if(is_volume_deleted(app, &volume).await?, error));
+                }
+            }
+            Err(_) if is_volume_deleted(app, &volume).await? => {}
             Err(error) => omitted.push(format!("{}: {}", volume_label(&volume), error.message)),
         }
     }
     Ok(())
+}
+
+async fn is_vm_deleted(app: &App, vm: &VmRecord) -> Result<bool, ApiError> {
+    let now = app.0.store.vm(vm.project_id, vm.id).await?;
+    Ok(now.is_none_or(|now| now.record.value.desired == Desired::Deleted))
+}
+
+async fn is_volume_deleted(app: &App, volume: &VolumeRecord) -> Result<bool, ApiError> {
+    let now = app.0.store.volume(volume.project_id, volume.id).await?;
+    Ok(now.is_none_or(|now| now.value.volume.deleting))
+}
+
+/// A disk that is deleted halfway through its copy starts the backup again, without it.
+fn restart_if(is_deleted: bool, error: ApiError) -> ApiError {
+    if is_deleted {
+        ApiError::new(
+            ErrorKind::Unavailable,
+            "a disk was deleted while it was being copied",
+        )
+    } else {
+        error
+    }
 }
 
 /// `None`: the VM was deleted.

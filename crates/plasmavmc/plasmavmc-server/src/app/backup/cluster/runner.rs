@@ -7,13 +7,13 @@ use hearth_backup::{BackupError, Manifest, Repository};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::chain;
 use plasmavmc_client::backups::cluster::format::Metadata;
-use plasmavmc_core::backup::Retention;
 use tokio::time::sleep;
 
 use super::state::{self, Outcome, Run, Task};
 use super::{api, restore, take};
 use crate::app::App;
 use crate::app::backup::repositories::api_error;
+use crate::app::backup::retention::{Candidate, expired, file_names};
 use crate::app::backup::{describe, precondition, targets};
 use crate::app::vm::now_ms;
 
@@ -38,7 +38,14 @@ pub(crate) async fn run(app: &App, leader: &Compare) {
 }
 
 async fn step(app: &App, leader: &Compare) -> Result<(), ApiError> {
-    let mut state = state::update(&app.0.store, Some(leader), &|state| state.advance(now_ms())).await?;
+    let mut state = state::update(&app.0.store, Some(leader), &|state| {
+        if app.0.repositories.is_drill() {
+            Ok(())
+        } else {
+            state.advance(now_ms())
+        }
+    })
+    .await?;
     let Some(run) = state.active().cloned() else {
         return Ok(());
     };
@@ -112,18 +119,15 @@ impl Attempt<'_> {
                 )
                 .await?;
         }
-        tracing::info!(
-            backup = self.run.backup_id(),
-            ?outcome,
-            "cluster backup run ended"
-        );
-        state::update(store, Some(self.leader), &|state| {
-            if let Some(run) = state.active().filter(|run| run.id == self.run.id) {
-                run.outcome = Some(outcome.clone());
-                if is_backup && outcome == Outcome::Succeeded {
-                    state.last_success_at_ms = Some(self.run.started_at_ms);
-                }
+        let backup = self.run.backup_id();
+        match &outcome {
+            Outcome::Succeeded => tracing::info!(backup, "cluster backup run succeeded"),
+            Outcome::Partial(error) | Outcome::Failed(error) => {
+                tracing::error!(backup, error, "cluster backup run failed")
             }
+        }
+        state::update(store, Some(self.leader), &|state| {
+            state.finish(self.run.id, outcome.clone());
             Ok(())
         })
         .await
@@ -179,10 +183,12 @@ impl Attempt<'_> {
         let problems = repository.verify(backup).await.map_err(api_error)?.problems;
         let mut metadata = backup.metadata.clone();
         metadata["verification"] = serde_json::json!((now_ms(), problems.is_empty()));
-        repository
-            .set_metadata(&backup.namespace, &backup.id, metadata)
-            .await
-            .map_err(api_error)?;
+        if repository.check_writable().is_ok() {
+            repository
+                .set_metadata(&backup.namespace, &backup.id, metadata)
+                .await
+                .map_err(api_error)?;
+        }
         if problems.is_empty() {
             return Ok(());
         }
@@ -195,16 +201,33 @@ impl Attempt<'_> {
 
     async fn prune(&self, repository: &Repository, namespace: &str) -> Result<(), ApiError> {
         let store = &self.app.0.store;
-        let Some(schedule) = state::load(store).await?.value.schedule else {
+        let Some(schedule) = state::load(store)
+            .await?
+            .value
+            .schedule
+            .filter(|schedule| schedule.target == self.run.target)
+        else {
             return Ok(());
         };
         let listing = repository.list(namespace).await.map_err(api_error)?;
-        let backups = listing
+        let readable = listing
             .backups
             .iter()
-            .filter_map(|backup| Some((backup.id.as_str(), api::metadata(backup).ok()?)));
+            .filter_map(|backup| Some((backup, api::metadata(backup).ok()?)));
+        let (ids, candidates): (Vec<_>, Vec<_>) = readable
+            .filter(|(_, metadata)| metadata.scheduled && !metadata.is_corrupt())
+            .map(|(backup, metadata)| {
+                (
+                    backup.id.as_str(),
+                    Candidate::of_cluster(file_names(backup), &metadata),
+                )
+            })
+            .unzip();
         let needed = restore::needed_backup(store).await?.map(|(_, id)| id);
-        let mut doomed = expired(backups.collect(), schedule.retention, now_ms());
+        let mut doomed: Vec<&str> = expired(&candidates, schedule.retention, now_ms())
+            .into_iter()
+            .filter_map(|index| ids.get(index).copied())
+            .collect();
         doomed.retain(|id| Some(*id) != needed.as_deref());
         for id in &doomed {
             repository.delete(namespace, id).await.map_err(api_error)?;
@@ -213,55 +236,5 @@ impl Attempt<'_> {
             store.note_garbage(&self.run.target, namespace).await?;
         }
         Ok(())
-    }
-}
-
-/// The scheduled backups to delete. Corrupt backups and those that a wrong clock dated ahead displace none, and partial
-/// backups never displace the last complete one.
-fn expired(mut backups: Vec<(&str, Metadata)>, retention: Retention, now_ms: i64) -> Vec<&str> {
-    backups.retain(|(_, backup)| backup.scheduled && !backup.is_corrupt() && backup.created_at_ms <= now_ms);
-    let complete = backups.iter().filter(|(_, backup)| backup.omitted.is_empty());
-    let last_complete = complete
-        .max_by_key(|(_, backup)| backup.created_at_ms)
-        .map(|(id, _)| *id);
-    let times: Vec<i64> = backups.iter().map(|(_, backup)| backup.created_at_ms).collect();
-    let expired = retention
-        .expired(&times)
-        .into_iter()
-        .filter_map(|index| Some(backups.get(index)?.0));
-    expired.filter(|id| Some(*id) != last_complete).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn retention_keeps_manual_backups_and_the_last_complete_one() {
-        let backup = |created_at_ms, scheduled, partial: bool| {
-            let mut backup = Metadata::default();
-            (backup.created_at_ms, backup.scheduled) = (created_at_ms, scheduled);
-            backup.omitted.extend(partial.then(String::new));
-            backup
-        };
-        let backups = vec![
-            ("manual", backup(1, false, false)),
-            ("old", backup(2, true, false)),
-            ("complete", backup(3, true, false)),
-            ("partial", backup(4, true, true)),
-            ("newest", backup(5, true, true)),
-            ("future", backup(99, true, false)),
-        ];
-        assert_eq!(
-            expired(
-                backups,
-                Retention {
-                    last: 1,
-                    ..Retention::default()
-                },
-                10
-            ),
-            ["partial", "old"]
-        );
     }
 }

@@ -27,6 +27,8 @@ pub(crate) struct StateRecord {
     /// Newest first.
     pub(super) runs: Vec<Run>,
     pub(crate) last_success_at_ms: Option<i64>,
+    /// When the last backup began that did all that the schedule asks for. `None`: at `last_success_at_ms`.
+    pub(super) schedule_met_at_ms: Option<i64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -136,8 +138,36 @@ impl StateRecord {
             );
         }
         self.runs.insert(0, run);
-        self.runs.truncate(MAX_RUNS);
+        if self.runs.len() > MAX_RUNS {
+            // Other runs must not push out the result of the last scheduled one.
+            let last_scheduled = self
+                .runs
+                .iter()
+                .position(|run| run.is_scheduled() && run.outcome.is_some());
+            self.runs
+                .remove(MAX_RUNS - usize::from(last_scheduled == Some(MAX_RUNS)));
+        }
         Ok(())
+    }
+
+    fn schedule_met_at_ms(&self) -> i64 {
+        self.schedule_met_at_ms.or(self.last_success_at_ms).unwrap_or(0)
+    }
+
+    /// Ends the run `id` if it is active. A manual backup stands in for a scheduled one only if it is equivalent.
+    pub(super) fn finish(&mut self, id: Uuid, outcome: Outcome) {
+        let Some(run) = self.active().filter(|run| run.id == id) else {
+            return;
+        };
+        run.outcome = Some(outcome);
+        let run = run.clone();
+        if let (Some(Outcome::Succeeded), Task::Backup { disks, .. }) = (&run.outcome, &run.task) {
+            let is_equivalent =
+                |schedule: &Schedule| schedule.target == run.target && (*disks || !schedule.disks);
+            let meets_schedule = run.is_scheduled() || self.schedule.as_ref().is_none_or(is_equivalent);
+            self.schedule_met_at_ms = (!meets_schedule).then(|| self.schedule_met_at_ms());
+            self.last_success_at_ms = Some(run.started_at_ms);
+        }
     }
 
     /// Starts the scheduled run if it is due and nothing else is running.
@@ -169,7 +199,7 @@ impl StateRecord {
     /// When the first scheduled backup after the last success is due, and why the last attempt at it failed.
     fn outstanding(&self) -> Option<(Option<i64>, Option<&String>)> {
         let schedule = self.schedule.as_ref()?;
-        let since = self.last_success_at_ms.unwrap_or(0).max(schedule.created_at_ms);
+        let since = self.schedule_met_at_ms().max(schedule.created_at_ms);
         let due = schedule
             .cron
             .parse::<Cron>()
@@ -284,6 +314,28 @@ mod tests {
         state.active().unwrap().outcome = Some(Outcome::Failed("no space".to_owned()));
         state.advance(5 * DAY_MS + 1).unwrap();
         assert!(state.runs.len() == 1 && state.is_overdue(2));
+    }
+
+    #[test]
+    fn only_an_equivalent_backup_clears_a_failed_schedule() {
+        let mut state = daily(1);
+        state.schedule.as_mut().unwrap().disks = true;
+        state.advance(DAY_MS).unwrap();
+        state.finish(state.runs[0].id, Outcome::Failed("no space".to_owned()));
+        let mut is_failed_after = |target: &str, disks| {
+            let task = Task::Backup {
+                disks,
+                description: String::new(),
+                scheduled: false,
+            };
+            state.start(Run::new(target.parse().unwrap(), task)).unwrap();
+            state.finish(state.runs[0].id, Outcome::Succeeded);
+            state.health().unwrap()["error"] == "no space"
+        };
+        for _ in 0..MAX_RUNS {
+            assert!(is_failed_after("nas", false) && is_failed_after("other", true));
+        }
+        assert!(!is_failed_after("nas", true));
     }
 
     #[test]

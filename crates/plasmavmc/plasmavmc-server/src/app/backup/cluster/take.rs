@@ -164,12 +164,29 @@ async fn add_databases(
                     .map_err(api_error)?;
                 metadata.databases.insert(database.keyspace, database.name);
             }
+            Err(_) if is_database_deleted(&pd, &database).await => {}
             Err(error) => metadata
                 .omitted
                 .push(format!("database {}: {}", database.name, chain(&error))),
         }
     }
     Ok(())
+}
+
+async fn is_database_deleted(pd: &Pd, database: &Database) -> bool {
+    pd.status().await.is_ok_and(|status| {
+        status
+            .keyspaces
+            .iter()
+            .all(|keyspace| keyspace.id != database.keyspace)
+    })
+}
+
+async fn is_image_deleted(attempt: &Attempt<'_>, sha256: &str) -> Result<bool, ApiError> {
+    let images = attempt.app.0.store.images().await?;
+    Ok(images
+        .iter()
+        .all(|image| image.value.deleting || image.value.sha256 != sha256))
 }
 
 async fn add_images(
@@ -196,6 +213,7 @@ async fn add_images(
                 .add_file(&image_file(&image.sha256), file)
                 .await
                 .map_err(api_error)?,
+            Err(_) if is_image_deleted(attempt, &image.sha256).await? => {}
             Err(error) => omitted.push(format!("image {}: cannot read its file: {error}", image.name)),
         }
     }

@@ -137,6 +137,7 @@ pub(crate) async fn create_backup(
     key: &RequestKey,
 ) -> Result<BackupJob, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.backup", project)?;
+    app.0.repositories.check_no_drill()?;
     let once = Once::new(scope.store, Some(scope.project.id), key, "create_backup", request)?;
     if request.description.chars().count() > MAX_DESCRIPTION_CHARS {
         return Err(invalid(format!(

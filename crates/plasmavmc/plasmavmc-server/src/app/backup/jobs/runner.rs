@@ -143,6 +143,9 @@ impl Runner<'_> {
             store.backup_jobs(None).await?,
         );
         self.start_jobs(&jobs);
+        if app.0.repositories.is_drill() {
+            return Ok(revision);
+        }
         for schedule in &schedules {
             if let Err(error) = scheduler::advance(app, &self.leader, schedule, &jobs).await {
                 tracing::warn!(schedule = %schedule.value.name, error = %chain(&error), "cannot advance a backup schedule");

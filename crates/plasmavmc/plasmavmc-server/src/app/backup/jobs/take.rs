@@ -12,6 +12,7 @@ use super::attempt::Job;
 use super::verify;
 use crate::app::backup::metadata::{self, Metadata, ROOT_FILE, STATE_PREFIX, SavedVolume, VOLUME_PREFIX};
 use crate::app::backup::repositories::api_error;
+use crate::app::backup::retention::{self, Candidate};
 use crate::app::backup::{cluster, contended, precondition, size_text};
 use crate::app::vm::now_ms;
 use crate::store::backups::BackupTask;
@@ -44,7 +45,7 @@ pub(super) async fn run(job: &mut Job, task: &BackupTask) -> Result<String, ApiE
             verify::check(job, &repository, &backup).await?;
             result += ", verified";
         }
-        let deleted = prune(job, task, &repository, schedule.value.retention).await?;
+        let deleted = prune(job, task, &repository, &backup, schedule.value.retention).await?;
         result += &format!("; expired backups deleted: {deleted}");
     }
     Ok(result)
@@ -161,6 +162,7 @@ async fn describe_vm(
         incremental: false,
         read_bytes: 0,
         config: serde_json::json!(vm.config()),
+        identity: Some(vm.identity()),
         machine_type: vm
             .pinned_machine_type
             .clone()
@@ -243,6 +245,7 @@ async fn prune(
     job: &mut Job,
     task: &BackupTask,
     repository: &Repository,
+    newest: &Manifest,
     retention: Retention,
 ) -> Result<usize, ApiError> {
     if retention == Retention::default() {
@@ -251,10 +254,6 @@ async fn prune(
     job.step("pruning", None).await?;
     let mut backups = backups_of_vm(job, repository).await?;
     backups.retain(|(_, metadata)| metadata.schedule == task.schedule);
-    let times: Vec<i64> = backups
-        .iter()
-        .map(|(_, metadata)| metadata.created_at_ms)
-        .collect();
     let in_use: BTreeSet<String> = job
         .store()
         .backup_jobs(None)
@@ -262,20 +261,28 @@ async fn prune(
         .into_iter()
         .map(|job| job.backup)
         .collect();
-    let expired = retention
-        .expired(&times)
+    let expired = retention::expired(&Candidate::of_vm(&backups), retention, now_ms())
         .into_iter()
         .filter_map(|index| backups.get(index));
     let expired: Vec<_> = expired
-        .filter(|(backup, _)| !in_use.contains(&backup.id))
+        .map(|(backup, _)| backup)
+        .filter(|backup| !in_use.contains(&backup.id))
         .collect();
     if !expired.is_empty() {
+        let report = repository
+            .verify_replacement(newest, &expired)
+            .await
+            .map_err(api_error)?;
+        if report.damaged_chunks > 0 {
+            // Records the damage, and fails the job.
+            verify::check(job, repository, newest).await?;
+        }
         // The collection waits for the end of this job.
         job.store()
             .note_garbage(&job.record.target, &job.record.namespace)
             .await?;
     }
-    for (backup, _) in &expired {
+    for backup in &expired {
         repository
             .delete(&backup.namespace, &backup.id)
             .await

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use hearth_backup::{Manifest, Repository};
 use hearth_service::error::ApiError;
-use hearth_types::{Labels, Name};
+use hearth_types::{Labels, Name, VmId};
 use plasmavmc_client::backups::BackupJob;
 use plasmavmc_client::guest::{BootState, GuestAgentState};
 use plasmavmc_client::types::RestartPolicy;
@@ -53,9 +53,13 @@ impl Request<'_> {
         config.nics.clear();
         (config.ha, config.restart) = (false, Some(RestartPolicy::Never));
         let volumes = self.plan_volumes(&name, &[], local, &mut Vec::new()).await?;
+        // The guest needs its disk serials to boot. It has another MAC address, for which cloud-init needs a new instance id.
+        let mut identity = self.saved_identity(&volumes);
+        (identity.uuid, identity.nics) = (VmId::from_uuid(Uuid::now_v7()), Vec::new());
         let plan = Plan {
             purpose: Purpose::BootTest { timeout_s },
             start: true,
+            identity: Some(identity),
             volumes,
             warnings: Vec::new(),
         };

@@ -1,16 +1,19 @@
-//! Plans a restore into an existing VM. The VM keeps its id, address, network, security groups and labels.
+//! Plans a restore into an existing VM. The VM keeps its id, networks, security groups and labels.
 
 use hearth_service::error::ApiError;
 use plasmavmc_client::backups::{BackupJob, BackupRestore};
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_core::{Desired, StorageClass};
 
+use super::identity::old_agent_warning;
 use super::{Plan, Request, volumes};
 use crate::app::backup::{precondition, size_text};
+use crate::app::identity::restore_nics;
 use crate::app::settings::check_unprotected;
 use crate::app::update::reconfigure;
 use crate::app::vm::invalid;
 use crate::store::backups::Purpose;
+use crate::store::identity::FEATURE;
 use crate::store::power::Wanted;
 use crate::store::records::VmRecord;
 use crate::store::vm::VmView;
@@ -73,13 +76,28 @@ impl Request<'_> {
             &settings_for(self.config.clone(), self.root_bytes),
         )
         .await?;
+        let identity = self
+            .choose_identity(Some(vm), options, &volumes, &mut warnings)
+            .await?;
+        let mut restored = vm.clone();
+        if let Some(identity) = &identity {
+            restored.inherit(identity);
+            restore_nics(self.app, self.scope, &mut restored, &identity.nics).await?;
+        }
+        let node = self.scope.store.node(&vm.placed.node).await?;
+        if restored.has_inherited_identity()
+            && node.is_some_and(|node| !node.info.value.features.contains(FEATURE))
+        {
+            warnings.push(old_agent_warning());
+        }
         let plan = Plan {
+            identity,
             purpose: Purpose::InPlace { was_running },
             start,
             volumes,
             warnings,
         };
-        let (answer, hold, change) = self.queue(&plan, vm.id, &vm.name)?;
+        let (answer, hold, change) = self.queue(&plan, &restored)?;
         let mut held = Wanted::power(vm, Desired::Stopped, !was_running && vm.forced).of(vm);
         held.hold = Some(hold);
         Ok(self

@@ -13,6 +13,7 @@ use crate::app::backup::jobs::verify;
 use crate::app::backup::metadata::{Metadata, ROOT_FILE, STATE_PREFIX};
 use crate::app::backup::repositories::api_error;
 use crate::app::backup::{precondition, size_text};
+use crate::app::identity;
 use crate::app::operation::begin_by;
 use crate::app::update::reconfigure;
 use crate::app::vm::now_ms;
@@ -31,7 +32,11 @@ pub(crate) async fn run(job: &mut Job, task: &RestoreTask) -> Result<Success, Ap
     let (repository, backup) = job.backup().await?;
     if task.stage != Stage::Committed {
         for volume in &task.volumes {
-            volumes::create(job, volume).await?;
+            let serial = task
+                .identity
+                .as_ref()
+                .and_then(|identity| identity.serials.get(&volume.name));
+            volumes::create(job, volume, serial.cloned()).await?;
         }
         wait_until_stopped(job).await?;
         match import(job, task, &repository, &backup).await {
@@ -73,17 +78,26 @@ async fn restored_record(
     let (config, before) = (Metadata::of(backup)?.config()?, &view.record.value);
     if matches!(task.purpose, Purpose::InPlace { .. }) {
         let root_bytes = backup.file(ROOT_FILE).map_or(0, |root| root.size_bytes);
-        return reconfigure(
+        let (mut vm, mut change) = reconfigure(
             &job.app,
             &job.scope(),
             view,
             &in_place::settings_for(config, root_bytes),
         )
-        .await;
+        .await?;
+        if let Some(saved) = &task.identity {
+            change =
+                change.and(Box::pin(identity::restore(&job.app, &job.scope(), view, &mut vm, saved)).await?);
+        }
+        return Ok((vm, change));
     }
     let mut vm = Wanted::now(before).of(before);
     vm.settings.deletion_protection |= config.settings.deletion_protection;
-    Ok((vm, Along::default()))
+    let change = match &task.identity {
+        Some(saved) => identity::restore_serials(job.store(), &mut vm, saved).await?,
+        None => Along::default(),
+    };
+    Ok((vm, change))
 }
 
 /// Changes `vm` so that it runs, and returns the operation of that.

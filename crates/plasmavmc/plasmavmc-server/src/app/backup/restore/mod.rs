@@ -6,6 +6,7 @@
 
 mod boot_test;
 pub(super) mod clean_up;
+mod identity;
 mod in_place;
 pub(super) mod job;
 mod new_vm;
@@ -14,7 +15,6 @@ mod volumes;
 use chainfire_client::Retry;
 use hearth_backup::Manifest;
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::{Name, VmId};
 use iam_client::{OpContext, ResourceRef};
 use plasmavmc_client::backups::{BackupJob, BackupLocator, BackupRestore};
 use plasmavmc_client::settings::VmConfig;
@@ -26,6 +26,8 @@ use crate::app::once::{Once, RequestKey};
 use crate::app::{App, Scope};
 use crate::store::backups::{Purpose, RestoreTask, RestoredVolume, Stage, TargetRecord, Task};
 use crate::store::hold::Hold;
+use crate::store::identity::Identity;
+use crate::store::records::VmRecord;
 use crate::store::requests::Along;
 
 pub(crate) async fn request(
@@ -95,6 +97,7 @@ pub(super) struct Request<'a> {
 struct Plan {
     purpose: Purpose,
     start: bool,
+    identity: Option<Identity>,
     volumes: Vec<RestoredVolume>,
     warnings: Vec<String>,
 }
@@ -132,10 +135,12 @@ impl<'a> Request<'a> {
     }
 
     /// The response, the VM's hold, and the writes that queue the job.
-    fn queue(&self, plan: &Plan, vm: VmId, name: &Name) -> Result<(BackupJob, Hold, Along), ApiError> {
+    fn queue(&self, plan: &Plan, vm: &VmRecord) -> Result<(BackupJob, Hold, Along), ApiError> {
+        let name = &vm.name;
         let task = RestoreTask {
             purpose: plan.purpose,
             start: plan.start,
+            identity: plan.identity.clone().map(Box::new),
             volumes: plan.volumes.clone(),
             stage: Stage::Importing,
         };
@@ -143,11 +148,11 @@ impl<'a> Request<'a> {
             self.scope,
             self.target,
             Some(self.backup),
-            vm,
+            vm.id,
             Task::Restore(task),
         );
         let mut answer = jobs::accepted(&job, name);
-        answer.warnings.clone_from(&plan.warnings);
+        answer.warnings = plan.warnings_for(vm);
         answer.warnings.extend(
             self.metadata
                 .omitted

@@ -7,8 +7,10 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Labels, Name};
 use plasmavmc_client::backups::{BackupJob, BackupRestore};
 use plasmavmc_client::settings::VmConfig;
+use plasmavmc_core::nic::MacAddress;
 use plasmavmc_core::{DEFAULT_GROUP, StorageClass};
 
+use super::identity::old_agent_warning;
 use super::{Plan, Request, volumes};
 use crate::app::backup::{contended, precondition};
 use crate::app::create::{self, Extension};
@@ -16,6 +18,7 @@ use crate::app::once::{Once, RequestKey};
 use crate::app::vm::invalid;
 use crate::app::{network, security};
 use crate::store::backups::Purpose;
+use crate::store::identity::FEATURE;
 use crate::store::node::volume_feature;
 use crate::store::records::VmRecord;
 use crate::transfer;
@@ -34,6 +37,12 @@ impl Request<'_> {
         self.choose_network(&mut config, options).await?;
         self.choose_security_groups(&mut config, options, &mut warnings)
             .await?;
+        for nic in &mut config.nics {
+            // A generated MAC address cannot be requested; it comes back with the identity.
+            nic.mac
+                .take_if(|mac| options.new_identity || mac.parse().is_ok_and(MacAddress::is_reserved));
+            nic.address.take_if(|_| options.new_identity);
+        }
         crate::app::nic::copy::fit_restored(self.app, self.scope, &mut config, &mut warnings).await?;
         self.keep_existing_placement_groups(&mut config, &mut warnings)
             .await?;
@@ -44,13 +53,23 @@ impl Request<'_> {
             config.ha = false;
             warnings.push("high availability is turned off, because another node could not recreate the VM's local disks".to_owned());
         }
+        let identity = self
+            .choose_identity(None, options, &volumes, &mut warnings)
+            .await?;
+        let nodes = self.scope.store.nodes().await?;
+        let is_supported = nodes
+            .iter()
+            .any(|node| node.info.value.features.contains(FEATURE));
+        warnings.extend((identity.is_some() && !is_supported).then(old_agent_warning));
+        let feature = (identity.is_some() && is_supported).then_some(FEATURE);
         let plan = Plan {
+            identity,
             purpose: Purpose::NewVm,
             start: options.start.unwrap_or(false),
             volumes,
             warnings,
         };
-        self.create(&config, &plan, None).await
+        self.create(&config, &plan, feature).await
     }
 
     /// The VM of the backup, stopped, with an empty root disk instead of its image.
@@ -181,7 +200,10 @@ impl Request<'_> {
             .filter(|volume| volume.class == StorageClass::Local);
         let answer = Mutex::new(None);
         let complete = |vm: &mut VmRecord| {
-            let (job, hold, change) = self.queue(plan, vm.id, &vm.name)?;
+            let (job, hold, change) = self.queue(plan, vm)?;
+            if let Some(identity) = &plan.identity {
+                vm.inherit(identity);
+            }
             vm.hold = Some(hold);
             *answer.lock().unwrap_or_else(PoisonError::into_inner) = Some(job);
             Ok(change)
@@ -189,6 +211,7 @@ impl Request<'_> {
         let extension = Extension {
             features,
             spare_disk_bytes: local.map(|volume| volume.size_bytes).sum(),
+            identity: plan.identity.as_ref(),
             complete: Some(&complete),
         };
         // The idempotency record is that of the restore, and `complete` writes it.

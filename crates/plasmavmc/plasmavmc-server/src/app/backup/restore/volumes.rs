@@ -64,9 +64,26 @@ impl Request<'_> {
                 warnings.push(format!("the backup does not hold volume `{}`", saved.name));
                 continue;
             };
-            let counterpart = unused
-                .iter()
-                .position(|volume| volume.name == saved.name && volume.size_bytes >= size_bytes);
+            // An earlier restore may have given the same disk another name.
+            let serial = self
+                .metadata
+                .identity
+                .as_ref()
+                .and_then(|identity| identity.serials.get(&saved.name));
+            let is_renamed = |volume: &VmVolume| {
+                Some(&volume.guest_serial()) == serial
+                    && self
+                        .metadata
+                        .volumes
+                        .iter()
+                        .all(|other| other.name != volume.name)
+            };
+            let find = |matches: &dyn Fn(&VmVolume) -> bool| {
+                unused
+                    .iter()
+                    .position(|volume| matches(volume) && volume.size_bytes >= size_bytes)
+            };
+            let counterpart = find(&|volume| volume.name == saved.name).or_else(|| find(&is_renamed));
             let volume = if let Some(index) = counterpart {
                 let VmVolume {
                     id,
@@ -168,7 +185,11 @@ impl Request<'_> {
 }
 
 /// Creates a new volume attached to the job's VM, unless an earlier attempt has.
-pub(super) async fn create(job: &Job, planned: &RestoredVolume) -> Result<(), ApiError> {
+pub(super) async fn create(
+    job: &Job,
+    planned: &RestoredVolume,
+    serial: Option<String>,
+) -> Result<(), ApiError> {
     let (scope, view) = (job.scope(), job.vm().await?);
     let (vm, name) = (&view.record.value, &planned.name);
     if vm
@@ -185,7 +206,11 @@ pub(super) async fn create(job: &Job, planned: &RestoredVolume) -> Result<(), Ap
         .hint("restore again"));
     }
     let node = vm.placed.node.as_str();
-    let volume = Volume::new(planned.class, node, planned.size_bytes).attach(vm.id, node);
+    let volume = Volume {
+        serial,
+        ..Volume::new(planned.class, node, planned.size_bytes)
+    }
+    .attach(vm.id, node);
     let record = VolumeRecord {
         version: VERSION,
         id: planned.id,

@@ -30,6 +30,8 @@ const ITEMS: &str = "/plasmavmc/v1/clusterrestore/items/";
 const HOLD: Uuid = Uuid::nil();
 /// The item that stands for all images.
 const IMAGES: Uuid = Uuid::nil();
+/// How the stored entries of `not_restored` begin if they are about users' data.
+const MISSING_DATA: [&str; 3] = ["the data of ", "the disks of ", "the keys of "];
 const OPERATOR: &str = "operator/root";
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -144,5 +146,9 @@ pub(crate) async fn get(app: &App, ctx: &OpContext) -> Result<ClusterRestore, Ap
             shown.pending.push(pending);
         }
     }
+    shown.data_missing = shown
+        .not_restored
+        .iter()
+        .any(|what| MISSING_DATA.iter().any(|start| what.starts_with(start)));
     Ok(shown)
 }

@@ -17,10 +17,11 @@ use crate::app::backup::cluster::state::{self, Outcome};
 use crate::app::backup::{Repositories, contended, parse_name, precondition, targets};
 use crate::store::hold::Hold;
 use crate::store::migration::regrouped;
+use crate::store::overlay::NodeNetwork;
 use crate::store::power::Wanted;
-use crate::store::records::{VERSION, VmRecord, VolumeRecord};
+use crate::store::records::{NodeRecord, VERSION, VmRecord, VolumeRecord};
 use crate::store::requests::Along;
-use crate::store::{Store, Stored, encode, keys, snapshot};
+use crate::store::{Store, Stored, edge, encode, keys, snapshot};
 use crate::transfer::Item;
 
 const MIB: u64 = 1 << 20;
@@ -132,6 +133,7 @@ impl Restore<'_> {
         for node in store.nodes().await? {
             // An empty node has nothing to report, so addresses need not be held back for it.
             store.cluster(Some(&node.name)).await?;
+            self.forget_addresses(&node.name, node.info.value.clone()).await?;
             if self.move_to.as_ref().is_some_and(|own| *own != node.name) {
                 self.write(vec![
                     Op::delete(keys::node_info(&node.name)),
@@ -141,6 +143,18 @@ impl Restore<'_> {
             }
         }
         Ok(())
+    }
+
+    /// The original may still run at these addresses. The node that replaces it reports its own.
+    async fn forget_addresses(&self, node: &Name, mut info: NodeRecord) -> Result<(), ApiError> {
+        // Not `None`, which stands for an agent that needs multicast.
+        info.network = Some(NodeNetwork::default());
+        self.write(vec![
+            encode(&keys::node_info(node), &info)?,
+            Op::delete(keys::hub(node)),
+            Op::delete(edge::status_key(node)),
+        ])
+        .await
     }
 
     /// Ends what was running when the backup was taken, which includes that backup itself.
@@ -154,6 +168,7 @@ impl Restore<'_> {
                 run.outcome = Some(Outcome::Succeeded);
                 "restored".clone_into(&mut run.step);
             }
+            state.schedule_met_at_ms = None;
             state.last_success_at_ms = Some(self.handover.created_at_ms);
             Ok(())
         })
@@ -182,11 +197,20 @@ impl Restore<'_> {
                 *node = own.to_string();
             }
         }
+        if let Some(first) = self
+            .handover
+            .drill_node
+            .as_deref()
+            .filter(|_| volume.class.is_shared())
+        {
+            volume.node = Some(volume.holder_node().unwrap_or(first).to_owned());
+            volume.class = StorageClass::Local;
+        }
         if !self.has_survived(volume.class) && !volume.deleting {
             volume.size_bytes = self.fitting_size(&file, volume.size_bytes);
             if !self.handover.files.contains_key(&file) && volume.made {
                 item.not_restored.push(format!(
-                    "the data of {}: it is not in the backup, so the volume is empty",
+                    "the data of {}: it is not in the backup, so the volume is missing; upload its data with `hearth volume upload`, or delete it",
                     item.name
                 ));
                 volume.trouble = Some("its data was not in the cluster backup".to_owned());
@@ -208,11 +232,20 @@ impl Restore<'_> {
                 (volume.made, volume.seen_bytes, record.image, record.source) = (false, 0, None, None);
             }
         }
-        self.write(vec![
+        let mut writes = vec![
             encode(&keys::volume(record.project_id, record.id), &record)?,
             encode(&item_key(item.id), &item)?,
-        ])
-        .await
+        ];
+        if let Some(node) = &record.volume.node {
+            let (id, size_bytes) = (record.id, record.volume.size_bytes);
+            writes.extend(
+                self.store
+                    .claiming(&parse_name(node)?, |alloc| alloc.restore_volume(id, size_bytes))
+                    .await?
+                    .writes,
+            );
+        }
+        self.write(writes).await
     }
 
     /// The VM's files that the backup has, and whether it lacks one of its disks.
@@ -243,7 +276,8 @@ impl Restore<'_> {
         let mut item = item(*before.id.as_uuid(), vm_label(before));
         let (files, lacks_disks) = self.files_of(before);
         let exists = before.desired != Desired::Deleted;
-        let stops = exists && (lacks_disks || !files.is_empty());
+        let is_drill = self.handover.drill_node.is_some();
+        let stops = exists && (is_drill || lacks_disks || !files.is_empty());
         let mut vm = if stops {
             Wanted::power(before, Desired::Stopped, true)
         } else {
@@ -251,6 +285,12 @@ impl Restore<'_> {
         }
         .of(before);
         let mut along = self.place(before, &mut vm).await?;
+        if is_drill {
+            vm.ha = false;
+            vm.volumes
+                .iter_mut()
+                .for_each(|volume| volume.class = StorageClass::Local);
+        }
         for volume in vm
             .volumes
             .iter_mut()
@@ -277,7 +317,7 @@ impl Restore<'_> {
         }
         vm.hold = None;
         if exists && !files.is_empty() {
-            let start = before.desired == Desired::Running && !lacks_disks;
+            let start = before.desired == Desired::Running && !lacks_disks && !is_drill;
             vm.hold = Some(Hold {
                 id: HOLD,
                 reason: "waiting for its disks from the cluster backup".to_owned(),

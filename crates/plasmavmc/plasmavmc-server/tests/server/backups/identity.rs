@@ -1,0 +1,109 @@
+//! What a restored guest knows itself by.
+
+use serde_json::json;
+
+use super::{Fixture, body};
+use crate::harness::{name, until};
+use crate::lifecycle::{gone, settled};
+
+/// The instance id, the NICs and the disk serials that the node is told.
+async fn identity(it: &Fixture, vm: &str) -> [String; 3] {
+    let vm = settled(&it.client, &it.project, vm).await;
+    let id = vm.id.to_string();
+    let spec = until("the node has the VM's last change", async || {
+        let mut assignments = it.agent.guests().into_iter().map(|guest| guest.assignment);
+        assignments
+            .find(|held| held.vm_id == id && held.generation >= vm.generation)?
+            .spec
+    })
+    .await;
+    let nics = spec
+        .nic
+        .iter()
+        .chain(&spec.secondary_nics)
+        .map(|nic| (&nic.mac, &nic.address));
+    let serials = spec
+        .volumes
+        .iter()
+        .map(|volume| volume.serial.as_deref().unwrap_or(&volume.volume_id[16..]));
+    [
+        format!(
+            "{}-{}",
+            spec.guest_uuid.as_ref().unwrap_or(&id),
+            spec.guest_data_revision
+        ),
+        format!("{:?}", Vec::from_iter(nics)),
+        format!("{:?}", Vec::from_iter(serials)),
+    ]
+}
+
+async fn set_user_data(it: &Fixture, text: &str) {
+    let update = body(json!({"user_data": format!("#!/bin/sh\necho {text}\n")}));
+    it.client
+        .update_vm(&it.project, &name("web"), &update, None)
+        .await
+        .unwrap();
+}
+
+async fn delete(it: &Fixture, vm: &str) {
+    it.client.delete_vm(&it.project, &name(vm)).await.unwrap();
+    gone(&it.client, &it.project, vm).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_vm_is_the_same_machine_unless_that_exists() {
+    let it = Fixture::start().await;
+    let back = body(json!({"name": "back", "subnet": "10.0.0.0/24"}));
+    it.client.create_network(&it.project, &back).await.unwrap();
+    let fields = json!({"name": "web", "nics": [{"network": "back"}]});
+    it.vm(fields, 1).await;
+    it.volume("web", "data", 2).await;
+    set_user_data(&it, "first").await;
+    let (original, backup) = (identity(&it, "web").await, it.back_up("web").await);
+    let restored = async |vm: &str, mut options: serde_json::Value| {
+        options["name"] = vm.into();
+        it.done(&it.restore(&backup, options).await.unwrap()).await;
+        identity(&it, vm).await
+    };
+    let is_new = |other: [String; 3]| other.iter().zip(&original).all(|(new, old)| new != old);
+
+    set_user_data(&it, "second").await;
+    assert_eq!(restored("web", json!({"overwrite": true})).await, original);
+    delete(&it, "web").await;
+    assert!(is_new(restored("other", json!({"new_identity": true})).await));
+    delete(&it, "other").await;
+    assert_eq!(restored("renamed", json!({})).await, original);
+    assert_eq!(restored("renamed", json!({"overwrite": true})).await, original);
+    assert!(is_new(restored("copy", json!({})).await));
+    delete(&it, "renamed").await;
+    assert_eq!(
+        restored("copy", json!({"overwrite": true})).await[..2],
+        original[..2]
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_guest_keeps_its_mac_address_when_its_address_is_taken() {
+    let it = Fixture::start().await;
+    let (client, project) = (&it.client, &it.project);
+    it.vm(json!({"name": "web"}), 1).await;
+    let original = client.get_nic(project, &name("web"), 0).await.unwrap();
+    let backup = it.back_up("web").await;
+    delete(&it, "web").await;
+    it.vm(
+        json!({"name": "other", "nics": [{"index": 0, "address": original.address}]}),
+        2,
+    )
+    .await;
+    let job = it.restore(&backup, json!({})).await.unwrap();
+    assert!(
+        job.warnings[0].starts_with("NIC 0 does not keep its address"),
+        "{job:?}"
+    );
+    it.done(&job).await;
+    let nic = client.get_nic(project, &name("web"), 0).await.unwrap();
+    assert!(
+        nic.address != original.address && nic.mac == original.mac,
+        "{nic:?}"
+    );
+}
