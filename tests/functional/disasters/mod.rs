@@ -1,6 +1,7 @@
 //! The disasters of `docs/runbooks`, each recovered from by the commands on its page.
 
 mod certificates;
+mod drill;
 mod inventory;
 mod lost_cluster;
 mod lost_machines;

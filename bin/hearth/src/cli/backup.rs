@@ -112,6 +112,9 @@ pub(crate) struct Restore {
     /// Storage class of the restored volumes (default: as in the backup)
     #[arg(long)]
     pub(crate) volume_class: Option<String>,
+    /// Make the guest a new machine even if the original is gone; cloud-init runs its user data again
+    #[arg(long)]
+    pub(crate) new_identity: bool,
     /// Ignore the node labels, features, CPU model and machine type that the VM required
     #[arg(long)]
     pub(crate) any_node: bool,
@@ -190,7 +193,7 @@ pub(crate) struct S3Credentials {
 }
 
 #[derive(Args)]
-#[command(group(ArgGroup::new("change").required(true).multiple(true).args(["allow_project", "all_projects", "s3_access_key", "passphrase_file"])))]
+#[command(group(ArgGroup::new("change").required(true).multiple(true).args(["allow_project", "all_projects", "s3_access_key", "passphrase_file", "directory"])))]
 pub(crate) struct TargetUpdate {
     pub(crate) name: Name,
     /// Offer the target only to this project (repeatable; replaces the list)
@@ -199,6 +202,9 @@ pub(crate) struct TargetUpdate {
     /// Offer the target to all projects
     #[arg(long, conflicts_with = "allow_project")]
     pub(crate) all_projects: bool,
+    /// Directory to which you have moved the target's repository
+    #[arg(long)]
+    pub(crate) directory: Option<String>,
     /// File with a new passphrase, which replaces the old one for all backups on the target
     #[arg(long, value_name = "FILE")]
     pub(crate) passphrase_file: Option<PathBuf>,

@@ -82,7 +82,7 @@ pub(crate) enum SharedVolumes {
 
 #[derive(Args)]
 pub(crate) struct ClusterRestore {
-    /// Id of the backup (default: the newest)
+    /// Id of the backup (default: the newest, unless it is partial or an older one holds more)
     pub(crate) backup: Option<String>,
     #[command(flatten)]
     pub(crate) location: TargetLocation,
@@ -98,6 +98,9 @@ pub(crate) struct ClusterRestore {
     /// Restore the VMs and volumes of all nodes onto this machine
     #[arg(long)]
     pub(crate) single_node: bool,
+    /// Rehearse beside the live cluster: guests stay stopped and get no network, and no backup repository or shared storage is written
+    #[arg(long)]
+    pub(crate) drill: bool,
     /// What to do with `shared` and `rbd` volumes. Required if their storage may have survived
     #[arg(long, value_name = "ACTION")]
     pub(crate) shared_volumes: Option<SharedVolumes>,

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use hearth_node::{Process, Setting, Source, SpecFile};
 use hearth_service::pki::write_private;
+use hearth_service::volatile::Volatility;
 use hearth_types::ErrorKind;
 use nix::sys::signal::Signal;
 use toml::Value;
@@ -237,6 +238,38 @@ fn changed_spec(old: &Layout, changes: &[(&str, Option<&str>)]) -> Result<Layout
     check(old, &file)
 }
 
+/// Refuses a new directory for volumes or backups that would lose them.
+fn check_directories(old: &Layout, new: &Layout) -> Result<()> {
+    for process in new.processes() {
+        let key = match process.role.name {
+            "agent" => "shared_dir",
+            "chainfire" => "backup_dir",
+            _ => continue,
+        };
+        let setting = |layout: &Layout| {
+            Some(
+                layout
+                    .config_from_spec(&process)
+                    .get(process.role.table)?
+                    .get(key)?
+                    .as_str()?
+                    .to_owned(),
+            )
+        };
+        if let Some(directory) = setting(new).filter(|directory| Some(directory) != setting(old).as_ref())
+            && let Some(why) = Volatility::relative_to(Path::new(&directory), &new.data)
+        {
+            let message = format!("data in `{directory}` would be lost: it is {why}");
+            return Err(fail(
+                ErrorKind::InvalidArgument,
+                message,
+                "use a permanent directory",
+            ));
+        }
+    }
+    Ok(())
+}
+
 async fn change(data: &Path, changes: &[(&str, Option<&str>)], restart: bool) -> Result<()> {
     // One change at a time, or one of two concurrent changes would be lost.
     let lock = File::open(data).and_then(|directory| directory.lock().map(|()| directory));
@@ -244,6 +277,7 @@ async fn change(data: &Path, changes: &[(&str, Option<&str>)], restart: bool) ->
     let lock = lock.with_context(|| format!("cannot lock `{}`", data.display()))?;
     old.check_config_versions()?;
     let new = changed_spec(&old, changes)?;
+    check_directories(&old, &new)?;
     new.save_spec()?;
     for (key, _) in changes {
         if new.drop_edits(key)? {

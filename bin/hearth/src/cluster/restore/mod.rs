@@ -8,7 +8,9 @@
 //! The command can be interrupted anywhere and run again. The other machines join afterwards, under their old names.
 
 mod databases;
+mod leases;
 mod node;
+mod overrides;
 mod source;
 
 use std::fs;
@@ -51,6 +53,8 @@ struct Choices {
     id: String,
     backup: String,
     single_node: bool,
+    #[serde(default)]
+    drill: bool,
     keep_shared_volumes: bool,
     revoke_credentials: bool,
     not_restored: Vec<String>,
@@ -100,6 +104,20 @@ pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> 
             "a restore needs an empty one: run `hearth down`, then move the directory away or use --data-dir",
         ));
     }
+    if resumed
+        .as_ref()
+        .is_some_and(|choices| choices.drill != options.drill)
+    {
+        let began = if options.drill { "without" } else { "with" };
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            format!(
+                "the restore into `{}` was started {began} --drill",
+                data.display()
+            ),
+            format!("continue it {began} --drill, or start again after `hearth reset`"),
+        ));
+    }
     let wanted = resumed
         .as_ref()
         .map(|choices| choices.backup.as_str())
@@ -110,12 +128,19 @@ pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> 
         "restoring the backup {} of {}",
         summary.id, summary.created_at
     ));
+    if !source.metadata.disks {
+        note("warning: this backup holds no disks; VMs and volumes come back without their data");
+    }
+    for what in &source.metadata.omitted {
+        note(format!("warning: this backup omits {what}"));
+    }
     let (layout, choices) = match resumed {
         Some(choices) => (Layout::load(data)?, choices),
         None => node::create(data, &options, &source).await?,
     };
     if layout.data.join(RESTORING_FILE).exists() {
         node::restore_chainfire(&layout, &source, &choices.id).await?;
+        leases::revoke(&layout).await?;
         let lost = databases::restore(&layout, &source).await?;
         services::stop(&layout).await?;
         hand_over(&layout, &source, &choices, target, lost)?;
@@ -156,6 +181,7 @@ fn hand_over(
         .collect();
     handover.target = sealer.seal(HANDOVER_FILE, &serde_json::to_vec(&target)?)?;
     handover.move_to = choices.single_node.then(|| layout.spec.name.to_string());
+    handover.drill_node = choices.drill.then(|| layout.spec.name.to_string());
     handover.keep_shared_volumes = choices.keep_shared_volumes;
     handover.not_restored = [choices.not_restored.clone(), lost].concat();
     let mut files = vec![
@@ -224,7 +250,11 @@ async fn wait_for_data(layout: &Layout) -> Result<(ClusterRestore, bool)> {
 }
 
 fn next_steps(layout: &Layout, source: &Source, choices: &Choices) {
-    if !choices.revoke_credentials {
+    if choices.drill {
+        note(
+            "this is a drill: VMs are stopped, and `hearth vm start` boots one without a network; end the drill with `hearth reset`",
+        );
+    } else if !choices.revoke_credentials {
         note(
             "warning: passwords, API keys and permissions are as in the backup; revoke again what was revoked since",
         );

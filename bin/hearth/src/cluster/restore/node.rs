@@ -5,9 +5,10 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Component, Path};
 
 use anyhow::{Context, Result};
-use hearth_node::plan::RESTORING_FILE;
+use hearth_node::plan::{RESTORING_FILE, STALE_LEASES_FILE};
 use hearth_node::{NodeSpec, RoleSet, pki};
 use hearth_service::format::parse_toml;
+use hearth_service::incarnation::Incarnation;
 use hearth_service::pki::write_private;
 use hearth_types::ErrorKind;
 use plasmavmc_client::backups::cluster::format::{
@@ -15,7 +16,7 @@ use plasmavmc_client::backups::cluster::format::{
 };
 
 use super::source::{Source, failed};
-use super::{Choices, Options};
+use super::{Choices, Options, overrides};
 use crate::cli::cluster_backup::SharedVolumes;
 use crate::cluster::layout::Layout;
 use crate::cluster::{guest_network, init, up};
@@ -51,7 +52,10 @@ fn choose_spec(specs: &[NodeSpec], options: &Options) -> Result<NodeSpec> {
 /// Makes `spec` that of a first node on this machine. Returns what it had to drop.
 fn adapt(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Result<Vec<String>> {
     let (mut dropped, old_address) = (Vec::new(), spec.address);
-    spec.address = options.address.or(spec.address);
+    spec.address = options.address.or(spec.address.filter(|_| !options.drill));
+    if options.drill && std::mem::take(&mut spec.public) != Default::default() {
+        dropped.push("the public name: it leads to the original cluster".to_owned());
+    }
     if let Some(address) = spec.address {
         init::is_own(address).context("pass this machine's address with --address")?;
         (spec.local_members, spec.base_port) = (1, None);
@@ -63,7 +67,11 @@ fn adapt(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Result<Ve
         }
     }
     (spec.joined, spec.issuer, spec.peers) = (false, None, Vec::new());
-    if spec.address != old_address && spec.public.name.is_none() && spec.public.url.is_none() {
+    if !options.drill
+        && spec.address != old_address
+        && spec.public.name.is_none()
+        && spec.public.url.is_none()
+    {
         dropped.push(
             "the token issuer: it is this machine's address now; update OIDC clients and identity providers"
                 .to_owned(),
@@ -73,6 +81,11 @@ fn adapt(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Result<Ve
         // Its files are not in the backup, and Kindling does not start without its address.
         if settings.remove("netboot").is_some() {
             dropped.push("network boot: publish it again with `hearth metal publish`".to_owned());
+        }
+        for key in overrides::remove(&mut settings, options.drill) {
+            dropped.push(format!(
+                "the setting {target}.{key}: it refers to the original cluster"
+            ));
         }
         if settings.is_empty() {
             continue;
@@ -90,6 +103,10 @@ fn adapt(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Result<Ve
 }
 
 fn keeps_shared_volumes(layout: &Layout, options: &Options, source: &Source) -> Result<bool> {
+    // A drill restores them as local volumes.
+    if options.drill {
+        return Ok(false);
+    }
     let mut entries = fs::read_dir(layout.shared()).into_iter().flatten().flatten();
     let has_files = entries.any(|entry| !entry.file_name().to_string_lossy().starts_with('.'));
     match options.shared_volumes {
@@ -110,6 +127,8 @@ pub(super) async fn create(data: &Path, options: &Options, source: &Source) -> R
     let mut layout = before.clone();
     // A machine with an address is one node.
     let single_node = options.single_node || (options.address.is_some() && before.spec.local_nodes > 1);
+    // No machine can join a drill without an address.
+    let single_node = single_node || (options.drill && options.address.is_none());
     let mut not_restored = adapt(&mut layout.spec, options, single_node)?;
     for other in specs
         .iter()
@@ -126,8 +145,10 @@ pub(super) async fn create(data: &Path, options: &Options, source: &Source) -> R
         ));
     }
     not_restored.push("stored metrics and logs: backups do not include them".to_owned());
+    let id: u64 = rand::random();
     let choices = Choices {
-        id: format!("{:016x}", rand::random::<u64>()),
+        id: format!("{id:016x}"),
+        drill: options.drill,
         backup: source.manifest.id.clone(),
         single_node,
         keep_shared_volumes: keeps_shared_volumes(&layout, options, source)?,
@@ -146,7 +167,9 @@ pub(super) async fn create(data: &Path, options: &Options, source: &Source) -> R
     // As the old node, which marked its shared directory if it was the only machine.
     init::directories(&before)?;
     write_private(&layout.data.join(RESTORING_FILE), &serde_json::to_vec(&choices)?)?;
+    write_private(&layout.data.join(STALE_LEASES_FILE), &[])?;
     write_files(&mut layout, source).await?;
+    pki::record_incarnation(&layout, &Incarnation::new(id, options.drill))?;
     download_chainfire(&layout, source).await?;
     if layout.spec.address.is_some() {
         // The old machine's name is revoked.

@@ -93,6 +93,32 @@ pub(super) async fn list(repository: &Repository) -> Result<Vec<ClusterBackup>> 
     Ok(all(repository).await?.0.iter().map(summary).collect())
 }
 
+/// Leaves the choice to the user if the newest backup is partial, or lacks the disks that an `older` one has.
+fn check_complete(id: &str, newest: &Metadata, older: &[(Manifest, Metadata)]) -> Result<()> {
+    let completeness = |metadata: &Metadata| (metadata.disks, metadata.omitted.is_empty());
+    let better = older
+        .iter()
+        .filter(|(_, other)| !other.is_corrupt() && completeness(other) > completeness(newest));
+    let best = better.max_by_key(|(_, other)| completeness(other));
+    let message = match (newest.omitted.as_slice(), best) {
+        ([], None) => return Ok(()),
+        ([], Some(_)) => "the newest backup holds no disks".to_owned(),
+        (omitted, _) => format!("the newest backup is partial: it omits {}", omitted.join("; ")),
+    };
+    let alternative = best.map(|(backup, other)| {
+        format!(
+            ", or {} of {}, which holds more",
+            backup.id,
+            other.summary(&backup.id, 0).created_at
+        )
+    });
+    let hint = format!(
+        "name the backup to restore: {id} for the newest{}",
+        alternative.unwrap_or_default()
+    );
+    Err(fail(ErrorKind::FailedPrecondition, message, hint))
+}
+
 impl Source {
     /// The backup `wanted`, or else the newest if that is beyond doubt.
     pub(super) async fn choose(repository: Repository, wanted: Option<&str>) -> Result<Self> {
@@ -126,6 +152,9 @@ impl Source {
                 *doubt,
                 format!("name the backup to restore; {LIST_HINT}"),
             ));
+        }
+        if wanted.is_none() {
+            check_complete(&manifest.id, &metadata, &backups)?;
         }
         Ok(Self {
             repository,

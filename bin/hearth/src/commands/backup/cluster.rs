@@ -188,10 +188,10 @@ fn show_status(env: &Env, status: &ClusterBackupStatus) -> Result<()> {
 }
 
 pub(crate) fn show_restore(out: Output, restore: &ClusterRestore) -> Result<()> {
-    let state = if restore.pending.is_empty() {
-        "complete"
-    } else {
-        "incomplete"
+    let state = match (restore.pending.is_empty(), restore.data_missing) {
+        (true, false) => "complete",
+        (true, true) => "finished, but some data is missing",
+        (false, _) => "incomplete",
     };
     let mut rows = vec![("backup", restore.backup.clone()), ("state", state.to_owned())];
     rows.extend(restore.pending.iter().map(|pending| {

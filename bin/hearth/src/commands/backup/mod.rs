@@ -125,6 +125,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
 pub(super) async fn restore(env: &Env, client: &PlasmaClient, project: &Name, args: Restore) -> Result<()> {
     let mut options = BackupRestore::default();
     (options.name, options.overwrite) = (args.name, args.overwrite);
+    options.new_identity = args.new_identity;
     options.start = (args.start || args.no_start).then_some(args.start);
     (options.network, options.shared_network) = (args.network, args.shared_network);
     options.security_groups = Some(args.security_group).filter(|groups| !groups.is_empty());

@@ -41,7 +41,9 @@ fn projects(target: &BackupTarget) -> String {
 pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, command: Command) -> Result<()> {
     match command {
         Command::Create(args) => {
-            show(env, &client.create_backup_target(&creation(*args)?).await?)?;
+            let target = client.create_backup_target(&creation(*args)?).await?;
+            super::warn(&target.warnings);
+            show(env, &target)?;
             note("keep a copy of the passphrase outside this cluster: the backups cannot be read without it");
             Ok(())
         }
@@ -63,6 +65,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
         }
         Command::Update(args) => {
             let mut update = BackupTargetUpdate::default();
+            update.directory = args.directory;
             update.all_projects = args.all_projects.then_some(true);
             update.projects = Some(args.allow_project).filter(|projects| !projects.is_empty());
             update.s3_credentials = credentials(args.credentials)?;

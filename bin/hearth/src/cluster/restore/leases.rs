@@ -1,0 +1,50 @@
+//! Ends the leases of the original's processes, whose keys would lead the restored ones to its addresses.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use anyhow::{Context, Result};
+use chainfire_client::{Client, ClientConfig};
+use hearth_node::plan::STALE_LEASES_FILE;
+use hearth_node::roles::{ROLES, StoreAccess};
+use hearth_service::tls::Identity;
+
+use crate::cluster::layout::Layout;
+use crate::cluster::{services, up};
+
+/// The leases of processes last seconds. Longer ones expire records, which stay.
+const MAX_PROCESS_LEASE_S: i64 = 120;
+
+/// Runs Chainfire alone for this. The leases of users' own keys stay.
+pub(super) async fn revoke(layout: &Layout) -> Result<()> {
+    let marker = layout.data.join(STALE_LEASES_FILE);
+    if !marker.exists() {
+        return Ok(());
+    }
+    up::start_supervisor(layout)?;
+    up::wait_for(layout, &layout.processes_of("chainfire")).await?;
+    let identity = Identity::load(&layout.tls(&layout.operator()))?;
+    let client = Client::connect(&ClientConfig::new(layout.chainfire_endpoints()), Some(identity))?;
+    let mut leases = BTreeSet::new();
+    for role in ROLES {
+        let StoreAccess::Prefixes { write, .. } = role.store else {
+            continue;
+        };
+        for prefix in write {
+            client
+                .list_pages(prefix, |page| leases.extend(page.iter().map(|kv| kv.lease)))
+                .await?;
+        }
+    }
+    for lease in leases.into_iter().filter(|lease| *lease != 0) {
+        if client.lease_time_to_live(lease).await?.granted_ttl <= MAX_PROCESS_LEASE_S {
+            match client.lease_revoke(lease).await {
+                Err(chainfire_client::Error::LeaseNotFound) => {}
+                revoked => revoked?,
+            }
+        }
+    }
+    drop(client);
+    services::stop(layout).await?;
+    fs::remove_file(&marker).with_context(|| format!("cannot remove `{}`", marker.display()))
+}

@@ -1,0 +1,40 @@
+//! The overrides in a node's spec that would lead a restored cluster to its original.
+
+use toml::Table;
+
+/// Addresses of the cluster's own machines.
+const ADDRESSES: &[&str] = &[
+    "advertise",
+    "audit_pd",
+    "backends",
+    "chainfire_client.endpoints",
+    "control_plane",
+    "hubs",
+    "lan.address",
+    "members",
+    "pd",
+    "scrape",
+    "service.address",
+    "service.renew_certificate_at",
+    "sign_at",
+];
+/// Storage that the original is still using during a drill.
+const IN_USE: &[&str] = &["backup_dir", "ceph", "service.data_dir", "shared_dir"];
+
+fn remove_key(settings: &mut Table, key: &str) -> Option<toml::Value> {
+    match key.split_once('.') {
+        Some((table, rest)) => remove_key(settings.get_mut(table)?.as_table_mut()?, rest),
+        None => settings.remove(key),
+    }
+}
+
+/// Removes them from the overrides of one role or process, and returns their keys.
+pub(super) fn remove(settings: &mut Table, is_drill: bool) -> Vec<&'static str> {
+    let keys = ADDRESSES
+        .iter()
+        .chain(IN_USE.iter().filter(|_| is_drill))
+        .copied();
+    let removed = keys.filter(|key| remove_key(settings, key).is_some()).collect();
+    settings.retain(|_, value| value.as_table().is_none_or(|table| !table.is_empty()));
+    removed
+}
