@@ -41,14 +41,15 @@ rustPlatform.buildRustPackage {
 
   nativeBuildInputs = [ installShellFiles ];
   postInstall = ''
-    install -D -m 644 -t $out/lib/systemd/system packaging/systemd/*
-    install -D -m 755 -t $out/lib/hearth packaging/first-boot packaging/start-units
+    install -d $out/lib/systemd
+    cp -r --no-preserve=mode packaging/systemd $out/lib/systemd/system
+    install -D -m 755 -t $out/lib/hearth packaging/first-boot packaging/start-units packaging/rescue-backups
     sed -i \
       -e "s|/usr/bin/flock|${util-linux}/bin/flock|" \
       -e "s|/bin/true|${coreutils}/bin/true|" \
       -e "s|/usr/lib/hearth/|$out/lib/hearth/|" \
       -e "s|/usr/bin/hearth|$out/bin/hearth|" \
-      $out/lib/systemd/system/*
+      $out/lib/systemd/system/*.service $out/lib/systemd/system/*.d/*
     installShellCompletion --cmd hearth --bash <($out/bin/hearth completion bash)
   '';
 

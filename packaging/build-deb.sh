@@ -41,8 +41,9 @@ for program in hearth hearthd; do
   ln -s "../lib/hearth/bin/$program" "$root/usr/bin/$program"
 done
 install -m 644 "$image" "$own/images/tiny.qcow2"
-install -m 755 -t "$own" "$here/packaging/first-boot" "$here/packaging/start-units"
-install -D -m 644 -t "$root/usr/lib/systemd/system" "$here"/packaging/systemd/*
+install -m 755 -t "$own" "$here/packaging/first-boot" "$here/packaging/start-units" "$here/packaging/rescue-backups"
+install -d "$root/usr/lib/systemd"
+cp -r --no-preserve=mode "$here/packaging/systemd" "$root/usr/lib/systemd/system"
 install -D -m 644 -t "$root/usr/share/doc/hearth" "$here/README.md" "$here/packaging/copyright"
 install -m 644 "$here/console/dist/licenses.txt" "$root/usr/share/doc/hearth/console-licenses.txt"
 gzip -9n <"$here/CHANGELOG.md" >"$root/usr/share/doc/hearth/NEWS.gz"
@@ -85,6 +86,7 @@ cat >"$root/DEBIAN/postinst" <<'SCRIPT'
 #!/bin/sh
 set -e
 if [ "$1" = configure ]; then
+  /usr/lib/hearth/rescue-backups
   for unit in hearth.service hearth-guests.service hearth-first-boot.service; do
     deb-systemd-helper unmask "$unit" >/dev/null || true
     if deb-systemd-helper --quiet was-enabled "$unit"; then

@@ -89,6 +89,13 @@ in
       "L+ ${data}/conf/node.toml - - - - ${spec}"
     ];
 
+    # Not an activation script: units are stopped before those run, and lose their private directories.
+    system.preSwitchChecks.hearthRescueBackups = ''
+      case "''${2:-}" in
+        switch | boot | test) PATH=${pkgs.coreutils}/bin:${pkgs.findutils}/bin ${cfg.package}/lib/hearth/rescue-backups ;;
+      esac
+    '';
+
     systemd.packages = [ cfg.package ];
     systemd.targets.hearth.wantedBy = [ "multi-user.target" ];
     systemd.services = {

@@ -25,6 +25,7 @@ let
             "boot"
             "environment"
             "networking"
+            "system"
             "systemd"
           ] (_: anything);
           config.services.hearth = {

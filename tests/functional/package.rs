@@ -14,6 +14,7 @@ const ADDRESS: &str = "10.90.0.11";
 const UNITS: &str = "hearth@aegis hearth-guard@packaged hearth-agent@packaged";
 /// A shared directory at a path that no unit names.
 const SHARED: &str = "/tank/shared";
+const PRIVATE_TMP: &str = "/etc/systemd/system/hearth.service.d/private.conf";
 /// Makes the start of a unit fail if its sandbox stops the jailer, or leaves the system writable.
 const SANDBOX_CHECKS: &str = "[Service]
 ExecStartPre=unshare --mount sh /mnt/jailer-steps.sh
@@ -132,9 +133,11 @@ fn scenario(sandbox: &Sandbox, machine: &Booted) -> Result<()> {
         .arg(format!("{SHARED}/.hearth-shared"))
         .ok()?;
     machine.hearth("config set agent.shared_dir").arg(SHARED).ok()?;
+    let backups = back_up_and_upgrade(machine).context("backups in private directories")?;
     machine.systemctl("restart hearth").ok()?;
     is_well(machine).context("after `systemctl restart hearth`")?;
     create_shared_volume(machine, "first")?;
+    backups_work(machine, &backups, "/var/backups/hearth")?;
     is_same(sandbox, guest)?;
 
     machine.systemctl("start hearth.target").ok()?;
@@ -151,6 +154,7 @@ fn scenario(sandbox: &Sandbox, machine: &Booted) -> Result<()> {
     machine.systemctl("restart hearth-agent@packaged").ok()?;
     is_well(machine).context("after a restart of the agent")?;
     create_shared_volume(machine, "second")?;
+    backups_work(machine, &backups, "/srv/backups")?;
     is_same(sandbox, guest)?;
     machine
         .hearth("vm stop web --wait")
@@ -163,6 +167,64 @@ fn scenario(sandbox: &Sandbox, machine: &Booted) -> Result<()> {
     left.retain(|(_, line)| line.contains("hearthd") || line.starts_with("qemu"));
     ensure!(left.is_empty(), "after `systemctl stop hearth-guests`: {left:?}");
     Ok(())
+}
+
+fn create_target(machine: &Booted, name: &str, directory: &str) -> Cmd {
+    machine.hearth(&format!(
+        "backup target create {name} --directory {directory} --passphrase-file /root/passphrase"
+    ))
+}
+
+/// Leaves a repository in each private directory, as earlier releases did, and configures the package again. Returns the backups.
+fn back_up_and_upgrade(machine: &Booted) -> Result<Vec<String>> {
+    let shell = |script: &str| machine.run("sh").arg("-ec").arg(script).ok();
+    shell("echo secret > /root/passphrase; ln -s /tmp /srv/link")?;
+    for volatile in ["/tmp/backups", "/dev/shm/backups", "/srv/link/backups"] {
+        create_target(machine, "lost", volatile)
+            .refused()?
+            .says(&["would be lost"])?;
+        machine
+            .hearth("config set agent.shared_dir")
+            .arg(volatile)
+            .refused()?
+            .says(&["would be lost"])?;
+    }
+    let mut backups = Vec::new();
+    for (name, directory) in [
+        ("readme", "/var/tmp/hearth-backups"),
+        ("one", "/srv/one"),
+        ("two", "/srv/two"),
+    ] {
+        create_target(machine, name, directory).ok()?;
+        let backup = machine
+            .hearth("-o json backup create web --wait --target")
+            .arg(name)
+            .ok()?
+            .json()?;
+        backups.push(backup["id"].as_str().context("no id")?.to_owned());
+    }
+    for (name, top) in [("one", "/var/tmp"), ("two", "/tmp")] {
+        shell(&format!(
+            "mv /srv/{name} {top}/systemd-private-*-hearth.service-*/tmp; ln -s {top}/{name} /srv/{name}"
+        ))?;
+    }
+    shell(&format!(
+        "rm {PRIVATE_TMP}; DPKG_MAINTSCRIPT_PACKAGE=hearth /var/lib/dpkg/info/hearth.postinst configure 0.1.0"
+    ))?;
+    Ok(backups)
+}
+
+fn backups_work(machine: &Booted, backups: &[String], new_directory: &str) -> Result<()> {
+    wait::until_ok("every target is in a permanent directory", 60, || {
+        let status = machine.hearth("status").ok()?;
+        ensure!(!status.stdout.contains("backup target"), "{status}");
+        Ok(())
+    })?;
+    let ids: Vec<&str> = backups.iter().map(String::as_str).collect();
+    machine.hearth("backup list").ok()?.says(&ids)?;
+    machine.hearth("backup create web --wait --target two").ok()?;
+    create_target(machine, "new", new_directory).ok()?;
+    machine.hearth("backup target delete new").ok().map(drop)
 }
 
 fn add_sandbox_checks(sandbox: &Sandbox, machine: &Booted) -> Result<()> {
@@ -198,6 +260,14 @@ fn first_boot(machine: &Booted) -> Result<()> {
         .words("/etc/hearth/machine")
         .stdin(format!("NODE=packaged\nADDRESS={ADDRESS}\nBEGIN=yes\n"))
         .ok()?;
+    // As the units of earlier releases had it.
+    machine
+        .run("install")
+        .words("-D -m 644 /dev/stdin")
+        .arg(PRIVATE_TMP)
+        .stdin("[Service]\nPrivateTmp=yes\n")
+        .ok()?;
+    machine.systemctl("daemon-reload").ok()?;
     machine.systemctl("start hearth-first-boot").limit_s(300).ok()?;
     is_well(machine)?;
     machine.systemctl("is-active hearth").ok()?;
