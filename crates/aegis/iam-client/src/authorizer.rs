@@ -18,7 +18,7 @@ use iam_authz::{
     action, decide, visible,
 };
 
-use crate::{Actor, AuthnError, Snapshot};
+use crate::{Actor, AuthnError, DNS_KEYS_AUDIENCE, Delegation, Snapshot};
 
 /// The audience of access tokens unless configured otherwise: the whole cluster.
 pub const DEFAULT_AUDIENCE: &str = "hearth";
@@ -354,6 +354,9 @@ impl Authorizer {
             Err(token::TokenError::Audience) if config.takes_credentials_tokens => {
                 (verify(CREDENTIALS_AUDIENCE)?, true)
             }
+            Err(token::TokenError::Audience) if config.audience == DEFAULT_AUDIENCE => {
+                (verify(DNS_KEYS_AUDIENCE)?, true)
+            }
             verified => (verified?, false),
         };
         let principal = snapshot
@@ -388,29 +391,7 @@ impl Authorizer {
     /// # Errors
     /// [`AuthnError`]: it is gone or disabled, or the snapshot is too old to say.
     pub fn vouch(&self, subject: &Subject) -> Result<Actor, AuthnError> {
-        if !self.is_fresh(MAX_STALE_READ) {
-            return Err(AuthnError::Stale);
-        }
-        let snapshot = self.inner.snapshot.load();
-        let (Subject::User(id) | Subject::ServiceAccount(id)) = subject else {
-            return Err(AuthnError::Peer);
-        };
-        let principal = snapshot.world().principal(*id).ok_or(AuthnError::Revoked)?;
-        if principal.disabled {
-            return Err(AuthnError::Revoked);
-        }
-        Ok(Actor {
-            subject: subject.clone(),
-            name: principal.name.as_str().into(),
-            authenticated_by: AuthenticatedBy::Token,
-            workload: None,
-            cap: None,
-            api_key: None,
-            for_credentials: false,
-            mfa_at: None,
-            expires_s: None,
-            source: None,
-        })
+        self.delegate(subject, &Delegation::default())
     }
 
     /// Which service, node or operator holds this certificate? The listener has verified it.

@@ -4,7 +4,7 @@ use reqwest::Method;
 
 use crate::AegisClient;
 use crate::http_client::Result;
-use crate::wire::{AuditQuery, AuditRecords, AuditState, AuditView, Page};
+use crate::wire::{AuditQuery, AuditRecords, AuditState, AuditView, Page, ServiceAuditEvent};
 
 /// Most pages that one question reads.
 const MAX_PAGES: usize = 10_000;
@@ -35,6 +35,14 @@ impl AegisClient {
         }
         items.truncate(most);
         Ok(items)
+    }
+
+    /// Appends a record, with the certificate of the service that made the change.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn report_audit_event(&self, event: &ServiceAuditEvent) -> Result<()> {
+        self.post("/internal/audit", event).await
     }
 
     /// What the trail is now.

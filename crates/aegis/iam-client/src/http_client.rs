@@ -367,7 +367,11 @@ impl AegisClient {
         self.refresh_for(refresh_token, CREDENTIALS_AUDIENCE).await
     }
 
-    async fn refresh_for(&self, refresh_token: &str, audience: &str) -> Result<TokenResponse> {
+    /// The same for any audience.
+    ///
+    /// # Errors
+    /// As [`Self::refresh_for_credentials`].
+    pub async fn refresh_for(&self, refresh_token: &str, audience: &str) -> Result<TokenResponse> {
         let form = TokenRequest {
             grant_type: "refresh_token".to_owned(),
             client_id: Some(CLI_CLIENT.to_owned()),

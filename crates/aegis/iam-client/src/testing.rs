@@ -205,6 +205,27 @@ impl TestWorld {
     /// # Errors
     /// [`TestWorldError`] when it cannot be signed.
     pub fn token_at(&self, user: PrincipalId, at: SystemTime) -> Result<String, TestWorldError> {
+        self.sign_for(user, at, crate::DEFAULT_AUDIENCE)
+    }
+
+    /// A valid token of a user that also creates TSIG keys.
+    ///
+    /// # Errors
+    /// [`TestWorldError`] when it cannot be signed.
+    pub fn dns_keys_token(&self, user: PrincipalId) -> Result<String, TestWorldError> {
+        self.sign_for(user, SystemTime::now(), crate::DNS_KEYS_AUDIENCE)
+    }
+
+    /// Revokes a user's credentials, as a change of the password does.
+    ///
+    /// # Errors
+    /// [`TestWorldError`] when `name` is none.
+    pub fn revoke_credentials(&self, id: PrincipalId, name: &str) -> Result<(), TestWorldError> {
+        self.put(&principal_key(id), &self.record(name, false, 1)?);
+        Ok(())
+    }
+
+    fn sign_for(&self, user: PrincipalId, at: SystemTime, audience: &str) -> Result<String, TestWorldError> {
         let iat = at
             .duration_since(SystemTime::UNIX_EPOCH)
             .map_err(|error| TestWorldError(error.to_string()))?
@@ -212,7 +233,7 @@ impl TestWorld {
         let claims = AccessClaims {
             iss: ISSUER.to_owned(),
             sub: user,
-            aud: crate::DEFAULT_AUDIENCE.to_owned(),
+            aud: audience.to_owned(),
             exp: iat + MAX_LIFETIME_S,
             iat,
             jti: Uuid::now_v7().to_string(),

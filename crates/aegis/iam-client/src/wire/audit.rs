@@ -110,3 +110,24 @@ pub struct AuditState {
     #[schema(value_type = Object)]
     pub start: iam_authn::trail::Tree,
 }
+
+/// A change of a credential that another service reports for the audit log. The fields are those of [`AuditView`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceAuditEvent {
+    /// Who made the change.
+    pub actor: String,
+    /// The actor's name.
+    pub actor_name: String,
+    /// How the actor authenticated.
+    pub credential: String,
+    /// Where the request came from.
+    pub address: String,
+    /// The request's ID.
+    pub request_id: String,
+    /// What was done, such as `dns.key.create`.
+    pub action: String,
+    /// What it was done to.
+    pub target: String,
+    /// A description for people.
+    pub detail: String,
+}

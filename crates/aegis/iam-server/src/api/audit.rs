@@ -3,7 +3,7 @@
 use hearth_api::{Json, ListQuery, Query};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
-use iam_client::wire::{AuditQuery, AuditRecords, AuditState, AuditView, Page};
+use iam_client::wire::{AuditQuery, AuditRecords, AuditState, AuditView, Page, ServiceAuditEvent};
 use serde::Deserialize;
 
 use crate::app::Aegis;
@@ -62,4 +62,13 @@ pub(super) async fn records(
     Query(Numbers { from }): Query<Numbers>,
 ) -> Result<Json<AuditRecords>, ApiError> {
     Ok(Json(aegis.audit_records(&context, from).await?))
+}
+
+/// For services only, so it is not in the OpenAPI document.
+pub(super) async fn report(
+    aegis: Aegis,
+    context: OpContext,
+    axum::Json(event): axum::Json<ServiceAuditEvent>,
+) -> Result<(), ApiError> {
+    aegis.record_service_event(&context, event).await
 }

@@ -40,7 +40,7 @@ mod users;
 use axum::Router;
 use axum::extract::FromRef;
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
+use axum::routing::{get, post};
 use hearth_api::{Api, RequestStore, TimeUnit};
 use iam_client::Authorizer;
 use iam_client::grpc::decisions_server::DecisionsServer;
@@ -243,6 +243,7 @@ pub fn openapi() -> String {
 pub fn router(aegis: Aegis, requests: RequestStore, health: Router) -> Router {
     let with_state = scim::router()
         .merge(console::router())
+        .route("/internal/audit", post(audit::report))
         .route("/", get(branding::start_page))
         .route("/logo", get(branding::logo));
     let branding = axum::middleware::map_response_with_state(aegis.clone(), branding::apply);

@@ -4,11 +4,13 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PageToken;
 use iam_authz::ResourceRef;
 use iam_client::OpContext;
-use iam_client::wire::{AuditChange, AuditQuery, AuditRecords, AuditState, AuditView, Page};
+use iam_client::wire::{
+    AuditChange, AuditQuery, AuditRecords, AuditState, AuditView, Page, ServiceAuditEvent,
+};
 
-use super::{Aegis, invalid, now_ms};
+use super::{Acting, Aegis, invalid, now_ms};
 use crate::store::records::AuditRecord;
-use crate::store::{StoreError, Stored};
+use crate::store::{Commit, StoreError, Stored};
 
 /// Records that are read at a time when most of them may not fit.
 const BATCH: usize = crate::archive::BLOCK;
@@ -66,6 +68,31 @@ fn is_over(query: &AuditQuery, record: &AuditRecord) -> bool {
 }
 
 impl Aegis {
+    /// Records a change of a TSIG key, which only FlashDNS may report.
+    pub(crate) async fn record_service_event(
+        &self,
+        context: &OpContext,
+        event: ServiceAuditEvent,
+    ) -> Result<(), ApiError> {
+        if !(context.actor().is_service("flashdns") && event.action.starts_with("dns.key.")) {
+            return Err(ApiError::new(
+                ErrorKind::PermissionDenied,
+                "only FlashDNS may report audit events, and only of its keys",
+            ));
+        }
+        let by = Acting {
+            actor: event.actor,
+            name: event.actor_name,
+            request_id: event.request_id,
+            credential: event.credential,
+            address: event.address,
+            ..Acting::default()
+        };
+        self.commit(Commit::default().audit(&by, &event.action, &event.target, &event.detail))
+            .await?;
+        Ok(())
+    }
+
     /// The changes that fit, newest first. A page may have fewer than `limit` although there are more.
     ///
     /// # Errors

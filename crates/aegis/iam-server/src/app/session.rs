@@ -15,7 +15,9 @@ use iam_authn::token::{AccessClaims, sign};
 use iam_authn::{Secret, SecretKind};
 use iam_authz::{Cap, Node, Principal, PrincipalKind, Role, Subject, visible};
 use iam_client::wire::{Limit, TokenResponse};
-use iam_client::{CREDENTIALS_AUDIENCE, DEFAULT_AUDIENCE, MAX_STALE_READ, OpContext, Snapshot};
+use iam_client::{
+    CREDENTIALS_AUDIENCE, DEFAULT_AUDIENCE, DNS_KEYS_AUDIENCE, MAX_STALE_READ, OpContext, Snapshot,
+};
 use uuid::Uuid;
 
 use super::openid::Browser;
@@ -86,6 +88,7 @@ fn audience(asked: Option<&str>) -> Result<&'static str, SessionError> {
     match asked {
         None | Some("" | DEFAULT_AUDIENCE) => Ok(DEFAULT_AUDIENCE),
         Some(CREDENTIALS_AUDIENCE) => Ok(CREDENTIALS_AUDIENCE),
+        Some(DNS_KEYS_AUDIENCE) => Ok(DNS_KEYS_AUDIENCE),
         Some(_) => Err(SessionError::Target),
     }
 }
@@ -347,7 +350,7 @@ impl Aegis {
                 return Err(SessionError::Ended);
             }
             let is_recent = |at_s: u64| now / 1000 < at_s + CREDENTIALS_FOR_S;
-            if audience == CREDENTIALS_AUDIENCE && !record.auth_at.is_some_and(is_recent) {
+            if audience != DEFAULT_AUDIENCE && !record.auth_at.is_some_and(is_recent) {
                 return Err(SessionError::TooOld);
             }
             let next = Secret::new(SecretKind::Refresh, given.handle(), &random()?);
