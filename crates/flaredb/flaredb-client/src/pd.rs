@@ -18,8 +18,8 @@ use crate::wire::own::databases_client::DatabasesClient;
 use crate::wire::own::placement_client::PlacementClient;
 use crate::wire::own::{
     CancelRequest, ChangeRequest, ChangeStoreRequest, CreateRequest, Database, DeleteRequest, HeartbeatReply,
-    HeartbeatRequest, HoldRequest, JoinReply, JoinRequest, ListReply, ListRequest, SettleReply,
-    SettleRequest, StatusReply, StatusRequest, StoreChange, WaitReply, WaitRequest,
+    HeartbeatRequest, HoldRequest, JoinReply, JoinRequest, ListReply, ListRequest, RetireRequest,
+    SettleReply, SettleRequest, StatusReply, StatusRequest, StoreChange, WaitReply, WaitRequest,
 };
 use crate::wire::pdpb::{self, pd_client::PdClient};
 use crate::{Error, Result, from_wire};
@@ -388,6 +388,21 @@ impl Pd {
             .call(|channel| async move { PlacementClient::new(channel).change_store(request.clone()).await })
             .await?;
         Ok(reply.into_inner().replicas)
+    }
+
+    /// Drains the stores of a machine that leaves the cluster, and returns how many regions still depend on it.
+    pub async fn retire(&self, request: &RetireRequest) -> Result<u32> {
+        let reply = self
+            .call(|channel| async move {
+                match PlacementClient::new(channel).retire(request.clone()).await {
+                    Err(status) if status.code() == Code::Unimplemented => Err(Status::invalid_argument(
+                        "the placement driver runs an earlier release; finish the upgrade first",
+                    )),
+                    reply => reply,
+                }
+            })
+            .await?;
+        Ok(reply.into_inner().regions)
     }
 
     /// The cluster as the placement driver sees it.

@@ -254,7 +254,8 @@ pub fn schedule(stores: &[StoreView], regions: &[&Entry], wishes: &Wishes) -> Ve
         let movable: Vec<&Entry> = regions.iter().filter(free).copied().collect();
         let found = by_load(&movable, &loads, wishes.now_ms)
             .or_else(|| by_leaders(&movable, &loads))
-            .or_else(|| by_size(&movable, &loads));
+            // Single replicas are not spread, or the loss of any one disk would lose data.
+            .or_else(|| by_size(&movable, &loads).filter(|_| wishes.replicas > 1));
         operators.extend(found);
     }
     operators

@@ -37,6 +37,9 @@ pub(crate) struct ClusterRecord {
     pub(crate) id: u64,
     #[prost(bool, tag = "2")]
     pub(crate) bootstrapped: bool,
+    /// The names of the last stores that left with their machines. Giving one up again succeeds and does nothing.
+    #[prost(string, repeated, tag = "50")]
+    pub(crate) retired: Vec<String>,
 }
 
 /// How far a database is.

@@ -9,14 +9,18 @@
 use flaredb_client::wire::own::{ChangeStoreReply, ChangeStoreRequest, StoreChange};
 use tonic::Status;
 
-use crate::cluster::{Cluster, StoreRecord};
+use crate::cluster::{Cluster, Store, StoreRecord};
 use crate::keep::KeepError;
 use crate::leader::{Owner, Term};
 
-/// A store by its number or its name. One that lost its disk came back under the same name, as another store.
-fn find<'a>(cluster: &'a Cluster, wanted: &str) -> Result<&'a StoreRecord, String> {
-    let records = cluster.stores.values().map(|store| &store.record);
-    let mut found = records.filter(|record| record.name == wanted || wanted.parse() == Ok(record.id));
+/// A store by its ID or its name. A replacement has its predecessor's name, which then means the one that does not respond.
+fn find<'a>(term: &Term, cluster: &'a Cluster, wanted: &str) -> Result<&'a Store, String> {
+    let named = cluster
+        .stores
+        .values()
+        .filter(|store| store.record.name == wanted || wanted.parse() == Ok(store.record.id));
+    let (live, silent): (Vec<_>, Vec<_>) = named.partition(|store| term.seen(store).alive);
+    let mut found = if silent.is_empty() { live } else { silent }.into_iter();
     match (found.next(), found.next()) {
         (Some(only), None) => Ok(only),
         (None, _) => Err(format!(
@@ -31,7 +35,8 @@ fn find<'a>(cluster: &'a Cluster, wanted: &str) -> Result<&'a StoreRecord, Strin
 /// The store, if the change can be made, and how many replicas it has.
 fn judge(term: &Term, request: &ChangeStoreRequest) -> Result<(StoreRecord, usize), String> {
     let cluster = term.cluster();
-    let record = find(&cluster, &request.store)?;
+    let store = find(term, &cluster, &request.store)?;
+    let record = &store.record;
     let held = cluster
         .regions
         .iter()
@@ -41,7 +46,14 @@ fn judge(term: &Term, request: &ChangeStoreRequest) -> Result<(StoreRecord, usiz
     let others = seen
         .filter(|s| s.id != record.id && s.alive && !s.draining)
         .count();
-    let (name, needed) = (&record.name, term.replicas(&cluster));
+    // The replicas of a store that is down protect nothing, so regions may do with as many as the other stores hold.
+    let in_use = cluster
+        .stores
+        .values()
+        .filter(|store| !store.record.draining)
+        .count();
+    let counted = in_use.saturating_sub(usize::from(!term.seen(store).alive));
+    let (name, needed) = (&record.name, term.replicas_on(counted));
     match request.change() {
         StoreChange::Drain if !record.draining && others < needed => Err(format!(
             "cannot drain `{name}`: regions need {needed} replicas, but only {others} other stores are available; add \
@@ -56,18 +68,26 @@ fn judge(term: &Term, request: &ChangeStoreRequest) -> Result<(StoreRecord, usiz
 }
 
 impl Owner {
+    pub(crate) async fn remove_store(&self, id: u64) -> Result<(), KeepError> {
+        self.settle_store(id, 0).await?;
+        self.keep.forget_store(id).await?;
+        self.term.cluster().stores.remove(&id);
+        Ok(())
+    }
+
     pub(crate) async fn change_store(
         &mut self,
         request: ChangeStoreRequest,
     ) -> Result<Result<ChangeStoreReply, Status>, KeepError> {
+        if request.change() != StoreChange::Undrain && self.term.cluster().is_retired(&request.store) {
+            return Ok(Ok(ChangeStoreReply::default()));
+        }
         let (record, held) = match judge(&self.term, &request) {
             Ok(found) => found,
             Err(why) => return Ok(Err(Status::invalid_argument(why))),
         };
         if request.change() == StoreChange::Remove {
-            self.settle_store(record.id, 0).await?;
-            self.keep.forget_store(record.id).await?;
-            self.term.cluster().stores.remove(&record.id);
+            self.remove_store(record.id).await?;
         } else {
             let draining = request.change() == StoreChange::Drain;
             self.note_store(StoreRecord { draining, ..record }).await?;

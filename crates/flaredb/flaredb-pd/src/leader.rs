@@ -17,7 +17,7 @@ use flaredb_client::wire::own::{
     HeartbeatRequest, JoinReply, JoinRequest, ReconcileRequest, RegionReport, Rules, SettleReply,
     SettleRequest, StoreAddress,
 };
-use flaredb_client::wire::own::{RecoverRegionsReply, RecoverRegionsRequest};
+use flaredb_client::wire::own::{RecoverRegionsReply, RecoverRegionsRequest, RetireReply, RetireRequest};
 use flaredb_core::deadlock::Waits;
 use flaredb_core::keys::{BUILT_IN, KeyspaceId};
 use flaredb_core::map::{Entry, Report};
@@ -61,6 +61,7 @@ pub(crate) enum Event {
     Join(JoinRequest, Reply<JoinReply>),
     Heartbeat(Box<HeartbeatRequest>, Reply<HeartbeatReply>),
     ChangeStore(ChangeStoreRequest, Reply<ChangeStoreReply>),
+    Retire(RetireRequest, Reply<RetireReply>),
     /// The last of so many numbers.
     Alloc(u32, Reply<u64>),
     /// The safe point of these keyspaces afterwards; it never goes back.
@@ -313,6 +314,7 @@ impl Owner {
                 Event::Join(request, reply) => answer(reply, self.join(request).await)?,
                 Event::Heartbeat(request, reply) => answer(reply, self.heartbeat(*request).await)?,
                 Event::ChangeStore(request, reply) => answer(reply, self.change_store(request).await)?,
+                Event::Retire(request, reply) => answer(reply, self.retire(request).await)?,
                 Event::Alloc(count, reply) => answer(reply, self.alloc(count).await)?,
                 Event::GcSafePoint(wish, reply) => answer(reply, self.gc(wish).await)?,
                 Event::Barrier(wish, service, reply) => answer(reply, self.barrier(wish, service).await)?,

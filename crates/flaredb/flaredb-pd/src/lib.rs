@@ -46,6 +46,7 @@ mod pd;
 mod placement;
 mod plan;
 mod restore;
+mod retire;
 mod start;
 mod version1;
 

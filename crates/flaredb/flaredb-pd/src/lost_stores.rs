@@ -31,10 +31,14 @@ fn lost_stores(cluster: &Cluster, named: &[String]) -> Result<BTreeSet<u64>, Sta
             ))
         })
     };
-    named.iter().map(find).collect()
+    named
+        .iter()
+        .filter(|name| !cluster.is_retired(name))
+        .map(find)
+        .collect()
 }
 
-fn has_quorum(region: &Region, lost: &BTreeSet<u64>) -> bool {
+pub(crate) fn has_quorum(region: &Region, lost: &BTreeSet<u64>) -> bool {
     let voters = || region.replicas.iter().filter(|replica| !replica.learner);
     2 * voters().filter(|voter| !lost.contains(&voter.store)).count() > voters().count()
 }
@@ -49,11 +53,17 @@ fn survivor(entry: &Entry, lost: &BTreeSet<u64>) -> Option<u64> {
 }
 
 /// The regions to replace, each with its survivor and the store of its replacement.
-fn plan(cluster: &Cluster, lost: &BTreeSet<u64>) -> Result<Vec<(Region, Option<u64>, u64)>, Status> {
+fn plan(
+    cluster: &Cluster,
+    lost: &BTreeSet<u64>,
+    dry_run: bool,
+) -> Result<Vec<(Region, Option<u64>, u64)>, Status> {
     let living = cluster.stores.values().filter(|store| store.lives());
     let spare = living
         .min_by_key(|store| store.record.draining)
-        .map(|store| store.record.id);
+        .map(|store| store.record.id)
+        // A dry run places nothing.
+        .or(dry_run.then_some(0));
     let spare =
         spare.ok_or_else(|| Status::invalid_argument("no store is running; start one with `hearth up`"))?;
     let broken = cluster
@@ -84,7 +94,7 @@ impl Owner {
         let planned = {
             let cluster = self.term.cluster();
             lost_stores(&cluster, &request.stores).and_then(|lost| {
-                let regions = plan(&cluster, &lost)?;
+                let regions = plan(&cluster, &lost, request.dry_run)?;
                 Ok((describe(&cluster, &lost, &regions), regions))
             })
         };
@@ -162,10 +172,7 @@ impl Owner {
                 })
                 .await;
         }
-        self.settle_store(id, 0).await?;
-        self.keep.forget_store(id).await?;
-        self.term.cluster().stores.remove(&id);
-        Ok(())
+        self.remove_store(id).await
     }
 }
 

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use flaredb_client::wire::own::placement_server::Placement;
 use flaredb_client::wire::own::{
     CancelReply, CancelRequest, ChangeStoreReply, ChangeStoreRequest, HeartbeatReply, HeartbeatRequest,
-    JoinReply, JoinRequest, KeyspaceStatus, RegionStatus, SettleReply, SettleRequest, StatusReply,
-    StatusRequest, StoreStatus, WaitReply, WaitRequest, Waiting,
+    JoinReply, JoinRequest, KeyspaceStatus, RegionStatus, RetireReply, RetireRequest, SettleReply,
+    SettleRequest, StatusReply, StatusRequest, StoreStatus, WaitReply, WaitRequest, Waiting,
 };
 use flaredb_core::access::{Access, Grants};
 use flaredb_core::deadlock::Wait;
@@ -23,6 +23,8 @@ use crate::pd::access;
 
 /// The certificate of stores.
 const STORE_IDENTITY: &str = "service/flaredb";
+/// The certificate of the service that removes machines.
+const KINDLING_IDENTITY: &str = "service/kindling";
 
 pub(crate) struct PlacementService {
     pub(crate) shared: Shared,
@@ -113,6 +115,17 @@ impl Placement for PlacementService {
             .ask(|reply| Event::ChangeStore(request, reply))
             .await?;
         Ok(Response::new(reply))
+    }
+
+    async fn retire(&self, request: Request<RetireRequest>) -> Result<Response<RetireReply>, Status> {
+        let identity = request.extensions().get::<PeerIdentity>();
+        if identity.is_none_or(|identity| identity.path != KINDLING_IDENTITY) {
+            self.check_operator(&request)?;
+        }
+        let request = request.into_inner();
+        Ok(Response::new(
+            self.shared.ask(|reply| Event::Retire(request, reply)).await?,
+        ))
     }
 
     async fn cancel(&self, request: Request<CancelRequest>) -> Result<Response<CancelReply>, Status> {

@@ -75,11 +75,25 @@ impl Term {
         (after_ms > 0 && self.level(cluster) >= MERGE_LEVEL).then_some(small)
     }
 
-    /// Replicas of each region. Of two both are needed: no better than one. Dead stores count, or losing one would end replicas.
+    /// Replicas of each region. Dead stores count until they are drained, or losing one would remove replicas.
     pub(crate) fn replicas(&self, cluster: &Cluster) -> usize {
-        self.settings
-            .replicas
-            .min(cluster.stores.len().saturating_sub(1) | 1)
+        self.replicas_on(
+            cluster
+                .stores
+                .values()
+                .filter(|store| !store.record.draining)
+                .count(),
+        )
+    }
+
+    /// The same with so many stores. An even number adds no availability, but a second replica survives the loss of a disk.
+    pub(crate) fn replicas_on(&self, stores: usize) -> usize {
+        let useful = if stores == 2 {
+            2
+        } else {
+            stores.saturating_sub(1) | 1
+        };
+        self.settings.replicas.min(useful)
     }
 
     fn plan(&self, cluster: &Cluster) -> Vec<schedule::Operator> {

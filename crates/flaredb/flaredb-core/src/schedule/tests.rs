@@ -275,6 +275,16 @@ fn a_region_moves_to_its_neighbour_before_they_are_merged() {
 }
 
 #[test]
+fn single_replicas_are_not_spread() {
+    let entries = Vec::from_iter((1..9).map(|id| entry(id, 1, &[1])));
+    let single = Wishes {
+        replicas: 1,
+        ..wishes()
+    };
+    assert_eq!(plan(&stores(&[1, 2], &[]), &entries, &single), []);
+}
+
+#[test]
 fn a_drained_store_keeps_its_replicas_until_there_are_others() {
     let mut seen = stores(&[1, 2, 3, 4], &[]);
     seen[0].draining = true;

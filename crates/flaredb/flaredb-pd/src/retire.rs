@@ -1,0 +1,179 @@
+//! The stores of a machine that leaves the cluster: drained, then removed. Unlike `db store drain`, this lowers the number of
+//! replicas when fewer stores remain. It never gives up an acknowledged write.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use flaredb_client::wire::own::{RecoverRegionsRequest, RetireReply, RetireRequest};
+use flaredb_core::region::Region;
+use tonic::Status;
+
+use crate::cluster::{Cluster, SILENT, Store, StoreRecord};
+use crate::keep::KeepError;
+use crate::leader::{Owner, Term};
+use crate::lost_stores::has_quorum;
+
+/// Names of retired stores that are remembered.
+const MAX_RETIRED: usize = 64;
+/// A store that is silent for less than this may only be restarting.
+const GONE_AFTER: Duration = Duration::from_secs(20);
+
+impl Cluster {
+    /// Whether the store of this name has left with its machine, and no other has taken the name.
+    pub(crate) fn is_retired(&self, name: &str) -> bool {
+        self.record.retired.iter().any(|retired| retired == name)
+            && self.stores.values().all(|store| store.record.name != name)
+    }
+
+    /// Gaps in the map. They are regions that were split off and not reported yet, which may be on any store.
+    fn unreported_regions(&self) -> usize {
+        let starts = self
+            .regions
+            .iter()
+            .map(|entry| &entry.region.start[..])
+            .chain([&[][..]]);
+        let ends = [&[][..]]
+            .into_iter()
+            .chain(self.regions.iter().map(|entry| &entry.region.end[..]));
+        starts.zip(ends).filter(|(start, end)| start != end).count()
+    }
+}
+
+fn is_on_machine(store: &StoreRecord, machine: &RetireRequest) -> bool {
+    let address = store.address.parse::<SocketAddr>();
+    store.name == format!("flaredb-1-{}", machine.node)
+        || address.is_ok_and(|address| machine.address.parse() == Ok(address.ip()))
+}
+
+#[derive(Clone, Copy)]
+enum Action {
+    Wait,
+    Drain,
+    /// Regions with two replicas continue from the other one, which has every write.
+    Recover,
+}
+
+/// What to do about the `leaving` stores, and how many regions depend on them.
+fn decide(term: &Term, leaving: &BTreeSet<u64>) -> Result<(Action, usize), String> {
+    let cluster = term.cluster();
+    let regions = cluster.regions.iter().map(|entry| &entry.region);
+    let held: Vec<&Region> = regions
+        .filter(|region| leaving.iter().any(|id| region.replica(*id).is_some()))
+        .collect();
+    let count = held.len() + cluster.unreported_regions();
+    if held.is_empty() {
+        return Ok((Action::Drain, count));
+    }
+    let down: Vec<&Store> = cluster.stores.values().filter(|store| !store.lives()).collect();
+    if !down.is_empty() && term.began.elapsed() < SILENT {
+        return Ok((Action::Wait, count));
+    }
+    let down_ids: BTreeSet<u64> = down.iter().map(|store| store.record.id).collect();
+    let down_names = Vec::from_iter(down.iter().map(|store| store.record.name.as_str())).join(", ");
+    let has_full_copy = |region: &&Region| {
+        let voters = || region.replicas.iter().filter(|replica| !replica.learner);
+        voters().count() == 2 && voters().any(|voter| !down_ids.contains(&voter.store))
+    };
+    let stuck: Vec<&Region> = held
+        .into_iter()
+        .filter(|region| !has_quorum(region, &down_ids))
+        .collect();
+    let is_down = leaving.is_subset(&down_ids);
+    if !stuck.is_empty() {
+        if !(is_down && stuck.iter().all(has_full_copy)) {
+            return Err(format!(
+                "{} of its regions have no quorum, because these stores are down: {down_names}; start them, or run \
+                 `hearth db recover` if their disks are lost",
+                stuck.len()
+            ));
+        }
+        let is_gone = down
+            .iter()
+            .all(|store| store.heard.unwrap_or(term.began).elapsed() >= GONE_AFTER);
+        return Ok((if is_gone { Action::Recover } else { Action::Wait }, count));
+    }
+    let staying = || {
+        cluster
+            .stores
+            .values()
+            .filter(|store| !store.record.draining && !leaving.contains(&store.record.id))
+    };
+    let (needed, live) = (
+        term.replicas_on(staying().count()),
+        staying().filter(|store| store.lives()).count(),
+    );
+    if live < needed {
+        return Err(format!(
+            "its regions need {needed} other stores, but {live} are available; start or undrain the others in \
+             `hearth db status`, or drain those that are gone with `hearth db store drain`"
+        ));
+    }
+    Ok((Action::Drain, count))
+}
+
+impl Owner {
+    pub(crate) async fn retire(
+        &mut self,
+        request: RetireRequest,
+    ) -> Result<Result<RetireReply, Status>, KeepError> {
+        let mut stores = Vec::from_iter(
+            self.term
+                .cluster()
+                .stores
+                .values()
+                .map(|store| store.record.clone()),
+        );
+        stores.retain(|store| is_on_machine(store, &request));
+        if stores.is_empty() {
+            return Ok(Ok(RetireReply::default()));
+        }
+        let (action, regions) = match decide(&self.term, &stores.iter().map(|store| store.id).collect()) {
+            Ok(decided) => decided,
+            Err(why) => return Ok(Err(Status::invalid_argument(why))),
+        };
+        match action {
+            Action::Wait => {}
+            Action::Drain if regions == 0 && request.remove => {
+                self.remember_retired(&stores).await?;
+                for store in stores {
+                    self.remove_store(store.id).await?;
+                }
+            }
+            Action::Drain => {
+                for store in stores {
+                    self.note_store(StoreRecord {
+                        draining: true,
+                        ..store
+                    })
+                    .await?;
+                }
+            }
+            Action::Recover => {
+                self.remember_retired(&stores).await?;
+                let stores = stores.iter().map(|store| store.id.to_string()).collect();
+                if let Err(status) = self
+                    .recover_regions(RecoverRegionsRequest {
+                        stores,
+                        dry_run: false,
+                    })
+                    .await?
+                {
+                    return Ok(Err(status));
+                }
+            }
+        }
+        Ok(Ok(RetireReply {
+            regions: u32::try_from(regions).unwrap_or(u32::MAX),
+        }))
+    }
+
+    async fn remember_retired(&self, stores: &[StoreRecord]) -> Result<(), KeepError> {
+        let mut record = self.term.cluster().record.clone();
+        let names = stores.iter().map(|store| store.name.clone());
+        record.retired = names.chain(record.retired).take(MAX_RETIRED).collect();
+        self.keep.cluster(&record, &[]).await?;
+        self.term.cluster().record = record;
+        Ok(())
+    }
+}
