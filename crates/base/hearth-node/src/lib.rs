@@ -11,7 +11,7 @@
 //! [`Layout::sync`], [`SpecFile`].
 //!
 //! Invariants: only [`Layout::sync`], [`Layout::save_spec`], [`Layout::save_address`],
-//! [`Layout::drop_edits`] and [`pki`] write files; an edit in
+//! [`Layout::drop_edits`], [`stored`] and [`pki`] write files; an edit in
 //! `conf/` is never lost; the files that release 0.1.0 reads get no key and no role that it does not know, so a
 //! rollback starts.
 
@@ -27,6 +27,7 @@ pub mod roles;
 mod settings;
 mod spec;
 mod spec_file;
+pub mod stored;
 mod sync;
 
 pub use error::NodeError;

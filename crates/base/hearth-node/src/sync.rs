@@ -29,6 +29,8 @@ impl Layout {
         self.check_config_versions()?;
         let generated = self.data.join("conf/.generated");
         fs::create_dir_all(&generated).map_err(NodeError::io("create", &generated))?;
+        // Before the configuration files: those that exist tell which processes an earlier release has run.
+        self.record_stores()?;
         let _lock = self.lock(true)?;
         if !SpecFile::path(&self.data).exists() {
             self.write_spec(&SpecFile::of(&self.data, &self.spec)?)?;

@@ -42,6 +42,7 @@ checks! {
     PROCESS_NOT_READY "process-not-ready" Critical;
     PORT_IN_USE "port-in-use" Critical;
     CONFIG_INVALID "config-invalid" Critical;
+    DATA_MISSING "data-missing" Critical;
     ADDRESS_LOST "address-lost" Critical;
     CLOCK_SKEW "clock-skew" Critical;
     CLOCK_DRIFT "clock-drift" Warning;

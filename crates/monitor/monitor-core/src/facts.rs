@@ -61,6 +61,8 @@ pub struct NodeFacts {
     pub drill: bool,
     /// Why the node spec or a configuration file cannot be used.
     pub config_errors: Vec<String>,
+    /// The stores and keys that it once had.
+    pub missing_data: Vec<MissingData>,
     /// Its processes, in start order.
     pub processes: Vec<ProcessFacts>,
     /// Its certificates.
@@ -139,6 +141,18 @@ pub struct DiskFacts {
     pub available_bytes: u64,
     /// Whether it has no inode left.
     pub out_of_inodes: bool,
+}
+
+/// A store or a key that is gone from a node.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MissingData {
+    /// The process that waits for it; empty for a key.
+    pub process: String,
+    /// What is gone.
+    pub cause: String,
+    /// What to do.
+    pub fix: String,
 }
 
 /// A software RAID array that lacks a disk.

@@ -9,13 +9,23 @@ use std::path::Path;
 use hearth_node::{Layout, NodeError, Process};
 use hearth_service::tasks::chain;
 use hearth_service::tls::Identity;
-use monitor_core::facts::{CertificateFacts, CertificateKind, DiskFacts};
+use monitor_core::facts::{CertificateFacts, CertificateKind, DiskFacts, MissingData};
 use nix::sys::statvfs::statvfs;
 use x509_parser::pem::parse_x509_pem;
 
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const END: &str = "-----END CERTIFICATE-----";
 const MAX_CERTIFICATE_BYTES: u64 = 1 << 20;
+
+pub(crate) fn missing_data(layout: &Layout) -> Vec<MissingData> {
+    let all = layout.missing_keys().into_iter().chain(layout.missing_stores());
+    all.map(|missing| MissingData {
+        process: missing.process,
+        cause: missing.cause,
+        fix: missing.fix,
+    })
+    .collect()
+}
 
 pub(crate) fn address_is_missing(layout: &Layout) -> bool {
     let (Some(address), Ok(interfaces)) = (layout.spec.address, nix::ifaddrs::getifaddrs()) else {

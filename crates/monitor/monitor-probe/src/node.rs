@@ -107,6 +107,7 @@ impl Probe {
             address_missing: host::address_is_missing(&layout),
             drill: hearth_node::pki::is_drill(&layout),
             config_errors: host::config_errors(&layout, &own),
+            missing_data: host::missing_data(&layout),
             certificates: host::certificates(&layout, &own),
             disks: host::disks(&layout, &own),
             degraded_arrays: raid::degraded_arrays(raid::BLOCK_DEVICES.as_ref()),

@@ -5,8 +5,9 @@ use super::{duration, list, size};
 use crate::Finding;
 use crate::checks::{
     ADDRESS_LOST, CERTIFICATE_EXPIRED, CERTIFICATE_EXPIRING, CERTIFICATE_NOT_YET_VALID,
-    CERTIFICATE_UNREADABLE, CONFIG_INVALID, DISK_FULL, DISK_LOW, FORWARD_DROP, HOST_NETWORK, INPUT_DROP,
-    NETWORK_OVERLAP, PORT_IN_USE, PROCESS_DOWN, PROCESS_NOT_READY, RAID_DEGRADED, SERVICES_STOPPED,
+    CERTIFICATE_UNREADABLE, CONFIG_INVALID, DATA_MISSING, DISK_FULL, DISK_LOW, FORWARD_DROP, HOST_NETWORK,
+    INPUT_DROP, NETWORK_OVERLAP, PORT_IN_USE, PROCESS_DOWN, PROCESS_NOT_READY, RAID_DEGRADED,
+    SERVICES_STOPPED,
 };
 use crate::facts::{
     CertificateFacts, CertificateKind, DegradedArray, DiskFacts, Machine, NodeFacts, ProcessFacts,
@@ -26,6 +27,9 @@ pub(super) fn host(machine: &Machine, facts: &NodeFacts, findings: &mut Vec<Find
     for error in &facts.config_errors {
         let fix = "correct the file; `hearth config validate` checks all of them";
         findings.push(CONFIG_INVALID.finding(node, error, fix));
+    }
+    for missing in &facts.missing_data {
+        findings.push(DATA_MISSING.finding(node, &missing.cause, &missing.fix));
     }
     if facts.address_missing {
         findings.push(ADDRESS_LOST.finding(
@@ -189,6 +193,9 @@ pub(super) fn processes(
         .filter(|process| process.taken_port.is_none())
     {
         let (health, name) = (&process.health, &process.health.name);
+        if facts.missing_data.iter().any(|missing| missing.process == *name) {
+            continue;
+        }
         let logs = format!("`hearth logs {name} --node {node}`");
         if health.pid.is_none() {
             let cause = match &process.last_error {

@@ -270,6 +270,13 @@ const FAULTS: &[(&str, &str, Plant)] = &[
     ("disk-full@b", "no inodes", |c| {
         c.node(1).disks[0].out_of_inodes = true
     }),
+    ("data-missing@b", "raft is missing", |c| {
+        c.node(1).missing_data.push(MissingData {
+            process: "flaredb-1".to_owned(),
+            cause: "/d/flaredb-1/raft is missing".to_owned(),
+            fix: "mount its file system".to_owned(),
+        })
+    }),
     ("raid-degraded@b", "/dev/md1 lacks 1 of its disks", |c| {
         c.node(1).degraded_arrays.push(DegradedArray {
             device: "/dev/md1".to_owned(),

@@ -1,0 +1,280 @@
+//! Which of a node's data exists, and which once existed and is gone, as when a file system is not mounted yet.
+//!
+//! An empty directory cannot tell a first start from a lost disk. So `conf/.stores/` has an empty file for each process that
+//! has created its store, and such a store is never created again until an administrator accepts the loss.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use crate::{Layout, NodeError, Process};
+
+const RECORDS: &str = "conf/.stores";
+/// Among the records: they cover what earlier releases have created.
+const COMPLETE: &str = ".complete";
+/// In a node of an earlier release, each of these shows that its processes have run.
+const TRACES: [&str; 5] = [
+    "admin-credentials",
+    "aegis",
+    "run/started",
+    "log/supervisor.log",
+    "run/chainfire-1.toml",
+];
+
+/// What a process stores in its data directory that it cannot rebuild by itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoreKind {
+    /// A Chainfire member's log and state.
+    Chainfire,
+    /// A FlareDB store's log and state.
+    FlareDb,
+    /// PlasmaVMC's image files.
+    Images,
+}
+
+/// Whether a directory has an entry whose name `counts`. One that cannot be read is its user's to report.
+fn has_entry(dir: &Path, counts: impl Fn(&str) -> bool) -> bool {
+    match fs::read_dir(dir) {
+        Ok(entries) => entries
+            .flatten()
+            .any(|entry| counts(&entry.file_name().to_string_lossy())),
+        Err(error) => error.kind() != io::ErrorKind::NotFound,
+    }
+}
+
+/// Whether a directory is absent, or as empty as a mount point or a new file system.
+#[must_use]
+pub fn is_empty(dir: &Path) -> bool {
+    !has_entry(dir, |name| name != "lost+found")
+}
+
+impl StoreKind {
+    /// The store of a role, if it has one. An agent reports its missing disks one by one instead.
+    #[must_use]
+    pub fn of(role: &str) -> Option<Self> {
+        match role {
+            "chainfire" => Some(Self::Chainfire),
+            "flaredb-server" => Some(Self::FlareDb),
+            "plasmavmc" => Some(Self::Images),
+            _ => None,
+        }
+    }
+
+    /// The first part of a complete store that `dir` lacks.
+    fn absent_part(self, dir: &Path) -> Option<PathBuf> {
+        let parts: &[&str] = if self == Self::Images {
+            &["images"]
+        } else {
+            &["raft", "state"]
+        };
+        let mut directories = std::iter::once(dir.to_owned()).chain(parts.iter().map(|part| dir.join(part)));
+        let identity = Some(dir.join("store"))
+            .filter(|file| self == Self::FlareDb && matches!(file.try_exists(), Ok(false)));
+        directories.find(|path| is_empty(path)).or(identity)
+    }
+
+    /// The part that is gone from a store whose other files show that it was complete.
+    #[must_use]
+    pub fn missing_part(self, dir: &Path) -> Option<PathBuf> {
+        // A first start creates the log's files last. Chainfire writes `raft/DISK` before its state.
+        let has_log = has_entry(&dir.join("raft"), |name| name.ends_with(".raftlog"));
+        let was_complete = match self {
+            Self::Chainfire => has_log || !is_empty(&dir.join("state")) || dir.join("reserve").exists(),
+            Self::FlareDb => has_log || dir.join("rules").exists(),
+            Self::Images => false,
+        };
+        self.absent_part(dir).filter(|_| was_complete)
+    }
+}
+
+/// A store or a key that once existed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Missing {
+    /// The process whose store it is; empty for a key.
+    pub process: String,
+    /// What is gone.
+    pub cause: String,
+    /// How to get it back, and what to do if it is lost.
+    pub fix: String,
+    /// The process may start all the same: it creates nothing unless its cluster has added it as a new member.
+    pub may_join: bool,
+}
+
+impl Missing {
+    fn store(kind: StoreKind, process: &str, path: &Path) -> Self {
+        let accept = format!("`hearth up --accept-data-loss {process}`");
+        let if_lost = match kind {
+            StoreKind::Chainfire => "replace the member or restore a backup".to_owned(),
+            StoreKind::FlareDb => "run `hearth db recover` on that node".to_owned(),
+            StoreKind::Images => format!("run {accept}"),
+        };
+        Self {
+            process: process.to_owned(),
+            cause: format!(
+                "{} is missing or empty, but {process} has stored data there",
+                path.display()
+            ),
+            fix: format!(
+                "mount its file system or move it back, and {process} starts by itself; if it is lost, {if_lost} \
+                 (docs/runbooks/missing-data.md)"
+            ),
+            may_join: false,
+        }
+    }
+
+    /// What the directory of a process outside a node shows to be gone.
+    #[must_use]
+    pub fn in_directory(role: &str, process: &str, dir: &Path) -> Option<Self> {
+        let kind = StoreKind::of(role)?;
+        Some(Self::store(kind, process, &kind.missing_part(dir)?))
+    }
+}
+
+impl Layout {
+    fn record(&self, name: &str) -> PathBuf {
+        self.data.join(RECORDS).join(name)
+    }
+
+    fn text_setting(&self, process: &Process, table: &str, key: &str) -> Option<String> {
+        Some(
+            self.config(process)
+                .ok()?
+                .get(table)?
+                .get(key)?
+                .as_str()?
+                .to_owned(),
+        )
+    }
+
+    /// The kind and directory of a process's store.
+    fn store(&self, process: &Process) -> Option<(StoreKind, PathBuf)> {
+        let kind = StoreKind::of(process.role.name)?;
+        let dir = self.text_setting(process, "service", "data_dir");
+        Some((kind, dir.map_or_else(|| self.state(&process.name), PathBuf::from)))
+    }
+
+    fn has_created(&self, process: &Process, dir: &Path) -> bool {
+        // Earlier releases kept no records. A store that still has its identity file speaks for itself.
+        let by_earlier_release = || {
+            !self.record(COMPLETE).exists()
+                && self.conf(&process.name).exists()
+                && TRACES.iter().any(|trace| self.data.join(trace).exists())
+                && !["member", "store"].iter().any(|file| dir.join(file).exists())
+        };
+        self.record(&process.name).exists() || by_earlier_release()
+    }
+
+    /// What is gone of a process's store.
+    #[must_use]
+    pub fn missing_store(&self, process: &Process) -> Option<Missing> {
+        let (kind, dir) = self.store(process)?;
+        let partial = kind.missing_part(&dir);
+        let state = self.text_setting(process, "chainfire", "initial_cluster_state");
+        let may_join = partial.is_none() && state.as_deref() == Some("existing");
+        let path = partial.or_else(|| kind.absent_part(&dir).filter(|_| self.has_created(process, &dir)))?;
+        Some(Missing {
+            may_join,
+            ..Missing::store(kind, &process.name, &path)
+        })
+    }
+
+    /// What is gone of all stores.
+    #[must_use]
+    pub fn missing_stores(&self) -> Vec<Missing> {
+        self.processes()
+            .iter()
+            .filter_map(|process| self.missing_store(process))
+            .collect()
+    }
+
+    /// What is gone of the CA certificate and the seal keys. New ones would not open the cluster's data.
+    #[must_use]
+    pub fn missing_keys(&self) -> Option<Missing> {
+        let files = [
+            ("ca.crt", true),
+            ("seal.key", self.spec.runs("aegis")),
+            ("dns-seal.key", self.spec.runs("flashdns")),
+        ];
+        let gone = files
+            .into_iter()
+            .filter(|(file, is_used)| *is_used && matches!(self.pki(file).try_exists(), Ok(false)));
+        let gone: Vec<&str> = gone.map(|(file, _)| file).collect();
+        (!gone.is_empty() && Self::exists(&self.data)).then(|| Missing {
+            process: String::new(),
+            cause: format!("{} no longer has {}", self.data.join("pki").display(), gone.join(", ")),
+            fix: "mount its file system, or copy the files from another control-plane node, then run `hearth up`; if they \
+                  are lost, restore a cluster backup (docs/runbooks/missing-data.md)".to_owned(),
+            may_join: false,
+        })
+    }
+
+    /// Whether a process has no store, or is recorded to have created it.
+    #[must_use]
+    pub fn is_store_recorded(&self, process: &Process) -> bool {
+        StoreKind::of(process.role.name).is_none() || self.record(&process.name).exists()
+    }
+
+    /// Records the stores that exist now, or that an earlier release has created.
+    ///
+    /// # Errors
+    /// When a record cannot be written.
+    pub fn record_stores(&self) -> Result<(), NodeError> {
+        let is_new = |process: &Process| {
+            !self.is_store_recorded(process)
+                && self.store(process).is_some_and(|(kind, dir)| {
+                    kind.absent_part(&dir).is_none() || self.has_created(process, &dir)
+                })
+        };
+        let names = self
+            .processes()
+            .into_iter()
+            .filter(is_new)
+            .map(|process| process.name);
+        let records = self.data.join(RECORDS);
+        for path in names
+            .chain([COMPLETE.to_owned()])
+            .map(|name| self.record(&name))
+            .filter(|path| !path.exists())
+        {
+            fs::create_dir_all(&records)
+                .and_then(|()| File::create(&path))
+                .and_then(|_| File::open(&records)?.sync_all())
+                .map_err(NodeError::io("create", &path))?;
+        }
+        Ok(())
+    }
+
+    /// Lets a process whose store is missing start with an empty one. What is left of a log or a state moves to a subdirectory.
+    ///
+    /// # Errors
+    /// When a file cannot be moved or removed.
+    pub fn accept_loss(&self, process: &Process) -> Result<(), NodeError> {
+        let Some((kind, dir)) = self
+            .store(process)
+            .filter(|_| self.missing_store(process).is_some())
+        else {
+            return Ok(());
+        };
+        self.record_stores()?;
+        // The record keeps the process waiting until everything has moved.
+        let record = self.record(&process.name);
+        File::create(&record).map_err(NodeError::io("create", &record))?;
+        if kind != StoreKind::Images && !is_empty(&dir) {
+            set_remains_aside(&dir).map_err(NodeError::io("move aside the contents of", &dir))?;
+        }
+        fs::remove_file(&record).map_err(NodeError::io("remove", &record))
+    }
+}
+
+/// Stays within `dir` and leaves empty directories, because they may be mount points.
+fn set_remains_aside(dir: &Path) -> io::Result<()> {
+    const PREFIX: &str = "before-loss-";
+    let kept = dir.join(format!("{PREFIX}{}", hearth_service::clock::now_ms()));
+    fs::create_dir(&kept)?;
+    for entry in fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()? {
+        if !entry.file_name().to_string_lossy().starts_with(PREFIX) && !is_empty(&entry.path()) {
+            fs::rename(entry.path(), kept.join(entry.file_name()))?;
+        }
+    }
+    File::open(dir)?.sync_all()
+}
