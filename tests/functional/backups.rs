@@ -157,7 +157,7 @@ fn a_guest_keeps_its_identity_through_rollback_and_restore() -> Result<()> {
                 .try_for_each(|words| platform.hearth(words).arg("--wait").ok().map(drop))
         };
         let create = [
-            "vm create web --image tiny --memory 96MiB --volume-class shared --no-start",
+            "vm create web --image tiny --memory 96MiB --volume-class shared", "vm stop web --force",
             "volume create data --size 1MiB",
             "volume attach data web",
             "vm start web",
@@ -188,7 +188,7 @@ fn a_guest_keeps_its_identity_through_rollback_and_restore() -> Result<()> {
         is_original("a restore")?;
 
         run(&delete)?;
-        run(&create[..3])?;
+        run(&create[..4])?;
         run(&[&format!("{restore} --overwrite")])?;
         is_original("a restore into another VM")
     })
