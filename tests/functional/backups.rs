@@ -157,7 +157,8 @@ fn a_guest_keeps_its_identity_through_rollback_and_restore() -> Result<()> {
                 .try_for_each(|words| platform.hearth(words).arg("--wait").ok().map(drop))
         };
         let create = [
-            "vm create web --image tiny --memory 96MiB --volume-class shared", "vm stop web --force",
+            "vm create web --image tiny --memory 96MiB --volume-class shared",
+            "vm stop web --force",
             "volume create data --size 1MiB",
             "volume attach data web",
             "vm start web",
@@ -182,14 +183,14 @@ fn a_guest_keeps_its_identity_through_rollback_and_restore() -> Result<()> {
         ])?;
         is_original("a rollback")?;
 
-        let restore = format!("vm restore {} --start", text(&backup["id"])?);
+        let restore = format!("vm restore {}", text(&backup["id"])?);
         run(&delete)?;
-        run(&[&format!("{restore} --volume-class local")])?;
+        run(&[&format!("{restore} --volume-class local"), "vm start web"])?;
         is_original("a restore")?;
 
         run(&delete)?;
         run(&create[..4])?;
-        run(&[&format!("{restore} --overwrite")])?;
+        run(&[&format!("{restore} --overwrite"), "vm start web"])?;
         is_original("a restore into another VM")
     })
 }

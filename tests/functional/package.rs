@@ -178,7 +178,7 @@ fn create_target(machine: &Booted, name: &str, directory: &str) -> Cmd {
 /// Leaves a repository in each private directory, as earlier releases did, and configures the package again. Returns the backups.
 fn back_up_and_upgrade(machine: &Booted) -> Result<Vec<String>> {
     let shell = |script: &str| machine.run("sh").arg("-ec").arg(script).ok();
-    shell("echo secret > /root/passphrase; ln -s /tmp /srv/link")?;
+    shell("echo a-long-passphrase > /root/passphrase; ln -s /tmp /srv/link")?;
     for volatile in ["/tmp/backups", "/dev/shm/backups", "/srv/link/backups"] {
         create_target(machine, "lost", volatile)
             .refused()?

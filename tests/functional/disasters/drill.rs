@@ -10,7 +10,7 @@ use super::{join, scenario};
 
 const LIVE: &str = r#"
 cd "$HOME/.."
-echo secret > passphrase
+echo a-long-passphrase > passphrase
 mkdir shared
 touch shared/.hearth-shared
 hearth cluster init --address 10.90.0.1

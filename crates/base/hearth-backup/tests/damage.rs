@@ -108,7 +108,7 @@ async fn systemd_tmpfiles_leaves_a_repository_in_var_tmp_alone() {
         return test_env::unsupported("/var/tmp is not on a disk");
     }
     let location = hearth_backup::Location::Directory(directory.path().join("backups"));
-    let repository = hearth_backup::Repository::open_or_create(&location, "secret", "test")
+    let repository = hearth_backup::Repository::open_or_create(&location, "a passphrase", "test")
         .await
         .unwrap();
     let rule = directory.path().join("clean.conf");
