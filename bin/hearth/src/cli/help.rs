@@ -17,6 +17,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
             "image",
             "volume",
             "backup",
+            "trash",
             "group",
             "quota",
             "op",

@@ -25,6 +25,7 @@ pub(crate) mod nic;
 pub(crate) mod node;
 pub(crate) mod orphan;
 pub(crate) mod quota;
+pub(crate) mod trash;
 pub(crate) mod values;
 pub(crate) mod vm;
 pub(crate) mod vm_hardware;
@@ -219,6 +220,9 @@ pub(crate) enum Command {
     Audit(Audit),
     /// Manage Chainfire: members, backups and recovery
     Chainfire(Chainfire),
+    /// Restore or purge deleted VMs and volumes, and replaced disks
+    #[command(subcommand)]
+    Trash(trash::Trash),
     /// Adopt or delete VMs, volumes and databases that are newer than a restored backup
     #[command(subcommand)]
     Orphan(orphan::Orphan),

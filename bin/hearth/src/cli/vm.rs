@@ -103,9 +103,12 @@ pub(crate) enum Vm {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Delete a VM and its root disk
+    /// Delete a VM; it stays in the trash with its root disk, by default for a day
     Delete {
         name: String,
+        /// Destroy the data at once instead of moving it to the trash
+        #[arg(long)]
+        purge: bool,
         #[command(flatten)]
         wait: Wait,
     },
@@ -238,7 +241,8 @@ pub(crate) struct VmCreate {
     /// Require CPUs and memory from one NUMA node
     #[arg(long)]
     pub(crate) one_numa_cell: bool,
-    /// High availability: restart on another node if this one fails. A local root disk is recreated from the image
+    /// High availability: restart on another node if this one fails. A local root disk is recreated from the image,
+    /// unless the VM has snapshots or deletion protection; the old disk is kept in the trash
     #[arg(long)]
     pub(crate) ha: bool,
     /// Restart policy: on-failure (default), always (also after a guest shutdown) or never

@@ -46,7 +46,8 @@ pub(crate) struct VmUpdateArgs {
     /// Restart policy: on-failure, always or never
     #[arg(long, value_name = "POLICY", value_parser = restart_policy)]
     pub(crate) restart: Option<RestartPolicy>,
-    /// High availability: restart on another node if this one fails. A local root disk is recreated from the image
+    /// High availability: restart on another node if this one fails. A local root disk is recreated from the image,
+    /// unless the VM has snapshots or deletion protection; the old disk is kept in the trash
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     pub(crate) ha: Option<bool>,
     #[command(flatten)]

@@ -54,9 +54,12 @@ pub(crate) enum Volume {
     Upload(VolumeUpload),
     /// Save a volume, attached or not, as a sparse raw file
     Download(VolumeDownload),
-    /// Delete a detached volume and its data
+    /// Delete a detached volume; it stays in the trash, by default for a day
     Delete {
         name: String,
+        /// Destroy the data at once instead of moving it to the trash
+        #[arg(long)]
+        purge: bool,
         #[command(flatten)]
         wait: Wait,
     },

@@ -14,6 +14,9 @@ pub(crate) struct StopReport {
     pub(crate) stopped: Vec<String>,
     pub(crate) forced: Vec<String>,
     pub(crate) failed: Vec<String>,
+    /// HA VMs with a local root disk, if the control plane could not be told to wait for them.
+    #[serde(default)]
+    pub(crate) unannounced: Vec<String>,
 }
 
 /// Stops the agent's guests: asks them, and switches them off at the deadline.

@@ -86,6 +86,9 @@ async fn stop_guests(layout: &Layout, deadline: Duration, progress: &mut Progres
                         "{agent}: guest {vm} did not shut down in time and was powered off"
                     ));
                 }
+                for vm in &report.unannounced {
+                    progress.done(format!("{agent}: warning: the control plane is unreachable; if it still runs, HA may restart guest {vm} from its image"));
+                }
                 for vm in &report.failed {
                     progress.done(format!("{agent}: guest {vm} could not be stopped"));
                 }

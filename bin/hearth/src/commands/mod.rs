@@ -38,6 +38,7 @@ mod quota;
 mod rights;
 mod security;
 mod session;
+mod trash;
 mod trust;
 mod tunnels;
 mod upgrade;
@@ -148,6 +149,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::SecurityGroup(command) => security::run(&env, command).await,
         Command::Quota(command) => quota::run(&env, command).await,
         Command::Chainfire(command) => chainfire::run(&env, command).await,
+        Command::Trash(command) => trash::run(&env, command).await,
         Command::Orphan(command) => orphan::run(&env, command).await,
         Command::Metrics(command) => metrics::run(&env, command).await,
         Command::Db(command) => db::run(&env, command).await,

@@ -137,7 +137,9 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             let vm = client.unrescue_vm(&project, &existing(&name)?).await?;
             settle(env, &client, vm, &wait).await
         }
-        Command::Delete { name, wait } => delete(&client, &project, &existing(&name)?, &wait).await,
+        Command::Delete { name, purge, wait } => {
+            delete(&client, &project, &existing(&name)?, purge, &wait).await
+        }
         Command::Nic(command) => super::nic::run(env, &client, &project, command).await,
         Command::Cdrom(command) => super::cdrom::run(env, &client, &project, command).await,
         Command::Vnc { name, port } => tunnels::vnc(&client, &project, &existing(&name)?, port).await,
@@ -275,6 +277,7 @@ async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: CreateAr
         return explained(env, &client.explain_config(project, &request).await?);
     }
     let vm = client.create_vm_from(project, &request).await?;
+    super::vm_update::warn(&vm);
     boot_and_show(env, client, vm, &args.wait, &args.boot).await
 }
 
@@ -438,8 +441,12 @@ pub(crate) async fn wait_settled(
     ))
 }
 
-async fn delete(client: &PlasmaClient, project: &Name, name: &Name, wait: &Wait) -> Result<()> {
-    let vm = client.delete_vm(project, name).await?;
+async fn delete(client: &PlasmaClient, project: &Name, name: &Name, purge: bool, wait: &Wait) -> Result<()> {
+    let vm = if purge {
+        client.purge_vm(project, name).await?
+    } else {
+        client.delete_vm(project, name).await?
+    };
     if !wait.wait {
         note(format!("deleting the VM `{name}`"));
         return Ok(());

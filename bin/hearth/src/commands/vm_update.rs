@@ -11,7 +11,7 @@ use super::vm::{existing, settle};
 use super::{Env, guest_data};
 use crate::cli::vm_update::VmUpdateArgs;
 use crate::failure::fail;
-use crate::output::bytes;
+use crate::output::{bytes, note};
 
 pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: VmUpdateArgs) -> Result<()> {
     let name = existing(&args.vm)?;
@@ -44,7 +44,14 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     };
     update.settings = args.settings.patch()?;
     let vm = client.update_vm(project, &name, &update, None).await?;
+    warn(&vm);
     settle(env, client, vm, &args.wait).await
+}
+
+pub(super) fn warn(vm: &VmDetails) {
+    for warning in &vm.warnings {
+        note(format!("warning: {warning}"));
+    }
 }
 
 /// The rows of `hearth vm show`. Empty values are not printed.

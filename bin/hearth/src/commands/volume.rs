@@ -74,8 +74,13 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Download(args) => {
             volume_contents::download(env, &client, &project, &existing(&args.name)?, &args).await
         }
-        Command::Delete { name, wait } => {
-            let volume = client.delete_volume(&project, &existing(&name)?).await?;
+        Command::Delete { name, purge, wait } => {
+            let name = existing(&name)?;
+            let volume = if purge {
+                client.purge_volume(&project, &name).await?
+            } else {
+                client.delete_volume(&project, &name).await?
+            };
             if !wait.wait {
                 note(format!("deleting the volume `{name}`"));
                 return Ok(());

@@ -69,6 +69,9 @@ checks! {
     FENCING_LEASE "fencing-lease-lost" Critical;
     IMAGE_MISSING "image-missing" Critical;
     VOLUME_MISSING "volume-missing" Critical;
+    DISK_MISSING "disk-missing" Critical;
+    DISK_SUPERSEDED "disk-superseded" Warning;
+    HA_WAITING "ha-waiting" Critical;
     VM_FAILED "vm-failed" Warning;
     ORPHANS "orphans" Warning;
     BACKUP_OVERDUE "backup-overdue" Critical;

@@ -221,6 +221,14 @@ pub struct ComputeFacts {
     pub volumes: Vec<VolumeFacts>,
     /// The VMs that should run but have failed.
     pub failed_vms: Vec<FailedVm>,
+    /// The volumes that must have an RBD image.
+    pub rbd_volumes: Vec<VolumeFacts>,
+    /// One entry for each missing disk of a VM.
+    pub missing_disks: Vec<FailedVm>,
+    /// The HA VMs of unreachable nodes that are not restarted elsewhere, because they would lose data.
+    pub waiting_vms: Vec<FailedVm>,
+    /// The trash items that HA restarts have left, named after their VMs.
+    pub superseded_disks: Vec<VolumeFacts>,
     /// The enabled backup schedules.
     pub backups: Vec<BackupFacts>,
     /// The backup targets, as this server finds them.
@@ -229,7 +237,7 @@ pub struct ComputeFacts {
     pub orphans: u64,
 }
 
-/// A volume in a directory.
+/// A volume or disk.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VolumeFacts {
@@ -241,7 +249,7 @@ pub struct VolumeFacts {
     pub node: Option<String>,
 }
 
-/// A VM in the state `failed`.
+/// A VM with a problem.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FailedVm {
@@ -295,6 +303,8 @@ pub struct AgentFacts {
     pub volumes: Vec<String>,
     /// Whether the shared directory is mounted.
     pub shared_mounted: bool,
+    /// The IDs of the volumes that have an RBD image, if Ceph has responded.
+    pub rbd_volumes: Option<Vec<String>>,
     /// Why the shared directory would lose its volumes.
     pub shared_volatility: Option<String>,
     /// What on the host is in the way of guests' traffic.

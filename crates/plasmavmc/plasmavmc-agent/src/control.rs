@@ -23,11 +23,14 @@ use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 
 use crate::command::StopOutcome;
+use crate::lifetime::announce_shutdown;
 use crate::node::Node;
 
 const SOCKET: &str = "control.sock";
 const DEFAULT_DEADLINE_S: u64 = 30;
 const MAX_DEADLINE_S: u64 = 3600;
+const ANNOUNCE_LIMIT: Duration = Duration::from_secs(5);
+const EXIT_ANNOUNCE_LIMIT: Duration = Duration::from_secs(2);
 
 /// One row of `GET /guests`.
 #[derive(Debug, Serialize)]
@@ -56,6 +59,8 @@ struct StopReport {
     forced: Vec<String>,
     were_off: Vec<String>,
     failed: Vec<String>,
+    /// HA VMs with a local root disk, if the control plane could not be told to wait for them.
+    unannounced: Vec<String>,
 }
 
 /// Binds the socket anew; a leftover of an earlier run is replaced.
@@ -79,10 +84,13 @@ pub(crate) async fn serve(listener: UnixListener, node: Arc<Node>, health: Healt
         .route("/guests", get(guests))
         .route("/stop-guests", post(stop_guests))
         .route("/internal/health", get(crate::health::report))
-        .with_state(node)
+        .with_state(node.clone())
         .merge(metrics_router(health));
     axum::serve(listener, router)
-        .with_graceful_shutdown(async move { tasks.stopping().await })
+        .with_graceful_shutdown(async move {
+            tasks.stopping().await;
+            announce_shutdown(&node, node.vms.is_going_down(), EXIT_ANNOUNCE_LIMIT).await;
+        })
         .await
 }
 
@@ -109,6 +117,15 @@ async fn guests(State(node): State<Arc<Node>>) -> Json<Vec<GuestRow>> {
 async fn stop_guests(State(node): State<Arc<Node>>, Query(query): Query<StopQuery>) -> Json<StopReport> {
     let deadline_s = query.deadline_s.unwrap_or(DEFAULT_DEADLINE_S).min(MAX_DEADLINE_S);
     let mut report = StopReport::default();
+    if !announce_shutdown(&node, true, ANNOUNCE_LIMIT).await {
+        let mut vms = node.vms.assignments();
+        vms.retain(|vm| {
+            vm.spec
+                .as_ref()
+                .is_some_and(|spec| spec.movable && spec.boot_volume.is_none())
+        });
+        report.unannounced = vms.into_iter().map(|vm| vm.vm_id).collect();
+    }
     for (id, held) in node.vms.stop_guests(Duration::from_secs(deadline_s)).await {
         let list = match held {
             Some(StopOutcome::SwitchedOff) => &mut report.stopped,

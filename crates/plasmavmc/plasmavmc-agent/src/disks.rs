@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 use crate::command::Command;
 use crate::error::VmError;
 use crate::node::Node;
+use crate::trash;
 use crate::volumes::Ready;
 
 /// Timeout for copying a volume that a guest is using.
@@ -69,22 +70,35 @@ pub(crate) async fn rescue_disk(node: &Node, spec: &VmSpec) -> Result<Option<Dis
     }
 }
 
+/// The file of an image, downloaded if necessary.
+pub(crate) async fn cached_image(node: &Node, image: &ImageRef) -> Result<std::path::PathBuf, VmError> {
+    let mut in_use = node.vms.images_in_use();
+    if !node.images.has(image) {
+        trash::make_room(node, node.images.directory(), image.size_bytes).await;
+        in_use = trash::images_in_use(node);
+    }
+    Ok(node.images.ensure(image, &in_use).await?)
+}
+
 async fn overlay(node: &Node, image: &ImageRef, size_bytes: u64) -> Result<DiskSpec, VmError> {
     Ok(DiskSpec {
-        image: node.images.ensure(image, &node.vms.images_in_use()).await?,
+        image: cached_image(node, image).await?,
         format: image_format(&image.format)?,
         size_bytes,
     })
 }
 
-/// Claims a volume in its epoch, creating it from its image or source if it does not exist.
+/// Claims a volume in its epoch, creating it from its image or source if it has never existed.
 pub(crate) async fn volume_ready(node: &Node, volume: &Volume) -> Result<Ready, VmError> {
-    if !volume.source_id.is_empty() && node.volumes.is_missing(volume)? {
+    if Box::pin(node.volumes.restore(volume, None)).await? {
+        node.trash.request_sync();
+    }
+    if !volume.source_id.is_empty() && node.volumes.is_new(volume)? {
         copy_volume(node, volume).await?;
     }
     let image = match &volume.image {
-        Some(image) if volume.source_id.is_empty() && node.volumes.is_missing(volume)? => {
-            let path = node.images.ensure(image, &node.vms.images_in_use()).await?;
+        Some(image) if volume.source_id.is_empty() && node.volumes.is_new(volume)? => {
+            let path = cached_image(node, image).await?;
             Some((path, image_format(&image.format)?))
         }
         _ => None,

@@ -60,7 +60,7 @@ pub(crate) fn wanted_image(spec: &VmSpec, drive: usize) -> Option<&ImageRef> {
 pub(crate) async fn medium(node: &Node, image: Option<&ImageRef>) -> Result<Option<Medium>, VmError> {
     let Some(image) = image else { return Ok(None) };
     Ok(Some(Medium {
-        path: node.images.ensure(image, &node.vms.images_in_use()).await?,
+        path: crate::disks::cached_image(node, image).await?,
         format: image_format(&image.format)?,
     }))
 }

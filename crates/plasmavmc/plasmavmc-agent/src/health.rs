@@ -9,13 +9,19 @@ use serde_json::{Value, json};
 
 use crate::holdings::volumes_in;
 use crate::node::Node;
+use crate::volumes::{DISK, check_layers};
+
+const CEPH_LIMIT: std::time::Duration = std::time::Duration::from_secs(1);
 
 pub(crate) async fn report(State(node): State<Arc<Node>>) -> Result<Json<Value>, StatusCode> {
     let of_node = node.clone();
     // A shared directory may hang.
     let scan = tokio::task::spawn_blocking(move || {
         let roots = of_node.volumes.roots();
-        let found = roots.iter().flat_map(|(class, root)| volumes_in(class, root));
+        let found = roots.iter().flat_map(|(class, root)| {
+            let volumes = volumes_in(class, root).into_iter();
+            volumes.filter(|volume| check_layers(&root.join(&volume.volume_id).join(DISK)).is_ok())
+        });
         let volumes: Vec<String> = found.map(|volume| volume.volume_id).collect();
         let volatility = of_node.volumes.shared_volatility().map(|why| why.to_string());
         (
@@ -33,8 +39,17 @@ pub(crate) async fn report(State(node): State<Arc<Node>>) -> Result<Json<Value>,
     Ok(Json(json!({
         "node": node.config.node,
         "volumes": volumes,
+        "rbd_volumes": rbd_volumes(&node).await,
         "shared_mounted": shared_mounted,
         "shared_volatility": shared_volatility,
         "network": network,
     })))
+}
+
+/// `None` without Ceph, or if it does not respond.
+async fn rbd_volumes(node: &Node) -> Option<Vec<plasmavmc_hypervisor::DiskId>> {
+    tokio::time::timeout(CEPH_LIMIT, node.volumes.ceph.as_ref()?.pool.volume_ids())
+        .await
+        .ok()?
+        .ok()
 }

@@ -31,6 +31,7 @@ const WHERE_ROUTED: [&str; 3] = [plasmavmc_client::nics::FEATURE, "security_grou
 /// What this agent can do beyond the first protocol.
 const FEATURES: &[&str] = &[
     plasmavmc_client::guest::FEATURE,
+    plasmavmc_client::trash::FEATURE,
     "pause",
     "resets",
     "volumes",
@@ -176,6 +177,7 @@ impl Session<'_> {
             slots,
         };
         self.current.set(Some(channel));
+        self.node.trash.request_sync();
         tracing::info!(hub = self.hub, "connected to the control plane");
         let mut status = tokio::time::interval_at(Instant::now() + STATUS_EVERY, STATUS_EVERY);
         loop {
@@ -319,6 +321,7 @@ impl Session<'_> {
                     edge.set_plan(plan).await;
                 }
             }
+            hub_message::Kind::SyncTrash(_) => self.node.trash.request_sync(),
             hub_message::Kind::VolumeWork(work) => self.volumes.apply(work),
             hub_message::Kind::Firewall(told) => {
                 if let Err(error) = self.node.network.firewall(told).await {

@@ -94,6 +94,14 @@ impl ImageCache {
         })
     }
 
+    pub(crate) fn directory(&self) -> &Path {
+        &self.folder
+    }
+
+    pub(crate) fn has(&self, image: &ImageRef) -> bool {
+        self.folder.join(image.sha256.to_ascii_lowercase()).is_file()
+    }
+
     /// SHA-256 of the images that are here, at most [`MAX_TOLD`].
     pub(crate) fn held(&self) -> Vec<String> {
         let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();

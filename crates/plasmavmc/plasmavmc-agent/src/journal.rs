@@ -38,6 +38,12 @@ pub(crate) struct JournalError {
     source: io::Error,
 }
 
+impl JournalError {
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.source.kind() == io::ErrorKind::StorageFull
+    }
+}
+
 /// The record of one VM.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Entry {

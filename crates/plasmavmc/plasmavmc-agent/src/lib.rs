@@ -21,7 +21,7 @@
 //! * One task owns one VM; assignments are levels, not commands: a newer one replaces an older one.
 //! * The end of the agent, in whatever way, touches no guest. The next start adopts what runs and starts
 //!   what should run, with or without a control plane.
-//! * Nothing is destroyed but by an assignment with `delete`.
+//! * A disk that once existed is never created again, and only `trash::retire` removes or replaces one.
 
 mod capacity;
 mod ceph;
@@ -41,6 +41,7 @@ mod hub;
 mod hub_client;
 mod images;
 mod journal;
+mod lifetime;
 mod metrics;
 mod net;
 mod node;
@@ -50,6 +51,7 @@ mod power_tests;
 mod session;
 mod supervisor;
 mod transfer;
+mod trash;
 mod tunnel;
 mod usage;
 mod vm;
@@ -82,6 +84,7 @@ use node::{Node, Parts};
 
 /// Connections to the metrics port at once.
 const MAX_METRICS_CONNECTIONS: usize = 16;
+const LOCK_FILE: &str = "agent.lock";
 
 /// Why the agent cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -169,11 +172,12 @@ pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
         let _lock = lock(&data_dir)?;
         let control = control::bind(&data_dir).map_err(in_data_dir)?;
 
-        let (current, incarnation) = (
-            CurrentHub::new(&config.agent.hubs, &identity),
-            uuid::Uuid::now_v7().to_string(),
-        );
+        let watching = lifetime::watch_lock(data_dir.join(LOCK_FILE), tasks.clone());
+        tasks.spawn("data directory", Kind::Critical, watching);
+        let current = CurrentHub::new(&config.agent.hubs, &identity);
         let (node, health) = open_node(&config, &data_dir, &identity, &current, &tasks).await?;
+        let incarnation = node.incarnation.clone();
+        trash::start(&node, &current);
         if let Some(address) = config.agent.metrics_listen {
             let listener = Listener::bind(address).await?;
             let options = ServeOptions {
@@ -244,7 +248,7 @@ pub async fn restore_host(data_dir: &Path) -> Result<(), AgentError> {
 
 /// One agent per data folder: two would each think that the guests are theirs.
 fn lock(data_dir: &Path) -> Result<nix::fcntl::Flock<fs::File>, AgentError> {
-    let path = data_dir.join("agent.lock");
+    let path = data_dir.join(LOCK_FILE);
     let file = fs::File::options()
         .create(true)
         .truncate(false)

@@ -34,6 +34,9 @@ pub(crate) struct Node {
     pub(crate) fail_points: FailPoints,
     pub(crate) volumes: Volumes,
     pub(crate) vms: VmTable,
+    pub(crate) trash: crate::trash::Trash,
+    /// Identifies this run of the agent.
+    pub(crate) incarnation: String,
     pub(crate) guests: crate::guest::Guests,
     pub(crate) history: crate::usage::History,
     /// The node's certificate.
@@ -92,6 +95,8 @@ impl Node {
             backups: tokio::sync::Mutex::default(),
             guests: crate::guest::Guests::default(),
             vms: VmTable::new(journal, entries),
+            trash: Default::default(),
+            incarnation: uuid::Uuid::now_v7().to_string(),
         })
     }
 

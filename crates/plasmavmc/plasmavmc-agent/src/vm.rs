@@ -24,7 +24,9 @@ mod migration;
 mod nics;
 mod peer;
 mod power;
+mod presence;
 mod rbd;
+mod retire;
 mod snapshots;
 mod stopped_volumes;
 mod transfer;
@@ -53,6 +55,7 @@ use crate::volumes::Ready;
 use crate::{disks, hardware};
 use hotplug::Hotplug;
 use power::{CpuAction, GuestStatus};
+pub(crate) use presence::expect_state_reset;
 pub(crate) use snapshots::CloneRequest;
 
 /// How often an idle VM is polled.
@@ -102,6 +105,9 @@ pub(crate) struct VmTask {
     hotplug: Hotplug,
     snapshots: snapshots::Snapshots,
     lending: disk_loan::Lending,
+    presence: presence::Presence,
+    /// The epoch and generation whose restores from the trash are done.
+    restored: (u64, u64),
     /// While this is set, the assignment's generation is not acknowledged, so that operations wait for the CD.
     cdrom_delay: Option<cdrom::Delay>,
     live_changes: update::LiveChanges,
@@ -143,6 +149,8 @@ impl VmTask {
             hotplug: Hotplug::default(),
             snapshots: snapshots::Snapshots::default(),
             lending: disk_loan::Lending::default(),
+            presence: presence::Presence::default(),
+            restored: (0, 0),
             cdrom_delay: None,
             live_changes: Default::default(),
             guest_link: guest::GuestLink::default(),
@@ -203,10 +211,14 @@ impl VmTask {
         }
         let hypervisor = self.hypervisor(wanted)?;
         if !self.adopted {
-            self.adopt(wanted, &*hypervisor).await?;
+            match self.adopt(wanted, &*hypervisor).await {
+                Err(VmError::Hypervisor(error)) if wanted.delete && error.is_disk_full() => {}
+                adopted => adopted?,
+            }
         }
         self.settle_layers(wanted).await?;
         self.settle_loan(wanted).await?;
+        Box::pin(self.settle_trash(wanted, &*hypervisor)).await?;
         if wanted.delete {
             return self.remove(wanted, &*hypervisor).await;
         }
@@ -218,6 +230,10 @@ impl VmTask {
             return self.stop(wanted).await;
         }
         self.reap_machine(wanted).await?;
+        self.inspect_disks(wanted, &*hypervisor);
+        if let Some((out, missing)) = wanted.migrate_out.as_ref().zip(self.presence.missing()) {
+            self.failed_migration = Some((out.epoch, missing.clone()));
+        }
         if let Some(next) = Box::pin(self.advance_snapshots(wanted)).await? {
             return Ok(next);
         }
@@ -267,6 +283,7 @@ impl VmTask {
     }
 
     async fn stay_stopped(&mut self, wanted: &Assignment, reason: String) -> Next {
+        let reason = self.presence.missing().cloned().unwrap_or(reason);
         // Slow storage must not delay the report of a stop.
         self.report(wanted, VmState::Stopped, reason.clone());
         if Box::pin(self.grow_stopped_volumes(wanted)).await {
@@ -486,6 +503,9 @@ impl VmTask {
             .ok_or_else(|| VmError::Spec("the assignment has no specification".into()))?;
         self.stop_reclaiming(Duration::ZERO).await?;
         self.node.fail_points.reach("agent.start.journaled").await;
+        if let Some(next) = self.wait_for_disks(wanted) {
+            return Ok(next);
+        }
         if spec.movable {
             self.node.may_start_movable(&self.id)?;
         }
@@ -520,6 +540,10 @@ impl VmTask {
         if spec.movable {
             // Check again: the download may have taken minutes.
             self.node.may_start_movable(&self.id)?;
+        }
+        self.inspect_disks(wanted, hypervisor);
+        if let Some(next) = self.wait_for_disks(wanted) {
+            return Ok(next);
         }
         let volumes = self.ready_volumes(&spec.volumes).await?;
         let (attachment, nics) = self.node.network.attach_all(&ports, false).await?;
@@ -639,8 +663,11 @@ impl VmTask {
             machine.end().await?;
         }
         self.node.fail_points.reach("agent.delete.ended").await;
-        Box::pin(self.release_snapshots(wanted)).await;
-        hypervisor.delete(&self.id).await?;
+        let disposal = retire::disposal(wanted, &self.progress);
+        if disposal == crate::trash::Disposal::Destroy {
+            Box::pin(self.release_snapshots(wanted)).await;
+        }
+        self.retire_directory(hypervisor, disposal).await?;
         self.node.fail_points.reach("agent.delete.files").await;
         self.node.network.detach(&self.port()).await?;
         self.node.fail_points.reach("agent.delete.network").await;
@@ -775,6 +802,7 @@ impl VmTask {
             passage: self.passage(wanted),
             platform: self.machine.as_deref().and_then(crate::host::running),
             snapshots: self.snapshots.report(wanted),
+            disks: self.presence.report(wanted),
             running: self.running_config(),
             meter: self.meter.map(|(meter, _)| meter),
         }

@@ -172,7 +172,11 @@ impl VmTable {
             progress: known.as_ref().map(|e| e.progress.clone()).unwrap_or_default(),
         };
         if known.as_ref() != Some(&entry) {
-            self.journal.put(&id, &entry)?;
+            match self.journal.put(&id, &entry) {
+                // A deletion must be able to free a full disk. After a crash the control plane repeats it.
+                Err(error) if assignment.delete && error.is_disk_full() => {}
+                journaled => journaled?,
+            }
         }
         owned.entries.insert(id.clone(), entry.clone());
         owned.assigned_ms.insert(id.clone(), fencing::boot_ms());
@@ -190,6 +194,10 @@ impl VmTable {
     /// When the control plane last assigned the VM, in milliseconds since boot.
     pub(crate) fn assigned_ms(&self, id: &MachineId) -> Option<u64> {
         self.lock().assigned_ms.get(id).copied()
+    }
+
+    pub(crate) fn is_going_down(&self) -> bool {
+        self.lock().going_down
     }
 
     /// The name of the VM's network port.

@@ -163,7 +163,7 @@ async fn attempt(node: &Node, task: &VolumeTask) -> Result<VolumeWorkResult, ()>
     };
     let done = async {
         if task.delete {
-            node.volumes.remove(volume).await?;
+            Box::pin(node.volumes.remove(volume)).await?;
             return Ok((true, 0));
         }
         let ready = disks::volume_ready(node, volume).await?;

@@ -8,6 +8,7 @@
 //! A directory is taken for the shared one only while it bears the mark [`MARK`]: an empty mount point does not.
 
 mod rbd;
+mod retire;
 
 use std::fs::{self, File};
 use std::io;
@@ -46,6 +47,8 @@ pub(crate) enum VolumeError {
     NotMounted(PathBuf),
     #[error("the shared directory is {0}; set `agent.shared_dir` to a permanent directory")]
     Volatile(Volatility),
+    #[error("`{0}` is missing; mount its file system, or restore it from a backup")]
+    Missing(PathBuf),
     #[error(transparent)]
     Refused(#[from] OpenRefused),
     #[error(transparent)]
@@ -62,7 +65,7 @@ pub(crate) enum VolumeError {
 }
 
 impl VolumeError {
-    fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
         move |source| Self::Io { action, path, source }
     }
@@ -138,7 +141,16 @@ impl Volumes {
 
     /// Why the shared directory would lose its volumes.
     pub(crate) fn shared_volatility(&self) -> Option<Volatility> {
-        Volatility::relative_to(self.shared.as_ref()?, &self.local)
+        Volatility::relative_to(self.shared.as_ref()?, self.local.parent()?)
+    }
+
+    /// Where the files of a class are, mounted or not.
+    pub(crate) fn directory_of(&self, class: &str) -> Option<PathBuf> {
+        match class {
+            "local" => Some(self.local.clone()),
+            "shared" => Some(self.shared.as_ref()?.join("volumes")),
+            _ => None,
+        }
     }
 
     fn root(&self, class: &str) -> Result<PathBuf, VolumeError> {
@@ -167,8 +179,31 @@ impl Volumes {
         })
     }
 
-    /// Claims a volume in its epoch.
+    /// Fails if a file of a volume that has been created is missing.
+    pub(crate) fn check_present(&self, volume: &Volume) -> Result<(), VolumeError> {
+        if volume.exists && volume.class != ceph::CLASS {
+            check_layers(&self.disk(volume)?.path)?;
+        }
+        Ok(())
+    }
+
+    /// Claims a volume in its epoch, unless it is missing.
     pub(crate) async fn claim(&self, volume: &Volume) -> Result<Claimed, VolumeError> {
+        self.check_present(volume)?;
+        self.claim_directory(volume).await
+    }
+
+    /// Claims a volume whose contents are about to be replaced, so they may be missing.
+    pub(crate) async fn claim_for_import(&self, volume: &Volume) -> Result<Ready, VolumeError> {
+        let claimed = self.claim_directory(volume).await?;
+        Ok(Ready {
+            disk: self.disk(volume)?,
+            size_bytes: volume.size_bytes,
+            _claimed: claimed,
+        })
+    }
+
+    async fn claim_directory(&self, volume: &Volume) -> Result<Claimed, VolumeError> {
         let id = DiskId::try_from(volume.volume_id.clone())?;
         let folder = self.root(&volume.class)?.join(id.as_str());
         if volume.class == "shared"
@@ -247,7 +282,9 @@ impl Volumes {
         let id = DiskId::try_from(volume.volume_id.clone())?;
         let claimed = self.claim(volume).await?;
         let path = claimed.folder.join(DISK);
-        volume_file::make(&path, volume.size_bytes, image).await?;
+        if !volume.exists {
+            volume_file::make(&path, volume.size_bytes, image).await?;
+        }
         self.fail_points.reach("agent.volume.made").await;
         let mut size_bytes = volume_file::size(&path).await?.unwrap_or(0);
         if size_bytes < volume.size_bytes {
@@ -267,9 +304,9 @@ impl Volumes {
         })
     }
 
-    /// True when the volume's file is not there yet.
-    pub(crate) fn is_missing(&self, volume: &Volume) -> Result<bool, VolumeError> {
-        if volume.class == ceph::CLASS {
+    /// Whether the volume has yet to be created.
+    pub(crate) fn is_new(&self, volume: &Volume) -> Result<bool, VolumeError> {
+        if volume.exists || volume.class == ceph::CLASS {
             return Ok(!volume.exists);
         }
         let id = DiskId::try_from(volume.volume_id.clone())?;
@@ -289,33 +326,18 @@ impl Volumes {
             .filter_map(|root| read_note(&root.join(id.as_str())).ok()?);
         notes.map(|note| note.epoch).max().unwrap_or(0)
     }
+}
 
-    /// Removes every file of a volume. Harmless when nothing is there. The note goes last, so that somebody who comes
-    /// late is refused for as long as there is anything.
-    pub(crate) async fn remove(&self, volume: &Volume) -> Result<(), VolumeError> {
-        self.remove_rbd(volume).await?;
-        let id = DiskId::try_from(volume.volume_id.clone())?;
-        if !self.root(&volume.class)?.join(id.as_str()).exists() {
-            return Ok(());
-        }
-        let claimed = self.claim(volume).await?;
-        let folder = &claimed.folder;
-        // A QEMU that still had it open would go on writing into a file without a name: qemu-img is refused then.
-        volume_file::size(&folder.join(DISK)).await?;
-        for name in [DISK, "disk.part", NOTE, LOCK] {
-            let path = folder.join(name);
-            match fs::remove_file(&path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(VolumeError::io("remove", &path)(error));
-                }
-                _ => {}
-            }
-            if name == DISK {
-                self.fail_points.reach("agent.volume.removing").await;
-            }
-        }
-        fs::remove_dir_all(folder).map_err(VolumeError::io("remove", folder))
-    }
+/// Fails if a disk's file, or a layer below it, does not exist.
+pub(crate) fn check_layers(top: &Path) -> Result<(), VolumeError> {
+    let missing = || match plasmavmc_hypervisor::kvm::layers::Chain::read(top) {
+        Err(HypervisorError::Io { path, .. }) if !path.exists() => Some(path),
+        _ => None,
+    };
+    // Twice, because a merge may have removed a layer between the reads of two headers.
+    missing()
+        .and_then(|_| missing())
+        .map_or(Ok(()), |path| Err(VolumeError::Missing(path)))
 }
 
 pub(crate) fn read_note(folder: &Path) -> Result<Option<Owner>, VolumeError> {
@@ -396,7 +418,7 @@ mod tests {
         }
         let dir = tempfile::tempdir().unwrap();
         let a = node("a", dir.path());
-        assert!(a.is_missing(&volume(1, "local", 1 << 20)).unwrap());
+        assert!(a.is_new(&volume(1, "local", 1 << 20)).unwrap());
         assert_eq!(
             a.ready(&volume(1, "local", 1 << 20), None)
                 .await

@@ -58,6 +58,7 @@ pub mod settings;
 pub mod snapshots;
 pub mod sparse;
 pub mod trace;
+pub mod trash;
 pub mod types;
 pub mod update;
 mod usage_types;

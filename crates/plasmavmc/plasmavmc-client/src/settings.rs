@@ -241,6 +241,9 @@ pub struct VmDetails {
     /// Its machine type, and the QEMU that it runs in.
     #[serde(default, skip_serializing_if = "is_default")]
     pub platform: crate::host::VmPlatform,
+    /// Ways in which its configuration can lose data.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 impl From<Vm> for VmDetails {
@@ -249,6 +252,7 @@ impl From<Vm> for VmDetails {
             vm,
             settings: VmSettings::default(),
             pending: Vec::new(),
+            warnings: Vec::new(),
             nics: Vec::new(),
             platform: crate::host::VmPlatform::default(),
             cdroms: Vec::new(),

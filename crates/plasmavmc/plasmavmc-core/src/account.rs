@@ -93,6 +93,17 @@ impl Account {
         self.on = on;
     }
 
+    /// Whether the VM has ever had a guest.
+    #[must_use]
+    pub fn has_run(&self) -> bool {
+        self.on || self.last.is_some() || self.months.values().any(|taken| taken.on_ms > 0)
+    }
+
+    /// Continues the account of a VM that did not exist since it was last advanced.
+    pub fn reopen(&mut self, now_ms: i64) {
+        self.since_ms = self.since_ms.max(now_ms);
+    }
+
     /// Brings the account up to date and takes its months out, as when the VM changes its size.
     pub fn close(&mut self, now_ms: i64) -> BTreeMap<String, Taken> {
         self.advance(now_ms, self.on);

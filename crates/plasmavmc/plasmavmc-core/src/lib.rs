@@ -60,5 +60,6 @@ pub use text::{EncodingError, decode_text};
 pub use user_data::{UserData, UserDataError, for_guest as user_data_for_guest};
 pub use volume::{
     Holder, KeeperOutcome, KeeperReport, Listed, MAX_VOLUME_BYTES, MAX_VOLUMES_OF_VM, MIN_VOLUME_BYTES,
-    Outcome, StorageClass, VmSight, Volume, VolumeGoal, VolumeRefused, check_volume_size, volume_progress,
+    Outcome, StorageClass, TrashSource, VmSight, Volume, VolumeGoal, VolumeRefused, check_volume_size,
+    volume_progress,
 };

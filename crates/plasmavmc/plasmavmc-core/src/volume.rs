@@ -124,6 +124,21 @@ pub struct Volume {
     /// The serial number that it has inherited from the volume that it was restored from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub serial: Option<String>,
+    /// While it is being deleted: the trash item that gets its data. `None`: the data is destroyed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trash_item: Option<String>,
+    /// Its last restore from the trash.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<Box<TrashSource>>,
+}
+
+/// A trash entry that a node moves into a disk's place. It has no effect once the entry is gone.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrashSource {
+    /// The entry's name.
+    pub entry: String,
+    /// The trash item that gets the disk that is there.
+    pub replaced_item: String,
 }
 
 /// Why something cannot be done with a volume. The text is for people.
@@ -268,6 +283,8 @@ impl Volume {
             trouble: None,
             frozen: false,
             serial: None,
+            trash_item: None,
+            restore: None,
         }
     }
 

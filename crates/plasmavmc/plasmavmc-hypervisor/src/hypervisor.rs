@@ -542,6 +542,10 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     fn root_disk(&self, _: &MachineId) -> Option<crate::kvm::layers::LayeredDisk> {
         None
     }
+    /// The file of a machine's root disk, whether it exists or not. Its directory has all files of the machine.
+    fn root_file(&self, id: &MachineId) -> Option<std::path::PathBuf> {
+        self.root_disk(id).map(|disk| disk.active)
+    }
     /// Ends what still runs of a machine and removes every file of it.
     ///
     /// # Errors

@@ -76,6 +76,9 @@ pub struct PlasmaConfig {
     /// Seconds after which an unfinished operation is marked as failed. The change itself is still retried.
     #[serde(default = "default_operation_limit_s")]
     pub operation_limit_s: u64,
+    /// Seconds for which deleted VMs and volumes, and overwritten disks, stay in the trash. 0 destroys them at once.
+    #[serde(default = "default_trash_retention_s")]
+    pub trash_retention_s: u64,
     /// File with 32 random bytes, the same on every server, from which the key that encrypts the secrets of backup targets
     /// is derived. Without it no target can be added.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -118,6 +121,10 @@ const fn default_operation_limit_s() -> u64 {
     3600
 }
 
+const fn default_trash_retention_s() -> u64 {
+    24 * 3600
+}
+
 const fn default_sweep_s() -> u64 {
     30
 }
@@ -130,6 +137,15 @@ impl PlasmaConfig {
             weigher: self.placement,
             ..Policy::default()
         }
+    }
+
+    pub(crate) fn trash_retention_ms(&self) -> i64 {
+        i64::try_from(self.trash_retention_s.saturating_mul(1000)).unwrap_or(i64::MAX)
+    }
+
+    /// The id of a new trash item for a deletion; `None` if the data is to be destroyed.
+    pub(crate) fn trash_item(&self, purge: bool) -> Option<uuid::Uuid> {
+        (!purge && self.trash_retention_s > 0).then(uuid::Uuid::now_v7)
     }
 
     pub(crate) fn limits(&self) -> Limits {

@@ -32,6 +32,7 @@ mod run;
 mod store;
 mod takeover;
 mod transfer;
+mod trash;
 mod trim;
 mod turns;
 

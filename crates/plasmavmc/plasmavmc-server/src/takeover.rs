@@ -16,8 +16,10 @@ use plasmavmc_core::{Pick, Placement};
 use crate::app::explain::placement_of;
 use crate::app::vm::now_ms;
 use crate::nodes::NodeBook;
+use crate::store::disks::rewriting;
 use crate::store::records::VmRecord;
 use crate::store::takeover::{GuardView, Move, candidate};
+use crate::store::vm::VmView;
 use crate::store::{Store, StoreError, Stored};
 
 /// Well below the gap after which everything is counted anew.
@@ -26,6 +28,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 const GUESTS_EVERY: Duration = Duration::from_secs(2);
 /// Nodes that are tried for one guest before the next look.
 const ATTEMPTS: u32 = 8;
+/// Time for a guard to note its new lease locally. An assignment counts only after that.
+const LEASE_SETTLE: Duration = Duration::from_secs(1);
 
 /// Looks as long as the term lasts.
 pub(crate) async fn run(store: &Store, nodes: &NodeBook, leadership: &Leadership) {
@@ -36,6 +40,7 @@ pub(crate) async fn run(store: &Store, nodes: &NodeBook, leadership: &Leadership
         begin: Instant::now(),
         seen: BTreeMap::new(),
         looked: BTreeMap::new(),
+        leases: BTreeMap::new(),
     };
     loop {
         if let Err(error) = watch.look().await {
@@ -53,6 +58,8 @@ struct Watch<'a> {
     seen: BTreeMap<Name, TakeOver>,
     /// When a node's guests were last looked through.
     looked: BTreeMap<Name, Instant>,
+    /// The revision of each guard's record, and since when its VMs wait to be assigned again.
+    leases: BTreeMap<Name, (i64, Option<Instant>)>,
 }
 
 impl Watch<'_> {
@@ -71,7 +78,7 @@ impl Watch<'_> {
         };
         let now_ms = self.clock_ms();
         let mut lost = Vec::new();
-        for (node, guard) in guards {
+        for (node, guard) in guards.clone() {
             let look = Look {
                 asked_ms,
                 now_ms,
@@ -102,11 +109,35 @@ impl Watch<'_> {
                 self.take_over(&node, standing).await?;
             }
         }
+        self.assign_to_returned(&guards).await
+    }
+
+    /// A node that has lost its lease starts an HA guest only when that is assigned to it again.
+    async fn assign_to_returned(&mut self, guards: &BTreeMap<Name, GuardView>) -> Result<(), StoreError> {
+        for (node, guard) in guards {
+            let Some(record) = guard.record else { continue };
+            let (revision, since) = self.leases.entry(node.clone()).or_insert((record.revision, None));
+            if *revision != record.revision {
+                (*revision, *since) = (record.revision, Some(Instant::now()));
+            }
+            if guard.lease
+                && !record.fenced
+                && since.take_if(|since| since.elapsed() >= LEASE_SETTLE).is_some()
+            {
+                for VmView { record: vm, .. } in self.store.movable_on(node).await? {
+                    self.store
+                        .commit("assigning a VM again", rewriting(&vm, &vm.value)?)
+                        .await?;
+                }
+            }
+        }
         Ok(())
     }
 
     async fn take_over(&mut self, node: &Name, standing: Standing) -> Result<(), StoreError> {
-        let guests = self.store.movable_on(node).await?;
+        let mut guests = self.store.movable_on(node).await?;
+        let planned = self.store.is_shut_down(node).await?;
+        guests.retain(|guest| guest.record.value.waits_for_node(planned).is_none());
         if guests.is_empty() {
             return Ok(());
         }
@@ -184,7 +215,10 @@ fn wanted(record: &VmRecord) -> Placement {
 }
 
 /// What stands in the way of a restart elsewhere, for people. None: it has no such policy.
-pub(crate) fn explained(record: &VmRecord, guard: Option<&GuardView>) -> String {
+pub(crate) fn explained(record: &VmRecord, guard: Option<&GuardView>, planned_shutdown: bool) -> String {
+    if let Some(why) = record.waits_for_node(planned_shutdown).filter(|_| record.ha) {
+        return format!("it waits for its node: {why}");
+    }
     let standing = match guard {
         None => Standing::Unguarded,
         Some(guard) if guard.lease || guard.session => Standing::Held,

@@ -35,6 +35,7 @@ pub(crate) struct Trimmer {
     requests: Keep,
     operations: Keep,
     limit_ms: i64,
+    trash_ms: i64,
     period: Duration,
     last: Option<Instant>,
     rounds: u32,
@@ -58,6 +59,7 @@ impl Trimmer {
             requests: keep(config.request_memory_s, MAX_REQUESTS),
             operations: keep(config.operation_memory_s, MAX_OPERATIONS),
             limit_ms: ms(config.operation_limit_s),
+            trash_ms: config.trash_retention_ms(),
             period: PERIOD.min(Duration::from_secs(
                 config.request_memory_s.min(config.operation_memory_s) / 2,
             )),
@@ -71,6 +73,9 @@ impl Trimmer {
         match store.settle_operations(leader, now_ms(), self.limit_ms).await {
             Ok(settled) => drop(metrics.operations_settled.inc_by(settled)),
             Err(error) => tracing::warn!(error = %chain(&error), "cannot update operations"),
+        }
+        if let Err(error) = store.expire_trash(self.trash_ms, leader).await {
+            tracing::warn!(error = %chain(&error), "cannot expire the trash");
         }
         if self.last.is_some_and(|last| last.elapsed() < self.period) {
             return;

@@ -68,6 +68,7 @@ pub(super) fn all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     }
     images(&servers, findings);
     volumes(facts, compute, findings);
+    super::guest_disks::all(facts, compute, findings);
     for vm in &compute.failed_vms {
         let (project, name) = vm.name.split_once('/').unwrap_or_default();
         let fix =

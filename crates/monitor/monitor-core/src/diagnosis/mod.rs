@@ -3,6 +3,7 @@
 mod client;
 mod compute;
 mod durability;
+mod guest_disks;
 mod machines;
 mod node;
 mod stores;

@@ -87,6 +87,7 @@ fn healthy_node(name: &str) -> NodeFacts {
             node: name.to_owned(),
             volumes: vec![format!("on-{name}"), "shared".to_owned()],
             shared_mounted: true,
+            rbd_volumes: None,
             shared_volatility: None,
             network: vec![],
         }],
@@ -360,6 +361,19 @@ const FAULTS: &[(&str, &str, Plant)] = &[
             compute.failed_vms.push(FailedVm { name, node, reason });
         });
     }),
+    ("disk-missing@b", "shop/web lacks a disk: why", |c| {
+        c.compute(|compute| compute.missing_disks.push(web_on_b()))
+    }),
+    ("ha-waiting@b", "shop/web waits for its node: why", |c| {
+        c.compute(|compute| compute.waiting_vms.push(web_on_b()))
+    }),
+    ("disk-superseded@b", "shop/web was restarted", |c| {
+        c.compute(|compute| compute.superseded_disks.push(disk_of_web()));
+    }),
+    ("volume-missing@", "RBD image of the volume shop/web", |c| {
+        c.compute(|compute| compute.rbd_volumes.push(disk_of_web()));
+        c.node(0).agents[0].rbd_volumes = Some(Vec::new());
+    }),
     ("orphans@", ": 2", |c| c.database().orphans = 2),
     ("backup-overdue@", "shop/nightly was due 3 h ago", |c| {
         c.compute(|compute| compute.backups[0].due_ms = Some(NOW_MS - 3 * 3_600_000));
@@ -558,4 +572,20 @@ fn a_slow_response_is_no_clock_offset() {
     assert_eq!(clock_offset_ms((0, 90_000), (80_000, 81_000)), 0);
     assert_eq!(clock_offset_ms((0, 2000), (60_500, 61_500)), 59_500);
     assert_eq!(clock_offset_ms((60_000, 62_000), (500, 1500)), -59_500);
+}
+
+fn web_on_b() -> FailedVm {
+    FailedVm {
+        name: "shop/web".to_owned(),
+        node: "b".to_owned(),
+        reason: "why".to_owned(),
+    }
+}
+
+fn disk_of_web() -> VolumeFacts {
+    VolumeFacts {
+        id: "id".to_owned(),
+        name: "shop/web".to_owned(),
+        node: Some("b".to_owned()),
+    }
 }

@@ -47,7 +47,7 @@ pub(crate) enum CephError {
 /// This node's access to Ceph.
 #[derive(Debug)]
 pub(crate) struct Ceph {
-    pool: RbdPool,
+    pub(crate) pool: RbdPool,
     node: String,
     /// The error of the last probe.
     outage: Mutex<Option<String>>,
@@ -181,10 +181,8 @@ impl Ceph {
         self.checked_records(volume).await.map(drop)
     }
 
-    /// Removes a claimed volume. Its record goes last, so that a stale holder is refused for as long as there is data.
-    pub(crate) async fn remove(&self, volume: &Volume) -> Result<(), CephError> {
-        self.fence(volume).await?;
-        self.image(&volume.volume_id)?.remove(volume.epoch).await?;
+    /// Removes the owner record of a volume that was retired.
+    pub(crate) async fn release(&self, volume: &Volume) -> Result<(), CephError> {
         let claim = self.record(volume, None).to_string();
         Ok(self.pool.remove_owner_record(&claim).await?)
     }

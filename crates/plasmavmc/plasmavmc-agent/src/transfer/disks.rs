@@ -10,10 +10,12 @@ use plasmavmc_hypervisor::kvm::{layers, volume_file};
 use plasmavmc_hypervisor::rbd::RbdImage;
 
 use super::TransferError;
+use crate::ceph::CephError;
 use crate::disks::volume_ready;
 use crate::error::VmError;
 use crate::node::Node;
-use crate::volumes::{DISK, Ready};
+use crate::trash::{self, Disposal, GuestDisk};
+use crate::volumes::{DISK, Ready, VolumeError};
 
 /// A VM's boot volume and its other volumes.
 pub(crate) fn volumes_of(spec: &VmSpec) -> impl Iterator<Item = &Volume> {
@@ -57,6 +59,34 @@ impl Disk {
     ) -> Result<Self, TransferError> {
         match volume {
             Some(volume) => Self::of_volume(node, volume).await,
+            None => Ok(Self::Root(directory.to_owned())),
+        }
+    }
+
+    /// As [`Self::of_volume`], but a missing volume is no error, and stays missing until the import is committed.
+    pub(super) async fn volume_to_replace(node: &Node, volume: &Volume) -> Result<Self, TransferError> {
+        match Self::of_volume(node, volume).await {
+            Err(TransferError::Vm(VmError::Volume(
+                VolumeError::Missing(_) | VolumeError::Ceph(CephError::Missing(_)),
+            ))) => {
+                let ready = node
+                    .volumes
+                    .claim_for_import(volume)
+                    .await
+                    .map_err(VmError::from)?;
+                Ok(Self::Volume(Box::new(ready), Box::new(volume.clone())))
+            }
+            disk => disk,
+        }
+    }
+
+    pub(super) async fn to_replace(
+        node: &Node,
+        volume: Option<&Volume>,
+        directory: &Path,
+    ) -> Result<Self, TransferError> {
+        match volume {
+            Some(volume) => Self::volume_to_replace(node, volume).await,
             None => Ok(Self::Root(directory.to_owned())),
         }
     }
@@ -109,7 +139,46 @@ impl Disk {
                 .await
                 .map_err(|error| VmError::Volume(error.into()))?;
         }
-        rbd.overwrite(staged).await?;
+        match (self, rbd.size().await?) {
+            (Self::Volume(ready, volume), None) => {
+                rbd.create(
+                    ready.size_bytes,
+                    Some((staged, plasmavmc_hypervisor::ImageFormat::Qcow2)),
+                    volume.epoch,
+                )
+                .await?;
+            }
+            _ => rbd.overwrite(staged).await?,
+        }
         super::staging::remove(staged)
     }
+}
+
+/// Keeps what an import is about to replace as one trash item. `vm` is the VM's directory, if its system is replaced.
+pub(super) async fn retire_replaced(
+    node: &Node,
+    vm: Option<&Path>,
+    disks: &[Disk],
+) -> Result<(), VolumeError> {
+    let mut replaced = Vec::new();
+    for disk in disks {
+        if let Disk::Volume(ready, volume) = disk {
+            let disk = node.volumes.guest_disk(volume, &ready.disk.path)?;
+            if !trash::is_blank(disk).await? {
+                replaced.push(disk);
+            }
+        }
+    }
+    // The directory stands for the VM, also if that boots from a volume and so has no data there.
+    let boots_from_volume = disks.iter().all(|disk| disk.volume_id().is_some());
+    if let Some(vm) = vm.map(GuestDisk::Directory)
+        && ((!replaced.is_empty() && boots_from_volume) || !trash::is_blank(vm).await?)
+    {
+        replaced.push(vm);
+    }
+    let item = uuid::Uuid::now_v7();
+    for disk in replaced {
+        trash::retire(disk, Disposal::Overwrite(item)).await?;
+    }
+    Ok(())
 }

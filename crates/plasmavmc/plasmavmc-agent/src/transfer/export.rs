@@ -101,7 +101,7 @@ async fn export_vm(
     tokio::select! {
         sent = contents.send(node, out) => sent?,
         // The guest's writes would fail once their old data cannot be saved.
-        error = out_of_space(vec![loan.root.dir().to_owned()]) => return Err(error),
+        error = out_of_space(node, vec![loan.root.dir().to_owned()]) => return Err(error),
     }
     lease.complete().await
 }

@@ -29,7 +29,7 @@ pub(super) async fn serve(
     inbound: &mut Streaming<TransferFrame>,
 ) -> Result<(), TransferError> {
     if let Some(volume) = &request.volume {
-        let disks = [Disk::of_volume(node, volume).await?];
+        let disks = [Disk::volume_to_replace(node, volume).await?];
         let staging = Staging::create(node, &volume.volume_id, None, &disks)?;
         return import(node, staging, &disks, None, &request.items, out, inbound).await;
     }
@@ -38,7 +38,7 @@ pub(super) async fn serve(
     let work = async {
         let mut disks = Vec::new();
         for item in &loan.disks {
-            disks.push(Disk::of_vm(node, item_volume(&loan.spec, item)?, loan.root.dir()).await?);
+            disks.push(Disk::to_replace(node, item_volume(&loan.spec, item)?, loan.root.dir()).await?);
         }
         // Firmware state belongs to the system on the root disk, so none of the old one may remain.
         let has_root = loan
@@ -85,7 +85,7 @@ async fn import(
         .filter_map(|disk| disk.path().parent().map(Path::to_owned));
     let targets = tokio::select! {
         targets = receive_extents(node, targets, inbound) => targets?,
-        error = out_of_space(directories.collect()) => return Err(error),
+        error = out_of_space(node, directories.collect()) => return Err(error),
     };
     for target in targets {
         match target {

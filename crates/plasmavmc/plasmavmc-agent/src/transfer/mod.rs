@@ -10,13 +10,13 @@ mod import;
 mod lease;
 mod staging;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::disk_transfer_client::DiskTransferClient;
 use plasmavmc_client::agent::transfer_frame::Kind as Frame;
-use plasmavmc_client::agent::{TransferFailure, TransferFrame};
+use plasmavmc_client::agent::{TransferFailure, TransferFrame, TransferRequest};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -76,14 +76,13 @@ async fn closed(inbound: &mut Streaming<TransferFrame>) -> TransferError {
 }
 
 /// Returns once one of the directories is about to run out of space.
-async fn out_of_space(directories: Vec<PathBuf>) -> TransferError {
-    let is_low = |directory: &Path| {
-        let found = nix::sys::statvfs::statvfs(directory);
-        found.is_ok_and(|found| {
-            found.blocks_available().saturating_mul(found.fragment_size()) < MIN_FREE_BYTES
-        })
-    };
-    while !directories.iter().any(|directory| is_low(directory)) {
+async fn out_of_space(node: &Node, directories: Vec<PathBuf>) -> TransferError {
+    'watch: loop {
+        for directory in &directories {
+            if !crate::trash::make_room(node, directory, MIN_FREE_BYTES).await {
+                break 'watch;
+            }
+        }
         sleep(SPACE_INTERVAL).await;
     }
     TransferError::Refused(format!(
@@ -96,7 +95,7 @@ async fn out_of_space(directories: Vec<PathBuf>) -> TransferError {
 pub(crate) async fn serve(node: &Node, channel: Channel, id: String) {
     let (out, queue) = mpsc::channel(QUEUE);
     let out = Sender(out);
-    let mut client = DiskTransferClient::new(channel).max_decoding_message_size(MAX_FRAME_BYTES);
+    let mut client = DiskTransferClient::new(channel.clone()).max_decoding_message_size(MAX_FRAME_BYTES);
     // The queue is empty and its receiver is held here.
     let _ = out.send(Frame::Attach(id)).await;
     let Ok(Ok(response)) = timeout(HUB_LIMIT, client.attach(ReceiverStream::new(queue))).await else {
@@ -106,7 +105,11 @@ pub(crate) async fn serve(node: &Node, channel: Channel, id: String) {
     let work = async {
         match receive(&mut inbound).await? {
             Frame::Export(request) => Box::pin(export::serve(node, &request, &out, &mut inbound)).await,
-            Frame::Import(request) => Box::pin(import::serve(node, &request, &out, &mut inbound)).await,
+            Frame::Import(request) => {
+                Box::pin(import::serve(node, &request, &out, &mut inbound)).await?;
+                Box::pin(report_replaced(node, channel, &request)).await;
+                Ok(())
+            }
             _ => Err(TransferError::Protocol),
         }
     };
@@ -126,5 +129,30 @@ pub(crate) async fn serve(node: &Node, channel: Channel, id: String) {
         drop(out);
         // Closing the connection first would discard what is still on its way.
         let _late = timeout(SILENCE_LIMIT, closed(&mut inbound)).await;
+    }
+}
+
+/// Reports the replaced disks before the import ends, while the control plane still has the VM's settings that go with them.
+async fn report_replaced(node: &Node, channel: Channel, request: &TransferRequest) {
+    let spec = request
+        .vm_id
+        .clone()
+        .try_into()
+        .ok()
+        .and_then(|id| node.vms.spec(&id));
+    let mut classes = std::collections::BTreeSet::from(["local"]);
+    classes.extend(
+        spec.iter()
+            .flat_map(volumes_of)
+            .chain(&request.volume)
+            .map(|volume| volume.class.as_str()),
+    );
+    for class in classes {
+        if !crate::trash::sync(node, channel.clone(), class, Vec::new())
+            .await
+            .is_ok_and(|purges| purges.is_empty())
+        {
+            node.trash.request_sync();
+        }
     }
 }

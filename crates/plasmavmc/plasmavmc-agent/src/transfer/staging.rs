@@ -161,6 +161,14 @@ impl Staging {
             sync_parent(&disk.path).map_err(TransferError::write(&disk.path))?;
         }
         node.fail_points.reach("agent.import.staged").await;
+        let vm = self
+            .record
+            .vm_directory
+            .as_deref()
+            .filter(|_| self.record.clear_state);
+        Box::pin(super::disks::retire_replaced(node, vm, disks))
+            .await
+            .map_err(crate::error::VmError::from)?;
         // A single volume has nothing to be consistent with, and nobody who would finish the job.
         if self.record.vm_directory.is_some() {
             self.record.committed = true;
@@ -180,7 +188,7 @@ impl Staging {
             let volume = volumes_of(spec).find(|volume| Some(&volume.volume_id) == staged.volume_id.as_ref());
             // A volume that has been detached since is no longer this VM's to write.
             if volume.is_some() || staged.volume_id.is_none() {
-                disks.push(Disk::of_vm(node, volume, &directory).await?);
+                disks.push(Disk::to_replace(node, volume, &directory).await?);
             }
         }
         self.apply(node, &disks).await
@@ -207,6 +215,7 @@ impl Staging {
         if let Some(directory) = &self.record.vm_directory {
             let files = state_files::read(&self.directory)?;
             if self.record.clear_state {
+                crate::vm::expect_state_reset(directory)?;
                 state_files::clear(directory)?;
             }
             for (name, bytes) in files {

@@ -164,6 +164,19 @@ impl VmTask {
 
     async fn lend(&mut self, request: &TransferRequest, importing: bool) -> Result<Loan, TransferError> {
         let wanted = self.desired.borrow().clone();
+        // A running guest still has its files open, and an export may be the only way to save them.
+        if !importing && self.machine.is_none() {
+            self.inspect_disks(&wanted, &*self.hypervisor(&wanted)?);
+            if self.desired.has_changed().unwrap_or(true)
+                || wanted.generation < request.generation
+                || self.presence.is_unconfirmed()
+            {
+                return Err(TransferError::Busy(
+                    "the node has not applied the latest change to the VM yet",
+                ));
+            }
+            self.presence.check()?;
+        }
         self.check_lendable(&wanted, request, importing)?;
         self.settle_loan(&wanted).await?;
         if self.lending.is_active() {

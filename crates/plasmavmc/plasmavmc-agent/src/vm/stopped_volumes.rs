@@ -32,9 +32,10 @@ impl VmTask {
     async fn grow_stopped_volume(&mut self, volume: &Volume) -> Result<Option<u64>, VmError> {
         let node = self.node.clone();
         let ceph = node.volumes.ceph_for(&volume.class)?;
-        if node.volumes.is_missing(volume)? || ceph.is_some_and(|ceph| ceph.outage().is_some()) {
+        if node.volumes.is_new(volume)? || ceph.is_some_and(|ceph| ceph.outage().is_some()) {
             return Ok(None);
         }
+        node.volumes.check_present(volume)?;
         // Without a claim or a lock: most volumes need no change.
         let disk = node.volumes.disk(volume)?;
         let size_bytes = match &disk.rbd {

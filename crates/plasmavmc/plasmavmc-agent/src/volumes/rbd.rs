@@ -1,4 +1,4 @@
-//! Creates, copies and removes volumes of the class `rbd`.
+//! Creates and copies volumes of the class `rbd`.
 //!
 //! Such a volume has a directory on each node that uses it, like any other, but only for the lock and for temporary files.
 
@@ -98,19 +98,13 @@ impl Volumes {
         fs::remove_file(&copying.part).map_err(VolumeError::io("remove", &copying.part))
     }
 
-    /// Removes what a volume has in Ceph: its image, and the snapshot that an unfinished copy has left on its source.
-    pub(super) async fn remove_rbd(&self, volume: &Volume) -> Result<(), VolumeError> {
+    /// Removes the snapshot that an unfinished copy has left on its source.
+    pub(super) async fn remove_copy_snapshot(&self, volume: &Volume) -> Result<(), VolumeError> {
         if let Some(ceph) = self.ceph.as_ref().filter(|_| volume.source_class == CLASS) {
             let source = ceph.image(&volume.source_id)?;
             source.remove_snapshot(&copy_snapshot(volume)).await?;
         }
-        let Some(ceph) = self.ceph_for(&volume.class)? else {
-            return Ok(());
-        };
-        let claimed = self.claim(volume).await?;
-        ceph.remove(volume).await?;
-        self.fail_points.reach("agent.volume.removing").await;
-        fs::remove_dir_all(&claimed.folder).map_err(VolumeError::io("remove", &claimed.folder))
+        Ok(())
     }
 
     /// Removes the directories of volumes that another node has deleted.

@@ -286,6 +286,10 @@ impl Hypervisor for FirecrackerBackend {
         self.folders.inventory()
     }
 
+    fn root_file(&self, id: &MachineId) -> Option<PathBuf> {
+        Some(self.folders.of(id).join(plan::DISK))
+    }
+
     fn delete<'a>(&'a self, id: &'a MachineId) -> BoxFuture<'a, Result<(), HypervisorError>> {
         Box::pin(self.delete_machine(id))
     }

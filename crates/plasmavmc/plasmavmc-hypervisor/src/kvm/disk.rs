@@ -115,6 +115,8 @@ pub(crate) async fn ensure_overlay(disk: &DiskSpec, target: &Path) -> Result<(),
         Ok(_) => std::fs::File::open(&part)
             .and_then(|f| f.sync_all())
             .and_then(|()| std::fs::rename(&part, target))
+            // The disk is reported as existing from now on, so it must survive a power cut.
+            .and_then(|()| std::fs::File::open(target.parent().unwrap_or(target))?.sync_all())
             .map_err(HypervisorError::io("make", target)),
         Err(error) => Err(error),
     };

@@ -55,6 +55,22 @@ pub fn list(vm_directory: &Path) -> Vec<StateFile> {
     NAMES.into_iter().map(file).filter(exists).collect()
 }
 
+/// The state files of a VM with these devices, whether they exist or not.
+#[must_use]
+pub fn needed(vm_directory: &Path, uefi: bool, secure_boot: bool, tpm: bool) -> Vec<StateFile> {
+    let variables = if secure_boot { SECURE_BOOT_VARS } else { UEFI_VARS };
+    let names = uefi
+        .then_some(variables)
+        .into_iter()
+        .chain(tpm.then_some(TPM_STATE));
+    names
+        .map(|name| StateFile {
+            name,
+            path: parent(vm_directory, name).join(name),
+        })
+        .collect()
+}
+
 /// Names and contents of the state files. For a running VM they are crash-consistent, like its disks.
 ///
 /// # Errors

@@ -12,6 +12,7 @@
 mod config;
 mod image;
 mod pool;
+mod trash;
 
 pub use config::CephConfig;
 pub(crate) use config::EraseKey;

@@ -68,6 +68,12 @@ impl RbdPool {
         Ok(images.filter_map(|row| Some((id(&row)?, row.size))).collect())
     }
 
+    /// The volumes that have an image. Opens none.
+    pub async fn volume_ids(&self) -> Result<Vec<DiskId>, HypervisorError> {
+        let id = |name: &String| DiskId::try_from(name.strip_prefix(PREFIX)?.to_owned()).ok();
+        Ok(self.names().await?.iter().filter_map(id).collect())
+    }
+
     /// The owner records of all volumes, sorted. Each is one line.
     pub async fn owner_records(&self) -> Result<Vec<String>, HypervisorError> {
         let output = self.rados(&["listomapkeys", OWNERS], Some(Errno::ENOENT)).await?;

@@ -78,6 +78,7 @@ async fn describe(
         .map(|name| snapshot::ready(source, name))
         .transpose()?;
     snapshot::check_capable(scope, view).await?;
+    view.check_disks_present()?;
     if source.snapshots.clone_source.is_some() || source.snapshots.rollback.is_some() {
         source.check_disks_idle()?;
     }

@@ -534,6 +534,7 @@ pub(super) fn new_record(
         snapshots: Default::default(),
         updates: Default::default(),
         hold: None,
+        disks: crate::store::disks::DiskState::new(),
         settings: request.settings.clone(),
     }
 }

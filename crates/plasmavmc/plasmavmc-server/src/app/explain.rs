@@ -62,7 +62,12 @@ pub(crate) async fn vm(app: &App, ctx: &OpContext, project: &str, vm: &str) -> R
     let here = Some((&record.placed.node, record.id));
     let mut explanation = explain(app, &scope, &wanted, None, here).await?;
     let guards = scope.store.guards().await?;
-    explanation.restart_elsewhere = Some(takeover::explained(&record, guards.get(&record.placed.node)));
+    let planned = scope.store.is_shut_down(&record.placed.node).await?;
+    explanation.restart_elsewhere = Some(takeover::explained(
+        &record,
+        guards.get(&record.placed.node),
+        planned,
+    ));
     Ok(explanation)
 }
 

@@ -10,8 +10,9 @@ use plasmavmc_core::{Desired, Phase, StorageClass};
 use serde_json::{Value, json};
 
 use super::App;
-use crate::store::records::{ObservedRecord, VolumeRecord};
-use crate::store::{Store, keys};
+use crate::store::node::NodeSnapshot;
+use crate::store::records::{ObservedRecord, VmRecord, VolumeRecord};
+use crate::store::{Store, Stored, keys};
 
 pub(crate) fn router(app: App) -> Router {
     Router::new()
@@ -26,7 +27,7 @@ async fn report(ctx: OpContext, State(app): State<App>) -> Result<Json<Value>, A
             "this route requires the monitor's certificate",
         ));
     }
-    let store = if ctx.actor().is_service("monitor") {
+    let store = if ctx.actor().is_service("monitor") || ctx.actor().is_service("kindling") {
         &app.0.store
     } else {
         app.in_cluster(&ctx, "cluster.health.get")?
@@ -36,12 +37,20 @@ async fn report(ctx: OpContext, State(app): State<App>) -> Result<Json<Value>, A
         .iter()
         .filter(|node| !node.alive && node.info.value.schedulable);
     let disconnected: Vec<_> = disconnected.map(|node| &node.name).collect();
-    let orphans = store.orphan_vms().await?.len() + store.orphan_volumes().await?.len();
+    let orphans = store.orphan_vms().await?.len()
+        + store.orphan_volumes().await?.len()
+        + super::trash::orphaned(&app, store).await?.len();
+    let (failed_vms, missing_disks) = failed_vms(store).await?;
+    let records = store.list_all::<VolumeRecord>(keys::VOLUMES).await?;
     Ok(Json(json!({
         "disconnected_nodes": disconnected,
         "missing_images": missing_images(&app, store).await?,
-        "volumes": volumes(store).await?,
-        "failed_vms": failed_vms(store).await?,
+        "volumes": volumes(&records, false),
+        "rbd_volumes": volumes(&records, true),
+        "failed_vms": failed_vms,
+        "missing_disks": missing_disks,
+        "waiting_vms": waiting_vms(store, &nodes).await?,
+        "superseded_disks": superseded_disks(&app, store).await?,
         "backups": backups(&app, store).await?,
         "backup_targets": super::backup::health::targets(&app).await?,
         "orphans": orphans,
@@ -63,41 +72,78 @@ async fn missing_images(app: &App, store: &Store) -> Result<Vec<String>, ApiErro
     Ok(names.collect())
 }
 
-async fn volumes(store: &Store) -> Result<Vec<Value>, ApiError> {
-    let records = store.list_all::<VolumeRecord>(keys::VOLUMES).await?;
-    let files = records.into_iter().map(|stored| stored.value).filter(|record| {
+fn volumes(records: &[Stored<VolumeRecord>], rbd: bool) -> Vec<Value> {
+    let created = records.iter().map(|stored| &stored.value).filter(|record| {
         let volume = &record.volume;
-        volume.made && !volume.deleting && volume.class != StorageClass::Rbd
+        volume.made && !volume.deleting && (volume.class == StorageClass::Rbd) == rbd
     });
-    let facts = files.map(|record| {
+    let facts = created.map(|record| {
         let node = record
             .volume
             .node
+            .as_ref()
             .filter(|_| record.volume.class == StorageClass::Local);
         json!({ "id": record.id, "name": format!("{}/{}", record.project, record.name), "node": node })
     });
-    Ok(facts.collect())
+    facts.collect()
 }
 
-async fn failed_vms(store: &Store) -> Result<Vec<Value>, ApiError> {
-    // Observations are much smaller than VM records, and usually none has failed.
-    let observations = store.list_all::<ObservedRecord>(keys::OBSERVED).await?;
-    if observations
+fn vm_fact(vm: &VmRecord, reason: &str) -> Value {
+    json!({ "name": format!("{}/{}", vm.project, vm.name), "node": vm.placed.node, "reason": reason })
+}
+
+/// The VMs that should run but have failed, and the missing disks of all VMs.
+async fn failed_vms(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError> {
+    // Observations are much smaller than VM records, and usually all are healthy.
+    let is_healthy = |seen: &ObservedRecord| {
+        seen.phase != Phase::Failed && seen.disks.iter().all(|disks| disks.missing.is_empty())
+    };
+    let (mut failed, mut missing) = (Vec::new(), Vec::new());
+    if store
+        .list_all(keys::OBSERVED)
+        .await?
         .iter()
-        .all(|observed| observed.value.phase != Phase::Failed)
+        .all(|seen| is_healthy(&seen.value))
     {
-        return Ok(vec![]);
+        return Ok((failed, missing));
     }
-    let views = store.with_observations(store.list_all(keys::VMS).await?).await?;
-    let failed = views
-        .iter()
-        .filter(|view| view.phase() == Phase::Failed && view.record.value.desired == Desired::Running);
-    let facts = failed.map(|view| {
-        let (vm, reason) = (
-            &view.record.value,
-            view.observed.as_ref().map_or("", |seen| &seen.value.reason),
+    for view in store.with_observations(store.list_all(keys::VMS).await?).await? {
+        let vm = &view.record.value;
+        if vm.desired != Desired::Deleted {
+            missing.extend(view.missing_disks().iter().map(|why| vm_fact(vm, why)));
+        }
+        if view.phase() == Phase::Failed && vm.desired == Desired::Running && view.missing_disks().is_empty()
+        {
+            failed.push(vm_fact(vm, view.seen().map_or("", |seen| &seen.reason)));
+        }
+    }
+    Ok((failed, missing))
+}
+
+async fn waiting_vms(store: &Store, nodes: &[NodeSnapshot]) -> Result<Vec<Value>, ApiError> {
+    let mut facts = Vec::new();
+    for node in nodes.iter().filter(|node| !node.alive) {
+        let planned = store.is_shut_down(&node.name).await?;
+        for view in store.movable_on(&node.name).await? {
+            let vm = &view.record.value;
+            facts.extend(
+                vm.waits_for_node(planned)
+                    .filter(|_| vm.desired == Desired::Running)
+                    .map(|why| vm_fact(vm, why)),
+            );
+        }
+    }
+    Ok(facts)
+}
+
+async fn superseded_disks(app: &App, store: &Store) -> Result<Vec<Value>, ApiError> {
+    let items = super::trash::superseded(store).await?;
+    let facts = items.iter().filter_map(|Stored { value: item, .. }| {
+        let (project, vm) = (
+            app.authorizer().project_by_id(item.project_id)?,
+            item.vm.as_ref()?,
         );
-        json!({ "name": format!("{}/{}", vm.project, vm.name), "node": vm.placed.node, "reason": reason })
+        Some(json!({ "id": item.id, "name": format!("{}/{}", project.name, vm.name), "node": item.node() }))
     });
     Ok(facts.collect())
 }

@@ -42,6 +42,7 @@ pub(crate) mod security;
 pub(crate) mod settings;
 pub(crate) mod snapshot;
 pub(crate) mod trace;
+pub(crate) mod trash;
 pub(crate) mod update;
 pub(crate) mod usage;
 pub(crate) mod vm;

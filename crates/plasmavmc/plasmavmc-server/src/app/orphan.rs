@@ -7,12 +7,13 @@ use hearth_types::Name;
 use iam_client::OpContext;
 use plasmavmc_client::types::{Adoption, OrphanAdopt, OrphanKind, OrphanList};
 
-use super::App;
 use super::once::{Once, RequestKey};
-use super::vm::invalid;
+use super::vm::{invalid, now_ms};
+use super::{App, trash};
 use crate::restore::adopt::Plan;
 use crate::restore::orphan::Found;
 use crate::store::{Store, StoreError};
+use crate::trash::State;
 
 const ACTION: &str = "vmc.node.update";
 
@@ -21,6 +22,8 @@ pub(crate) async fn list(app: &App, ctx: &OpContext) -> Result<OrphanList, ApiEr
     // Read first: a node that is not awaited has its orphans recorded.
     let awaited_nodes = store.awaited_nodes().await?;
     let (vms, volumes) = (store.orphan_vms().await?, store.orphan_volumes().await?);
+    let superseded = trash::orphaned(app, store).await?;
+    let superseded = superseded.iter().filter_map(|item| item.value.as_orphan());
     let volumes = volumes.iter().map(|volume| {
         let holder = vms.iter().find(|vm| vm.value.has_volume(volume.value.id));
         volume.value.wire(holder.map(|holder| holder.value.vm.id))
@@ -30,7 +33,7 @@ pub(crate) async fn list(app: &App, ctx: &OpContext) -> Result<OrphanList, ApiEr
         vm.value.wire(project.map(|project| project.name))
     });
     Ok(OrphanList {
-        items: vms.chain(volumes).collect(),
+        items: vms.chain(superseded).chain(volumes).collect(),
         awaited_nodes,
     })
 }
@@ -51,16 +54,28 @@ pub(crate) async fn adopt(
         if let Some(earlier) = once.earlier().await? {
             return Ok(earlier);
         }
-        let orphan = find(store, id).await?;
+        let orphan = find(app, store, id).await?;
         let (kind, action) = match orphan {
-            Found::Vm(_) => (OrphanKind::Vm, "vmc.vm.create"),
+            Found::Vm(_) | Found::Superseded(_) => (OrphanKind::Vm, "vmc.vm.create"),
             Found::Volume(_) => (OrphanKind::Volume, "vmc.volume.create"),
         };
         let project = app
             .in_project(ctx, action, &target(app, &orphan, request)?)?
             .project;
         let mut plan = Plan::new(store, project.id, project.name.clone()).await?;
+        let mut adopted = id.to_owned();
         let name = match &orphan {
+            Found::Superseded(stored) => {
+                let item = trash::reachable(store, &stored.value).await?;
+                let (vm, name) = Box::pin(plan.restore(&item, name.clone(), app.config())).await?;
+                plan.add(
+                    store
+                        .setting_trash_state(stored, State::Restoring { at_ms: now_ms() })
+                        .await?,
+                );
+                adopted = vm.to_string();
+                name
+            }
             Found::Vm(vm) => {
                 plan.adopt_vm(vm, name.clone(), app.config(), app.images())
                     .await?
@@ -69,7 +84,7 @@ pub(crate) async fn adopt(
         };
         let (change, notes) = plan.finish()?;
         let answer = Adoption {
-            id: id.to_owned(),
+            id: adopted,
             kind,
             project: project.name,
             name,
@@ -98,7 +113,8 @@ pub(crate) async fn delete(app: &App, ctx: &OpContext, id: &str, key: &RequestKe
             return Ok(());
         }
         let mut plan = Plan::for_deletion(store).await?;
-        match find(store, id).await? {
+        match find(app, store, id).await? {
+            Found::Superseded(item) => plan.add(store.setting_trash_state(&item, State::Purging).await?),
             Found::Vm(vm) => plan.delete_vm(&vm).await?,
             Found::Volume(volume) => plan.delete_volume(&volume).await?,
         }
@@ -118,7 +134,7 @@ pub(crate) async fn delete(app: &App, ctx: &OpContext, id: &str, key: &RequestKe
 }
 
 /// An orphan that can be adopted or deleted by itself.
-async fn find(store: &Store, id: &str) -> Result<Found, ApiError> {
+async fn find(app: &App, store: &Store, id: &str) -> Result<Found, ApiError> {
     let missing = || {
         ApiError::new(ErrorKind::NotFound, format!("orphan `{id}` not found"))
             .hint("list orphans with `hearth orphan list`")
@@ -136,7 +152,13 @@ async fn find(store: &Store, id: &str) -> Result<Found, ApiError> {
                 .hint("adopt that VM, which also adopts its volumes, or delete it first"));
         }
     }
-    found.ok_or_else(missing)
+    let superseded = trash::orphaned(app, store)
+        .await?
+        .into_iter()
+        .find(|item| item.value.id.to_string() == id);
+    found
+        .or_else(|| superseded.map(Found::Superseded))
+        .ok_or_else(missing)
 }
 
 /// The project that was asked for, or else the very one that a VM was in: a newer project of the same name is another tenant.
@@ -150,6 +172,7 @@ fn target(app: &App, orphan: &Found, request: &OrphanAdopt) -> Result<String, Ap
                 vm.value.vm.project
             ),
         },
+        (None, Found::Superseded(_)) => "the VM's former project no longer exists".to_owned(),
         (None, Found::Volume(_)) => "the volume's former project is unknown".to_owned(),
     };
     Err(invalid(why)

@@ -256,6 +256,7 @@ async fn decide_create(
             .hint("delete one with `hearth vm snapshot delete`"));
     }
     check_capable(scope, before).await?;
+    before.check_disks_present()?;
     old.check_disks_idle()?;
     let volumes = || old.volumes.iter().filter(|volume| !volume.leaving);
     let size_bytes = old.resources.disk_bytes + volumes().map(|volume| volume.size_bytes).sum::<u64>();

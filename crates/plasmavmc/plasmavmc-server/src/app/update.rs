@@ -98,6 +98,9 @@ async fn decide(
     }
     if let Some(disk_bytes) = request.disk_bytes {
         grow_root_disk(app, &mut after, disk_bytes)?;
+        if (after.resources.disk_bytes, &after.volumes) != (old.resources.disk_bytes, &old.volumes) {
+            before.check_disks_present()?;
+        }
     }
     if concerns_node(old, &after) {
         old.check_not_held()?;

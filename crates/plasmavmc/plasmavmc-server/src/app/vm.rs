@@ -145,10 +145,12 @@ pub(crate) async fn delete(
     ctx: &OpContext,
     project: &str,
     vm: &str,
+    purge: bool,
     key: &RequestKey,
 ) -> Result<VmDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.delete", project)?;
-    let once = Once::new(scope.store, Some(scope.project.id), key, "delete_vm", &vm)?;
+    let call = if purge { "purge_vm" } else { "delete_vm" };
+    let once = Once::new(scope.store, Some(scope.project.id), key, call, &vm)?;
     let request = Request {
         app,
         ctx,
@@ -162,7 +164,16 @@ pub(crate) async fn delete(
             let record = &view.record.value;
             settings::check_unprotected(record)?;
             record.check_not_being_cloned()?;
-            let wanted = Wanted::power(record, Desired::Deleted, true);
+            if purge && record.disks.trash_item.is_some() {
+                return Err(super::trash::already_deleting(&record.name));
+            }
+            // A VM that its node no longer has, or an unfinished clone, has nothing to keep.
+            let is_empty = (view.phase() == Phase::Gone && record.boot_volume().is_none())
+                || record.snapshots.clone_source.is_some();
+            let wanted = Wanted {
+                trash_item: app.config().trash_item(purge || is_empty),
+                ..Wanted::power(record, Desired::Deleted, true)
+            };
             Ok((record.desired != Desired::Deleted).then_some(wanted))
         })
         .await

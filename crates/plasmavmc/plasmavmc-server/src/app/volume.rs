@@ -117,7 +117,9 @@ enum Act<'a> {
     Attach(&'a str),
     Detach,
     Resize(u64),
-    Delete,
+    Delete {
+        purge: bool,
+    },
 }
 
 impl Act<'_> {
@@ -126,7 +128,7 @@ impl Act<'_> {
             Self::Attach(_) => OperationKind::AttachVolume,
             Self::Detach => OperationKind::DetachVolume,
             Self::Resize(_) => OperationKind::ResizeVolume,
-            Self::Delete => OperationKind::DeleteVolume,
+            Self::Delete { .. } => OperationKind::DeleteVolume,
         }
     }
 }
@@ -164,7 +166,7 @@ impl Request<'_> {
             Act::Attach(vm) => self.attached(record, vm).await,
             Act::Detach => self.detached(record).await,
             Act::Resize(size_bytes) => self.resized(record, size_bytes).await,
-            Act::Delete => self.deleted(record).await,
+            Act::Delete { purge } => self.deleted(record, purge).await,
         }
     }
 
@@ -274,9 +276,12 @@ impl Request<'_> {
         Ok((wanted, goal))
     }
 
-    async fn deleted(&self, record: &VolumeRecord) -> Result<(Wanted, VolumeGoal), ApiError> {
+    async fn deleted(&self, record: &VolumeRecord, purge: bool) -> Result<(Wanted, VolumeGoal), ApiError> {
         let scope = self.scope;
-        let dying = record.volume.delete().map_err(|why| refused(&why))?;
+        if purge && record.volume.trash_item.is_some() {
+            return Err(super::trash::already_deleting(&record.name));
+        }
+        let mut dying = record.volume.delete().map_err(|why| refused(&why))?;
         if dying == record.volume {
             return Ok((Wanted::default(), VolumeGoal::Gone));
         }
@@ -286,6 +291,7 @@ impl Request<'_> {
                 .hint("try again when the copy is available"));
         }
         let keeper = keeper(scope, record).await?;
+        dying.trash_item = self.app.config().trash_item(purge).map(|item| item.to_string());
         let after = VolumeRecord {
             volume: dying.keep(&keeper),
             ..record.clone()
@@ -525,16 +531,18 @@ pub(crate) async fn delete(
     ctx: &OpContext,
     project: &str,
     volume: &str,
+    purge: bool,
     key: &RequestKey,
 ) -> Result<Wire, ApiError> {
     let scope = app.in_project(ctx, "vmc.volume.delete", project)?;
-    let once = Once::new(scope.store, Some(scope.project.id), key, "delete_volume", &volume)?;
+    let call = if purge { "purge_volume" } else { "delete_volume" };
+    let once = Once::new(scope.store, Some(scope.project.id), key, call, &volume)?;
     let request = Request {
         app,
         ctx,
         scope: &scope,
         once,
-        act: Act::Delete,
+        act: Act::Delete { purge },
         volume,
     };
     request.run().await

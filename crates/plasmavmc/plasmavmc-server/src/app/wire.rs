@@ -50,6 +50,7 @@ pub(crate) fn vm(view: &VmView, domain: &str) -> VmDetails {
     details.nics = record.ports().iter().map(|port| nic(record, port)).collect();
     details.platform = super::platform::of_vm(view);
     details.pending = super::pending::changes(view);
+    details.warnings.extend(record.ha_warning());
     if let Some(running) = view.running().filter(|running| !running.error.is_empty()) {
         let reason = || {
             format!(

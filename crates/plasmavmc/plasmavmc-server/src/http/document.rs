@@ -132,6 +132,7 @@ fn constraints() -> Vec<(&'static str, &'static str, Value)> {
         ),
         ("SecurityGroupCreate", "name", name()),
         ("SecurityGroupCreate", "rules", at_most(MAX_RULES)),
+        ("TrashRestore", "name", name()),
         ("OrphanAdopt", "name", name()),
         ("OrphanAdopt", "project", name()),
     ]

@@ -25,6 +25,7 @@ mod revocation;
 mod security;
 mod snapshots;
 mod trace;
+mod trash;
 mod vm_create;
 mod vm_update;
 mod vms;
@@ -117,6 +118,7 @@ fn routes() -> OpenApiRouter<App> {
         .routes(routes!(security::set_groups))
         .routes(routes!(projects::explain_creation))
         .routes(routes!(projects::explain_vm))
+        .merge(trash::routes())
         .merge(edge::routes())
         .merge(host_networks::routes())
         .merge(backups::routes())

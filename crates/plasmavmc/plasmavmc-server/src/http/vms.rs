@@ -2,10 +2,11 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use hearth_api::{Json, ListQuery, OptionalJson, PageSizeAlias, Pagination, Path};
+use hearth_api::{Json, ListQuery, OptionalJson, PageSizeAlias, Pagination, Path, Query};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::settings::VmDetails;
+use plasmavmc_client::trash::DeleteQuery;
 use plasmavmc_client::types::{Vm, VmCreate, VmList, VmMigrate, VmRescue, VmStop, VmUsageList};
 
 use super::idempotency::KeyHeader;
@@ -81,21 +82,22 @@ pub(super) async fn get(
 
 /// Delete VM
 ///
-/// Deletes the VM and its root disk asynchronously. The deletion is complete when the VM is no longer found.
+/// Moves the VM and its root disk to the trash asynchronously. The deletion is complete when the VM is no longer found.
 #[utoipa::path(
     delete, path = "/v1/projects/{project}/vms/{vm}", operation_id = "delete_vm", tag = "vms",
-    params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
+    params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), DeleteQuery, KeyHeader),
     responses((status = 202, description = "Accepted", body = Vm))
 )]
 pub(super) async fn delete(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
+    Query(query): Query<DeleteQuery>,
     key: RequestKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     Ok((
         StatusCode::ACCEPTED,
-        Json(vm::delete(&app, &ctx, &project, &vm, &key).await?),
+        Json(vm::delete(&app, &ctx, &project, &vm, query.purge, &key).await?),
     ))
 }
 

@@ -2,9 +2,10 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use hearth_api::{Json, ListQuery, PageSizeAlias, Pagination, Path};
+use hearth_api::{Json, ListQuery, PageSizeAlias, Pagination, Path, Query};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
+use plasmavmc_client::trash::DeleteQuery;
 use plasmavmc_client::types::{Volume, VolumeAttach, VolumeCreate, VolumeList, VolumeResize};
 
 use super::idempotency::KeyHeader;
@@ -68,19 +69,20 @@ pub(super) async fn get(
 
 /// Delete volume
 ///
-/// Destroys its data. The volume must be detached.
+/// Moves it to the trash. The volume must be detached.
 #[utoipa::path(
     delete, path = "/v1/projects/{project}/volumes/{volume}", operation_id = "delete_volume", tag = "volumes",
-    params(("project" = String, Path, description = "Name of the project"), ("volume" = String, Path, description = "Name of the volume"), KeyHeader),
+    params(("project" = String, Path, description = "Name of the project"), ("volume" = String, Path, description = "Name of the volume"), DeleteQuery, KeyHeader),
     responses((status = 202, body = Volume))
 )]
 pub(super) async fn delete(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, volume)): Path<(String, String)>,
+    Query(query): Query<DeleteQuery>,
     key: RequestKey,
 ) -> Result<(StatusCode, Json<Volume>), ApiError> {
-    let volume = volume::delete(&app, &ctx, &project, &volume, &key).await?;
+    let volume = volume::delete(&app, &ctx, &project, &volume, query.purge, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))
 }
 

@@ -124,6 +124,7 @@ pub(crate) fn observed_record(seen: &agent::Observed, reporter: &str) -> Result<
             sent_bytes: meter.sent_bytes,
         }),
         running: seen.running.as_ref().map(Into::into),
+        disks: seen.disks.as_ref().map(Into::into),
         platform: seen.platform.as_ref().map(super::platform::running),
         accepted_at_ms: now_ms(),
     })
@@ -162,16 +163,34 @@ pub(crate) fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> A
         }),
         spent_epoch: vm.spent_epoch,
         snapshots: vm.snapshots.plan(),
+        disks: Some(agent::DiskPlan {
+            files: vm.disks.files.iter().flatten().cloned().collect(),
+            restore: vm.disks.restore.as_deref().map(trash_source),
+            trash_item: vm
+                .disks
+                .trash_item
+                .map(|item| item.to_string())
+                .unwrap_or_default(),
+            migrated: false,
+        }),
     }
 }
 
-/// What a node is told of an incarnation that is not its own any more: nothing of it may stay.
+/// What a node is told of an incarnation that is not its own any more.
 pub(crate) fn removal(vm: VmId, epoch: u64, evicted: &EvictedRecord) -> Assignment {
     Assignment {
         vm_id: vm.to_string(),
         epoch,
         power: agent::Power::OffForced.into(),
         delete: true,
+        disks: Some(agent::DiskPlan {
+            trash_item: evicted
+                .trash_item
+                .map(|item| item.to_string())
+                .unwrap_or_default(),
+            migrated: evicted.migrated,
+            ..Default::default()
+        }),
         spec: Some(VmSpec {
             hypervisor: evicted.hypervisor.as_str().to_owned(),
             ..VmSpec::default()
@@ -307,6 +326,13 @@ fn image(image: &ImageUse) -> ImageRef {
     }
 }
 
+fn trash_source(source: &plasmavmc_core::TrashSource) -> agent::TrashSource {
+    agent::TrashSource {
+        entry: source.entry.clone(),
+        replaced_item: source.replaced_item.clone(),
+    }
+}
+
 fn volume_of_vm(volume: &VmVolume) -> agent::Volume {
     agent::Volume {
         volume_id: volume.id.to_string(),
@@ -314,6 +340,8 @@ fn volume_of_vm(volume: &VmVolume) -> agent::Volume {
         serial: volume.serial.clone(),
         class: volume.class.as_str().to_owned(),
         exists: volume.exists,
+        restore: volume.restore.as_deref().map(trash_source),
+        trash_item: String::new(),
         size_bytes: volume.size_bytes,
         image: volume.image.as_ref().map(image),
         source_id: volume
@@ -332,7 +360,10 @@ fn volume_of_vm(volume: &VmVolume) -> agent::Volume {
 /// What a keeper has to do.
 pub(crate) fn volume_task(record: &VolumeRecord) -> agent::VolumeTask {
     agent::VolumeTask {
-        volume: Some(volume_of_vm(&record.of_vm(0, false))),
+        volume: Some(agent::Volume {
+            trash_item: record.volume.trash_item.clone().unwrap_or_default(),
+            ..volume_of_vm(&record.of_vm(0, false))
+        }),
         generation: record.volume.generation,
         delete: record.volume.deleting,
     }

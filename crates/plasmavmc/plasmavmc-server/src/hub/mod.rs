@@ -5,6 +5,7 @@
 
 mod console;
 mod convert;
+mod disks;
 mod dns;
 mod guest;
 mod holdings;
@@ -34,6 +35,7 @@ use iam_client::Authorizer;
 use plasmavmc_client::agent::agent_hub_server::AgentHubServer;
 use plasmavmc_client::agent::disk_transfer_server::DiskTransferServer;
 use plasmavmc_client::agent::dns_relay_server::DnsRelayServer;
+use plasmavmc_client::agent::node_disks_server::NodeDisksServer;
 use plasmavmc_client::agent::node_holdings_server::NodeHoldingsServer;
 use plasmavmc_client::agent::{Action, ActionResult, HubMessage, Reset, action, hub_message};
 use tokio::sync::{mpsc, oneshot};
@@ -168,6 +170,7 @@ impl Hub {
             .add_service(dns)
             .add_service(guest::service(self))
             .add_service(holdings)
+            .add_service(NodeDisksServer::new(service::Service(self.clone())))
             .add_service(transfers)
             .into_axum_router()
     }

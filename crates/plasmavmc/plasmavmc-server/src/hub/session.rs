@@ -36,7 +36,7 @@ use crate::app::vm::now_ms;
 use crate::firewall::{GroupId, Told};
 use crate::host_networks::Current;
 use crate::store::observe::Observed;
-use crate::store::records::{AssignRecord, VolumeRecord};
+use crate::store::records::{AssignRecord, EvictedRecord, VolumeRecord};
 use crate::store::security::SECURITY_GROUPS;
 use crate::store::volume_sweep::VOLUMES;
 use crate::store::{StoreError, decode, keys};
@@ -271,6 +271,7 @@ impl Session {
         all.extend(
             evicted
                 .iter()
+                .filter(|(_, one)| self.may_remove(one))
                 .map(|(vm, one)| convert::removal(*vm, one.epoch, one)),
         );
         if self.keeps_security_groups() {
@@ -325,6 +326,18 @@ impl Session {
             }
             None => Ok(()),
         }
+    }
+
+    fn has_trash(&self) -> bool {
+        self.hello
+            .features
+            .iter()
+            .any(|feature| feature == plasmavmc_client::trash::FEATURE)
+    }
+
+    /// An older agent would destroy a superseded disk, so that stays in place until the agent is upgraded.
+    fn may_remove(&self, evicted: &EvictedRecord) -> bool {
+        evicted.trash_item.is_none() || self.has_trash()
     }
 
     fn keeps_volumes(&self) -> bool {
@@ -457,6 +470,12 @@ impl Session {
         let mut watcher = self.hub.0.store.client().watch(prefix, self.revision + 1);
         let work = keys::volume_work_of(&self.node);
         let mut work = self.hub.0.store.client().watch(work, self.work_revision + 1);
+        let mut purges = self
+            .hub
+            .0
+            .store
+            .client()
+            .watch(crate::trash::SYNC_SIGNAL, self.revision + 1);
         let mut firewall = self.hub.0.firewall.subscribe();
         // What has happened since the greeting counts, too.
         firewall.mark_changed();
@@ -478,6 +497,11 @@ impl Session {
                     WatchUpdate::Progress { .. } => {}
                     WatchUpdate::Compacted { .. } => return Err(Ended::Compacted),
                 },
+                update = purges.next(), if self.has_trash() => match update.map_err(Ended::Watch)? {
+                    WatchUpdate::Events { .. } => self.tell(hub_message::Kind::SyncTrash(true)).await?,
+                    WatchUpdate::Progress { .. } => {}
+                    WatchUpdate::Compacted { .. } => return Err(Ended::Compacted),
+                },
                 Ok(()) = edge.changed() => self.send_edge_plan().await?,
                 Ok(()) = self.host_networks.changed() => self.send_host_networks().await?,
                 // It cannot end before the hub does.
@@ -493,6 +517,11 @@ impl Session {
     async fn register(&self, status: &agent::NodeStatus) -> Result<(), Ended> {
         let hello = &self.hello;
         let record = convert::node_record(status, &hello.agent_version, &hello.boot_id, &hello.features)?;
+        self.hub
+            .0
+            .store
+            .node_is_up(&self.node, &self.reporter, now_ms())
+            .await?;
         Ok(self.hub.0.store.register_node(&self.node, &record).await?)
     }
 
@@ -597,6 +626,7 @@ impl Session {
         let evicted = store.evicted(&self.node, vm).await?;
         let gone = seen.state() == agent::VmState::Gone;
         match evicted {
+            Some(evicted) if !gone && !self.may_remove(&evicted) => Ok(()),
             Some(evicted) if !gone && seen.epoch <= evicted.epoch => {
                 tracing::warn!(%vm, node = %self.node, epoch = seen.epoch, "the VM runs on another node; removing its leftovers");
                 let removal = convert::removal(vm, seen.epoch, &evicted);
@@ -627,7 +657,8 @@ impl Session {
                         let vm = id.to_string();
                         upserts.retain(|known| known.vm_id != vm);
                         // What has moved on is removed at once: its disks are elsewhere.
-                        match self.hub.0.store.evicted(&self.node, id).await? {
+                        let evicted = self.hub.0.store.evicted(&self.node, id).await?;
+                        match evicted.filter(|evicted| self.may_remove(evicted)) {
                             Some(evicted) => upserts.push(convert::removal(id, evicted.epoch, &evicted)),
                             None => removed.push(vm),
                         }

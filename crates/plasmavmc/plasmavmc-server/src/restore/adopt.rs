@@ -31,22 +31,22 @@ use crate::store::{Store, Stored, encode, keys, unchanged};
 
 /// An adoption being put together.
 pub(crate) struct Plan<'a> {
-    store: &'a Store,
-    project_id: ProjectId,
-    project: Name,
+    pub(super) store: &'a Store,
+    pub(super) project_id: ProjectId,
+    pub(super) project: Name,
     basis: Basis,
     /// The quota with what has been adopted so far.
-    quota: QuotaRecord,
-    change: Along,
-    notes: Vec<String>,
+    pub(super) quota: QuotaRecord,
+    pub(super) change: Along,
+    pub(super) notes: Vec<String>,
 }
 
-fn over_quota(over: &OverQuota) -> ApiError {
+pub(super) fn over_quota(over: &OverQuota) -> ApiError {
     ApiError::new(ErrorKind::ResourceExhausted, over.to_string())
-        .hint("raise the quota with `hearth quota set`, or adopt it into another project")
+        .hint("delete unused resources, or raise the quota with `hearth quota set`")
 }
 
-fn refused(message: String, hint: &str) -> ApiError {
+pub(super) fn refused(message: String, hint: &str) -> ApiError {
     ApiError::new(ErrorKind::FailedPrecondition, message).hint(hint.to_owned())
 }
 
@@ -81,13 +81,13 @@ impl<'a> Plan<'a> {
         Ok((self.change, self.notes))
     }
 
-    fn add(&mut self, more: Along) {
+    pub(crate) fn add(&mut self, more: Along) {
         self.change = std::mem::take(&mut self.change).and(more);
     }
 
-    fn name_taken(&self, kind: &str, name: &Name) -> ApiError {
+    pub(super) fn name_taken(&self, kind: &str, name: &Name) -> ApiError {
         let message = format!("project `{}` already has a {kind} named `{name}`", self.project);
-        ApiError::new(ErrorKind::AlreadyExists, message).hint("give the orphan another name with `--name`")
+        ApiError::new(ErrorKind::AlreadyExists, message).hint("give it another name with `--name`")
     }
 
     /// Adopts a volume that is attached to nothing; returns its name.
@@ -136,6 +136,11 @@ impl<'a> Plan<'a> {
         orphan: &Stored<OrphanVolume>,
         record: &VolumeRecord,
     ) -> Result<(), ApiError> {
+        self.add(forgetting(&volume_key(record.id), orphan.revision));
+        self.add_volume(record).await
+    }
+
+    pub(super) async fn add_volume(&mut self, record: &VolumeRecord) -> Result<(), ApiError> {
         if self
             .store
             .volume_by_name(self.project_id, &record.name)
@@ -154,7 +159,6 @@ impl<'a> Plan<'a> {
             after: record,
         };
         self.add(born.along()?);
-        self.add(forgetting(&volume_key(record.id), orphan.revision));
         Ok(())
     }
 
@@ -168,11 +172,7 @@ impl<'a> Plan<'a> {
     ) -> Result<Name, ApiError> {
         let mut vm = self.vm_record(&orphan.value);
         vm.name = name.unwrap_or(vm.name);
-        if self.store.vm_by_name(self.project_id, &vm.name).await?.is_some() {
-            return Err(self.name_taken("VM", &vm.name));
-        }
-        let used = self.quota.limits.admit(self.quota.used, vm.resources);
-        self.quota.used = used.map_err(|over| over_quota(&over))?;
+        self.admit_vm(&vm).await?;
         if orphan.value.conflict {
             (vm.desired, vm.forced, vm.power_generation) = (Desired::Stopped, true, vm.generation);
         }
@@ -189,14 +189,24 @@ impl<'a> Plan<'a> {
             let attached = self.attach(&vm, &held).await?;
             vm.volumes.extend(attached);
         }
+        self.create_vm(orphan, &vm).await?;
+        Ok(vm.name)
+    }
+
+    /// Claims the VM's name and quota.
+    pub(super) async fn admit_vm(&mut self, vm: &VmRecord) -> Result<(), ApiError> {
+        if self.store.vm_by_name(self.project_id, &vm.name).await?.is_some() {
+            return Err(self.name_taken("VM", &vm.name));
+        }
+        let used = self.quota.limits.admit(self.quota.used, vm.resources);
+        self.quota.used = used.map_err(|over| over_quota(&over))?;
         let claim = ClaimRecord {
             security_groups: BTreeSet::new(),
             ipv6: None,
-            ..address_claim(&vm)
+            ..address_claim(vm)
         };
         self.add(creating(&keys::vm_name(self.project_id, &vm.name), &claim)?);
-        self.create_vm(orphan, &vm).await?;
-        Ok(vm.name)
+        Ok(())
     }
 
     /// Its volumes stay, as those of every deleted VM do.
@@ -228,6 +238,10 @@ impl<'a> Plan<'a> {
             .claiming(&vm.placed.node, |alloc| alloc.restore(vm.id, vm.resources));
         self.add(claim.await?);
         self.add(forgetting(&vm_key(vm.id), orphan.revision));
+        self.add_vm(vm)
+    }
+
+    pub(super) fn add_vm(&mut self, vm: &VmRecord) -> Result<(), ApiError> {
         self.add(creating(&keys::vm(vm.project_id, vm.id), vm)?);
         let assign = encode(&keys::assign(&vm.placed.node, vm.id), &assignment_of(vm))?;
         self.change.writes.push(assign);
@@ -278,7 +292,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Finds the VM's private network in the project, or creates it there.
-    async fn join_network(&mut self, vm: &mut VmRecord, conflict: bool) -> Result<(), ApiError> {
+    pub(super) async fn join_network(&mut self, vm: &mut VmRecord, conflict: bool) -> Result<(), ApiError> {
         let Some(held) = vm.network.clone() else {
             return Ok(());
         };
@@ -403,7 +417,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Groups whose rules are lost come back without any: the VM must not end up more open than it was.
-    async fn join_security_groups(&mut self, vm: &VmRecord) -> Result<(), ApiError> {
+    pub(super) async fn join_security_groups(&mut self, vm: &VmRecord) -> Result<(), ApiError> {
         for name in &vm.security_groups {
             let key = keys::security_group(self.project_id, name);
             if let Some(group) = self.store.security_group(self.project_id, name).await? {
@@ -425,7 +439,11 @@ impl<'a> Plan<'a> {
     }
 
     /// Keeps the VM's address unless another VM has it.
-    async fn claim_address(&mut self, vm: &mut VmRecord, config: &PlasmaConfig) -> Result<(), ApiError> {
+    pub(super) async fn claim_address(
+        &mut self,
+        vm: &mut VmRecord,
+        config: &PlasmaConfig,
+    ) -> Result<(), ApiError> {
         let number = vm.network_number();
         let holder = self
             .store
@@ -464,7 +482,11 @@ impl<'a> Plan<'a> {
     }
 
     /// Gives the VM a volume that its node has attached: an orphan too, or a free volume of the project. `None`: it is detached.
-    async fn attach(&mut self, vm: &VmRecord, held: &VmVolume) -> Result<Option<VmVolume>, ApiError> {
+    pub(super) async fn attach(
+        &mut self,
+        vm: &VmRecord,
+        held: &VmVolume,
+    ) -> Result<Option<VmVolume>, ApiError> {
         let attached = |mut record: VolumeRecord| {
             // The node has it open in this epoch; a later one is above any that another node can have used.
             record.volume.epoch = held

@@ -10,7 +10,7 @@ use plasmavmc_core::{Desired, Holder, Resources, Volume};
 
 use super::spec::{power_generation, spent_epoch};
 use crate::store::migration::{evicted, regrouped};
-use crate::store::records::{VmRecord, VolumeRecord};
+use crate::store::records::{EvictedRecord, VmRecord, VolumeRecord};
 use crate::store::requests::Along;
 use crate::store::volume::VolumeChange;
 use crate::store::{Store, StoreError, encode, keys, unchanged};
@@ -30,6 +30,9 @@ fn vm_after(record: &VmRecord, node: &Name, held: &Assignment) -> Option<VmRecor
     after.generation = record.generation.max(held.generation) + 1;
     after.resets = record.resets.max(held.resets);
     after.snapshots = record.snapshots.recovered(held.snapshots.as_ref());
+    if let Some(plan) = &held.disks {
+        after.disks.files = Some(plan.files.iter().cloned().collect());
+    }
     after.placed.node = node.clone();
     after.placed.epoch = held.epoch;
     let under_way = after.migration.take().map(|moving| moving.way.epoch);
@@ -132,7 +135,10 @@ impl Store {
             Op::delete(keys::assign(from, before.id)),
             encode(
                 &keys::evicted(from, before.id),
-                &evicted(before, before.placed.epoch),
+                &EvictedRecord {
+                    migrated: false,
+                    ..evicted(before, before.placed.epoch)
+                },
             )?,
             Op::delete(keys::evicted(&to, before.id)),
         ]);

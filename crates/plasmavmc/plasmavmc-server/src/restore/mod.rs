@@ -13,6 +13,7 @@
 pub(crate) mod adopt;
 pub(crate) mod barrier;
 mod catch_up;
+mod from_trash;
 pub(crate) mod orphan;
 mod ports;
 pub(crate) mod report;

@@ -95,6 +95,20 @@ impl OrphanVm {
     }
 }
 
+impl crate::trash::TrashRecord {
+    pub(crate) fn as_orphan(&self) -> Option<Orphan> {
+        let orphan = OrphanVm {
+            version: VERSION,
+            vm: self.vm.as_deref()?.clone(),
+            conflict: false,
+        };
+        Some(Orphan {
+            id: self.id.to_string(),
+            ..orphan.wire(None)
+        })
+    }
+}
+
 impl OrphanVolume {
     pub(crate) fn wire(&self, attached_to: Option<VmId>) -> Orphan {
         Orphan {
@@ -119,6 +133,8 @@ impl OrphanVolume {
 pub(crate) enum Found {
     Vm(Box<Stored<OrphanVm>>),
     Volume(Stored<OrphanVolume>),
+    /// The superseded disk of a deleted project.
+    Superseded(Stored<crate::trash::TrashRecord>),
 }
 
 impl Store {

@@ -97,17 +97,20 @@ impl Store {
         }
         let mut groups: BTreeSet<Name> = BTreeSet::new();
         for mut port in std::mem::take(&mut vm.nics.secondary) {
-            let known = (networks.value.networks.iter())
-                .find(|(_, network)| Some(network.number) == port.network_number());
-            let mut fits = known.map(|(_, network)| network.subnet)
+            let known = self
+                .network_of(project, &port)
+                .await?
+                .filter(|known| Some(known.number) == port.network_number());
+            let mut fits = (known.as_ref().map(|network| network.subnet)
                 == port.network.as_ref().map(|network| network.subnet)
+                || (known.is_some() && port.bridge().is_some()))
                 && port.network_number() != vm.network_number()
                 && self.is_free(vm, &port).await?;
             for name in &port.security_groups {
                 fits &= self.security_group(project, name).await?.is_some();
             }
             if fits {
-                port.network = known.map(|(name, network)| network.of_vm(name));
+                port.network = known;
                 groups.extend(port.security_groups.iter().cloned());
                 vm.nics.secondary.push(port);
             } else {
@@ -128,8 +131,33 @@ impl Store {
         Ok(along)
     }
 
+    /// A port's network as the project has it now: by its number, or else by its name.
+    pub(super) async fn network_of(
+        &self,
+        project: hearth_types::ProjectId,
+        port: &Port,
+    ) -> Result<Option<VmNetwork>, StoreError> {
+        let Some(held) = &port.network else {
+            return Ok(None);
+        };
+        if port.bridge().is_some() {
+            let bridges = self.bridges().await?.value.networks;
+            return Ok(bridges
+                .get(&held.name)
+                .filter(|bridge| bridge.is_offered_to(project))
+                .map(|bridge| bridge.of_vm(&held.name)));
+        }
+        let networks = self.networks(project).await?.value.networks;
+        let known = networks
+            .iter()
+            .find(|(_, network)| (network.number, network.subnet) == (held.number, held.subnet));
+        Ok(known
+            .or_else(|| networks.get_key_value(&held.name))
+            .map(|(name, network)| network.of_vm(name)))
+    }
+
     /// Whether no other VM has any of a port's claims.
-    async fn is_free(&self, vm: &VmRecord, port: &Port) -> Result<bool, StoreError> {
+    pub(super) async fn is_free(&self, vm: &VmRecord, port: &Port) -> Result<bool, StoreError> {
         let claims = claims_of(vm.project_id, vm.id, std::slice::from_ref(port));
         Ok(self.claim_changes(vm.id, &Claims::new(), &claims).await?.is_ok())
     }

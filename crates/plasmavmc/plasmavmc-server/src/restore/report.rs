@@ -2,13 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use chainfire_client::Retry;
+use chainfire_client::{Compare, Retry};
 use hearth_types::{Name, VmId, VolumeId};
 use plasmavmc_client::agent::{Assignment, HeldVolume, Holdings, HoldingsReply};
+use plasmavmc_client::trash::TrashReason;
 
-use super::orphan::{OrphanVm, OrphanVolume, vm_key, volume_key};
+use super::orphan::{OrphanVm, OrphanVolume, creating, vm_key, volume_key};
 use super::spec::vm_record;
-use crate::store::records::{VERSION, VmRecord, VolumeRecord};
+use crate::store::migration::evicted;
+use crate::store::records::{EvictedRecord, VERSION, VmRecord, VolumeRecord};
 use crate::store::{Store, StoreError, keys};
 
 const DOING: &str = "recording what a node holds";
@@ -28,6 +30,7 @@ impl Store {
         // VMs first: one that has moved takes its volumes along.
         self.take_vms(node, held, &mut reply).await?;
         self.take_volumes(node, held, &mut reply).await?;
+        self.infer_disks(node, held).await?;
         Ok(reply)
     }
 
@@ -53,6 +56,9 @@ impl Store {
         for (id, vm) in vms {
             if let Some(record) = records.get(&id) {
                 self.catch_up_vm(node, record, vm).await?;
+                if record.side_of(node).is_none() && vm.epoch < record.placed.epoch {
+                    self.supersede(node, record, vm.epoch).await?;
+                }
             } else if self
                 .evicted(node, id)
                 .await?
@@ -71,6 +77,29 @@ impl Store {
             }
         }
         Ok(())
+    }
+
+    /// Has a node move its old copy of a VM to the trash. Its directory was not mounted when the VM was evicted.
+    async fn supersede(&self, node: &Name, vm: &VmRecord, epoch: u64) -> Result<(), StoreError> {
+        let items = self
+            .trash(Some(vm.project_id))
+            .await?
+            .into_iter()
+            .map(|item| item.value);
+        let mut items = items.filter(|item| item.reason == TrashReason::Superseded);
+        let item = items.find(|item| {
+            item.vm
+                .as_ref()
+                .is_some_and(|old| (old.id, old.placed.epoch) == (vm.id, epoch))
+        });
+        let eviction = EvictedRecord {
+            migrated: false,
+            trash_item: Some(item.map_or_else(uuid::Uuid::now_v7, |item| item.id)),
+            ..evicted(vm, epoch)
+        };
+        let mut change = creating(&keys::evicted(node, vm.id), &eviction)?;
+        change.guards.push(Compare::absent(keys::assign(node, vm.id)));
+        self.commit(DOING, change).await.map(drop)
     }
 
     /// True when the VM is in conflict.

@@ -7,6 +7,7 @@ use plasmavmc_core::{Desired, Hypervisor, NetworkMode, Resources};
 use uuid::Uuid;
 
 use super::ports;
+use crate::store::disks::DiskState;
 use crate::store::port::Nics;
 use crate::store::records::{ImageUse, Placed, VERSION, VmRecord, VmVolume, Wishes};
 use crate::store::snapshot::Snapshots;
@@ -122,6 +123,13 @@ pub(super) fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
         spent_epoch: spent_epoch(held),
         snapshots: Snapshots::default().recovered(held.snapshots.as_ref()),
         hold: None,
+        disks: DiskState {
+            files: held
+                .disks
+                .as_ref()
+                .map(|plan| plan.files.iter().cloned().collect()),
+            ..DiskState::default()
+        },
         updates: UpdateState {
             guest_data_revision: spec.guest_data_revision,
             ..UpdateState::default()
@@ -171,6 +179,7 @@ fn volume(held: &Volume, boot: bool) -> Option<VmVolume> {
         image: None,
         source: None,
         exists: held.exists,
+        restore: None,
         leaving: false,
         boot,
         own: false,

@@ -43,6 +43,8 @@ pub(crate) fn evicted(vm: &VmRecord, epoch: u64) -> EvictedRecord {
         version: VERSION,
         epoch,
         hypervisor: vm.hypervisor.clone(),
+        migrated: true,
+        trash_item: None,
     }
 }
 

@@ -6,6 +6,7 @@
 pub(crate) mod backups;
 pub(crate) mod bridge;
 pub(crate) mod changes;
+pub(crate) mod disks;
 pub(crate) mod edge;
 pub(crate) mod hold;
 mod hubs;
@@ -27,6 +28,7 @@ mod reads;
 pub(crate) mod records;
 pub(crate) mod requests;
 pub(crate) mod security;
+pub(crate) mod shutdown;
 pub(crate) mod snapshot;
 pub(crate) mod sweep;
 pub(crate) mod takeover;

@@ -54,6 +54,7 @@ impl Store {
             if self.settle_update(&record, seen).await?
                 || self.settle_ports(&record, seen).await?
                 || self.pin_machine_type(&record, seen).await?
+                || self.settle_disks(&record, seen).await?
             {
                 continue;
             }

@@ -20,6 +20,8 @@ pub(crate) struct Wanted<'a> {
     pub(crate) power: bool,
     /// It is started anew from this.
     pub(crate) boot: Option<BootFrom<'a>>,
+    /// For a deletion: the trash item that gets the VM.
+    pub(crate) trash_item: Option<uuid::Uuid>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -85,6 +87,7 @@ impl Wanted<'_> {
             resets: 0,
             power: false,
             boot: None,
+            trash_item: vm.disks.trash_item,
         }
     }
 
@@ -121,6 +124,10 @@ impl Wanted<'_> {
                 Some(BootFrom::Rescue(image)) => Some((&image.value).into()),
             },
             boot_generation: self.boot.map_or(vm.boot_generation, |_| generation),
+            disks: super::disks::DiskState {
+                trash_item: self.trash_item,
+                ..vm.disks.clone()
+            },
             ..vm.clone()
         }
     }

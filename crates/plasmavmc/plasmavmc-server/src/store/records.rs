@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::disks::{DiskState, DisksSeen};
 use super::identity::Inherited;
 use super::operation::OperationRef;
 use super::port::Nics;
@@ -163,6 +164,8 @@ pub(crate) struct VmRecord {
     pub(crate) spent_epoch: u64,
     #[serde(default, skip_serializing_if = "Snapshots::is_empty")]
     pub(crate) snapshots: Snapshots,
+    #[serde(default, skip_serializing_if = "DiskState::is_default")]
+    pub(crate) disks: DiskState,
     /// Its disks are being replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) hold: Option<super::hold::Hold>,
@@ -235,9 +238,11 @@ pub(crate) struct VmVolume {
     /// The volume that it is a copy of, while its file is not there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) source: Option<VolumeUse>,
-    /// An RBD volume that has been created: a node that does not find it must not create it again.
+    /// It has been created: a node that does not find it must not create it again.
     #[serde(default, skip_serializing_if = "is_false")]
     pub(crate) exists: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) restore: Option<Box<plasmavmc_core::TrashSource>>,
     /// It is to be detached.
     #[serde(default, skip_serializing_if = "is_false")]
     pub(crate) leaving: bool,
@@ -291,7 +296,8 @@ impl VolumeRecord {
             size_bytes: self.volume.size_bytes,
             image: self.image.clone().filter(|_| !self.volume.made),
             source: self.source.clone().filter(|_| !self.volume.made),
-            exists: self.volume.made && self.volume.class == StorageClass::Rbd,
+            exists: self.volume.made,
+            restore: self.volume.restore.clone(),
             leaving,
             boot: false,
             own: false,
@@ -377,6 +383,9 @@ pub(crate) struct ObservedRecord {
     pub(crate) meter: Option<Reading>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) running: Option<RunningRecord>,
+    /// `None` from an older agent, or before the disks were inspected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) disks: Option<DisksSeen>,
     /// When it was accepted, by this server's clock: for people and for noticing what is stuck.
     pub(crate) accepted_at_ms: i64,
     /// The CPU model, machine type and QEMU of the running guest.
@@ -417,6 +426,12 @@ pub(crate) struct EvictedRecord {
     pub(crate) version: u32,
     pub(crate) epoch: u64,
     pub(crate) hypervisor: Hypervisor,
+    /// A migration has left the disks on another node.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub(crate) migrated: bool,
+    /// The VM was restarted without its directory, which goes into this trash item.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) trash_item: Option<Uuid>,
 }
 
 impl Record for EvictedRecord {

@@ -9,12 +9,15 @@ use chainfire_client::{Compare, Op, Txn};
 use hearth_service::format::Format;
 use hearth_types::{Name, VmId};
 use plasmavmc_client::guard::{self, GuardRecord};
+use plasmavmc_client::snapshots::VmSnapshotState;
 use plasmavmc_core::fence::{Candidate, GuardSeen, Restart, Storage};
 
+use super::disks::DiskState;
 use super::node::NodeSnapshot;
 use super::records::{AllocRecord, AssignRecord, EvictedRecord, VERSION, VmRecord};
 use super::vm::{VmView, alloc_op};
 use super::{Store, StoreError, Stored, decode, encode, keys, pairs, power, unchanged};
+use crate::trash::TrashRecord;
 
 const GUARD_FORMAT: Format = Format::new("the guard record", guard::FORMAT);
 
@@ -37,6 +40,63 @@ pub(crate) struct Move<'a> {
     /// The node's claims with this VM's in them.
     pub(crate) alloc: &'a AllocRecord,
     pub(crate) leader: &'a Compare,
+}
+
+impl VmRecord {
+    /// Whether its directory on its node has UEFI variables or TPM state.
+    pub(crate) fn has_firmware_state(&self) -> bool {
+        self.settings.has_uefi() || self.settings.tpm == Some(true)
+    }
+
+    /// Why an HA VM waits for its node, because a restart elsewhere would leave data behind.
+    pub(crate) fn waits_for_node(&self, planned_shutdown: bool) -> Option<&'static str> {
+        let is_local = self.boot_volume().is_none();
+        let has_snapshots = self
+            .snapshots
+            .entries
+            .iter()
+            .any(|entry| matches!(entry.state, VmSnapshotState::Creating | VmSnapshotState::Ready));
+        let reasons = [
+            (
+                is_local && self.settings.deletion_protection,
+                "its local root disk has deletion protection",
+            ),
+            (is_local && has_snapshots, "its local root disk has snapshots"),
+            (
+                is_local && self.image.is_none(),
+                "its local root disk has no image to be recreated from",
+            ),
+            (
+                is_local && planned_shutdown,
+                "its node, which has its root disk, was shut down on purpose",
+            ),
+            (
+                self.has_firmware_state() && planned_shutdown,
+                "its node, which has its UEFI or TPM state, was shut down on purpose",
+            ),
+        ];
+        reasons
+            .into_iter()
+            .find_map(|(applies, why)| applies.then_some(why))
+    }
+
+    /// What a user of HA must know about the VM's local data.
+    pub(crate) fn ha_warning(&self) -> Option<String> {
+        let loss = match self.waits_for_node(false) {
+            _ if !self.ha => return None,
+            Some(why) => {
+                return Some(format!(
+                    "HA will not restart this VM on another node, because {why}; use a root disk of class `shared` or `rbd`"
+                ));
+            }
+            None if self.boot_volume().is_none() => "from its image, without the data on its local root disk",
+            None if self.has_firmware_state() => "with new UEFI variables and TPM state",
+            None => return None,
+        };
+        Some(format!(
+            "if its node fails, HA restarts this VM {loss}; `hearth trash restore` recovers the old data once the node is back"
+        ))
+    }
 }
 
 /// What the rule has to know of a VM.
@@ -152,6 +212,8 @@ impl Store {
         let mut after = before.clone();
         after.placed.node = to.clone();
         after.placed.epoch = before.next_epoch();
+        after.disks = DiskState::new();
+        let superseded = TrashRecord::superseding(before);
         let alloc_key = keys::node_alloc(from);
         let alloc = self.get::<AllocRecord>(&alloc_key).await?;
         let basis = self.basis(before.project_id, &before.groups).await?;
@@ -176,6 +238,8 @@ impl Store {
             version: VERSION,
             epoch: before.placed.epoch,
             hypervisor: before.hypervisor.clone(),
+            migrated: false,
+            trash_item: superseded.as_ref().map(|item| item.id),
         };
         let mut writes = vec![
             encode(&vm_key, &after)?,
@@ -186,6 +250,7 @@ impl Store {
             Op::delete(keys::evicted(to, before.id)),
             Op::delete(plasmavmc_client::names::key(&before.project, &before.name)),
         ];
+        writes.extend(superseded.as_ref().map(TrashRecord::put).transpose()?);
         if let Some(mut alloc) = alloc {
             alloc.value.alloc.release(before.id);
             writes.push(alloc_op(&alloc_key, &alloc.value)?);

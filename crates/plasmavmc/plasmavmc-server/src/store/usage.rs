@@ -25,6 +25,9 @@ pub(crate) struct UsageRecord {
     /// When the VM was gone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) gone_at_ms: Option<i64>,
+    /// Of a VM that is gone: the first epoch that no node has seen, for a restore from the trash.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    next_epoch: Option<u64>,
 }
 
 impl Record for UsageRecord {
@@ -113,8 +116,34 @@ impl Store {
                 usage.account.read(reading);
             }
             usage.gone_at_ms = Some(now_ms);
+            usage.next_epoch = Some(vm.next_epoch());
         })
         .await
+    }
+
+    /// Continues the account of a VM that returns from the trash, and gives the VM an epoch that no node has seen.
+    pub(crate) async fn metered_again(&self, vm: &mut VmRecord, now_ms: i64) -> Result<Along, StoreError> {
+        let (mut epoch, restored) = (vm.next_epoch(), &*vm);
+        let along = self
+            .charged(restored, |usage| {
+                epoch = epoch.max(usage.next_epoch.take().unwrap_or(0));
+                (usage.gone_at_ms, usage.name) = (None, restored.name.clone());
+                usage.account.reopen(now_ms);
+                if usage.resources != restored.claim() {
+                    usage.resize(restored.claim(), now_ms);
+                }
+            })
+            .await?;
+        vm.placed.epoch = epoch;
+        Ok(along)
+    }
+
+    /// Whether the VM has ever had a guest.
+    pub(super) async fn has_run(&self, vm: &VmRecord) -> Result<bool, StoreError> {
+        let usage = self
+            .get::<UsageRecord>(&keys::usage(vm.project_id, vm.id))
+            .await?;
+        Ok(vm.pinned_machine_type.is_some() || usage.is_some_and(|usage| usage.value.account.has_run()))
     }
 
     async fn charged(
@@ -134,6 +163,7 @@ impl Store {
                 earlier: Vec::new(),
                 account: Account::new(vm.created_at_ms),
                 gone_at_ms: None,
+                next_epoch: None,
             },
             |found| found.value,
         );

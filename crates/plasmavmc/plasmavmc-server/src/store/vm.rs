@@ -259,7 +259,9 @@ impl Store {
         }
         let mut used = basis.quota.value.used.without(record.claim());
         used.volume_bytes = used.volume_bytes.saturating_sub(record.snapshots.size_bytes());
-        if record.wishes.features.contains(super::snapshot::SNAPSHOTS) {
+        if let Some(item) = self.trashing_vm(record).await? {
+            freed.extend([item, Op::put(crate::trash::SYNC_SIGNAL, "")]);
+        } else if record.wishes.features.contains(super::snapshot::SNAPSHOTS) {
             freed.push(Op::delete_prefix(super::snapshot::keys_of(
                 record.project_id,
                 record.id,

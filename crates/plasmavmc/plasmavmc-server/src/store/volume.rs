@@ -310,7 +310,8 @@ impl Store {
             along
                 .writes
                 .push(encode(&keys::vm(vm.project_id, vm.id), &after)?);
-            if again {
+            let created = |vm: &VmRecord| vm.volumes.iter().filter(|volume| volume.exists).count();
+            if again || created(&after) > created(vm) {
                 let key = keys::assign(&after.placed.node, after.id);
                 along.writes.push(encode(&key, &power::assignment_of(&after))?);
             }
@@ -328,6 +329,7 @@ impl Store {
                 if own && let Ok(dying) = volume.delete() {
                     // Its node has just said that it is there: it removes the file, too.
                     volume = dying.keep(vm.placed.node.as_str());
+                    volume.trash_item = vm.disks.trash_item.map(|item| item.to_string());
                 }
                 let next = VolumeRecord {
                     volume,
@@ -474,6 +476,7 @@ impl Store {
             }
             None => Along::default(),
         };
+        let along = along.and(self.trashing_volume(record).await?);
         let change = VolumeChange {
             before: Some(stored),
             after: None,

@@ -377,6 +377,7 @@ impl Talk {
                 .filter(|_| state == VmState::Running)
                 .and_then(|spec| crate::platform::running(&self.features, spec)),
             snapshots: crate::snapshots::report(&guest.assignment),
+            disks: None,
             running: (state == VmState::Running
                 && self.features.iter().any(|feature| feature == "vm_update"))
             .then(|| guest.running.clone()),

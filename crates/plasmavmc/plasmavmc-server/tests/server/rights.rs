@@ -22,6 +22,7 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         | "get_node_metrics"
         | "scrape_project_metrics"
         | "scrape_cluster_metrics" => ("", None),
+        id if id.contains("_trash") => ("", None),
         "trace_packet" => ("?from=a&to=b&traffic=none", None),
         "explain_creation" => ("", Some(r#"{"name": "x", "image": "none"}"#)),
         "create_vm_snapshot" | "clone_vm" => ("", Some(r#"{"name": "x"}"#)),
@@ -252,6 +253,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
                     .replace("{pid}", "1")
                     .replace("{node}", "ghost")
                     .replace("{orphan}", "ghost")
+                    .replace("{item}", "ghost")
                     .replace("{operation}", "ghost")
                     .replace("{name}", if id.starts_with("import_") { "abc" } else { "ghost" });
                 let url = format!("https://{}{path}{query}", server.address);

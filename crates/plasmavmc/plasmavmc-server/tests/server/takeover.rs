@@ -6,7 +6,7 @@ use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::guard::{GuardRecord, lease_key, record_key};
 use plasmavmc_client::types::{Vm, VmCreate, VmState};
 
-use crate::agent::{SMALL, SimAgent};
+use crate::agent::{SMALL, SimAgent, Size};
 use crate::harness::{Cluster, Server, name, until};
 use crate::lifecycle::settled;
 
@@ -136,7 +136,11 @@ async fn guests_of_a_lost_node_are_restarted_elsewhere_and_its_own_are_left_alon
 
     // It comes back, and finds the old incarnation: that is removed, and the other guest is as it was.
     let hubs = vec![server.endpoint()];
-    let back = SimAgent::start_with(&cluster, &lost, hubs, SMALL, agent.memory.clone()).await;
+    let upgraded = Size {
+        features: &["trash"],
+        ..SMALL
+    };
+    let back = SimAgent::start_with(&cluster, &lost, hubs, upgraded, agent.memory.clone()).await;
     until("the old incarnation is removed", async || {
         let guests = back.guests();
         let ids: Vec<_> = guests

@@ -91,6 +91,7 @@ impl VmTask {
             return busy("a backup or transfer of it is in progress");
         }
         self.stop_reclaiming(Duration::ZERO).await?;
+        self.inspect_disks(&wanted, &*self.hypervisor(&wanted)?);
         self.create_missing_disks(spec, &request.source_volumes).await?;
         let disks = self.claim_disks(spec, &request.source_volumes).await?;
         let linked = async {

@@ -15,7 +15,7 @@ use crate::disks;
 use crate::error::VmError;
 use crate::node::Node;
 use crate::vm::VmTask;
-use crate::volumes::Claimed;
+use crate::volumes::{Claimed, check_layers};
 
 /// Holds the id of the last rollback or clone that was completed.
 const APPLIED: &str = "applied";
@@ -113,6 +113,7 @@ impl VmTask {
         spec: &VmSpec,
         volume_ids: &[String],
     ) -> Result<(), VmError> {
+        self.presence.check()?;
         let root = self.root_disk(spec)?;
         if spec.boot_volume.is_none() && !root.active.exists() {
             root.create_root(&disks::root_disk(&self.node, spec).await?.0)
@@ -205,8 +206,10 @@ impl DiskSet {
         for disk in &self.disks {
             match disk {
                 Storage::File(file) => match file.pinned(id)? {
-                    Some(pin) => layers.push(Some(pin.layer)),
-                    None => return Ok(None),
+                    Some(pin) if check_layers(&file.dir().join(pin.layer.as_str())).is_ok() => {
+                        layers.push(Some(pin.layer))
+                    }
+                    _ => return Ok(None),
                 },
                 Storage::Rbd(image, _) if image.snapshots().await?.iter().any(|name| name == id.as_str()) => {
                     layers.push(None);
@@ -253,6 +256,7 @@ impl DiskSet {
 
     /// Replaces the firmware state in `vm_dir` by that of a capture.
     pub(super) fn restore_state(&self, id: &DiskId, vm_dir: &Path) -> Result<(), VmError> {
+        crate::vm::expect_state_reset(vm_dir)?;
         state_files::clear(vm_dir)?;
         for path in self.home.snapshot_files(id)? {
             let name = path

@@ -68,6 +68,12 @@ impl Snapshots {
         })
     }
 
+    /// The disks have changed, so each snapshot is looked up again.
+    pub(super) fn recheck(&mut self) {
+        self.seen
+            .retain(|_, seen| seen.status() != SnapshotStatus::Ready && seen.error != MISSING);
+    }
+
     fn status(&self, id: &str) -> SnapshotStatus {
         self.seen.get(id).map(SnapshotSeen::status).unwrap_or_default()
     }
@@ -113,10 +119,15 @@ impl VmTask {
         if self.lending.is_active() || wanted.migrate_in.is_some() || wanted.migrate_out.is_some() {
             return Ok(None);
         }
+        if self.presence.is_unconfirmed() {
+            return Ok(None);
+        }
         let plan = wanted.snapshots.clone().unwrap_or_default();
         if let Some(source) = plan.clone_source.as_ref().filter(|_| !self.snapshots.cloned) {
             self.receive_clone(wanted, spec, source).await?;
             self.snapshots.cloned = true;
+            // The new disks are inspected before they are reported.
+            return Ok(Some(Next::Again));
         }
         if let Some(rollback) = plan
             .rollback
@@ -141,7 +152,8 @@ impl VmTask {
                 self.stop_reclaiming(Duration::ZERO).await?;
             }
         }
-        if !self.reclaim(wanted, spec).await {
+        // The layers below a missing one would look unused.
+        if self.presence.missing().is_none() && !self.reclaim(wanted, spec).await {
             for id in std::mem::take(&mut self.snapshots.unpinned) {
                 self.snapshots
                     .note(&id, SnapshotStatus::Deleted, String::new(), false);
@@ -159,9 +171,10 @@ impl VmTask {
             SnapshotStatus::Ready | SnapshotStatus::Failed => !deleting,
             SnapshotStatus::Deleted => true,
         };
-        if done {
+        if done || (snapshot.goal() == SnapshotGoal::Keep && self.presence.missing().is_some()) {
             return Ok(());
         }
+        self.presence.check()?;
         self.stop_reclaiming(Duration::ZERO).await?;
         if snapshot.goal() == SnapshotGoal::Create {
             self.create_missing_disks(spec, &snapshot.volume_ids).await?;
@@ -225,11 +238,20 @@ impl VmTask {
     ) -> Result<Option<Next>, VmError> {
         let snapshot = find_snapshot(wanted, &rollback.snapshot_id);
         let volumes = snapshot.map_or(&[][..], |snapshot| &snapshot.volume_ids);
-        let disks = self.claim_disks(spec, volumes).await?;
+        let disks = match self.claim_disks(spec, volumes).await {
+            Err(error @ VmError::Volume(crate::volumes::VolumeError::Missing(_))) => {
+                self.snapshots.rolled_back = (rollback.id.clone(), chain(&error));
+                return Ok(None);
+            }
+            disks => disks?,
+        };
         let mut refusal = String::new();
         if !disks.has_applied(&rollback.id)? {
             match disks.find(&snapshot_id(&rollback.snapshot_id)?).await? {
-                None => refusal = format!("cannot roll back to the snapshot: {MISSING}"),
+                None => {
+                    let why = self.presence.missing().map_or(MISSING, String::as_str);
+                    refusal = format!("cannot roll back to the snapshot: {why}");
+                }
                 Some(_) if self.machine.is_some() => {
                     // What a shutdown would write is about to be discarded.
                     let now = Instant::now();

@@ -1,0 +1,54 @@
+//! Guest disks that are missing, superseded, or out of HA's reach.
+
+use std::collections::BTreeSet;
+
+use super::list;
+use crate::Finding;
+use crate::checks::{DISK_MISSING, DISK_SUPERSEDED, HA_WAITING, VOLUME_MISSING};
+use crate::facts::{ClusterFacts, ComputeFacts};
+
+pub(super) fn all(facts: &ClusterFacts, compute: &ComputeFacts, findings: &mut Vec<Finding>) {
+    for vm in &compute.missing_disks {
+        let (what, _) = vm.reason.rsplit_once("; ").unwrap_or((&vm.reason, ""));
+        findings.push(DISK_MISSING.finding(&vm.node, format!("the VM {} lacks a disk: {what}", vm.name),
+            "mount its file system, and the VM recovers by itself; if the data is lost, run `hearth vm restore BACKUP \
+             --overwrite` or delete the VM"));
+    }
+    for vm in &compute.waiting_vms {
+        findings.push(HA_WAITING.finding(
+            &vm.node,
+            format!("the HA VM {} waits for its node: {}", vm.name, vm.reason),
+            "start the node; if it is lost, restore the VM under another name with `hearth vm restore`",
+        ));
+    }
+    for disk in &compute.superseded_disks {
+        let (project, _) = disk.name.split_once('/').unwrap_or_default();
+        findings.push(DISK_SUPERSEDED.finding(
+            disk.node.as_deref().unwrap_or_default(),
+            format!(
+                "the VM {} was restarted elsewhere without its local data, which is kept",
+                disk.name
+            ),
+            format!(
+                "see `hearth trash show {} --project {project}`, then restore or purge it",
+                disk.id
+            ),
+        ));
+    }
+    let agents = facts.reported().flat_map(|(_, own)| &own.agents);
+    let listings: Vec<_> = agents.filter_map(|agent| agent.rbd_volumes.as_ref()).collect();
+    let found: BTreeSet<&String> = listings.iter().copied().flatten().collect();
+    let missing: Vec<_> = compute
+        .rbd_volumes
+        .iter()
+        .filter(|volume| !found.contains(&volume.id))
+        .map(|volume| &volume.name)
+        .collect();
+    if !listings.is_empty() && !missing.is_empty() {
+        findings.push(VOLUME_MISSING.finding(
+            "",
+            format!("the RBD image of the volume {} is missing", list(missing)),
+            "check the agents' Ceph pool and namespace; otherwise restore the volume or delete it",
+        ));
+    }
+}

@@ -1,0 +1,58 @@
+//! Planned ends of the agent: announcing a shutdown, and restarting when its data directory is replaced.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use hearth_service::tasks::{TaskError, Tasks};
+use plasmavmc_client::agent::Shutdown;
+use plasmavmc_client::agent::node_disks_client::NodeDisksClient;
+use tokio::time::{sleep, timeout};
+
+use crate::hub_client::dial;
+use crate::node::Node;
+
+const LOCK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Tells any control-plane node that this one stops on purpose. Returns whether one has recorded it within `limit`.
+pub(crate) async fn announce_shutdown(node: &Node, whole_node: bool, limit: Duration) -> bool {
+    let calls = node.config.hubs.iter().map(|hub| {
+        Box::pin(async move {
+            let mut client = NodeDisksClient::new(dial(hub, node.identity.as_ref())?);
+            let incarnation = node.incarnation.clone();
+            Ok::<_, TaskError>(
+                client
+                    .announce_shutdown(Shutdown {
+                        incarnation,
+                        whole_node,
+                    })
+                    .await?,
+            )
+        })
+    });
+    let calls: Vec<_> = calls.collect();
+    let recorded =
+        !calls.is_empty() && matches!(timeout(limit, futures::future::select_ok(calls)).await, Ok(Ok(_)));
+    if !recorded {
+        tracing::warn!("cannot announce the shutdown to the control plane");
+    }
+    recorded
+}
+
+/// Fails once `path` is another file than the lock that this agent holds, as when a late mount covers the data directory. The
+/// journal, the lock and the control socket are then those of a hidden directory.
+pub(crate) async fn watch_lock(path: PathBuf, tasks: Tasks) -> Result<(), TaskError> {
+    let identity = || path.metadata().map(|file| (file.dev(), file.ino()));
+    let held = identity()?;
+    while !identity().is_ok_and(|found| found != held) {
+        tokio::select! {
+            () = sleep(LOCK_INTERVAL) => {}
+            () = tasks.stopping() => return Ok(()),
+        }
+    }
+    Err(format!(
+        "the directory of `{}` was replaced; the agent must restart to use it",
+        path.display()
+    )
+    .into())
+}

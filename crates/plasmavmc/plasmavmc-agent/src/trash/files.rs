@@ -1,0 +1,226 @@
+//! Trash entries that are directories.
+
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use plasmavmc_client::trash::{EntryName, TrashReason};
+use plasmavmc_hypervisor::MachineId;
+use plasmavmc_hypervisor::kvm::layers::{Chain, LayeredDisk};
+use plasmavmc_hypervisor::kvm::{state_files, volume_file};
+use uuid::Uuid;
+
+use crate::volumes::DISK;
+
+pub(super) const TRASH: &str = ".trash";
+/// In a disk's directory: an entry that is being put together.
+const PART: &str = "trash.part";
+/// The header, two reference count clusters and the L1 table: a qcow2 file of this length holds no data.
+const BLANK_BYTES: u64 = 4 * (64 << 10);
+
+pub(super) fn entry_beside(directory: &Path, name: &EntryName) -> PathBuf {
+    directory.with_file_name(TRASH).join(name.to_string())
+}
+
+fn children(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    match fs::read_dir(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        listing => listing?.map(|child| Ok(child?.path())).collect(),
+    }
+}
+
+fn file_name(path: &Path) -> String {
+    path.file_name()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .into_owned()
+}
+
+/// The entries of a trash directory.
+pub(super) fn list(trash: &Path) -> io::Result<Vec<(EntryName, PathBuf)>> {
+    let named = |path: PathBuf| Some((EntryName::parse(&file_name(&path))?, path));
+    Ok(children(trash)?.into_iter().filter_map(named).collect())
+}
+
+fn disk_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files = children(directory)?;
+    files.retain(|file| {
+        file.extension().is_some_and(|format| format == "qcow2") || file.ends_with("disk.raw")
+    });
+    Ok(files)
+}
+
+fn layered(directory: &Path) -> LayeredDisk {
+    LayeredDisk {
+        volume: None,
+        active: directory.join(DISK),
+    }
+}
+
+pub(super) fn has_data(directory: &Path) -> io::Result<bool> {
+    Ok(!disk_files(directory)?.is_empty() || !state_files::list(directory).is_empty())
+}
+
+pub(super) fn is_blank(directory: &Path) -> io::Result<bool> {
+    let is_blank = |file: &PathBuf| {
+        file.metadata().is_ok_and(|file| file.len() <= BLANK_BYTES)
+            && Chain::read(file).is_ok_and(|chain| chain.image.is_none())
+    };
+    Ok(disk_files(directory)?.iter().all(is_blank) && state_files::list(directory).is_empty())
+}
+
+pub(super) fn used_bytes(entry: &Path) -> u64 {
+    disk_files(entry)
+        .iter()
+        .flatten()
+        .filter_map(|file| file.metadata().ok())
+        .map(|file| file.blocks() * 512)
+        .sum()
+}
+
+pub(super) fn base_images(entry: &Path) -> Vec<String> {
+    let image = |file: &PathBuf| Some(file_name(&Chain::read(file).ok()?.image?));
+    disk_files(entry).iter().flatten().filter_map(image).collect()
+}
+
+fn sync_parent(path: &Path) -> io::Result<()> {
+    File::open(path.parent().unwrap_or(path))?.sync_all()
+}
+
+pub(super) fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    fs::rename(from, to)?;
+    sync_parent(to).and_then(|()| sync_parent(from))
+}
+
+fn create_parent(path: &Path) -> io::Result<()> {
+    let parent = path.parent().unwrap_or(path);
+    DirBuilder::new().recursive(true).mode(0o700).create(parent)?;
+    sync_parent(parent)
+}
+
+/// The path of a new entry for `directory`. An entry that exists is never replaced.
+fn new_entry(directory: &Path, item: Uuid, reason: TrashReason) -> io::Result<PathBuf> {
+    let mut name = EntryName {
+        item,
+        disk: file_name(directory),
+        reason: Some(reason),
+    };
+    if entry_beside(directory, &name).try_exists()? {
+        name.item = Uuid::now_v7();
+    }
+    let entry = entry_beside(directory, &name);
+    tracing::info!(entry = %entry.display(), "moving a disk to the trash");
+    create_parent(&entry).map(|()| entry)
+}
+
+pub(super) fn move_to_trash(directory: &Path, item: Uuid, reason: TrashReason) -> io::Result<()> {
+    match new_entry(directory, item, reason).and_then(|entry| rename(directory, &entry)) {
+        // It would be purged for space at once, and a deletion must be able to free a full disk.
+        Err(error)
+            if reason == TrashReason::Deleted
+                && matches!(
+                    error.kind(),
+                    io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+                ) =>
+        {
+            remove(directory)
+        }
+        moved => moved,
+    }
+}
+
+/// Makes an entry of hard links. The disk keeps its snapshots, and its active layer is about to be replaced by a rename.
+pub(super) fn link_into_trash(directory: &Path, item: Uuid) -> io::Result<()> {
+    let (disk, part) = (layered(directory), directory.join(PART));
+    remove(&part)?;
+    create_parent(&part.join(DISK))?;
+    let frozen = disk.frozen_files().map_err(io::Error::other)?;
+    for file in frozen
+        .into_iter()
+        .chain(disk.active.try_exists()?.then(|| DISK.into()))
+    {
+        let link = part.join(&file);
+        create_parent(&link)?;
+        fs::hard_link(directory.join(&file), &link)?;
+        sync_parent(&link)?;
+    }
+    copy_state(directory, &part)?;
+    rename(&part, &new_entry(directory, item, TrashReason::Replaced)?)
+}
+
+fn copy_state(from: &Path, to: &Path) -> io::Result<()> {
+    for (name, bytes) in state_files::read(from).map_err(io::Error::other)? {
+        state_files::write(to, name, &bytes).map_err(io::Error::other)?;
+    }
+    Ok(())
+}
+
+/// Makes an entry usable under any id.
+pub(super) fn prepare_restore(entry: &Path, vm: Option<&MachineId>) -> io::Result<()> {
+    let disk = layered(entry);
+    // After an interrupted overwrite, the original disk still has the same active layer.
+    if disk.active.metadata().is_ok_and(|file| file.nlink() > 1) {
+        let part = disk.active.with_extension("part");
+        fs::copy(&disk.active, &part)?;
+        volume_file::put(&part, &disk.active).map_err(io::Error::other)?;
+    }
+    // The hypervisor's record of the last start has the old id, and the state files belong to the old VM's user.
+    ignore_absence(fs::remove_file(entry.join("intent.json")))?;
+    copy_state(entry, entry)?;
+    let Some(vm) = vm else { return Ok(()) };
+    for snapshot in disk.snapshots().map_err(io::Error::other)? {
+        if let Some(mut pin) = disk
+            .pinned(&snapshot)
+            .map_err(io::Error::other)?
+            .filter(|pin| pin.vm != *vm)
+        {
+            pin.vm = vm.clone();
+            disk.pin(&snapshot, &pin).map_err(io::Error::other)?;
+        }
+    }
+    Ok(())
+}
+
+fn ignore_absence(outcome: io::Result<()>) -> io::Result<()> {
+    outcome.or_else(|error| {
+        if error.kind() == io::ErrorKind::NotFound {
+            Ok(())
+        } else {
+            Err(error)
+        }
+    })
+}
+
+/// The data goes first, so that a volume's owner record refuses a stale holder for as long as there is any.
+pub(super) fn remove(directory: &Path) -> io::Result<()> {
+    for file in disk_files(directory)? {
+        ignore_absence(fs::remove_file(file))?;
+    }
+    ignore_absence(fs::remove_dir_all(directory))
+}
+
+/// Destroys an entry's data and returns its tombstone. The rename comes first, so that a restore gets all of it or nothing.
+pub(super) fn purge(name: &EntryName, entry: &Path) -> io::Result<PathBuf> {
+    let tombstone = entry.with_file_name(
+        EntryName {
+            reason: None,
+            ..name.clone()
+        }
+        .to_string(),
+    );
+    match rename(entry, &tombstone) {
+        Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+            remove(entry).and_then(|()| fs::create_dir_all(&tombstone))?
+        }
+        renamed => ignore_absence(renamed)?,
+    }
+    for child in children(&tombstone)? {
+        ignore_absence(if child.is_dir() {
+            fs::remove_dir_all(child)
+        } else {
+            fs::remove_file(child)
+        })?;
+    }
+    Ok(tombstone)
+}

@@ -1,0 +1,116 @@
+//! Purges the trash, oldest first, when space is short. Superseded disks are never purged here.
+
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use plasmavmc_client::trash::{EntryName, TrashReason};
+use plasmavmc_hypervisor::HypervisorError;
+
+use super::{blocking, directories, files};
+use crate::ceph::Ceph;
+use crate::node::Node;
+
+/// The trash leaves a twentieth of a file system free, within these bounds.
+const MIN_HEADROOM_BYTES: u64 = 384 << 20;
+const MAX_HEADROOM_BYTES: u64 = 16 << 30;
+/// Below Ceph's default `nearfull` ratio of 0.85.
+const MAX_POOL_FULLNESS: f64 = 0.8;
+
+/// Purges trash on the file system of `path` until `bytes` are available there. Returns whether they are, or may be.
+pub(crate) async fn make_room(node: &Node, path: &Path, bytes: u64) -> bool {
+    let trashes = trashes_for(node, path);
+    let path = path.to_owned();
+    let freed = blocking(move || purge_until(&trashes, &path, &|| Ok(space(&path)?.0 >= bytes)));
+    freed.await.unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot check the free space or purge the trash");
+        true
+    })
+}
+
+/// The trash directories that may share a file system with `path`. An unrelated shared directory may hang, and is left out.
+pub(super) fn trashes_for(node: &Node, path: &Path) -> Vec<PathBuf> {
+    let is_shared = node
+        .config
+        .shared_dir
+        .as_ref()
+        .is_some_and(|shared| path.starts_with(shared));
+    let mut trashes = directories(node, "local");
+    if is_shared || node.trash.shared_is_local() {
+        trashes.extend(directories(node, "shared"));
+    }
+    trashes
+}
+
+/// Available and total bytes.
+fn space(path: &Path) -> io::Result<(u64, u64)> {
+    let found = nix::sys::statvfs::statvfs(path)?;
+    let bytes = |blocks: u64| blocks.saturating_mul(found.fragment_size());
+    Ok((bytes(found.blocks_available()), bytes(found.blocks())))
+}
+
+/// Leaves room on the file system of `trash` for guests and other services, which do not ask before they write.
+pub(super) fn keep_headroom(trashes: &[PathBuf], trash: &Path) -> io::Result<()> {
+    let is_enough = || {
+        let (available, total) = space(trash)?;
+        Ok(available >= (total / 20).clamp(MIN_HEADROOM_BYTES, MAX_HEADROOM_BYTES))
+    };
+    purge_until(trashes, trash, &is_enough).map(drop)
+}
+
+pub(super) fn same_file_system(one: &Path, other: &Path) -> bool {
+    matches!((one.metadata(), other.metadata()), (Ok(one), Ok(other)) if one.dev() == other.dev())
+}
+
+pub(super) fn purge_until(
+    trashes: &[PathBuf],
+    path: &Path,
+    is_enough: &dyn Fn() -> io::Result<bool>,
+) -> io::Result<bool> {
+    if is_enough()? {
+        return Ok(true);
+    }
+    let near = trashes.iter().filter(|trash| same_file_system(trash, path));
+    let mut entries: Vec<_> = near.flat_map(|trash| files::list(trash)).flatten().collect();
+    entries.retain(|(name, _)| name.reason != Some(TrashReason::Superseded));
+    entries.sort();
+    for (name, entry) in entries {
+        if let Err(error) = files::purge(&name, &entry) {
+            tracing::warn!(%error, entry = %entry.display(), "cannot purge a trash entry");
+        } else if name.reason.is_some() {
+            tracing::warn!(entry = %entry.display(), "purged a trash entry early because space is short");
+        }
+        if is_enough()? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Marks the oldest RBD entry as purged if the pool is nearly full; the next sync removes it. One at a time, because Ceph's
+/// figures lag. Returns whether there is such an entry.
+pub(super) async fn relieve_pool(ceph: &Ceph) -> Result<bool, HypervisorError> {
+    let names = ceph.pool.trash().await?;
+    let Some(oldest) = names.iter().filter_map(|name| EntryName::parse(name)).min() else {
+        return Ok(false);
+    };
+    if oldest.reason.is_some() {
+        if ceph.pool.fullness().await? < MAX_POOL_FULLNESS {
+            return Ok(false);
+        }
+        tracing::warn!(entry = %oldest, "purging a trash entry early because the Ceph pool is nearly full");
+        let image = ceph.pool.trashed(&oldest.to_string());
+        image
+            .rename(
+                &ceph.pool.trashed(
+                    &EntryName {
+                        reason: None,
+                        ..oldest
+                    }
+                    .to_string(),
+                ),
+            )
+            .await?;
+    }
+    Ok(true)
+}

@@ -1,0 +1,242 @@
+//! Reports the trash to the control plane and purges what it orders. Each storage class has its own tasks, so that one that
+//! hangs holds up no other.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use hearth_service::tasks::{Kind, TaskError, chain};
+use plasmavmc_client::agent::node_disks_client::NodeDisksClient;
+use plasmavmc_client::agent::{Purge, TrashEntry, TrashReport, Volume};
+use plasmavmc_client::trash::EntryName;
+use plasmavmc_hypervisor::DiskId;
+use plasmavmc_hypervisor::kvm::layers::LayeredDisk;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tonic::transport::Channel;
+
+use super::{blocking, directories, files, space};
+use crate::ceph;
+use crate::hub_client::{CurrentHub, HUB_LIMIT};
+use crate::node::Node;
+use crate::volumes::VolumeError;
+
+const SYNC_INTERVAL: Duration = Duration::from_secs(300);
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
+/// Gathers the requests of a mass deletion.
+const SYNC_PAUSE: Duration = Duration::from_millis(300);
+const SPACE_INTERVAL: Duration = Duration::from_secs(1);
+const POOL_INTERVAL: Duration = Duration::from_secs(60);
+
+/// What the trash's tasks share.
+#[derive(Debug, Default)]
+pub(crate) struct Trash {
+    requests: watch::Sender<()>,
+    shared_is_local: AtomicBool,
+}
+
+impl Trash {
+    pub(crate) fn request_sync(&self) {
+        self.requests.send_replace(());
+    }
+
+    /// Whether the shared directory is on the agent's own file system, as on a single machine.
+    pub(super) fn shared_is_local(&self) -> bool {
+        self.shared_is_local.load(Ordering::Relaxed)
+    }
+}
+
+pub(crate) fn start(node: &Arc<Node>, hub: &CurrentHub) {
+    let classes = [
+        ("local", true),
+        ("shared", node.config.shared_dir.is_some()),
+        (ceph::CLASS, node.volumes.ceph.is_some()),
+    ];
+    for (class, _) in classes.into_iter().filter(|(_, configured)| *configured) {
+        let (node, hub) = (node.clone(), hub.clone());
+        node.tasks.clone().spawn("trash", Kind::Background, async move {
+            tokio::select! {
+                () = keep_synced(&node, &hub, class) => {}
+                () = watch_space(&node, class) => {}
+                () = node.tasks.stopping() => {}
+            }
+            Ok(())
+        });
+    }
+}
+
+async fn keep_synced(node: &Node, hub: &CurrentHub, class: &str) {
+    let mut requests = node.trash.requests.subscribe();
+    loop {
+        requests.mark_unchanged();
+        let mut pause = SYNC_INTERVAL;
+        if let Some(channel) = hub.get()
+            && let Err(error) = sync_and_purge(node, channel, class).await
+        {
+            tracing::warn!(class, error = %chain(&*error), "cannot sync the trash; retrying");
+            pause = RETRY_PAUSE;
+        }
+        sleep(SYNC_PAUSE).await;
+        let _elapsed = timeout(pause, requests.changed()).await;
+    }
+}
+
+/// Purges for space, and requests a sync when the entries change.
+async fn watch_space(node: &Node, class: &str) {
+    while let Ok(Some(ceph)) = node.volumes.ceph_for(class) {
+        sleep(POOL_INTERVAL).await;
+        match space::relieve_pool(ceph).await {
+            Ok(true) => node.trash.request_sync(),
+            Ok(false) => {}
+            Err(error) => tracing::warn!(error = %chain(&error), "cannot check the Ceph pool's free space"),
+        }
+    }
+    let mut known = Vec::new();
+    loop {
+        let mut entries = Vec::new();
+        for trash in directories(node, class) {
+            let (trashes, data_dir) = (space::trashes_for(node, &trash), node.data_dir.clone());
+            let checked = blocking(move || {
+                if trash.exists() {
+                    space::keep_headroom(&trashes, &trash)?;
+                }
+                Ok((files::list(&trash)?, space::same_file_system(&trash, &data_dir)))
+            });
+            // The sync logs a trash that cannot be read.
+            let (found, is_local) = checked.await.unwrap_or_default();
+            entries.extend(found);
+            if class == "shared" {
+                node.trash.shared_is_local.store(is_local, Ordering::Relaxed);
+            }
+        }
+        if entries != known {
+            known = entries;
+            node.trash.request_sync();
+        }
+        sleep(SPACE_INTERVAL).await;
+    }
+}
+
+/// `None` if the storage is not mounted.
+async fn entries(node: &Node, class: &str) -> Result<Option<Vec<(String, u64)>>, TaskError> {
+    if let Some(ceph) = node.volumes.ceph_for(class)? {
+        return Ok(Some(
+            ceph.pool
+                .trash()
+                .await?
+                .into_iter()
+                .map(|name| (name, 0))
+                .collect(),
+        ));
+    }
+    let (trashes, shared) = (
+        directories(node, class),
+        node.config.shared_dir.clone().filter(|_| class == "shared"),
+    );
+    let listed = blocking(move || {
+        let mut entries = Vec::new();
+        for trash in trashes {
+            entries.extend(
+                files::list(&trash)?
+                    .iter()
+                    .map(|(name, path)| (name.to_string(), files::used_bytes(path))),
+            );
+        }
+        Ok(shared
+            .is_none_or(|shared| shared.join(crate::volumes::MARK).is_file())
+            .then_some(entries))
+    });
+    Ok(listed.await?)
+}
+
+/// Reports the entries of a storage class, and returns those that are to be purged.
+pub(crate) async fn sync(
+    node: &Node,
+    channel: Channel,
+    class: &str,
+    purged: Vec<String>,
+) -> Result<Vec<Purge>, TaskError> {
+    let Some(entries) = entries(node, class).await? else {
+        return Ok(Vec::new());
+    };
+    let report = TrashReport {
+        class: class.to_owned(),
+        entries: entries
+            .into_iter()
+            .map(|(name, used_bytes)| TrashEntry { name, used_bytes })
+            .collect(),
+        purged,
+    };
+    match timeout(HUB_LIMIT, NodeDisksClient::new(channel).sync_trash(report)).await? {
+        Err(status) if status.code() == tonic::Code::Unimplemented => Ok(Vec::new()),
+        orders => Ok(orders?.into_inner().purges),
+    }
+}
+
+async fn sync_and_purge(node: &Node, channel: Channel, class: &str) -> Result<(), TaskError> {
+    let (mut purged, mut outcome) = (Vec::new(), Ok(()));
+    for order in sync(node, channel.clone(), class, Vec::new()).await? {
+        match purge(node, class, &order).await {
+            Ok(()) => purged.push(order.entry),
+            Err(error) => outcome = Err(error.into()),
+        }
+    }
+    if !purged.is_empty() {
+        sync(node, channel, class, purged).await?;
+    }
+    outcome
+}
+
+async fn purge(node: &Node, class: &str, order: &Purge) -> Result<(), VolumeError> {
+    let Some(name) = EntryName::parse(&order.entry) else {
+        return Ok(());
+    };
+    if let Some(ceph) = node.volumes.ceph_for(class)? {
+        for reason in [name.reason, None] {
+            ceph.pool
+                .trashed(
+                    &EntryName {
+                        reason,
+                        ..name.clone()
+                    }
+                    .to_string(),
+                )
+                .remove(u64::MAX)
+                .await?;
+        }
+    }
+    let trashes = directories(node, class);
+    let removed = blocking(move || {
+        trashes
+            .iter()
+            .try_for_each(|trash| files::remove(&files::purge(&name, &trash.join(name.to_string()))?))
+    });
+    removed
+        .await
+        .map_err(VolumeError::io("purge", Path::new(&order.entry)))?;
+    tracing::info!(entry = order.entry, "purged a trash entry");
+    release_snapshots(node, order).await
+}
+
+/// Needs no claim: no VM has these snapshots any more. A volume's next VM merges its layers.
+async fn release_snapshots(node: &Node, order: &Purge) -> Result<(), VolumeError> {
+    for (volume_id, class) in order.volumes.clone() {
+        let disk = node.volumes.disk(&Volume {
+            volume_id,
+            class,
+            ..Volume::default()
+        })?;
+        let file = LayeredDisk {
+            volume: Some(disk.id),
+            active: disk.path,
+        };
+        for snapshot in &order.snapshot_ids {
+            match &disk.rbd {
+                Some(image) => image.remove_snapshot(snapshot).await?,
+                None => file.unpin(&DiskId::try_from(snapshot.clone())?)?,
+            }
+        }
+    }
+    Ok(())
+}

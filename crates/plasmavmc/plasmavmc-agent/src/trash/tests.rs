@@ -1,0 +1,53 @@
+use std::fs;
+
+use super::*;
+
+async fn trashed(parent: &Path, disk: &str, disposal: Disposal) -> PathBuf {
+    let directory = parent.join(disk);
+    fs::create_dir_all(&directory).unwrap();
+    fs::write(directory.join("disk.qcow2"), disk).unwrap();
+    retire(GuestDisk::Directory(&directory), disposal).await.unwrap();
+    directory
+}
+
+fn with_data(trash: &Path) -> Vec<String> {
+    let mut entries = files::list(trash).unwrap();
+    entries.retain(|(_, path)| files::has_data(path).unwrap());
+    entries.sort();
+    entries.into_iter().map(|(name, _)| name.disk).collect()
+}
+
+#[tokio::test]
+async fn the_oldest_entries_yield_and_superseded_ones_never_do() {
+    let parent = tempfile::tempdir().unwrap();
+    let (parent, trash) = (parent.path(), parent.path().join(files::TRASH));
+    for (disk, reason) in [
+        ("kept", TrashReason::Superseded),
+        ("old", TrashReason::Replaced),
+        ("new", TrashReason::Deleted),
+    ] {
+        trashed(parent, disk, Disposal::Trash(Uuid::now_v7(), reason)).await;
+    }
+    let trashes = [trash.clone()];
+    assert!(space::purge_until(&trashes, parent, &|| Ok(with_data(&trash).len() < 3)).unwrap());
+    assert_eq!(with_data(&trash), ["kept", "new"]);
+    assert!(!space::purge_until(&trashes, parent, &|| Ok(false)).unwrap());
+    assert_eq!(with_data(&trash), ["kept"]);
+}
+
+#[tokio::test]
+async fn the_entry_of_an_interrupted_overwrite_is_restored_as_a_separate_file() {
+    let (parent, item) = (tempfile::tempdir().unwrap(), Uuid::now_v7());
+    let original = trashed(parent.path(), "one", Disposal::Overwrite(item)).await;
+    let source = TrashSource {
+        entry: format!("{item}.one.replaced"),
+        replaced_item: String::new(),
+    };
+    let copy = parent.path().join("two");
+    // The second time, nothing is left to do.
+    for _ in 0..2 {
+        restore(GuestDisk::Directory(&copy), &source, None).await.unwrap();
+    }
+    fs::write(original.join("disk.qcow2"), "changed").unwrap();
+    assert_eq!(fs::read_to_string(copy.join("disk.qcow2")).unwrap(), "one");
+}

@@ -1,0 +1,162 @@
+//! Checks that the disks and firmware state that a VM once had are still there. Nothing creates them again.
+//!
+//! The control plane keeps the list, because this node's journal may be missing together with the disks.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use hearth_service::fs::write_atomic;
+use hearth_service::tasks::chain;
+use plasmavmc_client::agent::{Assignment, DiskReport, VmSpec, VmState};
+use plasmavmc_client::trash::ROOT_FILE;
+use plasmavmc_hypervisor::Hypervisor;
+use plasmavmc_hypervisor::kvm::state_files;
+use tokio::time::Instant;
+
+use super::{Next, VmTask};
+use crate::error::VmError;
+use crate::transfer::volumes_of;
+use crate::volumes::{VolumeError, check_layers};
+
+/// Marks firmware state as replaced on purpose, until the control plane has the new list of files.
+const STATE_RESET: &str = "firmware-reset";
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The result of the last inspection.
+#[derive(Debug, Default)]
+pub(super) struct Presence {
+    epoch: u64,
+    report: DiskReport,
+    /// A disk is absent, and only the journal says that it was never created.
+    unconfirmed: bool,
+}
+
+impl Presence {
+    pub(super) fn report(&self, wanted: &Assignment) -> Option<DiskReport> {
+        (self.epoch == wanted.epoch).then(|| self.report.clone())
+    }
+
+    pub(super) const fn is_unconfirmed(&self) -> bool {
+        self.unconfirmed
+    }
+
+    pub(super) fn missing(&self) -> Option<&String> {
+        self.report.missing.first()
+    }
+
+    /// Fails unless the disks may be used, and those that are absent may be created.
+    pub(super) fn check(&self) -> Result<(), VmError> {
+        match self.missing() {
+            Some(missing) => Err(VmError::Spec(missing.clone())),
+            None if self.unconfirmed => Err(VmError::Spec(
+                "waiting for the control plane before creating a disk".to_owned(),
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Call this before firmware state files are removed on a user's request.
+pub(crate) fn expect_state_reset(directory: &Path) -> Result<(), VmError> {
+    let path = directory.join(STATE_RESET);
+    if directory.exists() {
+        write_atomic(&path, b"", 0o600).map_err(VolumeError::io("write", &path))?;
+    }
+    Ok(())
+}
+
+impl VmTask {
+    pub(super) fn inspect_disks(&mut self, wanted: &Assignment, hypervisor: &dyn Hypervisor) {
+        let Some(spec) = &wanted.spec else { return };
+        let mut files: BTreeSet<String> = wanted.disks.iter().flat_map(|plan| plan.files.clone()).collect();
+        let (mut checks, mut is_incomplete) = (Vec::new(), false);
+        if let Some(root) = hypervisor.root_file(&self.id) {
+            let was_seen = self
+                .presence
+                .report(wanted)
+                .is_some_and(|last| last.files.iter().any(|file| file == ROOT_FILE));
+            if spec.boot_volume.is_none() {
+                files.extend((was_seen || root.exists()).then(|| ROOT_FILE.to_owned()));
+                is_incomplete = !files.contains(ROOT_FILE);
+                checks.extend((!is_incomplete).then(|| check_layers(&root)));
+            }
+            checks.push(self.inspect_state(root.parent().unwrap_or(&root), spec, &mut files));
+        }
+        // A running guest has its volumes open, and must stay manageable while shared storage hangs.
+        for volume in volumes_of(spec).filter(|_| self.machine.is_none()) {
+            checks.push(self.node.volumes.check_present(volume));
+            is_incomplete |=
+                volume.class != crate::ceph::CLASS && self.node.volumes.is_new(volume).unwrap_or(false);
+        }
+        let missing: Vec<String> = checks
+            .iter()
+            .filter_map(|check| Some(chain(check.as_ref().err()?)))
+            .collect();
+        if missing != self.presence.report.missing {
+            self.snapshots.recheck();
+        }
+        let is_current = self.node.vms.assigned_ms(&self.id).is_some() && *self.desired.borrow() == *wanted;
+        self.presence = Presence {
+            epoch: wanted.epoch,
+            report: DiskReport {
+                files: files.into_iter().collect(),
+                missing,
+            },
+            unconfirmed: is_incomplete && !is_current && self.machine.is_none(),
+        };
+    }
+
+    /// Brings the state files among `files` up to date. That of a device that is turned off may be missing.
+    fn inspect_state(
+        &self,
+        directory: &Path,
+        spec: &VmSpec,
+        files: &mut BTreeSet<String>,
+    ) -> Result<(), VolumeError> {
+        let present: BTreeSet<String> = state_files::list(directory)
+            .iter()
+            .map(|file| file.name.to_owned())
+            .collect();
+        let absent: Vec<String> = files
+            .difference(&present)
+            .filter(|file| *file != ROOT_FILE)
+            .cloned()
+            .collect();
+        files.extend(present);
+        let marker = directory.join(STATE_RESET);
+        if marker.exists() {
+            files.retain(|file| !absent.contains(file));
+            if absent.is_empty() && !self.lending.is_active() {
+                // The next inspection tries again.
+                let _ = std::fs::remove_file(marker);
+            }
+            return Ok(());
+        }
+        let settings = spec.settings().unwrap_or_default();
+        let needed = state_files::needed(
+            directory,
+            settings.has_uefi(),
+            settings.has_secure_boot(),
+            settings.tpm == Some(true),
+        );
+        let missing = needed
+            .into_iter()
+            .find(|file| absent.iter().any(|name| name == file.name));
+        missing.map_or(Ok(()), |file| Err(VolumeError::Missing(file.path)))
+    }
+
+    /// Keeps a guest off while a disk is missing. There is no back-off, so that it starts as soon as the disk is back.
+    pub(super) fn wait_for_disks(&mut self, wanted: &Assignment) -> Option<Next> {
+        let why = self.presence.check().err()?;
+        let state = if self.presence.missing().is_some() {
+            VmState::Failed
+        } else {
+            VmState::Preparing
+        };
+        // No guest has the volumes, so a missing one can be detached.
+        self.hotplug.clear(wanted);
+        self.report(wanted, state, chain(&why));
+        Some(Next::Wait(Instant::now() + RETRY_INTERVAL))
+    }
+}

@@ -1,0 +1,112 @@
+//! Decides what becomes of the directory of a VM that leaves this node, and restores a VM's disks from the trash.
+
+use std::time::Duration;
+
+use plasmavmc_client::agent::Assignment;
+use plasmavmc_client::trash::TrashReason;
+use plasmavmc_hypervisor::{Adopted, Hypervisor};
+
+use super::VmTask;
+use crate::error::VmError;
+use crate::journal::Progress;
+use crate::transfer::volumes_of;
+use crate::trash::{self, Disposal, GuestDisk};
+
+/// Unless a user deleted the VM, its directory is destroyed only if the journal shows that a migration left another copy.
+pub(super) fn disposal(wanted: &Assignment, progress: &Progress) -> Disposal {
+    let plan = wanted.disks.clone().unwrap_or_default();
+    // The removal of a VM that has moved on names only its hypervisor.
+    if wanted.delete && wanted.spec.as_ref().is_some_and(|spec| !spec.name.is_empty()) {
+        return Disposal::of_deletion(&plan.trash_item);
+    }
+    let never_ran = progress.incoming.is_some_and(|incoming| {
+        incoming.stood_ms.is_none() || (plan.migrated && incoming.epoch == wanted.epoch)
+    });
+    if plan.trash_item.is_empty() && (progress.handed_over.is_some() || never_ran) {
+        return Disposal::Destroy;
+    }
+    Disposal::Trash(trash::item_id(&plan.trash_item), TrashReason::Superseded)
+}
+
+impl VmTask {
+    /// Kills the guest and retires the VM's directory. Volumes are not touched.
+    pub(super) async fn retire_directory(
+        &mut self,
+        hypervisor: &dyn Hypervisor,
+        disposal: Disposal,
+    ) -> Result<(), VmError> {
+        if let Some(mut machine) = self.machine.take() {
+            machine.end().await?;
+        }
+        if let Some(root) = hypervisor.root_file(&self.id) {
+            // This also ends the helper processes, which are found by their directory.
+            match hypervisor.adopt(&self.id).await {
+                Ok(Adopted::Running(mut machine)) => drop(machine.end().await?),
+                Err(error) if !error.is_disk_full() && disposal != Disposal::Destroy => {
+                    return Err(error.into());
+                }
+                _ => {}
+            }
+            Box::pin(trash::retire(
+                GuestDisk::Directory(root.parent().unwrap_or(&root)),
+                disposal,
+            ))
+            .await?;
+        }
+        Ok(hypervisor.delete(&self.id).await?)
+    }
+
+    /// Carries out restores from the trash, and retires what an earlier stay has left in the way of an incoming migration.
+    pub(super) async fn settle_trash(
+        &mut self,
+        wanted: &Assignment,
+        hypervisor: &dyn Hypervisor,
+    ) -> Result<(), VmError> {
+        if wanted.migrate_in.is_some() {
+            if self
+                .progress
+                .incoming
+                .is_none_or(|incoming| incoming.epoch != wanted.epoch)
+            {
+                self.retire_directory(hypervisor, disposal(wanted, &self.progress))
+                    .await?;
+            }
+            return Ok(());
+        }
+        let source = wanted.disks.as_ref().and_then(|plan| plan.restore.as_ref());
+        let volumes: Vec<_> = wanted
+            .spec
+            .iter()
+            .flat_map(volumes_of)
+            .filter(|volume| volume.restore.is_some())
+            .collect();
+        let is_done = self.restored == (wanted.epoch, wanted.generation) && self.presence.missing().is_none();
+        if is_done
+            || (source.is_none() && volumes.is_empty())
+            || self.machine.is_some()
+            || self.lending.is_active()
+        {
+            return Ok(());
+        }
+        self.stop_reclaiming(Duration::ZERO).await?;
+        if let Some((source, root)) = source.zip(hypervisor.root_file(&self.id)) {
+            let directory = root.parent().unwrap_or(&root);
+            if trash::pending(GuestDisk::Directory(directory), source)
+                .await?
+                .is_some()
+            {
+                trash::restore(GuestDisk::Directory(directory), source, Some(&self.id)).await?;
+                super::expect_state_reset(directory)?;
+                self.snapshots.recheck();
+            }
+        }
+        for volume in volumes.into_iter().filter(|_| !wanted.delete) {
+            if self.node.volumes.restore(volume, Some(&self.id)).await? {
+                self.snapshots.recheck();
+                self.node.trash.request_sync();
+            }
+        }
+        self.restored = (wanted.epoch, wanted.generation);
+        Ok(())
+    }
+}

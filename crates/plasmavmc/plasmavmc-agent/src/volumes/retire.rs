@@ -1,0 +1,77 @@
+//! Deletes volumes, and restores them from the trash.
+
+use std::path::Path;
+
+use plasmavmc_client::agent::Volume;
+use plasmavmc_hypervisor::MachineId;
+use plasmavmc_hypervisor::kvm::volume_file;
+
+use super::{DISK, VolumeError, Volumes};
+use crate::trash::{self, Disposal, GuestDisk};
+
+impl Volumes {
+    /// Where a volume's data is. `file` is its path according to [`Self::disk`].
+    pub(crate) fn guest_disk<'a>(
+        &'a self,
+        volume: &'a Volume,
+        file: &'a Path,
+    ) -> Result<GuestDisk<'a>, VolumeError> {
+        Ok(match self.ceph_for(&volume.class)? {
+            Some(ceph) => GuestDisk::Rbd(ceph, volume),
+            None => GuestDisk::Directory(file.parent().unwrap_or(file)),
+        })
+    }
+
+    /// Retires a deleted volume. Harmless when nothing is there.
+    pub(crate) async fn remove(&self, volume: &Volume) -> Result<(), VolumeError> {
+        self.remove_copy_snapshot(volume).await?;
+        self.restore(volume, None).await?;
+        let file = self.disk(volume)?.path;
+        let disk = self.guest_disk(volume, &file)?;
+        if matches!(disk, GuestDisk::Directory(directory) if !directory.exists()) {
+            return Ok(());
+        }
+        let _claimed = match self.claim_directory(volume).await {
+            // The epoch was accepted but cannot be recorded. A deletion must be able to free a full disk.
+            Err(VolumeError::Io {
+                action: "write",
+                source,
+                ..
+            }) if source.kind() == std::io::ErrorKind::StorageFull => None,
+            claimed => Some(claimed?),
+        };
+        let directory = file.parent().unwrap_or(&file);
+        expect_closed(directory).await?;
+        trash::retire(disk, Disposal::of_deletion(&volume.trash_item)).await?;
+        self.fail_points.reach("agent.volume.removing").await;
+        if let GuestDisk::Rbd(ceph, _) = disk {
+            // Last, so that a stale holder is refused for as long as there is data.
+            ceph.release(volume).await?;
+            std::fs::remove_dir_all(directory).map_err(VolumeError::io("remove", directory))?;
+        }
+        Ok(())
+    }
+
+    /// Carries out a pending restore from the trash, and returns whether there was one. No guest may have the volume open.
+    pub(crate) async fn restore(&self, volume: &Volume, vm: Option<&MachineId>) -> Result<bool, VolumeError> {
+        let Some(source) = &volume.restore else {
+            return Ok(false);
+        };
+        let file = self.disk(volume)?.path;
+        let disk = self.guest_disk(volume, &file)?;
+        if trash::pending(disk, source).await?.is_none() {
+            return Ok(false);
+        }
+        let claimed = self.claim_directory(volume).await?;
+        expect_closed(&claimed.folder).await?;
+        Box::pin(trash::restore(disk, source, vm)).await?;
+        drop(claimed);
+        // The owner record has left with the old directory.
+        self.claim_directory(volume).await.map(|_| true)
+    }
+}
+
+/// `qemu-img` is refused while a QEMU has the file open.
+async fn expect_closed(directory: &Path) -> Result<(), VolumeError> {
+    Ok(volume_file::size(&directory.join(DISK)).await.map(drop)?)
+}

@@ -1,0 +1,99 @@
+//! The typed client's calls for the trash.
+
+use hearth_service::rest::segment;
+use hearth_types::Name;
+use reqwest::Method;
+
+use super::{TrashItem, TrashList, TrashRestore};
+use crate::rest::{ClientError, PlasmaClient};
+use crate::types::{Adoption, PageQuery, Vm, Volume};
+
+fn item_path(project: &Name, id: &str) -> String {
+    format!("/v1/projects/{project}/trash/{}", segment(id))
+}
+
+impl PlasmaClient {
+    /// Lists a project's trash, oldest first.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn list_trash(&self, project: &Name) -> Result<Vec<TrashItem>, ClientError> {
+        let path = format!("/v1/projects/{project}/trash");
+        let (mut all, mut page_token) = (Vec::new(), None);
+        loop {
+            let query = PageQuery {
+                page_size: None,
+                page_token,
+            };
+            let page: TrashList = self
+                .call(
+                    "listing the trash",
+                    self.rest.request(Method::GET, &path).query(&query),
+                )
+                .await?;
+            all.extend(page.items);
+            page_token = page.next_page_token;
+            if page_token.is_none() {
+                return Ok(all);
+            }
+        }
+    }
+
+    /// One trash item.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn get_trash_item(&self, project: &Name, id: &str) -> Result<TrashItem, ClientError> {
+        self.call(
+            "reading a trash item",
+            self.rest.request(Method::GET, &item_path(project, id)),
+        )
+        .await
+    }
+
+    /// Restores a trash item. A VM comes back stopped.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn restore_trash_item(
+        &self,
+        project: &Name,
+        id: &str,
+        request: &TrashRestore,
+    ) -> Result<Adoption, ClientError> {
+        let path = format!("{}/restore", item_path(project, id));
+        self.change(
+            "restoring a trash item",
+            self.rest.request(Method::POST, &path).json(request),
+        )
+        .await
+    }
+
+    /// Destroys a trash item. Its node does so in the background.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn purge_trash_item(&self, project: &Name, id: &str) -> Result<(), ClientError> {
+        self.remove(&item_path(project, id)).await
+    }
+
+    /// As [`Self::delete_vm`], but bypasses the trash.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn purge_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
+        let path = format!("/v1/projects/{project}/vms/{vm}?purge=true");
+        self.change("deleting a VM", self.rest.request(Method::DELETE, &path))
+            .await
+    }
+
+    /// As [`Self::delete_volume`], but bypasses the trash.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn purge_volume(&self, project: &Name, volume: &Name) -> Result<Volume, ClientError> {
+        let path = format!("/v1/projects/{project}/volumes/{volume}?purge=true");
+        self.change("deleting a volume", self.rest.request(Method::DELETE, &path))
+            .await
+    }
+}

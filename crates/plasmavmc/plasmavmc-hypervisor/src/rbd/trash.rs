@@ -1,0 +1,71 @@
+//! Images in Hearth's trash. They are renamed, because Ceph's own trash already holds the deleted parents of clones, and
+//! an operator's `rbd trash purge` would empty it.
+
+use serde_json::Value;
+
+use super::pool::TIMEOUT;
+use super::{RbdImage, RbdPool};
+use crate::HypervisorError;
+
+/// The dot keeps these names from being taken for volumes.
+const PREFIX: &str = "hearth-trash.";
+
+impl RbdPool {
+    /// The image of a trash entry, whether or not it exists.
+    #[must_use]
+    pub fn trashed(&self, entry: &str) -> RbdImage {
+        RbdImage::new(self, format!("{PREFIX}{entry}"))
+    }
+
+    /// The names of the trash entries.
+    pub async fn trash(&self) -> Result<Vec<String>, HypervisorError> {
+        let entry = |name: &String| name.strip_prefix(PREFIX).map(str::to_owned);
+        Ok(self.names().await?.iter().filter_map(entry).collect())
+    }
+
+    /// How full the pool is, from 0 to 1, by its capacity or its quota.
+    pub async fn fullness(&self) -> Result<f64, HypervisorError> {
+        let output = self
+            .run("ceph", &["df", "detail", "--format", "json"], None, TIMEOUT)
+            .await?;
+        let report: Value = serde_json::from_slice(&output).unwrap_or_default();
+        let mut pools = report
+            .get("pools")
+            .and_then(Value::as_array)
+            .into_iter()
+            .flatten();
+        let pool = pools.find(|pool| pool.get("name").and_then(Value::as_str) == Some(&self.config.pool));
+        let figure = |name| pool?.get("stats")?.get(name)?.as_f64();
+        let of_capacity = figure("percent_used").ok_or_else(|| HypervisorError::Program {
+            program: "ceph",
+            message: format!("it reports no usage of pool `{}`", self.config.pool),
+        })?;
+        let quota = figure("quota_bytes").filter(|quota| *quota > 0.0);
+        Ok(figure("stored")
+            .zip(quota)
+            .map_or(0.0, |(stored, quota)| stored / quota)
+            .max(of_capacity))
+    }
+}
+
+impl RbdImage {
+    /// Renames the image with its snapshots.
+    pub async fn rename(&self, to: &Self) -> Result<(), HypervisorError> {
+        self.pool()
+            .run("rbd", &["rename", &self.spec(), &to.spec()], None, TIMEOUT)
+            .await
+            .map(drop)
+    }
+
+    /// Whether nothing was ever written to it or to its parent.
+    pub async fn is_blank(&self) -> Result<bool, HypervisorError> {
+        let info: Option<Value> = self.pool().query(&["info", &self.spec()], None, TIMEOUT).await?;
+        if info.is_some_and(|info| info.get("parent").is_some()) {
+            return Ok(false);
+        }
+        let usage: Option<Value> = self.pool().query(&["du", &self.spec()], None, TIMEOUT).await?;
+        let images = usage.as_ref().and_then(|usage| usage.get("images")?.as_array());
+        let is_unused = |image: &Value| image.get("used_size").and_then(Value::as_u64) == Some(0);
+        Ok(images.is_some_and(|images| images.iter().all(is_unused)))
+    }
+}
