@@ -3,6 +3,7 @@
 pub(crate) mod cut_off;
 pub(crate) mod fail_points;
 pub(crate) mod fencing;
+pub(crate) mod guest_disks;
 pub(crate) mod installation;
 pub(crate) mod kill_nine;
 pub(crate) mod migration;

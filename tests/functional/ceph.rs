@@ -156,6 +156,7 @@ impl<'a> Fixture<'a> {
 
     /// Nothing is left in Ceph: no image, trash entry, data object or owner record.
     fn assert_empty(&self) -> Result<()> {
+        hearth_tests::leaks::empty_trash(self.platform)?;
         wait::until_ok("the pool is empty", 120, || {
             let objects = self.rados("ls").ok()?.stdout;
             let fixed = ["rbd_directory", "rbd_trash", "rbd_info", "hearth_owners"];
@@ -207,6 +208,45 @@ fn a_volume_is_created_used_copied_and_deleted_through_crashes() -> Result<()> {
         for volume in ["clone", "file", "back"] {
             ceph.hearth(&format!("volume delete {volume} --wait"))?;
         }
+        ceph.assert_empty()
+    })
+}
+
+#[test]
+fn rbd_volumes_come_back_from_the_trash_and_missing_ones_are_reported() -> Result<()> {
+    scenario(1, |ceph| {
+        let file = ceph.platform.sandbox().path().join("upload");
+        let upload = |line: &str| {
+            fs::write(&file, format!("{line}\n"))?;
+            ceph.hearth(&format!("volume upload data {} --raw", file.display()))
+        };
+        let reads = |line: &str| {
+            wait::until_ok("the volume is restored", 60, || {
+                ensure!(ceph.first_line("data")? == line);
+                Ok(())
+            })
+        };
+        ceph.hearth("volume create data --size 8MiB --class rbd --wait")?;
+        upload("first")?;
+        ceph.hearth("volume delete data --wait")?;
+        ceph.hearth("trash restore data")?;
+        reads("first")?;
+        upload("second")?;
+        ceph.hearth("trash restore data --overwrite")?;
+        reads("first")?;
+
+        let id = ceph.field("volume show data", "id")?;
+        ceph.admin("rbd", &format!("rm {POOL}/hearth-{id}")).ok()?;
+        wait::until_ok("the finding", 60, || {
+            ceph.platform
+                .hearth("status")
+                .refused()?
+                .says(&["RBD image of the volume default/data"])
+                .map(drop)
+        })?;
+        upload("third")?;
+        reads("third")?;
+        ceph.hearth("volume delete data --wait")?;
         ceph.assert_empty()
     })
 }

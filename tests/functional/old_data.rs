@@ -56,7 +56,7 @@ fn opens(fixture: &Fixture) -> Result<()> {
             "hearth --data-dir {ROOT}/new cluster init --address 10.90.0.1"
         ))
         .ok()?;
-    fixture.shell("hearth up").ok()?;
+    starts_without_its_disks(fixture).context("an upgrade while the disks are not mounted")?;
     equals_a_new_node(fixture).context("processes and settings")?;
     let checks = fixture.expected["checks"].as_array().context("no checks")?;
     ensure!(!checks.is_empty(), "no checks");
@@ -94,6 +94,26 @@ fn opens(fixture: &Fixture) -> Result<()> {
     // Last, because from here on etcd's tools need a password.
     let as_reader = "etcdctl auth enable; etcdctl --user reader:throwaway-password get /app/config";
     fixture.shell(as_reader).ok()?.says(&["second"]).map(drop)
+}
+
+/// The old records do not say which disks exist.
+fn starts_without_its_disks(fixture: &Fixture) -> Result<()> {
+    let hide = "mv ../data/agent-node01/vms away; hearth up >&2; ls away/*/disk.qcow2 | cut -d/ -f2";
+    let hidden = fixture.shell(hide).ok()?.stdout;
+    let ids: Vec<&str> = hidden.lines().collect();
+    ensure!(!ids.is_empty(), "the fixture has no root disks");
+    wait::until_ok("the missing disks are reported", 60, || {
+        fixture.shell("hearth status").refused()?.says(&ids).map(drop)
+    })?;
+    // Fails if a directory was created anew.
+    fixture
+        .shell("for disk in away/*/disk.qcow2; do mv ${disk%/*} ../data/agent-node01/vms/; done")
+        .ok()?;
+    wait::until_ok("the disks are found", 60, || {
+        let status = fixture.shell("hearth status").run()?;
+        ensure!(!status.stdout.contains("lacks a disk"), "{status}");
+        Ok(())
+    })
 }
 
 /// The upgraded node runs the processes of a new one, with its settings except for the fixture's edits.

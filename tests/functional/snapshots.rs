@@ -99,6 +99,7 @@ fn clones<'a>(web: &Guest<'a>) -> Result<Guest<'a>> {
         "the clone has its source's address"
     );
     platform.hearth("vm delete web --wait").ok()?;
+    leaks::empty_trash(platform)?;
     let copy = Guest::new(platform, "copy")?;
     let directory = copy.agent_dir()?.join("vms").join(&copy.id);
     wait::until_ok("the clone has merged its layers", 120, || {

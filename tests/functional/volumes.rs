@@ -48,8 +48,12 @@ fn a_volume_goes_from_guest_to_guest_through_crashes() -> Result<()> {
             platform.hearth(&format!("vm delete {vm} --wait")).ok()?;
         }
         clean.are_all(platform, 30)?;
-        let left: Vec<_> = fs::read_dir(platform.data().join("shared/volumes"))?
+        leaks::empty_trash(platform)?;
+        let volumes = platform.data().join("shared/volumes");
+        let left: Vec<_> = fs::read_dir(&volumes)?
+            .chain(fs::read_dir(volumes.join(".trash"))?)
             .flatten()
+            .filter(|entry| entry.file_name() != ".trash")
             .collect();
         ensure!(left.is_empty(), "files of a deleted volume: {left:?}");
         Ok(())

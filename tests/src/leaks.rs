@@ -55,12 +55,14 @@ pub fn no_name(vm: &str) -> Result<()> {
     })
 }
 
-/// Looks for files named after one of these VMs, anywhere in the data folder. One is right to be there for a month:
+/// Empties the trash, then looks for files named after one of these VMs, anywhere in the data folder.
+/// One is right to be there for a month:
 /// the agent's note of the highest epoch, which refuses an order from before the deletion. It must hold nothing else.
 ///
 /// # Errors
 /// Names what was found.
 pub fn no_file_names(platform: &Platform, ids: &[String]) -> Result<()> {
+    empty_trash(platform)?;
     let mut found = vec![];
     walk(platform.data(), &mut |path| {
         let text = path.to_string_lossy();
@@ -70,6 +72,19 @@ pub fn no_file_names(platform: &Platform, ids: &[String]) -> Result<()> {
     })?;
     ensure!(found.is_empty(), "files of deleted VMs: {found:?}");
     Ok(())
+}
+
+/// Purges the default project's trash, and waits until the nodes have confirmed that.
+///
+/// # Errors
+/// When an item remains.
+pub fn empty_trash(platform: &Platform) -> Result<()> {
+    platform.hearth("trash purge --all").ok()?;
+    wait::until_ok("the trash is empty", 60, || {
+        let items = store::keys("/plasmavmc/v1/trash/")?;
+        ensure!(items.is_empty(), "it has {items:?}");
+        Ok(())
+    })
 }
 
 fn is_bare_note(path: &Path) -> bool {

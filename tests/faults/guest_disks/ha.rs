@@ -1,0 +1,124 @@
+//! HA with local root disks: one node stalls while another is shut down on purpose.
+
+use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
+
+use anyhow::{Result, ensure};
+use hearth_tests::{Platform, send, wait};
+use nix::sys::signal::Signal;
+
+use super::{Disks, SMALL};
+
+const VMS: [(&str, &str); 4] = [
+    ("protected", "node01"),
+    ("snapshotted", "node01"),
+    ("planned", "node02"),
+    ("plain", "node01"),
+];
+
+#[test]
+fn ha_never_destroys_a_local_disk() -> Result<()> {
+    Platform::light_scenario(&[], |platform| {
+        platform.up("--no-first-vm")?;
+        let disks = Disks(platform);
+        let warnings = create(&disks)?;
+        let pids = |node| {
+            Ok::<_, anyhow::Error>([
+                platform.pid(&format!("agent-{node}"))?,
+                platform.pid(&format!("guard-{node}"))?,
+            ])
+        };
+        let (supervisor, stalled, stopped) = (platform.pid("supervisor")?, pids("node01")?, pids("node02")?);
+        send(supervisor, Signal::SIGSTOP);
+        for pid in stopped {
+            send(pid, Signal::SIGTERM);
+            wait::until("the node has stopped", 30, || {
+                Ok((!hearth_tests::is_running(pid)).then_some(()))
+            })?;
+        }
+        stalled.iter().for_each(|pid| send(*pid, Signal::SIGSTOP));
+        let away = wait::until("the restart", 120, || {
+            Ok((platform.vm("plain")?["node"] == "node03").then_some(()))
+        })
+        .and_then(|()| disks.hearth("-o json status").run());
+        stalled
+            .into_iter()
+            .chain([supervisor])
+            .for_each(|pid| send(pid, Signal::SIGCONT));
+        let status = away?;
+        for (vm, node) in VMS.into_iter().filter(|(vm, _)| *vm != "plain") {
+            ensure!(platform.vm(vm)?["node"] == node, "`{vm}` was reimaged");
+            status.says(&[&format!("default/{vm} waits for its node")])?;
+        }
+        ensure!(
+            warnings.iter().all(|warning| warning.contains("local root disk")),
+            "{warnings:?}"
+        );
+        recover(&disks)?;
+        stop_guests(&disks)
+    })
+}
+
+/// Returns what creating and updating the VMs printed.
+fn create(disks: &Disks<'_>) -> Result<Vec<String>> {
+    let mut warnings = Vec::new();
+    disks.run(&["node cordon node01", "node cordon node02", "node cordon node03"])?;
+    for (vm, node) in VMS {
+        disks.run(&[&format!("node uncordon {node}")])?;
+        warnings.push(disks.hearth(&format!("vm create {vm} {SMALL} --ha")).ok()?.stderr);
+        disks.mark(vm, 7)?;
+        disks.run(&[&format!("vm start {vm} --wait"), &format!("node cordon {node}")])?;
+    }
+    warnings.push(
+        disks
+            .hearth("vm update protected --deletion-protection true")
+            .ok()?
+            .stderr,
+    );
+    disks.run(&[
+        "vm snapshot create snapshotted first --wait",
+        "node uncordon node01",
+        "node uncordon node03",
+    ])?;
+    Ok(warnings)
+}
+
+fn recover(disks: &Disks<'_>) -> Result<()> {
+    disks.0.is_healthy(90)?;
+    for (vm, _) in VMS {
+        wait::until_ok("the guest runs by itself", 120, || {
+            disks.0.guest(&super::text(&disks.0.vm(vm)?, "id")?)?;
+            disks.0.settled(vm, "running", 0)
+        })?;
+        disks.starts_with(vm, if vm == "plain" { 0 } else { 7 })?;
+    }
+    disks.status_says(&["disk-superseded", "default/plain"])?;
+    disks.run(&[
+        "trash purge --all",
+        "vm stop plain --force --wait",
+        "vm migrate plain --to node01 --wait",
+    ])?;
+    disks.trash_is(&["plain superseded"])?;
+    disks.run(&["trash restore plain --overwrite"])?;
+    disks.starts_with("plain", 7)
+}
+
+/// The first step of `hearth down`. The other nodes may follow without a quorum to tell.
+fn stop_guests(disks: &Disks<'_>) -> Result<()> {
+    let is_waiting = |vm| {
+        Ok::<_, anyhow::Error>(
+            disks
+                .hearth("vm explain")
+                .arg(vm)
+                .ok()?
+                .stderr
+                .contains("on purpose"),
+        )
+    };
+    ensure!(!is_waiting("planned")?);
+    let mut agent = UnixStream::connect(disks.0.data().join("agent-node02/control.sock"))?;
+    agent.write_all(b"POST /stop-guests?deadline_s=0 HTTP/1.0\r\n\r\n")?;
+    agent.read_to_end(&mut Vec::new())?;
+    ensure!(is_waiting("planned")? && is_waiting("plain")?);
+    Ok(())
+}

@@ -1,0 +1,102 @@
+//! Disks that are missing, as when their file system is not mounted.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Cmd, Platform, backup_target};
+
+use super::{Disks, SMALL};
+
+#[test]
+fn a_missing_disk_is_reported_and_never_recreated() -> Result<()> {
+    Platform::light_scenario(&[], |platform| {
+        platform.up("--no-first-vm --nodes 1")?;
+        backup_target::directory(platform, "backups")?;
+        let disks = Disks(platform);
+        for vm in ["web", "old"] {
+            disks.run(&[&format!("vm create {vm} {SMALL}")])?;
+            disks.mark(vm, 1)?;
+        }
+        for volume in ["data", "spare"] {
+            disks.run(&[&format!("volume create {volume} --size 8MiB --wait")])?;
+            disks.upload(volume, 2)?;
+        }
+        disks.run(&["volume attach data web --wait"])?;
+        let backup = disks.back_up("web")?;
+        late_mount(&disks).context("a late mount")?;
+        lost_files(&disks, &backup).context("lost files")
+    })
+}
+
+fn late_mount(disks: &Disks<'_>) -> Result<()> {
+    let (platform, root) = (disks.0, disks.root("web")?);
+    let (agent, away) = (
+        platform.data().join("agent-node01"),
+        platform.sandbox().path().join("away"),
+    );
+    disks.run(&["vm start web --wait"])?;
+    disks.run(&["down --guest-timeout 1"])?;
+    fs::rename(&agent, &away)?;
+    fs::create_dir(&agent)?;
+    platform.up("--no-first-vm")?;
+    disks.status_says(&[
+        "disk-missing",
+        "default/web lacks",
+        "default/old lacks",
+        "default/spare",
+    ])?;
+    disks.refuses("status", &root.to_string_lossy())?;
+    platform.settled("web", "failed", 30)?;
+    disks
+        .hearth("vm show web")
+        .ok()?
+        .says(&[&root.to_string_lossy()])?;
+    for command in [
+        "backup create web --wait",
+        "backup create old --wait",
+        "vm snapshot create old now --wait",
+        "vm clone old twin --wait",
+        "vm update old --disk 2GiB",
+        "image create golden --from-vm old",
+        "volume download data got",
+        "volume download spare got",
+    ] {
+        disks.refuses(command, "is missing")?;
+    }
+    let created = Cmd::new("find")
+        .arg(&agent)
+        .words("-path */vms/* -o -path */volumes/*")
+        .ok()?;
+    ensure!(
+        created.stdout.is_empty() && platform.guests().is_empty(),
+        "{created}"
+    );
+
+    // To a running agent, this looks as a mount does.
+    let (here, exchange) = (nix::fcntl::AT_FDCWD, nix::fcntl::RenameFlags::RENAME_EXCHANGE);
+    nix::fcntl::renameat2(here, &away, here, &agent, exchange)?;
+    hearth_tests::wait::until_ok("the findings are gone", 90, || disks.run(&["status"]))?;
+    platform.settled("web", "running", 60)?;
+    disks.starts_with("web", 1)?;
+    disks.volume_has("spare", 2)
+}
+
+fn lost_files(disks: &Disks<'_>, backup: &str) -> Result<()> {
+    disks.run(&["vm stop web --force --wait", "vm snapshot create old kept --wait"])?;
+    let volumes = disks.0.data().join("agent-node01/volumes");
+    fs::remove_dir_all(volumes)?;
+    fs::remove_file(disks.root("web")?)?;
+    Cmd::new("find")
+        .arg(disks.root("old")?.with_file_name(""))
+        .words("-name layer-* -delete")
+        .ok()?;
+    disks.status_says(&["default/web lacks", "/layer-"])?;
+    disks.run(&[
+        &format!("vm restore {backup} --overwrite --wait"),
+        "vm delete old --wait",
+        "volume delete spare --wait",
+    ])?;
+    disks.starts_with("web", 1)?;
+    disks.volume_has("data", 2)?;
+    disks.run(&["status"])
+}

@@ -1,0 +1,118 @@
+//! The only copy of a guest's disk is never replaced or destroyed unasked. The tests write to the disks from outside, so no
+//! guest has to boot.
+
+mod ha;
+mod missing;
+mod trash;
+
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Cmd, Platform, wait};
+use serde_json::Value;
+
+const SMALL: &str = "--image tiny --cpus 1 --memory 128MiB --disk 1GiB --wait";
+/// Where root disks are marked: beyond anything that the guest writes.
+const MARK: &str = "1000M 64k";
+
+struct Disks<'a>(&'a Platform);
+
+fn text(value: &Value, field: &str) -> Result<String> {
+    Ok(value[field]
+        .as_str()
+        .with_context(|| format!("no {field} in {value}"))?
+        .to_owned())
+}
+
+impl Disks<'_> {
+    fn hearth(&self, words: &str) -> Cmd {
+        self.0.hearth(words).dir(self.0.sandbox().path())
+    }
+
+    fn run(&self, commands: &[&str]) -> Result<()> {
+        commands
+            .iter()
+            .try_for_each(|words| self.hearth(words).ok().map(drop))
+    }
+
+    fn refuses(&self, words: &str, why: &str) -> Result<()> {
+        self.hearth(words).refused()?.says(&[why]).map(drop)
+    }
+
+    fn root(&self, vm: &str) -> Result<PathBuf> {
+        let vm = self.0.vm(vm)?;
+        let directory = match vm["boot_volume"].as_str() {
+            Some(volume) => format!(
+                "shared/volumes/{}",
+                text(&self.0.json(&format!("volume show {volume}"))?, "id")?
+            ),
+            None => format!("agent-{}/vms/{}", text(&vm, "node")?, text(&vm, "id")?),
+        };
+        Ok(self.0.data().join(directory).join("disk.qcow2"))
+    }
+
+    /// Stops a VM and marks its root disk.
+    fn mark(&self, vm: &str, byte: u8) -> Result<()> {
+        self.run(&[&format!("vm stop {vm} --force --wait")])?;
+        Cmd::new("qemu-io")
+            .arg("-c")
+            .arg(format!("write -P {byte} {MARK}"))
+            .arg(self.root(vm)?)
+            .ok()
+            .map(drop)
+    }
+
+    /// The VM starts, and its root disk has this mark.
+    fn starts_with(&self, vm: &str, byte: u8) -> Result<()> {
+        self.run(&[&format!("vm start {vm} --wait")])?;
+        Cmd::new("qemu-io")
+            .words("-r -U -c")
+            .arg(format!("read -P {byte} {MARK}"))
+            .arg(self.root(vm)?)
+            .ok()
+            .map(drop)
+    }
+
+    fn upload(&self, volume: &str, byte: u8) -> Result<()> {
+        fs::write(self.0.sandbox().path().join("upload"), vec![byte; 1 << 20])?;
+        self.run(&[&format!("volume upload {volume} upload --raw")])
+    }
+
+    fn volume_has(&self, volume: &str, byte: u8) -> Result<()> {
+        self.run(&[&format!("volume download {volume} download --force")])?;
+        let bytes = fs::read(self.0.sandbox().path().join("download"))?;
+        ensure!(
+            bytes.starts_with(&vec![byte; 1 << 20]),
+            "`{volume}` begins with {:?}, not {byte}",
+            bytes.first()
+        );
+        Ok(())
+    }
+
+    fn back_up(&self, vm: &str) -> Result<String> {
+        self.run(&[&format!("backup create {vm} --wait")])?;
+        text(&self.0.json("backup list")?[0], "id")
+    }
+
+    /// Waits until `hearth status` says all of this.
+    fn status_says(&self, words: &[&str]) -> Result<()> {
+        wait::until_ok("the findings", 60, || {
+            self.hearth("-o json status").run()?.says(words).map(drop)
+        })
+    }
+
+    /// `NAME REASON` of each trash item.
+    fn trash_is(&self, expected: &[&str]) -> Result<()> {
+        let items = self.0.json("trash list")?;
+        let line = |item| Ok(format!("{} {}", text(item, "name")?, text(item, "reason")?));
+        let found = items
+            .as_array()
+            .context("no list")?
+            .iter()
+            .map(line)
+            .collect::<Result<Vec<_>>>()?;
+        ensure!(found == expected, "the trash has {found:?}, not {expected:?}");
+        Ok(())
+    }
+}
