@@ -7,18 +7,59 @@ need() { # command, package, why
   command -v "$1" >/dev/null || die "\`$1\` is missing ($3). Install it: apt-get install $2"
 }
 
+# The images' package names and paths are those of this release.
+readonly IMAGE_SUITE=bookworm
+
+# The mirror from which this host gets a Debian archive.
+mirror_of() { # label of the archive
+  # shellcheck disable=SC2016
+  apt-get indextargets --format '$(REPO_URI)' 'Origin: Debian' "Label: $1" 'Created-By: Packages' | awk '!/^cdrom:/ && !found++'
+}
+
+# Points apt at a component of IMAGE_SUITE, with package lists of its own. The host's lists and sources do not change.
+use_image_suite() { # component
+  local state=$TMP/apt-$1 keyring=/usr/share/keyrings/debian-archive-keyring.gpg mirror security
+  mirror=${HEARTH_DEBIAN_MIRROR:-$(mirror_of Debian)}
+  security=$(mirror_of Debian-Security)
+  [ -n "$mirror" ] || die "apt knows no Debian mirror. Run \`apt-get update\`, or set HEARTH_DEBIAN_MIRROR to a mirror's URL"
+  [ -r "$keyring" ] || die "$keyring is missing (it verifies the packages). Install it: apt-get install debian-archive-keyring"
+  mkdir -p "$state"/{lists/partial,empty}
+  : >"$state/status"
+  {
+    echo "deb [signed-by=$keyring] $mirror $IMAGE_SUITE $1"
+    [ -z "$security" ] || echo "deb [signed-by=$keyring] $security $IMAGE_SUITE-security $1"
+  } >"$state/sources.list"
+  # Read after the host's apt.conf.d, whose proxy settings stay in effect.
+  cat >"$state/apt.conf" <<CONF
+$(cat /etc/apt/apt.conf 2>/dev/null)
+Dir::Etc { SourceList "$state/sources.list"; SourceParts "$state/empty"; Preferences "$state/status"; PreferencesParts "$state/empty"; };
+Dir::State { Lists "$state/lists"; status "$state/status"; };
+Dir::Cache "$state";
+Dir::Cache::pkgcache "pkgcache.bin";
+#clear APT::Update;
+#clear APT::Default-Release;
+#clear APT::Architectures;
+APT { Architecture "amd64"; Architectures "amd64"; Sandbox::User "root"; };
+Acquire::Languages "none";
+CONF
+  echo "Dir::Etc::main \"$state/apt.conf\";" >"$state/config"
+  export APT_CONFIG=$state/config
+  apt-get -q -q --error-on=any update >"$TMP/apt.log" 2>&1 ||
+    die "cannot read $IMAGE_SUITE/$1 from \`$mirror\`: $(head -n 1 "$TMP/apt.log"). Check the network, or set HEARTH_DEBIAN_MIRROR"
+}
+
 # The kernel's real package: the meta package depends on the current version.
 kernel_package() { # meta package
   local name
   name=$(apt-cache depends "$1" 2>/dev/null | awk '/Depends: linux-image-[0-9]/ {print $2; exit}')
-  [ -n "$name" ] || die "apt knows no package behind \`$1\` (the kernel). Run: apt-get update"
+  [ -n "$name" ] || die "apt knows no package behind \`$1\` (the kernel)"
   printf '%s\n' "$name"
 }
 
 # The packages and all that they cannot do without, whatever is installed here.
 with_dependencies() { # package...
   apt-get -qq -s -o Dir::State::status=/dev/null -o APT::Install-Recommends=false install "$@" 2>/dev/null |
-    awk '/^Inst/ {print $2}' | grep . || die "apt does not know all of these packages: $*. Run: apt-get update"
+    awk '/^Inst/ {print $2}' | grep . || die "apt does not know all of these packages: $*"
 }
 
 fetch() { # folder, package... ; unpacks the packages into the folder
@@ -27,7 +68,7 @@ fetch() { # folder, package... ; unpacks the packages into the folder
   mkdir -p "$debs" "$into"
   # As root apt would like to drop to its own user, who cannot write here.
   (cd "$debs" && apt-get -q -q -o APT::Sandbox::User=root download "$@") >"$TMP/apt.log" 2>&1 ||
-    die "cannot download these packages: $*: $(tail -n 1 "$TMP/apt.log"). Check the network and run: apt-get update"
+    die "cannot download these packages: $*: $(tail -n 1 "$TMP/apt.log"). Check the network"
   for package in "$debs"/*.deb; do dpkg-deb -x "$package" "$into"; done
   rm -r "$debs"
 }

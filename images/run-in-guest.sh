@@ -11,6 +11,7 @@ export LC_ALL=C
 TMP=$(mktemp -d)
 trap 'rm -rf "$TMP"' EXIT
 root=$TMP/root
+use_image_suite main
 package=$(kernel_package linux-image-amd64)
 version=${package#linux-image-}
 modules=$TMP/pkg/lib/modules/$version

@@ -1,15 +1,39 @@
 # Shared by ./hearth and ./test: the Rust toolchain and Debian packages.
 # shellcheck shell=bash
 
+# The home directory of the user who ran sudo. Fails without sudo.
+sudo_home() {
+  [ "$(id -u)" = 0 ] && [ "${SUDO_USER:-root}" != root ] && getent passwd "$SUDO_USER" | cut -d: -f6
+}
+
 require_cargo() {
+  local home
   if ! command -v cargo >/dev/null && [ -x "$HOME/.cargo/bin/cargo" ]; then
     PATH="$HOME/.cargo/bin:$PATH"
+  fi
+  # sudo resets PATH and HOME, and rustup installs for one user.
+  if ! command -v cargo >/dev/null && home=$(sudo_home) && [ -x "$home/.cargo/bin/cargo" ]; then
+    PATH="$PATH:$home/.cargo/bin"
+    export RUSTUP_HOME=${RUSTUP_HOME:-$home/.rustup}
   fi
   if ! command -v cargo >/dev/null; then
     echo "error: cargo (the Rust toolchain) is not installed, so Hearth cannot be built." >&2
     echo "Install it with rustup (https://rustup.rs) and run this again." >&2
     exit 69
   fi
+}
+
+# as_builder TARGET COMMAND... : under sudo, runs the command as the user who called it, so that the build directory stays theirs.
+# Root builds if that user has no toolchain, or if the directory is not theirs.
+as_builder() {
+  local directory=$1 home caller
+  shift
+  while [ ! -e "$directory" ]; do directory=$(dirname "$directory"); done
+  if home=$(sudo_home) && [ "$(stat -L -c %U "$directory")" = "$SUDO_USER" ]; then
+    caller=(runuser -u "$SUDO_USER" -- env HOME="$home" PATH="$home/.cargo/bin:$PATH")
+    if "${caller[@]}" cargo --version >/dev/null 2>&1; then set -- "${caller[@]}" "$@"; fi
+  fi
+  "$@"
 }
 
 # missing_packages GROUP... : names of packages from scripts/packages that are not installed.

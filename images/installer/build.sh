@@ -40,6 +40,7 @@ main() {
   TMP=$(mktemp -d "${TMPDIR:-/tmp}/hearth-installer.XXXXXX")
   trap 'rm -rf "$TMP"' EXIT
   local package version cd=$TMP/cd
+  use_image_suite main
   package=$(kernel_package linux-image-amd64)
   version=${package#linux-image-}
   fetch "$TMP/pkg" "$package" busybox-static shim-signed grub-efi-amd64-signed

@@ -71,7 +71,7 @@ add_program() { # root, program, path below the root
   install -D -m 755 "$2" "$1/$3"
   strip --strip-all "$1/$3"
   "$TMP/pkg/lib64/ld-linux-x86-64.so.2" --library-path "$TMP/pkg/lib/x86_64-linux-gnu:$TMP/pkg/usr/lib/x86_64-linux-gnu" \
-    --list "$1/$3" >"$TMP/libraries" || die "\`$2\` needs libraries that Debian's packages do not have: $(grep 'not found' "$TMP/libraries")"
+    --list "$1/$3" >"$TMP/libraries" || die "\`$2\` needs libraries that Debian 12 does not have; build it on Debian 12: $(grep 'not found' "$TMP/libraries")"
   awk '$2 == "=>" && $3 ~ /^\// {print $3}' "$TMP/libraries" | while read -r library; do
     install -D -m 755 "$library" "$1/lib/x86_64-linux-gnu/${library##*/}"
   done
@@ -117,15 +117,8 @@ add_modules() { # root, kernel version, grep option, regular expression
 
 # Fetches from the component non-free-firmware of the machine's Debian mirror, whether or not apt is configured for it.
 fetch_firmware() {
-  local source
-  # shellcheck disable=SC2016
-  source=$(apt-get indextargets --format '$(REPO_URI) $(RELEASE)' 'Origin: Debian' 'Label: Debian' 'Created-By: Packages' | sort -u | head -n 1)
-  mkdir -p "$TMP/apt/lists/partial"
-  echo "deb $source non-free-firmware" >"$TMP/apt/sources.list"
-  printf 'Dir::Etc::SourceList "%s"; Dir::Etc::SourceParts "-"; Dir::State::Lists "%s"; Dir::Cache "%s";\n' \
-    "$TMP/apt/sources.list" "$TMP/apt/lists" "$TMP/apt" >"$TMP/apt/config"
-  local -x APT_CONFIG=$TMP/apt/config
-  apt-get -q -q -o APT::Sandbox::User=root update || die "cannot read non-free-firmware from \`$source\`; --no-firmware builds without it"
+  local -x APT_CONFIG=$APT_CONFIG
+  use_image_suite non-free-firmware
   fetch "$TMP/firmware" "${FIRMWARE_PACKAGES[@]}"
   fetch "$TMP/microcode" "${MICROCODE_PACKAGES[@]}"
 }
@@ -208,6 +201,7 @@ main() {
   trap 'rm -rf "$TMP"' EXIT
   mkdir -p "$OUT"
   local package version name libraries
+  use_image_suite main
   package=$(kernel_package "$kernel")
   version=${package#linux-image-}
   mapfile -t libraries < <(with_dependencies "${CHRONY_LIBRARIES[@]}")

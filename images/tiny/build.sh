@@ -76,6 +76,7 @@ main() {
   TMP=$(mktemp -d "${TMPDIR:-/tmp}/hearth-tiny.XXXXXX")
   trap 'rm -rf "$TMP"' EXIT
   local package version size
+  use_image_suite main
   package=$(kernel_package "$kernel")
   fetch "$TMP/pkg" "$package" busybox-static "${SSH_PACKAGES[@]}" "${AGENT_PACKAGES[@]}"
   version=${package#linux-image-}
