@@ -39,4 +39,4 @@ pub(crate) mod upgrade;
 pub(crate) mod vm_update;
 mod volume_contents;
 pub(crate) mod volumes;
-pub(crate) mod wrapper;
+mod wrapper;

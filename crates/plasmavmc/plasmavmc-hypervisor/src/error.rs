@@ -78,6 +78,20 @@ pub enum HypervisorError {
         /// The limit.
         limit_ms: u64,
     },
+    /// A merge or copy would take the space that guests and the cluster's stores need.
+    #[error(
+        "not enough space for `{path}`: {} MiB are free, and it needs at least {} MiB including the reserve; free space on that file system",
+        .free_bytes >> 20,
+        (.needed_bytes + crate::space::RESERVE_BYTES).div_ceil(1 << 20)
+    )]
+    NoSpace {
+        /// What was to be written.
+        path: PathBuf,
+        /// The free space of its file system.
+        free_bytes: u64,
+        /// What remains to be written, as far as that is known.
+        needed_bytes: u64,
+    },
     /// The operating system refused.
     #[error("cannot {action} `{path}`")]
     Io {

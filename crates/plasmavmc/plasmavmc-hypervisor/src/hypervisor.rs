@@ -412,6 +412,15 @@ pub trait Machine: Send + Sync + fmt::Debug {
         Box::pin(async { Ok(()) })
     }
 
+    /// Opens the disks of a guest that stays paused after a migration for writing. Call it once the guest belongs to this host,
+    /// before anything else touches its disks.
+    ///
+    /// # Errors
+    /// When the monitor does not answer, or another process holds a disk.
+    fn activate_disks(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
+        Box::pin(async { Ok(()) })
+    }
+
     /// Presses the power button, waits at most `grace` for the guest to switch off, then ends it.
     /// A paused guest goes on first: it could not hear the button.
     ///

@@ -39,6 +39,7 @@ pub mod rbd;
 mod registry;
 mod serial;
 mod size;
+pub mod space;
 mod spec;
 #[expect(unsafe_code, reason = "ioctls of the tun driver")]
 pub mod tap;

@@ -7,6 +7,7 @@ mod qemu_dirty_pages;
 mod qemu_export;
 mod qemu_firmware;
 mod qemu_host;
+mod qemu_merges;
 mod qemu_migration;
 mod qemu_resize;
 mod qemu_snapshots;

@@ -88,7 +88,7 @@ async fn exports_are_of_one_point_in_time_and_incremental_only_when_that_is_safe
     assert_eq!(chunks(&mut reader).await, "0a0b000");
     finish(&mut *shell.machine, true).await;
 
-    // Neither a failed export, nor a snapshot, nor a backup to a file loses a change.
+    // Neither a failed export, nor a snapshot, nor its merge, nor a backup to a file loses a change.
     let _abandoned = export(&mut *shell.machine, &id, "failed", "first").await;
     finish(&mut *shell.machine, false).await;
     let layered = [LayeredDisk {
@@ -105,6 +105,7 @@ async fn exports_are_of_one_point_in_time_and_incremental_only_when_that_is_safe
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
     write(&mut shell, 4, 'e').await;
+    crate::qemu_merges::merge_all(&mut *shell.machine, &layered[0]).await;
     let mut reader = export(&mut *shell.machine, &id, "second", "first").await;
     assert_eq!(chunks(&mut reader).await, "0c0=e0d");
     finish(&mut *shell.machine, true).await;

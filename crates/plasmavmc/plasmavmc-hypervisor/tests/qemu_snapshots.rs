@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use plasmavmc_hypervisor::kvm::layers::{Chain, LayerName, LayeredDisk, Pin, Step};
 use plasmavmc_hypervisor::kvm::volume_file;
@@ -13,8 +13,9 @@ use plasmavmc_hypervisor::{
 };
 use tokio::time::sleep;
 
+use crate::qemu_merges::merge_all;
 use crate::qemu_volumes::spec;
-use crate::shell::{LIMIT, Shell};
+use crate::shell::Shell;
 use crate::{sweep, tiny};
 
 const MIB: u64 = 1 << 20;
@@ -77,23 +78,7 @@ impl Shell {
     async fn delete(&mut self, disks: &[LayeredDisk], snapshot: usize) {
         for disk in disks {
             disk.unpin(&id(snapshot)).unwrap();
-            self.collect(disk).await;
-        }
-    }
-
-    async fn collect(&mut self, disk: &LayeredDisk) {
-        let layers = self.machine.layers().unwrap();
-        while let Some(step) = disk.tree().unwrap().next_step() {
-            if matches!(step, Step::Remove(_)) {
-                disk.apply(&step).await.unwrap();
-                continue;
-            }
-            assert!(layers.begin_merge(disk, &step).await.unwrap());
-            let begin = Instant::now();
-            while !layers.merge_is_done().await.unwrap() {
-                assert!(begin.elapsed() < LIMIT, "the merge does not end");
-                sleep(Duration::from_millis(20)).await;
-            }
+            merge_all(&mut *self.machine, disk).await;
         }
     }
 }
@@ -113,7 +98,7 @@ async fn deepen(guest: &mut Shell, disks: &[LayeredDisk], links: &Path) {
     };
     assert!(refusal.contains("48 layers"), "{refusal}");
     assert_eq!(disks[0].tree().unwrap().next_step(), Some(Step::Flatten));
-    guest.collect(&disks[0]).await;
+    merge_all(&mut *guest.machine, &disks[0]).await;
     assert_eq!(Chain::read(&disks[0].active).unwrap().frozen, []);
 }
 
@@ -181,6 +166,29 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
         assert_eq!(guest.read_marks().await, "ee");
     }
 
+    // The guest writes numbered blocks throughout commits of its active layer.
+    guest
+        .run("dd if=/dev/urandom of=/dev/vdb bs=1M count=8 conv=fsync 2>/dev/null")
+        .await;
+    guest.run("w() { printf '%4095d\\n' $i | dd of=/dev/vdb bs=4k seek=$i iflag=fullblock oflag=direct 2>/dev/null; }").await;
+    guest
+        .run("( (i=0; until [ -e /tmp/stop ]; do w; i=$((i+1)); done; echo $i >/tmp/count) & )")
+        .await;
+    for _ in 0..10 {
+        guest.snapshot(&disks[1..], 9).await;
+        guest.delete(&disks[1..], 9).await;
+    }
+    guest
+        .run("touch /tmp/stop; until [ -s /tmp/count ]; do sleep 0.1; done")
+        .await;
+    let numbers = "dd if=/dev/vdb bs=4k count=$(cat /tmp/count) iflag=direct 2>/dev/null";
+    let wrong = guest
+        .run(&format!(
+            "{numbers} | awk '$1 != NR - 1 {{ n++ }} END {{ print (NR > 0), n + 0 }}'"
+        ))
+        .await;
+    assert_eq!(wrong, "1 0");
+
     // TRIM frees the active layer at once, and a frozen one when it is merged.
     let fill = "dd if=/dev/urandom of=/data/bulk bs=1M count=8 conv=fsync 2>/dev/null";
     let trim = "rm /data/bulk; sync; fstrim /data";
@@ -212,7 +220,7 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
         volume_file::size(&disks[1].active).await.unwrap(),
         Some(580 * MIB)
     );
-    // The mark is streamed into the active layer, and QEMU is killed before the guest or QEMU would flush again.
+    // The mark is merged with the active layer, and QEMU is killed before the guest or QEMU would flush again.
     guest.snapshot(&disks[..1], 8).await;
     guest.delete(&disks[..1], 8).await;
     let pid = guest.machine.info().pid.to_string();

@@ -9,7 +9,7 @@ use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use plasmavmc_hypervisor::kvm::layers::{Chain, LayerName, LayeredDisk};
-use plasmavmc_hypervisor::kvm::state_files;
+use plasmavmc_hypervisor::kvm::{state_files, volume_file};
 use plasmavmc_hypervisor::{DiskSpec, HypervisorError};
 use serde::{Deserialize, Serialize};
 use tokio::fs::{DirBuilder, File};
@@ -35,27 +35,36 @@ pub(crate) struct Manifest {
     state_files: Vec<String>,
     /// For a live migration: the layer below the active one, and the size of the disk.
     parent: Option<(String, u64)>,
+    /// On the source of a live migration: what is sent in the place of an active layer that has no backing file.
+    #[serde(skip)]
+    empty_active: Option<Vec<u8>>,
 }
 
 impl Manifest {
     /// What QEMU does not send itself; `None` if there is nothing. It does send the firmware state in use, but the target writes
     /// UEFI variables only when the guest resumes, and the state of a device that is turned off is not sent at all.
-    pub(super) fn of_running(root: &LayeredDisk) -> Result<Option<Self>, HypervisorError> {
-        let (files, state_files) = (root.frozen_files()?, state_file_names(root));
-        if files.is_empty() && state_files.is_empty() {
-            return Ok(None);
+    ///
+    /// QEMU mirrors only what the active layer holds, so the target's must lie on the same chain. By default it lies on the VM's
+    /// image, which is wrong for a restored disk.
+    pub(super) async fn of_running(root: &LayeredDisk) -> Result<Option<Self>, MigrationError> {
+        let mut manifest = Self {
+            files: root.frozen_files()?,
+            state_files: state_file_names(root),
+            ..Self::default()
+        };
+        if root.active.exists() {
+            let chain = Chain::read(&root.active)?;
+            manifest.parent = chain
+                .frozen
+                .first()
+                .map(|layer| (layer.to_string(), chain.size_bytes));
+            if chain.files() == 1 {
+                // As the last file, so that targets of older releases take it too.
+                manifest.files.extend(root.active.file_name().map(PathBuf::from));
+                manifest.empty_active = Some(empty_layer(root, chain.size_bytes).await?);
+            }
         }
-        let chain = root
-            .active
-            .exists()
-            .then(|| Chain::read(&root.active))
-            .transpose()?;
-        Ok(Some(Self {
-            files,
-            state_files,
-            parent: chain
-                .and_then(|chain| Some((chain.frozen.first()?.as_str().to_owned(), chain.size_bytes))),
-        }))
+        Ok(Some(manifest).filter(|manifest| !manifest.files.is_empty() || !manifest.state_files.is_empty()))
     }
 
     pub(super) fn of_stopped(root: &LayeredDisk) -> Result<Self, HypervisorError> {
@@ -70,7 +79,7 @@ impl Manifest {
         Ok(Self {
             files,
             state_files: state_file_names(root),
-            parent: None,
+            ..Self::default()
         })
     }
 
@@ -81,7 +90,8 @@ impl Manifest {
         to: Writer<'_>,
         progress: &(dyn Fn(u64, u64) + Sync),
     ) -> Result<u64, MigrationError> {
-        let paths: Vec<PathBuf> = self.files.iter().map(|name| root.dir().join(name)).collect();
+        let mut paths: Vec<PathBuf> = self.files.iter().map(|name| root.dir().join(name)).collect();
+        paths.retain(|path| self.empty_active.is_none() || *path != root.active);
         let total: u64 = paths
             .iter()
             .filter_map(|path| path.metadata().ok())
@@ -110,6 +120,10 @@ impl Manifest {
                     reported = Instant::now();
                 }
             }
+        }
+        if let Some(empty) = &self.empty_active {
+            write_extent(to, 0, empty).await?;
+            write_extent(to, empty.len() as u64, &[]).await?;
         }
         let contents = state_files::read(root.dir())?;
         for name in &self.state_files {
@@ -158,6 +172,15 @@ impl Manifest {
         }
         Ok(())
     }
+}
+
+/// A qcow2 file without data or backing file. Even that of the largest disk fits one extent.
+async fn empty_layer(root: &LayeredDisk, size_bytes: u64) -> Result<Vec<u8>, MigrationError> {
+    let path = root.active.with_extension("empty");
+    volume_file::empty(&path, size_bytes).await?;
+    let bytes = std::fs::read(&path).map_err(failed("read", &path));
+    std::fs::remove_file(&path).map_err(failed("remove", &path))?;
+    bytes
 }
 
 fn state_file_names(root: &LayeredDisk) -> Vec<String> {

@@ -16,6 +16,7 @@
 
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, MigrateIn, MigrateOut, Observed, Passage, Power, VmState};
+use plasmavmc_hypervisor::space::Reserve;
 use plasmavmc_hypervisor::{
     DiskSpec, Hypervisor, ImageFormat, Machine, MachineId, MachineSpec, RunState, VolumeDisk,
 };
@@ -130,6 +131,14 @@ impl VmTask {
             && self.machine.is_some()
         {
             self.go_on_here(wanted, incoming).await?;
+        }
+        // A guest that is to be stopped must not wait for its monitor.
+        if let Some(machine) = &mut self.machine
+            && machine.info().epoch == wanted.epoch
+            && wanted.power() == Power::On
+            && self.hold.is_none()
+        {
+            machine.activate_disks().await?;
         }
         Ok(None)
     }
@@ -336,8 +345,15 @@ impl VmTask {
                 .take_in(waiting.map_err(MigrationError::from)?, &from.node, ports)
                 .await
         };
+        let reserve = Reserve::new(
+            hypervisor
+                .root_disk(&self.id)
+                .as_ref()
+                .map_or(&node.data_dir, |root| &root.active),
+        );
         let taken = tokio::select! {
             taken = coming => taken,
+            error = reserve.reached() => Err(error.into()),
             () = otherwise(&mut self.desired, |wanted| comes(wanted, epoch)) => Err(MigrationError::Cancelled.into()),
             Some(asked) = self.commands.recv() => {
                 command = Some(asked);
@@ -413,10 +429,14 @@ impl VmTask {
         for port in self.ports(wanted)? {
             self.node.network.route(&port.guest).await?;
         }
-        if let Some(machine) = self.machine.as_mut().filter(|_| !wanted.paused)
+        if let Some(machine) = self.machine.as_mut()
             && machine.status().await? != RunState::PoweredOff
         {
-            machine.resume().await?;
+            if wanted.paused {
+                machine.activate_disks().await?;
+            } else {
+                machine.resume().await?;
+            }
         }
         let stood_ms = incoming
             .at_ms

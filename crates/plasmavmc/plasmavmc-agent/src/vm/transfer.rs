@@ -172,7 +172,10 @@ pub(crate) async fn send(
         .map_err(|_| MigrationError::Address(to.address.clone()))?;
     if let Some(machine) = &mut machine {
         greeting.portrait = Some(machine.portrait().await?);
-        greeting.files = root.map(Manifest::of_running).transpose()?.flatten();
+        greeting.files = match root {
+            Some(root) => Manifest::of_running(root).await?,
+            None => None,
+        };
     } else {
         let root = root.ok_or_else(|| MigrationError::Aborted("its disks cannot be moved".to_owned()))?;
         greeting.files = Some(Manifest::of_stopped(root)?);

@@ -10,7 +10,6 @@ use serde_json::json;
 
 use super::disk::qemu_img;
 use super::machine::KvmMachine;
-use super::volume_file;
 use crate::folders::remove_file;
 use crate::{BackupSpec, HypervisorError};
 
@@ -79,7 +78,8 @@ impl KvmMachine {
                     .await?;
             }
         }
-        volume_file::empty(&self.folder().join(FILE), size_bytes).await?;
+        self.prepare_copy(BACKUP, &disk, &self.folder().join(FILE), size_bytes)
+            .await?;
         self.ask(
             "blockdev-add",
             json!({ "driver": "qcow2", "node-name": BACKUP, "file": { "driver": "file", "filename": self.folder().join(FILE) } }),

@@ -12,7 +12,6 @@ use std::path::Path;
 use serde_json::json;
 
 use super::machine::KvmMachine;
-use super::volume_file;
 use super::volumes::node_name;
 use crate::{DiskId, HypervisorError};
 
@@ -38,7 +37,8 @@ impl KvmMachine {
             .find(|disk| disk.id == *id)
             .ok_or_else(|| HypervisorError::Monitor(format!("volume {id} is not open in this machine")))?;
         let source = self.active_name(Some(id)).await?;
-        volume_file::empty(to, disk.size_bytes).await?;
+        self.prepare_copy(&job_name(id), &source, to, disk.size_bytes)
+            .await?;
         let target = json!({
             "driver": "qcow2", "node-name": target_name(id),
             "file": { "driver": "file", "filename": path },

@@ -5,6 +5,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use serde_json::Value;
+use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 use tokio::time::timeout;
 
@@ -17,34 +18,52 @@ pub(crate) const MAX_VIRTUAL_BYTES: u64 = 16 << 40;
 
 /// Runs `qemu-img` and returns what it printed.
 pub(crate) async fn qemu_img(args: &[&std::ffi::OsStr], limit: Duration) -> Result<Vec<u8>, HypervisorError> {
+    qemu_img_until(args, limit, std::future::pending()).await
+}
+
+/// As [`qemu_img`], but fails when `interrupt` returns. In every case the process has exited, and its locks are free.
+pub(crate) async fn qemu_img_until(
+    args: &[&std::ffi::OsStr],
+    limit: Duration,
+    interrupt: impl Future<Output = HypervisorError>,
+) -> Result<Vec<u8>, HypervisorError> {
     let failed = |message: String| HypervisorError::Program {
         program: "qemu-img",
         message,
     };
-    let run = Command::new("qemu-img")
+    let mut child = Command::new("qemu-img")
         .args(args)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .kill_on_drop(true)
-        .output();
-    let limit_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
-    let output = timeout(limit, run)
-        .await
-        .map_err(|_| HypervisorError::Timeout {
-            what: "qemu-img",
-            limit_ms,
-        })?
+        .spawn()
         .map_err(|e| {
             failed(format!(
                 "cannot start it ({e}); is the package qemu-utils installed?"
             ))
         })?;
-    if output.status.success() {
-        Ok(output.stdout)
-    } else {
-        Err(failed(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
+    let (stdout, stderr) = (read_all(child.stdout.take()), read_all(child.stderr.take()));
+    let error = tokio::select! {
+        ended = futures::future::try_join3(child.wait(), stdout, stderr) => match ended {
+            Ok((status, stdout, _)) if status.success() => return Ok(stdout),
+            Ok((_, _, stderr)) => return Err(failed(String::from_utf8_lossy(&stderr).trim().to_owned())),
+            Err(error) => failed(error.to_string()),
+        },
+        () = tokio::time::sleep(limit) => crate::folders::timed_out("qemu-img", limit),
+        error = interrupt => error,
+    };
+    // Only storage that hangs keeps a killed process alive, and its lock then refuses the next user.
+    let _ = timeout(LIMIT, child.kill()).await;
+    Err(error)
+}
+
+async fn read_all(pipe: Option<impl AsyncRead + Unpin>) -> std::io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if let Some(mut pipe) = pipe {
+        pipe.read_to_end(&mut bytes).await?;
     }
+    Ok(bytes)
 }
 
 /// Checks that an image may serve as a base and returns its virtual size in bytes.

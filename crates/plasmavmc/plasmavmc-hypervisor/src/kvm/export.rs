@@ -104,6 +104,7 @@ impl KvmMachine {
         let path = self.folder().join(SCRATCH_FILE);
         for (index, disk) in disks.iter().enumerate() {
             let disk = self.disk_node(disk.as_ref()).await?;
+            self.shrink_caches(node_name(&disk), usize::MAX).await?;
             volume_file::empty(&path, node_size(&disk)).await?;
             let scratch = json!({
                 "driver": "qcow2", "node-name": format!("{SCRATCH}{index}"), "backing": node_name(&disk),
@@ -135,8 +136,7 @@ impl KvmMachine {
         // The jobs come first: they hold the guest's writes back until the transaction ends.
         jobs.append(&mut tracking);
         self.ask("transaction", json!({ "actions": jobs })).await?;
-        let address = json!({ "addr": { "type": "unix", "data": { "path": SOCKET } } });
-        self.ask("nbd-server-start", address).await?;
+        self.start_nbd_server(SOCKET).await?;
         let mut readers = Vec::new();
         for (scratch, changes) in exports {
             let mut export = json!({ "type": "nbd", "id": scratch, "node-name": scratch });

@@ -1,13 +1,16 @@
 //! QEMU's block jobs, each of which writes to a node of its own.
 
+use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use super::machine::KvmMachine;
+use super::volume_file;
 use crate::HypervisorError;
-use crate::folders::timed_out;
+use crate::folders::{remove_file, timed_out};
+use crate::space::Reserve;
 
 /// How long a job may take to end.
 const END_LIMIT: Duration = Duration::from_secs(20);
@@ -36,21 +39,38 @@ impl KvmMachine {
             .cloned())
     }
 
+    /// Creates the empty file that `job` is going to copy the node `source` to.
+    pub(super) async fn prepare_copy(
+        &mut self,
+        job: &str,
+        source: &str,
+        file: &Path,
+        size_bytes: u64,
+    ) -> Result<(), HypervisorError> {
+        self.shrink_caches(source, usize::MAX).await?;
+        volume_file::empty(file, size_bytes).await?;
+        self.reserves.insert(job.to_owned(), Reserve::new(file));
+        Ok(())
+    }
+
+    /// Cancels and dismisses a job, if it exists. The caller sets the time limit.
+    pub(super) async fn end_job(&mut self, job: &str) -> Result<(), HypervisorError> {
+        while let Some(found) = self.job(job).await? {
+            if found["status"] == "concluded" {
+                self.ask("job-dismiss", json!({ "id": job })).await?;
+            } else {
+                // Refused for one that is ending already.
+                let _ = self.ask("job-cancel", json!({ "id": job })).await;
+                sleep(POLL).await;
+            }
+        }
+        self.reserves.remove(job);
+        Ok(())
+    }
+
     /// Ends a job and closes its target, as far as they are there.
     pub(super) async fn clear_job(&mut self, job: &str, target: &str) -> Result<(), HypervisorError> {
-        let gone = async {
-            while let Some(found) = self.job(job).await? {
-                if found["status"] == "concluded" {
-                    self.ask("job-dismiss", json!({ "id": job })).await?;
-                } else {
-                    // Refused for one that is ending already.
-                    let _ = self.ask("job-cancel", json!({ "id": job })).await;
-                    sleep(POLL).await;
-                }
-            }
-            Ok::<_, HypervisorError>(())
-        };
-        timeout(END_LIMIT, gone)
+        timeout(END_LIMIT, self.end_job(job))
             .await
             .map_err(|_| timed_out("the completion of a copy", END_LIMIT))??;
         if self.node(target).await?.is_some() {
@@ -63,13 +83,19 @@ impl KvmMachine {
     pub(super) async fn job_is_done(&mut self, job: &str, target: &str) -> Result<bool, HypervisorError> {
         let lost = || HypervisorError::Monitor("the copy job no longer exists".to_owned());
         let found = self.job(job).await?.ok_or_else(lost)?;
-        if found["status"] != "concluded" {
-            return Ok(false);
-        }
-        self.clear_job(job, target).await?;
-        match found["error"].as_str() {
+        let reserve = self.reserves.get(job).cloned();
+        let outcome = match found["error"].as_str() {
             Some(why) => Err(HypervisorError::Monitor(format!("the copy failed: {why}"))),
-            None => Ok(true),
+            None if found["status"] == "concluded" => Ok(true),
+            None => match reserve.as_ref().map(|reserve| reserve.check(0)) {
+                Some(Err(error)) => Err(error),
+                _ => return Ok(false),
+            },
+        };
+        self.clear_job(job, target).await?;
+        if let (Err(_), Some(reserve)) = (&outcome, reserve) {
+            remove_file(reserve.path())?;
         }
+        outcome
     }
 }

@@ -11,7 +11,20 @@ use super::machine::KvmMachine;
 use super::profile::{GuestProfile, Profile};
 use super::sandbox::{self, Access, Cgroups, Grant};
 use crate::intent::Intent;
-use crate::{DiskId, Hypervisor, HypervisorError, MachineSpec, RunningPlatform};
+use crate::{DiskId, Ended, Hypervisor, HypervisorError, MachineSpec, RunningPlatform};
+
+/// What QEMU printed before its last crash.
+const CRASH_LOG: &str = "qemu-crash.log";
+
+/// Saves the messages of a process that has crashed, which the next one would overwrite.
+pub(super) fn keep_crash_log(folder: &Path) -> Result<(), HypervisorError> {
+    let (log, kept) = (folder.join(super::ERRORS), folder.join(CRASH_LOG));
+    if log.exists() && Intent::read(folder)?.is_some_and(|last| last.ended == Some(Ended::Crashed)) {
+        std::fs::rename(log, &kept).map_err(HypervisorError::io("write", &kept))?;
+        tracing::warn!(log = %kept.display(), "restarting a guest that crashed");
+    }
+    Ok(())
+}
 
 impl KvmBackend {
     /// Chooses the profile of a process that is about to start, and creates its cgroup.
@@ -36,7 +49,8 @@ impl KvmBackend {
         let mut profile = Profile::new(guest, &host)?;
         if host.has(host::CGROUP) {
             let cgroups = Cgroups::new(&self.host.settings);
-            profile.cgroup = Some(cgroups.create(folder, spec.vcpus, spec.memory_mib)?);
+            profile.cgroup =
+                Some(cgroups.create(folder, spec.vcpus, spec.memory_mib, 1 + spec.volumes.len())?);
         }
         Ok(profile)
     }
@@ -81,10 +95,11 @@ impl KvmMachine {
         Ok(())
     }
 
-    /// Fits the limits of the guest's cgroup to its size. Call it before the guest grows.
-    pub(super) fn set_limits(&self, vcpus: u32, memory_mib: u64) -> Result<(), HypervisorError> {
+    /// Fits the limits of the guest's cgroup to its size and its open disks. Call it before the guest grows.
+    pub(super) async fn set_limits(&mut self, vcpus: u32, memory_mib: u64) -> Result<(), HypervisorError> {
+        let disks = self.seen().await?.nodes.len() + usize::from(self.has_own_disk());
         let cgroup = self.profile().cgroup.as_ref();
-        cgroup.map_or(Ok(()), |cgroup| cgroup.set_limits(vcpus, memory_mib))
+        cgroup.map_or(Ok(()), |cgroup| cgroup.set_limits(vcpus, memory_mib, disks))
     }
 
     /// Asks QEMU itself, because the record of an older build's guest names neither. `None` for a microvm.

@@ -1,5 +1,6 @@
 //! One running QEMU process.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,6 +17,7 @@ use crate::folders::kill;
 use crate::intent::{Ended, Intent};
 use crate::process::ProcessIdentity;
 use crate::serial::{self, CONSOLE_LOG, ConsoleStream, connect};
+use crate::space::Reserve;
 use crate::{
     BackupSpec, DiskId, HypervisorError, Machine, MachineInfo, MachineSpec, Medium, Passage, PluggedDisk,
     Portrait, RunState, RunningPlatform, VolumeDisk,
@@ -51,6 +53,10 @@ pub(super) struct KvmMachine {
     ended: Option<Ended>,
     /// The name of the backup that this owner has begun, and that of its backing file.
     pub(super) backup: Option<(String, Option<String>)>,
+    /// Where each of this owner's block jobs has to stop.
+    pub(super) reserves: BTreeMap<String, Reserve>,
+    /// It is known that no migration has left the disks inactive.
+    pub(super) disks_active: bool,
 }
 
 impl KvmMachine {
@@ -83,6 +89,8 @@ impl KvmMachine {
             firmware: None,
             ended: None,
             backup: None,
+            reserves: BTreeMap::new(),
+            disks_active: false,
         };
         machine.note_firmware(FIRMWARE_LIMIT.saturating_sub(age));
         if let Some((_, console_length)) = machine.firmware {
@@ -400,6 +408,10 @@ impl Machine for KvmMachine {
 
     fn stay(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
         Box::pin(self.end_sending())
+    }
+
+    fn activate_disks(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
+        Box::pin(self.activate())
     }
 
     fn disk_outlet(&self) -> io::Result<Option<tokio::net::UnixListener>> {

@@ -1,4 +1,4 @@
-//! A guest's own disk goes along to another host: what its overlay holds, over NBD, into an overlay of the same image there.
+//! A guest's own disk goes along to another host: what its overlay holds, over NBD, into an empty layer on the same chain there.
 //!
 //! ```text
 //!   mirror ──ready──> the memory travels, and so does each write ──the guest stands still──> the last writes ──> the rest of it
@@ -18,7 +18,7 @@ use crate::{ConsoleStream, HypervisorError};
 
 /// Sockets in the machines' folders.
 pub(super) const OUT: &str = "disk-out.sock";
-const IN: &str = "disk-in.sock";
+pub(super) const IN: &str = "disk-in.sock";
 /// The job, and the node that it writes to.
 pub(super) const MIRROR: &str = "mirror";
 /// So long may the guest stand still for its last writes.
@@ -31,12 +31,13 @@ impl KvmMachine {
         self.spec().boot_volume.is_none()
     }
 
+    pub(super) async fn start_nbd_server(&mut self, socket: &str) -> Result<(), HypervisorError> {
+        let address = json!({ "addr": { "type": "unix", "data": { "path": socket } } });
+        self.ask("nbd-server-start", address).await.map(drop)
+    }
+
     pub(super) async fn export_disk(&mut self) -> Result<Box<dyn ConsoleStream>, HypervisorError> {
-        self.ask(
-            "nbd-server-start",
-            json!({ "addr": { "type": "unix", "data": { "path": IN } } }),
-        )
-        .await?;
+        self.start_nbd_server(IN).await?;
         self.ask(
             "block-export-add",
             json!({ "type": "nbd", "id": MIRROR, "node-name": ROOT, "writable": true }),

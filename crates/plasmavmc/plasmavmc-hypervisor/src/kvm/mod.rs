@@ -4,6 +4,7 @@
 //! confined (`sandbox`) and in a session of its own, with no pipe to its parent, so it survives the end of
 //! whoever started it. (Its own `-daemonize` cannot be used: it forks after the sandbox is up.)
 
+mod activation;
 mod backup;
 mod boot_log;
 mod cdrom;
@@ -171,6 +172,7 @@ impl KvmBackend {
             disk::ensure_overlay(rescue, &folder.join(RESCUE_DISK)).await?;
         }
         tpm::stop(folder).await?;
+        launch::keep_crash_log(folder)?;
         let accelerator = self.accelerator().kind;
         let profile = self.choose_profile(spec, folder, board).await?;
         let sandbox = Sandbox::prepare(folder, &profile, accelerator)?;

@@ -89,7 +89,8 @@ impl KvmMachine {
         };
         let module_mib = now.module_for(wanted.memory_mib);
         if vcpus > now.vcpus || module_mib.is_some() {
-            self.set_limits(vcpus, now.size().memory_mib + module_mib.unwrap_or(0))?;
+            self.set_limits(vcpus, now.size().memory_mib + module_mib.unwrap_or(0))
+                .await?;
         }
         if vcpus > now.vcpus {
             outcome = outcome.and(self.add_vcpus(vcpus - now.vcpus).await);
@@ -102,7 +103,7 @@ impl KvmMachine {
 
     /// Gives a machine that waits for a guest the devices that were added to the source.
     pub(super) async fn restore_topology(&mut self, source: &Topology) -> Result<(), HypervisorError> {
-        self.set_limits(source.vcpus, source.size().memory_mib)?;
+        self.set_limits(source.vcpus, source.size().memory_mib).await?;
         if source.vcpus > source.boot_vcpus {
             self.add_vcpus(source.vcpus - source.boot_vcpus).await?;
         }

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::disk::{MAX_VIRTUAL_BYTES, inspect, qemu_img};
+use super::disk::{MAX_VIRTUAL_BYTES, inspect, qemu_img, qemu_img_until};
+use crate::space::Reserve;
 use crate::{HypervisorError, ImageFormat};
 
 /// Longest time for what touches headers only.
@@ -71,7 +72,10 @@ pub async fn make(
 }
 
 /// Makes an empty one, in the place of whatever is there.
-pub(crate) async fn empty(file: &Path, size_bytes: u64) -> Result<(), HypervisorError> {
+///
+/// # Errors
+/// When the file cannot be written.
+pub async fn empty(file: &Path, size_bytes: u64) -> Result<(), HypervisorError> {
     fill(file, size_bytes, None).await
 }
 
@@ -80,8 +84,21 @@ pub(crate) async fn empty(file: &Path, size_bytes: u64) -> Result<(), Hypervisor
 /// # Errors
 /// When somebody has it open, or the copy cannot be made.
 pub async fn copy(from: &Path, to: &Path) -> Result<(), HypervisorError> {
-    let words = ["convert", "-q", "-f", "qcow2", "-O", "qcow2", "--"];
-    qemu_img(&args(&words, &[from, to]), COPY_LIMIT).await.map(drop)
+    // The block graph bounds the layers' caches.
+    let mut source = super::layers::blockdev("source", from, None)?;
+    source["read-only"] = true.into();
+    convert(Path::new(&format!("json:{source}")), ImageFormat::Qcow2, to).await
+}
+
+/// Stops at the reserve of free space, and leaves no partial copy.
+async fn convert(from: &Path, format: ImageFormat, to: &Path) -> Result<(), HypervisorError> {
+    let words = ["convert", "-q", "-f", format.as_str(), "-O", "qcow2", "--"];
+    let copied = qemu_img_until(&args(&words, &[from, to]), COPY_LIMIT, Reserve::new(to).reached()).await;
+    if copied.is_err() {
+        // The first error is the one that matters.
+        let _ = fs::remove_file(to);
+    }
+    copied.map(drop)
 }
 
 /// Puts a whole file in its place.
@@ -111,8 +128,7 @@ async fn fill(
         }
         Some((image, format)) => {
             let image_bytes = inspect(image, format).await?;
-            let words = ["convert", "-q", "-f", format.as_str(), "-O", "qcow2", "--"];
-            qemu_img(&args(&words, &[image, part]), COPY_LIMIT).await?;
+            convert(image, format, part).await?;
             if image_bytes < size_bytes {
                 grow(part, size_bytes).await?;
             }

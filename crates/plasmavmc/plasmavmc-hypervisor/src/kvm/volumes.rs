@@ -121,7 +121,9 @@ impl KvmMachine {
     pub(super) async fn add_node(&mut self, disk: &VolumeDisk) -> Result<(), HypervisorError> {
         let _key = EraseKey(self.folder().to_owned());
         let node = blockdev(disk, self.folder())?;
-        self.ask("blockdev-add", node).await.map(drop)
+        self.ask("blockdev-add", node).await?;
+        let size = self.topology().await?.size();
+        self.set_limits(size.vcpus, size.memory_mib).await
     }
 
     pub(super) async fn plug_disk(&mut self, disk: &VolumeDisk) -> Result<(), HypervisorError> {

@@ -192,10 +192,9 @@ impl VmTask {
         let ((cancel, cancelled), (done, result)) = (oneshot::channel::<()>(), oneshot::channel());
         let disk = disk.clone();
         self.node.tasks.spawn("merge", Kind::Background, async move {
-            let merged = tokio::select! {
-                merged = disk.apply(&step) => merged,
-                _ = cancelled => Ok(()),
-            };
+            let merged = disk
+                .apply_until(&step, async { cancelled.await.unwrap_or(()) })
+                .await;
             drop(claim);
             // The VM's task may have ended.
             let _ = done.send(merged);

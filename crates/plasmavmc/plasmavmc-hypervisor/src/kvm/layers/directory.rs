@@ -12,10 +12,11 @@ use serde::{Deserialize, Serialize};
 
 use super::header::{Backing, Header};
 use super::pin::SNAPSHOTS;
+use super::plan::Direction;
 use super::tree::Frozen;
 use super::{Chain, LayerName, MAX_DEPTH, Step, Tree};
 use crate::folders::remove_file;
-use crate::kvm::disk::{ensure_overlay, qemu_img};
+use crate::kvm::disk::{ensure_overlay, qemu_img, qemu_img_until};
 use crate::kvm::volume_file;
 use crate::{DiskId, DiskSpec, HypervisorError, ImageFormat};
 
@@ -115,10 +116,10 @@ impl LayeredDisk {
     }
 
     /// An unused name for the next frozen layer.
-    pub(super) fn next_layer(&self) -> Result<LayerName, HypervisorError> {
-        if Chain::read(&self.active)?.frozen.len() >= MAX_DEPTH {
+    pub(super) fn next_layer(&self, max_depth: usize) -> Result<LayerName, HypervisorError> {
+        if Chain::read(&self.active)?.frozen.len() >= max_depth {
             return Err(HypervisorError::Invalid(format!(
-                "the disk has {MAX_DEPTH} layers, which are still being merged; try again later"
+                "the disk has {max_depth} layers, which are still being merged; try again later"
             )));
         }
         let mut number = SystemTime::now()
@@ -138,7 +139,7 @@ impl LayeredDisk {
     pub async fn freeze(&self) -> Result<LayerName, HypervisorError> {
         self.expect_closed().await?;
         self.flush().await?;
-        let layer = self.next_layer()?;
+        let layer = self.next_layer(MAX_DEPTH)?;
         self.rotate(&layer, Header::read(&self.active)?.size_bytes)
             .await?;
         Ok(layer)
@@ -149,8 +150,7 @@ impl LayeredDisk {
     /// # Errors
     /// When the file system refuses.
     pub async fn flush(&self) -> Result<(), HypervisorError> {
-        let flushed = async { tokio::fs::File::open(&self.active).await?.sync_data().await };
-        flushed.await.map_err(HypervisorError::io("sync", &self.active))
+        flush(&self.active).await
     }
 
     /// `qemu-img` is refused by the lock of a process that writes the disk.
@@ -235,28 +235,59 @@ impl LayeredDisk {
         self.create_active(layer, chain.size_bytes).await
     }
 
-    /// Carries out a step on layers that no QEMU has open. Dropping the future interrupts it safely.
+    /// Carries out a step on layers that no QEMU has open.
     ///
     /// # Errors
-    /// When `qemu-img` or the file system refuses.
+    /// When there is no space for it, or `qemu-img` or the file system refuses.
     pub async fn apply(&self, step: &Step) -> Result<(), HypervisorError> {
-        let (parent, child) = match step {
-            Step::Remove(layer) => {
-                remove_file(&self.path(layer))?;
-                return self.sync().and_then(|()| self.repair_aliases());
+        self.apply_until(step, std::future::pending()).await
+    }
+
+    /// As [`Self::apply`], but stops safely when `cancelled` returns. The layers are unlocked afterwards.
+    ///
+    /// # Errors
+    /// As [`Self::apply`], and when it was cancelled.
+    pub async fn apply_until(
+        &self,
+        step: &Step,
+        cancelled: impl Future<Output = ()>,
+    ) -> Result<(), HypervisorError> {
+        if let Step::Remove(layer) = step {
+            // The header that no longer names the layer must be on storage first.
+            for other in self.layers()?.iter().filter(|other| *other != layer) {
+                flush(&self.path(other)).await?;
             }
-            Step::Flatten => {
-                // `qemu-img` rewrites the header without flushing first.
-                return rebase(&self.active, &self.base()?, &["-t", "writethrough"], MERGE_LIMIT).await;
+            self.flush().await?;
+            remove_file(&self.path(layer))?;
+            return self.sync().and_then(|()| self.repair_aliases());
+        }
+        let plan = self.plan(step, false).await?;
+        let child = self.path_or_active(plan.child.as_ref());
+        let interrupt = async {
+            tokio::select! {
+                error = plan.reserve.reached() => error,
+                () = cancelled => HypervisorError::Busy("the merge was cancelled"),
             }
-            Step::Commit { parent, child } => (parent, self.path(child)),
-            Step::MergeActive(parent) => (parent, self.active.clone()),
         };
-        // `-d` leaves the child intact, so it hides a partly written parent. The default cache mode never syncs.
-        let words = ["commit", "-q", "-d", "-t", "writeback", "-f", "qcow2", "--"].map(OsStr::new);
-        qemu_img(&[&words[..], &[child.as_os_str()]].concat(), MERGE_LIMIT).await?;
-        volume_file::put(&self.path(parent), &child)?;
-        self.repair_aliases()
+        match &plan.direction {
+            Direction::Stream(onto) => {
+                // `qemu-img` rewrites the header without flushing first.
+                let args = rebase_args(&child, onto, &["-t", "writethrough"]);
+                qemu_img_until(&args, MERGE_LIMIT, interrupt).await.map(drop)
+            }
+            Direction::Commit(parent) => {
+                // `-d` leaves the child intact, so it hides a partly written parent. The default cache mode never syncs.
+                let words = ["commit", "-q", "-d", "-t", "writeback", "-f", "qcow2", "--"].map(OsStr::new);
+                qemu_img_until(
+                    &[&words[..], &[child.as_os_str()]].concat(),
+                    MERGE_LIMIT,
+                    interrupt,
+                )
+                .await?;
+                volume_file::put(&self.path(parent), &child)?;
+                self.repair_aliases()
+            }
+        }
     }
 
     /// What lies below the lowest layer of the active chain.
@@ -297,23 +328,27 @@ impl LayeredDisk {
         for path in layers.chain(self.active.exists().then(|| self.active.clone())) {
             let backing = Header::read(&path)?.backing;
             if matches!(backing, Backing::Image { .. }) && backing != wanted {
-                rebase(&path, &wanted, &["-u", "-t", "writeback"], HEADER_LIMIT).await?;
+                qemu_img(
+                    &rebase_args(&path, &wanted, &["-u", "-t", "writeback"]),
+                    HEADER_LIMIT,
+                )
+                .await?;
             }
         }
         Ok(())
     }
 }
 
-async fn rebase(
-    layer: &Path,
-    onto: &Backing,
-    flags: &[&str],
-    limit: Duration,
-) -> Result<(), HypervisorError> {
+async fn flush(path: &Path) -> Result<(), HypervisorError> {
+    let flushed = async { tokio::fs::File::open(path).await?.sync_data().await };
+    flushed.await.map_err(HypervisorError::io("sync", path))
+}
+
+fn rebase_args<'a>(layer: &'a Path, onto: &'a Backing, flags: &[&'static str]) -> Vec<&'a OsStr> {
     let mut args: Vec<&OsStr> = ["rebase", "-q", "-f", "qcow2"]
         .iter()
         .chain(flags)
-        .map(OsStr::new)
+        .map(|word| OsStr::new(*word))
         .collect();
     match onto.file_and_format() {
         Some((file, format)) => args.extend([
@@ -325,7 +360,7 @@ async fn rebase(
         None => args.extend(["-b", ""].map(OsStr::new)),
     }
     args.push(layer.as_os_str());
-    qemu_img(&args, limit).await.map(drop)
+    args
 }
 
 /// The names in a directory; none if it does not exist.

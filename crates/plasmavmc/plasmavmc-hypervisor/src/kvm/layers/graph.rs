@@ -12,6 +12,11 @@ use crate::{HypervisorError, ImageFormat};
 
 /// A node name has at most 31 characters, of which a volume's name takes 27.
 const COUNTER_DIGITS: usize = 4;
+/// The L2 cache of a frozen layer or image. QEMU's default, which the active layer keeps, grows with the disk up to 32 MiB.
+const FROZEN_CACHE_BYTES: u64 = 1 << 20;
+/// The most that QEMU caches for one disk: 32 MiB each for the active layer and for the target of a backup or merge, and for
+/// each frozen layer its L2 cache, L1 table and refcounts.
+pub(in crate::kvm) const DISK_CACHES_MIB: u64 = 2 * 32 + 2 * super::MAX_DEPTH as u64;
 
 /// The `blockdev-add` options of a disk with its whole chain. Every file is spelled out, so QEMU never follows a name in a
 /// header, which the previous QEMU process could write: only `image` can lie below the layers.
@@ -50,14 +55,28 @@ pub(super) fn active_node(name: &str, path: &Path, backing: Value) -> Result<Val
     Ok(top)
 }
 
-fn node(path: &Path, format: ImageFormat, read_only: bool, backing: Value) -> Result<Value, HypervisorError> {
+/// The options of a layer's node, without its name and children.
+pub(super) fn layer_options(frozen: bool) -> Value {
+    options(ImageFormat::Qcow2, frozen)
+}
+
+fn options(format: ImageFormat, read_only: bool) -> Value {
     let mut node = json!({
         "driver": format.as_str(), "read-only": read_only,
         // QEMU's commit job writes trimmed ranges as plain zeroes; without detection a merge would allocate them.
         "discard": "unmap", "detect-zeroes": "unmap",
-        // Read-only while the guest is here but does not write: before and after a migration.
-        "file": { "driver": "file", "filename": utf8(path)?, "locking": "on", "auto-read-only": true },
     });
+    if read_only && format == ImageFormat::Qcow2 {
+        node["l2-cache-size"] = FROZEN_CACHE_BYTES.into();
+    }
+    node
+}
+
+fn node(path: &Path, format: ImageFormat, read_only: bool, backing: Value) -> Result<Value, HypervisorError> {
+    let mut node = options(format, read_only);
+    // Read-only while the guest is here but does not write: before and after a migration.
+    node["file"] =
+        json!({ "driver": "file", "filename": utf8(path)?, "locking": "on", "auto-read-only": true });
     if format == ImageFormat::Qcow2 {
         node["backing"] = backing;
     }
@@ -83,5 +102,13 @@ pub(super) fn next_name(node: &str, disk: &str) -> Result<String, HypervisorErro
     let next = counter(node, disk).and_then(|counter| counter.checked_add(1));
     next.map(|next| format!("{disk}{next:04x}")).ok_or_else(|| {
         HypervisorError::Invalid("the VM has had 65535 snapshots since it started; restart it".to_owned())
+    })
+}
+
+/// The name that ranks just below `node`'s.
+pub(super) fn previous_name(node: &str, disk: &str) -> Option<String> {
+    Some(match counter(node, disk)?.checked_sub(1)? {
+        0 => disk.to_owned(),
+        previous => format!("{disk}{previous:04x}"),
     })
 }

@@ -9,7 +9,7 @@ use super::LayerName;
 use crate::{HypervisorError, ImageFormat};
 
 /// The header, its extensions and the backing file's name lie in the first cluster.
-const CLUSTER_BYTES: u64 = 64 << 10;
+pub(super) const CLUSTER_BYTES: u64 = 64 << 10;
 const BACKING_FORMAT_EXTENSION: u64 = 0xe279_2aca;
 const EXTERNAL_DATA_FILE: u64 = 1 << 2;
 

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{Chain, LayerName, LayeredDisk, Step, alias, graph};
+use super::{Chain, LayerName, LayeredDisk, MAX_DEPTH, Step, alias, graph};
 use crate::folders::remove_file;
 use crate::intent::write_durably;
 use crate::kvm::command::ROOT;
@@ -37,10 +37,10 @@ pub trait LiveLayers: Send {
         disks: &'a [LayeredDisk],
     ) -> BoxFuture<'a, Result<Vec<LayerName>, HypervisorError>>;
 
-    /// Starts a step on the active chain. Returns `false` while another job runs.
+    /// Starts a step on the active chain, or prepares it; choose the next step afresh once it is done. Returns `false` while another job runs.
     ///
     /// # Errors
-    /// When QEMU refuses.
+    /// When there is no space for it, or QEMU refuses.
     fn begin_merge<'a>(
         &'a mut self,
         disk: &'a LayeredDisk,
@@ -68,8 +68,7 @@ impl LiveLayers for KvmMachine {
     ) -> BoxFuture<'a, Result<Vec<LayerName>, HypervisorError>> {
         Box::pin(async move {
             self.settle().await?;
-            let frozen = self.freeze_layers(disks).await;
-            self.finish_freeze().await.and(frozen)
+            self.freeze_below(disks, MAX_DEPTH).await
         })
     }
 
@@ -101,7 +100,7 @@ struct Pivot {
     node: String,
 }
 
-fn disk_name(volume: Option<&DiskId>) -> String {
+pub(super) fn disk_name(volume: Option<&DiskId>) -> String {
     volume.map_or_else(|| ROOT.to_owned(), node_name)
 }
 
@@ -145,7 +144,21 @@ impl KvmMachine {
         Ok(name_of(&node).to_owned())
     }
 
-    async fn freeze_layers(&mut self, disks: &[LayeredDisk]) -> Result<Vec<LayerName>, HypervisorError> {
+    /// Freezes the active layers unless a disk has `max_depth` frozen ones.
+    pub(super) async fn freeze_below(
+        &mut self,
+        disks: &[LayeredDisk],
+        max_depth: usize,
+    ) -> Result<Vec<LayerName>, HypervisorError> {
+        let frozen = self.freeze_layers(disks, max_depth).await;
+        self.finish_freeze().await.and(frozen)
+    }
+
+    async fn freeze_layers(
+        &mut self,
+        disks: &[LayeredDisk],
+        max_depth: usize,
+    ) -> Result<Vec<LayerName>, HypervisorError> {
         let (mut pivots, mut nodes) = (Vec::new(), Vec::new());
         for disk in disks {
             let volume = disk.volume.as_ref();
@@ -153,7 +166,7 @@ impl KvmMachine {
             expect_alias(&node)?;
             pivots.push(Pivot {
                 disk: disk.clone(),
-                layer: disk.next_layer()?,
+                layer: disk.next_layer(max_depth)?,
                 node: graph::next_name(name_of(&node), &disk_name(volume))?,
             });
             nodes.push(node);
@@ -179,6 +192,7 @@ impl KvmMachine {
         for Pivot { disk, layer, node } in self.read_record::<Vec<Pivot>>(RECORD)?.unwrap_or_default() {
             match self.node(&node).await? {
                 Some(overlay) if overlay["backing_file"].is_string() => {
+                    self.shrink_caches(&node, 1).await?;
                     self.grant(&disk.path(&layer), Access::Read)?;
                     continue;
                 }
@@ -237,7 +251,7 @@ pub(super) fn expect_alias(node: &Value) -> Result<(), HypervisorError> {
 }
 
 /// Actions that continue a node's dirty bitmaps on its successor, so that the next backup stays incremental.
-fn carry_bitmaps(node: &Value, successor: &str) -> Vec<Value> {
+pub(super) fn carry_bitmaps(node: &Value, successor: &str) -> Vec<Value> {
     let bitmaps = node["dirty-bitmaps"].as_array().into_iter().flatten();
     let usable = bitmaps.filter(|bitmap| bitmap["name"].is_string() && bitmap["inconsistent"] != true);
     let carry = |bitmap: &Value| {

@@ -1,54 +1,44 @@
 //! Merges layers that a running QEMU has open, one job at a time.
-//!
-//! Frozen layers are committed. The active layer is streamed into instead: after an active commit QEMU would write to the
-//! parent while the stale active file still hides it, and a crash in that moment would lose writes.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
-use super::header::Header;
+use super::active_commit::ActiveCommit;
+use super::header::Backing;
 use super::live::expect_alias;
-use super::{Chain, LayerName, LayeredDisk, Step};
+use super::plan::{Direction, Plan};
+use super::{Chain, LayerName, LayeredDisk, MAX_DEPTH, Step};
 use crate::HypervisorError;
 use crate::folders::{remove_file, timed_out};
 use crate::kvm::command::utf8;
-use crate::kvm::jobs::POLL;
 use crate::kvm::machine::KvmMachine;
 use crate::kvm::sandbox::Access;
 use crate::kvm::volume_file;
 
-const JOB: &str = "merge";
+pub(super) const JOB: &str = "merge";
 const RECORD: &str = "merge.json";
 const CANCEL_LIMIT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Merge {
     disk: LayeredDisk,
-    /// The parent and child of a commit.
+    /// The parent and child of a commit between frozen layers.
     commit: Option<(LayerName, LayerName)>,
+    active_commit: Option<ActiveCommit>,
+    /// The node that a stream writes to.
+    stream_node: Option<String>,
     /// The number of frozen layers in the chain before the merge.
     depth: usize,
 }
 
-impl KvmMachine {
-    /// The names of the nodes below a disk's active node, nearest first, including the image's.
-    async fn backing_nodes(&mut self, active: &str) -> Result<Vec<String>, HypervisorError> {
-        let devices = self.ask("query-blockstats", json!({})).await?;
-        let chains = devices.as_array().into_iter().flatten().map(|device| {
-            let chain = std::iter::successors(Some(device), |node| node.get("backing"));
-            let names = chain.filter_map(|node| node["node-name"].as_str());
-            names
-                .skip_while(|name| *name != active)
-                .map(str::to_owned)
-                .collect::<Vec<_>>()
-        });
-        let chain = chains.max_by_key(Vec::len).unwrap_or_default();
-        Ok(chain.into_iter().skip(1).collect())
-    }
+fn differs() -> HypervisorError {
+    HypervisorError::Monitor("QEMU's backing chain differs from the disk's layers".to_owned())
+}
 
+impl KvmMachine {
     pub(super) async fn start_merge_job(
         &mut self,
         disk: &LayeredDisk,
@@ -60,142 +50,175 @@ impl KvmMachine {
         }
         expect_alias(&self.active_node(disk.volume.as_ref()).await?.unwrap_or_default())?;
         let active = self.active_name(disk.volume.as_ref()).await?;
-        let (chain, nodes) = (Chain::read(&disk.active)?, self.backing_nodes(&active).await?);
-        let differs =
-            || HypervisorError::Monitor("QEMU's backing chain differs from the disk's layers".to_owned());
-        if nodes.len() != chain.frozen.len() + usize::from(chain.image.is_some()) {
+        let (chain, nodes) = (Chain::read(&disk.active)?, self.chain_nodes(&active).await?);
+        if nodes.len() != chain.files() {
             return Err(differs());
         }
-        let depth = |layer| {
-            chain
-                .frozen
-                .iter()
-                .position(|name| name == layer)
-                .ok_or_else(differs)
+        let index = |layer: &LayerName| {
+            let found = chain.frozen.iter().position(|name| name == layer);
+            found.map(|at| at + 1).ok_or_else(differs)
         };
-        // A stream is finalized by `poll_merge_job`, after a flush. It must not linger then: QEMU 7.2 crashes on
-        // `query-named-block-nodes` while a concluded stream job exists.
-        let streams = !matches!(step, Step::Commit { .. });
+        let Plan {
+            child,
+            direction,
+            reserve,
+        } = disk.plan(step, true).await?;
+        let top = child.as_ref().map_or(Ok(0), index)?;
         let mut job =
-            json!({ "job-id": JOB, "device": active, "auto-finalize": !streams, "auto-dismiss": streams });
+            json!({ "job-id": JOB, "device": active, "auto-finalize": false, "auto-dismiss": false });
         let mut merge = Merge {
             disk: disk.clone(),
             commit: None,
+            active_commit: None,
+            stream_node: None,
             depth: chain.frozen.len(),
         };
-        let (base, backing) = match step {
-            Step::Remove(_) => return Err(differs()),
-            Step::Flatten => (chain.frozen.len(), disk.base()?),
-            Step::MergeActive(parent) => (depth(parent)? + 1, Header::read(&disk.path(parent))?.backing),
-            Step::Commit { parent, child } => {
-                let top = depth(child)?;
-                job["top-node"] = nodes[top].as_str().into();
+        let (command, written) = match (&direction, &child) {
+            (Direction::Stream(onto), _) => {
+                let base = match onto {
+                    Backing::Layer(layer) => index(layer)?,
+                    Backing::None | Backing::Image { .. } => chain.frozen.len() + 1,
+                };
+                if let (Some(node), Some((file, _))) = (nodes.get(base), onto.file_and_format()) {
+                    job["base-node"] = node.name.as_str().into();
+                    job["backing-file"] = utf8(file)?.into();
+                }
+                job["device"] = nodes[top].name.as_str().into();
+                // QEMU 7.2 crashes on `query-named-block-nodes` while a concluded stream job exists.
+                job["auto-dismiss"] = true.into();
+                merge.stream_node = Some(nodes[top].name.clone());
+                ("block-stream", [child.as_ref(), None])
+            }
+            (Direction::Commit(parent), Some(child)) => {
+                job["top-node"] = nodes[top].name.as_str().into();
+                job["base-node"] = nodes[index(parent)?].name.as_str().into();
+                job["backing-file"] = child.as_str().into();
+                job["auto-finalize"] = true.into();
                 merge.commit = Some((parent.clone(), child.clone()));
                 // QEMU also rewrites the header of the layer above the child, with the same name.
-                for layer in chain.frozen[..top].last().into_iter().chain([parent]) {
-                    self.grant(&disk.path(layer), Access::Write)?;
-                }
-                (depth(parent)?, super::Backing::Layer(child.clone()))
+                ("block-commit", [Some(parent), chain.frozen[..top - 1].last()])
+            }
+            (Direction::Commit(parent), None) => {
+                let pair = (&nodes[0], &nodes[index(parent)?]);
+                let Some(commit) = self.prepare_active_commit(disk, parent, pair).await? else {
+                    // The next step merges the layer that is frozen here, which frees its node's name.
+                    self.freeze_below(std::slice::from_ref(disk), MAX_DEPTH + 1)
+                        .await?;
+                    return Ok(true);
+                };
+                job["base-node"] = commit.base_node.as_str().into();
+                merge.active_commit = Some(commit);
+                ("block-commit", [Some(parent), None])
             }
         };
-        if let (Some(node), Some((file, _))) = (nodes.get(base), backing.file_and_format()) {
-            job["base-node"] = node.as_str().into();
-            job["backing-file"] = utf8(file)?.into();
-        }
         self.write_record(RECORD, &merge)?;
-        let command = if merge.commit.is_some() {
-            "block-commit"
-        } else {
-            "block-stream"
-        };
+        for layer in written.into_iter().flatten() {
+            self.grant(&disk.path(layer), Access::Write)?;
+        }
+        self.reserves.insert(JOB.to_owned(), reserve);
         self.ask(command, job).await.map(|_| true)
     }
 
     pub(super) async fn poll_merge_job(&mut self) -> Result<bool, HypervisorError> {
-        let job = self.job(JOB).await?;
-        let merge: Option<Merge> = self.read_record(RECORD)?;
-        if let (Some(job), Some(merge)) = (&job, &merge)
-            && job["status"] == "pending"
-            && merge.commit.is_none()
-        {
-            // Finalizing drops the parent from the header but leaves the streamed clusters' mappings in QEMU's cache,
-            // where a crash would lose them. QMP has no flush command.
-            let active = self.active_name(merge.disk.volume.as_ref()).await?;
-            let flush = json!({ "command-line": format!("qemu-io {active} flush") });
-            let complaint = self.ask("human-monitor-command", flush).await?;
-            if complaint != "" {
-                return Err(HypervisorError::Monitor(format!(
-                    "cannot flush the merged layer: {complaint}"
-                )));
-            }
-            self.ask("job-finalize", json!({ "id": JOB })).await?;
-        }
-        if job.as_ref().is_some_and(|job| job["status"] != "concluded") {
+        let Some(merge) = self.read_record::<Merge>(RECORD)? else {
+            return Ok(true);
+        };
+        let ended = self.advance_merge(&merge).await;
+        if matches!(ended, Ok(None)) {
             return Ok(false);
         }
-        self.finish_merge(job.as_ref()).await?;
-        match merge {
-            Some(merge) if Chain::read(&merge.disk.active)?.frozen.len() >= merge.depth => {
-                let job = job.unwrap_or_default();
-                let why = job["error"].as_str().unwrap_or("check the free space");
-                Err(HypervisorError::Monitor(format!("the merge failed: {why}")))
-            }
-            _ => Ok(true),
+        // Also after an error: the job may be holding the guest's requests back.
+        self.cancel_merges().await?;
+        let job = ended?.unwrap_or_default();
+        if Chain::read(&merge.disk.active)?.frozen.len() >= merge.depth {
+            let why = job["error"].as_str().unwrap_or("check the free space");
+            return Err(HypervisorError::Monitor(format!("the merge failed: {why}")));
         }
+        Ok(true)
     }
 
-    /// Ends a merge, which would block other jobs on its disk. It is started again later.
+    /// Returns the job's last state once it has nothing more to copy.
+    async fn advance_merge(&mut self, merge: &Merge) -> Result<Option<Value>, HypervisorError> {
+        let job = self.job(JOB).await?.unwrap_or_default();
+        match (job["status"].as_str(), &merge.stream_node, &merge.active_commit) {
+            (None | Some("concluded"), ..) => return Ok(Some(job)),
+            (Some("ready"), _, Some(commit)) => {
+                self.complete_active_commit(&merge.disk, commit).await?;
+                return Ok(Some(self.job(JOB).await?.unwrap_or_default()));
+            }
+            (Some("pending"), Some(node), _) => {
+                // Finalizing drops the parent from the header but leaves the streamed clusters' mappings in QEMU's cache,
+                // where a crash would lose them. QMP has no flush command.
+                let flush = json!({ "command-line": format!("qemu-io {node} flush") });
+                let complaint = self.ask("human-monitor-command", flush).await?;
+                if complaint != "" {
+                    return Err(HypervisorError::Monitor(format!(
+                        "cannot flush the merged layer: {complaint}"
+                    )));
+                }
+                self.ask("job-finalize", json!({ "id": JOB })).await?;
+            }
+            _ => self
+                .reserves
+                .get(JOB)
+                .map_or(Ok(()), |reserve| reserve.check(0))?,
+        }
+        Ok(None)
+    }
+
+    /// Ends a merge, which would block other jobs on its disk. An unfinished one is started again later.
     pub(in crate::kvm) async fn cancel_merges(&mut self) -> Result<(), HypervisorError> {
         if !self.folder().join(RECORD).exists() {
             return Ok(());
         }
-        let cancelled = async {
-            loop {
-                match self.job(JOB).await? {
-                    Some(job) if job["status"] != "concluded" => {
-                        // Refused for a job that is ending already.
-                        let _ = self.ask("job-cancel", json!({ "id": JOB })).await;
-                        sleep(POLL).await;
-                    }
-                    job => return self.finish_merge(job.as_ref()).await,
-                }
-            }
-        };
-        let cancelled = timeout(CANCEL_LIMIT, cancelled).await;
-        cancelled.map_err(|_| timed_out("cancelling a merge", CANCEL_LIMIT))?
+        if let Some(merge) = self.read_record::<Merge>(RECORD)? {
+            let ended = timeout(CANCEL_LIMIT, self.end_merge_job(&merge)).await;
+            ended.map_err(|_| timed_out("cancelling a merge", CANCEL_LIMIT))??;
+            self.finish_merge(merge).await?;
+        }
+        remove_file(&self.folder().join(RECORD))
+    }
+
+    async fn end_merge_job(&mut self, merge: &Merge) -> Result<(), HypervisorError> {
+        if let Some(commit) = &merge.active_commit
+            && commit.is_renamed(&merge.disk)?
+        {
+            return self.pivot(&merge.disk, commit).await;
+        }
+        self.end_job(JOB).await
+    }
+
+    pub(super) async fn close_unused_nodes(&mut self, disk: &LayeredDisk) -> Result<(), HypervisorError> {
+        for node in self.nodes_of(disk.volume.as_ref()).await?.iter().skip(1) {
+            // Refused for the nodes that are still in the chain.
+            let _ = self
+                .ask("blockdev-del", json!({ "node-name": node["node-name"] }))
+                .await;
+        }
+        Ok(())
     }
 
     /// Brings the files in line with what the job has made of QEMU's chain.
-    async fn finish_merge(&mut self, job: Option<&Value>) -> Result<(), HypervisorError> {
-        // First: a concluded job still holds its nodes.
-        if job.is_some() {
-            self.ask("job-dismiss", json!({ "id": JOB })).await?;
+    async fn finish_merge(&mut self, merge: Merge) -> Result<(), HypervisorError> {
+        let disk = &merge.disk;
+        self.close_unused_nodes(disk).await?;
+        let chain = Chain::read(&disk.active)?;
+        let active = self.active_node(disk.volume.as_ref()).await?.unwrap_or_default();
+        let active = active["node-name"].as_str().unwrap_or_default();
+        if let Some((parent, child)) = &merge.commit
+            && self.chain_nodes(active).await?.len() + 1 == chain.files()
+            && chain.frozen.contains(parent)
+        {
+            volume_file::put(&disk.path(parent), &disk.path(child))?;
         }
-        if let Some(Merge { disk, commit, .. }) = self.read_record(RECORD)? {
-            let volume = disk.volume.as_ref();
-            for node in self.nodes_of(volume).await?.iter().skip(1) {
-                // Refused for the nodes that are still in the chain.
-                let _ = self
-                    .ask("blockdev-del", json!({ "node-name": node["node-name"] }))
-                    .await;
-            }
-            let chain = Chain::read(&disk.active)?;
-            let active = self.active_node(volume).await?.unwrap_or_default();
-            let nodes = self
-                .backing_nodes(active["node-name"].as_str().unwrap_or_default())
-                .await?;
-            let files = chain.frozen.len() + usize::from(chain.image.is_some());
-            if let Some((parent, child)) = commit
-                && nodes.len() + 1 == files
-                && chain.frozen.contains(&parent)
-            {
-                volume_file::put(&disk.path(&parent), &disk.path(&child))?;
-            }
-            disk.repair_aliases()?;
-            for layer in Chain::read(&disk.active)?.frozen {
-                self.grant(&disk.path(&layer), Access::Read)?;
-            }
+        disk.repair_aliases()?;
+        if merge.active_commit.is_some() {
+            // QEMU leaves the parent of a cancelled commit writable, and its last writes in the cache.
+            self.shrink_caches(active, 1).await?;
         }
-        remove_file(&self.folder().join(RECORD))
+        for layer in Chain::read(&disk.active)?.frozen {
+            self.grant(&disk.path(&layer), Access::Read)?;
+        }
+        Ok(())
     }
 }

@@ -16,13 +16,17 @@
 //!   step leaves only unpinned layers, which [`Tree::next_step`] removes or merges.
 //! * A layer with more than one hard link is never written.
 
+mod active_commit;
 mod alias;
+mod clusters;
 mod directory;
 mod graph;
 mod header;
 mod live;
 mod merge;
+mod nodes;
 mod pin;
+mod plan;
 mod tree;
 
 use std::path::{Path, PathBuf};
@@ -30,7 +34,7 @@ use std::path::{Path, PathBuf};
 use crate::HypervisorError;
 pub use directory::LayeredDisk;
 pub use graph::blockdev;
-pub(super) use graph::counter;
+pub(super) use graph::{DISK_CACHES_MIB, counter};
 use header::{Backing, Header};
 pub use live::LiveLayers;
 pub use pin::Pin;
@@ -48,6 +52,12 @@ pub struct Chain {
 }
 
 impl Chain {
+    /// The number of files, including the top layer and the image.
+    #[must_use]
+    pub fn files(&self) -> usize {
+        1 + self.frozen.len() + usize::from(self.image.is_some())
+    }
+
     /// Reads the chain below a layer. Works while QEMU has the files open.
     ///
     /// # Errors

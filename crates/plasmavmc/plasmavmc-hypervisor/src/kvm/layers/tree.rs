@@ -72,7 +72,7 @@ pub struct Tree {
 pub enum Step {
     /// Unlink a layer that nothing depends on.
     Remove(LayerName),
-    /// Write `child` into `parent`, which then takes the child's name.
+    /// Merge two frozen layers into one with the child's name.
     Commit {
         /// An unpinned layer.
         parent: LayerName,

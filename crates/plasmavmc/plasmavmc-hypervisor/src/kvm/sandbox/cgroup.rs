@@ -14,6 +14,7 @@ use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 
 use crate::HypervisorError;
 use crate::folders::stable_hash;
+use crate::kvm::layers::DISK_CACHES_MIB;
 use crate::kvm::settings::Settings;
 
 const CONTROLLERS: [&str; 4] = ["cpu", "memory", "io", "pids"];
@@ -78,10 +79,11 @@ impl<'a> Cgroups<'a> {
         folder: &Path,
         vcpus: u32,
         memory_mib: u64,
+        disks: usize,
     ) -> Result<Cgroup, HypervisorError> {
         let group = self.of(folder);
         fs::create_dir_all(&group.0).map_err(HypervisorError::io("make", &group.0))?;
-        group.set_limits(vcpus, memory_mib)?;
+        group.set_limits(vcpus, memory_mib, disks)?;
         if let (Some(limits), Some(disk)) = (self.io_limits(), disk_of(folder)) {
             group.write("io.max", &format!("{disk} {limits}"))?;
         }
@@ -110,11 +112,17 @@ pub(crate) struct Cgroup(PathBuf);
 
 impl Cgroup {
     /// Allows one CPU more than the guest has, for I/O and emulation. Under contention, guests share by their vCPUs.
-    pub(crate) fn set_limits(&self, vcpus: u32, memory_mib: u64) -> Result<(), HypervisorError> {
+    pub(crate) fn set_limits(
+        &self,
+        vcpus: u32,
+        memory_mib: u64,
+        disks: usize,
+    ) -> Result<(), HypervisorError> {
         let quota_us = (u64::from(vcpus) + 1) * CPU_PERIOD_US;
         self.write("cpu.max", &format!("{quota_us} {CPU_PERIOD_US}"))?;
         self.write("cpu.weight", &(vcpus * 100).clamp(1, 10_000).to_string())?;
-        let limit_mib = memory_mib + memory_mib / OVERHEAD_SHARE + OVERHEAD_MIB;
+        let limit_mib =
+            memory_mib + memory_mib / OVERHEAD_SHARE + OVERHEAD_MIB + disks as u64 * DISK_CACHES_MIB;
         self.write("memory.max", &(limit_mib << 20).to_string())?;
         self.write("pids.max", &(vcpus + EXTRA_TASKS).to_string())
     }
@@ -197,7 +205,7 @@ mod tests {
             }
             return;
         }
-        let group = cgroups.create(dir.path(), 2, 1024).unwrap();
+        let group = cgroups.create(dir.path(), 2, 1024, 2).unwrap();
         let mut command = tokio::process::Command::new("sleep");
         command.arg("600").kill_on_drop(true);
         super::super::entry::Entry::new(Some(&group))
@@ -217,7 +225,7 @@ mod tests {
             [
                 pid.to_string(),
                 "300000 100000".into(),
-                (1568_u64 << 20).to_string(),
+                (1888_u64 << 20).to_string(),
                 io.unwrap_or_default()
             ]
         );

@@ -1,0 +1,142 @@
+//! Commits the active layer of a running guest into its parent.
+//!
+//! ```text
+//!   copy, and mirror new writes ──ready──> job-complete ──pending──> rename the parent over the active layer ──> job-finalize
+//! ```
+//!
+//! Until the rename, the active layer hides the partly written parent. While the job is pending, both layers read the same,
+//! the parent is flushed, and QEMU holds the guest's requests back. So the file with the active layer's name always has every
+//! acknowledged write. After the rename the job must be finalized, never cancelled.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use super::live::{carry_bitmaps, disk_name};
+use super::merge::JOB;
+use super::nodes::BlockNode;
+use super::{LayerName, LayeredDisk, alias, graph};
+use crate::folders::timed_out;
+use crate::kvm::jobs::POLL;
+use crate::kvm::machine::KvmMachine;
+use crate::kvm::volume_file;
+use crate::{HypervisorError, Machine};
+
+/// How long the job may take to catch up with the guest a second time.
+const CATCH_UP_LIMIT: Duration = Duration::from_secs(30);
+
+/// An active commit in progress.
+#[derive(Debug, serde::Serialize, serde::Deserialize)]
+pub(super) struct ActiveCommit {
+    parent: LayerName,
+    top_node: String,
+    pub(super) base_node: String,
+}
+
+impl ActiveCommit {
+    pub(super) fn is_renamed(&self, disk: &LayeredDisk) -> Result<bool, HypervisorError> {
+        Ok(!disk.layers()?.contains(&self.parent))
+    }
+}
+
+impl KvmMachine {
+    /// Makes the parent's node fit to be the active one, which is found by its name. `None` if there is no name for it,
+    /// because `top` has the disk's first.
+    pub(super) async fn prepare_active_commit(
+        &mut self,
+        disk: &LayeredDisk,
+        parent: &LayerName,
+        (top, base): (&BlockNode, &BlockNode),
+    ) -> Result<Option<ActiveCommit>, HypervisorError> {
+        let (disk_name, mut base_node) = (disk_name(disk.volume.as_ref()), base.name.clone());
+        if !graph::is_node_of(&base_node, &disk_name) {
+            let Some(name) = graph::previous_name(&top.name, &disk_name) else {
+                return Ok(None);
+            };
+            // A node cannot be renamed, so the layer is opened again.
+            self.close_unused_nodes(disk).await?;
+            let mut node = graph::active_node(&name, &alias::of(&disk.path(parent))?, json!(base.backing))?;
+            self.profile().tune_blockdev(&mut node);
+            node["read-only"] = true.into();
+            self.ask("blockdev-add", node).await?;
+            let mut top = top.clone();
+            top.backing = Some(name.clone());
+            self.reopen(&top, false).await?;
+            base_node = name;
+        }
+        Ok(Some(ActiveCommit {
+            parent: parent.clone(),
+            top_node: top.name.clone(),
+            base_node,
+        }))
+    }
+
+    /// Takes a job that is ready through the rename.
+    pub(super) async fn complete_active_commit(
+        &mut self,
+        disk: &LayeredDisk,
+        commit: &ActiveCommit,
+    ) -> Result<(), HypervisorError> {
+        // From here on the mirrored writes keep the parent's bitmaps current.
+        let base = self.node(&commit.base_node).await?.unwrap_or_default();
+        let bitmaps = base["dirty-bitmaps"].as_array().into_iter().flatten();
+        for outdated in bitmaps.filter_map(|bitmap| bitmap["name"].as_str()) {
+            self.ask(
+                "block-dirty-bitmap-remove",
+                json!({ "node": commit.base_node, "name": outdated }),
+            )
+            .await?;
+        }
+        let top = self.node(&commit.top_node).await?.unwrap_or_default();
+        self.ask(
+            "transaction",
+            json!({ "actions": carry_bitmaps(&top, &commit.base_node) }),
+        )
+        .await?;
+        self.ask("job-complete", json!({ "id": JOB })).await?;
+        let deadline = Instant::now() + CATCH_UP_LIMIT;
+        loop {
+            match self.job(JOB).await?.unwrap_or_default()["status"].as_str() {
+                Some("pending") => return volume_file::put(&disk.path(&commit.parent), &disk.active),
+                Some("concluded") | None => return Ok(()),
+                _ if Instant::now() > deadline => {
+                    return Err(timed_out("catching up with the guest's writes", CATCH_UP_LIMIT));
+                }
+                _ => sleep(POLL).await,
+            }
+        }
+    }
+
+    /// After the rename: moves the guest to the parent. May be repeated.
+    pub(super) async fn pivot(
+        &mut self,
+        disk: &LayeredDisk,
+        commit: &ActiveCommit,
+    ) -> Result<(), HypervisorError> {
+        if self.job(JOB).await?.is_some_and(|job| job["status"] == "pending") {
+            // The process that renamed the file may have died before it synced.
+            disk.sync()?;
+            disk.repair_aliases()?;
+            self.ask("job-finalize", json!({ "id": JOB })).await?;
+        }
+        if let Some(job) = self.job(JOB).await? {
+            if let Value::String(why) = &job["error"] {
+                // The guest would go on writing to a file that has no name.
+                self.end().await?;
+                return Err(HypervisorError::Monitor(format!(
+                    "cannot switch to the merged layer: {why}"
+                )));
+            }
+            self.ask("job-dismiss", json!({ "id": JOB })).await?;
+        }
+        if self.node(&commit.top_node).await?.is_some() {
+            self.ask("blockdev-del", json!({ "node-name": commit.top_node }))
+                .await?;
+        }
+        match self.chain_nodes(&commit.base_node).await?.first() {
+            Some(active) => self.reopen(active, false).await,
+            None => Ok(()),
+        }
+    }
+}

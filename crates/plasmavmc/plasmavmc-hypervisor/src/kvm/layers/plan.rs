@@ -1,0 +1,100 @@
+//! Chooses the direction of a merge, and checks that there is space for it.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use super::header::{Backing, Header};
+use super::{Chain, LayerName, LayeredDisk, Step, clusters};
+use crate::HypervisorError;
+use crate::space::Reserve;
+
+/// `qemu-img rebase` syncs every write, so it is chosen only for a much smaller layer.
+const REBASE_SLOWDOWN: u64 = 4;
+/// Without a layer or image below, it also reads all holes, about this many times faster than it copies.
+const HOLE_SPEEDUP: u64 = 32;
+
+/// Which way the data goes.
+#[derive(Debug)]
+pub(super) enum Direction {
+    /// Down into this parent, which then takes the child's name.
+    Commit(LayerName),
+    /// Up into the child, which then lies on this.
+    Stream(Backing),
+}
+
+/// A merge that fits.
+#[derive(Debug)]
+pub(super) struct Plan {
+    /// The upper layer; `None` for the active one.
+    pub(super) child: Option<LayerName>,
+    pub(super) direction: Direction,
+    pub(super) reserve: Reserve,
+}
+
+fn allocated_bytes(path: &Path) -> Result<u64, HypervisorError> {
+    Ok(fs::metadata(path)
+        .map_err(HypervisorError::io("read", path))?
+        .blocks()
+        * 512)
+}
+
+impl LayeredDisk {
+    pub(super) fn path_or_active(&self, layer: Option<&LayerName>) -> PathBuf {
+        layer.map_or_else(|| self.active.clone(), |layer| self.path(layer))
+    }
+
+    /// Plans the merge that copies less, or else the one that fits. `live`: a running QEMU carries it out.
+    pub(super) async fn plan(&self, step: &Step, live: bool) -> Result<Plan, HypervisorError> {
+        let reserve = Reserve::new(self.dir());
+        let (parent, child) = match step {
+            Step::Remove(_) => {
+                return Err(HypervisorError::Invalid(
+                    "removing a layer is not a merge".to_owned(),
+                ));
+            }
+            Step::Flatten => {
+                let chain = Chain::read(&self.active)?;
+                let sizes = chain
+                    .frozen
+                    .iter()
+                    .map(|layer| allocated_bytes(&self.path(layer)));
+                reserve.check(sizes.sum::<Result<u64, _>>()?.min(chain.size_bytes))?;
+                return Ok(Plan {
+                    child: None,
+                    direction: Direction::Stream(self.base()?),
+                    reserve,
+                });
+            }
+            Step::Commit { parent, child } => (parent, Some(child.clone())),
+            Step::MergeActive(parent) => (parent, None),
+        };
+        let (lower, upper) = (self.path(parent), self.path_or_active(child.as_ref()));
+        let Header { backing, size_bytes } = Header::read(&lower)?;
+        let (up_bytes, down_bytes) = (allocated_bytes(&lower)?, allocated_bytes(&upper)?);
+        let stream_cost = match (live, &backing) {
+            (true, _) => up_bytes,
+            (false, Backing::None) => up_bytes * REBASE_SLOWDOWN + size_bytes / HOLE_SPEEDUP,
+            (false, _) => up_bytes * REBASE_SLOWDOWN,
+        };
+        let mut stream = stream_cost < down_bytes;
+        if reserve.check(if stream { up_bytes } else { down_bytes }).is_err() {
+            // What both layers have takes no new space, and such a merge is the one that frees most.
+            let growth = tokio::task::spawn_blocking(move || clusters::growth(&lower, &upper)).await;
+            let growth = growth.map_err(std::io::Error::other).flatten();
+            let growth = growth.map_err(HypervisorError::io("read the layers in", self.dir()))?;
+            stream = growth.child_bytes < growth.parent_bytes;
+            reserve.check(growth.child_bytes.min(growth.parent_bytes))?;
+        }
+        let direction = if stream {
+            Direction::Stream(backing)
+        } else {
+            Direction::Commit(parent.clone())
+        };
+        Ok(Plan {
+            child,
+            direction,
+            reserve,
+        })
+    }
+}

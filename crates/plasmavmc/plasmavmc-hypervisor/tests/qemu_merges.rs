@@ -1,0 +1,363 @@
+//! Merges in both directions under a real QEMU, interrupted at every stage, against a model of the bytes. No guest runs: the
+//! test writes through the disk's device from the monitor.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use plasmavmc_hypervisor::kvm::layers::{Chain, LayerName, LayeredDisk, Pin, Step};
+use plasmavmc_hypervisor::kvm::volume_file;
+use plasmavmc_hypervisor::{
+    Accelerator, AcceleratorKind, Adopted, DiskId, DiskSpec, Hypervisor, ImageFormat, KvmBackend, Machine,
+    MachineSpec,
+};
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use crate::shell::LIMIT;
+use crate::sweep::Sweep;
+
+const BLOCK: usize = 64 << 10;
+const BLOCKS: usize = 64;
+type Contents = [u8; BLOCKS];
+
+fn id(number: usize) -> DiskId {
+    DiskId::try_from(format!("0199c2f2-7d3c-7a53-9b7e-{number:012}")).unwrap()
+}
+
+fn inode(path: &Path) -> u64 {
+    fs::metadata(path).unwrap().ino()
+}
+
+struct Fixture {
+    backend: KvmBackend,
+    spec: MachineSpec,
+    disk: LayeredDisk,
+    expected: Contents,
+    snapshots: Vec<(DiskId, LayerName, Contents)>,
+    _sweep: Sweep,
+    dir: tempfile::TempDir,
+}
+
+impl Fixture {
+    async fn start(on_image: bool) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let (vms, image) = (dir.path().join("vms"), dir.path().join("image"));
+        let accelerator = Accelerator {
+            kind: AcceleratorKind::Tcg,
+            reason: "test".to_owned(),
+        };
+        let backend = KvmBackend::new(&vms, accelerator).unwrap();
+        fs::write(&image, vec![1; BLOCKS * BLOCK]).unwrap();
+        let mut spec = crate::qemu_volumes::spec("merges", &image, Vec::new());
+        spec.disk.format = ImageFormat::Raw;
+        if !on_image {
+            spec.disk = DiskSpec::empty((BLOCKS * BLOCK) as u64);
+        }
+        let fixture = Self {
+            disk: backend.root_disk(&spec.id).unwrap(),
+            expected: [on_image.into(); BLOCKS],
+            snapshots: Vec::new(),
+            _sweep: Sweep(vms),
+            backend,
+            spec,
+            dir,
+        };
+        fixture.boot().await;
+        fixture
+    }
+
+    async fn boot(&self) {
+        self.backend.start(&self.spec).await.unwrap();
+    }
+
+    /// A new owner, as after a restart of the agent.
+    async fn adopt(&self) -> Box<dyn Machine> {
+        match self.backend.adopt(&self.spec.id).await.unwrap() {
+            Adopted::Running(machine) => machine,
+            _ => panic!(
+                "QEMU died: {:?}",
+                fs::read_to_string(self.disk.dir().join("qemu.log"))
+            ),
+        }
+    }
+
+    fn qmp(&self, command: &str, arguments: Value) -> Value {
+        let sockets = [
+            self.disk.dir().join("sockets/qmp.sock"),
+            self.disk.dir().join("qmp.sock"),
+        ];
+        let mut stream = sockets
+            .iter()
+            .find_map(|path| UnixStream::connect(path).ok())
+            .unwrap();
+        stream.set_read_timeout(Some(LIMIT)).unwrap();
+        let request = json!({ "execute": command, "arguments": arguments, "id": "test" });
+        writeln!(stream, r#"{{"execute": "qmp_capabilities"}} {request}"#).unwrap();
+        let mut messages = BufReader::new(stream)
+            .lines()
+            .map(|line| line.unwrap().parse::<Value>().unwrap());
+        let response = messages.find(|message| message["id"] == "test").unwrap();
+        assert!(response["error"].is_null(), "{request}: {response}");
+        response["return"].clone()
+    }
+
+    /// An acknowledged write; a byte of 0 trims.
+    fn write(&mut self, first: usize, count: usize, byte: u8) {
+        let device = self.qmp("query-block", json!({}))[0]["qdev"]
+            .as_str()
+            .unwrap()
+            .to_owned();
+        let how = if byte == 0 {
+            "-z -u".to_owned()
+        } else {
+            format!("-P {byte}")
+        };
+        for command in [
+            &format!("write -q {how} {} {}", first * BLOCK, count * BLOCK),
+            "flush",
+        ] {
+            let line = json!({ "command-line": format!("qemu-io -d {device} \"{command}\"") });
+            assert_eq!(self.qmp("human-monitor-command", line), "");
+        }
+        self.expected[first..first + count].fill(byte);
+    }
+
+    async fn snapshot(&mut self, number: usize) {
+        let (mut machine, disks) = (self.adopt().await, [self.disk.clone()]);
+        let layer = machine.layers().unwrap().freeze(&disks).await.unwrap().remove(0);
+        self.disk
+            .pin(&id(number), &Pin::new(layer.clone(), self.spec.id.clone()))
+            .unwrap();
+        self.snapshots.push((id(number), layer, self.expected));
+    }
+
+    fn unpin(&mut self, index: usize) {
+        self.disk.unpin(&self.snapshots.remove(index).0).unwrap();
+    }
+
+    /// Starts the next merge and abandons it.
+    async fn begin_merge(&self) {
+        let mut machine = self.adopt().await;
+        let layers = machine.layers().unwrap();
+        layers.settle().await.unwrap();
+        match self.disk.tree().unwrap().next_step() {
+            None | Some(Step::Remove(_)) => {}
+            Some(step) => assert!(layers.begin_merge(&self.disk, &step).await.unwrap()),
+        }
+    }
+
+    async fn merge(&self) {
+        let mut machine = self.adopt().await;
+        machine.layers().unwrap().settle().await.unwrap();
+        merge_all(&mut *machine, &self.disk).await;
+    }
+
+    async fn job_is(&self, status: &str) {
+        let begin = Instant::now();
+        while self.qmp("query-jobs", json!({}))[0]["status"] != status {
+            assert!(begin.elapsed() < LIMIT, "the job is never {status}");
+            sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    async fn kill(&self) {
+        let mut machine = self.adopt().await;
+        kill(Pid::from_raw(machine.info().pid.cast_signed()), Signal::SIGKILL).unwrap();
+        machine.end().await.unwrap();
+    }
+
+    /// Reads the files as the next QEMU would.
+    fn check(&self) {
+        let frozen = self
+            .snapshots
+            .iter()
+            .map(|(_, layer, contents)| (self.disk.dir().join(layer.as_str()), contents));
+        for (layer, contents) in frozen.chain([(self.disk.active.clone(), &self.expected)]) {
+            let model = self.dir.path().join("model");
+            fs::write(&model, contents.map(|byte| vec![byte; BLOCK]).concat()).unwrap();
+            let compared = Command::new("qemu-img")
+                .args(["compare", "-U", "-F", "raw"])
+                .args([&layer, &model])
+                .output()
+                .unwrap();
+            assert!(compared.status.success(), "{layer:?}: {compared:?}");
+        }
+    }
+}
+
+/// Frees and merges all that can be of a running guest's disk.
+pub(crate) async fn merge_all(machine: &mut dyn Machine, disk: &LayeredDisk) {
+    let (layers, begin) = (machine.layers().unwrap(), Instant::now());
+    while let Some(step) = disk.tree().unwrap().next_step() {
+        assert!(begin.elapsed() < LIMIT, "the steps do not end");
+        if matches!(step, Step::Remove(_)) {
+            disk.apply(&step).await.unwrap();
+            continue;
+        }
+        assert!(layers.begin_merge(disk, &step).await.unwrap());
+        while !layers.merge_is_done().await.unwrap() {
+            assert!(begin.elapsed() < LIMIT, "the merge does not end");
+            sleep(Duration::from_millis(10)).await;
+        }
+    }
+}
+
+async fn merge_offline(disk: &LayeredDisk) {
+    while let Some(step) = disk.tree().unwrap().next_step() {
+        disk.apply(&step).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn the_larger_layer_is_never_copied() {
+    for (large_parent, frozen_child) in [(true, false), (true, true), (false, false), (false, true)] {
+        for mode in ["live", "restarted", "offline"] {
+            println!("{mode}, large parent: {large_parent}, frozen child: {frozen_child}");
+            let mut vm = Fixture::start(frozen_child).await;
+            vm.write(0, if large_parent { 60 } else { 2 }, 2);
+            let parent = inode(&vm.disk.active);
+            vm.snapshot(1).await;
+            vm.write(1, if large_parent { 2 } else { 60 }, 3);
+            let (child, mut merged) = (inode(&vm.disk.active), vm.disk.active.clone());
+            if frozen_child {
+                vm.snapshot(2).await;
+                merged.set_file_name(vm.snapshots[1].1.as_str());
+            }
+            vm.unpin(0);
+            if mode != "live" {
+                vm.kill().await;
+                if mode == "offline" {
+                    merge_offline(&vm.disk).await;
+                }
+                vm.boot().await;
+            }
+            vm.merge().await;
+            assert_eq!(inode(&merged), if large_parent { parent } else { child });
+            assert_eq!(
+                Chain::read(&vm.disk.active).unwrap().frozen.len(),
+                vm.snapshots.len()
+            );
+            vm.write(62, 1, 4);
+            vm.kill().await;
+            vm.check();
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_crash_at_any_stage_of_an_active_commit_loses_no_write() {
+    let mut vm = Fixture::start(true).await;
+    vm.write(0, 40, 2);
+    let mut byte = 2;
+    for stage in ["ready", "pending", "renamed", "finalized"].iter().enumerate() {
+        for qemu_dies in [false, true] {
+            println!("{stage:?}, QEMU dies: {qemu_dies}");
+            byte += 1;
+            vm.snapshot(1).await;
+            let parent = vm.disk.dir().join(vm.snapshots[0].1.as_str());
+            vm.write(1, 1, byte);
+            vm.unpin(0);
+            vm.begin_merge().await;
+            vm.job_is("ready").await;
+            vm.write(40 + usize::from(byte), 1, byte);
+            if stage.0 >= 1 {
+                vm.qmp("job-complete", json!({ "id": "merge" }));
+                vm.job_is("pending").await;
+            }
+            if stage.0 >= 2 {
+                fs::rename(parent, &vm.disk.active).unwrap();
+            }
+            if stage.0 >= 3 {
+                vm.disk.repair_aliases().unwrap();
+                vm.qmp("job-finalize", json!({ "id": "merge" }));
+            }
+            if qemu_dies {
+                vm.kill().await;
+                vm.boot().await;
+                assert!(vm.disk.dir().join("qemu-crash.log").exists());
+            }
+            vm.adopt().await.layers().unwrap().settle().await.unwrap();
+            vm.write(2, 1, byte);
+            vm.check();
+            vm.merge().await;
+            vm.check();
+        }
+    }
+}
+
+#[tokio::test]
+async fn random_merges_keep_every_byte() {
+    for seed in 1..=test_env::size(2_u64, 40) {
+        let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let mut random = |below: usize| {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            usize::try_from(state >> 33).unwrap() % below
+        };
+        let mut vm = Fixture::start(seed % 2 == 0).await;
+        for step in 2..50_u8 {
+            let (count, action) = ([1, 1, 4, 40][random(4)], random(8));
+            println!("seed {seed}, step {step}, action {action}");
+            vm.write(
+                random(BLOCKS - count),
+                count,
+                if random(4) == 0 { 0 } else { step },
+            );
+            match action {
+                0..=2 => vm.snapshot(step.into()).await,
+                3..=6 if !vm.snapshots.is_empty() => {
+                    vm.unpin(random(vm.snapshots.len()));
+                    if action < 5 {
+                        vm.begin_merge().await;
+                    } else {
+                        vm.merge().await;
+                        vm.check();
+                    }
+                }
+                7 => {
+                    vm.kill().await;
+                    if random(2) == 0 {
+                        merge_offline(&vm.disk).await;
+                    }
+                    vm.check();
+                    vm.boot().await;
+                }
+                _ => {}
+            }
+        }
+        while !vm.snapshots.is_empty() {
+            vm.unpin(0);
+        }
+        vm.merge().await;
+        vm.kill().await;
+        vm.check();
+        assert_eq!(vm.disk.frozen_files().unwrap().len(), 0);
+    }
+}
+
+#[tokio::test]
+async fn a_cancelled_offline_merge_has_exited() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = LayeredDisk {
+        volume: None,
+        active: dir.path().join("disk.qcow2"),
+    };
+    // Flattening reads all its holes, so the merge is still running when it is cancelled.
+    volume_file::make(&disk.active, 1 << 40, None).await.unwrap();
+    disk.freeze().await.unwrap();
+    let children = || fs::read_to_string("/proc/thread-self/children").unwrap();
+    let started = async {
+        while children().is_empty() {
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let error = disk.apply_until(&Step::Flatten, started).await.unwrap_err();
+    assert_eq!(children(), "", "{error}");
+    assert_eq!(volume_file::size(&disk.active).await.unwrap(), Some(1 << 40));
+}
