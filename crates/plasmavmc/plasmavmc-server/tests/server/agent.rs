@@ -406,9 +406,10 @@ impl Talk {
             hub_message::Kind::Firewall(_) => "firewall",
             hub_message::Kind::HostNetworks(_) => "host networks",
             hub_message::Kind::EdgePlan(_) => "edge plan",
+            hub_message::Kind::SyncTrash(_) => "sync trash",
         });
         match kind {
-            hub_message::Kind::Welcome(_) => {}
+            hub_message::Kind::Welcome(_) | hub_message::Kind::SyncTrash(_) => {}
             hub_message::Kind::EdgePlan(_) => {}
             hub_message::Kind::HostNetworks(sent) => self.memory.lock().unwrap().host_networks = Some(sent),
             hub_message::Kind::FullSync(sync) => {

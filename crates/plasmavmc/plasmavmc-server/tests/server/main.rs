@@ -46,6 +46,7 @@ mod security;
 mod snapshots;
 mod takeover;
 mod trace;
+mod trash;
 mod update;
 mod volume_crash;
 mod volumes;

@@ -384,6 +384,10 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         get_security_group 401         401         404-group   404-group   404-group   404-project 404-group
         delete_security_group 401         401         403         404-group   404-group   404-project 404-group
         change_security_rules 401         401         403         404-group   404-group   404-project 404-group
+        list_trash       401         401         200         200         200         404-project 200
+        get_trash_item   401         401         404-it      404-it      404-it      404-project 404-it
+        purge_trash_item 401         401         403         404-it      404-it      404-project 404-it
+        restore_trash_item 401         401         403         404-it      404-it      404-project 404-it
         list_usage       401         401         200         200         200         404-project 200
         list_vms         401         401         200         200         200         404-project 200
         create_vm        401         401         403         400         400         404-project 400
