@@ -52,6 +52,11 @@ pub(crate) async fn run(node: &Node) {
             () = node.tasks.stopping() => return,
             () = sleep(period) => {}
         }
+        // An empty backup would push a good one out.
+        if !node.has_state() {
+            tracing::warn!("backup skipped: this member does not have the cluster's state yet");
+            continue;
+        }
         match one(node, &dir).await {
             Ok((path, info)) => {
                 tracing::info!(path = %path.display(), revision = info.revision, bytes = info.bytes, "backup created");

@@ -94,13 +94,15 @@ pub(crate) async fn run(node: &Node, health: &Health, reporter: &HealthReporter)
     let mut leader = node.leader.clone();
     loop {
         let info = *leader.borrow_and_update();
+        let has_state = node.has_state();
         match info.leader {
-            Some(_) => health.ready(),
+            Some(_) if has_state => health.ready(),
+            Some(_) => health.not_ready("catching up with the cluster"),
             None => health.not_ready("no leader: a majority of the members is needed"),
         }
         let serving = match info.leader {
-            Some(_) => ServingStatus::Serving,
-            None => ServingStatus::NotServing,
+            Some(_) if has_state => ServingStatus::Serving,
+            _ => ServingStatus::NotServing,
         };
         reporter.set_service_status("", serving).await;
         gauges.has_leader.set(i64::from(info.leader.is_some()));
@@ -128,6 +130,7 @@ pub(crate) async fn run(node: &Node, health: &Health, reporter: &HealthReporter)
         tokio::select! {
             () = node.tasks.stopping() => return,
             changed = leader.changed() => if changed.is_err() { return },
+            () = node.until_has_state(), if !has_state => {}
             () = sleep(PERIOD) => {}
         }
     }

@@ -65,6 +65,8 @@ pub(crate) struct NodeInner {
     pub(crate) leaderless: Leaderless,
     /// Raft's configuration, as applied here.
     pub(crate) membership: watch::Receiver<Membership>,
+    /// Becomes true once the member has the cluster's state.
+    pub(crate) caught_up: watch::Sender<bool>,
     pub(crate) peers: Peers,
     /// What serves clients. Raft and the way to the peers are in its foundation: they end when no client is left.
     pub(crate) tasks: Tasks,

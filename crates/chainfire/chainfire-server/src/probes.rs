@@ -22,6 +22,8 @@ use crate::{
 /// How long a read may take before the member counts as unhealthy (etcd's request time-out).
 const READ: Duration = Duration::from_secs(7);
 
+const NO_STATE: &str = "the member does not have the cluster's state yet";
+
 /// One check of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Check {
@@ -106,6 +108,7 @@ impl Check {
                     Ok(())
                 }
             }
+            Check::LinearizableRead if !node.has_state() => Err(NO_STATE.to_owned()),
             Check::LinearizableRead => read(node, true).await,
             Check::SerializableRead => read(node, false).await,
             Check::NonLearner => {
@@ -136,6 +139,8 @@ async fn health(State(node): State<Node>, RawQuery(query): RawQuery) -> Response
         Some(format!("ALARM {name}"))
     } else if !serializable && node.leader_info().leader.is_none() {
         Some("RAFT NO LEADER".to_owned())
+    } else if !node.has_state() {
+        Some(NO_STATE.to_owned())
     } else {
         let read = read(&node, !serializable).await;
         read.err().map(|error| format!("RANGE ERROR:{error}"))

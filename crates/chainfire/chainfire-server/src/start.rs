@@ -46,6 +46,7 @@ use crate::{
     members::{
         adopt,
         begin::{self, Begun},
+        catch_up,
         change::Changer,
         handover,
         identity::MemberFile,
@@ -192,7 +193,7 @@ pub(crate) async fn member<F: FileSystem + 'static>(
     give_way_in(tasks, &node, drain);
 
     let routes = client_routes(&node, &lessor, &hub, &changer).add_service(grpc_health);
-    let (routes, metrics) = counted(without_learners(&node, routes), &health)?;
+    let (routes, metrics) = counted(with_admission(&node, routes), &health)?;
     let gateway = gateway::router(&routes, &node, policy)
         .map_err(|error| ServerError::State(format!("cannot create the JSON gateway: {error}")))?;
     let probe_router = probes::router(&node).merge(health::metrics_router(health));
@@ -222,7 +223,7 @@ async fn open_node<F: FileSystem + 'static>(
     file_system: Arc<F>,
 ) -> Result<(Node, MemberFile), ServerError> {
     let tokens = TokenProvider::new(&TokenConfig::parse(&config.chainfire.auth_token)?)?;
-    crate::reserve::adjust_existing(&config.service.data_dir);
+    crate::reserve::release_for_start(&config.service.data_dir);
     adopt::learn_incarnation(&config, &dialer).await?;
     // All ids from here on are those of the cluster's present life.
     let life = incarnation::read(&config.service.data_dir).map_err(|source| ServerError::Incarnation {
@@ -260,6 +261,7 @@ async fn open_node<F: FileSystem + 'static>(
         leader,
         leaderless: Leaderless::default(),
         membership,
+        caught_up: tokio::sync::watch::Sender::new(false),
         peers,
         tasks: tasks.clone(),
         no_space: false.into(),
@@ -334,6 +336,14 @@ fn supervise_membership(tasks: &Tasks, node: &Node, file: MemberFile) {
         follower.peers.follow(changes, raft, shared, &stop).await;
         Ok(())
     });
+    let joiner = node.clone();
+    tasks.spawn("catch up", Kind::Background, async move {
+        tokio::select! {
+            () = joiner.tasks.stopping() => {}
+            () = catch_up::run(&joiner) => {}
+        }
+        Ok(())
+    });
     let teller = node.clone();
     tasks.spawn("publish", Kind::Critical, async move {
         publish::run(&teller).await;
@@ -378,7 +388,7 @@ fn client_routes(node: &Node, lessor: &Lessor, hub: &Hub, changer: &Changer) -> 
         )))
         .add_service(MaintenanceServer::new(MaintenanceService::new(node.clone())));
     // These are made of calls to the others.
-    let inner = without_learners(node, routes.clone());
+    let inner = with_admission(node, routes.clone());
     let (lock, election) = (
         LockService::new(&inner, &node.tasks),
         ElectionService::new(&inner, &node.tasks),
@@ -388,11 +398,18 @@ fn client_routes(node: &Node, lessor: &Lessor, hub: &Hub, changer: &Changer) -> 
         .add_service(ElectionServer::new(election))
 }
 
-/// The services, but for what a learner may not be asked and what is too large.
-fn without_learners(node: &Node, routes: Routes) -> Routes {
+/// The services, behind the checks that the member has the cluster's state and that a learner serves the call.
+fn with_admission(node: &Node, routes: Routes) -> Routes {
     let refuse = middleware::from_fn_with_state(node.clone(), learner::refuse);
+    let require_state = middleware::from_fn_with_state(node.clone(), catch_up::require_state);
     let translate = middleware::map_response(oversize::translate);
-    Routes::from(routes.into_axum_router().layer(refuse).layer(translate))
+    Routes::from(
+        routes
+            .into_axum_router()
+            .layer(refuse)
+            .layer(require_state)
+            .layer(translate),
+    )
 }
 
 /// The services with their calls counted, the refused ones too.

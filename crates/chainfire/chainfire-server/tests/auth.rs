@@ -198,11 +198,7 @@ fn with_auth_on(ctl: &Ctl<'_>) {
         ["compact", "3", ""],
     ] {
         let args: Vec<&str> = forbidden.into_iter().filter(|arg| !arg.is_empty()).collect();
-        if args[0] == "compact" {
-            alice.ok(&args);
-        } else {
-            alice.fails(&args, denied);
-        }
+        alice.fails(&args, denied);
     }
     assert_eq!(
         alice.ok(&["user", "get", "alice"]),

@@ -88,6 +88,41 @@ async fn a_taken_port_leaves_nothing_half_made() {
     assert!(!data.join("raft").exists(), "nothing half-made");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_without_the_clusters_state_serves_nobody() {
+    let mut cluster = Cluster::start(2).await;
+    cluster.members.iter_mut().for_each(|member| member.kill());
+    std::fs::remove_dir_all(cluster.members[0].dir.join("data")).unwrap();
+    cluster.members[0].start();
+    let url = format!("http://{}", cluster.members[0].client);
+    let run = |command: String| {
+        let mut words = command.split(' ');
+        std::process::Command::new(words.next().unwrap())
+            .args(words)
+            .env("no_proxy", "*")
+            .output()
+            .unwrap()
+    };
+    eventually("it runs", async || {
+        run(format!("curl -sf {url}/livez")).status.success()
+    })
+    .await;
+    for call in [
+        r#"v3/kv/range -d {"key":"aw==","serializable":true}"#,
+        "v3/maintenance/snapshot -d {}",
+        "v3/cluster/member/list -d {}",
+        "health?serializable=true",
+    ] {
+        let status = run(format!("curl -s -o /dev/null -w %{{http_code}} {url}/{call}")).stdout;
+        assert_eq!(String::from_utf8_lossy(&status), "503", "{call}");
+    }
+    assert!(
+        !run(format!("etcdctl --endpoints {url} get k --consistency s"))
+            .status
+            .success()
+    );
+}
+
 /// CPU ticks and resident KiB of a process.
 fn cost(pid: u32) -> (u64, u64) {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();

@@ -170,7 +170,7 @@ impl Auth {
             Command::Put(put) => self.may_put(by, leases, put),
             Command::Delete(delete) => self.may_delete(by, &delete.keys, delete.prev_kv),
             Command::Txn(txn) => self.may_txn(by, leases, txn),
-            // etcd lets everybody compact; here it takes a user.
+            // The member that proposes a compaction requires root. Members of all releases must apply a log alike.
             Command::Compact { .. } | Command::LeaseGrant { .. } => self.known(by),
             Command::LeaseRevoke { id } => {
                 self.known(by)?;

@@ -29,6 +29,14 @@ impl Node {
         Ok(caller)
     }
 
+    /// Resolves the caller of a change that the state machine does not authorize again. A lagging member may not know yet
+    /// that authentication is enabled or a role is revoked, so it catches up first.
+    pub(crate) async fn current_caller(&self, credential: &Credential) -> Result<Caller, OpError> {
+        credential.rights.known()?;
+        self.read_barrier().await?;
+        self.caller(credential).await
+    }
+
     /// Which user is asking, since when it is that one, and the state that says so.
     async fn subject(&self, credential: &Credential) -> Result<(By, Option<u64>, Arc<Auth>), OpError> {
         let state = &self.shared.auth;

@@ -54,7 +54,7 @@ impl ClusterService {
     async fn change<T: Sync>(&self, request: &Request<T>, change: Change) -> Result<Changed, Status> {
         self.node.require_leader(request.metadata())?;
         let credential = Credential::of(request);
-        let caller = self.node.caller(&credential).await.map_err(status)?;
+        let caller = self.node.current_caller(&credential).await.map_err(status)?;
         caller.change_members().map_err(status)?;
         self.changer.change(&change).await.map_err(status)
     }

@@ -1,5 +1,5 @@
-//! Serves `Range`, `Put`, `DeleteRange` and `Txn` on the listener's direct path. Learners, and messages that are too large or
-//! malformed, are left to the router.
+//! Serves `Range`, `Put`, `DeleteRange` and `Txn` on the listener's direct path. Learners, members that are catching up,
+//! and messages that are too large or malformed are left to the router.
 
 use bytes::Bytes;
 use hearth_service::server::{UnaryFuture, UnaryReply, UnaryService};
@@ -59,7 +59,10 @@ impl UnaryService for DirectKv {
     }
 
     fn call(&self, request: &mut Parts, origin: &Extensions, message: Bytes) -> Option<UnaryFuture> {
-        if self.node.is_learner() || message.len() > self.node.config.max_message_bytes() {
+        if !self.node.has_state()
+            || self.node.is_learner()
+            || message.len() > self.node.config.max_message_bytes()
+        {
             return None;
         }
         match request.uri.path().strip_prefix(SERVICE)? {

@@ -240,10 +240,10 @@ impl Kv for KvService {
         self.node.require_leader(request.metadata())?;
         let caller = self
             .node
-            .caller(&Credential::of(&request))
+            .current_caller(&Credential::of(&request))
             .await
             .map_err(status)?;
-        caller.propose_administration().map_err(status)?;
+        caller.administer().map_err(status)?;
         let message = request.into_inner();
         let (compacted, physical) = (message.revision, message.physical);
         let command = LogBody::Compact(message);

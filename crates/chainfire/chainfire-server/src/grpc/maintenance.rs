@@ -198,8 +198,7 @@ impl Maintenance for MaintenanceService {
     async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
         let credential = Credential::of(&request);
         let caller = self.node.caller(&credential).await.map_err(status)?;
-        caller.known().map_err(status)?;
-        credential.rights().not_local_user().map_err(status)?;
+        caller.administer().map_err(status)?;
         let hashed = self.node.scan(hash_all).await?;
         Ok(Response::new(pb::HashResponse {
             header: self.node.header_at(hashed.revision),

@@ -14,6 +14,7 @@ use crate::{
     error::ServerError,
     incarnation,
     peer::{dialer::Dialer, outbox::Refusal, wire::JoinRequest},
+    state::members::LEVEL,
 };
 
 /// The metadata of a refusal that carries the cluster's name with its incarnation.
@@ -65,4 +66,48 @@ pub(crate) async fn learn_incarnation(config: &Config, dialer: &Dialer) -> Resul
         break;
     }
     Ok(())
+}
+
+/// Whether the cluster that a member with data is told to join has no use for that data, and waits for a new member at this
+/// address: the member was removed, or the cluster was restored without it, and then it was added again.
+pub(crate) async fn is_added_again(config: &Config, dialer: &Dialer) -> Result<bool, ServerError> {
+    let own = &config.chainfire;
+    let file = MemberFile::read(&config.service.data_dir)?;
+    let Some(file) = file.filter(|_| own.initial_cluster_state == InitialState::Existing) else {
+        return Ok(false);
+    };
+    let as_before = JoinRequest {
+        address: join::own_address(own),
+        member: file.id,
+        cluster: file.cluster,
+        level: LEVEL,
+        ..JoinRequest::default()
+    };
+    for member in own.members.iter().filter(|member| member.name != own.member) {
+        let Err(status) = join::ask_one(&member.peer, dialer, &as_before).await else {
+            continue;
+        };
+        let name = status
+            .metadata()
+            .get(CLUSTER_NAME)
+            .and_then(|name| name.to_str().ok());
+        let cluster = match (Refusal::of(&status), name) {
+            (Some(Refusal::Removed), _) => file.cluster,
+            (Some(Refusal::Cluster), Some(name)) => Chainfire {
+                cluster: name.to_owned(),
+                ..own.clone()
+            }
+            .cluster_id(),
+            _ => continue,
+        };
+        let as_new = JoinRequest {
+            member: 0,
+            cluster,
+            ..as_before.clone()
+        };
+        if join::ask_one(&member.peer, dialer, &as_new).await.is_ok() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

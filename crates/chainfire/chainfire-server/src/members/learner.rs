@@ -18,15 +18,23 @@ const SERVED: &[&str] = &[
 /// The packages of etcd's services; what is outside (health, metrics) is served by every member.
 const PACKAGES: &[&str] = &["/etcdserverpb.", "/v3electionpb.", "/v3lockpb."];
 
+pub(super) fn is_etcd_call(path: &str) -> bool {
+    PACKAGES.iter().any(|package| path.starts_with(package))
+}
+
 fn is_served(path: &str) -> bool {
-    SERVED.contains(&path) || !PACKAGES.iter().any(|package| path.starts_with(package))
+    SERVED.contains(&path) || !is_etcd_call(path)
+}
+
+pub(super) fn refusal(error: OpError) -> Response {
+    let response: http::Response<tonic::body::Body> = status(error).into_http();
+    response.map(axum::body::Body::new).into_response()
 }
 
 /// Refuses on a learner what a learner does not serve.
 pub(crate) async fn refuse(State(node): State<Node>, request: Request, next: Next) -> Response {
     if node.is_learner() && !is_served(request.uri().path()) {
-        let refusal: http::Response<tonic::body::Body> = status(OpError::NotSupportedForLearner).into_http();
-        return refusal.map(axum::body::Body::new).into_response();
+        return refusal(OpError::NotSupportedForLearner);
     }
     next.run(request).await
 }

@@ -10,6 +10,7 @@
 
 pub(crate) mod adopt;
 pub(crate) mod begin;
+pub(crate) mod catch_up;
 pub(crate) mod change;
 pub(crate) mod handover;
 pub(crate) mod identity;

@@ -135,6 +135,14 @@ pub(crate) fn put_in_place(dir: &Path, stamp: &str) -> Result<Option<PathBuf>, F
     Ok(kept)
 }
 
+/// Renames `dir` to an unused name with `stamp` in it, and returns that.
+pub(crate) fn set_aside(dir: &Path, stamp: &str) -> Result<PathBuf, FolderError> {
+    let name = free_name(dir, stamp);
+    fs::rename(dir, &name).map_err(failed("rename", dir))?;
+    sync(parent(dir))?;
+    Ok(name)
+}
+
 /// Removes the mark of a finished run.
 pub(crate) fn forget_mark(dir: &Path) -> Result<(), FolderError> {
     let path = dir.join(MARK);

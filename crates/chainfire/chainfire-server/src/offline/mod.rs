@@ -26,13 +26,15 @@ mod restore;
 
 pub use backup::{BackupError, BackupInfo, Checksum, check_backup};
 pub use error::OfflineError;
-pub(crate) use etcd::Export;
 pub use etcd::export;
+pub(crate) use etcd::{Export, RestoredCluster, restored_cluster};
 pub use folder::FolderError;
+pub(crate) use folder::set_aside;
 pub(crate) use format::{Picture, WriteEnd};
 pub use inspect::{Condition, Inspection, inspect, others_with_leader};
 pub(crate) use picture::{Maker, take as take_picture};
 pub use recover::{RecoverOptions, Recovered, recover};
+pub(crate) use restore::replace_with_etcd_database;
 pub use restore::{RestoreOptions, Restored, default_bump, restore, restore_with};
 
 /// How far revisions jump unless told otherwise: more than any cluster writes between two backups that matter.

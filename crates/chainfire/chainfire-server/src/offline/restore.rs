@@ -1,6 +1,6 @@
 //! A new cluster from a backup.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 use sha2::{Digest, Sha256};
@@ -119,6 +119,38 @@ pub fn restore_with(
         members,
         already,
     })
+}
+
+/// Replaces a member's data with a database that etcd's tools have restored for the cluster `etcd_cluster`. Returns where the
+/// previous data is kept.
+pub(crate) fn replace_with_etcd_database(
+    database: &Path,
+    config: &Config,
+    etcd_cluster: u64,
+) -> Result<Option<PathBuf>, OfflineError> {
+    let (dir, configs) = (&config.service.data_dir, std::slice::from_ref(config));
+    build::check(configs)?;
+    let info = BackupInfo {
+        sha256: etcd::content_digest(database)?,
+        ..check_with(database, Checksum::Skip)?
+    };
+    let options = RestoreOptions {
+        bump: 0,
+        token: Some(format!("{etcd_cluster:x}")),
+    };
+    // After an interrupted exchange, the previous data is where the build would start.
+    if folder::mark(dir)? != Mark::None {
+        folder::put_in_place(dir, "restore")?;
+    }
+    let names = Vec::from_iter(config.chainfire.members.iter().map(|member| member.name.clone()));
+    build_one(
+        database,
+        config,
+        &names,
+        &incarnation_of(&info, &options, configs)?,
+        0,
+    )?;
+    Ok(folder::put_in_place(dir, "restore")?)
 }
 
 fn build_one(

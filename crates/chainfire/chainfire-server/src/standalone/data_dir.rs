@@ -5,18 +5,26 @@
 
 use std::{fs::DirBuilder, os::unix::fs::DirBuilderExt, path::Path};
 
+use hearth_node::stored::StoreKind;
 use hearth_service::format::Format;
 
-use super::{StandaloneError, error::failed, settings::Settings, short_digest};
+use super::{
+    StandaloneError,
+    error::failed,
+    etcd_data::{self, EtcdData},
+    settings::Settings,
+    short_digest,
+};
 use crate::{
     config::{Config, InitialState},
     incarnation,
-    members::identity::MemberFile,
-    offline::{self, DEFAULT_BUMP, RecoverOptions},
+    members::{adopt, identity::MemberFile},
+    offline::{self, DEFAULT_BUMP, OfflineError, RecoverOptions},
+    peer::dialer::Dialer,
 };
 
 /// In `--data-dir`, a directory of this name is etcd's data and a file is a Hearth member's.
-const MEMBER: &str = "member";
+pub(super) const MEMBER: &str = "member";
 
 /// Creates a directory that only its owner can read, if it is missing.
 pub(super) fn create(path: &Path) -> Result<(), StandaloneError> {
@@ -40,10 +48,13 @@ fn has_data(config: &Config) -> Result<bool, StandaloneError> {
 pub(super) fn member_config(settings: &Settings, format: Format) -> Result<Config, StandaloneError> {
     check_owner(settings, format)?;
     let mut config = settings.config.clone();
-    if has_data(&config)? {
+    let has_data = has_data(&config)?;
+    let is_restored = etcd_data::inspect(settings, has_data)? == EtcdData::Restored;
+    if !is_restored && let Some(path) = StoreKind::Chainfire.missing_part(&config.service.data_dir) {
+        return Err(StandaloneError::Missing(path));
+    }
+    if has_data || is_restored {
         config.chainfire.initial_cluster_state = InitialState::New;
-    } else if settings.data_dir.join(MEMBER).is_dir() {
-        return Err(StandaloneError::EtcdData(settings.data_dir.clone()));
     } else if config.chainfire.initial_cluster_state == InitialState::Existing
         && config.chainfire.members.len() == 1
     {
@@ -54,20 +65,43 @@ pub(super) fn member_config(settings: &Settings, format: Format) -> Result<Confi
     Ok(config)
 }
 
-/// Gives a new cluster's member its incarnation, and carries out `--force-new-cluster`.
-pub(super) fn prepare(settings: &Settings, config: &Config) -> Result<(), StandaloneError> {
-    let directory = &config.service.data_dir;
-    if has_data(config)? {
-        let old = settings.data_dir.join(MEMBER);
-        if old.is_dir() {
-            tracing::warn!(path = %old.display(), "etcd's old data is not used or updated; remove it once you will not roll back");
+/// Carries out what the user has prepared for this start: a restore, a rejoin, `--force-new-cluster` or a new cluster.
+pub(super) async fn prepare(
+    settings: &Settings,
+    config: &mut Config,
+    dialer: &Dialer,
+) -> Result<(), StandaloneError> {
+    let directory = &settings.config.service.data_dir;
+    crate::reserve::release_for_start(directory);
+    match etcd_data::inspect(settings, has_data(config)?)? {
+        EtcdData::Restored => etcd_data::import(settings, config)?,
+        EtcdData::Superseded => {
+            let path = settings.data_dir.join(MEMBER);
+            tracing::warn!(path = %path.display(), "etcd's old data is not used or updated; remove it once you will not roll back");
         }
-        return if settings.force_new_cluster {
-            force_new_cluster(config)
-        } else {
-            Ok(())
-        };
+        // etcd's procedure deletes `member` before a member is added again, which leaves no trace here. The cluster knows.
+        EtcdData::Absent => {
+            if !settings.force_new_cluster && adopt::is_added_again(&settings.config, dialer).await? {
+                let previous = offline::set_aside(directory, "rejoin").map_err(OfflineError::from)?;
+                tracing::warn!(
+                    ?previous,
+                    "this member was added again; joining without its previous data"
+                );
+                config.chainfire.initial_cluster_state = InitialState::Existing;
+            }
+        }
     }
+    if !has_data(config)? {
+        initialize(settings, config)?;
+    } else if settings.force_new_cluster {
+        force_new_cluster(config)?;
+    }
+    etcd_data::remember(settings)
+}
+
+/// Creates the directory, and gives a new cluster's member its incarnation.
+fn initialize(settings: &Settings, config: &Config) -> Result<(), StandaloneError> {
+    let directory = &config.service.data_dir;
     create(directory)?;
     let path = directory.join(incarnation::FILE);
     if config.chainfire.initial_cluster_state == InitialState::Existing {

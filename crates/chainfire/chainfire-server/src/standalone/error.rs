@@ -32,6 +32,18 @@ pub enum StandaloneError {
          stop it, and run `hearthd etcd restore FILE` with this member's flags; to start empty, use another --data-dir"
     )]
     EtcdData(PathBuf),
+    /// Either directory may hold the data that the user wants.
+    #[error(
+        "`{0}/member` holds etcd's data from after the migration, and `{0}/chainfire` holds Chainfire's; move the one that \
+         you do not want out of the data directory, and start again"
+    )]
+    NewerEtcdData(PathBuf),
+    /// A part of the member's data is gone.
+    #[error(
+        "`{0}` is missing or empty, but the member has stored data there; mount it or move it back. If it is lost, move the \
+         directory `chainfire` away, then restore a snapshot, or remove the member and add it again"
+    )]
+    Missing(PathBuf),
     /// Hearth's keys would lose their access rules.
     #[error("`{0}` belongs to a member of a Hearth cluster; use another --data-dir")]
     HearthData(PathBuf),

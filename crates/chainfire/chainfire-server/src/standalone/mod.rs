@@ -8,6 +8,7 @@
 
 mod data_dir;
 mod error;
+mod etcd_data;
 mod flags;
 mod listen;
 mod options;

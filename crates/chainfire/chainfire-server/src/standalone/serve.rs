@@ -61,14 +61,14 @@ pub(super) fn run(settings: Settings, format: Format) -> Result<(), StandaloneEr
     outcome
 }
 
-async fn start(settings: &Settings, config: Config, tasks: &Tasks) -> Result<(), StandaloneError> {
+async fn start(settings: &Settings, mut config: Config, tasks: &Tasks) -> Result<(), StandaloneError> {
     let tls = settings.tls.load()?;
     // Ports first: a second process of the same member ends here, before it touches a file.
     let peer_ports = listen::bind(&settings.peer_ports)?;
     let client_ports = listen::bind(&settings.client_ports)?;
     let metrics_ports = listen::bind(&settings.metrics_ports)?;
     let dialer = Dialer::standalone(tls.to_peers, &config.chainfire);
-    data_dir::prepare(settings, &config)?;
+    data_dir::prepare(settings, &mut config, &dialer).await?;
     let file_system = Arc::new(DefaultFileSystem);
     let member = start::member(config, dialer, settings.gateway.clone(), tasks, file_system).await?;
 
@@ -88,14 +88,13 @@ async fn start(settings: &Settings, config: Config, tasks: &Tasks) -> Result<(),
     };
     // Each port holds one permit while it waits for a connection.
     let clients = member.max_clients + client_ports.len();
-    service(
+    let clients = service(
         member.client_router,
         tls.client_ports.clone(),
         clients,
         options(max_streams, member.client_dispatch),
         tasks.clone(),
-    )
-    .spawn("client port", client_ports);
+    );
     service(
         member.probe_router,
         tls.client_ports,
@@ -112,23 +111,41 @@ async fn start(settings: &Settings, config: Config, tasks: &Tasks) -> Result<(),
         tasks.foundation(),
     )
     .spawn("peer port", peer_ports);
-    announce_readiness(member.node, tasks);
-    Ok(())
-}
-
-/// Once there is a leader, logs etcd's well-known line and notifies systemd: etcd's units have `Type=notify`.
-fn announce_readiness(node: Node, tasks: &Tasks) {
+    let node = member.node;
     tasks.spawn("readiness", Kind::Background, async move {
-        let mut leader = node.leader.clone();
-        let elected = async { leader.wait_for(|info| info.leader.is_some()).await.is_ok() };
-        if tokio::select! { elected = elected => elected, () = node.tasks.stopping() => false } {
-            tracing::info!("ready to serve client requests");
-            if let Err(error) = notify_systemd() {
-                tracing::warn!(%error, "cannot notify systemd");
-            }
+        let open = async {
+            // As in etcd, connections wait in the backlog until then, so clients with several endpoints use the others.
+            node.until_has_state().await;
+            clients.spawn("client port", client_ports);
+            announce_readiness(&node).await;
+        };
+        tokio::select! {
+            () = open => {}
+            () = node.tasks.stopping() => {}
         }
         Ok(())
     });
+    Ok(())
+}
+
+/// Once the member has a leader and counts as started, logs etcd's well-known line and notifies systemd: etcd's units have
+/// `Type=notify`.
+async fn announce_readiness(node: &Node) {
+    if node
+        .leader
+        .clone()
+        .wait_for(|info| info.leader.is_some())
+        .await
+        .is_err()
+    {
+        return;
+    }
+    // No member can publish itself while one of the first members has never started.
+    let _ = tokio::time::timeout(node.config.leader_patience(), node.until_published()).await;
+    tracing::info!("ready to serve client requests");
+    if let Err(error) = notify_systemd() {
+        tracing::warn!(%error, "cannot notify systemd");
+    }
 }
 
 fn notify_systemd() -> io::Result<()> {

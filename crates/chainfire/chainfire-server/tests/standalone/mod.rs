@@ -2,6 +2,7 @@
 
 mod certificates;
 mod cluster;
+mod procedures;
 mod protocol;
 mod snapshots;
 

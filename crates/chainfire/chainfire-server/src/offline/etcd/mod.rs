@@ -13,8 +13,10 @@ mod export;
 mod import;
 mod schema;
 mod snapshot;
+mod wal;
 
 pub(crate) use export::Export;
 pub use export::export;
 pub(super) use import::import;
-pub(super) use snapshot::{check, is_snapshot};
+pub(super) use snapshot::{check, content_digest, is_snapshot};
+pub(crate) use wal::{RestoredCluster, restored_cluster};

@@ -240,6 +240,29 @@ fn describe(path: &Path, checksum: Checksum) -> Result<BackupInfo, ReadError> {
     })
 }
 
+/// A digest of the keys, leases, users and roles. Unlike the file's, it is the same for every restore of one snapshot.
+pub(crate) fn content_digest(path: &Path) -> Result<String, BackupError> {
+    let compute = || {
+        let (snapshot, mut digest) = (Snapshot::open(path)?, Sha256::new());
+        digest.update(snapshot.compacted()?.to_le_bytes());
+        for bucket in [
+            schema::KEYS,
+            schema::LEASES,
+            schema::AUTH,
+            schema::USERS,
+            schema::ROLES,
+        ] {
+            snapshot.reader.bucket(bucket, &mut |key, value| {
+                digest.update(key);
+                digest.update(value);
+                Ok(())
+            })?;
+        }
+        Ok(hex::encode(digest.finalize()))
+    };
+    compute().map_err(|error| explain(path, error))
+}
+
 /// The file's length, and the SHA-256 of its database.
 fn digest(path: &Path, checksum: Checksum) -> Result<(u64, String), ReadError> {
     let mut file = File::open(path).map_err(ReadError::Io)?;
