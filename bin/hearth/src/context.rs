@@ -122,6 +122,12 @@ impl Context {
         endpoints::remember(settings, discovery, &self.sibling_file("nodes")?)
     }
 
+    /// Whether a context trusts this CA file.
+    pub(crate) fn has_ca(&self, ca: &std::path::Path) -> bool {
+        self.read()
+            .is_ok_and(|file| file.contexts.values().any(|settings| settings.ca == ca))
+    }
+
     /// Aegis without a session.
     pub(crate) async fn anonymous(&self, settings: &Settings) -> Result<AegisClient> {
         let endpoints = self.endpoints(settings).await?;

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::source::{self, Source};
-use crate::{RoleArgs, certificate, roles, supervise};
+use crate::{RoleArgs, certificate, roles, stored, supervise};
 
 /// What to do with a process's configuration, once its type is known.
 pub(crate) struct Job<'a> {
@@ -121,6 +121,9 @@ impl Job<'_> {
         }
         format.check_directory(&service.data_dir)?;
         hearth_service::telemetry::init(&service);
+        stored::wait(self.role, self.source, &service);
+        // The directory may have appeared meanwhile.
+        format.check_directory(&service.data_dir)?;
         crate::log_rotation::start();
         std::fs::create_dir_all(&service.data_dir)
             .with_context(|| format!("cannot create the data directory {}", service.data_dir.display()))?;
@@ -159,6 +162,9 @@ impl Job<'_> {
             }
             if let Some(node) = node.filter(|node| node.layout.tls(&node.process.name) == tls) {
                 certificate::spawn_lapse_check(node.layout.clone(), &node.process, &tasks);
+            }
+            if let Some(node) = node {
+                stored::spawn_recorder(node.layout.clone(), node.process.clone(), &tasks);
             }
             start(&tasks);
             tasks

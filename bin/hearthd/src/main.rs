@@ -22,6 +22,7 @@ mod launch;
 mod log_rotation;
 mod roles;
 mod source;
+mod stored;
 mod supervise;
 
 #[derive(Parser)]

@@ -76,6 +76,9 @@ pub(crate) struct Up {
     /// Do not create the example VM `hello` on the first start
     #[arg(long)]
     pub(crate) no_first_vm: bool,
+    /// Start this process empty if its data is missing; `node` stands for the whole data directory
+    #[arg(long, value_name = "PROCESS", value_delimiter = ',')]
+    pub(crate) accept_data_loss: Vec<String>,
     /// File of the image `tiny` (./hearth makes it and passes it)
     #[arg(long, env = "HEARTH_TINY_IMAGE", hide = true)]
     pub(crate) tiny_image: Option<PathBuf>,

@@ -40,6 +40,7 @@ pub(crate) fn run(data: &Path, options: &ClusterOptions) -> Result<(Layout, bool
                 "run `hearth join`",
             ));
         }
+        super::missing_data::check_unused(&layout)?;
         layout.spec.address.map(is_own).transpose()?;
         ports_are_free(&layout)?;
         super::guest_network::check(&layout.spec)?;
@@ -173,6 +174,7 @@ pub(crate) fn ports_are_free(layout: &Layout) -> Result<()> {
 /// Creates the missing directories and certificates, and brings the configuration files up to date.
 pub(crate) fn complete(layout: &Layout) -> Result<()> {
     layout.check_config_versions()?;
+    super::missing_data::check_keys(layout)?;
     directories(layout)?;
     // A joined node gets its certificates from the cluster.
     if !layout.spec.joined {
@@ -196,8 +198,8 @@ pub(crate) fn directories(layout: &Layout) -> Result<()> {
         }
     }
     // With several machines, the directory is shared only if the operator mounts it on all.
-    if layout.spec.address.is_none() {
-        let mark = layout.shared().join(SHARED_MARK);
+    let mark = layout.shared().join(SHARED_MARK);
+    if layout.spec.address.is_none() && !mark.exists() {
         fs::write(&mark, SHARED_TEXT).with_context(|| format!("cannot write `{}`", mark.display()))?;
     }
     Ok(())

@@ -14,6 +14,7 @@ pub(crate) mod init;
 pub(crate) mod join;
 pub(crate) mod layout;
 pub(crate) mod metal;
+mod missing_data;
 pub(crate) mod orphans;
 pub(crate) mod reset;
 pub(crate) mod restore;

@@ -30,6 +30,8 @@ const ENTRIES: &[&str] = &[
     "restoring",
     "run",
 ];
+/// Marks the directory of a backup target.
+const REPOSITORY_FILE: &str = "repository.json";
 /// The guests are deleted anyway.
 const GUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -108,7 +110,15 @@ fn own_entries(layout: &Layout) -> BTreeSet<String> {
     fixed.map(str::to_owned).chain(current).chain(former).collect()
 }
 
+/// Deletes a file or a tree, except for the backup repositories in it.
 fn remove(path: &Path) -> io::Result<()> {
+    if holds_repository(path) {
+        if path.join(REPOSITORY_FILE).exists() {
+            note(format!("kept the backups in {}", path.display()));
+            return Ok(());
+        }
+        return fs::read_dir(path)?.try_for_each(|entry| remove(&entry?.path()));
+    }
     let removed = if path.is_dir() {
         fs::remove_dir_all(path)
     } else {
@@ -126,4 +136,10 @@ fn remove(path: &Path) -> io::Result<()> {
         }
         removed => removed,
     }
+}
+
+fn holds_repository(path: &Path) -> bool {
+    let mut entries = fs::read_dir(path).into_iter().flatten().flatten();
+    !path.is_symlink()
+        && (path.join(REPOSITORY_FILE).exists() || entries.any(|entry| holds_repository(&entry.path())))
 }

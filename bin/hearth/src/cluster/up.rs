@@ -16,6 +16,7 @@ use super::first_vm;
 use super::init;
 use super::join;
 use super::layout::Layout;
+use super::missing_data;
 use super::sign_in::{self, PROJECT, credentials_file};
 use super::status::{Prober, ProcessStatus};
 use crate::cli::{ClusterOptions, TOKEN_VARIABLE};
@@ -35,12 +36,14 @@ const LOG_LINES: usize = 12;
 pub(crate) struct Options {
     pub(crate) cluster: ClusterOptions,
     pub(crate) first_vm: bool,
+    pub(crate) accept_data_loss: Vec<String>,
     pub(crate) image: Option<PathBuf>,
 }
 
 pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Result<()> {
     let begin = Instant::now();
     super::restore::check_finished(data)?;
+    missing_data::check_data_directory(data, &options.accept_data_loss, context)?;
     if let Some(address) = options.cluster.address {
         super::address::change(data, address).await?;
     }
@@ -48,6 +51,8 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     if new {
         note(format!("created a new cluster in {}", layout.data.display()));
     }
+    missing_data::accept(&layout, &options.accept_data_loss)?;
+    missing_data::report(&layout)?;
     if layout.spec.joined {
         return join::start(&layout, options.image.as_deref(), context).await;
     }
@@ -60,6 +65,7 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     start_supervisor(&layout)?;
     super::address::announce(&layout).await?;
     wait_ready(&layout).await?;
+    layout.record_stores()?;
     super::database::wait_ready(&layout).await?;
     note(format!(
         "all services are ready after {:.1} s",

@@ -1,10 +1,11 @@
 //! `hearth db recover`: gives up lost stores, so that their regions serve again.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use flaredb_client::Pd;
-use flaredb_client::wire::own::{RecoverRegionsReply, RecoverRegionsRequest};
+use flaredb_client::wire::own::{RecoverRegionsReply, RecoverRegionsRequest, StoreStatus};
 use hearth_types::ErrorKind;
 use serde::Serialize;
 
@@ -12,6 +13,9 @@ use crate::cluster::database;
 use crate::cluster::layout::Layout;
 use crate::failure::fail;
 use crate::output::{Output, Row, note};
+
+const POLL: Duration = Duration::from_millis(200);
+const HEARTBEAT_LIMIT: Duration = Duration::from_secs(60);
 
 /// What becomes of the regions of one database.
 #[derive(Default, Serialize)]
@@ -49,8 +53,43 @@ fn outcomes(reply: &RecoverRegionsReply) -> Vec<Outcome> {
     all.into_values().collect()
 }
 
+/// Starts empty stores in place of those of this node that wait for their data and are given up now.
+async fn replace_missing_stores(layout: &Layout, pd: &Pd, named: &[String]) -> Result<()> {
+    let mut waiting = layout.processes_of("flaredb-server");
+    waiting.retain(|process| layout.missing_store(process).is_some());
+    if waiting.is_empty() {
+        return Ok(());
+    }
+    let before = pd.status().await?.stores;
+    waiting.retain(|process| {
+        let mut ids = before.iter().filter(|store| store.name == process.cluster_name);
+        named.is_empty()
+            || named.contains(&process.cluster_name)
+            || ids.any(|store| named.contains(&store.store.to_string()))
+    });
+    for process in &waiting {
+        layout.accept_loss(process)?;
+    }
+    crate::cluster::up::wait_for(layout, &waiting).await?;
+    // Until its first heartbeat, a new store would count as lost too.
+    let is_unheard =
+        |store: &StoreStatus| store.silent_s.is_none() && before.iter().all(|old| old.store != store.store);
+    let heard = async {
+        while pd.status().await?.stores.iter().any(is_unheard) {
+            tokio::time::sleep(POLL).await;
+        }
+        Ok(())
+    };
+    tokio::time::timeout(HEARTBEAT_LIMIT, heard)
+        .await
+        .context("the new store sends no heartbeats; see its log")?
+}
+
 pub(super) async fn run(layout: &Layout, out: Output, stores: Vec<String>, yes: bool) -> Result<()> {
     let pd: Pd = database::patient_placement_driver(layout)?;
+    if yes {
+        replace_missing_stores(layout, &pd, &stores).await?;
+    }
     let reply = pd
         .recover_regions(&RecoverRegionsRequest {
             stores,

@@ -176,6 +176,7 @@ fn up_options(options: Up) -> up::Options {
     up::Options {
         cluster: options.cluster,
         first_vm: !options.no_first_vm,
+        accept_data_loss: options.accept_data_loss,
         image: options.tiny_image,
     }
 }

@@ -1,0 +1,120 @@
+//! What `hearth up` does about data that once existed and is gone (see `hearth_node::stored`).
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::Result;
+use hearth_node::SpecFile;
+use hearth_node::stored::{Missing, is_empty};
+use hearth_types::ErrorKind;
+
+use super::layout::Layout;
+use crate::context::Context;
+use crate::failure::fail;
+use crate::output::note;
+
+/// The value of `--accept-data-loss` for the whole data directory.
+const WHOLE_NODE: &str = "node";
+
+fn finding(layout: &Layout, missing: &Missing) -> String {
+    format!(
+        "critical: data-missing on {}: {}\n  fix: {}",
+        layout.spec.name, missing.cause, missing.fix
+    )
+}
+
+/// Refuses to create a cluster on what looks like an empty mount point, if one of the user's contexts knows a cluster there.
+pub(super) fn check_data_directory(data: &Path, accepted: &[String], context: &Context) -> Result<()> {
+    let data = std::path::absolute(data)?;
+    let ca = data.join("pki/ca.crt");
+    if Layout::exists(&data)
+        || ca.exists()
+        || !context.has_ca(&ca)
+        || accepted.iter().any(|name| name == WHOLE_NODE)
+    {
+        return Ok(());
+    }
+    let cause = format!("`{}` held a cluster, and is now missing or empty", data.display());
+    let nearest = data.ancestors().find(|path| path.symlink_metadata().is_ok());
+    if nearest.is_some_and(is_empty) {
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            cause,
+            format!(
+                "mount its file system; to create a new cluster instead, add `--accept-data-loss {WHOLE_NODE}`"
+            ),
+        ));
+    }
+    note(format!(
+        "warning: {cause}; creating a new one. If you did not delete it, run `hearth reset` and put it back"
+    ));
+    Ok(())
+}
+
+/// Refuses to create a CA or seal keys for a node that had others.
+pub(super) fn check_keys(layout: &Layout) -> Result<()> {
+    if let Some(missing) = layout.missing_keys() {
+        note(finding(layout, &missing));
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            "the node's keys are missing",
+            "nothing was changed",
+        ));
+    }
+    Ok(())
+}
+
+/// Refuses to create a node around the data of a Chainfire member whose configuration or CA is gone.
+pub(super) fn check_unused(layout: &Layout) -> Result<()> {
+    let mut entries = fs::read_dir(&layout.data).into_iter().flatten().flatten();
+    // Directories that a restore or a recovery has set aside have a dot in their names.
+    let member =
+        entries.find(|entry| entry.path().extension().is_none() && entry.path().join("raft/DISK").exists());
+    let gone = [SpecFile::path(&layout.data), layout.pki("ca.crt")]
+        .into_iter()
+        .find(|file| !file.exists());
+    match member.zip(gone) {
+        None => Ok(()),
+        Some((member, gone)) => Err(fail(
+            ErrorKind::FailedPrecondition,
+            format!(
+                "`{}` holds a cluster's data, but `{}` is missing",
+                member.path().display(),
+                gone.display()
+            ),
+            "mount its file system or move it back; for a new cluster, use another --data-dir",
+        )),
+    }
+}
+
+/// Lets the named processes start with empty stores.
+pub(super) fn accept(layout: &Layout, names: &[String]) -> Result<()> {
+    for name in names.iter().filter(|name| *name != WHOLE_NODE) {
+        let process = layout.process(name).ok_or_else(|| {
+            fail(
+                ErrorKind::InvalidArgument,
+                format!("this node has no process `{name}`"),
+                "`hearth status` names the processes whose data is missing",
+            )
+        })?;
+        layout.accept_loss(&process)?;
+    }
+    Ok(())
+}
+
+/// Reports the missing stores. If a process has to wait for one, starts the node and fails.
+pub(super) fn report(layout: &Layout) -> Result<()> {
+    let mut missing = layout.missing_stores();
+    missing.iter().for_each(|missing| note(finding(layout, missing)));
+    missing.retain(|missing| !missing.may_join);
+    if missing.is_empty() {
+        return Ok(());
+    }
+    super::up::start_supervisor(layout)?;
+    let names = Vec::from_iter(missing.into_iter().map(|missing| missing.process));
+    Err(fail(
+        ErrorKind::Unavailable,
+        format!("waiting for the data of {}", names.join(", ")),
+        "the other services are starting; `hearth status` shows them",
+    ))
+}
