@@ -87,6 +87,10 @@ fn own_zone(platform: &Platform) -> Result<()> {
         .hearth("dns record list example.com --type CNAME")
         .ok()?
         .says(&["www.example.com."])?;
+    platform
+        .hearth("iam audit --action dns.key.create")
+        .ok()?
+        .says(&["admin", "tsig-key/acme"])?;
     platform.hearth("dns key show acme").ok()?.says(&["types TXT"])?;
     platform
         .hearth("dns zone show example.com")

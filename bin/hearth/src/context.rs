@@ -292,7 +292,7 @@ impl Context {
 
     /// An access token that makes lasting credentials; `None` when the sign-in is too old for one. An API key is taken as
     /// it is: it is lasting itself.
-    pub(crate) async fn credentials_token(&self) -> Result<Option<String>> {
+    pub(crate) async fn credentials_token(&self, audience: &str) -> Result<Option<String>> {
         self.access_token().await?;
         let _turn = self.turn.lock().await;
         let _lock = self.lock()?;
@@ -302,7 +302,7 @@ impl Context {
         let Some(refresh) = &session.refresh_token else {
             return Ok(Some(session.access_token.clone()));
         };
-        match client.refresh_for_credentials(refresh).await {
+        match client.refresh_for(refresh, audience).await {
             Ok(tokens) => {
                 session.refresh_token = tokens.refresh_token;
                 self.store(&settings)?;
@@ -330,9 +330,13 @@ impl Context {
 
     /// FlashDNS, as the signed-in user.
     pub(crate) async fn flashdns(&self) -> Result<DnsClient> {
-        let token = self.access_token().await?;
+        self.flashdns_with_token(&self.access_token().await?).await
+    }
+
+    /// FlashDNS with this token.
+    pub(crate) async fn flashdns_with_token(&self, token: &str) -> Result<DnsClient> {
         let (urls, ca) = self.target(Service::FlashDns).await?;
-        let client = DnsClient::new(&urls, &ca, &token)?;
+        let client = DnsClient::new(&urls, &ca, token)?;
         Ok(self.keyed(client, |client, key| client.with_idempotency_key(key)))
     }
 

@@ -115,10 +115,16 @@ fn password(login: &Login) -> Result<String> {
     ))
 }
 
-/// Aegis, with a token that makes lasting credentials. Whoever signed in too long ago for that is asked to do it again.
+/// Aegis, with a token that creates long-lived credentials.
 pub(crate) async fn aegis_for_credentials(env: &Env) -> Result<AegisClient> {
-    if let Some(token) = env.context.credentials_token().await? {
-        return env.context.aegis_with_token(&token).await;
+    let token = credentials_token(env, iam_client::CREDENTIALS_AUDIENCE).await?;
+    env.context.aegis_with_token(&token).await
+}
+
+/// A token for an audience that creates credentials. Asks the user to sign in again if the session is too old for that.
+pub(crate) async fn credentials_token(env: &Env, audience: &str) -> Result<String> {
+    if let Some(token) = env.context.credentials_token(audience).await? {
+        return Ok(token);
     }
     let too_old = "the session is too old for creating credentials";
     if !std::io::stderr().is_terminal() {
@@ -141,8 +147,7 @@ pub(crate) async fn aegis_for_credentials(env: &Env) -> Result<AegisClient> {
     let mut settings = env.context.settings()?;
     settings.session = Some(Session::new(tokens, SystemTime::now()));
     env.context.save(&settings)?;
-    let token = env.context.credentials_token().await?.context(too_old)?;
-    env.context.aegis_with_token(&token).await
+    env.context.credentials_token(audience).await?.context(too_old)
 }
 
 /// RFC 8628: the person approves in a browser, we ask until they have.

@@ -37,6 +37,9 @@ pub struct KeyDetails {
     /// The record types that the key may change.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub types: Vec<String>,
+    /// The key grants nothing, because its owner or the credential that created it is revoked.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub revoked: bool,
 }
 
 /// Parameters for creating a TSIG key. The key has the permissions of its creator, within the limits given here.

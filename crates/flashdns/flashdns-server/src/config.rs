@@ -72,6 +72,10 @@ pub struct FlashDnsConfig {
     /// created.
     #[serde(default)]
     pub seal_key_file: Option<PathBuf>,
+    /// Whether creating a TSIG key takes an API key or a token for the audience `hearth-dns-keys`. Turn it off for clients that
+    /// send an ordinary access token; a stolen token can then be turned into a lasting key.
+    #[serde(default = "enabled")]
+    pub keys_need_credentials_token: bool,
     /// Unix socket of a dnstap receiver. Default: no query logging.
     #[serde(default)]
     pub dnstap_socket: Option<PathBuf>,
@@ -125,6 +129,10 @@ pub struct DnssecConfig {
     /// Longest TTL of the DS records in parent zones, in seconds.
     #[serde(default = "default_ds_ttl_s")]
     pub ds_ttl_s: u32,
+}
+
+const fn enabled() -> bool {
+    true
 }
 
 const fn default_zsk_days() -> u32 {

@@ -2,11 +2,12 @@
 
 use std::{
     net::{IpAddr, SocketAddr, UdpSocket},
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, OnceLock},
 };
 
 use arc_swap::ArcSwap;
 use flashdns_core::{Snapshot, journal::Journal, rrl::Limits, tsig::Signer};
+use iam_client::Authorizer;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::{
@@ -34,6 +35,8 @@ pub(crate) struct ServerContext {
     pub(crate) is_drill: bool,
     /// TSIG keys.
     pub(crate) keys: Arc<ArcSwap<Keyring>>,
+    /// Decides what they grant. Set once the API runs.
+    pub(crate) authorizer: OnceLock<Authorizer>,
     /// DNS cookie secrets.
     pub(crate) cookies: SharedSecrets,
     /// Response rate limits for UDP.

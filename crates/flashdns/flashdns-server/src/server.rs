@@ -114,6 +114,8 @@ pub struct Server {
     told: Option<Told>,
     notify: Vec<SocketAddr>,
     timing: Timing,
+    local_aegis: Option<String>,
+    keys_need_credentials_token: bool,
 }
 
 impl Server {
@@ -214,6 +216,7 @@ impl Server {
             copies,
             metrics,
             keys: Arc::default(),
+            authorizer: std::sync::OnceLock::new(),
             cookies,
             response_rate: (rate.per_second > 0).then_some(Limits {
                 per_second: rate.per_second,
@@ -248,6 +251,8 @@ impl Server {
             told,
             notify: config.flashdns.transfers.notify.clone(),
             timing: config.flashdns.dnssec.timing(),
+            local_aegis: config.service.renew_certificate_at.clone(),
+            keys_need_credentials_token: config.flashdns.keys_need_credentials_token,
         })
     }
 
@@ -407,6 +412,8 @@ impl Server {
             renotify,
             notify_requests,
             changes: told,
+            local_aegis: self.local_aegis,
+            keys_need_credentials_token: self.keys_need_credentials_token,
         };
         tasks.spawn("api", Kind::Critical, api.run(tasks.clone()));
     }
@@ -428,6 +435,8 @@ struct Api {
     identity: Identity,
     health: Health,
     timing: Timing,
+    local_aegis: Option<String>,
+    keys_need_credentials_token: bool,
     renotify: watch::Sender<u64>,
     notify_requests: mpsc::Sender<String>,
     changes: watch::Receiver<u32>,
@@ -439,12 +448,15 @@ impl Api {
             Some(given) => given,
             None => Authorizer::start(self.client.clone(), self.policy, &tasks).await?,
         };
+        self.shared.authorizer.get_or_init(|| authorizer.clone());
         let app = App {
             zones: self.zones,
             store: self.client,
             state_task: self.state_task,
             published: self.published,
             authorizer,
+            aegis: self.local_aegis.map(|url| (url, self.identity.clone())),
+            keys_need_credentials_token: self.keys_need_credentials_token,
             readers: App::readers(),
             keys: self.keys,
             copies: self.shared.copies.clone(),
@@ -458,6 +470,11 @@ impl Api {
         };
         let run = api::maintenance::run(app.clone(), self.changes, tasks.clone());
         tasks.spawn("maintenance", Kind::Critical, run);
+        tasks.spawn(
+            "audit",
+            Kind::Critical,
+            api::key_audit::run(app.clone(), tasks.clone()),
+        );
         let run = updates::run(app.clone(), self.shared, self.jobs, tasks.clone());
         tasks.spawn("updates", Kind::Critical, run);
         let router = api::router(app, &tasks, health::router(self.health));

@@ -269,9 +269,9 @@ impl App {
         debug_assert!(is_update(&job.message));
         let update = Update::read(&job.message)?;
         let refused = |why: String| failure(job, &ApiError::new(ErrorKind::PermissionDenied, why));
-        let actor = self
-            .authorizer
-            .vouch(&job.known.owner)
+        let actor = job
+            .known
+            .actor(&self.authorizer)
             .map_err(|why| refused(why.to_string()))?;
         let request = format!("key {}", job.known.key.name());
         let ctx = OpContext::new(

@@ -90,7 +90,7 @@ impl World {
         let token = |name: &str, role, node| {
             let user = world.user(name).unwrap();
             world.bind(user, role, node);
-            world.token(user).unwrap()
+            world.dns_keys_token(user).unwrap()
         };
         let (operator, viewer) = (
             token("operator", Role::Operator, p),

@@ -42,7 +42,7 @@ impl World {
         let world = TestWorld::new().unwrap();
         let user = world.user("root").unwrap();
         world.bind(user, Role::Admin, Node::Root);
-        let root = world.token(user).unwrap();
+        let root = world.dns_keys_token(user).unwrap();
         let mut config = bed.config(bed.data.path().to_owned());
         let seal = bed.pki.folder.path().join("seal.key");
         std::fs::write(&seal, [7; 32]).unwrap();
@@ -260,10 +260,17 @@ async fn what_cannot_be_copied_is_said() {
 
 /// A primary that has one zone, of which copies are looked after every two seconds.
 fn small(zone: &str, serial: u32, address: &str) -> SocketAddr {
-    let text = format!("$TTL 60\n@ SOA ns h {serial} 1 1 600 5\n@ NS ns\nwww A {address}\n");
+    serve_zones(serial, &[(zone, &format!("www A {address}"))])
+}
+
+/// The same with several zones, each with its further records.
+fn serve_zones(serial: u32, zones: &[(&str, &str)]) -> SocketAddr {
     let mut catalog = Catalog::new();
-    let file = ZoneFile::read(&text, &zone.parse().unwrap()).unwrap();
-    file.add_to(&mut catalog).unwrap();
+    for (zone, records) in zones {
+        let text = format!("$TTL 60\n@ SOA ns h {serial} 1 1 600 5\n@ NS ns.invalid.\n{records}\n");
+        let file = ZoneFile::read(&text, &zone.parse().unwrap()).unwrap();
+        file.add_to(&mut catalog).unwrap();
+    }
     let snapshot = catalog.snapshot(serial);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -374,4 +381,77 @@ async fn a_catalog_brings_its_zones() {
     assert_eq!(gone.0, 204, "{}", gone.1);
     dig_until(server.dns, &[&www, "A"], |answer| answer.status == "REFUSED").await;
     server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copies_outlast_changed_settings_and_restarts_and_are_promoted() {
+    let Some(mut world) = World::new().await else {
+        return;
+    };
+    world.world.project("default").unwrap();
+    let zones = ["plain.example", "a.example", "b.example", "c.example"];
+    let catalog = "version TXT \"2\"\na.zones PTR a.example.\nb.zones PTR b.example.\nc.zones PTR c.example.";
+    let mut served = zones.map(|zone| (zone, "www A 192.0.2.1")).to_vec();
+    served.push(("catalog.test", catalog));
+    let (primary, gone) = (serve_zones(7, &served), secondaries::address());
+    let dns = world.server.dns;
+    let all_are_served = async || {
+        for zone in zones {
+            dig_until(dns, &[&format!("www.{zone}"), "A"], |answer| {
+                answer.answer.len() == 1
+            })
+            .await;
+        }
+    };
+    let call = async |world: &World, method, path: &str, body| {
+        let (status, text) = world.call(method, &format!("/v1/zones{path}"), body).await;
+        assert!(status < 300, "{path}: {text}");
+        text
+    };
+    for (name, catalog) in [("plain.example", false), ("catalog.test", true)] {
+        call(
+            &world,
+            "POST",
+            "",
+            Some(json!({"name": name, "primaries": [primary], "catalog": catalog})),
+        )
+        .await;
+    }
+    all_are_served().await;
+
+    for path in ["/plain.example", "/catalog.test"] {
+        call(&world, "PATCH", path, Some(json!({"primaries": [gone]}))).await;
+    }
+    call(
+        &world,
+        "POST",
+        "",
+        Some(json!({"name": "c.example", "primaries": [gone]})),
+    )
+    .await;
+    all_are_served().await;
+    world.server.stop().await;
+    world.server = world
+        .bed
+        .serve_config(&world.config, Some(world.world.authorizer()))
+        .await;
+    all_are_served().await;
+    assert!(
+        call(&world, "GET", "/a.example", None)
+            .await
+            .contains(&gone.to_string())
+    );
+
+    for zone in ["plain.example", "a.example", "c.example", "catalog.test"] {
+        call(&world, "POST", &format!("/{zone}/promote"), Some(json!({}))).await;
+    }
+    for zone in zones {
+        assert!(
+            dig(dns, &[zone, "SOA", "+short"]).text.contains(" 8 "),
+            "{zone} is not served as a primary zone"
+        );
+    }
+    call(&world, "DELETE", "/catalog.test", None).await;
+    all_are_served().await;
+    world.server.stop().await;
 }

@@ -47,7 +47,7 @@ impl World {
         let token = |name: &str, role, node| {
             let user = world.user(name).unwrap();
             world.bind(user, role, node);
-            world.token(user).unwrap()
+            world.dns_keys_token(user).unwrap()
         };
         let root = token("root", Role::Admin, Node::Root);
         let operator = token("operator", Role::Operator, p);

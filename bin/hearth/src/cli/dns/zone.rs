@@ -55,7 +55,7 @@ pub(crate) enum DnsZone {
     ///
     /// The zone keeps its records and is served without a gap. A signed zone needs its key files.
     Promote {
-        /// Such as example.com
+        /// Such as example.com; a catalog zone stands for all its members
         name: String,
         /// The old primary's DNSSEC key files, such as Kexample.com.+013+12345.private
         #[arg(long, value_name = "FILE", num_args = 1..)]

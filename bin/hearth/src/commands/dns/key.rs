@@ -3,13 +3,15 @@
 use anyhow::Result;
 use flashdns_client::DnsClient;
 use flashdns_client::keys::{CreateKey, KeyDetails};
+use hearth_types::ErrorKind;
 
 use crate::cli::DnsKey;
+use crate::commands::session::credentials_token;
 use crate::commands::{Env, secret_from_stdin};
 use crate::output::{Row, note};
 
 impl Row for KeyDetails {
-    const HEADER: &'static [&'static str] = &["name", "algorithm", "owner", "transfer", "limits"];
+    const HEADER: &'static [&'static str] = &["name", "algorithm", "owner", "transfer", "limits", "state"];
 
     fn cells(&self) -> Vec<String> {
         let project = Vec::from_iter(self.project.iter().map(ToString::to_string));
@@ -26,6 +28,7 @@ impl Row for KeyDetails {
             self.owner.clone(),
             if self.transfer { "yes" } else { "no" }.to_owned(),
             Vec::from_iter(limits.map(|(what, values)| format!("{what} {}", values.join(",")))).join("; "),
+            if self.revoked { "revoked" } else { "active" }.to_owned(),
         ]
     }
 }
@@ -55,7 +58,17 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsKey) -> Resul
             key.project = project_only
                 .then(|| env.context.project(env.global.project.as_ref()))
                 .transpose()?;
-            let made = client.create_key_with(&key).await?;
+            let made = match client.create_key_with(&key).await {
+                Err(error) if error.kind() == Some(ErrorKind::Unauthenticated) => {
+                    let token = credentials_token(env, iam_client::DNS_KEYS_AUDIENCE).await?;
+                    env.context
+                        .flashdns_with_token(&token)
+                        .await?
+                        .create_key_with(&key)
+                        .await?
+                }
+                made => made?,
+            };
             let fields = [
                 ("name", made.name.clone()),
                 ("algorithm", made.algorithm.clone()),

@@ -205,10 +205,17 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsZone) -> Resu
             promote.keys = key_files::read(&key_file, None)?;
             (promote.unsigned, promote.options) = (unsigned, Some(update(options)));
             let zone = client.promote_zone(&name, &promote).await?;
-            note(format!(
-                "`{}` is now a primary zone; changes on the old primary no longer reach it",
-                zone.name
-            ));
+            note(if zone.primary.is_some() {
+                format!(
+                    "`{}` is now a primary zone; changes on the old primary no longer reach it",
+                    zone.name
+                )
+            } else {
+                format!(
+                    "the members of `{0}` are now primary zones; `hearth dns zone delete {0}` removes the catalog",
+                    zone.name
+                )
+            });
             show(env, &zone)
         }
         DnsZone::Delete { name, force } => delete(client, &name, force).await,

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use chainfire_client::Client;
 use flashdns_core::{DnsName, RrSet, Snapshot, dnssec::roll::Timing};
 use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::tls::Identity;
 use iam_client::Authorizer;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
@@ -41,6 +42,9 @@ pub(crate) struct App {
     pub(crate) state_task: mpsc::Sender<Event>,
     pub(crate) published: Arc<ArcSwap<Snapshot>>,
     pub(crate) authorizer: Authorizer,
+    /// Where audit records go, and the certificate to send them with.
+    pub(crate) aegis: Option<(String, Identity)>,
+    pub(crate) keys_need_credentials_token: bool,
     /// Places for zone files that are read.
     pub(crate) readers: Arc<Semaphore>,
     pub(crate) keys: Arc<ArcSwap<Keyring>>,

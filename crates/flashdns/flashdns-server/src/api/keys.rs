@@ -9,11 +9,16 @@ use flashdns_client::{
 };
 use flashdns_core::{DnsName, Rtype, text, tsig::Algorithm};
 use hearth_service::error::{ApiError, ErrorKind};
-use iam_client::{OpContext, ResourceRef};
+use iam_client::{AuthnError, DNS_KEYS_AUDIENCE, OpContext, ResourceRef};
 
-use super::app::{App, invalid, store_error};
+use super::{
+    CREATE, DELETE, LIST,
+    app::{App, invalid, store_error},
+    key_audit::AuditEntry,
+};
 use crate::store::{
     key_scope::KeyScope,
+    key_source::{self, KeySource},
     keys::{self, KnownKey},
 };
 
@@ -26,11 +31,15 @@ const MAX_SECRET: usize = 128;
 /// Entries of each list of limits.
 const MAX_LIMITS: usize = 64;
 
-fn shown(name: &DnsName, known: &KnownKey) -> KeyDetails {
+fn shown(ctx: &OpContext, name: &DnsName, known: &KnownKey) -> KeyDetails {
     let (mut key, scope) = (KeyDetails::default(), &known.scope);
     key.name = name.to_string();
     key.algorithm = known.algorithm.name().to_owned();
     key.owner.clone_from(&known.owner_name);
+    key.revoked = matches!(
+        known.actor(ctx.authorizer()),
+        Err(AuthnError::Revoked | AuthnError::Key)
+    );
     key.transfer = known.may_transfer;
     key.project.clone_from(&scope.project_name);
     key.zones.clone_from(&scope.zones);
@@ -131,20 +140,73 @@ impl App {
         let ring = self.keys.load();
         ring.iter()
             .filter(|(_, known)| all || self.minds_key(ctx, "dns.key.list", known))
-            .map(|(name, known)| shown(name, known))
+            .map(|(name, known)| shown(ctx, name, known))
             .collect()
     }
 
     pub(super) async fn create_key(&self, ctx: &OpContext, new: CreateKey) -> Result<MadeKey, ApiError> {
         let scope = self.read_scope(ctx, &new)?;
-        self.create_scoped_key(ctx, new, scope).await
+        self.create_scoped_key(ctx, new, scope, None).await
     }
 
+    /// Checks that the caller may hold a key, and that its own credential may create a lasting one.
+    fn check_creator(&self, ctx: &OpContext, parent: Option<&KnownKey>) -> Result<(), ApiError> {
+        self.authorizer.can_decide("dns.key.create")?;
+        let projects = self.authorizer.projects_visible_to(ctx.actor());
+        let mut resources = projects
+            .iter()
+            .map(|project| ResourceRef::Project(project.id))
+            .chain([ResourceRef::Root]);
+        if !resources.any(|resource| {
+            [LIST, CREATE, DELETE]
+                .into_iter()
+                .any(|action| ctx.check(action, &resource).is_ok())
+        }) {
+            return Err(ApiError::new(
+                ErrorKind::PermissionDenied,
+                "permission denied: you have no access to any DNS zone",
+            )
+            .hint("an administrator can grant you a role in a project"));
+        }
+        if self.keys_need_credentials_token && parent.is_none() && !ctx.actor().can_make_credentials() {
+            return Err(ApiError::new(ErrorKind::Unauthenticated, "an ordinary access token cannot create long-lived credentials")
+                .hint(format!("use an API key, or a token for the audience `{DNS_KEYS_AUDIENCE}`, as `hearth` does; see docs/guides/dns.md")));
+        }
+        Ok(())
+    }
+
+    /// Ties the keys of earlier releases to their owners' current credentials, so that the next revocation ends them too.
+    pub(super) async fn record_missing_key_sources(&self) -> Result<(), ApiError> {
+        for (name, known) in self.keys.load_full().iter() {
+            let Some(Ok(actor)) = known.delegation.is_none().then(|| known.actor(&self.authorizer)) else {
+                continue;
+            };
+            let stored = self.store.get(keys::key(name)).await.map_err(store_error)?;
+            let Some(stored) = stored.filter(|stored| keys::id(&stored.value) == known.id) else {
+                continue;
+            };
+            let source = KeySource {
+                key: known.id.clone(),
+                delegation: self.authorizer.delegation_of(&actor),
+                parent: None,
+            };
+            let unchanged = [
+                Compare::mod_revision(keys::key(name)).equal(stored.mod_revision),
+                Compare::mod_revision(key_source::key(name)).less(stored.mod_revision),
+            ];
+            let txn = Txn::new().when(unchanged).then([put_source(name, &source)?]);
+            self.store.txn(txn).await.map_err(store_error)?;
+        }
+        Ok(())
+    }
+
+    /// `parent` is the key that the caller has authenticated with, if any.
     pub(super) async fn create_scoped_key(
         &self,
         ctx: &OpContext,
         new: CreateKey,
         scope: KeyScope,
+        parent: Option<&KnownKey>,
     ) -> Result<MadeKey, ApiError> {
         let sealer = self.sealer.as_ref().ok_or_else(|| {
             ApiError::new(
@@ -153,6 +215,7 @@ impl App {
             )
             .hint("set `seal_key_file` in the `[flashdns]` table of every FlashDNS server")
         })?;
+        self.check_creator(ctx, parent)?;
         let name = parse_name(&new.name)?;
         let algorithm = Algorithm::named(&new.algorithm).ok_or_else(|| {
             let known = Algorithm::ALL.map(Algorithm::name).join(", ");
@@ -171,13 +234,22 @@ impl App {
             .hint("delete unused keys"));
         }
         let secret = secret(algorithm, new.secret.as_deref())?;
+        let detail = format!("transfer: {}, limits: {}", new.transfer, serde_json::json!(scope));
         let owner = (subject, ctx.actor().name());
         let value = keys::value(sealer, &name, algorithm, &secret, owner, (new.transfer, scope))
             .ok_or_else(|| ApiError::internal("sealing the key", std::io::Error::other("no randomness")))?;
+        let source = KeySource {
+            key: keys::id(&value),
+            delegation: self.authorizer.delegation_of(ctx.actor()),
+            parent: parent.map(|parent| parent.id.clone()),
+        };
+        let audit = AuditEntry::new(ctx, "dns.key.create", (&name, &source.key), detail)?;
         let key = keys::key(&name);
-        let txn = Txn::new()
-            .when([Compare::absent(&key)])
-            .then([Op::put(&key, value)]);
+        let txn = Txn::new().when([Compare::absent(&key)]).then([
+            Op::put(&key, value),
+            put_source(&name, &source)?,
+            audit.enqueue(),
+        ]);
         let done = self.store.txn(txn).await.map_err(store_error)?;
         if !done.succeeded {
             return Err(ApiError::new(
@@ -186,6 +258,7 @@ impl App {
             ));
         }
         tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %name, transfer = new.transfer, "key created");
+        self.deliver(&audit).await;
         self.served(done.revision).await;
         Ok(MadeKey {
             name: name.to_string(),
@@ -209,17 +282,48 @@ impl App {
 
     pub(super) fn get_key(&self, ctx: &OpContext, name: &str) -> Result<KeyDetails, ApiError> {
         let name = parse_name(name)?;
-        Ok(shown(&name, &self.find_key(ctx, "dns.key.list", &name)?))
+        Ok(shown(ctx, &name, &self.find_key(ctx, "dns.key.list", &name)?))
     }
 
     pub(super) async fn delete_key(&self, ctx: &OpContext, name: &str) -> Result<(), ApiError> {
         let name = parse_name(name)?;
-        self.own_key(ctx, &name)?;
-        let done = self.store.delete(keys::key(&name)).await.map_err(store_error)?;
+        let (known, actor) = (self.own_key(ctx, &name)?, ctx.actor());
+        let has_same_source = known
+            .delegation
+            .is_some_and(|source| (source.api_key, source.cap) == (actor.api_key(), actor.cap()));
+        let is_administered = Self::minds_all_keys(ctx)
+            || ctx
+                .check("dns.key.delete", &self.resource(known.scope.project))
+                .is_ok();
+        if actor.cap().is_some() && !has_same_source && !is_administered {
+            return Err(ApiError::new(
+                ErrorKind::PermissionDenied,
+                "a restricted token or API key can delete only the TSIG keys that it has created",
+            )
+            .hint("sign in with `hearth login`"));
+        }
+        let audit = AuditEntry::new(
+            ctx,
+            "dns.key.delete",
+            (&name, &known.id),
+            format!("owner: {}", known.owner_name),
+        )?;
+        let txn = Txn::new().then([
+            Op::delete(keys::key(&name)),
+            Op::delete(key_source::key(&name)),
+            audit.enqueue(),
+        ]);
+        let done = self.store.txn(txn).await.map_err(store_error)?;
         tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %name, "key deleted");
+        self.deliver(&audit).await;
         self.served(done.revision).await;
         Ok(())
     }
+}
+
+fn put_source(name: &DnsName, source: &KeySource) -> Result<Op, ApiError> {
+    let value = serde_json::to_vec(source).map_err(|error| ApiError::internal("storing the key", error))?;
+    Ok(Op::put(key_source::key(name), value))
 }
 
 /// The secret given in base64, or a new one.

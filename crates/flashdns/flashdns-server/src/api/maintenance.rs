@@ -89,6 +89,12 @@ pub(super) fn set_addresses(data: &mut NameData, zone: &PrimaryZone, follow: &Fo
 
 impl App {
     async fn maintain(&self, next_sweep: &mut Instant) {
+        if let Err(error) = self.record_missing_key_sources().await {
+            tracing::warn!(
+                error = error.message,
+                "cannot record the sources of TSIG keys yet"
+            );
+        }
         let primaries = self.primaries.load_full();
         for zone in primaries.iter() {
             let done = [

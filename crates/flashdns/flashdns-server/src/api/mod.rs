@@ -7,6 +7,7 @@ mod dnssec;
 mod files;
 mod history;
 mod import;
+pub(crate) mod key_audit;
 mod keys;
 pub(crate) mod maintenance;
 mod pdns;

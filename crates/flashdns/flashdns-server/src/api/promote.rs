@@ -1,6 +1,6 @@
 //! Turns a secondary zone into a primary zone, in one transaction and without a gap in its answers.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use flashdns_client::{
     dnssec::ImportedKey,
@@ -15,7 +15,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef};
 
 use super::{
-    app::{App, invalid, store_error},
+    app::{App, invalid},
     dnssec::{check_denial, import_error, read_key},
     placement::APPROVE,
     zone_ref::parse_zone,
@@ -25,7 +25,7 @@ use crate::{
     model::{NameData, Names, ZoneOptions},
     store::{
         dnssec::{StoredZone, import::ForeignKey},
-        secondary,
+        secondary::{SecondaryConfig, SecondaryZone},
     },
 };
 
@@ -65,6 +65,29 @@ fn has_signed(apex: &NameData, tag: u16, rtype: Rtype) -> bool {
     rdatas(apex, Rtype::RRSIG).iter().any(|rrsig| is_it(rrsig))
 }
 
+fn not_found(name: &DnsName) -> ApiError {
+    ApiError::new(ErrorKind::NotFound, format!("secondary zone `{name}` not found"))
+        .hint("list zones with `hearth dns zones`")
+}
+
+fn not_transferred(name: &DnsName) -> ApiError {
+    refused(format!("`{name}` has not been transferred yet")).hint("`hearth dns zone show` says why")
+}
+
+/// Refreshes secondary zones once more, unless their primaries are gone. A signing primary raises its serial by itself,
+/// and other secondaries that have a newer serial would not follow the promoted zone.
+async fn catch_up(copies: &[&Arc<SecondaryZone>]) {
+    let (started_s, mut pending) = (Some(hearth_service::clock::now_s()), copies.to_vec());
+    let refreshed = async {
+        while !pending.is_empty() {
+            pending.iter().for_each(|copy| copy.wake.notify_one());
+            tokio::time::sleep(POLL).await;
+            pending.retain(|copy| copy.status().problem.is_none() && copy.status().refreshed_s <= started_s);
+        }
+    };
+    let _ = tokio::time::timeout(CATCH_UP, refreshed).await;
+}
+
 impl App {
     pub(crate) async fn promote_zone(
         &self,
@@ -74,12 +97,70 @@ impl App {
     ) -> Result<ZoneDetails, ApiError> {
         ctx.check(APPROVE, &ResourceRef::Root)?;
         let name = parse_zone(text)?;
-        let since = self.promotable(&name).await?;
-        self.catch_up(&name).await;
+        let copies = self.copies.load_full();
+        let copy = copies.get(&name).ok_or_else(|| not_found(&name))?;
+        catch_up(&[copy]).await;
+        if copy.definition.is_catalog {
+            return self.promote_members(ctx, &name, &promote).await;
+        }
+        self.promote_copy(ctx, name, &copy.definition, promote).await
+    }
+
+    /// Promotes every member of a catalog that can be promoted, and returns the catalog, which stays a secondary zone.
+    async fn promote_members(
+        &self,
+        ctx: &OpContext,
+        catalog: &DnsName,
+        promote: &PromoteZone,
+    ) -> Result<ZoneDetails, ApiError> {
+        let copies = self.copies.load_full();
+        let copy = copies.get(catalog).ok_or_else(|| not_found(catalog))?;
+        let members = Vec::from_iter(
+            copies
+                .iter()
+                .filter(|(_, member)| member.definition.catalog.as_ref() == Some(catalog)),
+        );
+        if members.is_empty() && self.published.load().copy_serial(catalog).is_none() {
+            return Err(not_transferred(catalog));
+        }
+        catch_up(&Vec::from_iter(members.iter().map(|(_, member)| *member))).await;
+        let mut failures = Vec::new();
+        for &(name, member) in &members {
+            // The keys are those of all signed members together.
+            let (mut own, is_signed) = (promote.clone(), self.published.load().is_signed(name));
+            own.keys.retain(|key| {
+                is_signed && (key.dnskey.is_none() || read_key(name, key, self.clock.now_s()).is_ok())
+            });
+            if let Err(error) = self
+                .promote_copy(ctx, name.clone(), &member.definition, own)
+                .await
+            {
+                failures.push(format!("`{name}`: {}", error.message));
+            }
+        }
+        if let Some(first) = failures.first() {
+            let (failed, all) = (failures.len(), members.len());
+            return Err(refused(format!(
+                "{failed} of the catalog's {all} members were not promoted; the first is {first}"
+            ))
+            .hint("they are still secondary zones; promote them one by one"));
+        }
+        Ok(self.shown_copy(catalog, &copy.definition, Some(copy)))
+    }
+
+    async fn promote_copy(
+        &self,
+        ctx: &OpContext,
+        name: DnsName,
+        config: &SecondaryConfig,
+        promote: PromoteZone,
+    ) -> Result<ZoneDetails, ApiError> {
+        // A catalog's member has no stored configuration.
+        let since = if config.catalog.is_some() { 0 } else { config.since };
         let snapshot = self.published.load_full();
-        let current = snapshot.copy_serial(&name).ok_or_else(|| {
-            refused(format!("`{name}` has not been transferred yet")).hint("`hearth dns zone show` says why")
-        })?;
+        let current = snapshot
+            .copy_serial(&name)
+            .ok_or_else(|| not_transferred(&name))?;
         let update = promote.options.unwrap_or_default();
         let wanted = update.serial.unwrap_or(current.wrapping_add(1));
         if !serial::is_newer(wanted, current) {
@@ -123,40 +204,6 @@ impl App {
             options,
         };
         Ok(self.details(&self.create(ctx, new, Some(Promotion { since, dnssec })).await?))
-    }
-
-    /// Refreshes a secondary zone once more, unless its primaries are gone. A signing primary raises its serial by itself,
-    /// and other secondaries that have a newer serial would not follow the promoted zone.
-    async fn catch_up(&self, name: &DnsName) {
-        let Some(copy) = self.copies.load().get(name).cloned() else {
-            return;
-        };
-        let started_s = Some(hearth_service::clock::now_s());
-        let refreshed = async {
-            while copy.status().problem.is_none() && copy.status().refreshed_s <= started_s {
-                copy.wake.notify_one();
-                tokio::time::sleep(POLL).await;
-            }
-        };
-        let _ = tokio::time::timeout(CATCH_UP, refreshed).await;
-    }
-
-    /// The revision of a secondary zone's configuration.
-    async fn promotable(&self, name: &DnsName) -> Result<i64, ApiError> {
-        let stored = self.store.get(secondary::key(name)).await.map_err(store_error)?;
-        match (stored, self.copies.load().get(name)) {
-            (Some(_), Some(copy)) if copy.definition.is_catalog => {
-                Err(refused(format!("`{name}` is a catalog zone")))
-            }
-            (Some(_), Some(copy)) => Ok(copy.definition.since),
-            (None, Some(_)) => Err(refused(format!("`{name}` is a member of a catalog zone"))
-                .hint("create it as a secondary zone of its own first")),
-            (_, None) => Err(ApiError::new(
-                ErrorKind::NotFound,
-                format!("secondary zone `{name}` not found"),
-            )
-            .hint("list zones with `hearth dns zones`")),
-        }
     }
 
     /// A key set that publishes the same DNSKEY records as the old primary, and proves nonexistence in the same way.

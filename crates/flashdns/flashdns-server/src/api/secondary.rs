@@ -21,7 +21,7 @@ use crate::store::secondary::{self, MAX_ZONES, SecondaryConfig, SecondaryZone};
 const MAX_PRIMARIES: usize = 8;
 
 impl App {
-    fn shown_copy(
+    pub(super) fn shown_copy(
         &self,
         zone: &DnsName,
         definition: &SecondaryConfig,
@@ -146,11 +146,12 @@ impl App {
             primaries,
             key,
             is_catalog: new.catalog,
+            catalog: None,
         };
         Ok((zone, definition))
     }
 
-    /// Changes the primaries or the key. Servers discard their data and transfer the zone again.
+    /// Changes the primaries or the key. Servers keep serving their copy until they have transferred the zone again.
     pub(crate) async fn update_secondary(
         &self,
         ctx: &OpContext,

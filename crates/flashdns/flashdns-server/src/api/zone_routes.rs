@@ -51,7 +51,8 @@ async fn update_zone(
 /// Promote secondary zone
 ///
 /// Turns a secondary zone into a project's primary zone with the same records and the next serial. A signed zone needs the
-/// private key of its KSK, and keeps its DNSKEY records and its choice of NSEC or NSEC3.
+/// private key of its KSK, and keeps its DNSKEY records and its choice of NSEC or NSEC3. For a catalog zone, all its members are
+/// promoted, and the response is the catalog.
 #[utoipa::path(
     post, path = "/v1/zones/{zone}/promote", operation_id = "promote_zone", tag = "zones",
     params(ZonePath), request_body = PromoteZone,

@@ -3,7 +3,8 @@
 //! ```text
 //! /flashdns/v1/keys/NAME   JSON: algorithm, sealed secret, whose it is, whether it may transfer zones (StoredKey)
 //! ```
-//! A key has the permissions of the principal that created it, within its limits (see `key_scope`).
+//! A key has the permissions of the principal that created it, within its limits (see `key_scope`) and those of the
+//! credential that it was created with (see `key_source`).
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -14,7 +15,7 @@ use aws_lc_rs::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use flashdns_core::{DnsName, tsig};
 use hearth_service::format::{Format, VersionError};
-use iam_client::Subject;
+use iam_client::{Delegation, Subject};
 use serde::{Deserialize, Serialize};
 
 use crate::store::{
@@ -56,6 +57,12 @@ pub(crate) struct KnownKey {
     /// It may transfer whole zones.
     pub(crate) may_transfer: bool,
     pub(crate) scope: Arc<KeyScope>,
+    /// Tells it from other keys that had or will have its name.
+    pub(crate) id: String,
+    /// `None` while no source is recorded, as for a key of an earlier release.
+    pub(crate) delegation: Option<Delegation>,
+    /// The key that created it is deleted, or its source is unreadable.
+    pub(crate) is_orphaned: bool,
     /// SHA-256 of the secret.
     digest: [u8; 32],
 }
@@ -136,6 +143,11 @@ pub(crate) fn value(
     .ok()
 }
 
+/// The ID of a stored key. Its value never changes, and contains a random nonce.
+pub(crate) fn id(value: &[u8]) -> String {
+    record::hex(digest(&SHA256, value).as_ref())
+}
+
 /// Reads a stored key.
 pub(crate) fn parse(sealer: Option<&Sealer>, name: &DnsName, value: &[u8]) -> Result<KnownKey, KeyError> {
     FORMAT.check_json("", "version", value)?;
@@ -147,6 +159,9 @@ pub(crate) fn parse(sealer: Option<&Sealer>, name: &DnsName, value: &[u8]) -> Re
     let secret = sealer.open(&purpose(name), &sealed).ok_or(KeyError::Sealed)?;
     let digest = digest(&SHA256, &secret);
     Ok(KnownKey {
+        id: id(value),
+        delegation: None,
+        is_orphaned: false,
         digest: digest.as_ref().try_into().map_err(|_| KeyError::Sealed)?,
         key: Arc::new(tsig::Key::new(name.clone(), algorithm, &secret)),
         algorithm,

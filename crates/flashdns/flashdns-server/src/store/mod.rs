@@ -11,6 +11,7 @@ pub(crate) mod entries;
 pub(crate) mod feed;
 pub(crate) mod history;
 pub(crate) mod key_scope;
+pub(crate) mod key_source;
 pub(crate) mod keys;
 pub(crate) mod parse_cache;
 pub(crate) mod persist;

@@ -7,7 +7,7 @@
 use std::{
     collections::BTreeMap,
     net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, OnceLock, PoisonError},
 };
 
 use aws_lc_rs::digest::{SHA256, digest};
@@ -27,7 +27,8 @@ pub(crate) const MAX_ZONES: usize = 1000;
 /// Where a zone is kept.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SecondaryConfig {
-    /// Revision of the store at which it was made; of one that a catalog lists, what tells its node. Of a zone that was deleted and is made again nothing is kept.
+    /// The revision of its last change; for a catalog's member, a hash of its node. When it changes, the zone is transferred
+    /// again in full.
     pub(crate) since: i64,
     /// Servers that have it; all are asked whether there is something new.
     pub(crate) primaries: Vec<SocketAddr>,
@@ -35,6 +36,8 @@ pub(crate) struct SecondaryConfig {
     pub(crate) key: Option<DnsName>,
     /// It lists other zones, which are copied too (RFC 9432).
     pub(crate) is_catalog: bool,
+    /// The catalog that it is a member of.
+    pub(crate) catalog: Option<DnsName>,
 }
 
 pub(crate) type SecondaryConfigs = BTreeMap<DnsName, SecondaryConfig>;
@@ -94,7 +97,7 @@ impl SecondaryConfig {
     }
 
     /// A zone that this catalog lists at a node.
-    pub(crate) fn member(&self, node: &DnsName) -> Self {
+    pub(crate) fn member(&self, catalog: &DnsName, node: &DnsName) -> Self {
         let hash = digest(&SHA256, node.wire());
         Self {
             since: hash
@@ -102,6 +105,7 @@ impl SecondaryConfig {
                 .first_chunk()
                 .map_or(0, |first| i64::from_be_bytes(*first)),
             is_catalog: false,
+            catalog: Some(catalog.clone()),
             ..self.clone()
         }
     }
@@ -114,6 +118,7 @@ impl SecondaryConfig {
             primaries: stored.primaries,
             key: stored.key.map(|key| key.parse()).transpose()?,
             is_catalog: stored.catalog,
+            catalog: None,
         })
     }
 }
@@ -136,6 +141,8 @@ pub(crate) struct SecondaryZone {
     pub(crate) wake: Notify,
     /// Nobody wants it any more, or it is kept elsewhere now.
     pub(crate) over: watch::Sender<bool>,
+    /// The same zone with changed settings. Set before `over`.
+    pub(crate) successor: OnceLock<Arc<SecondaryZone>>,
 }
 
 impl SecondaryZone {
@@ -145,6 +152,7 @@ impl SecondaryZone {
             status: Mutex::default(),
             wake: Notify::new(),
             over: watch::Sender::new(false),
+            successor: OnceLock::new(),
         }
     }
 
@@ -187,6 +195,7 @@ mod tests {
             primaries: vec!["192.0.2.1:53".parse().unwrap()],
             key: Some("k.example".parse().unwrap()),
             is_catalog: true,
+            catalog: None,
         };
         assert_eq!(
             SecondaryConfig::parse(&definition.value().unwrap(), 7).unwrap(),

@@ -38,6 +38,7 @@ use crate::{
         cookies::{self, Secrets, SecretsError},
         dnssec::{self, DnssecError, StoredZone},
         entries::{Entries, Entry},
+        key_source,
         keys::{self, KeyError, Keyring},
         parse_cache::{self, Parsed},
         persist::Saved,
@@ -253,7 +254,8 @@ impl State {
 
     /// The keys, when they changed since the last look.
     pub(crate) fn take_keys(&mut self) -> Option<Keyring> {
-        std::mem::take(&mut self.keys_changed).then(|| self.keys.clone())
+        let stored = |key: &str| self.entries.get(key.as_bytes()).map(|entry| entry.value);
+        std::mem::take(&mut self.keys_changed).then(|| key_source::attach(&self.keys, stored))
     }
 
     /// The secrets of cookies, when they changed since the last look.
@@ -263,15 +265,14 @@ impl State {
 
     /// The zones to be copied, when they changed since the last look. Copies that nobody wants any more go.
     pub(crate) fn take_secondaries(&mut self) -> Option<DesiredZones> {
-        if !std::mem::take(&mut self.secondaries_changed) {
+        let is_member_promoted =
+            self.primaries_changed && !self.members.is_empty() && self.find_wanted() != self.wanted;
+        if !std::mem::take(&mut self.secondaries_changed) && !is_member_promoted {
             return None;
         }
-        let wanted = self.find_wanted();
-        let before = std::mem::replace(&mut self.wanted, wanted);
+        self.wanted = self.find_wanted();
         for copy in self.catalog.copies() {
-            // One that was made again may be another zone.
-            let since = |zones: &SecondaryConfigs| zones.get(&copy).map(|definition| definition.since);
-            if since(&self.wanted) != since(&before) {
+            if !self.wanted.contains_key(&copy) {
                 self.remove_copy(&copy);
             }
         }
@@ -284,11 +285,30 @@ impl State {
 
     fn find_wanted(&self) -> SecondaryConfigs {
         let mut all = self.secondaries.clone();
-        for (zone, definition) in self.members.values().flatten() {
+        // A promoted member stays a primary zone although its catalog still lists it.
+        let approved = self
+            .primaries
+            .iter()
+            .filter(|zone| !zone.is_private() && zone.options().approved);
+        let promoted: BTreeSet<&DnsName> = approved.map(|zone| &zone.head.name).collect();
+        for (zone, definition) in self
+            .members
+            .values()
+            .flatten()
+            .filter(|(zone, _)| !promoted.contains(zone))
+        {
             // Who asked for a zone by its name said where it is: a catalog brings neither that one nor one around it.
             let is_asked = || self.secondaries.keys().any(|asked| asked.is_within(zone));
             if all.len() < MAX_ZONES && !all.contains_key(zone) && !is_asked() {
-                all.insert(zone.clone(), definition.clone());
+                let mut member = definition.clone();
+                if let Some(catalog) = definition
+                    .catalog
+                    .as_ref()
+                    .and_then(|name| self.secondaries.get(name))
+                {
+                    (member.primaries, member.key) = (catalog.primaries.clone(), catalog.key.clone());
+                }
+                all.insert(zone.clone(), member);
             }
         }
         // Of zones within one another the topmost is copied, whichever came first: so all servers do the same.
@@ -301,8 +321,8 @@ impl State {
             .collect()
     }
 
-    /// Puts a zone's copy in place, or the changes to it, or (`None`) takes it away. `false`: nobody wants it; `since` tells one
-    /// that was made again from the one before.
+    /// Puts a zone's copy in place, or the changes to it, or (`None`) takes it away. `false`: nobody wants it; `since` tells which
+    /// settings it was transferred with.
     pub(crate) fn set_copy(&mut self, zone: &DnsName, since: i64, copy: Option<SecondaryData>) -> bool {
         let wanted = self.wanted.get(zone).filter(|wanted| wanted.since == since);
         let Some(wanted) = wanted.cloned() else {
@@ -343,7 +363,7 @@ impl State {
         };
         let members = listed.into_iter().filter(|(zone, _)| is_elsewhere(zone));
         let members: SecondaryConfigs = members
-            .map(|(zone, node)| (zone, definition.member(&node)))
+            .map(|(zone, node)| (zone, definition.member(catalog, &node)))
             .collect();
         self.secondaries_changed |= self.members.get(catalog) != Some(&members);
         self.members.insert(catalog.clone(), members);
@@ -562,7 +582,11 @@ impl State {
         }
         next.count_unsignable();
         let catalogs = self.members.iter();
-        let same = catalogs.filter(|(zone, _)| next.secondaries.get(*zone) == self.secondaries.get(*zone));
+        let same = catalogs.filter(|(zone, _)| {
+            next.secondaries
+                .get(*zone)
+                .is_some_and(|config| config.is_catalog)
+        });
         next.members = same
             .map(|(zone, members)| (zone.clone(), members.clone()))
             .collect();
@@ -579,8 +603,7 @@ impl State {
     fn take_copies(&mut self, before: &Self) {
         let is_current = self.copies_version == before.copies_version;
         for zone in self.catalog.copies() {
-            let since = |state: &Self| state.wanted.get(&zone).map(|definition| definition.since);
-            if !is_current || since(self) != since(before) {
+            if !is_current || !self.wanted.contains_key(&zone) {
                 self.remove_copy(&zone);
             }
         }
@@ -588,7 +611,7 @@ impl State {
             return;
         }
         let snapshot = before.catalog.snapshot(0);
-        for (zone, definition) in &before.wanted {
+        for (zone, definition) in &self.wanted.clone() {
             if let Some(copy) = CopyRows::of(&snapshot, zone) {
                 self.set_copy(zone, definition.since, Some(SecondaryData::Loaded(copy)));
             }
@@ -666,6 +689,9 @@ impl State {
             (read.map_err(EntryError::from), mod_revision)
         } else if key.starts_with(keys::PREFIX.as_bytes()) {
             (self.take_key(key, value), mod_revision)
+        } else if key.starts_with(key_source::PREFIX.as_bytes()) {
+            self.keys_changed = true;
+            (Ok(()), mod_revision)
         } else if key.starts_with(dnssec::PREFIX.as_bytes()) {
             (self.take_signing(key, value), mod_revision)
         } else if key.starts_with(secondary::PREFIX.as_bytes()) {
@@ -780,10 +806,14 @@ impl State {
         let zone = secondary::parse_key(key).ok_or(SecondaryError::Name)?;
         self.secondaries_changed = true;
         // One that cannot be read is one that is not there.
+        let members = self.members.remove(&zone);
         self.drop_secondary(&zone);
         let definition = SecondaryConfig::parse(value, revision)?;
         if self.zones.overlap(&zone).is_some() {
             return Err(SecondaryError::Overlap);
+        }
+        if let Some(members) = members.filter(|_| definition.is_catalog) {
+            self.members.insert(zone.clone(), members);
         }
         self.secondaries.insert(zone, definition);
         Ok(())
@@ -860,6 +890,10 @@ impl State {
     fn withdraw(&mut self, key: &[u8]) {
         if let Ok(name) = keys::parse_key(key) {
             self.keys_changed |= self.keys.remove(&name).is_some();
+            return;
+        }
+        if key.starts_with(key_source::PREFIX.as_bytes()) {
+            self.keys_changed = true;
             return;
         }
         if let Some(id) = primary::parse_head_key(key) {
@@ -1018,6 +1052,7 @@ mod tests {
             primaries: Vec::new(),
             key: None,
             is_catalog: false,
+            catalog: None,
         };
         state.secondaries.insert(name("office.example"), definition(1));
         let listed = ["example", "office.example", "shop.test", "a.shop.test"];
@@ -1048,12 +1083,12 @@ mod tests {
             };
             assert!(state.set_copy(&zone, 5, Some(SecondaryData::Transferred(copy))));
         };
-        // When the listed zone was made, what is sent while the list catches up, and what is served then.
+        // When the listed zone was last changed, what is sent while the list catches up, and what is served then.
         for (made, meanwhile, served) in [
             (Some(5), None, Some(1)),
             (Some(5), Some(2), Some(2)),
-            (Some(15), None, None),
-            (Some(15), Some(2), None),
+            (Some(15), None, Some(1)),
+            (Some(15), Some(2), Some(2)),
             (None, None, None),
         ] {
             let mut state = state();

@@ -54,11 +54,12 @@ pub(super) enum TransferError {
 }
 
 /// What is new at a primary; `None`: nothing is, at any. One that is behind must not hide what another has. The error is the last
-/// primary's, when none is of use.
+/// primary's, when none is of use. `in_full`: the zone is transferred whatever its serial.
 pub(super) async fn any(
     shared: &ServerContext,
     zone: &DnsName,
     definition: &SecondaryConfig,
+    in_full: bool,
 ) -> Result<Option<ZoneCopy>, TransferError> {
     let key = match &definition.key {
         Some(name) => {
@@ -75,7 +76,7 @@ pub(super) async fn any(
             key: key.as_ref(),
             snapshot: Snapshot::clone(&shared.published.load()),
         };
-        let news = timeout(LOOK, asked.news()).await;
+        let news = timeout(LOOK, asked.news(in_full)).await;
         match news.unwrap_or(Err(TransferError::Slow(primary))) {
             Ok(Some(news)) => return Ok(Some(news)),
             Ok(None) => is_current = true,
@@ -94,13 +95,13 @@ struct Asked<'a> {
 }
 
 impl Asked<'_> {
-    async fn news(&self) -> Result<Option<ZoneCopy>, TransferError> {
+    async fn news(&self, in_full: bool) -> Result<Option<ZoneCopy>, TransferError> {
         let mut session = self.open().await?;
         session.send(self, Query::Soa).await?;
         let message = session.receive(self).await?;
         let serial = incoming::serial_of(self.zone, session.id, &message).map_err(|why| self.wrong(why))?;
         let have = self.snapshot.copy_serial(self.zone);
-        if let Some(have) = have {
+        if let Some(have) = have.filter(|_| !in_full) {
             match serial::compare(have, serial) {
                 Some(Ordering::Less) => {}
                 Some(Ordering::Equal) => return Ok(None),

@@ -2,11 +2,13 @@
 //!
 //! ```text
 //! DATA/copies/HASH   the zone data (flashdns_core::CopyRows); the file's mtime is the last refresh.
-//!                    HASH covers the zone's name and the revision at which it was created
+//!                    HASH covers the zone's name and the revision of the settings that it was transferred with
+//! DATA/copies/HASH.latest   a link to the zone's newest file, which is served until a transfer with changed settings
+//!                    succeeds. HASH covers the name alone
 //!
 //!   NOTIFY or refresh timer ── SOA ──> not newer: wait
 //!                                └──> newer: IXFR, else AXFR ──> state task ──> disk
-//!   no primary responds: retry after the SOA's retry; after its expire the data is dropped and queries are refused
+//!   no primary responds: retry after the SOA's retry; after its expire queries are refused
 //! ```
 //! A catalog zone lists further secondary zones, which use the same primaries.
 //!
@@ -50,6 +52,7 @@ use crate::{
 };
 
 const FOLDER: &str = "copies";
+const LINK: &str = "latest";
 const MAGIC: &str = "flashdns-copy 2";
 /// Zones that are looked after at once.
 const MAX_REFRESHES: usize = 8;
@@ -93,16 +96,37 @@ impl RefreshContext {
         self.folder.join(record::hex(hash.as_ref()))
     }
 
+    fn link(&self, zone: &DnsName) -> PathBuf {
+        self.folder
+            .join(record::hex(digest(&SHA256, zone.wire()).as_ref()))
+            .with_extension(LINK)
+    }
+
+    /// The zone's newest file, which may be from earlier settings.
+    fn latest_file(&self, zone: &DnsName, definition: &SecondaryConfig) -> PathBuf {
+        let own = self.file(zone, definition);
+        let linked = fs::read_link(self.link(zone)).ok().filter(|_| !own.exists());
+        linked.map_or(own, |name| self.folder.join(name))
+    }
+
     /// Begins with the zones that are new, and ends with those that are no more.
     fn arrange(&self, wanted: DesiredZones) {
+        if let Err(error) = fs::create_dir_all(&self.folder) {
+            tracing::error!(%error, "cannot create the directory of secondary zones");
+        }
         let before = self.shared.copies.load_full();
         let mut copies = SecondaryZones::new();
         for (zone, definition) in wanted.zones {
             let known = before.get(&zone).filter(|known| known.definition == definition);
             let copied = known.cloned().unwrap_or_else(|| {
                 let copied = Arc::new(SecondaryZone::new(definition));
-                let keep = keep(self.clone(), zone.clone(), copied.clone());
-                self.tasks.spawn("secondary", Kind::Background, keep);
+                if let Some(old) = before.get(&zone) {
+                    copied.set_status(|status| status.refreshed_s = old.status().refreshed_s);
+                    old.successor.get_or_init(|| copied.clone());
+                } else {
+                    let refresher = ZoneRefresher::new(self.clone(), zone.clone(), copied.clone());
+                    self.tasks.spawn("secondary", Kind::Background, refresher.run());
+                }
                 copied
             });
             copies.insert(zone, copied);
@@ -110,6 +134,10 @@ impl RefreshContext {
         for (zone, old) in before.iter() {
             if copies.get(zone).is_none_or(|new| !Arc::ptr_eq(new, old)) {
                 old.over.send_replace(true);
+            }
+            if !copies.contains_key(zone) {
+                // A zone that is created again starts without data.
+                let _ = fs::remove_file(self.link(zone));
             }
         }
         if wanted.is_whole
@@ -122,15 +150,18 @@ impl RefreshContext {
 
     /// Deletes the files of zones that are no more.
     fn sweep(&self, copies: &SecondaryZones) -> io::Result<()> {
-        fs::create_dir_all(&self.folder)?;
-        let files = copies
-            .iter()
-            .map(|(zone, copied)| self.file(zone, &copied.definition));
+        let files = copies.iter().flat_map(|(zone, copied)| {
+            [
+                self.file(zone, &copied.definition),
+                self.latest_file(zone, &copied.definition),
+                self.link(zone),
+            ]
+        });
         let kept: BTreeSet<PathBuf> = files.collect();
         for entry in fs::read_dir(&self.folder)? {
             let path = entry?.path();
-            // One with an extension is being written.
-            if path.extension().is_none() && !kept.contains(&path) {
+            // One with another extension is being written.
+            if path.extension().is_none_or(|extension| extension == LINK) && !kept.contains(&path) {
                 fs::remove_file(path)?;
             }
         }
@@ -155,27 +186,6 @@ pub(crate) async fn run(
     }
 }
 
-async fn keep(context: RefreshContext, zone: DnsName, copied: Arc<SecondaryZone>) -> Result<(), TaskError> {
-    let mut over = copied.over.subscribe();
-    let mut copy = ZoneRefresher {
-        path: context.file(&zone, &copied.definition),
-        context: context.clone(),
-        zone,
-        copied,
-        held: None,
-        unsaved: None,
-    };
-    let is_over = tokio::select! {
-        _ = over.wait_for(|over| *over) => true,
-        () = context.tasks.stopping() => false,
-        () = copy.follow() => true,
-    };
-    if !is_over && copy.unsaved.is_some() {
-        copy.save().await;
-    }
-    Ok(())
-}
-
 /// What a copy's SOA demands, and when it was last good.
 #[derive(Clone, Copy, Debug)]
 struct Validity {
@@ -196,14 +206,58 @@ struct ZoneRefresher {
     copied: Arc<SecondaryZone>,
     path: PathBuf,
     held: Option<Validity>,
+    /// The copy is from earlier settings, so its serial says nothing about what the primaries have.
+    is_inherited: bool,
     /// When what is only in memory is written.
     unsaved: Option<Instant>,
 }
 
 impl ZoneRefresher {
-    /// Looks after the copy; never ends.
+    fn new(context: RefreshContext, zone: DnsName, copied: Arc<SecondaryZone>) -> Self {
+        let path = context.latest_file(&zone, &copied.definition);
+        // Earlier releases wrote no link.
+        if path.exists()
+            && let Err(error) = point_to(&context.link(&zone), &path)
+        {
+            tracing::warn!(%zone, %error, "cannot link the saved secondary zone");
+        }
+        Self {
+            is_inherited: path != context.file(&zone, &copied.definition),
+            path,
+            context,
+            zone,
+            copied,
+            held: None,
+            unsaved: None,
+        }
+    }
+
+    /// Refreshes the zone through all changes of its settings, until it is deleted or the server stops.
+    async fn run(mut self) -> Result<(), TaskError> {
+        let tasks = self.context.tasks.clone();
+        loop {
+            let mut over = self.copied.over.subscribe();
+            tokio::select! {
+                _ = over.wait_for(|over| *over) => {}
+                () = tasks.stopping() => break,
+                () = self.follow() => {}
+            }
+            let Some(successor) = self.copied.successor.get().cloned() else {
+                return Ok(());
+            };
+            (self.copied, self.is_inherited) = (successor, true);
+        }
+        if self.unsaved.is_some() {
+            self.save().await;
+        }
+        Ok(())
+    }
+
+    /// Refreshes the zone with its current settings; never ends.
     async fn follow(&mut self) {
-        self.load().await;
+        if self.held.is_none() {
+            self.load().await;
+        }
         let mut failures = 0;
         loop {
             let pause = match self.refresh().await {
@@ -263,7 +317,6 @@ impl ZoneRefresher {
         tracing::error!(zone = %self.zone, "the secondary zone expired; its queries are refused");
         (self.held, self.unsaved) = (None, None);
         self.publish(None).await;
-        let _ = fs::remove_file(&self.path);
         None
     }
 
@@ -283,7 +336,7 @@ impl ZoneRefresher {
     async fn refresh(&mut self) -> Result<(), inbound::TransferError> {
         let place = self.context.places.clone().acquire_owned().await;
         let definition = &self.copied.definition;
-        let asked = inbound::any(&self.context.shared, &self.zone, definition).await?;
+        let asked = inbound::any(&self.context.shared, &self.zone, definition, self.is_inherited).await?;
         drop(place);
         let refreshed_s = now_s();
         let outcome = match asked {
@@ -296,6 +349,10 @@ impl ZoneRefresher {
                 }
                 self.held = Some(Validity { timers, refreshed_s });
                 self.unsaved = self.unsaved.or_else(|| Some(Instant::now() + SAVE_INTERVAL));
+                self.path = self.context.file(&self.zone, &self.copied.definition);
+                if std::mem::take(&mut self.is_inherited) || !self.path.exists() {
+                    self.save().await;
+                }
                 outcome
             }
         };
@@ -338,7 +395,13 @@ impl ZoneRefresher {
             timers: Timers::of(copy.soa()),
             refreshed_s,
         };
-        if held.expires_s() > now_s() && self.publish(Some(SecondaryData::Loaded(copy))).await {
+        if held.expires_s() <= now_s() {
+            // An expired catalog still names its members, which expire by their own timers (RFC 9432, 5.1).
+            if self.copied.definition.is_catalog {
+                self.publish(Some(SecondaryData::Loaded(copy))).await;
+                self.publish(None).await;
+            }
+        } else if self.publish(Some(SecondaryData::Loaded(copy))).await {
             self.held = Some(held);
             self.copied
                 .set_status(|status| status.refreshed_s = Some(refreshed_s));
@@ -349,7 +412,8 @@ impl ZoneRefresher {
         self.unsaved = None;
         let snapshot = Snapshot::clone(&self.context.shared.published.load());
         let (path, zone) = (self.path.clone(), self.zone.clone());
-        let saved = tokio::task::spawn_blocking(move || write(&path, &zone, &snapshot)).await;
+        let link = self.context.link(&zone);
+        let saved = tokio::task::spawn_blocking(move || write(&path, &link, &zone, &snapshot)).await;
         if let Err(error) = saved.map_err(io::Error::other).flatten() {
             tracing::error!(zone = %self.zone, %error, "cannot save the secondary zone");
         }
@@ -385,11 +449,23 @@ fn read(path: &Path) -> Result<Option<(CopyRows, u64)>, ReadError> {
 }
 
 /// Writes the copy that a snapshot holds.
-fn write(path: &Path, zone: &DnsName, snapshot: &Snapshot) -> io::Result<()> {
+fn write(path: &Path, link: &Path, zone: &DnsName, snapshot: &Snapshot) -> io::Result<()> {
     match CopyRows::of(snapshot, zone) {
-        Some(copy) => persist::write(path, MAGIC, copy.bytes()),
+        Some(copy) => persist::write(path, MAGIC, copy.bytes()).and_then(|()| point_to(link, path)),
         None => Ok(()),
     }
+}
+
+/// Points a zone's link to `file`. The next sweep deletes the file that it named before.
+fn point_to(link: &Path, file: &Path) -> io::Result<()> {
+    let name = Path::new(file.file_name().unwrap_or_default());
+    if fs::read_link(link).is_ok_and(|target| target == name) {
+        return Ok(());
+    }
+    let staged = link.with_added_extension("new");
+    let _ = fs::remove_file(&staged);
+    std::os::unix::fs::symlink(name, &staged)?;
+    fs::rename(staged, link)
 }
 
 /// Whether a message is a NOTIFY: a cheap look.

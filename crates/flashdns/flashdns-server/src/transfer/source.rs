@@ -6,6 +6,8 @@ use std::{
 };
 
 use flashdns_core::{Catalog, DnsName, Rtype, Snapshot, journal::Step, transfer::Asked, update::rcode};
+use hearth_types::ProjectId;
+use iam_client::ResourceRef;
 
 use crate::{
     context::ServerContext,
@@ -15,22 +17,29 @@ use crate::{
 /// A tree with the zone, and the changes since the client's serial if they are known.
 pub(super) type Source = (Snapshot, Option<Vec<Arc<Step>>>);
 
-/// Whether a key that was created with `transfer` covers a zone.
-fn key_covers(key: &KnownKey, project: Option<&hearth_types::Name>, reference: &str) -> bool {
-    let scope = &key.scope;
-    key.may_transfer
-        && scope.project_name.as_ref().is_none_or(|own| project == Some(own))
-        && scope.allows_zone(reference)
+/// Whether a key that was created with `transfer` covers a zone of a project, or (`None`) of the cluster.
+fn key_covers(key: &KnownKey, project: Option<ProjectId>, reference: &str) -> bool {
+    key.may_transfer && key.scope.allows_owner(project) && key.scope.allows_zone(reference)
 }
 
-fn key_opens(key: &KnownKey, zone: &PrimaryZone) -> bool {
+/// Whether the key is still valid, and its owner may read the zones of a project. Those of a deleted one are the cluster's.
+fn owner_may_read(shared: &ServerContext, key: &KnownKey, project: Option<ProjectId>) -> bool {
+    shared.authorizer.get().is_some_and(|authorizer| {
+        let project = project.filter(|id| authorizer.project_by_id(*id).is_some());
+        key.may_read(
+            authorizer,
+            &project.map_or(ResourceRef::Root, ResourceRef::Project),
+        )
+    })
+}
+
+fn key_opens(shared: &ServerContext, key: &KnownKey, zone: &PrimaryZone) -> bool {
     let is_listed = zone.options().transfer_keys.contains(key.key.name()) && zone.trusts(key);
     // A key for all zones would not say which of several private zones is meant.
     let is_specific = !zone.is_private() || !key.scope.is_unlimited();
-    is_listed
-        || (is_specific
-            && key.scope.allows_owner(Some(zone.head.project))
-            && key_covers(key, Some(&zone.head.project_name), &zone.reference()))
+    let project = Some(zone.head.project);
+    (is_listed || (is_specific && key_covers(key, project, &zone.reference())))
+        && owner_may_read(shared, key, project)
 }
 
 /// The error is a response code.
@@ -54,7 +63,7 @@ pub(super) fn find(
                     .iter()
                     .any(|network| network.contains(client))
         };
-        key.is_some_and(|key| key_opens(key, zone)) || (!zone.is_private() && by_address())
+        key.is_some_and(|key| key_opens(shared, key, zone)) || (!zone.is_private() && by_address())
     };
     let main = Snapshot::clone(&shared.published.load());
     let is_in_main = main.sets(&asked.zone).iter().any(|set| set.rtype() == Rtype::SOA);
@@ -76,7 +85,12 @@ pub(super) fn find(
         return Ok((zone.tree().clone(), steps));
     }
     let project = shared.zones.project_of_zone(&asked.zone).filter(|_| !is_in_main);
-    if !is_trusted && !key.is_some_and(|key| key_covers(key, project.as_ref(), &asked.zone.to_string())) {
+    let owner = project
+        .as_ref()
+        .and_then(|name| Some(shared.authorizer.get()?.project(name)?.id));
+    let is_allowed =
+        |key| key_covers(key, owner, &asked.zone.to_string()) && owner_may_read(shared, key, owner);
+    if !is_trusted && !key.is_some_and(is_allowed) {
         return Err(rcode::REFUSED);
     }
     if project.is_some() {

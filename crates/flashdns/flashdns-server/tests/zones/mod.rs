@@ -2,6 +2,7 @@
 
 mod builtin;
 mod hosting;
+mod key_sources;
 mod keys;
 mod migration;
 mod tenants;
@@ -57,7 +58,7 @@ impl World {
         let tokens = users.map(|(name, role, node)| {
             let user = iam.user(name).unwrap();
             iam.bind(user, role, node);
-            (name, iam.token(user).unwrap())
+            (name, iam.dns_keys_token(user).unwrap())
         });
         let mut config = bed.config(bed.data.path().to_owned());
         let seal = bed.pki.folder.path().join("seal.key");

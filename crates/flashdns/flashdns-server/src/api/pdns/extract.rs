@@ -127,7 +127,7 @@ impl FromRequestParts<App> for Call {
             ApiError::new(ErrorKind::Unauthenticated, "invalid API key")
                 .hint("send `X-API-Key: NAME:SECRET` with a key from `hearth dns key create`")
         })?;
-        let actor = app.authorizer.vouch(&key.owner).map_err(|error| {
+        let actor = key.actor(&app.authorizer).map_err(|error| {
             ApiError::new(ErrorKind::Unauthenticated, error.to_string()).hint("ask an administrator")
         })?;
         let parameters = RawPathParams::from_request_parts(parts, app).await;

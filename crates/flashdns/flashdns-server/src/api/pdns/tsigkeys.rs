@@ -51,7 +51,7 @@ pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Js
     new.secret = request.key.filter(|secret| !secret.is_empty());
     let key = call
         .app
-        .create_scoped_key(&call.ctx, new, KeyScope::of_listing_zones())
+        .create_scoped_key(&call.ctx, new, KeyScope::of_listing_zones(), Some(&call.key))
         .await?;
     Ok((
         StatusCode::CREATED,
