@@ -23,10 +23,10 @@ pub(crate) enum Node {
     Token(NodeToken),
     /// List the cluster's machines and their roles, including those that have not joined yet
     Machines,
-    /// Remove a machine permanently and revoke its certificates
+    /// Remove a machine permanently: move its database replicas away and revoke its certificates
     Remove {
         name: Name,
-        /// Remove it even if it has VMs; they are lost
+        /// Remove it even if it has VMs or local volumes; they are lost
         #[arg(long)]
         force: bool,
     },

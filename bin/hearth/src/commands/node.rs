@@ -144,20 +144,47 @@ async fn remove(env: &Env, client: &PlasmaClient, name: &Name, force: bool) -> R
                 "move them with `hearth node drain` or delete them; --force abandons the data on that node",
             ));
         }
+        Ok(node) if node.disk_bytes_claimed > 0 && !force => {
+            return Err(fail(
+                ErrorKind::FailedPrecondition,
+                format!(
+                    "`{name}` has the only copy of {} of local volumes",
+                    bytes(node.disk_bytes_claimed)
+                ),
+                "download and delete them; --force abandons the data on that node",
+            ));
+        }
         Ok(node) => Some(node),
         // Its agent has never come.
         Err(error) if error.is_not_found() => None,
         Err(error) => return Err(error.into()),
     };
-    match kindling.remove_machine(name).await {
-        // An earlier command has got that far.
-        Err(error) if error.kind() == Some(ErrorKind::NotFound) && node.is_some() => {}
-        removed => removed?,
+    let mut progress = Progress::new();
+    progress.show(format!("removing `{name}`"));
+    loop {
+        match kindling.remove_machine(name).await {
+            Err(error) if error.kind() == Some(ErrorKind::Conflict) => {
+                progress.show(format!("waiting: {error}"))
+            }
+            // An earlier command has got that far.
+            Err(error) if error.kind() == Some(ErrorKind::NotFound) && node.is_some() => break,
+            removed => break removed?,
+        }
+        tokio::time::sleep(LOOK).await;
     }
+    drop(progress);
     if node.is_some() {
         forget(client, name).await?;
     }
-    note(format!("removed `{name}`; on that machine, run `hearth reset`"));
+    note(
+        if node.is_some_and(|node| node.vms > 0 || node.disk_bytes_claimed > 0) {
+            format!(
+                "removed `{name}`; its local disks are the only copies, and `hearth reset` on that machine deletes them"
+            )
+        } else {
+            format!("removed `{name}`; on that machine, run `hearth reset`")
+        },
+    );
     Ok(())
 }
 

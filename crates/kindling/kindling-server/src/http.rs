@@ -167,9 +167,11 @@ async fn get_machine(
 
 /// Remove machine
 ///
-/// Removes the machine's Chainfire member, if it has one, and revokes its certificates or its unused token.
+/// Revokes the machine's certificates or its unused token. A control-plane machine first hands its FlareDB replicas and images
+/// to the others, and loses its FlareDB store and its Chainfire member.
 #[utoipa::path(delete, path = "/v1/machines/{node}", tag = "machines", params(NodePath),
-    responses((status = 204), (status = 412, description = "Chainfire would lose its quorum, or the machine serves this request")))]
+    responses((status = 204), (status = 409, description = "Its data is still moving; repeat the request"),
+        (status = 412, description = "Chainfire or FlareDB would lose a quorum, or the machine serves this request")))]
 async fn remove_machine(
     ctx: OpContext,
     State(app): State<App>,

@@ -30,6 +30,7 @@
 mod app;
 mod bmc;
 mod config;
+mod evacuate;
 mod http;
 mod join;
 mod metal;

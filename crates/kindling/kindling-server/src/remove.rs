@@ -1,4 +1,5 @@
-//! A machine leaves the cluster: first the store, where its vote counts, then its certificates.
+//! A machine leaves the cluster: its data moves to the others, then it loses its Chainfire member, its FlareDB store and its
+//! certificates.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,6 +9,7 @@ use hearth_types::Name;
 use iam_client::{OpContext, ResourceRef};
 
 use crate::app::{App, unknown_node};
+use crate::evacuate::Evacuation;
 
 /// Whether one of these URLs leads to the address.
 fn leads_to(urls: &[String], address: IpAddr) -> bool {
@@ -41,7 +43,10 @@ impl App {
                 .address()
                 .filter(|_| stored.value.roles.has_control_plane())
             {
+                let evacuation = Evacuation::new(self, node, address).await?;
+                evacuation.drain().await?;
                 self.leave_store(node, address).await?;
+                evacuation.finish().await?;
             }
             if self.store.remove(node, &stored).await? {
                 tracing::info!(%node, machine = stored.value.machine, by = ctx.actor().name(), "machine removed");

@@ -1,0 +1,137 @@
+//! Moves what only a control-plane machine holds to the others before it leaves: FlareDB's replicas, and image files.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use flaredb_client::Pd;
+use flaredb_client::wire::own::RetireRequest;
+use futures::future::join_all;
+use hearth_node::{Layout, roles};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::rest::{RestClient, Server};
+use hearth_service::tls::Identity;
+use hearth_types::Name;
+use serde::Deserialize;
+use tokio::time::{Instant, sleep};
+
+use crate::app::App;
+
+/// How long one request waits for the data to move. Clients give up after a minute.
+const WAIT: Duration = Duration::from_secs(40);
+const POLL: Duration = Duration::from_millis(500);
+/// Long enough for the placement drivers to elect a leader.
+const PD_TIMEOUT: Duration = Duration::from_secs(20);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+const PLASMAVMC: Server = Server {
+    name: "PlasmaVMC",
+    hint: "`hearth status` shows what runs",
+};
+
+/// The part of PlasmaVMC's health report that matters here.
+#[derive(Deserialize)]
+struct ImageReport {
+    missing_images: BTreeSet<String>,
+}
+
+/// The data of one machine.
+pub(crate) struct Evacuation {
+    node: Name,
+    address: IpAddr,
+    others: Vec<IpAddr>,
+    pd: Pd,
+    identity: Identity,
+    plasmavmc_port: u16,
+}
+
+impl Evacuation {
+    pub(crate) async fn new(app: &App, node: &Name, address: IpAddr) -> Result<Self, ApiError> {
+        let layout = app.config.node_dir.as_deref().map(Layout::load).transpose();
+        let layout = layout.map_err(|error| ApiError::internal("reading the node spec", error))?;
+        let port = |port: roles::Port| layout.as_ref().map_or(port.standard, |layout| layout.port(port));
+        let mut others = Vec::from_iter(app.control_plane().await?.iter().map(|other| other.address));
+        others.retain(|other| *other != address);
+        others.sort_by_key(|other| *other != app.address.ip());
+        let drivers = others
+            .iter()
+            .chain([&address])
+            .map(|host| SocketAddr::new(*host, port(roles::FLAREDB_PD)).to_string());
+        Ok(Self {
+            pd: Pd::with_deadline(&Vec::from_iter(drivers), Some(app.identity.clone()), PD_TIMEOUT)?,
+            node: node.clone(),
+            address,
+            others,
+            identity: app.identity.clone(),
+            plasmavmc_port: port(roles::PLASMAVMC),
+        })
+    }
+
+    /// Returns once the other machines have everything. If that takes long it fails with a conflict, and the data keeps moving.
+    pub(crate) async fn drain(&self) -> Result<(), ApiError> {
+        let deadline = Instant::now() + WAIT;
+        self.retire_store(false, deadline).await?;
+        while let Some(image) = self.last_copy_of_image().await {
+            if Instant::now() >= deadline {
+                return Err(self.unfinished(&format!("the only copy of the image {image}")));
+            }
+            sleep(POLL).await;
+        }
+        Ok(())
+    }
+
+    /// Removes the drained store from FlareDB.
+    pub(crate) async fn finish(&self) -> Result<(), ApiError> {
+        self.retire_store(true, Instant::now() + PD_TIMEOUT).await
+    }
+
+    fn unfinished(&self, what: &str) -> ApiError {
+        ApiError::new(ErrorKind::Conflict, format!("`{}` still has {what}", self.node))
+            .hint("its data is moving to the other nodes; keep it running, and repeat the request")
+    }
+
+    async fn retire_store(&self, remove: bool, deadline: Instant) -> Result<(), ApiError> {
+        let request = RetireRequest {
+            node: self.node.to_string(),
+            address: self.address.to_string(),
+            remove,
+        };
+        loop {
+            match self.pd.retire(&request).await {
+                Ok(0) => return Ok(()),
+                Ok(regions) if Instant::now() >= deadline => {
+                    return Err(self.unfinished(&format!("replicas of {regions} FlareDB regions")));
+                }
+                Ok(_) => sleep(POLL).await,
+                Err(flaredb_client::Error::Invalid(why)) => {
+                    let message = format!("cannot drain the FlareDB store of `{}`: {why}", self.node);
+                    return Err(ApiError::new(ErrorKind::FailedPrecondition, message));
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    /// An image that the machine has and the others have not copied yet. One that does not respond has nothing to give.
+    async fn last_copy_of_image(&self) -> Option<String> {
+        let reports = join_all(self.others.iter().map(|other| self.missing_images(*other))).await;
+        let missing = reports
+            .into_iter()
+            .flatten()
+            .reduce(|a, b| &a & &b)
+            .filter(|images| !images.is_empty())?;
+        let lost_already = self.missing_images(self.address).await?;
+        missing.into_iter().find(|image| !lost_already.contains(image))
+    }
+
+    async fn missing_images(&self, host: IpAddr) -> Option<BTreeSet<String>> {
+        let url = format!("https://{}", SocketAddr::new(host, self.plasmavmc_port));
+        let tls = rustls::ClientConfig::clone(&self.identity.client_config());
+        let client = RestClient::new(PLASMAVMC, &url, tls, None, REPORT_TIMEOUT).ok()?;
+        let report = client
+            .json::<ImageReport>(client.request(reqwest::Method::GET, "/internal/health"))
+            .await;
+        let report = report
+            .inspect_err(|error| tracing::warn!(%host, %error, "cannot check which images a machine has"));
+        Some(report.ok()?.missing_images)
+    }
+}
