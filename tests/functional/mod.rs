@@ -33,6 +33,7 @@ pub(crate) mod restore;
 mod server_hardware;
 pub(crate) mod single_service;
 pub(crate) mod snapshots;
+mod stores;
 mod terraform;
 pub(crate) mod tunnels;
 pub(crate) mod upgrade;

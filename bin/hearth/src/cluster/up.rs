@@ -45,6 +45,14 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     super::restore::check_finished(data)?;
     missing_data::check_data_directory(data, &options.accept_data_loss, context)?;
     if let Some(address) = options.cluster.address {
+        // A first address renames the member, and a missing directory could not follow.
+        if let Some(before) = Layout::load(data)
+            .ok()
+            .filter(|before| before.spec.address.is_none())
+        {
+            missing_data::accept(&before, &options.accept_data_loss)?;
+            missing_data::report(&before)?;
+        }
         super::address::change(data, address).await?;
     }
     let (layout, new) = init::run(data, &options.cluster)?;

@@ -1,0 +1,141 @@
+//! A node that has the only copy of everything.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Platform, wait};
+
+const MIB: u64 = 1 << 20;
+
+#[test]
+fn missing_data_is_reported_and_never_created_again() -> Result<()> {
+    Platform::light_scenario(&[], |platform| {
+        let (data, aside) = (platform.data(), platform.sandbox().path().join("aside"));
+        platform.up("--nodes 1 --no-first-vm")?;
+        platform.hearth("db put DEFAULT k kept").ok()?;
+        platform.hearth("down").ok()?;
+        // Earlier releases have no such records.
+        let _ = fs::remove_dir_all(data.join("conf/.stores"));
+
+        fs::rename(data.join("chainfire-1"), &aside)?;
+        fs::create_dir(data.join("chainfire-1"))?;
+        platform
+            .up_command("")
+            .refused()?
+            .says(&["critical: data-missing", "chainfire-1 is missing"])?;
+        wait::until_ok("the member waits", 60, || {
+            platform
+                .hearth("logs chainfire-1 -n 1")
+                .ok()?
+                .says(&["waiting"])
+                .map(drop)
+        })?;
+        platform
+            .hearth("status")
+            .refused()?
+            .says(&["critical: data-missing"])?;
+        // This fails unless the directory is still empty.
+        fs::rename(&aside, data.join("chainfire-1"))?;
+        platform.is_healthy(120)?;
+        platform.hearth("db get DEFAULT k").ok()?.says(&["kept"])?;
+        platform.hearth("down").ok()?;
+
+        for (part, command) in [
+            ("chainfire-1/raft", "status"),
+            ("chainfire-1/state", "status"),
+            ("flaredb-1", "status"),
+            ("flaredb-1/raft", "status"),
+            ("pki", "up"),
+            ("pki/seal.key", "up"),
+            ("pki/dns-seal.key", "up"),
+            ("conf", "up"),
+        ] {
+            fs::rename(data.join(part), &aside)?;
+            platform
+                .hearth(command)
+                .refused()?
+                .says(&["mount its file system"])
+                .context(part)?;
+            ensure!(!data.join(part).exists(), "{part} was created again");
+            fs::rename(&aside, data.join(part))?;
+        }
+        fs::rename(data, &aside)?;
+        fs::create_dir(data)?;
+        platform.up_command("").refused()?.says(&["held a cluster"])?;
+        fs::rename(&aside, data)?;
+
+        lost_for_good(platform)?;
+        let backups = data.join("plasmavmc/backups/repository.json");
+        fs::create_dir(data.join("plasmavmc/backups"))?;
+        fs::write(&backups, "{}")?;
+        platform.hearth("reset --yes").ok()?;
+        ensure!(backups.exists() && !data.join("plasmavmc/images").exists());
+        Ok(())
+    })
+}
+
+fn lost_for_good(platform: &Platform) -> Result<()> {
+    for lost in ["flaredb-1/state", "plasmavmc/images"] {
+        fs::remove_dir_all(platform.data().join(lost))?;
+    }
+    platform
+        .up_command("")
+        .refused()?
+        .says(&["hearth db recover", "--accept-data-loss plasmavmc"])?;
+    platform
+        .hearth("db recover")
+        .refused()?
+        .says(&["nothing was changed"])?;
+    platform.hearth("db recover --yes").ok()?;
+    platform.up("--accept-data-loss plasmavmc")?;
+    platform.hearth("db put DEFAULT k new").ok().map(drop)
+}
+
+#[test]
+fn an_administrator_deletes_a_vm_while_another_program_takes_all_free_space() -> Result<()> {
+    Platform::light_scenario(&[], |platform| {
+        platform.sandbox().mount_small(platform.data(), 400 * MIB)?;
+        platform.up("--nodes 1 --no-first-vm")?;
+        platform.hearth("vm create big --image tiny --wait").ok()?;
+        let credentials = fs::read_to_string(platform.data().join("admin-credentials"))?;
+        let password = credentials
+            .lines()
+            .find_map(|line| line.strip_prefix("password: "))
+            .context("no password")?;
+        let sign_in = || {
+            platform
+                .hearth("login --username admin --password-stdin")
+                .stdin(password)
+                .ok()
+        };
+        let (member, filler) = (
+            platform.pid("chainfire-1")?,
+            File::create(platform.data().join("filler"))?,
+        );
+        let fill = || drop(io::copy(&mut io::repeat(1).take(400 * MIB), &mut &filler));
+        let done = AtomicBool::new(false);
+        fill();
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                while !done.load(Ordering::Relaxed) {
+                    fill();
+                    std::thread::sleep(Duration::from_millis(10));
+                }
+            });
+            let signed_in = (0..12).try_for_each(|_| sign_in().map(drop));
+            done.store(true, Ordering::Relaxed);
+            signed_in
+        })?;
+        ensure!(platform.pid("chainfire-1")? == member, "Chainfire has exited");
+
+        platform.hearth("down --guest-timeout 1").ok()?;
+        fill();
+        platform.up_command("").ok()?;
+        fill();
+        sign_in()?;
+        platform.hearth("vm delete big --wait").ok().map(drop)
+    })
+}

@@ -1,0 +1,109 @@
+//! `hearth node remove` and FlareDB.
+
+use anyhow::{Result, ensure};
+use hearth_tests::machines::{Machine, Machines};
+use hearth_tests::wait;
+
+use crate::functional::machines::token;
+
+const MODES: [&str; 2] = ["raw", "txn"];
+
+/// A first machine with keys. None of the machines runs guests.
+fn start(first: &Machine) -> Result<()> {
+    first
+        .hearth(&format!("up --only control-plane --address {}", first.address))
+        .ok()?;
+    MODES.iter().try_for_each(|mode| {
+        first
+            .done(&format!("db put DEFAULT k kept --mode {mode}"))
+            .map(drop)
+    })
+}
+
+fn join(machine: &Machine, name: &str, at: &Machine) -> Result<()> {
+    let token = token(at, &format!("--name {name} --roles control-plane"))?;
+    machine
+        .hearth(&format!("join {} --token {token}", at.address))
+        .ok()
+        .map(drop)
+}
+
+/// Waits until there are so many stores, each with every region, and checks the keys and the cluster's health.
+fn is_whole(on: &Machine, stores: usize) -> Result<()> {
+    wait::until_ok(&format!("every region is on {stores} stores"), 120, || {
+        let status = on.hearth("-o json db status").ok()?.json()?;
+        let mut lists = status["regions"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .chain([&status]);
+        ensure!(
+            lists.all(|one| one["stores"].as_array().map(Vec::len) == Some(stores)),
+            "{status}"
+        );
+        ensure!(
+            status["planned"].as_array().is_some_and(Vec::is_empty),
+            "{status}"
+        );
+        on.hearth("status").ok().map(drop)
+    })?;
+    MODES.iter().try_for_each(|mode| {
+        on.done(&format!("db get DEFAULT k --mode {mode}"))?
+            .says(&["kept"])
+            .map(drop)
+    })
+}
+
+fn sign_in(on: &Machine, password: &str) -> Result<()> {
+    on.hearth("login --username admin --password-stdin")
+        .stdin(password)
+        .ok()
+        .map(drop)
+}
+
+#[test]
+fn the_first_of_two_machines_is_removed_with_no_loss() -> Result<()> {
+    Machines::scenario(2, &[], |machines| {
+        let (first, second) = (machines.get(1)?, machines.get(2)?);
+        start(first)?;
+        join(second, "node02", first)?;
+        sign_in(second, &first.password()?)?;
+        second.hearth("node remove node01").ok()?;
+        first.hearth("reset --yes").ok()?;
+        second.done("db recover")?.says(&["nothing to recover"])?;
+        is_whole(second, 1)
+    })
+}
+
+#[test]
+fn live_and_dead_machines_are_removed_and_one_rejoins() -> Result<()> {
+    if test_env::requires_full("removing machines of a cluster of three") {
+        return Ok(());
+    }
+    Machines::scenario(3, &[], |machines| {
+        let (first, second, third) = (machines.get(1)?, machines.get(2)?, machines.get(3)?);
+        start(first)?;
+        join(second, "node02", first)?;
+        is_whole(first, 2)?;
+        for is_dead in [false, true] {
+            join(third, "node03", first)?;
+            is_whole(first, 3)?;
+            if is_dead {
+                third.cut_power(machines)?;
+            }
+            first.done("node remove node03")?;
+            third.hearth("reset --yes").ok()?;
+            is_whole(first, 2)?;
+        }
+        // Scripts for earlier releases go on with this.
+        first.done("db recover --store flaredb-1-node03 --yes")?;
+
+        second.cut_power(machines)?;
+        first
+            .shell("hearth down; hearth chainfire recover --yes; hearth up || true")
+            .ok()?;
+        sign_in(first, &first.password()?)?;
+        first.done("node remove node02")?;
+        is_whole(first, 1)
+    })
+}
