@@ -16,9 +16,6 @@ const OWN_SESSION: &str = "--own-session";
 /// Becomes the process that the plan calls `name`, with the pid file by which `hearth status` and `hearth down` know it.
 /// Returns only when it cannot.
 pub(crate) fn become_process(data_dir: &Path, name: &str) -> Result<()> {
-    if name.starts_with("chainfire") {
-        super::make_room(data_dir);
-    }
     let mut processes = Plan::prepare(data_dir)?.process;
     let Some(at) = processes.iter().position(|process| process.name == name) else {
         let known: Vec<&str> = processes.iter().map(|process| process.name.as_str()).collect();

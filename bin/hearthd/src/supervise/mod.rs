@@ -58,7 +58,6 @@ pub(crate) fn run(data_dir: &Path, detach: bool) -> Result<()> {
         renew_certificate_at: None,
         address: None,
     });
-    make_room(data_dir);
     for directory in ["run", "log"].map(|name| data_dir.join(name)) {
         fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     }
@@ -75,16 +74,6 @@ pub(crate) fn run(data_dir: &Path, detach: bool) -> Result<()> {
     let outcome = runtime.block_on(async { Supervisor::new(data_dir).await?.run().await });
     let _ = fs::remove_file(pid_file);
     outcome
-}
-
-/// On a full disk, takes the space for pid files from Chainfire's reserve.
-fn make_room(data_dir: &Path) {
-    let Ok(layout) = hearth_node::Layout::load(data_dir) else {
-        return;
-    };
-    for member in layout.processes_of("chainfire") {
-        chainfire_server::release_for_start(&layout.state(&member.name));
-    }
 }
 
 /// One supervisor per data directory.

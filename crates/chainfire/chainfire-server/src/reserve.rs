@@ -4,8 +4,8 @@
 //! it appends to. The file `reserve` pays for more of them, and lends some space to Hearth's other processes:
 //!
 //! ```text
-//!   64 MiB ── released when the disk fills up ──> 48 MiB ── in small steps, when a service writes ──> 24 MiB
-//!          ── only for the member's own files, and for a start ──> 0
+//!   64 MiB ── released when the disk fills up ──> 48 MiB ── in small steps, when a service writes ──> 32 MiB
+//!          ── only for the member's own files, and to start processes ──> 0
 //! ```
 
 use std::fs::{self, File};
@@ -15,7 +15,6 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::statvfs::statvfs;
 use nix::unistd::{Whence, lseek};
@@ -48,9 +47,13 @@ const WHEN_FULL: Release = Release {
 };
 const FOR_SERVICES: Release = Release {
     free: 256 << 10,
-    keep: 24 << 20,
+    keep: 32 << 20,
 };
-const FOR_OWN_FILES: Release = Release {
+const FOR_PID_FILE: Release = Release {
+    free: 64 << 10,
+    keep: 0,
+};
+const FOR_START: Release = Release {
     free: AHEAD_BYTES + STEP_BYTES,
     keep: 0,
 };
@@ -131,24 +134,20 @@ fn allocate_ahead(dir: &Path) -> io::Result<()> {
         let file = open_newest(&dir.join(subdirectory), extension)?;
         // The files are longer than their data. In an empty one, the call fails.
         let end = lseek(&file, 0, Whence::SeekHole).unwrap_or(0);
-        if file.metadata()?.blocks() * 512 >= end.cast_unsigned() + AHEAD_BYTES {
+        let ahead = (file.metadata()?.blocks() * 512).saturating_sub(end.cast_unsigned());
+        if ahead >= AHEAD_BYTES {
             continue;
         }
-        let allocate = || {
-            fallocate(
-                &file,
-                FallocateFlags::FALLOC_FL_KEEP_SIZE,
-                end,
-                FOR_OWN_FILES.free.cast_signed(),
-            )
-        };
-        match allocate() {
-            Err(Errno::ENOSPC) => {
-                FOR_OWN_FILES.apply(dir);
-                allocate()?;
-            }
-            outcome => outcome?,
-        }
+        // On a full disk the reserve pays, because other processes need what is free.
+        let wanted = AHEAD_BYTES + STEP_BYTES;
+        let free = free_bytes(dir)?.clamp(FOR_SERVICES.free, AHEAD_BYTES) + wanted - ahead;
+        Release { free, keep: 0 }.apply(dir);
+        fallocate(
+            &file,
+            FallocateFlags::FALLOC_FL_KEEP_SIZE,
+            end,
+            wanted.cast_signed(),
+        )?;
     }
     Ok(())
 }
@@ -173,11 +172,20 @@ pub(crate) fn make_room(dir: &Path) -> bool {
     is_allocated || free_bytes(dir).is_ok_and(|free| free >= AHEAD_BYTES)
 }
 
-/// Releases what a start needs on a full disk from the reserve of the member in `dir`, if it has one.
-pub fn release_for_start(dir: &Path) {
-    if dir.join(FILE).exists() {
+/// Releases what opening the data needs on a full disk. Leaves an empty directory empty.
+pub(crate) fn release_for_start(dir: &Path) {
+    release_existing(dir, FOR_START);
+}
+
+/// On a full disk, releases enough of the reserve of the member in `dir` to start another process of the node.
+pub fn release_for_pid_file(dir: &Path) {
+    release_existing(dir, FOR_PID_FILE);
+}
+
+fn release_existing(dir: &Path, release: Release) {
+    if dir.join(FILE).exists() && free_bytes(dir).is_ok_and(|free| free < release.free) {
         let _lock = lock();
-        FOR_OWN_FILES.apply(dir);
+        release.apply(dir);
     }
 }
 
@@ -191,7 +199,7 @@ mod tests {
         assert_eq!(WHEN_FULL.wanted(0, PLENTY_BYTES), 0);
         assert_eq!(WHEN_FULL.wanted(SIZE_BYTES, WHEN_FULL.free), SIZE_BYTES);
         assert_eq!(WHEN_FULL.wanted(SIZE_BYTES, 0), SIZE_BYTES - WHEN_FULL.free);
-        assert_eq!(FOR_OWN_FILES.wanted(1, 0), 0);
+        assert_eq!(FOR_START.wanted(1, 0), 0);
     }
 
     #[test]
