@@ -117,7 +117,7 @@ pub fn check_backup(path: &Path) -> Result<BackupInfo, BackupError> {
     check_with(path, Checksum::Verify)
 }
 
-pub(super) fn check_with(path: &Path, checksum: Checksum) -> Result<BackupInfo, BackupError> {
+pub(crate) fn check_with(path: &Path, checksum: Checksum) -> Result<BackupInfo, BackupError> {
     if etcd::is_snapshot(path) {
         return etcd::check(path, checksum);
     }

@@ -24,6 +24,7 @@ mod picture;
 mod recover;
 mod restore;
 
+pub(crate) use backup::check_with;
 pub use backup::{BackupError, BackupInfo, Checksum, check_backup};
 pub use error::OfflineError;
 pub use etcd::export;

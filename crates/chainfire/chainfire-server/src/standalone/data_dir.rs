@@ -44,6 +44,15 @@ fn has_data(config: &Config) -> Result<bool, StandaloneError> {
     Ok(MemberFile::read(&config.service.data_dir)?.is_some())
 }
 
+/// Whether an import, a rejoin or a recovery has left a directory, which shows that the member once had data.
+fn has_set_data_aside(settings: &Settings) -> bool {
+    let mut entries = std::fs::read_dir(&settings.data_dir)
+        .into_iter()
+        .flatten()
+        .flatten();
+    entries.any(|entry| entry.file_name().to_string_lossy().contains(".before-"))
+}
+
 /// The configuration to start with, given what the directory holds.
 pub(super) fn member_config(settings: &Settings, format: Format) -> Result<Config, StandaloneError> {
     check_owner(settings, format)?;
@@ -55,6 +64,8 @@ pub(super) fn member_config(settings: &Settings, format: Format) -> Result<Confi
     }
     if has_data || is_restored {
         config.chainfire.initial_cluster_state = InitialState::New;
+    } else if config.chainfire.initial_cluster_state == InitialState::New && has_set_data_aside(settings) {
+        return Err(StandaloneError::Missing(config.service.data_dir));
     } else if config.chainfire.initial_cluster_state == InitialState::Existing
         && config.chainfire.members.len() == 1
     {

@@ -40,8 +40,8 @@ pub enum StandaloneError {
     NewerEtcdData(PathBuf),
     /// A part of the member's data is gone.
     #[error(
-        "`{0}` is missing or empty, but the member has stored data there; mount it or move it back. If it is lost, move the \
-         directory `chainfire` away, then restore a snapshot, or remove the member and add it again"
+        "`{0}` is missing or empty, but the member has stored data there; mount it or move it back. If it is lost, use an \
+         empty data directory, and restore a snapshot, or remove the member and add it again"
     )]
     Missing(PathBuf),
     /// Hearth's keys would lose their access rules.

@@ -7,25 +7,30 @@
 //! ```
 //! The first rename records the decision, so an interrupted import is repeated and a finished one never is.
 
-use std::{fs, os::unix::fs::MetadataExt, path::Path};
+use std::{
+    fs::{self, File},
+    io::{self, Read},
+    path::Path,
+    time::SystemTime,
+};
 
 use hearth_service::fs::{rename_durably, write_atomic};
+use sha2::{Digest, Sha256};
 
 use super::{StandaloneError, data_dir::MEMBER, error::failed, settings::Settings};
 use crate::{
     config::{Config, Member},
     incarnation,
-    members::{begin::LOG_DIR, urls},
-    offline::{self, OfflineError, RestoredCluster},
+    members::urls,
+    offline::{self, Checksum, OfflineError, RestoredCluster},
 };
 
 const PENDING: &str = "member.restored";
 const DATABASE: &str = "snap/db";
-/// In Chainfire's directory: what `member` was at the last start. One of the next three words.
+/// In Chainfire's directory: the fingerprint of etcd's database at the last start. Earlier releases wrote none.
 const LAST_SEEN: &str = "etcd-member";
-const ABSENT: &str = "absent";
-const RESTORED: &str = "restored";
-const USED: &str = "used";
+/// Covers bbolt's two meta pages, which every transaction changes.
+const FINGERPRINT_BYTES: u64 = 128 << 10;
 
 /// What a start does about etcd's directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,67 +42,92 @@ pub(super) enum EtcdData {
     Restored,
 }
 
-fn restored_cluster(directory: &Path) -> Result<Option<RestoredCluster>, StandaloneError> {
-    offline::restored_cluster(directory).map_err(failed(format!("read the WAL in `{}`", directory.display())))
-}
-
-fn kind(member: &Path) -> Result<&'static str, StandaloneError> {
-    if !member.join(DATABASE).exists() && !member.join("wal").exists() {
-        return Ok(ABSENT);
+fn restored_cluster(
+    settings: &Settings,
+    directory: &Path,
+) -> Result<Option<RestoredCluster>, StandaloneError> {
+    if !directory.join(DATABASE).exists() {
+        return Ok(None);
     }
-    Ok(restored_cluster(member)?.map_or(USED, |_| RESTORED))
+    let own = directory.join("wal");
+    let wal = settings
+        .wal_dir
+        .as_ref()
+        .filter(|_| !own.exists())
+        .unwrap_or(&own);
+    offline::restored_cluster(wal).map_err(failed(format!("read the WAL in `{}`", wal.display())))
 }
 
-fn modified(path: &Path) -> Option<(i64, i64)> {
-    path.metadata().ok().map(|file| (file.mtime(), file.mtime_nsec()))
+/// Empty if there is no database.
+fn fingerprint(member: &Path) -> Result<String, StandaloneError> {
+    let (path, mut digest) = (member.join(DATABASE), Sha256::new());
+    match File::open(&path).and_then(|file| io::copy(&mut file.take(FINGERPRINT_BYTES), &mut digest)) {
+        Ok(_) => Ok(hex::encode(digest.finalize())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        Err(error) => Err(failed(format!("read `{}`", path.display()))(error)),
+    }
+}
+
+fn modified(path: &Path) -> Option<SystemTime> {
+    path.metadata().ok()?.modified().ok()
 }
 
 /// Decides without changing anything. `has_data`: Chainfire has data of its own.
 pub(super) fn inspect(settings: &Settings, has_data: bool) -> Result<EtcdData, StandaloneError> {
     let (member, own) = (settings.data_dir.join(MEMBER), &settings.config.service.data_dir);
-    let last_seen = fs::read_to_string(own.join(LAST_SEEN)).unwrap_or_default();
-    // Where the last start does not tell, the files' times do.
-    let migrated = modified(&own.join(incarnation::FILE));
-    let last_write = modified(&own.join(LOG_DIR).join("MARK"));
-    let written = modified(&member.join(DATABASE));
-    let moved_in = member
-        .metadata()
-        .ok()
-        .map(|file| (file.ctime(), file.ctime_nsec()));
-    match (kind(&member)?, last_seen.as_str()) {
-        (ABSENT, _) if settings.data_dir.join(PENDING).exists() => Ok(EtcdData::Restored),
-        (ABSENT, _) if has_data || !member.exists() => Ok(EtcdData::Absent),
-        (RESTORED, _) if !has_data => Ok(EtcdData::Restored),
+    let (found, is_restored) = (
+        fingerprint(&member)?,
+        restored_cluster(settings, &member)?.is_some(),
+    );
+    // File times change in a copy, so they never decide for an import.
+    let predates_migration = modified(&member.join(DATABASE)) <= modified(&own.join(incarnation::FILE));
+    match fs::read_to_string(own.join(LAST_SEEN)).ok() {
+        _ if found.is_empty() && settings.data_dir.join(PENDING).exists() => Ok(EtcdData::Restored),
+        _ if found.is_empty() && (has_data || !member.exists()) => Ok(EtcdData::Absent),
+        // A start never leaves a restored directory in place, so this one is new.
+        seen if is_restored && (seen.is_some() || !has_data) => Ok(EtcdData::Restored),
         _ if !has_data => Err(StandaloneError::EtcdData(settings.data_dir.clone())),
-        (RESTORED, ABSENT | USED) => Ok(EtcdData::Restored),
-        (RESTORED, _) if written.max(moved_in) <= migrated => Ok(EtcdData::Superseded),
-        (RESTORED, _) if written > migrated && written.max(moved_in) > last_write => Ok(EtcdData::Restored),
-        (USED, seen) if seen != ABSENT && written <= migrated => Ok(EtcdData::Superseded),
+        Some(seen) if seen == found => Ok(EtcdData::Superseded),
+        None if !is_restored || predates_migration => Ok(EtcdData::Superseded),
         _ => Err(StandaloneError::NewerEtcdData(settings.data_dir.clone())),
     }
 }
 
-/// Records what `member` is now, so that the next start recognizes a new one.
+/// Makes sure that the next start recognizes a new `member`.
 pub(super) fn remember(settings: &Settings) -> Result<(), StandaloneError> {
-    let kind = kind(&settings.data_dir.join(MEMBER))?;
-    let path = settings.config.service.data_dir.join(LAST_SEEN);
-    if fs::read_to_string(&path).is_ok_and(|seen| seen == kind) {
+    let member = settings.data_dir.join(MEMBER);
+    if restored_cluster(settings, &member)?.is_some() {
+        let kept = offline::set_aside(&member, "migration").map_err(OfflineError::from)?;
+        tracing::warn!(
+            ?kept,
+            "moved aside a restore from before the migration; to import it, rename it to `member` and restart"
+        );
+    }
+    let (found, path) = (
+        fingerprint(&member)?,
+        settings.config.service.data_dir.join(LAST_SEEN),
+    );
+    if fs::read_to_string(&path).is_ok_and(|seen| seen == found) {
         return Ok(());
     }
-    write_atomic(&path, kind.as_bytes(), 0o600).map_err(failed(format!("write `{}`", path.display())))
+    write_atomic(&path, found.as_bytes(), 0o600).map_err(failed(format!("write `{}`", path.display())))
 }
 
 /// Replaces Chainfire's data with the restored directory. Both are kept.
 pub(super) fn import(settings: &Settings, config: &Config) -> Result<(), StandaloneError> {
     let (member, pending) = (settings.data_dir.join(MEMBER), settings.data_dir.join(PENDING));
     let retire = || offline::set_aside(&pending, "import").map_err(OfflineError::from);
-    if kind(&member)? == RESTORED {
+    if let Some(cluster) = restored_cluster(settings, &member)? {
+        // What cannot be imported stays where the user has put it.
+        with_members(config, &cluster)?;
+        offline::check_with(&member.join(DATABASE), Checksum::Skip).map_err(OfflineError::from)?;
         if pending.exists() {
             retire()?;
         }
         rename_durably(&member, &pending).map_err(failed(format!("rename `{}`", member.display())))?;
     }
-    let cluster = restored_cluster(&pending)?.ok_or_else(|| StandaloneError::EtcdData(pending.clone()))?;
+    let cluster =
+        restored_cluster(settings, &pending)?.ok_or_else(|| StandaloneError::EtcdData(pending.clone()))?;
     let config = with_members(config, &cluster)?;
     let previous = offline::replace_with_etcd_database(&pending.join(DATABASE), &config, cluster.id)?;
     let source = retire()?;

@@ -30,6 +30,8 @@ pub(super) struct Settings {
     /// Its `tls` and listen addresses are unused: the fields below replace them.
     pub(super) config: Config,
     pub(super) data_dir: PathBuf,
+    /// Where etcd's tools may have put the WAL of a restore.
+    pub(super) wal_dir: Option<PathBuf>,
     pub(super) cluster_token: String,
     pub(super) force_new_cluster: bool,
     pub(super) client_ports: Vec<Port>,
@@ -101,6 +103,7 @@ impl Settings {
                 chainfire: tuned(options, Chainfire::new(name, CLUSTER, members))?,
             },
             data_dir,
+            wal_dir: options.text("wal-dir").map(PathBuf::from),
             cluster_token: options
                 .text("initial-cluster-token")
                 .unwrap_or("etcd-cluster")

@@ -62,12 +62,11 @@ fn a_directory_that_etcds_tools_restored_is_imported_once() {
     let (start, etcdctl) = (format!("{OURS} {}", a.flags()), a.etcdctl());
     let mut server = site.start(&start);
     site.run(&format!("{etcdctl} put k good; {etcdctl} snapshot save s.db"));
-    // The second time, the directory is as an earlier release leaves it.
-    for prepare in ["true", "rm a.etcd/chainfire/etcd-member"] {
+    for _ in 0..2 {
         site.run(&format!("{etcdctl} put k bad"));
         drop(server);
         site.run(&format!(
-            "{prepare}; etcdctl snapshot restore s.db --data-dir new; rm -rf a.etcd/member; mv new/member a.etcd/; rmdir new"
+            "etcdctl snapshot restore s.db --data-dir new; rm -rf a.etcd/member; mv new/member a.etcd/; rmdir new"
         ));
         server = site.start(&start);
         assert_eq!(value(&site, &a), "good");
@@ -90,6 +89,21 @@ fn a_directory_that_etcds_tools_restored_is_imported_once() {
         );
         site.run(&format!("mv -T away new/chainfire/{part}"));
     }
+    site.refuses(
+        &format!("rm -r new/chainfire; timeout 60 {start} --data-dir new"),
+        "is missing or empty",
+    );
+
+    // A restore that was converted by hand is not imported again, not even from a copy with new file times.
+    site.run(&format!(
+        "etcdctl snapshot restore s.db --data-dir both; {OURS} restore s.db --data-dir both"
+    ));
+    let server = site.start(&format!("{start} --data-dir both"));
+    site.run(&format!("{etcdctl} put k newer"));
+    drop(server);
+    site.run("mkdir copy; cp -r both/* copy");
+    let _server = site.start(&format!("{start} --data-dir copy"));
+    assert_eq!(value(&site, &a), "newer");
 }
 
 #[test]

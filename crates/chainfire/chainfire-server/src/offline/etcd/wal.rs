@@ -68,9 +68,9 @@ pub(crate) struct RestoredCluster {
     pub(crate) members: Vec<RestoredMember>,
 }
 
-/// Reads the WAL in etcd's `member` directory. `None`: it is not that of a fresh restore.
-pub(crate) fn restored_cluster(member_dir: &Path) -> io::Result<Option<RestoredCluster>> {
-    let entries = match fs::read_dir(member_dir.join("wal")) {
+/// Reads etcd's WAL directory. `None`: it is not that of a fresh restore.
+pub(crate) fn restored_cluster(wal_dir: &Path) -> io::Result<Option<RestoredCluster>> {
+    let entries = match fs::read_dir(wal_dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         entries => entries?,
     };
