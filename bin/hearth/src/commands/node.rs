@@ -159,6 +159,17 @@ async fn remove(env: &Env, client: &PlasmaClient, name: &Name, force: bool) -> R
         Err(error) if error.is_not_found() => None,
         Err(error) => return Err(error.into()),
     };
+    let superseded = superseded_disks(env, client, name).await?;
+    if !superseded.is_empty() && !force {
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            format!(
+                "the trash on `{name}` has the only copy of earlier disks of {}",
+                superseded.join(", ")
+            ),
+            "restore or purge them with `hearth trash`; --force abandons the data on that node",
+        ));
+    }
     let mut progress = Progress::new();
     progress.show(format!("removing `{name}`"));
     loop {
@@ -177,7 +188,7 @@ async fn remove(env: &Env, client: &PlasmaClient, name: &Name, force: bool) -> R
         forget(client, name).await?;
     }
     note(
-        if node.is_some_and(|node| node.vms > 0 || node.disk_bytes_claimed > 0) {
+        if !superseded.is_empty() || node.is_some_and(|node| node.vms > 0 || node.disk_bytes_claimed > 0) {
             format!(
                 "removed `{name}`; its local disks are the only copies, and `hearth reset` on that machine deletes them"
             )
@@ -186,6 +197,24 @@ async fn remove(env: &Env, client: &PlasmaClient, name: &Name, force: bool) -> R
         },
     );
     Ok(())
+}
+
+/// What a node's trash keeps although no user has deleted it, in the projects that the caller may see.
+async fn superseded_disks(env: &Env, client: &PlasmaClient, node: &Name) -> Result<Vec<String>> {
+    let mut names = Vec::new();
+    for project in env.context.aegis().await?.projects().await? {
+        let items = match client.list_trash(&project.name).await {
+            Err(error) if error.is_not_found() || error.kind() == Some(ErrorKind::PermissionDenied) => {
+                continue;
+            }
+            items => items?,
+        };
+        let kept = items
+            .iter()
+            .filter(|item| item.node.as_ref() == Some(node) && item.expires_at.is_none());
+        names.extend(kept.map(|item| format!("{}/{}", project.name, item.name)));
+    }
+    Ok(names)
 }
 
 /// Takes a node off the list, so that the next machine of that name does not come into its cordon.

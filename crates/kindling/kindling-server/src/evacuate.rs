@@ -13,7 +13,8 @@ use hearth_service::rest::{RestClient, Server};
 use hearth_service::tls::Identity;
 use hearth_types::Name;
 use serde::Deserialize;
-use tokio::time::{Instant, sleep};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::app::App;
 
@@ -42,6 +43,7 @@ pub(crate) struct Evacuation {
     pd: Pd,
     identity: Identity,
     plasmavmc_port: u16,
+    kindling_port: u16,
 }
 
 impl Evacuation {
@@ -63,6 +65,7 @@ impl Evacuation {
             others,
             identity: app.identity.clone(),
             plasmavmc_port: port(roles::PLASMAVMC),
+            kindling_port: app.address.port(),
         })
     }
 
@@ -70,13 +73,12 @@ impl Evacuation {
     pub(crate) async fn drain(&self) -> Result<(), ApiError> {
         let deadline = Instant::now() + WAIT;
         self.retire_store(false, deadline).await?;
-        while let Some(image) = self.last_copy_of_image().await {
-            if Instant::now() >= deadline {
-                return Err(self.unfinished(&format!("the only copy of the image {image}")));
+        loop {
+            match self.check_images().await {
+                Err(_) if Instant::now() < deadline => sleep(POLL).await,
+                outcome => return outcome,
             }
-            sleep(POLL).await;
         }
-        Ok(())
     }
 
     /// Removes the drained store from FlareDB.
@@ -111,16 +113,29 @@ impl Evacuation {
         }
     }
 
-    /// An image that the machine has and the others have not copied yet. One that does not respond has nothing to give.
-    async fn last_copy_of_image(&self) -> Option<String> {
+    /// Fails while the machine may have an image that no other has. A machine that is down has nothing to give.
+    async fn check_images(&self) -> Result<(), ApiError> {
         let reports = join_all(self.others.iter().map(|other| self.missing_images(*other))).await;
-        let missing = reports
-            .into_iter()
-            .flatten()
-            .reduce(|a, b| &a & &b)
-            .filter(|images| !images.is_empty())?;
-        let lost_already = self.missing_images(self.address).await?;
-        missing.into_iter().find(|image| !lost_already.contains(image))
+        let missing = reports.into_iter().flatten().reduce(|a, b| &a & &b);
+        let connect = timeout(
+            REPORT_TIMEOUT,
+            TcpStream::connect((self.address, self.kindling_port)),
+        );
+        if missing.as_ref().is_some_and(BTreeSet::is_empty) || !matches!(connect.await, Ok(Ok(_))) {
+            return Ok(());
+        }
+        let Some((missing, lost_already)) = missing.zip(self.missing_images(self.address).await) else {
+            let message = format!(
+                "cannot check that other nodes have the images of `{}`: PlasmaVMC does not respond",
+                self.node
+            );
+            return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+                .hint("`hearth status` shows why; then try again"));
+        };
+        match missing.difference(&lost_already).next() {
+            Some(image) => Err(self.unfinished(&format!("the only copy of the image {image}"))),
+            None => Ok(()),
+        }
     }
 
     async fn missing_images(&self, host: IpAddr) -> Option<BTreeSet<String>> {
