@@ -82,17 +82,29 @@ fn late_mount(disks: &Disks<'_>) -> Result<()> {
 }
 
 fn lost_files(disks: &Disks<'_>, backup: &str) -> Result<()> {
-    disks.run(&["vm stop web --force --wait", "vm snapshot create old kept --wait"])?;
+    disks.run(&[
+        "vm stop web --force --wait",
+        "volume attach spare old --wait",
+        "vm snapshot create old kept --wait",
+    ])?;
     let volumes = disks.0.data().join("agent-node01/volumes");
-    fs::remove_dir_all(volumes)?;
+    let volume = |name| {
+        Ok::<_, anyhow::Error>(
+            volumes.join(super::text(&disks.0.json(&format!("volume show {name}"))?, "id")?),
+        )
+    };
+    fs::remove_dir_all(volume("data")?)?;
+    fs::write(volume("spare")?.join("disk.qcow2"), "")?;
     fs::remove_file(disks.root("web")?)?;
     Cmd::new("find")
         .arg(disks.root("old")?.with_file_name(""))
         .words("-name layer-* -delete")
         .ok()?;
-    disks.status_says(&["default/web lacks", "/layer-"])?;
+    disks.status_says(&["default/web lacks", "/layer-", "no valid qcow2 header"])?;
     disks.run(&[
         &format!("vm restore {backup} --overwrite --wait"),
+        "vm snapshot delete old kept --wait",
+        "volume detach spare --wait",
         "vm delete old --wait",
         "volume delete spare --wait",
     ])?;

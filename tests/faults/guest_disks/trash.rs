@@ -78,6 +78,10 @@ fn overwritten_vm(disks: &Disks<'_>) -> Result<()> {
     ])?;
     disks.trash_is(&["web replaced"])?;
     disks.refuses("trash restore web", "--overwrite")?;
+    disks.run(&["vm snapshot create web later --wait"])?;
+    disks.refuses("trash restore web --overwrite", "`later`")?;
+    disks.run(&["vm snapshot delete web later --wait"])?;
+    disks.0.settled("web", "stopped", 30)?;
     disks.run(&["trash restore web --overwrite"])?;
     disks.starts_with("web", 3)?;
     disks.volume_has("data", 3)?;

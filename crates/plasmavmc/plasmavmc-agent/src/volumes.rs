@@ -49,6 +49,8 @@ pub(crate) enum VolumeError {
     Volatile(Volatility),
     #[error("`{0}` is missing; mount its file system, or restore it from a backup")]
     Missing(PathBuf),
+    #[error("`{0}` has no valid qcow2 header; restore it from a backup")]
+    Damaged(PathBuf),
     #[error(transparent)]
     Refused(#[from] OpenRefused),
     #[error(transparent)]
@@ -65,6 +67,14 @@ pub(crate) enum VolumeError {
 }
 
 impl VolumeError {
+    /// Whether the data is missing or unreadable, so that only new contents help.
+    pub(crate) const fn is_lost(&self) -> bool {
+        matches!(
+            self,
+            Self::Missing(_) | Self::Damaged(_) | Self::Ceph(CephError::Missing(_))
+        )
+    }
+
     pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
         move |source| Self::Io { action, path, source }
@@ -328,16 +338,19 @@ impl Volumes {
     }
 }
 
-/// Fails if a disk's file, or a layer below it, does not exist.
+/// Fails if a disk's file, or a layer below it, is missing or has lost its header.
 pub(crate) fn check_layers(top: &Path) -> Result<(), VolumeError> {
     let missing = || match plasmavmc_hypervisor::kvm::layers::Chain::read(top) {
-        Err(HypervisorError::Io { path, .. }) if !path.exists() => Some(path),
+        Err(HypervisorError::Io { path, .. }) if !path.exists() => Some(VolumeError::Missing(path)),
+        Err(HypervisorError::BadImage { path, .. })
+            if path.extension().is_some_and(|format| format == "qcow2") =>
+        {
+            Some(VolumeError::Damaged(path))
+        }
         _ => None,
     };
     // Twice, because a merge may have removed a layer between the reads of two headers.
-    missing()
-        .and_then(|_| missing())
-        .map_or(Ok(()), |path| Err(VolumeError::Missing(path)))
+    missing().and_then(|_| missing()).map_or(Ok(()), Err)
 }
 
 pub(crate) fn read_note(folder: &Path) -> Result<Option<Owner>, VolumeError> {

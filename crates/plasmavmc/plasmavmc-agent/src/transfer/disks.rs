@@ -10,7 +10,7 @@ use plasmavmc_hypervisor::kvm::{layers, volume_file};
 use plasmavmc_hypervisor::rbd::RbdImage;
 
 use super::TransferError;
-use crate::ceph::CephError;
+
 use crate::disks::volume_ready;
 use crate::error::VmError;
 use crate::node::Node;
@@ -66,9 +66,7 @@ impl Disk {
     /// As [`Self::of_volume`], but a missing volume is no error, and stays missing until the import is committed.
     pub(super) async fn volume_to_replace(node: &Node, volume: &Volume) -> Result<Self, TransferError> {
         match Self::of_volume(node, volume).await {
-            Err(TransferError::Vm(VmError::Volume(
-                VolumeError::Missing(_) | VolumeError::Ceph(CephError::Missing(_)),
-            ))) => {
+            Err(TransferError::Vm(VmError::Volume(error))) if error.is_lost() => {
                 let ready = node
                     .volumes
                     .claim_for_import(volume)

@@ -21,7 +21,20 @@ const MAX_POOL_FULLNESS: f64 = 0.8;
 pub(crate) async fn make_room(node: &Node, path: &Path, bytes: u64) -> bool {
     let trashes = trashes_for(node, path);
     let path = path.to_owned();
-    let freed = blocking(move || purge_until(&trashes, &path, &|| Ok(space(&path)?.0 >= bytes)));
+    let freed = blocking(move || {
+        let lacking = bytes.saturating_sub(space(&path)?.0);
+        // Nothing is purged in vain.
+        if lacking > 0
+            && purgeable(&trashes, &path)
+                .iter()
+                .map(|(_, entry)| files::used_bytes(entry))
+                .sum::<u64>()
+                < lacking
+        {
+            return Ok(false);
+        }
+        purge_until(&trashes, &path, &|| Ok(space(&path)?.0 >= bytes))
+    });
     freed.await.unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot check the free space or purge the trash");
         true
@@ -62,6 +75,15 @@ pub(super) fn same_file_system(one: &Path, other: &Path) -> bool {
     matches!((one.metadata(), other.metadata()), (Ok(one), Ok(other)) if one.dev() == other.dev())
 }
 
+/// The entries on the file system of `path` that may yield, oldest first.
+fn purgeable(trashes: &[PathBuf], path: &Path) -> Vec<(EntryName, PathBuf)> {
+    let near = trashes.iter().filter(|trash| same_file_system(trash, path));
+    let mut entries: Vec<_> = near.flat_map(|trash| files::list(trash)).flatten().collect();
+    entries.retain(|(name, _)| name.reason != Some(TrashReason::Superseded));
+    entries.sort();
+    entries
+}
+
 pub(super) fn purge_until(
     trashes: &[PathBuf],
     path: &Path,
@@ -70,11 +92,7 @@ pub(super) fn purge_until(
     if is_enough()? {
         return Ok(true);
     }
-    let near = trashes.iter().filter(|trash| same_file_system(trash, path));
-    let mut entries: Vec<_> = near.flat_map(|trash| files::list(trash)).flatten().collect();
-    entries.retain(|(name, _)| name.reason != Some(TrashReason::Superseded));
-    entries.sort();
-    for (name, entry) in entries {
+    for (name, entry) in purgeable(trashes, path) {
         if let Err(error) = files::purge(&name, &entry) {
             tracing::warn!(%error, entry = %entry.display(), "cannot purge a trash entry");
         } else if name.reason.is_some() {

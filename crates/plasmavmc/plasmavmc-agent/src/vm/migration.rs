@@ -454,10 +454,8 @@ impl VmTask {
 
     /// Kills and deletes the local copy of a VM that runs elsewhere. Volumes are not touched.
     async fn clear(&mut self, hypervisor: &dyn Hypervisor) -> Result<(), VmError> {
-        if let Some(mut machine) = self.machine.take() {
-            machine.end().await?;
-        }
-        hypervisor.delete(&self.id).await?;
+        self.retire_directory(hypervisor, crate::trash::Disposal::Destroy)
+            .await?;
         self.node.network.detach(&self.port()).await?;
         Ok(())
     }

@@ -41,7 +41,9 @@ impl VmTask {
         if let Some(root) = hypervisor.root_file(&self.id) {
             // This also ends the helper processes, which are found by their directory.
             match hypervisor.adopt(&self.id).await {
-                Ok(Adopted::Running(mut machine)) => drop(machine.end().await?),
+                Ok(Adopted::Running(mut machine)) => {
+                    machine.end().await?;
+                }
                 Err(error) if !error.is_disk_full() && disposal != Disposal::Destroy => {
                     return Err(error.into());
                 }

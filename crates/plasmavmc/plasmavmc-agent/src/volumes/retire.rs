@@ -71,7 +71,10 @@ impl Volumes {
     }
 }
 
-/// `qemu-img` is refused while a QEMU has the file open.
+/// `qemu-img` is refused while a QEMU has the file open. A damaged file is no obstacle.
 async fn expect_closed(directory: &Path) -> Result<(), VolumeError> {
-    Ok(volume_file::size(&directory.join(DISK)).await.map(drop)?)
+    match volume_file::size(&directory.join(DISK)).await {
+        Err(error) if error.to_string().contains("Is another process using the image") => Err(error.into()),
+        _ => Ok(()),
+    }
 }

@@ -121,6 +121,9 @@ async fn can_go(scope: &Scope<'_>, view: &VmView, vm: &str) -> Result<NodeSnapsh
 /// What binds a VM to its node, and what would help.
 fn hindrance(view: &VmView, source: &NodeSnapshot) -> Option<(String, &'static str)> {
     let vm = &view.record.value;
+    if let Some(missing) = view.missing_disks().first() {
+        return Some((missing.clone(), "`hearth status` lists all missing disks"));
+    }
     if let Some(busy) = vm.snapshots.busy() {
         return Some((format!("it is {busy}"), "wait for that to finish"));
     }
@@ -227,6 +230,15 @@ impl Mover<'_> {
         let basis = store.basis(record.project_id, &record.groups).await?;
         self.nodes.refresh(store).await?;
         let (decision, to) = self.elsewhere(before, source, &basis, wish)?;
+        if store.has_superseded_copy(&to.name, record.id).await? {
+            return Err(refused(
+                format!(
+                    "node {} has not moved the VM's superseded disk to the trash yet",
+                    to.name
+                ),
+                "try again; upgrade its agent first if that is of an older release",
+            ));
+        }
         let mut alloc = to.alloc.value.clone();
         if alloc
             .alloc

@@ -274,6 +274,11 @@ pub(super) async fn reachable(store: &Store, item: &TrashRecord) -> Result<Trash
         }
         sleep(ARRIVAL_POLL).await;
     }
+    if let Some(entry) = item.missing_entry() {
+        let message = format!("its node does not find the trash entry `{entry}`");
+        return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+            .hint("check that its file system is mounted and try again; if it is lost, purge the item"));
+    }
     Ok(item)
 }
 

@@ -10,7 +10,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId, VolumeId};
 use plasmavmc_client::snapshots::VmSnapshotState;
 use plasmavmc_core::nic::MacAddress;
-use plasmavmc_core::{Desired, GroupRule, Holder, Resources, Subnet6, TrashSource};
+use plasmavmc_core::{Desired, GroupRule, Holder, Resources, StorageClass, Subnet6, TrashSource};
 use uuid::Uuid;
 
 use super::adopt::{Plan, over_quota, refused};
@@ -40,6 +40,27 @@ fn empty_item() -> ApiError {
         ErrorKind::DataLoss,
         "the trash item has neither a VM nor a volume",
     )
+}
+
+/// Snapshots leave with the disks that are swapped out. An item's files have those that are older than it; its RBD images may
+/// have none.
+fn check_snapshots_survive(item: &TrashRecord, vm: &VmRecord) -> Result<(), ApiError> {
+    let boot = vm.boot_volume().map(|volume| volume.id);
+    let lost = vm.snapshots.entries.iter().find(|snapshot| {
+        let mut swapped = item
+            .volumes
+            .iter()
+            .filter(|record| Some(record.id) == boot || snapshot.volumes.contains(&record.id));
+        let is_newer = snapshot.id > item.id;
+        (is_newer && item.vm.as_ref().is_some_and(|old| old.id == vm.id))
+            || swapped.any(|record| is_newer || record.volume.class == StorageClass::Rbd)
+    });
+    lost.map_or(Ok(()), |snapshot| {
+        Err(refused(
+            format!("VM `{}` would lose its snapshot `{}`", vm.name, snapshot.name),
+            "delete the snapshot first, or restore a copy with `--name`",
+        ))
+    })
 }
 
 impl Plan<'_> {
@@ -91,7 +112,7 @@ impl Plan<'_> {
             volumes.insert(old.id, record);
         }
         if let Some(vm) = &mut vm {
-            self.reattach(vm, &volumes).await?;
+            self.reattach(vm, &volumes, item.id).await?;
             Box::pin(self.reconnect(vm, config)).await?;
             self.rejoin_groups(vm).await?;
             self.check_images(vm).await?;
@@ -215,10 +236,17 @@ impl Plan<'_> {
         &mut self,
         vm: &mut VmRecord,
         restored: &BTreeMap<VolumeId, VolumeRecord>,
+        item: Uuid,
     ) -> Result<(), ApiError> {
         let mut ids = BTreeMap::new();
         for held in std::mem::take(&mut vm.volumes) {
             let known = self.store.volume(self.project_id, held.id).await?;
+            // Another VM removes the snapshots that it finds on a file volume. These ids are ordered by time.
+            let was_reused = !restored.contains_key(&held.id)
+                && held.class != StorageClass::Rbd
+                && known
+                    .as_ref()
+                    .is_some_and(|known| known.value.operation.is_some_and(|last| last.id > item));
             let is_free = known.is_some_and(|known| {
                 known.value.volume.holder == Holder::Nobody && !known.value.volume.deleting
             });
@@ -242,7 +270,20 @@ impl Plan<'_> {
                     None
                 }
             };
-            ids.extend(attached.as_ref().map(|volume| (held.id, volume.id)));
+            if !was_reused {
+                ids.extend(attached.as_ref().map(|volume| (held.id, volume.id)));
+            } else if attached.is_some()
+                && vm
+                    .snapshots
+                    .entries
+                    .iter()
+                    .any(|entry| entry.volumes.contains(&held.id))
+            {
+                self.notes.push(format!(
+                    "the volume `{}` was used meanwhile, so the snapshots no longer include it",
+                    held.name
+                ));
+            }
             vm.volumes.extend(attached);
         }
         for entry in &mut vm.snapshots.entries {
@@ -438,6 +479,7 @@ impl Plan<'_> {
             first.get_or_insert((*record.id.as_uuid(), record.name));
         }
         for (before, vm) in vms.values() {
+            check_snapshots_survive(item, vm)?;
             self.add(rewriting(before, vm)?);
         }
         first.ok_or_else(empty_item)

@@ -180,9 +180,12 @@ impl Store {
             && is_journaled
             && vm.placed.epoch > 1;
         // Snapshots, clones and restores create a disk without a start. The last two leave no trace in the record but a later
-        // generation, so that counts if the node has forgotten the VM.
+        // generation, so that counts if the node has forgotten the VM, or if it has nothing else to boot from.
         let was_filled = !vm.snapshots.entries.is_empty()
-            || (!is_journaled && vm.generation > 1 && seen.phase == Phase::Stopped);
+            || ((!is_journaled || (vm.image.is_none() && vm.cdroms.is_empty()))
+                && vm.hold.is_none()
+                && vm.generation > 1
+                && seen.phase == Phase::Stopped);
         Ok(seen.meter.is_some() || was_filled || (!is_reimaging && self.has_run(vm).await?))
     }
 }

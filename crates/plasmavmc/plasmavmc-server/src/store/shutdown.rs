@@ -16,6 +16,8 @@ use super::{Store, StoreError, encode, unchanged};
 const KEY: &str = "/plasmavmc/v1/cluster/shutdowns";
 /// A cluster that still has a quorum this long after a node has stopped can record further shutdowns.
 const BYSTANDER_MS: i64 = 30_000;
+/// A node that reports before this has not rebooted meanwhile. Agents report every 10 s.
+const STAYED_UP_MS: i64 = BYSTANDER_MS + 12_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -86,8 +88,12 @@ impl Store {
                         || marks.values().all(|mark| matches!(mark, Mark::Bystander { .. }))
                 }
             });
-            if is_over {
-                marks.remove(node);
+            if is_over
+                && let Some(Mark::Bystander { at_ms }) = marks.remove(node)
+                && (BYSTANDER_MS..STAYED_UP_MS).contains(&(now_ms - at_ms))
+            {
+                // The cluster has stayed up, so a node that fell silent meanwhile has failed.
+                marks.retain(|_, mark| *mark != Mark::Bystander { at_ms });
             }
         })
         .await

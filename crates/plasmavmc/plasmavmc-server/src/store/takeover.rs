@@ -71,8 +71,8 @@ impl VmRecord {
                 "its node, which has its root disk, was shut down on purpose",
             ),
             (
-                self.has_firmware_state() && planned_shutdown,
-                "its node, which has its UEFI or TPM state, was shut down on purpose",
+                self.settings.tpm == Some(true) && planned_shutdown,
+                "its node, which has its TPM state, was shut down on purpose",
             ),
         ];
         reasons
@@ -209,6 +209,9 @@ impl Store {
     pub(crate) async fn move_vm(&self, moved: &Move<'_>) -> Result<bool, StoreError> {
         let before = &moved.vm.value;
         let (from, to) = (&before.placed.node, &moved.to.name);
+        if self.has_superseded_copy(to, before.id).await? {
+            return Ok(false);
+        }
         let mut after = before.clone();
         after.placed.node = to.clone();
         after.placed.epoch = before.next_epoch();
@@ -276,6 +279,14 @@ impl Store {
     pub(crate) async fn evicted(&self, node: &Name, vm: VmId) -> Result<Option<EvictedRecord>, StoreError> {
         let found = self.get::<EvictedRecord>(&keys::evicted(node, vm)).await?;
         Ok(found.map(|record| record.value))
+    }
+
+    /// Whether a node still has a VM's superseded disk in the VM's directory, where a return of the VM would overwrite it.
+    pub(crate) async fn has_superseded_copy(&self, node: &Name, vm: VmId) -> Result<bool, StoreError> {
+        Ok(self
+            .evicted(node, vm)
+            .await?
+            .is_some_and(|evicted| evicted.trash_item.is_some()))
     }
 
     /// Everything that was taken away from a node and that its agent has not said to have removed.

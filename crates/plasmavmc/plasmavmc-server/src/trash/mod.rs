@@ -45,6 +45,9 @@ pub(crate) struct Part {
     /// `None` on shared storage.
     node: Option<Name>,
     used_bytes: u64,
+    /// Whether the last report had it; `None` until one has.
+    #[serde(default)]
+    listed: Option<bool>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,6 +101,7 @@ impl TrashRecord {
             class: StorageClass::Local,
             node: Some(node.clone()),
             used_bytes: 0,
+            listed: None,
         });
         self.vm.insert(Box::new(vm.clone())).placed.node = node.clone();
     }
@@ -109,6 +113,7 @@ impl TrashRecord {
             class: record.volume.class,
             node,
             used_bytes: 0,
+            listed: None,
         });
         self.volumes.push(record.clone());
     }
@@ -125,6 +130,15 @@ impl TrashRecord {
             reason: Some(self.reason),
         }
         .to_string()
+    }
+
+    /// An entry that its node does not find. That of a deletion may not have been reported yet, or never had any data.
+    pub(crate) fn missing_entry(&self) -> Option<String> {
+        let missing = self
+            .parts
+            .iter()
+            .find(|part| !part.listed.unwrap_or(self.reason == TrashReason::Deleted));
+        missing.map(|part| self.entry(&part.disk))
     }
 
     /// The node of its local entries.

@@ -49,13 +49,16 @@ impl Listing<'_> {
                 }
                 (State::Restoring { .. }, _) => false,
                 (State::Kept, Some((reason, used_bytes))) => {
-                    part.used_bytes = *used_bytes;
+                    (part.used_bytes, part.listed) = (*used_bytes, Some(true));
                     if reason.is_none() {
                         after.state = State::Purging;
                     }
                     true
                 }
-                (State::Kept, None) => true,
+                (State::Kept, None) => {
+                    part.listed = part.listed.and(Some(false));
+                    true
+                }
             },
         );
         if after.has_expired(self.retention_ms) {

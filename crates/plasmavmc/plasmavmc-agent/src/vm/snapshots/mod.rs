@@ -153,7 +153,7 @@ impl VmTask {
             }
         }
         // The layers below a missing one would look unused.
-        if self.presence.missing().is_none() && !self.reclaim(wanted, spec).await {
+        if self.presence.missing().is_some() || !self.reclaim(wanted, spec).await {
             for id in std::mem::take(&mut self.snapshots.unpinned) {
                 self.snapshots
                     .note(&id, SnapshotStatus::Deleted, String::new(), false);
@@ -174,12 +174,21 @@ impl VmTask {
         if done || (snapshot.goal() == SnapshotGoal::Keep && self.presence.missing().is_some()) {
             return Ok(());
         }
-        self.presence.check()?;
+
         self.stop_reclaiming(Duration::ZERO).await?;
         if snapshot.goal() == SnapshotGoal::Create {
             self.create_missing_disks(spec, &snapshot.volume_ids).await?;
         }
-        let disks = self.claim_disks(spec, &snapshot.volume_ids).await?;
+        let mut volume_ids = snapshot.volume_ids.clone();
+        // A lost volume can be detached only once its snapshots are deleted.
+        for volume in spec
+            .volumes
+            .iter()
+            .filter(|volume| deleting && self.node.volumes.check_present(volume).is_err())
+        {
+            volume_ids.retain(|id| *id != volume.volume_id);
+        }
+        let disks = self.claim_disks(spec, &volume_ids).await?;
         let (status, error, consistent) = if deleting {
             disks.delete(&id).await?;
             self.node.fail_points.reach("agent.snapshot.unpinned").await;
@@ -239,7 +248,7 @@ impl VmTask {
         let snapshot = find_snapshot(wanted, &rollback.snapshot_id);
         let volumes = snapshot.map_or(&[][..], |snapshot| &snapshot.volume_ids);
         let disks = match self.claim_disks(spec, volumes).await {
-            Err(error @ VmError::Volume(crate::volumes::VolumeError::Missing(_))) => {
+            Err(VmError::Volume(error)) if error.is_lost() => {
                 self.snapshots.rolled_back = (rollback.id.clone(), chain(&error));
                 return Ok(None);
             }
