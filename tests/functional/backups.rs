@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::wait::until;
-use hearth_tests::{Platform, backup_target, exec};
+use hearth_tests::{Cmd, Platform, backup_target, exec};
 use serde_json::Value;
 
 fn text(value: &Value) -> Result<&str> {
@@ -191,6 +191,32 @@ fn a_guest_keeps_its_identity_through_rollback_and_restore() -> Result<()> {
         run(&delete)?;
         run(&create[..4])?;
         run(&[&format!("{restore} --overwrite"), "vm start web"])?;
-        is_original("a restore into another VM")
+        is_original("a restore into another VM")?;
+        a_backup_stops_at_the_reserve(platform)
     })
+}
+
+fn a_backup_stops_at_the_reserve(platform: &Platform) -> Result<()> {
+    let shell = |script: &str| {
+        Cmd::new("sh")
+            .arg("-ec")
+            .arg(script)
+            .dir(platform.sandbox().path())
+    };
+    let mount =
+        "truncate -s 16M small.img; mkfs.ext4 -q -m 0 small.img; mkdir small; mount -o loop small.img small";
+    if shell(mount).run()?.code != Some(0) {
+        test_env::unsupported("cannot mount a loop device");
+        return Ok(());
+    }
+    let result = backup_target::directory(platform, "small").and_then(|_| {
+        shell("fallocate -l 11M small/other").ok()?;
+        platform
+            .hearth("backup create web --target small --wait")
+            .refused()?
+            .says(&["no space left for backups"])
+            .map(drop)
+    });
+    shell("umount --lazy small").ok()?;
+    result
 }

@@ -35,7 +35,7 @@ pub enum BackupError {
         /// What is wrong with it.
         reason: &'static str,
     },
-    /// The S3 server refused the request, or the repository is open read-only; retrying will not help.
+    /// The S3 server refused the request, or the repository is read-only or full; retrying will not help.
     #[error("{0}")]
     Refused(String),
     /// The directory or the S3 server failed; retrying may help.

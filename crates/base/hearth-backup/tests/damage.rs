@@ -107,16 +107,16 @@ async fn systemd_tmpfiles_leaves_a_repository_in_var_tmp_alone() {
     {
         return test_env::unsupported("/var/tmp is not on a disk");
     }
-    let location = hearth_backup::Location::Directory(directory.path().join("backups"));
-    let repository = hearth_backup::Repository::open_or_create(&location, "a passphrase", "test")
+    let location = Location::Directory(directory.path().join("backups"));
+    let repository = Repository::open_or_create(&location, "a passphrase", "test")
         .await
         .unwrap();
     let rule = directory.path().join("clean.conf");
-    std::fs::write(&rule, format!("e {} - - - 0", directory.path().display())).unwrap();
+    fs::write(&rule, format!("e {} - - - 0", directory.path().display())).unwrap();
     let back_up = async |namespace| {
         let mut writer = repository.begin(namespace, "backup").await.unwrap();
         writer
-            .add_file("file", std::fs::File::open(&rule).unwrap())
+            .add_file("file", fs::File::open(&rule).unwrap())
             .await
             .unwrap();
         writer.commit(serde_json::Value::Null).await.unwrap();

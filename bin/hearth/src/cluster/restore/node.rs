@@ -156,7 +156,9 @@ pub(super) async fn create(data: &Path, options: &Options, source: &Source) -> R
         not_restored,
     };
     init::ports_are_free(&layout)?;
-    guest_network::check(&layout.spec)?;
+    if !options.drill {
+        guest_network::check(&layout.spec)?;
+    }
 
     if layout.data.join(RESTORING_FILE).exists() {
         // What an interrupted attempt has left may be of another backup.

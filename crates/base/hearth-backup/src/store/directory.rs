@@ -14,6 +14,9 @@ use crate::crypto::random;
 use crate::error::{BackupError, Result, blocking};
 use crate::key_file::KEY_FILE;
 
+/// What backups leave free, up to a quarter of the file system. Chainfire and guests may be on it too, and deleting a backup
+/// needs room for a lock.
+const RESERVE_BYTES: u64 = 256 << 20;
 const FILE_MODE: u32 = 0o600;
 /// systemd-tmpfiles deletes no old file that has this bit. Objects inherit it from the key file.
 const STICKY: u32 = 0o1000;
@@ -126,11 +129,32 @@ impl Directory {
         let Ok(key_file) = self.0.join(KEY_FILE).metadata() else {
             return Err(BackupError::NoRepository(self.to_string()));
         };
+        if name.starts_with("chunks/") {
+            self.check_room(contents.len() as u64)?;
+        }
         write(
             &self.0.join(name),
             contents,
             FILE_MODE | (key_file.permissions().mode() & STICKY),
         )
+    }
+
+    fn check_room(&self, bytes: u64) -> Result<()> {
+        // Some FUSE file systems report no size.
+        let Some(space) = nix::sys::statvfs::statvfs(&self.0)
+            .ok()
+            .filter(|space| space.blocks() > 0)
+        else {
+            return Ok(());
+        };
+        let reserve = RESERVE_BYTES.min(space.blocks().saturating_mul(space.fragment_size()) / 4);
+        if space.blocks_available().saturating_mul(space.fragment_size()) >= reserve + bytes {
+            return Ok(());
+        }
+        Err(BackupError::Refused(format!(
+            "no space left for backups in {self}, where they leave {} MiB free; delete backups or add space",
+            reserve >> 20
+        )))
     }
 
     pub(super) fn exempt_from_cleaning(&self) -> Result<()> {

@@ -55,8 +55,11 @@ async fn a_restored_vm_is_the_same_machine_unless_that_exists() {
     let it = Fixture::start().await;
     let back = body(json!({"name": "back", "subnet": "10.0.0.0/24"}));
     it.client.create_network(&it.project, &back).await.unwrap();
-    let fields = json!({"name": "web", "nics": [{"network": "back"}]});
-    it.vm(fields, 1).await;
+    it.vm(json!({"name": "web"}), 1).await;
+    it.client
+        .add_nic(&it.project, &name("web"), &body(json!({"network": "back"})))
+        .await
+        .unwrap();
     it.volume("web", "data", 2).await;
     set_user_data(&it, "first").await;
     let (original, backup) = (identity(&it, "web").await, it.back_up("web").await);
@@ -90,11 +93,8 @@ async fn a_guest_keeps_its_mac_address_when_its_address_is_taken() {
     let original = client.get_nic(project, &name("web"), 0).await.unwrap();
     let backup = it.back_up("web").await;
     delete(&it, "web").await;
-    it.vm(
-        json!({"name": "other", "nics": [{"index": 0, "address": original.address}]}),
-        2,
-    )
-    .await;
+    let other = json!({"name": "other", "image": "", "disk_bytes": 1 << 20, "nics": [{"index": 0, "address": original.address}]});
+    client.create_vm_from(project, &body(other)).await.unwrap();
     let job = it.restore(&backup, json!({})).await.unwrap();
     assert!(
         job.warnings[0].starts_with("NIC 0 does not keep its address"),

@@ -18,7 +18,23 @@ impl Request<'_> {
     /// The backup's identity, with its volumes under the names that they are restored as.
     pub(super) fn saved_identity(&self, volumes: &[RestoredVolume]) -> Identity {
         let saved = self.metadata.identity.clone();
-        let mut identity = saved.unwrap_or_else(|| Identity::of_uuid(self.metadata.vm_id));
+        Self::renamed(
+            saved.unwrap_or_else(|| Identity::of_uuid(self.metadata.vm_id)),
+            volumes,
+        )
+    }
+
+    /// What the trash still knows of the backup's VM.
+    async fn identity_in_trash(&self) -> Result<Option<Identity>, ApiError> {
+        let items = self.scope.store.trash(Some(self.scope.project.id)).await?;
+        let original = items
+            .iter()
+            .filter_map(|item| item.value.vm.as_ref())
+            .rfind(|vm| vm.id == self.metadata.vm_id);
+        Ok(original.map(|vm| vm.identity_with(&self.config)))
+    }
+
+    fn renamed(mut identity: Identity, volumes: &[RestoredVolume]) -> Identity {
         let serials = std::mem::take(&mut identity.serials).into_iter();
         identity.serials.extend(serials.filter_map(|(name, serial)| {
             let file = format!("{VOLUME_PREFIX}{name}");
@@ -60,6 +76,9 @@ impl Request<'_> {
             return Ok(None);
         }
         if !is_recorded {
+            if let Some(known) = self.identity_in_trash().await? {
+                return Ok(Some(Self::renamed(known, volumes)));
+            }
             warnings.push(format!("this backup is of an older release, and lacks the VM's generated addresses and disk serials; {NEW_MAC}"));
         }
         Ok(Some(saved))
