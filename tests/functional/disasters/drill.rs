@@ -151,7 +151,15 @@ fn a_restored_cluster_never_contacts_its_original() -> Result<()> {
         spare.ask("status")?;
         has_sent_nothing(spare)?;
         are_apart(live, spare)?;
-        deletion_during_a_backup(live)
+        deletion_during_a_backup(live)?;
+
+        // What an earlier restore has left on a machine does not concern the cluster that it joins.
+        spare.shell("cd $HEARTH_DATA_DIR; old=$(cat pki/incarnation); cd; hearth reset --yes; mkdir -p d/kindling; touch d/kindling/{restored,$old}").ok()?;
+        machines.share_kvm_verdict()?;
+        join(spare, live, "")?;
+        live.done("node machines")?
+            .says(&[&live.address, &spare.address])
+            .map(drop)
     })
 }
 

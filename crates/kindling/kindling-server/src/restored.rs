@@ -1,18 +1,27 @@
 //! After `hearth cluster restore`, the recorded machines are the lost ones. They are removed and their certificates revoked.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hearth_node::plan::RESTORED_FILE;
 use hearth_service::error::ApiError;
+use hearth_service::incarnation::Incarnation;
 
 use crate::store::Store;
 
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Does nothing unless the restore has left its marker in `data_dir`. `own` is this machine's name.
-pub(crate) async fn remove_lost_machines(store: &Store, data_dir: &Path, own: &str) {
-    let marker = data_dir.join(RESTORED_FILE);
+/// The file by which a restore says that the machines of this very cluster are lost. A marker that is left from an earlier use
+/// of the data directory must not remove the machines of the cluster that the node has joined since.
+pub(crate) fn marker(data_dir: &Path, incarnation: Option<Incarnation>, has_joined: bool) -> Option<PathBuf> {
+    // Older builds restored without an incarnation.
+    let name = incarnation.map_or_else(|| RESTORED_FILE.to_owned(), |own| own.to_string());
+    (!has_joined).then(|| data_dir.join(name))
+}
+
+/// Does nothing unless the [`marker`] exists. `own` is this machine's name.
+pub(crate) async fn remove_lost_machines(store: &Store, marker: Option<PathBuf>, own: &str) {
+    let Some(marker) = marker else { return };
     while marker.exists() {
         if let Err(error) = remove_all(store, &marker, own).await {
             tracing::warn!(%error, "cannot remove the machines of the lost cluster; retrying");

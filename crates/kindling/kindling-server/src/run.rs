@@ -90,6 +90,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
             .as_deref()
             .map(Layout::load)
             .transpose()?;
+        let has_joined = layout.as_ref().is_some_and(|layout| layout.spec.joined);
+        let marker = crate::restored::marker(&config.service.data_dir, identity.incarnation(), has_joined);
         let roles = layout.map(|layout| Roles::of(&layout.spec.roles));
         let health = Health::new(&config.service.name);
 
@@ -98,7 +100,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         let roster = config.service.data_dir.join(crate::roster::FILE);
         // Before anybody can list them and connect to their addresses.
         tokio::select! {
-            () = crate::restored::remove_lost_machines(&store, &config.service.data_dir, &machine) => {}
+            () = crate::restored::remove_lost_machines(&store, marker, &machine) => {}
             () = tasks.stopping() => return Ok(()),
         }
         tasks.spawn("machines", Kind::Background, async move {

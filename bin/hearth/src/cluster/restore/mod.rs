@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use hearth_backup::Sealer;
 use hearth_node::plan::{RESTORED_FILE, RESTORING_FILE};
-use hearth_node::roles;
+use hearth_node::{pki, roles};
 use hearth_service::fs::rename_durably;
 use hearth_service::pki::write_private;
 use hearth_service::rest::{RestClient, Server};
@@ -184,9 +184,12 @@ fn hand_over(
     handover.drill_node = choices.drill.then(|| layout.spec.name.to_string());
     handover.keep_shared_volumes = choices.keep_shared_volumes;
     handover.not_restored = [choices.not_restored.clone(), lost].concat();
+    // Named after the incarnation, so that no other cluster acts on it.
+    let lost_machines =
+        pki::incarnation(layout).map_or_else(|| RESTORED_FILE.to_owned(), |own| own.to_string());
     let mut files = vec![
         ("plasmavmc", HANDOVER_FILE, serde_json::to_vec(&handover)?),
-        ("kindling", RESTORED_FILE, Vec::new()),
+        ("kindling", lost_machines.as_str(), Vec::new()),
     ];
     // Without this file, and without a revocation snapshot, Aegis revokes every key and secret.
     files.extend((!choices.revoke_credentials).then_some(("aegis", "keep-credentials", Vec::new())));
