@@ -61,13 +61,14 @@ pub(super) async fn restore_serials(
     identity: &Identity,
 ) -> Result<Along, ApiError> {
     let mut along = Along::default();
+    let before = vm.clone();
     for volume in &mut vm.volumes {
         let saved = if volume.boot {
             identity.root_serial.as_ref()
         } else {
             identity.serials.get(&volume.name)
         };
-        if let Some(saved) = saved.filter(|saved| **saved != volume.guest_serial())
+        if let Some(saved) = saved.filter(|saved| !before.has_serial(saved))
             && let Some(mut stored) = store.volume(vm.project_id, volume.id).await?
         {
             volume.serial = (*saved != serial(volume.id, None)).then(|| saved.clone());

@@ -14,6 +14,7 @@ use plasmavmc_core::{OperationKind, StorageClass, VolumeGoal, VolumeRefused};
 use super::once::{Once, RequestKey};
 use super::vm::DEFAULT_PAGE;
 use super::{App, Scope, operation, wire};
+use crate::store::identity::serial;
 use crate::store::node::NodeSnapshot;
 use crate::store::operation::{beginning, replacing};
 use crate::store::records::{AllocRecord, VmRecord, VolumeRecord};
@@ -174,11 +175,15 @@ impl Request<'_> {
         let scope = self.scope;
         let found = super::vm::find(scope, vm).await?;
         let owner = &found.record.value;
-        let attached = record
+        let mut attached = record
             .volume
             .attach(owner.id, owner.placed.node.as_str())
             .map_err(|why| refused(&why))?;
         takes_volumes(scope, owner, record).await?;
+        // A restored volume and its original have the same serial number, and the guest must tell them apart.
+        if owner.has_serial(&serial(record.id, attached.serial.as_deref())) {
+            attached.serial = Some(serial(new_id(), None));
+        }
         let after = VolumeRecord {
             volume: attached,
             ..record.clone()

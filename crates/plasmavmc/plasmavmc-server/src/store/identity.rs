@@ -157,6 +157,12 @@ impl VmRecord {
         };
     }
 
+    /// Whether one of its disks has this serial number.
+    pub(crate) fn has_serial(&self, serial: &str) -> bool {
+        self.inherited.root_serial.as_deref() == Some(serial)
+            || self.volumes.iter().any(|volume| volume.guest_serial() == serial)
+    }
+
     /// Whether its node needs [`FEATURE`].
     pub(crate) fn has_inherited_identity(&self) -> bool {
         !self.inherited.is_empty() || self.volumes.iter().any(|volume| volume.serial.is_some())

@@ -77,6 +77,12 @@ async fn a_restored_vm_is_the_same_machine_unless_that_exists() {
     delete(&it, "other").await;
     assert_eq!(restored("renamed", json!({})).await, original);
     assert_eq!(restored("renamed", json!({"overwrite": true})).await, original);
+    let survivor = it
+        .client
+        .attach_volume(&it.project, &name("data"), "renamed")
+        .await
+        .unwrap();
+    assert!(!original[2].contains(&survivor.serial), "{survivor:?}");
     assert!(is_new(restored("copy", json!({})).await));
     delete(&it, "renamed").await;
     assert_eq!(

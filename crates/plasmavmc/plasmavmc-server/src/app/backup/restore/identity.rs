@@ -79,6 +79,16 @@ impl Request<'_> {
             if let Some(known) = self.identity_in_trash().await? {
                 return Ok(Some(Self::renamed(known, volumes)));
             }
+            // Only a new instance configures a NIC with a new MAC address, and here no user data would run again.
+            let keeps_mac = self
+                .config
+                .nics
+                .iter()
+                .any(|nic| nic.index == Some(0) && (nic.mac.is_some() || nic.address.is_some()));
+            if self.config.user_data.is_empty() && !keeps_mac {
+                warnings.push("this backup is of an older release, and lacks the VM's addresses and disk serials, so the VM gets a new identity".to_owned());
+                return Ok(None);
+            }
             warnings.push(format!("this backup is of an older release, and lacks the VM's generated addresses and disk serials; {NEW_MAC}"));
         }
         Ok(Some(saved))

@@ -83,7 +83,7 @@ impl Request<'_> {
                     .iter()
                     .position(|volume| matches(volume) && volume.size_bytes >= size_bytes)
             };
-            let counterpart = find(&|volume| volume.name == saved.name).or_else(|| find(&is_renamed));
+            let counterpart = find(&is_renamed).or_else(|| find(&|volume| volume.name == saved.name));
             let volume = if let Some(index) = counterpart {
                 let VmVolume {
                     id,
