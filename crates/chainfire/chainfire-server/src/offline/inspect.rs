@@ -13,9 +13,12 @@ use crate::offline::{
     folder::{self, Mark},
 };
 use crate::{
-    config::Config,
+    config::{Config, Member},
     incarnation,
-    members::begin::{LOG_DIR, STATE_DIR},
+    members::{
+        begin::{LOG_DIR, STATE_DIR},
+        urls,
+    },
     node::GROUP,
     state::{machine::ENGINE, tables::Tables},
 };
@@ -175,13 +178,14 @@ fn open_log(config: &Config) -> Result<Found, OfflineError> {
     })
 }
 
-/// Names of the other configured members that answer and know a leader: when there are any, the cluster lives.
+/// Names of the other members that answer and know a leader: when there are any, the cluster lives.
 ///
 /// # Errors
 /// When the member's certificate cannot be used.
 pub async fn others_with_leader(config: &Config) -> Result<Vec<String>, TlsError> {
     let identity = Identity::load(&config.tls)?;
-    let others = config.chainfire.members.iter();
+    let unlisted = unlisted_members(config);
+    let others = config.chainfire.members.iter().chain(&unlisted);
     let others: Vec<_> = others
         .filter(|member| member.name != config.chainfire.member)
         .collect();
@@ -197,4 +201,28 @@ pub async fn others_with_leader(config: &Config) -> Result<Vec<String>, TlsError
         .filter_map(|(endpoint, _)| others.iter().find(|member| member.client == endpoint))
         .map(|member| member.name.clone());
     Ok(lives.collect())
+}
+
+/// The members that only the log knows, named by their hosts. All machines of a cluster use the same client port.
+fn unlisted_members(config: &Config) -> Vec<Member> {
+    let own = &config.chainfire;
+    let is_unlisted = |peer: &String| {
+        own.members
+            .iter()
+            .all(|member| !urls::overlap(&member.peer, peer))
+    };
+    let member = |peer: String| {
+        let name = urls::endpoints(&peer).next()?.rsplit_once(':')?.0.to_owned();
+        Some(Member {
+            client: format!("{name}:{}", own.listen_client.port()),
+            name,
+            peer,
+        })
+    };
+    inspect(config)
+        .members
+        .into_iter()
+        .filter(is_unlisted)
+        .filter_map(member)
+        .collect()
 }

@@ -187,7 +187,12 @@ fn choose<'a>(
         });
     }
     let sound = found.iter().filter(|found| found.condition == Condition::Sound);
-    let members = configs.first().map_or(0, |config| config.chainfire.members.len());
+    // A configuration does not list the members that joined later.
+    let listed = configs.first().map_or(0, |config| config.chainfire.members.len());
+    let members = sound
+        .clone()
+        .map(|found| found.members.len())
+        .fold(listed, usize::max);
     if sound.clone().count() > members / 2 && !options.force {
         return Err(OfflineError::MajorityLeft {
             sound: sound.count(),
