@@ -1,5 +1,6 @@
 //! Keeps a process from creating its store a second time (see `hearth_node::stored`).
 
+use std::path::Path;
 use std::time::Duration;
 
 use hearth_node::stored::Missing;
@@ -37,7 +38,7 @@ pub(crate) fn wait(role: &Role, source: &Source, service: &ServiceConfig) {
     }
 }
 
-fn size_of_tree(dir: &std::path::Path) -> u64 {
+fn size_of_tree(dir: &Path) -> u64 {
     let size = |entry: std::fs::DirEntry| match entry.metadata() {
         Ok(found) if found.is_dir() => size_of_tree(&entry.path()),
         found => found.map_or(0, |file| file.len()),
@@ -63,4 +64,14 @@ pub(crate) fn spawn_recorder(layout: Layout, process: Process, tasks: &Tasks) {
         }
         Ok(())
     });
+}
+
+/// On a full disk, takes space from the reserves of the node's Chainfire members.
+pub(crate) fn make_room(data_dir: &Path, release: fn(&Path)) {
+    let Ok(layout) = Layout::load(data_dir) else {
+        return;
+    };
+    for member in layout.processes_of("chainfire") {
+        release(&layout.state(&member.name));
+    }
 }

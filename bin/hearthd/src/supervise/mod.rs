@@ -62,6 +62,7 @@ pub(crate) fn run(data_dir: &Path, detach: bool) -> Result<()> {
         fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     }
     let _lock = lock(data_dir)?;
+    crate::stored::make_room(data_dir, chainfire_server::release_for_node_start);
     crate::log_rotation::start();
     let _ = fs::remove_file(data_dir.join(RELOAD_FILE));
     let pid_file = data_dir.join("run/supervisor.pid");

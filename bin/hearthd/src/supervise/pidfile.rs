@@ -39,21 +39,13 @@ pub(crate) fn write(path: &Path, pid: u32) -> Result<()> {
     let write = || fs::write(&new, format!("{} {}\n", known.pid, known.start));
     write()
         .or_else(|_| {
-            make_room(path);
+            if let Some(data_dir) = path.ancestors().nth(2) {
+                crate::stored::make_room(data_dir, chainfire_server::release_for_pid_file);
+            }
             write()
         })
         .and_then(|()| fs::rename(&new, path))
         .with_context(|| format!("cannot write {}", path.display()))
-}
-
-/// On a full disk, takes the space for `DATA/run/NAME.pid` from Chainfire's reserve.
-fn make_room(pid_file: &Path) {
-    let Some(Ok(layout)) = pid_file.ancestors().nth(2).map(hearth_node::Layout::load) else {
-        return;
-    };
-    for member in layout.processes_of("chainfire") {
-        chainfire_server::release_for_pid_file(&layout.state(&member.name));
-    }
 }
 
 /// The process that the file names, if it still runs.

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use hearth_service::volatile::Volatility;
 use tokio::time::sleep;
 
 use crate::{
@@ -46,6 +47,9 @@ pub(crate) async fn run(node: &Node) {
     let Some(dir) = config.backup_dir.clone() else {
         return node.tasks.stopping().await;
     };
+    if let Some(volatility) = Volatility::relative_to(&dir, &node.data_dir) {
+        tracing::error!(dir = %dir.display(), "the backup directory is {volatility}; choose another `backup_dir`");
+    }
     let period = Duration::from_secs(config.backup_every_s);
     loop {
         tokio::select! {

@@ -54,5 +54,5 @@ mod watch;
 pub use auth::TokenConfigProblem;
 pub use config::{Chainfire, CompactionMode, Config, ConfigProblem, InitialState, Member};
 pub use error::ServerError;
-pub use reserve::release_for_pid_file;
+pub use reserve::{release_for_node_start, release_for_pid_file};
 pub use start::{check, run, run_on};

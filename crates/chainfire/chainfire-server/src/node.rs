@@ -289,8 +289,9 @@ impl Node {
 
     /// Refuses what would fill the last of the disk or go beyond the quota. What the alarm refuses is refused when it is
     /// applied, too; here it saves the way through the log, and no writer gets far ahead of the alarm.
-    pub(crate) fn check_space(&self, may_use_reserve: bool) -> Result<(), OpError> {
-        let full = (self.disk_full() && !(may_use_reserve && crate::reserve::make_room(&self.data_dir)))
+    pub(crate) fn check_space(&self, may_use_reserve: bool, bytes: usize) -> Result<(), OpError> {
+        let full = (self.disk_full()
+            && !(may_use_reserve && crate::reserve::make_room(&self.data_dir, bytes)))
             || self.shared.live_bytes() > self.config.quota_bytes
             || self.shared.has_no_space_alarm();
         if full { Err(OpError::NoSpace) } else { Ok(()) }

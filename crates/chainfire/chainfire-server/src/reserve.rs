@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!   64 MiB ── released when the disk fills up ──> 48 MiB ── in small steps, when a service writes ──> 32 MiB
-//!          ── only for the member's own files, and to start processes ──> 0
+//!          ── only for the member's own files, and to start processes ──> 12 MiB ── when the whole node starts ──> 0
 //! ```
 
 use std::fs::{self, File};
@@ -25,6 +25,10 @@ const FILE: &str = "reserve";
 const SIZE_BYTES: u64 = 64 << 20;
 /// The reserve grows only from free space above this.
 const PLENTY_BYTES: u64 = 2 * SIZE_BYTES;
+/// What a process that keeps failing cannot use up.
+const LAST_BYTES: u64 = 12 << 20;
+/// Larger writes soon make the engine create files, for which nothing is allocated ahead.
+const SMALL_WRITE_BYTES: usize = 32 << 10;
 /// The Raft log grows in steps of this size.
 const STEP_BYTES: u64 = 2 << 20;
 /// What is allocated ahead in each file, at least.
@@ -51,11 +55,11 @@ const FOR_SERVICES: Release = Release {
 };
 const FOR_PID_FILE: Release = Release {
     free: 64 << 10,
-    keep: 0,
+    keep: LAST_BYTES,
 };
 const FOR_START: Release = Release {
     free: AHEAD_BYTES + STEP_BYTES,
-    keep: 0,
+    keep: LAST_BYTES,
 };
 
 impl Release {
@@ -141,7 +145,14 @@ fn allocate_ahead(dir: &Path) -> io::Result<()> {
         // On a full disk the reserve pays, because other processes need what is free.
         let wanted = AHEAD_BYTES + STEP_BYTES;
         let free = free_bytes(dir)?.clamp(FOR_SERVICES.free, AHEAD_BYTES) + wanted - ahead;
-        Release { free, keep: 0 }.apply(dir);
+        Release {
+            free,
+            keep: LAST_BYTES,
+        }
+        .apply(dir);
+        if free_bytes(dir)? < wanted - ahead + FOR_PID_FILE.free {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         fallocate(
             &file,
             FallocateFlags::FALLOC_FL_KEEP_SIZE,
@@ -162,7 +173,10 @@ pub(crate) fn adjust(dir: &Path) {
 }
 
 /// Says whether there is room for a service's write on a full disk, and leaves the service a little for its own files.
-pub(crate) fn make_room(dir: &Path) -> bool {
+pub(crate) fn make_room(dir: &Path, bytes: usize) -> bool {
+    if bytes > SMALL_WRITE_BYTES {
+        return free_bytes(dir).is_ok_and(|free| free >= 2 * WHEN_FULL.free);
+    }
     let mut last_release = lock();
     let is_allocated = allocate_ahead(dir).is_ok();
     if last_release.is_none_or(|at| at.elapsed() >= SERVICE_PAUSE) {
@@ -182,6 +196,23 @@ pub fn release_for_pid_file(dir: &Path) {
     release_existing(dir, FOR_PID_FILE);
 }
 
+/// On a full disk, releases the last of the reserve of the member in `dir` if the rest is too little for a start.
+pub fn release_for_node_start(dir: &Path) {
+    if dir
+        .join(FILE)
+        .metadata()
+        .is_ok_and(|file| file.len() < 2 * LAST_BYTES)
+    {
+        release_existing(
+            dir,
+            Release {
+                free: 2 * LAST_BYTES,
+                keep: 0,
+            },
+        );
+    }
+}
+
 fn release_existing(dir: &Path, release: Release) {
     if dir.join(FILE).exists() && free_bytes(dir).is_ok_and(|free| free < release.free) {
         let _lock = lock();
@@ -199,7 +230,7 @@ mod tests {
         assert_eq!(WHEN_FULL.wanted(0, PLENTY_BYTES), 0);
         assert_eq!(WHEN_FULL.wanted(SIZE_BYTES, WHEN_FULL.free), SIZE_BYTES);
         assert_eq!(WHEN_FULL.wanted(SIZE_BYTES, 0), SIZE_BYTES - WHEN_FULL.free);
-        assert_eq!(FOR_START.wanted(1, 0), 0);
+        assert_eq!(FOR_START.wanted(LAST_BYTES + 1, 0), LAST_BYTES);
     }
 
     #[test]

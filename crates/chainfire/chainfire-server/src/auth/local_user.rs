@@ -81,10 +81,10 @@ impl Node {
 
     /// [`Node::check_space`] before a write of `bytes`, with a lower limit for local users.
     pub(crate) fn check_space_for(&self, credential: &Credential, bytes: usize) -> Result<(), OpError> {
-        self.check_space(matches!(
-            credential.rights,
-            Rights::Service { .. } | Rights::Node { .. }
-        ))?;
+        self.check_space(
+            matches!(credential.rights, Rights::Service { .. } | Rights::Node { .. }),
+            bytes,
+        )?;
         let quota = self.config.quota_bytes;
         if credential.rights == Rights::LocalUser
             && self.shared.live_bytes() + bytes as u64 > quota - quota / RESERVED_QUOTA_DIVISOR

@@ -65,9 +65,7 @@ fn a_directory_that_etcds_tools_restored_is_imported_once() {
     for _ in 0..2 {
         site.run(&format!("{etcdctl} put k bad"));
         drop(server);
-        site.run(&format!(
-            "etcdctl snapshot restore s.db --data-dir new; rm -rf a.etcd/member; mv new/member a.etcd/; rmdir new"
-        ));
+        site.run("etcdctl snapshot restore s.db --data-dir new; rm -rf a.etcd/member; mv new/member a.etcd/; rmdir new");
         server = site.start(&start);
         assert_eq!(value(&site, &a), "good");
     }
