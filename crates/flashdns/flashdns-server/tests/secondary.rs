@@ -442,6 +442,9 @@ async fn copies_outlast_changed_settings_and_restarts_and_are_promoted() {
             .contains(&gone.to_string())
     );
 
+    // The promotion asks this primary once more, and must not take its older zone.
+    let stale = json!({"primaries": [small("plain.example", 3, "192.0.2.9")]});
+    call(&world, "PATCH", "/plain.example", Some(stale)).await;
     for zone in ["plain.example", "a.example", "c.example", "catalog.test"] {
         call(&world, "POST", &format!("/{zone}/promote"), Some(json!({}))).await;
     }

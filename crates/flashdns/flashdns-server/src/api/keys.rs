@@ -170,7 +170,8 @@ impl App {
         }
         if self.keys_need_credentials_token && parent.is_none() && !ctx.actor().can_make_credentials() {
             return Err(ApiError::new(ErrorKind::Unauthenticated, "an ordinary access token cannot create long-lived credentials")
-                .hint(format!("use an API key, or a token for the audience `{DNS_KEYS_AUDIENCE}`, as `hearth` does; see docs/guides/dns.md")));
+                .hint(format!("upgrade `hearth`, or use an API key or a token for the audience `{DNS_KEYS_AUDIENCE}`; an administrator \
+                     can also turn off `flashdns.keys_need_credentials_token`")));
         }
         Ok(())
     }
@@ -290,6 +291,7 @@ impl App {
         let (known, actor) = (self.own_key(ctx, &name)?, ctx.actor());
         let has_same_source = known
             .delegation
+            .as_ref()
             .is_some_and(|source| (source.api_key, source.cap) == (actor.api_key(), actor.cap()));
         let is_administered = Self::minds_all_keys(ctx)
             || ctx

@@ -32,7 +32,7 @@ pub(crate) fn attach(ring: &Keyring, stored: impl Fn(&str) -> Option<bytes::Byte
     for (name, known) in &mut attached {
         match stored(&key(name)).map(|value| serde_json::from_slice::<KeySource>(&value)) {
             Some(Ok(source)) if source.key == known.id => {
-                known.delegation = Some(source.delegation);
+                known.delegation = Some(source.delegation.into());
                 known.is_orphaned = source
                     .parent
                     .is_some_and(|parent| ring.values().all(|other| other.id != parent));
@@ -52,7 +52,7 @@ impl KnownKey {
         if self.is_orphaned {
             return Err(AuthnError::Key);
         }
-        Ok(self.delegation.unwrap_or_default())
+        Ok(self.delegation.as_deref().copied().unwrap_or_default())
     }
 
     /// The caller that the key stands for.

@@ -60,7 +60,7 @@ pub(crate) struct KnownKey {
     /// Tells it from other keys that had or will have its name.
     pub(crate) id: String,
     /// `None` while no source is recorded, as for a key of an earlier release.
-    pub(crate) delegation: Option<Delegation>,
+    pub(crate) delegation: Option<Arc<Delegation>>,
     /// The key that created it is deleted, or its source is unreadable.
     pub(crate) is_orphaned: bool,
     /// SHA-256 of the secret.

@@ -49,12 +49,16 @@ pub(super) enum TransferError {
     Read(#[source] tokio::task::JoinError),
     #[error("the zone was deleted, or its SOA is invalid")]
     Unwanted,
+    #[error(
+        "{0} has the serial {1}, which is older than the copy's {2}; raise it, or delete the zone and create it again"
+    )]
+    Older(SocketAddr, u32, u32),
     #[error("the zone has no primary")]
     Nobody,
 }
 
 /// What is new at a primary; `None`: nothing is, at any. One that is behind must not hide what another has. The error is the last
-/// primary's, when none is of use. `in_full`: the zone is transferred whatever its serial.
+/// primary's, when none is of use. `in_full`: the zone is transferred even at the same serial.
 pub(super) async fn any(
     shared: &ServerContext,
     zone: &DnsName,
@@ -101,6 +105,9 @@ impl Asked<'_> {
         let message = session.receive(self).await?;
         let serial = incoming::serial_of(self.zone, session.id, &message).map_err(|why| self.wrong(why))?;
         let have = self.snapshot.copy_serial(self.zone);
+        if in_full && let Some(have) = have.filter(|have| serial::is_newer(*have, serial)) {
+            return Err(TransferError::Older(self.primary, serial, have));
+        }
         if let Some(have) = have.filter(|_| !in_full) {
             match serial::compare(have, serial) {
                 Some(Ordering::Less) => {}

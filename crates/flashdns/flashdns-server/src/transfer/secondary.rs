@@ -206,7 +206,7 @@ struct ZoneRefresher {
     copied: Arc<SecondaryZone>,
     path: PathBuf,
     held: Option<Validity>,
-    /// The copy is from earlier settings, so its serial says nothing about what the primaries have.
+    /// The copy is from earlier settings, so the primaries may have other records under its serial.
     is_inherited: bool,
     /// When what is only in memory is written.
     unsaved: Option<Instant>,
