@@ -199,7 +199,7 @@ pub(crate) fn directories(layout: &Layout) -> Result<()> {
     }
     // With several machines, the directory is shared only if the operator mounts it on all.
     let mark = layout.shared().join(SHARED_MARK);
-    if layout.spec.address.is_none() && !mark.exists() {
+    if layout.spec.address.is_none() && !mark.exists() && !pki::is_drill(layout) {
         fs::write(&mark, SHARED_TEXT).with_context(|| format!("cannot write `{}`", mark.display()))?;
     }
     Ok(())

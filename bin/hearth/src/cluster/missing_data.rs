@@ -16,11 +16,12 @@ use crate::output::note;
 /// The value of `--accept-data-loss` for the whole data directory.
 const WHOLE_NODE: &str = "node";
 
-fn finding(layout: &Layout, missing: &Missing) -> String {
-    format!(
-        "critical: data-missing on {}: {}\n  fix: {}",
-        layout.spec.name, missing.cause, missing.fix
-    )
+fn print_finding(layout: &Layout, missing: &Missing) {
+    note(format!(
+        "critical: data-missing on {}: {}",
+        layout.spec.name, missing.cause
+    ));
+    note(format!("  fix: {}", missing.fix));
 }
 
 /// Refuses to create a cluster on what looks like an empty mount point, if one of the user's contexts knows a cluster there.
@@ -54,7 +55,7 @@ pub(super) fn check_data_directory(data: &Path, accepted: &[String], context: &C
 /// Refuses to create a CA or seal keys for a node that had others.
 pub(super) fn check_keys(layout: &Layout) -> Result<()> {
     if let Some(missing) = layout.missing_keys() {
-        note(finding(layout, &missing));
+        print_finding(layout, &missing);
         return Err(fail(
             ErrorKind::FailedPrecondition,
             "the node's keys are missing",
@@ -97,6 +98,19 @@ pub(super) fn accept(layout: &Layout, names: &[String]) -> Result<()> {
                 "`hearth status` names the processes whose data is missing",
             )
         })?;
+        let config = layout.config(&process)?;
+        let state = config.get("chainfire").map(|table| {
+            table
+                .get("initial_cluster_state")
+                .and_then(|state| state.as_str())
+        });
+        if state.is_some_and(|state| state != Some("existing")) && layout.missing_store(&process).is_some() {
+            return Err(fail(
+                ErrorKind::FailedPrecondition,
+                format!("`{name}` would start an empty cluster beside this node's other data"),
+                "replace the member or restore a backup (docs/runbooks/missing-data.md); `hearth reset` deletes the node",
+            ));
+        }
         layout.accept_loss(&process)?;
     }
     Ok(())
@@ -105,7 +119,7 @@ pub(super) fn accept(layout: &Layout, names: &[String]) -> Result<()> {
 /// Reports the missing stores. If a process has to wait for one, starts the node and fails.
 pub(super) fn report(layout: &Layout) -> Result<()> {
     let mut missing = layout.missing_stores();
-    missing.iter().for_each(|missing| note(finding(layout, missing)));
+    missing.iter().for_each(|missing| print_finding(layout, missing));
     missing.retain(|missing| !missing.may_join);
     if missing.is_empty() {
         return Ok(());

@@ -21,6 +21,7 @@ const ENTRIES: &[&str] = &[
     "accelerator",
     "admin-credentials",
     "first-vm",
+    "kindling",
     "log",
     "metal",
     "pki",
@@ -105,7 +106,10 @@ fn own_entries(layout: &Layout) -> BTreeSet<String> {
         former.filter(|name| !name.is_empty() && !name.starts_with('.') && layout.conf(name).exists());
     // On a machine with peers, or on a mount, the shared volumes may belong to other machines.
     let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
-    let is_local = layout.spec.address.is_none() && device(&layout.shared()) == device(&layout.data);
+    let may_be_production = hearth_node::pki::is_drill(layout) && layout.shared().join("volumes").exists();
+    let is_local = !may_be_production
+        && layout.spec.address.is_none()
+        && device(&layout.shared()) == device(&layout.data);
     let fixed = ENTRIES.iter().copied().chain(is_local.then_some("shared"));
     fixed.map(str::to_owned).chain(current).chain(former).collect()
 }

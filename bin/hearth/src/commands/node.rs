@@ -245,7 +245,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
                 && node.vms > 0
             {
                 note(format!(
-                    "warning: the new machine takes over the {} VMs of `{name}`; local disks that are not restored start from their images",
+                    "warning: the new machine takes over the {} VMs of `{name}`; those with local disks stay off until they are restored",
                     node.vms
                 ));
             }
