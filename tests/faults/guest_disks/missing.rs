@@ -24,7 +24,8 @@ fn a_missing_disk_is_reported_and_never_recreated() -> Result<()> {
         disks.run(&["volume attach data web --wait"])?;
         let backup = disks.back_up("web")?;
         late_mount(&disks).context("a late mount")?;
-        lost_files(&disks, &backup).context("lost files")
+        lost_files(&disks, &backup).context("lost files")?;
+        lost_firmware_state(&disks).context("lost UEFI variables")
     })
 }
 
@@ -111,4 +112,24 @@ fn lost_files(disks: &Disks<'_>, backup: &str) -> Result<()> {
     disks.starts_with("web", 1)?;
     disks.volume_has("data", 2)?;
     disks.run(&["status"])
+}
+
+fn lost_firmware_state(disks: &Disks<'_>) -> Result<()> {
+    let boot = [
+        "vm update web --firmware uefi",
+        "vm start web --wait",
+        "vm stop web --force --wait",
+    ];
+    disks.run(&["vm stop web --force --wait", "vm snapshot create web bios --wait"])?;
+    disks.run(&boot)?;
+    // A rollback removes the variables on purpose.
+    disks.run(&["vm snapshot rollback web bios --wait"])?;
+    disks.run(&boot)?;
+    let variables = disks.root("web")?.with_file_name("efivars.fd");
+    fs::remove_file(&variables)?;
+    disks.run(&["vm start web"])?;
+    disks.status_says(&["efivars.fd"])?;
+    ensure!(!variables.exists());
+    fs::write(variables.with_file_name("firmware-reset"), "")?;
+    disks.0.settled("web", "running", 30)
 }

@@ -113,7 +113,14 @@ fn overwritten_vm(disks: &Disks<'_>) -> Result<()> {
 fn shared_root(disks: &Disks<'_>) -> Result<()> {
     disks.run(&[&format!("vm create db {SMALL} --volume-class shared")])?;
     disks.mark("db", 4)?;
-    disks.run(&["vm delete db --wait", "trash restore db"])?;
+    let before = disks.0.vm("db")?;
+    let heir = format!("vm create heir {SMALL} --address {}", text(&before, "address")?);
+    disks.run(&["vm delete db --wait", &heir, "trash restore db"])?;
+    let after = disks.0.vm("db")?;
+    ensure!(
+        after["address"] != before["address"] && after["nics"][0]["mac"] == before["nics"][0]["mac"],
+        "{after}"
+    );
     disks.starts_with("db", 4)?;
     let id = text(&disks.0.json("volume show db")?, "id")?;
     disks.run(&["vm delete db --wait"])?;

@@ -18,7 +18,7 @@ use crate::store::vm::VmView;
 use crate::store::{Store, encode, keys, unchanged};
 
 /// Whether a VM of any project has this UUID: the original, or an earlier restore of it.
-pub(super) async fn is_in_use(store: &Store, uuid: VmId) -> Result<bool, ApiError> {
+pub(crate) async fn is_in_use(store: &Store, uuid: VmId) -> Result<bool, ApiError> {
     let vms = store.list_all::<VmRecord>(keys::VMS).await?;
     Ok(vms
         .iter()

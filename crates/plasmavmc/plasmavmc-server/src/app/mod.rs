@@ -14,7 +14,7 @@ pub(crate) mod group;
 pub(crate) mod guest;
 pub(crate) mod hardware;
 pub(crate) mod health;
-mod identity;
+pub(crate) mod identity;
 pub(crate) mod image;
 mod image_contents;
 pub(crate) mod image_create;

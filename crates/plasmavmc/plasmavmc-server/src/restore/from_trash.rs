@@ -10,7 +10,9 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId, VolumeId};
 use plasmavmc_client::snapshots::VmSnapshotState;
 use plasmavmc_core::nic::MacAddress;
-use plasmavmc_core::{Desired, GroupRule, Holder, Resources, StorageClass, Subnet6, TrashSource};
+use plasmavmc_core::{
+    Desired, GroupRule, Holder, NetworkMode, Resources, StorageClass, Subnet6, TrashSource,
+};
 use uuid::Uuid;
 
 use super::adopt::{Plan, over_quota, refused};
@@ -113,7 +115,11 @@ impl Plan<'_> {
         }
         if let Some(vm) = &mut vm {
             self.reattach(vm, &volumes, item.id).await?;
-            Box::pin(self.reconnect(vm, config)).await?;
+            let is_same = item
+                .vm
+                .as_ref()
+                .is_some_and(|old| old.guest_uuid() == vm.guest_uuid());
+            Box::pin(self.reconnect(vm, is_same, config)).await?;
             self.rejoin_groups(vm).await?;
             self.check_images(vm).await?;
             self.change
@@ -151,6 +157,10 @@ impl Plan<'_> {
                         .to_owned(),
                 );
             }
+        }
+        if crate::app::identity::is_in_use(self.store, vm.guest_uuid()).await? {
+            self.notes
+                .push("a VM that was restored from its backup has the same UUID and instance id".to_owned());
         }
         (vm.project_id, vm.project, vm.name) = (
             self.project_id,
@@ -297,7 +307,13 @@ impl Plan<'_> {
     }
 
     /// Each NIC keeps its addresses where they are free.
-    async fn reconnect(&mut self, vm: &mut VmRecord, config: &PlasmaConfig) -> Result<(), ApiError> {
+    async fn reconnect(
+        &mut self,
+        vm: &mut VmRecord,
+        is_same_guest: bool,
+        config: &PlasmaConfig,
+    ) -> Result<(), ApiError> {
+        let former = vm.ports();
         self.store.check_all_reported().await?;
         self.join_network(vm, true).await?;
         self.join_security_groups(vm).await?;
@@ -336,6 +352,19 @@ impl Plan<'_> {
                 port.options.allowed.clear();
             }
             vm.set_port(port);
+        }
+        // The guest finds a NIC by its MAC address, so that stays even if the address that it was derived from cannot.
+        for (former, mut port) in former.iter().zip(vm.ports()) {
+            if is_same_guest
+                && vm.placed.network_mode == NetworkMode::Routed
+                && port.bridge().is_none()
+                && port.mac() != former.mac()
+            {
+                port.options.mac = Some(former.mac());
+                if self.store.is_free(vm, &port).await? {
+                    vm.set_port(port);
+                }
+            }
         }
         let ports = self.store.adopt_ports(&vm.clone(), vm, &mut self.notes).await?;
         self.add(ports);
