@@ -227,10 +227,6 @@ impl Restore<'_> {
                     Some("waiting for its data from the cluster backup".to_owned()),
                 );
             }
-            // Nodes recreate a missing file, but never an RBD image that is recorded as made.
-            if volume.class == StorageClass::Rbd {
-                (volume.made, volume.seen_bytes, record.image, record.source) = (false, 0, None, None);
-            }
         }
         let mut writes = vec![
             encode(&keys::volume(record.project_id, record.id), &record)?,
@@ -296,10 +292,7 @@ impl Restore<'_> {
             .iter_mut()
             .filter(|volume| !self.has_survived(volume.class))
         {
-            (volume.size_bytes, volume.exists) = (
-                self.fitting_size(&volume_file(volume.id), volume.size_bytes),
-                false,
-            );
+            volume.size_bytes = self.fitting_size(&volume_file(volume.id), volume.size_bytes);
         }
         for entry in std::mem::take(&mut vm.snapshots).entries {
             item.not_restored.push(format!(
