@@ -1,6 +1,7 @@
 //! Crashes, partitions and power cuts.
 
 pub(crate) mod cut_off;
+pub(crate) mod disk_copies;
 pub(crate) mod fail_points;
 pub(crate) mod fencing;
 pub(crate) mod guest_disks;

@@ -52,6 +52,7 @@ checks! {
     CERTIFICATE_EXPIRING "certificate-expiring" Warning;
     DISK_FULL "disk-full" Critical;
     DISK_LOW "disk-low" Warning;
+    MERGE_BLOCKED "merge-blocked" Warning;
     RAID_DEGRADED "raid-degraded" Warning;
     FORWARD_DROP "forward-drop" Critical;
     INPUT_DROP "input-drop" Critical;

@@ -307,6 +307,8 @@ pub struct AgentFacts {
     pub rbd_volumes: Option<Vec<String>>,
     /// Why the shared directory would lose its volumes.
     pub shared_volatility: Option<String>,
+    /// Why the layers of deleted snapshots cannot be merged, for each disk.
+    pub blocked_merges: Vec<String>,
     /// What on the host is in the way of guests' traffic.
     pub network: Vec<NetworkProblem>,
 }

@@ -42,6 +42,7 @@ pub(crate) async fn report(State(node): State<Arc<Node>>) -> Result<Json<Value>,
         "rbd_volumes": rbd_volumes(&node).await,
         "shared_mounted": shared_mounted,
         "shared_volatility": shared_volatility,
+        "blocked_merges": node.blocked_merges.causes(),
         "network": network,
     })))
 }

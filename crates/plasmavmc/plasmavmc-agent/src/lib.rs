@@ -23,6 +23,7 @@
 //!   what should run, with or without a control plane.
 //! * A disk that once existed is never created again, and only `trash::retire` removes or replaces one.
 
+mod blocked_merges;
 mod capacity;
 mod ceph;
 mod command;

@@ -34,6 +34,7 @@ pub(crate) struct Node {
     pub(crate) fail_points: FailPoints,
     pub(crate) volumes: Volumes,
     pub(crate) vms: VmTable,
+    pub(crate) blocked_merges: crate::blocked_merges::BlockedMerges,
     pub(crate) trash: crate::trash::Trash,
     /// Identifies this run of the agent.
     pub(crate) incarnation: String,
@@ -95,6 +96,7 @@ impl Node {
             backups: tokio::sync::Mutex::default(),
             guests: crate::guest::Guests::default(),
             vms: VmTable::new(journal, entries),
+            blocked_merges: Default::default(),
             trash: Default::default(),
             incarnation: uuid::Uuid::now_v7().to_string(),
         })

@@ -177,6 +177,7 @@ impl VmTask {
                 Ok(Next::Wait(until)) => self.snapshots.wake_at(until),
                 Ok(Next::Gone) => {
                     self.forget_guest();
+                    self.node.blocked_merges.retain(&self.id, &[]);
                     self.report(&wanted, VmState::Gone, String::new());
                     if self.node.vms.retire(&self.id, &mut self.desired) {
                         return;
@@ -433,7 +434,10 @@ impl VmTask {
         match power::cpu_action(wanted.paused, state, self.progress.paused_by_agent) {
             CpuAction::Report(GuestStatus::Ended) => return Ok(Next::Again),
             CpuAction::Report(GuestStatus::Here { paused, reason }) => {
-                let reason = self.ceph_outage(wanted).unwrap_or(reason);
+                // Otherwise nothing would tell that a paused guest has lost its memory.
+                self.crashed = self.crashed.filter(|_| paused);
+                let restarted = self.crashed.map(|why| format!("{why}; the guest was restarted"));
+                let reason = self.ceph_outage(wanted).or(restarted).unwrap_or(reason);
                 self.report_guest(wanted, VmState::Running, paused, reason);
             }
             CpuAction::Retry => {

@@ -1,7 +1,9 @@
 //! Backup repositories, directories that lose their contents, and restore drills.
 
 use crate::Finding;
-use crate::checks::{REPOSITORY_MISSING, RESTORE_DRILL, TARGET_UNREACHABLE, VOLATILE_DIRECTORY};
+use crate::checks::{
+    MERGE_BLOCKED, REPOSITORY_MISSING, RESTORE_DRILL, TARGET_UNREACHABLE, VOLATILE_DIRECTORY,
+};
 use crate::facts::{BackupTargetFacts, ClusterFacts};
 
 pub(super) fn all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
@@ -10,6 +12,11 @@ pub(super) fn all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
             backup_target(&machine.name, target, findings);
         }
         for agent in &own.agents {
+            for cause in &agent.blocked_merges {
+                let cause = format!("the layers of a deleted snapshot cannot be merged: {cause}");
+                let fix = "remove the cause; `hearth trash list` shows what can be purged for space. The node retries every 30 s";
+                findings.push(MERGE_BLOCKED.finding(&agent.node, cause, fix));
+            }
             if let Some(why) = &agent.shared_volatility {
                 let fix = "stop its VMs, move it to a permanent directory, and run `hearth config set agent.shared_dir DIRECTORY`";
                 findings.push(VOLATILE_DIRECTORY.finding(

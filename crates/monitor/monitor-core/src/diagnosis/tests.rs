@@ -89,6 +89,7 @@ fn healthy_node(name: &str) -> NodeFacts {
             shared_mounted: true,
             rbd_volumes: None,
             shared_volatility: None,
+            blocked_merges: vec![],
             network: vec![],
         }],
         guards: vec![GuardFacts {
@@ -426,6 +427,9 @@ const FAULTS: &[(&str, &str, Plant)] = &[
     }),
     ("volatile-directory@a", "the shared directory is in memory", |c| {
         c.node(0).agents[0].shared_volatility = Some("in memory".to_owned());
+    }),
+    ("merge-blocked@a", "VM web: not enough space", |c| {
+        c.node(0).agents[0].blocked_merges = vec!["VM web: not enough space".to_owned()];
     }),
     ("restore-drill@", "is a restore drill", |c| {
         c.each(|node| node.drill = true)

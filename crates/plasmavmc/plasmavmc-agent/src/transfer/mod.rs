@@ -38,7 +38,7 @@ const MAX_FRAME_BYTES: usize = 8 << 20;
 const SILENCE_LIMIT: Duration = Duration::from_secs(600);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(20);
 /// A transfer is cancelled before it fills a file system that guests write to.
-const MIN_FREE_BYTES: u64 = 256 << 20;
+const MIN_FREE_BYTES: u64 = plasmavmc_hypervisor::space::RESERVE_BYTES;
 const SPACE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The sending half of the connection.

@@ -2,6 +2,7 @@
 //!
 //! A merge may take hours, so it gives way to anything else that is asked of the VM and starts again afterwards.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use hearth_service::tasks::{Kind, chain};
@@ -28,6 +29,10 @@ pub(super) struct Reclaim {
     /// The epoch and generation of the last assignment.
     assignment: (u64, u64),
     not_before: Option<Instant>,
+    /// The directory of the disk that is being worked on.
+    disk: Option<PathBuf>,
+    /// The disks that have failed in this round. They do not hold up the others.
+    failed: Vec<PathBuf>,
 }
 
 #[derive(Debug)]
@@ -75,6 +80,7 @@ impl VmTask {
     pub(in crate::vm) async fn stop_reclaiming(&mut self, pause: Duration) -> Result<(), VmError> {
         let reclaim = &mut self.snapshots.reclaim;
         reclaim.not_before = Some(Instant::now() + pause);
+        reclaim.failed.clear();
         if let Some(Merge::Offline { cancel, result }) = reclaim.merge.take() {
             drop(cancel);
             // Whatever its outcome, the next step is chosen from the files.
@@ -97,14 +103,25 @@ impl VmTask {
 
     /// Returns whether a merge is in progress.
     pub(super) async fn reclaim(&mut self, wanted: &Assignment, spec: &VmSpec) -> bool {
-        let outcome = self.reclaim_step(wanted, spec).await;
-        if let Err(error) = &outcome {
-            tracing::warn!(vm = %self.id, error = %chain(error), "cannot merge the disk's layers; retrying later");
+        loop {
+            let error = match self.reclaim_step(wanted, spec).await {
+                Ok(merging) => return merging,
+                Err(error) => chain(&error),
+            };
+            tracing::warn!(vm = %self.id, error, "cannot merge the disk's layers; retrying later");
             let reclaim = &mut self.snapshots.reclaim;
-            (reclaim.merge, reclaim.settled) = (None, false);
-            reclaim.not_before = Some(Instant::now() + INTERVAL);
+            reclaim.merge = None;
+            let (disk, mut failed) = (reclaim.disk.take(), std::mem::take(&mut reclaim.failed));
+            let settled = self.stop_reclaiming(INTERVAL).await.is_ok();
+            let Some(disk) = disk.filter(|_| settled) else {
+                return false;
+            };
+            let cause = format!("VM {}: {error}", spec.name);
+            self.node.blocked_merges.insert(&self.id, &disk, cause);
+            failed.push(disk);
+            let reclaim = &mut self.snapshots.reclaim;
+            (reclaim.failed, reclaim.not_before) = (failed, None);
         }
-        outcome.unwrap_or(false)
     }
 
     async fn reclaim_step(&mut self, wanted: &Assignment, spec: &VmSpec) -> Result<bool, VmError> {
@@ -142,12 +159,21 @@ impl VmTask {
                 return Ok(true);
             }
         }
-        self.snapshots.reclaim.not_before = Some(Instant::now() + INTERVAL);
+        let reclaim = &mut self.snapshots.reclaim;
+        self.node
+            .blocked_merges
+            .retain(&self.id, &std::mem::take(&mut reclaim.failed));
+        reclaim.not_before = Some(Instant::now() + INTERVAL);
         Ok(false)
     }
 
     /// Returns whether it has started a merge.
     async fn reclaim_disk(&mut self, disk: &LayeredDisk, volume: Option<&Volume>) -> Result<bool, VmError> {
+        let (reclaim, directory) = (&mut self.snapshots.reclaim, disk.dir().to_owned());
+        if reclaim.failed.contains(&directory) {
+            return Ok(false);
+        }
+        reclaim.disk = Some(directory);
         // Left by a VM that had the volume before, or by an interrupted clone.
         let mut stale = Vec::new();
         for id in disk.snapshots()? {

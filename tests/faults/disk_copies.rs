@@ -1,0 +1,241 @@
+//! Migrations keep a disk's bytes, and merges and backups stay within space and memory. No guest boots.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Cmd, Platform, backup_target, wait};
+
+fn run(platform: &Platform, commands: &[&str]) -> Result<()> {
+    for command in commands {
+        platform.hearth(command).dir(platform.sandbox().path()).ok()?;
+    }
+    Ok(())
+}
+
+fn id(platform: &Platform, command: &str) -> Result<String> {
+    Ok(platform.json(command)?["id"]
+        .as_str()
+        .context("no id")?
+        .to_owned())
+}
+
+fn volume_file(platform: &Platform, name: &str) -> Result<PathBuf> {
+    let pattern = format!("*/{}/disk.qcow2", id(platform, &format!("volume show {name}"))?);
+    let found = Cmd::new("find")
+        .arg(platform.data())
+        .arg("-path")
+        .arg(pattern)
+        .ok()?;
+    Ok(found.stdout.trim().into())
+}
+
+fn qemu_io(file: &Path, flags: &str, commands: &str) -> Result<()> {
+    let io = commands
+        .lines()
+        .fold(Cmd::new("qemu-io").words(flags), |io, line| {
+            io.arg("-c").arg(line)
+        });
+    io.arg(file).ok().map(drop)
+}
+
+fn layers(file: &Path) -> Result<usize> {
+    let entries = fs::read_dir(file.parent().context("no directory")?)?.flatten();
+    Ok(entries
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with("layer-"))
+        .count())
+}
+
+#[test]
+fn a_restored_disk_keeps_its_zeros_in_a_live_migration() -> Result<()> {
+    Platform::light_scenario(&[], |platform| {
+        platform.up("--no-first-vm --nodes 2")?;
+        backup_target::directory(platform, "local")?;
+        let dir = platform.sandbox().path();
+        fs::write(dir.join("image.raw"), vec![b'i'; 4 << 20])?;
+        run(
+            platform,
+            &[
+                "image import image.raw --name filled --format raw",
+                "vm create blank --disk 4MiB --memory 64MiB --wait-for running",
+                "vm create z --image filled --memory 64MiB --wait-for running",
+                "vm stop z --force --wait",
+            ],
+        )?;
+        let backup = id(platform, "backup create blank --wait")?;
+        run(
+            platform,
+            &[
+                "vm stop blank --force --wait",
+                &format!("vm restore {backup} --name z --overwrite --wait"),
+                "vm start z --wait-for running",
+            ],
+        )?;
+        // The disk alone, below a snapshot, and alone again.
+        for (round, change) in [
+            "vm show z",
+            "vm snapshot create z s --wait",
+            "vm snapshot delete z s --wait",
+        ]
+        .iter()
+        .enumerate()
+        {
+            run(platform, &[change, "vm migrate z --wait"])?;
+            let copy = platform
+                .hearth(&format!("vm backup z copy-{round}"))
+                .dir(dir)
+                .ok()?;
+            qemu_io(&dir.join(copy.stdout.trim()), "-r", "read -P 0 0 4M").context(*change)?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn a_paused_guest_survives_migrations_and_changes_of_its_disks() -> Result<()> {
+    Platform::light_scenario(&[], |platform| {
+        platform.up("--no-first-vm --nodes 2")?;
+        backup_target::directory(platform, "local")?;
+        for (vm, class) in [("shared", "--volume-class shared"), ("local", "")] {
+            run(
+                platform,
+                &[
+                    &format!(
+                        "vm create {vm} --image tiny --disk 512MiB --memory 128MiB {class} --wait-for running"
+                    ),
+                    &format!("vm pause {vm} --wait"),
+                ],
+            )?;
+            let vm_id = id(platform, &format!("vm show {vm}"))?;
+            for change in [
+                "vm show VM",
+                "vm update VM --disk 1GiB --wait",
+                "vm snapshot create VM s --wait",
+                "vm snapshot delete VM s --wait",
+                "backup create VM --wait",
+            ] {
+                run(platform, &[&format!("vm migrate {vm} --wait")])?;
+                let pid = wait::until("the source's exit", 60, || Ok(platform.guest(&vm_id).ok()))?;
+                run(platform, &[&change.replace("VM", vm)])?;
+                platform.settled(vm, "running", 60)?;
+                ensure!(platform.vm(vm)?["paused"] == true, "`{change}` resumed the guest");
+                ensure!(platform.guest(&vm_id)? == pid, "`{change}` restarted the guest");
+            }
+            run(
+                platform,
+                &[
+                    &format!("vm resume {vm} --wait"),
+                    &format!("vm stop {vm} --force --wait"),
+                ],
+            )?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn merges_take_the_cheap_way_and_leave_the_reserve() -> Result<()> {
+    Platform::light_scenario(&[], |platform| {
+        platform.hearth("cluster init --nodes 1").ok()?;
+        let volumes = platform.data().join("agent-node01/volumes");
+        platform.sandbox().mount_small(&volumes, 600 << 20)?;
+        platform.up("--no-first-vm --nodes 1")?;
+        let (stop, start) = ("vm stop m --force --wait", "vm start m --wait-for running");
+        let (snapshot, delete) = ("vm snapshot create m s --wait", "vm snapshot delete m s --wait");
+        run(
+            platform,
+            &[
+                "volume create data --size 1GiB --wait",
+                "vm create m --image tiny --memory 128MiB --wait-for running",
+                "volume attach data m --wait",
+                stop,
+            ],
+        )?;
+        let file = volume_file(platform, "data")?;
+
+        // A second copy of the data does not fit.
+        qemu_io(&file, "", "write -P 1 0 320M")?;
+        run(platform, &[start, snapshot, delete, stop])?;
+        ensure!(layers(&file)? == 0, "the empty layer was not merged");
+
+        // Inside the reserve, but the merge only overwrites, and frees space.
+        run(platform, &[snapshot])?;
+        qemu_io(&file, "", "write -P 2 0 100M")?;
+        run(platform, &[start, delete, stop])?;
+        ensure!(layers(&file)? == 0, "the overwritten data was not merged");
+
+        // This merge would fit, but only by taking from the reserve.
+        run(platform, &[snapshot])?;
+        qemu_io(&file, "", "write -P 3 320M 100M")?;
+        run(platform, &[start, delete])?;
+        ensure!(layers(&file)? == 1, "the merge took from the reserve");
+        let is_reported = || {
+            Ok::<_, anyhow::Error>(
+                platform
+                    .hearth("-o json status")
+                    .run()?
+                    .stdout
+                    .contains("merge-blocked"),
+            )
+        };
+        wait::until("the finding", 60, || Ok(is_reported()?.then_some(())))?;
+        platform
+            .hearth("volume create copy --from data --wait")
+            .refused()?
+            .says(&["not enough space"])?;
+
+        Cmd::new("mount").words("-o remount,size=2G").arg(&volumes).ok()?;
+        run(platform, &[stop])?;
+        wait::until("the merge", 90, || {
+            Ok((layers(&file)? == 0 && !is_reported()?).then_some(()))
+        })?;
+        qemu_io(
+            &file,
+            "-r",
+            "read -P 2 0 100M\nread -P 1 100M 220M\nread -P 3 320M 100M",
+        )
+    })
+}
+
+#[test]
+fn a_backup_of_many_layers_takes_little_memory() -> Result<()> {
+    Platform::light_scenario(&[], |platform| {
+        platform.up("--no-first-vm --nodes 1")?;
+        backup_target::directory(platform, "local")?;
+        run(
+            platform,
+            &[
+                "volume create huge --size 256GiB --class shared --wait",
+                "vm create m --disk 16MiB --memory 64MiB --wait-for running",
+                "volume attach huge m --wait",
+                "vm stop m --force --wait",
+            ],
+        )?;
+        let file = volume_file(platform, "huge")?;
+        for day in 1..=4_u64 {
+            // One cluster in each L2 table, which makes 32 MiB of tables.
+            let writes: Vec<_> = (0..512_u64)
+                .map(|table| format!("write -q -z {} 64k", (table << 29) + (day << 16)))
+                .collect();
+            qemu_io(&file, "-t unsafe", &writes.join("\n"))?;
+            if day == 4 {
+                // The last layer is frozen while QEMU has it open.
+                run(platform, &["vm start m --wait-for running"])?;
+            }
+            run(platform, &[&format!("vm snapshot create m s{day} --wait")])?;
+        }
+        let pid = platform.guest(&id(platform, "vm show m")?)?;
+        let resident_mib = || -> Result<u64> {
+            let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
+            let mut words = status.split_whitespace().skip_while(|word| *word != "RssAnon:");
+            Ok(words.nth(1).context("no RssAnon")?.parse::<u64>()? >> 10)
+        };
+        run(platform, &["vm pause m --wait"])?;
+        let before = resident_mib()?;
+        run(platform, &["backup create m --wait"])?;
+        let after = resident_mib()?;
+        println!("QEMU grew from {before} to {after} MiB");
+        ensure!(after < before + 30, "QEMU grew by a whole layer's tables or more");
+        Ok(())
+    })
+}
