@@ -169,14 +169,9 @@ fn merges_take_the_cheap_way_and_leave_the_reserve() -> Result<()> {
         qemu_io(&file, "", "write -P 3 320M 100M")?;
         run(platform, &[start, delete])?;
         ensure!(layers(&file)? == 1, "the merge took from the reserve");
-        let is_reported = || {
-            Ok::<_, anyhow::Error>(
-                platform
-                    .hearth("-o json status")
-                    .run()?
-                    .stdout
-                    .contains("merge-blocked"),
-            )
+        let is_reported = || -> Result<bool> {
+            let status = platform.hearth("-o json status").run()?;
+            Ok(status.says(&["merge-blocked", "not enough space"]).is_ok())
         };
         wait::until("the finding", 60, || Ok(is_reported()?.then_some(())))?;
         platform

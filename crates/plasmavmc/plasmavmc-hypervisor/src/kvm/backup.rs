@@ -78,7 +78,7 @@ impl KvmMachine {
                     .await?;
             }
         }
-        self.prepare_copy(BACKUP, &disk, &self.folder().join(FILE), size_bytes)
+        self.prepare_copy(BACKUP, &self.folder().join(FILE), size_bytes)
             .await?;
         self.ask(
             "blockdev-add",

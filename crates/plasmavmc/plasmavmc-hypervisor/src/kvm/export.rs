@@ -101,10 +101,10 @@ impl KvmMachine {
         {
             return Err(HypervisorError::Busy("a disk of the VM is being copied"));
         }
+        self.refresh_limits().await?;
         let path = self.folder().join(SCRATCH_FILE);
         for (index, disk) in disks.iter().enumerate() {
             let disk = self.disk_node(disk.as_ref()).await?;
-            self.shrink_caches(node_name(&disk), usize::MAX).await?;
             volume_file::empty(&path, node_size(&disk)).await?;
             let scratch = json!({
                 "driver": "qcow2", "node-name": format!("{SCRATCH}{index}"), "backing": node_name(&disk),

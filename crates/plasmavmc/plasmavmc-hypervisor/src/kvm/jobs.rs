@@ -39,18 +39,22 @@ impl KvmMachine {
             .cloned())
     }
 
-    /// Creates the empty file that `job` is going to copy the node `source` to.
+    /// Creates the empty file that `job` is going to copy a disk to.
     pub(super) async fn prepare_copy(
         &mut self,
         job: &str,
-        source: &str,
         file: &Path,
         size_bytes: u64,
     ) -> Result<(), HypervisorError> {
-        self.shrink_caches(source, usize::MAX).await?;
+        self.refresh_limits().await?;
         volume_file::empty(file, size_bytes).await?;
         self.reserves.insert(job.to_owned(), Reserve::new(file));
         Ok(())
+    }
+
+    /// Fails once a job has reached the reserve of free space.
+    pub(super) fn check_reserve(&self, job: &str) -> Result<(), HypervisorError> {
+        self.reserves.get(job).map_or(Ok(()), |reserve| reserve.check(0))
     }
 
     /// Cancels and dismisses a job, if it exists. The caller sets the time limit.
@@ -87,9 +91,9 @@ impl KvmMachine {
         let outcome = match found["error"].as_str() {
             Some(why) => Err(HypervisorError::Monitor(format!("the copy failed: {why}"))),
             None if found["status"] == "concluded" => Ok(true),
-            None => match reserve.as_ref().map(|reserve| reserve.check(0)) {
-                Some(Err(error)) => Err(error),
-                _ => return Ok(false),
+            None => match self.check_reserve(job) {
+                Err(error) => Err(error),
+                Ok(()) => return Ok(false),
             },
         };
         self.clear_job(job, target).await?;

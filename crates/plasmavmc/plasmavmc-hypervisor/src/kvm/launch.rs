@@ -16,6 +16,9 @@ use crate::{DiskId, Ended, Hypervisor, HypervisorError, MachineSpec, RunningPlat
 /// What QEMU printed before its last crash.
 const CRASH_LOG: &str = "qemu-crash.log";
 
+/// How much more a disk can cache if each of its 48 frozen layers has 32 MiB. QEMU cannot shrink those that it opened at start.
+const UNBOUNDED_CACHES_FACTOR: usize = 11;
+
 /// Saves the messages of a process that has crashed, which the next one would overwrite.
 pub(super) fn keep_crash_log(folder: &Path) -> Result<(), HypervisorError> {
     let (log, kept) = (folder.join(super::ERRORS), folder.join(CRASH_LOG));
@@ -97,9 +100,18 @@ impl KvmMachine {
 
     /// Fits the limits of the guest's cgroup to its size and its open disks. Call it before the guest grows.
     pub(super) async fn set_limits(&mut self, vcpus: u32, memory_mib: u64) -> Result<(), HypervisorError> {
-        let disks = self.seen().await?.nodes.len() + usize::from(self.has_own_disk());
+        let mut disks = self.seen().await?.nodes.len() + usize::from(self.has_own_disk());
+        if !self.profile().bounded_caches {
+            disks *= UNBOUNDED_CACHES_FACTOR;
+        }
         let cgroup = self.profile().cgroup.as_ref();
         cgroup.map_or(Ok(()), |cgroup| cgroup.set_limits(vcpus, memory_mib, disks))
+    }
+
+    /// As [`Self::set_limits`], for the guest's present size.
+    pub(super) async fn refresh_limits(&mut self) -> Result<(), HypervisorError> {
+        let size = self.topology().await?.size();
+        self.set_limits(size.vcpus, size.memory_mib).await
     }
 
     /// Asks QEMU itself, because the record of an older build's guest names neither. `None` for a microvm.

@@ -47,6 +47,8 @@ pub(crate) struct Profile {
     pub(super) direct_io: bool,
     pub(super) confined: bool,
     pub(super) cgroup: Option<Cgroup>,
+    /// Its frozen layers were opened with small caches, which older releases did not do.
+    pub(super) bounded_caches: bool,
 }
 
 /// Whether a guest's memory must have an odd size to survive a live migration.
@@ -129,6 +131,7 @@ impl Profile {
             direct_io: host.has(host::DIRECT_IO),
             confined: host.has(host::CONFINEMENT),
             cgroup: None,
+            bounded_caches: true,
         })
     }
 

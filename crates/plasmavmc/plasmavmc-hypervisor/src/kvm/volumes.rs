@@ -122,8 +122,7 @@ impl KvmMachine {
         let _key = EraseKey(self.folder().to_owned());
         let node = blockdev(disk, self.folder())?;
         self.ask("blockdev-add", node).await?;
-        let size = self.topology().await?.size();
-        self.set_limits(size.vcpus, size.memory_mib).await
+        self.refresh_limits().await
     }
 
     pub(super) async fn plug_disk(&mut self, disk: &VolumeDisk) -> Result<(), HypervisorError> {

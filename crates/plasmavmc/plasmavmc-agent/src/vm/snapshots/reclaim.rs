@@ -8,6 +8,7 @@ use std::time::Duration;
 use hearth_service::tasks::{Kind, chain};
 use plasmavmc_client::agent::{Assignment, Power, VmSpec, Volume};
 use plasmavmc_hypervisor::kvm::layers::{LayeredDisk, Step};
+use plasmavmc_hypervisor::space::RESERVE_BYTES;
 use plasmavmc_hypervisor::{HypervisorError, RunState};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -15,6 +16,7 @@ use tokio::time::Instant;
 use super::Snapshots;
 use super::disk_set::{Storage, storage};
 use crate::error::VmError;
+use crate::trash;
 use crate::vm::{VmTask, power_generation};
 
 /// How often the layers are examined. Nothing tells a VM that its clone or source was deleted.
@@ -106,8 +108,16 @@ impl VmTask {
         loop {
             let error = match self.reclaim_step(wanted, spec).await {
                 Ok(merging) => return merging,
-                Err(error) => chain(&error),
+                Err(error) => error,
             };
+            if let VmError::Hypervisor(HypervisorError::NoSpace {
+                path, needed_bytes, ..
+            }) = &error
+            {
+                // The next attempt finds out whether that was enough.
+                trash::make_room(&self.node, path, needed_bytes + RESERVE_BYTES).await;
+            }
+            let error = chain(&error);
             tracing::warn!(vm = %self.id, error, "cannot merge the disk's layers; retrying later");
             let reclaim = &mut self.snapshots.reclaim;
             reclaim.merge = None;

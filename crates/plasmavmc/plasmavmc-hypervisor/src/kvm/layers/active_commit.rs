@@ -103,8 +103,9 @@ impl KvmMachine {
                 _ if Instant::now() > deadline => {
                     return Err(timed_out("catching up with the guest's writes", CATCH_UP_LIMIT));
                 }
-                _ => sleep(POLL).await,
+                _ => self.check_reserve(JOB)?,
             }
+            sleep(POLL).await;
         }
     }
 

@@ -192,7 +192,7 @@ impl KvmMachine {
         for Pivot { disk, layer, node } in self.read_record::<Vec<Pivot>>(RECORD)?.unwrap_or_default() {
             match self.node(&node).await? {
                 Some(overlay) if overlay["backing_file"].is_string() => {
-                    self.shrink_caches(&node, 1).await?;
+                    self.freeze_parent(&node).await?;
                     self.grant(&disk.path(&layer), Access::Read)?;
                     continue;
                 }

@@ -158,10 +158,7 @@ impl KvmMachine {
                 }
                 self.ask("job-finalize", json!({ "id": JOB })).await?;
             }
-            _ => self
-                .reserves
-                .get(JOB)
-                .map_or(Ok(()), |reserve| reserve.check(0))?,
+            _ => self.check_reserve(JOB)?,
         }
         Ok(None)
     }
@@ -214,7 +211,7 @@ impl KvmMachine {
         disk.repair_aliases()?;
         if merge.active_commit.is_some() {
             // QEMU leaves the parent of a cancelled commit writable, and its last writes in the cache.
-            self.shrink_caches(active, 1).await?;
+            self.freeze_parent(active).await?;
         }
         for layer in Chain::read(&disk.active)?.frozen {
             self.grant(&disk.path(&layer), Access::Read)?;

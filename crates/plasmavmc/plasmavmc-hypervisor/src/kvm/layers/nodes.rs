@@ -45,22 +45,14 @@ impl KvmMachine {
             .map(drop)
     }
 
-    /// Shrinks the caches of up to `count` layers below `active`. Those that were active layers, or that an older release
-    /// opened, have large ones. A failure costs only memory.
-    pub(in crate::kvm) async fn shrink_caches(
-        &mut self,
-        active: &str,
-        count: usize,
-    ) -> Result<(), HypervisorError> {
-        for node in self.chain_nodes(active).await?.iter().skip(1).take(count) {
-            let is_layer = node.backing.is_some()
-                || self
-                    .node(&node.name)
-                    .await?
-                    .is_some_and(|node| super::live::expect_alias(&node).is_ok());
-            if is_layer && let Err(error) = self.reopen(node, true).await {
-                tracing::warn!(%error, node = node.name, "cannot shrink the cache of a frozen layer");
-            }
+    /// Makes the layer below `active` read-only, with a small cache, if it has been written to. A failure costs only memory.
+    pub(super) async fn freeze_parent(&mut self, active: &str) -> Result<(), HypervisorError> {
+        // Nodes with generated names were frozen from the start, and QEMU does not reopen them.
+        if let Some(node) = self.chain_nodes(active).await?.get(1)
+            && !node.name.starts_with('#')
+            && let Err(error) = self.reopen(node, true).await
+        {
+            tracing::warn!(%error, node = node.name, "cannot shrink the cache of a frozen layer");
         }
         Ok(())
     }
