@@ -39,6 +39,7 @@ impl Audited {
             bootstrap_token: Some("t".repeat(43)),
         };
         let settings = Settings {
+            incarnation: None,
             public_url: URL.to_owned(),
             domain: DOMAIN.to_owned(),
             access_token_lifetime_s: 600,
