@@ -178,6 +178,7 @@ fn merges_take_the_cheap_way_and_leave_the_reserve() -> Result<()> {
             .hearth("volume create copy --from data --wait")
             .refused()?
             .says(&["not enough space"])?;
+        run(platform, &["volume delete copy --wait"])?;
 
         Cmd::new("mount").words("-o remount,size=2G").arg(&volumes).ok()?;
         run(platform, &[stop])?;

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use plasmavmc_client::agent::{ImageRef, VmSpec, Volume};
-use plasmavmc_hypervisor::kvm::volume_file;
+use plasmavmc_hypervisor::kvm::{layers, volume_file};
+use plasmavmc_hypervisor::space::RESERVE_BYTES;
 use plasmavmc_hypervisor::{DiskSpec, ImageFormat};
 use tokio::sync::oneshot;
 
@@ -21,6 +22,11 @@ async fn copy_volume(node: &Node, volume: &Volume) -> Result<(), VmError> {
     let copying = node.volumes.copying(volume).await?;
     if node.volumes.copy_rbd(volume, &copying).await? {
         return Ok(());
+    }
+    // The copy reports an unreadable source, or that the room was not enough.
+    if let (Ok(bytes), Some(directory)) = (layers::largest_layer_bytes(&copying.from), copying.part.parent())
+    {
+        trash::make_room(node, directory, bytes + RESERVE_BYTES).await;
     }
     let live = match node.vms.commands_for_volume(&volume.source_id) {
         None => false,

@@ -78,7 +78,11 @@ impl KvmMachine {
                     .await?;
             }
         }
-        self.prepare_copy(BACKUP, &self.folder().join(FILE), size_bytes)
+        let data_bytes = match backing {
+            Some(_) => 0,
+            None => self.largest_layer_bytes(&disk).await?,
+        };
+        self.prepare_copy(BACKUP, &self.folder().join(FILE), size_bytes, data_bytes)
             .await?;
         self.ask(
             "blockdev-add",

@@ -37,7 +37,9 @@ impl KvmMachine {
             .find(|disk| disk.id == *id)
             .ok_or_else(|| HypervisorError::Monitor(format!("volume {id} is not open in this machine")))?;
         let source = self.active_name(Some(id)).await?;
-        self.prepare_copy(&job_name(id), to, disk.size_bytes).await?;
+        let data_bytes = self.largest_layer_bytes(&source).await?;
+        self.prepare_copy(&job_name(id), to, disk.size_bytes, data_bytes)
+            .await?;
         let target = json!({
             "driver": "qcow2", "node-name": target_name(id),
             "file": { "driver": "file", "filename": path },

@@ -39,16 +39,20 @@ impl KvmMachine {
             .cloned())
     }
 
-    /// Creates the empty file that `job` is going to copy a disk to.
+    /// Creates the empty file that `job` is going to copy a disk to, unless `data_bytes` cannot fit.
     pub(super) async fn prepare_copy(
         &mut self,
         job: &str,
         file: &Path,
         size_bytes: u64,
+        data_bytes: u64,
     ) -> Result<(), HypervisorError> {
+        remove_file(file)?;
+        let reserve = Reserve::new(file);
+        reserve.check(data_bytes)?;
         self.refresh_limits().await?;
         volume_file::empty(file, size_bytes).await?;
-        self.reserves.insert(job.to_owned(), Reserve::new(file));
+        self.reserves.insert(job.to_owned(), reserve);
         Ok(())
     }
 

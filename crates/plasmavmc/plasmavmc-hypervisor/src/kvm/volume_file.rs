@@ -84,6 +84,8 @@ pub async fn empty(file: &Path, size_bytes: u64) -> Result<(), HypervisorError> 
 /// # Errors
 /// When somebody has it open, or the copy cannot be made.
 pub async fn copy(from: &Path, to: &Path) -> Result<(), HypervisorError> {
+    crate::folders::remove_file(to)?;
+    Reserve::new(to).check(super::layers::largest_layer_bytes(from)?)?;
     // The block graph bounds the layers' caches.
     let mut source = super::layers::blockdev("source", from, None)?;
     source["read-only"] = true.into();

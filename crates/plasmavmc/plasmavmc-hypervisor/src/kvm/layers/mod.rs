@@ -38,6 +38,7 @@ pub(super) use graph::{DISK_CACHES_MIB, counter};
 use header::{Backing, Header};
 pub use live::LiveLayers;
 pub use pin::Pin;
+pub use plan::largest_layer_bytes;
 pub use tree::{LayerName, MAX_DEPTH, Step, Tree};
 
 /// The files that a disk is read from.

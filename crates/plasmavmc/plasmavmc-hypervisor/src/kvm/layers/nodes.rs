@@ -34,6 +34,21 @@ impl KvmMachine {
         Ok(chains.max_by_key(Vec::len).unwrap_or_default())
     }
 
+    /// As [`super::largest_layer_bytes`], for an open disk.
+    pub(in crate::kvm) async fn largest_layer_bytes(&mut self, active: &str) -> Result<u64, HypervisorError> {
+        let chain = self.chain_nodes(active).await?;
+        let nodes = self
+            .ask("query-named-block-nodes", json!({ "flat": true }))
+            .await?;
+        let layers = nodes.as_array().into_iter().flatten().filter(|node| {
+            node["drv"] == "qcow2" && chain.iter().any(|layer| node["node-name"] == layer.name)
+        });
+        Ok(layers
+            .filter_map(|node| node["image"]["actual-size"].as_u64())
+            .max()
+            .unwrap_or(0))
+    }
+
     /// Gives a layer's node the options of a frozen or an active layer, and puts it on `node.backing`.
     pub(super) async fn reopen(&mut self, node: &BlockNode, frozen: bool) -> Result<(), HypervisorError> {
         let mut options = graph::layer_options(frozen);

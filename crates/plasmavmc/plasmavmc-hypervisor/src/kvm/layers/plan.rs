@@ -39,6 +39,19 @@ fn allocated_bytes(path: &Path) -> Result<u64, HypervisorError> {
         * 512)
 }
 
+/// A low estimate of the space that a copy of a disk takes: its layers may overlap.
+///
+/// # Errors
+/// When a layer is missing or damaged.
+pub fn largest_layer_bytes(active: &Path) -> Result<u64, HypervisorError> {
+    Chain::read(active)?
+        .frozen
+        .iter()
+        .try_fold(allocated_bytes(active)?, |largest, layer| {
+            Ok(largest.max(allocated_bytes(&active.with_file_name(layer.as_str()))?))
+        })
+}
+
 impl LayeredDisk {
     pub(super) fn path_or_active(&self, layer: Option<&LayerName>) -> PathBuf {
         layer.map_or_else(|| self.active.clone(), |layer| self.path(layer))
