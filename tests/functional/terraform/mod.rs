@@ -340,9 +340,10 @@ fn destroy(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
             Ok(())
         })?;
     }
-    wait::until_ok("the project's keys are gone", 30, || {
+    wait::until_ok("only the trash of its VMs and volumes is left", 30, || {
         let left = keys_of_project()?;
-        ensure!(left.is_empty(), "{left:#?}");
+        let is_trash = |key: &String| key.starts_with("/plasmavmc/v1/trash/");
+        ensure!(left.len() == 3 && left.iter().all(is_trash), "{left:#?}");
         Ok(())
     })
 }

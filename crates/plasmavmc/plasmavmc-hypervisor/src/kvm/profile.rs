@@ -201,7 +201,11 @@ mod tests {
             ..HostInfo::default()
         };
         let profile = |guest: Value| Profile::new(serde_json::from_value(guest).unwrap(), &host);
-        assert_eq!(profile(json!({})).unwrap(), Profile::default());
+        let plain = Profile {
+            bounded_caches: true,
+            ..Profile::default()
+        };
+        assert_eq!(profile(json!({})).unwrap(), plain);
         let fits =
             profile(json!({ "machine_type": "pc-q35-7.2", "cpu_model": "Nehalem", "vhost_net": true }));
         assert!(!fits.unwrap().guest.vhost_net);
