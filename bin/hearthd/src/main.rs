@@ -11,9 +11,9 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{ArgGroup, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use hearth_allocator as _;
 use hearth_node::roles::ROLES;
 
-mod allocator;
 mod certificate;
 mod chainfire_tool;
 mod data_format;
@@ -167,6 +167,6 @@ mod tests {
     #[test]
     fn the_command_line_keeps_the_baseline() {
         let current = api_baseline::command_line::describe(command());
-        api_baseline::assert_compatible(&api_baseline::baseline("hearthd").unwrap().breaks(&current));
+        api_baseline::assert_compatible(&api_baseline::breaks("hearthd", &current).unwrap());
     }
 }

@@ -26,6 +26,7 @@ enum Layer {
 /// A new crate is entered here, which makes its place a decision. A role that only `hearthd` links needs no row.
 const TABLE: &[(&str, Layer, &str)] = &[
     ("hearth-types", Layer::Types, ""),
+    ("hearth-macros", Layer::Types, ""),
     ("chainfire-core", Layer::Core, "chainfire"),
     ("iam-authn", Layer::Core, "aegis"),
     ("iam-authz", Layer::Core, "aegis"),
@@ -35,6 +36,7 @@ const TABLE: &[(&str, Layer, &str)] = &[
     ("plasmavmc-core", Layer::Core, "plasmavmc"),
     ("kv-engine", Layer::Frame, ""),
     ("raft-host", Layer::Frame, ""),
+    ("hearth-allocator", Layer::Frame, ""),
     ("hearth-service", Layer::Frame, ""),
     ("hearth-node", Layer::Frame, ""),
     ("hearth-backup", Layer::Frame, ""),
@@ -54,6 +56,7 @@ const TABLE: &[(&str, Layer, &str)] = &[
     ("monitor-client", Layer::Client, "monitor"),
     ("monitor-probe", Layer::Client, "monitor"),
     ("plasmavmc-client", Layer::Client, "plasmavmc"),
+    ("plasmavmc-dns", Layer::Client, "plasmavmc"),
     ("chainfire-server", Layer::Server, "chainfire"),
     // For development only: nothing but xtask and its own tests may stand on it.
     ("chainfire-sim", Layer::Server, "chainfire"),

@@ -120,6 +120,7 @@ pub fn is_due((not_before, not_after): (SystemTime, SystemTime), now: SystemTime
 ///
 /// # Errors
 /// [`RenewError`]; the old files are as they were.
+#[hearth_service::boxed]
 pub async fn renew(identity: &Identity, aegis_url: &str) -> Result<(), RenewError> {
     let client = AegisClient::with_identity(aegis_url, identity)?;
     let (key, csr) = signing_request(&identity.own().path)?;

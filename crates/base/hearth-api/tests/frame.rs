@@ -5,12 +5,12 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::HeaderMap;
+use hearth_api::routes;
 use hearth_api::{Api, Json, Path, RequestStore, TimeUnit};
 use hearth_service::error::{ApiError, ErrorKind};
 use serde_json::{Value, json};
 use tower::ServiceExt;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use crate::fixture::Chainfire;
 

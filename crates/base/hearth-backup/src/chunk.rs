@@ -67,6 +67,7 @@ pub(crate) fn used_length(data: &[u8]) -> usize {
 }
 
 impl Repository {
+    #[hearth_service::boxed]
     pub(crate) async fn read_chunk(&self, namespace: &str, id: ChunkId) -> Result<Vec<u8>> {
         let object = object_name(namespace, &id);
         let sealed = self.store().get(&object).await?;
@@ -82,6 +83,7 @@ impl Repository {
         .await
     }
 
+    #[hearth_service::boxed]
     pub(crate) async fn read_index(&self, namespace: &str, file: &BackupFile) -> Result<Index> {
         let mut bytes = Vec::new();
         for chunk in &file.index {

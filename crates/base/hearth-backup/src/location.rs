@@ -17,6 +17,7 @@ async fn objects(store: &Store) -> Result<Vec<Object>> {
 
 impl Location {
     /// The id of the repository that is here, if any.
+    #[hearth_service::boxed]
     pub async fn repository_id(&self) -> Result<Option<String>> {
         let bytes = Store::new(self)?.get(KEY_FILE).await?;
         bytes
@@ -25,6 +26,7 @@ impl Location {
     }
 
     /// The size of the backups here.
+    #[hearth_service::boxed]
     pub async fn size_bytes(&self) -> Result<u64> {
         Ok(objects(&Store::new(self)?)
             .await?
@@ -34,11 +36,13 @@ impl Location {
     }
 
     /// Keeps systemd-tmpfiles from deleting the present and future files of a repository below `/var/tmp` for their age.
+    #[hearth_service::boxed]
     pub async fn exempt_from_cleaning(&self) -> Result<()> {
         Store::new(self)?.exempt_from_cleaning().await
     }
 
     /// Copies the repository, which nobody may be writing to. Continues an interrupted copy.
+    #[hearth_service::boxed]
     pub async fn copy_to(&self, destination: &Self) -> Result<()> {
         let (from, to) = (Store::new(self)?, Store::new(destination)?);
         let missing = || BackupError::NoRepository(self.to_string());

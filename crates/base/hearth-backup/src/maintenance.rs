@@ -40,12 +40,14 @@ impl Repository {
     ///
     /// A damaged chunk is moved to `damaged/`, so that no later backup builds on it and the next one that has its
     /// contents stores it again.
+    #[hearth_service::boxed]
     pub async fn verify(&self, backup: &Manifest) -> Result<Verification> {
         self.verify_except(backup, &BTreeSet::new()).await
     }
 
     /// Checks that `backup` is intact if any of the backups that it is to replace is. It reads only the chunks that one of
     /// those lacks.
+    #[hearth_service::boxed]
     pub async fn verify_replacement(
         &self,
         backup: &Manifest,
@@ -141,6 +143,7 @@ impl Repository {
     ///
     /// Fails with [`BackupError::Locked`] while a backup is being written. It removes nothing while any backup is
     /// unreadable, since that backup's chunks are unknown.
+    #[hearth_service::boxed]
     pub async fn collect_garbage(&self, namespace: &str) -> Result<Collected> {
         check_name("namespace", namespace)?;
         self.check().await?;

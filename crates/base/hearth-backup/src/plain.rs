@@ -34,6 +34,7 @@ pub fn scratch_file(directory: &Path) -> Result<File> {
 
 impl BackupWriter {
     /// Adds the whole of `source` as the file `name`.
+    #[hearth_service::boxed]
     pub async fn add_file(&mut self, name: &str, source: File) -> Result<()> {
         let size = source
             .metadata()
@@ -60,6 +61,7 @@ fn chunk_length(remaining: u64) -> usize {
 
 impl Repository {
     /// The verified contents of a file from its first byte to its last, including zeroes.
+    #[hearth_service::boxed]
     pub async fn read_all(&self, backup: &Manifest, name: &str) -> Result<BoxStream<'static, Result<Bytes>>> {
         let chunks = self.read(backup, name).await?;
         let end = (backup.file(name).map_or(0, |file| file.size_bytes), Bytes::new());
@@ -78,6 +80,7 @@ impl Repository {
     }
 
     /// Writes the verified contents of a file to `out`.
+    #[hearth_service::boxed]
     pub async fn extract(&self, backup: &Manifest, name: &str, out: &mut (dyn Write + Send)) -> Result<()> {
         let mut contents = self.read_all(backup, name).await?;
         while let Some(data) = contents.next().await {

@@ -37,11 +37,13 @@ impl Repository {
     ///
     /// `holder` names this server in locks. It must be the same after a restart, which then frees its old locks at once,
     /// and no other running process may use it.
+    #[hearth_service::boxed]
     pub async fn open(location: &Location, passphrase: &str, holder: &str) -> Result<Self> {
         Self::unlock(Store::new(location)?, passphrase, holder).await
     }
 
     /// Opens an existing repository so that every write and deletion fails with the message `why`.
+    #[hearth_service::boxed]
     pub async fn open_read_only(location: &Location, passphrase: &str, why: String) -> Result<Self> {
         let mut store = Store::new(location)?;
         store.read_only = Some(why);
@@ -73,6 +75,7 @@ impl Repository {
     }
 
     /// Opens the repository at `location`, after creating it, and its directory or bucket, if there is none.
+    #[hearth_service::boxed]
     pub async fn open_or_create(location: &Location, passphrase: &str, holder: &str) -> Result<Self> {
         match Self::open(location, passphrase, holder).await {
             Err(BackupError::NoRepository(_)) => {}
@@ -113,6 +116,7 @@ impl Repository {
     }
 
     /// Checks that the location is reachable and still holds this repository.
+    #[hearth_service::boxed]
     pub async fn check(&self) -> Result<()> {
         let location = self.store().to_string();
         match self.store().get(KEY_FILE).await? {
@@ -122,6 +126,7 @@ impl Repository {
     }
 
     /// Seals the master key under another passphrase. The data keeps its keys.
+    #[hearth_service::boxed]
     pub async fn change_passphrase(&self, passphrase: &str) -> Result<()> {
         let key_file = encode_key_file(self.id(), self.key(), passphrase).await?;
         self.check().await?;
@@ -129,6 +134,7 @@ impl Repository {
     }
 
     /// The namespaces that hold backups or chunks, sorted.
+    #[hearth_service::boxed]
     pub async fn namespaces(&self) -> Result<Vec<String>> {
         self.check().await?;
         let mut names = BTreeSet::new();
@@ -140,6 +146,7 @@ impl Repository {
     }
 
     /// The ids of a namespace's backups, sorted. This reads no manifest.
+    #[hearth_service::boxed]
     pub async fn ids(&self, namespace: &str) -> Result<Vec<String>> {
         check_name("namespace", namespace)?;
         self.check().await?;
@@ -156,6 +163,7 @@ impl Repository {
     }
 
     /// The backups of a namespace.
+    #[hearth_service::boxed]
     pub async fn list(&self, namespace: &str) -> Result<Listing> {
         let mut manifests = stream::iter(self.ids(namespace).await?)
             .map(|id| async move {
@@ -178,6 +186,7 @@ impl Repository {
     }
 
     /// One backup.
+    #[hearth_service::boxed]
     pub async fn manifest(&self, namespace: &str, id: &str) -> Result<Manifest> {
         let object = checked_object_name(namespace, id)?;
         match self.store().get(&object).await? {
@@ -190,6 +199,7 @@ impl Repository {
     }
 
     /// Replaces a backup's metadata. The caller must not delete the backup at the same time.
+    #[hearth_service::boxed]
     pub async fn set_metadata(&self, namespace: &str, id: &str, metadata: Value) -> Result<Manifest> {
         check_name("namespace", namespace)?;
         let lock = Lock::acquire(self, namespace, false).await?;
@@ -214,6 +224,7 @@ impl Repository {
     }
 
     /// Deletes a backup, if it exists. [`Repository::collect_garbage`] frees its space.
+    #[hearth_service::boxed]
     pub async fn delete(&self, namespace: &str, id: &str) -> Result<()> {
         let object = checked_object_name(namespace, id)?;
         self.check().await?;
@@ -221,6 +232,7 @@ impl Repository {
     }
 
     /// The verified contents of a file, as offsets and data in ascending order. What lies between them is zeroes.
+    #[hearth_service::boxed]
     pub async fn read(
         &self,
         backup: &Manifest,

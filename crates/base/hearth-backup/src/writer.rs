@@ -93,6 +93,7 @@ pub struct BackupWriter {
 
 impl Repository {
     /// Begins a backup. After a failure or a crash, begin it again with the same id; chunks that were uploaded are reused.
+    #[hearth_service::boxed]
     pub async fn begin(&self, namespace: &str, id: &str) -> Result<BackupWriter> {
         let object = checked_object_name(namespace, id)?;
         self.check().await?;
@@ -121,6 +122,7 @@ impl Repository {
 impl BackupWriter {
     /// Checks that every chunk of an earlier backup is present with the right size. Call it before asking a disk for only
     /// its changes: on [`BackupError::Damaged`], take a full backup, which also repairs the chunks that it still needs.
+    #[hearth_service::boxed]
     pub async fn check_base(&self, base: &Manifest) -> Result<()> {
         for file in &base.files {
             self.base_index(file).await?;
@@ -128,6 +130,7 @@ impl BackupWriter {
         Ok(())
     }
 
+    #[hearth_service::boxed]
     async fn base_index(&self, base: &BackupFile) -> Result<Index> {
         let Uploader {
             repository,
@@ -189,6 +192,7 @@ impl BackupWriter {
     }
 
     /// Makes the backup exist, durably.
+    #[hearth_service::boxed]
     pub async fn commit(self, metadata: Value) -> Result<Manifest> {
         self.expect_complete()?;
         let manifest = Manifest {
@@ -209,6 +213,7 @@ impl BackupWriter {
     }
 
     /// Gives the backup up. Dropping does the same, without waiting for the lock's release.
+    #[hearth_service::boxed]
     pub async fn abort(self) {
         self.lock.release().await;
     }
@@ -231,11 +236,13 @@ pub struct FileWriter<'a> {
 
 impl FileWriter<'_> {
     /// Writes data at an offset.
+    #[hearth_service::boxed]
     pub async fn write(&mut self, offset: u64, data: &[u8]) -> Result<()> {
         self.fill(offset, data.len() as u64, Some(data)).await
     }
 
     /// Writes zeroes. This is needed only over a base.
+    #[hearth_service::boxed]
     pub async fn zero(&mut self, offset: u64, length: u64) -> Result<()> {
         self.fill(offset, length, None).await
     }
@@ -298,6 +305,7 @@ impl FileWriter<'_> {
         Ok(&mut self.open.insert(open).1)
     }
 
+    #[hearth_service::boxed]
     async fn flush(&mut self) -> Result<()> {
         let Some((number, mut contents)) = self.open.take() else {
             return Ok(());

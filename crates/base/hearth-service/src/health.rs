@@ -91,6 +91,7 @@ pub fn metrics_router(health: Health) -> Router {
 
 /// `grpc.health.v1.Health` for the whole server (the empty name) and for `service`: SERVING until the group stops. Watchers
 /// then get NOT_SERVING, and their streams end so that they do not delay the shutdown.
+#[crate::boxed]
 pub async fn grpc(service: &'static str, tasks: &Tasks) -> HealthServer<HealthService> {
     let names = ["", service];
     let mut reporter = HealthReporter::new();

@@ -219,6 +219,7 @@ impl RestClient {
     ///
     /// # Errors
     /// [`RestError::Unreachable`].
+    #[crate::boxed]
     pub async fn send(&self, request: RequestBuilder) -> Result<Response, RestError> {
         let request = request.build().map_err(|error| self.unreachable(error))?;
         if request.try_clone().is_none() {
@@ -227,6 +228,7 @@ impl RestClient {
         self.fail_over(request).await
     }
 
+    #[crate::boxed]
     async fn fail_over(&self, mut request: Request) -> Result<Response, RestError> {
         let Some(path) = self.endpoints.split(request.url()) else {
             return self
@@ -274,6 +276,7 @@ impl RestClient {
     ///
     /// # Errors
     /// [`RestError`].
+    #[crate::boxed]
     pub async fn body(&self, request: RequestBuilder) -> Result<Vec<u8>, RestError> {
         let response = self.send(request).await?;
         let status = response.status();

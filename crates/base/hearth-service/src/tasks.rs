@@ -99,6 +99,11 @@ impl Tasks {
     where
         F: Future<Output = Result<(), TaskError>> + Send + 'static,
     {
+        self.spawn_boxed(name, kind, Box::pin(future));
+    }
+
+    /// Not generic, so that tokio's task machinery is compiled once.
+    fn spawn_boxed(&self, name: &'static str, kind: Kind, future: RoleFuture<TaskError>) {
         let tasks = self.clone();
         self.0.tracker.spawn(async move {
             let outcome = AssertUnwindSafe(future).catch_unwind().await;
@@ -173,6 +178,7 @@ impl Tasks {
     ///
     /// # Errors
     /// The failure of the critical task that ended the process.
+    #[crate::boxed]
     pub async fn run_until_signal(&self, grace: Duration) -> Result<(), TaskFailure> {
         let mut terminate = signal(SignalKind::terminate()).map_err(TaskFailure::Signals)?;
         let mut interrupt = signal(SignalKind::interrupt()).map_err(TaskFailure::Signals)?;

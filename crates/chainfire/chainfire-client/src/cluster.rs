@@ -74,6 +74,7 @@ fn member(member: pb::Member) -> Member {
 
 impl Client {
     /// The members of the cluster.
+    #[hearth_service::boxed]
     pub async fn member_list(&self) -> Result<Vec<Member>> {
         let reply = self
             .call(CallKind::Idempotent, |channel| {
@@ -85,6 +86,7 @@ impl Client {
     }
 
     /// Adds a member that will serve the others at `peer_urls`; returns it with its id, and all members.
+    #[hearth_service::boxed]
     pub async fn member_add(
         &self,
         peer_urls: &[String],
@@ -104,6 +106,7 @@ impl Client {
     }
 
     /// Removes a member, for ever.
+    #[hearth_service::boxed]
     pub async fn member_remove(&self, id: u64) -> Result<Vec<Member>> {
         let reply = self
             .call(CallKind::Write, |channel| {
@@ -115,6 +118,7 @@ impl Client {
     }
 
     /// Gives a member other peer addresses.
+    #[hearth_service::boxed]
     pub async fn member_update(&self, id: u64, peer_urls: &[String]) -> Result<Vec<Member>> {
         let reply = self
             .call(CallKind::Write, |channel| {
@@ -129,6 +133,7 @@ impl Client {
     }
 
     /// Gives a learner a vote.
+    #[hearth_service::boxed]
     pub async fn member_promote(&self, id: u64) -> Result<Vec<Member>> {
         let reply = self
             .call(CallKind::Write, |channel| {
@@ -140,6 +145,7 @@ impl Client {
     }
 
     /// Asks every endpoint how it is, all at once; an endpoint that does not answer yields its error.
+    #[hearth_service::boxed]
     pub async fn status(&self) -> Vec<(String, Result<MemberStatus>)> {
         let asks = self.endpoints().iter().map(|(endpoint, channel)| async move {
             // Without `hasleader`: a member without a leader shall say how it is.

@@ -74,6 +74,7 @@ impl Election {
     }
 
     /// Resolves when the key has been deleted at or after `from`.
+    #[hearth_service::boxed]
     async fn vacant(&self, from: i64) -> Result<()> {
         let mut watcher = self
             .client
@@ -108,6 +109,7 @@ impl Leadership {
     }
 
     /// Resolves when the leadership is over: the key is gone or belongs to another term.
+    #[hearth_service::boxed]
     pub async fn lost(&self) -> Result<()> {
         loop {
             let now = self.client.get_at(&self.key, 0).await?;
@@ -123,6 +125,7 @@ impl Leadership {
     }
 
     /// Steps down at once; does nothing when the leadership is already lost.
+    #[hearth_service::boxed]
     pub async fn resign(self) -> Result<()> {
         self.client
             .txn(Txn::new().when([self.guard()]).then([Op::delete(&self.key)]))

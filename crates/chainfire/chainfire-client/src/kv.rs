@@ -10,7 +10,8 @@ use crate::{
     conn::{CallKind, kv_stub, request},
     wire::{
         etcdserverpb::{
-            CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, ResponseHeader,
+            CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse,
+            RangeStreamResponse, ResponseHeader,
         },
         mvccpb,
     },
@@ -142,6 +143,7 @@ impl Client {
     }
 
     /// Any range request, as etcd defines it.
+    #[hearth_service::boxed]
     pub async fn range(&self, range: RangeRequest) -> Result<RangeResponse> {
         self.call(CallKind::Idempotent, |channel| {
             let message = request(range.clone());
@@ -152,10 +154,15 @@ impl Client {
 
     /// All pairs under `prefix`, fetched page by page at one revision.
     pub async fn list(&self, prefix: impl AsRef<[u8]>) -> Result<Listing> {
+        self.list_prefix(prefix.as_ref()).await
+    }
+
+    #[hearth_service::boxed]
+    async fn list_prefix(&self, prefix: &[u8]) -> Result<Listing> {
         let mut restarts = 0;
         loop {
             let mut kvs = Vec::new();
-            match self.list_pages(prefix.as_ref(), |page| kvs.extend(page)).await {
+            match self.list_pages(prefix, |page| kvs.extend(page)).await {
                 // Somebody compacted between two pages: the list starts again at a newer revision.
                 Err(Error::Compacted) if restarts < MAX_LIST_RESTARTS => restarts += 1,
                 done => return done.map(|revision| Listing { revision, kvs }),
@@ -201,16 +208,23 @@ impl Client {
             if !more {
                 return Ok(rest.revision);
             }
-            let opened = self.call(CallKind::Idempotent, |channel| {
-                let message = request(rest.clone());
-                async move { Ok(kv_stub(channel).range_stream(message).await?.into_inner()) }
-            });
-            let Ok(mut pieces) = opened.await else { continue };
+            let Ok(mut pieces) = self.range_stream(&rest).await else {
+                continue;
+            };
             // However it ends: the page after it tells whether that was all, or what is wrong.
             while let Ok(Ok(Some(piece))) = timeout(PIECE_PATIENCE, pieces.message()).await {
                 take(&mut rest, piece.range_response.unwrap_or_default());
             }
         }
+    }
+
+    #[hearth_service::boxed]
+    async fn range_stream(&self, range: &RangeRequest) -> Result<tonic::Streaming<RangeStreamResponse>> {
+        self.call(CallKind::Idempotent, |channel| {
+            let message = request(range.clone());
+            async move { Ok(kv_stub(channel).range_stream(message).await?.into_inner()) }
+        })
+        .await
     }
 
     /// Stores `value` at `key`, without a lease.
@@ -231,6 +245,11 @@ impl Client {
             lease,
             ..Default::default()
         };
+        self.send_put(put).await
+    }
+
+    #[hearth_service::boxed]
+    async fn send_put(&self, put: PutRequest) -> Result<PutOutcome> {
         let reply = self
             .call(CallKind::Write, |channel| {
                 let message = request(put.clone());
@@ -254,6 +273,7 @@ impl Client {
         self.delete_range(key, end).await
     }
 
+    #[hearth_service::boxed]
     async fn delete_range(&self, key: Bytes, range_end: Bytes) -> Result<DeleteOutcome> {
         let delete = DeleteRangeRequest {
             key,
@@ -273,6 +293,7 @@ impl Client {
     }
 
     /// Forgets history before `revision`.
+    #[hearth_service::boxed]
     pub async fn compact(&self, revision: i64) -> Result<()> {
         self.call(CallKind::Write, |channel| {
             let message = request(CompactionRequest {

@@ -35,6 +35,7 @@ pub enum LeaderAnswer {
 
 impl Client {
     /// Asks every member whether it has a leader, all at once; in the order of the endpoints.
+    #[hearth_service::boxed]
     pub async fn ask_leaders(&self, within: Duration) -> Vec<LeaderAnswer> {
         let end = Instant::now() + within;
         join_all(self.endpoints().iter().map(|(endpoint, channel)| async move {

@@ -66,6 +66,7 @@ impl KeepAlive {
     }
 
     /// Resolves when the lease is lost (or its renewal task has ended with the process).
+    #[hearth_service::boxed]
     pub async fn lost(&mut self) {
         while *self.state.borrow_and_update() != LeaseState::Lost {
             if self.state.changed().await.is_err() {
@@ -77,6 +78,7 @@ impl KeepAlive {
 
 impl Client {
     /// Grants a lease of `ttl_s` seconds (the server may raise it).
+    #[hearth_service::boxed]
     pub async fn lease_grant(&self, ttl_s: i64) -> Result<Lease> {
         let granted_at = Instant::now();
         let reply = self
@@ -94,6 +96,7 @@ impl Client {
     }
 
     /// Revokes a lease and deletes its keys.
+    #[hearth_service::boxed]
     pub async fn lease_revoke(&self, id: i64) -> Result<()> {
         self.call(CallKind::Write, |channel| {
             let message = request(LeaseRevokeRequest { id });
@@ -104,6 +107,7 @@ impl Client {
     }
 
     /// Renews a lease once; the seconds it was renewed for.
+    #[hearth_service::boxed]
     pub async fn lease_keep_alive_once(&self, id: i64) -> Result<i64> {
         let ttl = self
             .call(CallKind::Idempotent, |channel| {
@@ -127,6 +131,7 @@ impl Client {
     }
 
     /// What is left of a lease, and which keys hang on it.
+    #[hearth_service::boxed]
     pub async fn lease_time_to_live(&self, id: i64) -> Result<LeaseTimeToLiveResponse> {
         let reply = self
             .call(CallKind::Idempotent, |channel| {
@@ -159,6 +164,7 @@ impl Lease {
     }
 
     /// Renews once; the seconds it was renewed for.
+    #[hearth_service::boxed]
     pub async fn keep_alive_once(&self) -> Result<i64> {
         self.client.lease_keep_alive_once(self.id).await
     }
@@ -220,6 +226,7 @@ impl Lease {
     }
 
     /// Revokes it: its keys are deleted at once.
+    #[hearth_service::boxed]
     pub async fn revoke(self) -> Result<()> {
         self.client.lease_revoke(self.id).await
     }

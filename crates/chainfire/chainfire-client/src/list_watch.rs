@@ -43,6 +43,7 @@ impl Client {
 impl ListWatch {
     /// The next update. A snapshot comes first, after a compaction and after an error; pause before calling again
     /// after an error. Cancel-safe.
+    #[hearth_service::boxed]
     pub async fn next(&mut self) -> Result<ListWatchUpdate> {
         if let Some(watcher) = &mut self.watcher {
             let (revision, events) = match watcher.next().await {

@@ -41,6 +41,7 @@ pub struct SnapshotPieces {
 
 impl SnapshotPieces {
     /// The next piece and how many bytes come after it; `None` after the last.
+    #[hearth_service::boxed]
     pub async fn next(&mut self) -> Result<Option<(Bytes, u64)>> {
         match self.stream.message().await {
             Ok(Some(piece)) => {
@@ -66,6 +67,7 @@ fn final_error(status: &tonic::Status) -> Error {
 impl Client {
     /// Begins a backup of the state of the member that answers. It may take longer than this client's deadline, which
     /// holds for its beginning only.
+    #[hearth_service::boxed]
     pub async fn snapshot(&self) -> Result<SnapshotPieces> {
         let stream = self
             .call(CallKind::Idempotent, |channel| async move {
@@ -79,6 +81,7 @@ impl Client {
 
     /// The checksum of the answering member's state up to `revision`; 0: all it has. The member reads all of it: see
     /// [`Client::with_deadline`].
+    #[hearth_service::boxed]
     pub async fn state_hash(&self, revision: i64) -> Result<StateHash> {
         let reply = self
             .call(CallKind::Slow, |channel| async move {
@@ -95,6 +98,7 @@ impl Client {
     }
 
     /// Hands leadership to member `to`; the leader must be the one that answers.
+    #[hearth_service::boxed]
     pub async fn move_leader(&self, to: u64) -> Result<()> {
         self.call(CallKind::Idempotent, |channel| async move {
             let message = request(pb::MoveLeaderRequest { target_id: to });
@@ -104,11 +108,13 @@ impl Client {
     }
 
     /// The alarms that are raised.
+    #[hearth_service::boxed]
     pub async fn alarms(&self) -> Result<Vec<Alarm>> {
         self.alarm(AlarmAction::Get, 0, pb::AlarmType::None).await
     }
 
     /// Takes an alarm back, once its cause is gone; returns those that were taken back.
+    #[hearth_service::boxed]
     pub async fn disarm(&self, alarm: &Alarm) -> Result<Vec<Alarm>> {
         let kind = pb::AlarmType::from_str_name(&alarm.kind).unwrap_or(pb::AlarmType::None);
         self.alarm(AlarmAction::Deactivate, alarm.member_id, kind).await
@@ -133,6 +139,7 @@ impl Client {
     }
 
     /// Asks the answering member to give space back; Chainfire does so by itself and answers at once.
+    #[hearth_service::boxed]
     pub async fn defragment(&self) -> Result<()> {
         self.call(CallKind::Idempotent, |channel| async move {
             let mut stub = maintenance_stub(channel);

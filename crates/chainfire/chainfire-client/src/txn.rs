@@ -336,6 +336,7 @@ fn outcome(op: ResponseOp) -> Option<OpOutcome> {
 
 impl Client {
     /// Runs a transaction.
+    #[hearth_service::boxed]
     pub async fn txn(&self, txn: Txn) -> Result<TxnOutcome> {
         let kind = if txn.only_reads() {
             CallKind::Idempotent

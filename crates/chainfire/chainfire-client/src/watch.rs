@@ -203,6 +203,7 @@ impl Client {
 impl Watcher {
     /// The next update. Broken streams are resumed silently; an error ends the watcher (permission denied, or a
     /// request that no server takes). Cancel-safe: an update is either returned or still to come.
+    #[hearth_service::boxed]
     pub async fn next(&mut self) -> Result<WatchUpdate> {
         loop {
             match &mut self.state {

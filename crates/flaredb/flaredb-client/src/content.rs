@@ -106,6 +106,7 @@ impl Content {
     }
 
     /// The next key; `None`: that was the last one. After an error it goes on where it was.
+    #[hearth_service::boxed]
     pub async fn next(&mut self) -> Result<Option<Item>> {
         let mut began = Instant::now();
         loop {

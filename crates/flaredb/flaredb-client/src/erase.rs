@@ -25,6 +25,7 @@ impl Eraser {
     }
 
     /// Removes every key of both halves. Whoever writes meanwhile may leave some.
+    #[hearth_service::boxed]
     pub async fn erase(&self, keyspace: KeyspaceId) -> Result<()> {
         for mode in [Mode::Raw, Mode::Txn] {
             let (mut from, end) = bounds(mode, keyspace);

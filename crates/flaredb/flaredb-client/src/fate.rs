@@ -116,6 +116,7 @@ impl Fates {
     }
 
     /// The fate of the transaction `start_ts`, by the key that decides. `now`: a timestamp of now.
+    #[hearth_service::boxed]
     pub async fn of(&self, primary: &Bytes, start_ts: u64, now: u64) -> Result<Fate> {
         let request = kv::CheckTxnStatusRequest {
             primary_key: primary.clone(),

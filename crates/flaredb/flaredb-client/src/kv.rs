@@ -39,6 +39,7 @@ impl Kv {
     }
 
     /// The current value of a key.
+    #[hearth_service::boxed]
     pub async fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         match self.mode {
             Mode::Raw => self.raw.get(key).await,
@@ -47,6 +48,7 @@ impl Kv {
     }
 
     /// Sets a key, or with `None` deletes it. Only raw keys can have a TTL; 0 is none.
+    #[hearth_service::boxed]
     pub async fn set(&self, key: &[u8], value: Option<&[u8]>, ttl_s: u64) -> Result<()> {
         match (self.mode, value) {
             (Mode::Raw, Some(value)) => self.raw.put(key, value, ttl_s).await,
@@ -56,6 +58,7 @@ impl Kv {
     }
 
     /// The same, atomically, if the key's value is `expected`. Returns whether it was.
+    #[hearth_service::boxed]
     pub async fn compare_and_set(
         &self,
         key: &[u8],
@@ -74,6 +77,7 @@ impl Kv {
     }
 
     /// The keys from `start` to before `end` (empty: no end), ascending. Transactional keys are read at one timestamp.
+    #[hearth_service::boxed]
     pub async fn scan(&self, start: &[u8], end: &[u8]) -> Result<Content> {
         let ts = match self.mode {
             Mode::Raw => 0,

@@ -115,6 +115,7 @@ fn decode<T: Message + Default>(value: Bytes) -> Result<T> {
 }
 
 /// Metrics of which there are samples, by name.
+#[hearth_service::boxed]
 pub async fn names(raw: &Raw) -> Result<BTreeMap<String, Meaning>> {
     let kept = raw.scan(&[0], &[1], MAX_BLOCKS).await?;
     let each = |pair: Pair| -> Result<_> {
@@ -125,6 +126,7 @@ pub async fn names(raw: &Raw) -> Result<BTreeMap<String, Meaning>> {
 }
 
 /// The samples of a metric since a time, by their labels; each is a time (milliseconds since 1970) and a value.
+#[hearth_service::boxed]
 pub async fn course(raw: &Raw, metric: &str, since_ms: u64) -> Result<BTreeMap<String, Vec<(u64, f64)>>> {
     let begin = block_key(metric, since_ms.saturating_sub(BLOCK_MS));
     let end = [metric.as_bytes(), &[1]].concat();

@@ -182,6 +182,7 @@ impl Pd {
     }
 
     /// Makes a database; comes back when it can be used.
+    #[hearth_service::boxed]
     pub async fn create_database(&self, request: &CreateRequest) -> Result<Database> {
         let reply = self
             .once(|channel| async move { DatabasesClient::new(channel).create(request.clone()).await })
@@ -190,6 +191,7 @@ impl Pd {
     }
 
     /// Changes a database's limits, and who reaches it; comes back when the stores go by it.
+    #[hearth_service::boxed]
     pub async fn change_database(&self, request: &ChangeRequest) -> Result<Database> {
         let reply = self
             .once(|channel| async move { DatabasesClient::new(channel).change(request.clone()).await })
@@ -198,6 +200,7 @@ impl Pd {
     }
 
     /// Keeps old versions of a keyspace; the earliest timestamp that can be read for sure. See `proto/flaredb`.
+    #[hearth_service::boxed]
     pub async fn hold(&self, request: &HoldRequest) -> Result<u64> {
         let reply = self
             .call(|channel| async move { DatabasesClient::new(channel).hold(request.clone()).await })
@@ -206,11 +209,13 @@ impl Pd {
     }
 
     /// Databases that were made, and not deleted.
+    #[hearth_service::boxed]
     pub async fn databases(&self) -> Result<Vec<Database>> {
         Ok(self.database_list().await?.databases)
     }
 
     /// The same, with the ports at which API V1 clients reach them.
+    #[hearth_service::boxed]
     pub async fn database_list(&self) -> Result<ListReply> {
         let reply = self
             .call(|channel| async move { DatabasesClient::new(channel).list(ListRequest {}).await })
@@ -219,6 +224,7 @@ impl Pd {
     }
 
     /// Deletes a database: nobody reaches it any more when this comes back.
+    #[hearth_service::boxed]
     pub async fn delete_database(&self, name: &str) -> Result<Database> {
         let request = DeleteRequest {
             name: name.to_owned(),
@@ -233,6 +239,7 @@ impl Pd {
     }
 
     /// A keyspace's number.
+    #[hearth_service::boxed]
     pub async fn keyspace(&self, name: &str) -> Result<KeyspaceId> {
         let request = keyspacepb::LoadKeyspaceRequest {
             name: name.to_owned(),
@@ -258,6 +265,7 @@ impl Pd {
     }
 
     /// The region that a key lies in.
+    #[hearth_service::boxed]
     pub async fn region(&self, key: &[u8]) -> Result<Route> {
         let request = pdpb::GetRegionRequest {
             region_key: encode(key),
@@ -274,6 +282,7 @@ impl Pd {
     }
 
     /// A region by its number; `None`: there is none (any more).
+    #[hearth_service::boxed]
     pub async fn region_by_id(&self, id: u64) -> Result<Option<Route>> {
         let request = pdpb::GetRegionByIdRequest {
             region_id: id,
@@ -293,6 +302,7 @@ impl Pd {
     }
 
     /// Where a store serves.
+    #[hearth_service::boxed]
     pub async fn store_address(&self, id: u64) -> Result<String> {
         let request = pdpb::GetStoreRequest {
             store_id: id,
@@ -312,6 +322,7 @@ impl Pd {
     }
 
     /// Numbers that nobody else gets: the first of `count`.
+    #[hearth_service::boxed]
     pub async fn alloc_ids(&self, count: u32) -> Result<u64> {
         let request = pdpb::AllocIdRequest {
             count,
@@ -328,6 +339,7 @@ impl Pd {
     }
 
     /// One timestamp.
+    #[hearth_service::boxed]
     pub async fn timestamp(&self) -> Result<u64> {
         let request = pdpb::TsoRequest {
             count: 1,
@@ -338,6 +350,7 @@ impl Pd {
     }
 
     /// A store that starts; see `proto/flaredb`.
+    #[hearth_service::boxed]
     pub async fn join(&self, request: &JoinRequest) -> Result<JoinReply> {
         let reply = self
             .call(|channel| async move { PlacementClient::new(channel).join(request.clone()).await })
@@ -346,6 +359,7 @@ impl Pd {
     }
 
     /// A store's heart-beat.
+    #[hearth_service::boxed]
     pub async fn heartbeat(&self, request: &HeartbeatRequest) -> Result<HeartbeatReply> {
         let reply = self
             .call(|channel| async move { PlacementClient::new(channel).heartbeat(request.clone()).await })
@@ -354,6 +368,7 @@ impl Pd {
     }
 
     /// How far a store's regions are settled, and where versions may be collected; see `proto/flaredb`.
+    #[hearth_service::boxed]
     pub async fn settle(&self, request: &SettleRequest) -> Result<SettleReply> {
         let reply = self
             .call(|channel| async move { PlacementClient::new(channel).settle(request.clone()).await })
@@ -362,6 +377,7 @@ impl Pd {
     }
 
     /// Tells that a transaction waits for another one; see `proto/flaredb`.
+    #[hearth_service::boxed]
     pub async fn wait(&self, request: &WaitRequest) -> Result<WaitReply> {
         let reply = self
             .call(|channel| async move { PlacementClient::new(channel).wait(request.clone()).await })
@@ -370,6 +386,7 @@ impl Pd {
     }
 
     /// Has the placement driver leave a region alone for so many seconds.
+    #[hearth_service::boxed]
     pub async fn cancel(&self, region: u64, hold_s: u32) -> Result<()> {
         let request = CancelRequest { region, hold_s };
         self.call(|channel| async move { PlacementClient::new(channel).cancel(request).await })
@@ -379,6 +396,7 @@ impl Pd {
 
     /// Drains a store, ends that, or removes it; `store` is its name or number. Returns how many regions still have a replica there.
     /// [`Error::Invalid`] when there is no such store, too few others would be left, or it is not empty yet.
+    #[hearth_service::boxed]
     pub async fn change_store(&self, store: &str, change: StoreChange) -> Result<u32> {
         let request = &ChangeStoreRequest {
             store: store.to_owned(),
@@ -391,6 +409,7 @@ impl Pd {
     }
 
     /// Drains the stores of a machine that leaves the cluster, and returns how many regions still depend on it.
+    #[hearth_service::boxed]
     pub async fn retire(&self, request: &RetireRequest) -> Result<u32> {
         let reply = self
             .call(|channel| async move {
@@ -406,6 +425,7 @@ impl Pd {
     }
 
     /// The cluster as the placement driver sees it.
+    #[hearth_service::boxed]
     pub async fn status(&self) -> Result<StatusReply> {
         let reply = self
             .call(|channel| async move { PlacementClient::new(channel).status(StatusRequest {}).await })

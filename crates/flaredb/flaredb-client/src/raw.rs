@@ -51,6 +51,7 @@ impl std::fmt::Debug for Raw {
 
 impl Raw {
     /// The keyspace `name`, at these placement drivers.
+    #[hearth_service::boxed]
     pub async fn open(endpoints: &[String], identity: Option<Identity>, name: &str) -> Result<Raw> {
         let pd = Pd::connect(endpoints, identity.clone())?;
         let keyspace = pd.keyspace(name).await?;
@@ -75,6 +76,7 @@ impl Raw {
     }
 
     /// The value of a key.
+    #[hearth_service::boxed]
     pub async fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         let key = &self.key(key);
         let get = |place: Place| async move {
@@ -97,6 +99,7 @@ impl Raw {
     }
 
     /// Sets a key, for `ttl_s` seconds (0: for ever).
+    #[hearth_service::boxed]
     pub async fn put(&self, key: &[u8], value: &[u8], ttl_s: u64) -> Result<()> {
         let (key, value) = (&self.key(key), &Bytes::copy_from_slice(value));
         let put = |place: Place| async move {
@@ -120,6 +123,7 @@ impl Raw {
 
     /// Sets keys, for `ttl_s` seconds (0: for ever), faster where they are in order. Those of a batch whose fate is not known are
     /// set again, so nobody else may write to them; after an error some may be set.
+    #[hearth_service::boxed]
     pub async fn put_all(&self, pairs: &[Pair], ttl_s: u64) -> Result<()> {
         let pairs = pairs.iter().map(|pair| kv::KvPair {
             key: self.key(&pair.key),
@@ -152,6 +156,7 @@ impl Raw {
     }
 
     /// Removes a key.
+    #[hearth_service::boxed]
     pub async fn delete(&self, key: &[u8]) -> Result<()> {
         let key = self.key(key);
         self.router
@@ -171,6 +176,7 @@ impl Raw {
     }
 
     /// If a key's value is `expected`, sets it for `ttl_s` seconds (0: for ever). `None` is no value, on either side.
+    #[hearth_service::boxed]
     pub async fn compare_and_swap(
         &self,
         key: &[u8],
@@ -207,11 +213,13 @@ impl Raw {
     }
 
     /// Up to `limit` pairs from `start` to before `end` (empty: the end of the keyspace), ascending.
+    #[hearth_service::boxed]
     pub async fn scan(&self, start: &[u8], end: &[u8], limit: usize) -> Result<Vec<Pair>> {
         self.walk(start, end, limit, false).await
     }
 
     /// The same without the values.
+    #[hearth_service::boxed]
     pub async fn keys(&self, start: &[u8], end: &[u8], limit: usize) -> Result<Vec<Bytes>> {
         let pairs = self.walk(start, end, limit, true).await?;
         Ok(pairs.into_iter().map(|pair| pair.key).collect())

@@ -29,6 +29,7 @@ fn is_unsupported(status: &tonic::Status) -> bool {
 
 impl Pd {
     /// Reports the rules on a store's disk and returns the current ones; `None` from an older placement driver.
+    #[hearth_service::boxed]
     pub async fn reconcile(&self, request: &ReconcileRequest) -> Result<Option<Rules>> {
         self.call(|channel| async move {
             match RecoveryClient::new(channel).reconcile(request.clone()).await {
@@ -40,6 +41,7 @@ impl Pd {
     }
 
     /// Lists the keyspaces that belong to no database. An older placement driver knows of none.
+    #[hearth_service::boxed]
     pub async fn orphans(&self) -> Result<ListOrphansReply> {
         self.call(|channel| async move {
             match RecoveryClient::new(channel)
@@ -54,6 +56,7 @@ impl Pd {
     }
 
     /// Makes an orphaned keyspace a database again, with its data.
+    #[hearth_service::boxed]
     pub async fn adopt_orphan(&self, request: &AdoptOrphanRequest) -> Result<Database> {
         let reply = self
             .once(|channel| async move { RecoveryClient::new(channel).adopt_orphan(request.clone()).await })
@@ -62,6 +65,7 @@ impl Pd {
     }
 
     /// Gives up lost stores, and replaces the regions that have no quorum without them.
+    #[hearth_service::boxed]
     pub async fn recover_regions(&self, request: &RecoverRegionsRequest) -> Result<RecoverRegionsReply> {
         let reply = self
             .call(|channel| async move {
@@ -74,6 +78,7 @@ impl Pd {
     }
 
     /// Starts erasing an orphaned keyspace.
+    #[hearth_service::boxed]
     pub async fn delete_orphan(&self, keyspace: u32) -> Result<()> {
         let request = DeleteOrphanRequest { keyspace };
         self.once(|channel| async move { RecoveryClient::new(channel).delete_orphan(request).await })

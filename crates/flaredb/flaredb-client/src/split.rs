@@ -27,6 +27,7 @@ impl Splitter {
     }
 
     /// Makes each key, given with its keyspace's prefix, the start of a region. Returns the IDs of the new regions.
+    #[hearth_service::boxed]
     pub async fn split(&self, mut keys: Vec<Bytes>) -> Result<Vec<u64>> {
         keys.sort();
         let (mut rest, mut created) = (keys.as_slice(), Vec::new());

@@ -4,6 +4,7 @@ use axum::Router;
 use axum::extract::State;
 use chainfire_client::Client;
 use flaredb_client::gateway::{DatabaseDescription, DatabaseView};
+use hearth_api::routes;
 use hearth_api::{Api, Json, ListQuery, Pagination, Path, RequestStore};
 use hearth_service::error::ApiError;
 use hearth_service::tasks::Tasks;
@@ -12,7 +13,6 @@ use iam_client::OpContext;
 use serde::Serialize;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use crate::app::App;
 use crate::{keys, manage};

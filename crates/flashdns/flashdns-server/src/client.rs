@@ -7,7 +7,7 @@ use std::{
 };
 
 use flashdns_core::{DnsName, Guest, Transport};
-use plasmavmc_client::relay::Origin;
+use plasmavmc_dns::relay::Origin;
 
 /// Label of the zone of guests whose project is not known: no project can have that name.
 const NOBODY: &str = "-";

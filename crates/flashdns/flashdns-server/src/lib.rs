@@ -5,7 +5,7 @@
 //! without Chainfire still answers. Zone transfers and secondary zones are in `transfer`; queries for other names are
 //! forwarded for configured clients (`forward`).
 //!
-//! It does not know how VMs are run (it sees `plasmavmc_client::names` only), who has which permissions (it asks
+//! It does not know how VMs are run (it sees `plasmavmc_dns::names` only), who has which permissions (it asks
 //! `iam-client`), or how a response is built (`flashdns-core`).
 //!
 //! Entry points: [`Config`], [`run`]; [`Server`] to bind the ports first; [`openapi_json`].

@@ -14,7 +14,7 @@ use std::{
 use crate::common::{Bed, PATIENCE, Running, dig_until, installed, skip};
 use flashdns_core::{Rtype, forward::Asked};
 use flashdns_server::config::{ForwardConfig, ForwardZoneConfig};
-use plasmavmc_client::{names::PublishedName, relay::Origin};
+use plasmavmc_dns::{names::PublishedName, relay::Origin};
 
 const NOERROR: u8 = 0;
 const SERVFAIL: u8 = 2;

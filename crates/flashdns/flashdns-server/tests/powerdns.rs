@@ -13,7 +13,7 @@ use std::{
 
 use crate::common::{Bed, PATIENCE, Running, dig_until, installed, skip};
 use iam_client::{Node, Role, testing::TestWorld};
-use plasmavmc_client::names::PublishedName;
+use plasmavmc_dns::names::PublishedName;
 use serde_json::{Value, json};
 
 const ZONE: &str = "p.hearth.internal.";

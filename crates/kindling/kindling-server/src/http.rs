@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use axum::Router;
 use axum::extract::{ConnectInfo, State};
 use axum::http::StatusCode;
+use hearth_api::routes;
 use hearth_api::{Api, Json, ListQuery, Pagination, Path, RequestStore, TimeUnit};
 use hearth_service::error::ApiError;
 use hearth_types::Name;
@@ -17,7 +18,6 @@ use kindling_client::types::{
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use crate::app::App;
 

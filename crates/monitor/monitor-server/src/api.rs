@@ -3,13 +3,13 @@
 use axum::extract::State;
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
+use hearth_api::routes;
 use hearth_api::{Api, Json, Path, Query, TimeUnit};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef};
 use monitor_core::logs::{LogPage, LogQuery, MAX_LINES, MAX_SINCE_MS};
 use monitor_core::{HealthReport, LivenessReport, exposition};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use crate::access::HealthReader;
 use crate::app::App;

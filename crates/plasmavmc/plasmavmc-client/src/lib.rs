@@ -39,13 +39,11 @@ pub mod image_catalog;
 pub mod images;
 pub mod maintenance;
 pub mod metrics;
-pub mod names;
 mod network_types;
 pub mod networks;
 pub mod nics;
 mod orphan_types;
 pub mod overlay;
-pub mod relay;
 mod rest;
 mod rest_networks;
 mod rest_operations;
@@ -65,6 +63,7 @@ mod usage_types;
 mod volume_types;
 
 pub use console::Console;
+pub use plasmavmc_dns::{names, relay};
 pub use rest::{
     ClientError, ImageUpload, KEY_HEADER, PlasmaClient, StaticToken, TokenProvider, digest_of, tls_from_ca,
 };

@@ -3,11 +3,11 @@
 use axum::http::StatusCode;
 use axum::response::Response;
 use hearth_api::Query;
+use hearth_api::routes;
 use hearth_service::error::{ApiError, ErrorKind};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::extract::Caller;
 use super::pages::{PageForm, escape, failure, notice, page};

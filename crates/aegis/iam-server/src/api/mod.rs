@@ -41,11 +41,11 @@ use axum::Router;
 use axum::extract::FromRef;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
+use hearth_api::routes;
 use hearth_api::{Api, RequestStore, TimeUnit};
 use iam_client::Authorizer;
 use iam_client::grpc::decisions_server::DecisionsServer;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use crate::app::{Aegis, Revised};
 

@@ -2,6 +2,7 @@
 
 use axum::body::Body;
 use axum::http::StatusCode;
+use hearth_api::routes;
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
@@ -11,7 +12,6 @@ use iam_client::wire::settings::{
     TestEmail,
 };
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::Gone;
 use super::extract::{Unfiltered, page_of};

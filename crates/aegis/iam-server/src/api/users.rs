@@ -3,6 +3,7 @@
 use axum::body::Body;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
+use hearth_api::routes;
 use hearth_api::{Json, ListQuery, OptionalJson, PageAlias, Pagination, Path, Query};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
@@ -12,7 +13,6 @@ use iam_client::wire::people::{
 };
 use iam_client::wire::{GroupMembers, Page};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::extract::{Unfiltered, page_of};
 use super::oauth::no_store;

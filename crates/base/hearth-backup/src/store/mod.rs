@@ -128,6 +128,7 @@ impl Store {
         }
     }
 
+    #[hearth_service::boxed]
     pub(crate) async fn put(&self, name: &str, contents: Vec<u8>) -> Result<()> {
         self.check_writable()?;
         if contents.len() as u64 > MAX_OBJECT_BYTES {

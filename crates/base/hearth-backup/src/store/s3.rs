@@ -290,6 +290,7 @@ impl S3 {
     }
 
     /// With `keep_existing`, an object of that name is left as it is, on servers that support conditional writes.
+    #[hearth_service::boxed]
     pub(super) async fn put(&self, name: &str, contents: Vec<u8>, keep_existing: bool) -> Result<()> {
         let url = self
             .bucket

@@ -35,6 +35,7 @@ impl std::fmt::Debug for ExternalConnection {
 }
 
 /// Serves one connection as [`super::serve`] does, until it ends or `tasks` has stopped and its calls have drained.
+#[crate::boxed]
 pub async fn serve_external(
     connection: ExternalConnection,
     router: Router,

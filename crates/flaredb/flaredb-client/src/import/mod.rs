@@ -155,6 +155,7 @@ impl std::fmt::Debug for Import {
 
 impl Import {
     /// Connects to the source.
+    #[hearth_service::boxed]
     pub async fn open(source: &Source) -> Result<Import, ImportError> {
         Ok(Import {
             reader: Reader::open(source).await.map_err(ImportError::Source)?,

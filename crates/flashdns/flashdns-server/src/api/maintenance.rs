@@ -9,8 +9,8 @@ use hearth_service::{
     error::ApiError,
     tasks::{TaskError, Tasks, chain},
 };
-use plasmavmc_client::{
-    edge::{AddressKind, AddressName, published_address},
+use plasmavmc_dns::{
+    addresses::{AddressKind, AddressName, published_address},
     names,
 };
 use tokio::{sync::watch, time::Instant};

@@ -37,10 +37,11 @@ use flashdns_client::{
 };
 // Under the name `Path`, utoipa would describe its parameters a second time.
 use hearth_api::Path as PathParams;
+use hearth_api::routes;
 use hearth_api::{Api, Json, ListQuery, PageAlias, Pagination, Query, RequestStore, TimeUnit, etag_of};
 use hearth_service::{error::ApiError, tasks::Tasks};
 use iam_client::OpContext;
-use utoipa_axum::{router::OpenApiRouter, routes};
+use utoipa_axum::router::OpenApiRouter;
 
 pub(crate) use app::App;
 pub(crate) use change::{CREATE, DELETE, Editor, LIST};

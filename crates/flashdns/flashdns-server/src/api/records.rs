@@ -358,7 +358,7 @@ impl App {
                 let follow = Follow {
                     vm: change.vm.clone(),
                     floating_ip: change.floating_ip.clone(),
-                    ttl_s: change.ttl_s.unwrap_or(plasmavmc_client::names::DEFAULT_TTL_S),
+                    ttl_s: change.ttl_s.unwrap_or(plasmavmc_dns::names::DEFAULT_TTL_S),
                 };
                 let published = match zone.primary() {
                     Some(primary) => self.read_vm(primary, &follow).await?,

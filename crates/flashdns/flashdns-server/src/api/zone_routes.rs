@@ -6,10 +6,11 @@ use flashdns_client::{
     records::{ChangeResult, RecordChanges},
     zones::{PromoteZone, ZoneDetails, ZoneUpdate},
 };
+use hearth_api::routes;
 use hearth_api::{Json, Path as PathParams};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
-use utoipa_axum::{router::OpenApiRouter, routes};
+use utoipa_axum::router::OpenApiRouter;
 
 use super::{app::App, wire::ZonePath};
 

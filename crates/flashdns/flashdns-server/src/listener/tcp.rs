@@ -7,7 +7,7 @@ use flashdns_core::{Outcome, Transport, tsig::may_be_signed, update::is_update};
 use hearth_service::SyncArc;
 use hearth_service::clock::now_s;
 use hearth_service::tasks::{Kind, TaskError, Tasks};
-use plasmavmc_client::relay::{HeaderError, Origin};
+use plasmavmc_dns::relay::{HeaderError, Origin};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::{TcpListener, TcpStream},

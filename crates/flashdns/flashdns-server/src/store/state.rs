@@ -25,8 +25,8 @@ use flashdns_core::{
     serial,
 };
 use hearth_service::tasks::chain;
-use plasmavmc_client::{
-    edge::{AddressName, published_address},
+use plasmavmc_dns::{
+    addresses::{AddressName, published_address},
     names,
 };
 

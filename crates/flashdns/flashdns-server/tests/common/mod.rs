@@ -26,7 +26,7 @@ use hearth_service::{
     tls::Identity,
 };
 use iam_client::Authorizer;
-use plasmavmc_client::names::PublishedName;
+use plasmavmc_dns::names::PublishedName;
 use tempfile::TempDir;
 
 /// Longest wait for anything that must come.

@@ -161,9 +161,9 @@ async fn a_name_follows_a_floating_ip() {
     world.vm("web", Some("10.77.0.5")).await;
     let (store, key) = (
         &world.bed.store,
-        format!("{}p/web.ip", plasmavmc_client::names::PREFIX),
+        format!("{}p/web.ip", plasmavmc_dns::names::PREFIX),
     );
-    let value = plasmavmc_client::edge::published_value("192.0.2.7".parse().unwrap());
+    let value = plasmavmc_dns::addresses::published_value("192.0.2.7".parse().unwrap());
     store.put(&key, value).await.unwrap();
     dig_until(world.server.dns, &[ZONE, "+norecurse"], |answer| {
         answer.answer.len() == 1

@@ -149,7 +149,7 @@ impl World {
 
     /// Publishes a running VM of the project `p`, or (without an address) stops it.
     async fn vm(&self, name: &str, address: Option<&str>) {
-        let key = format!("{}p/{name}", plasmavmc_client::names::PREFIX);
+        let key = format!("{}p/{name}", plasmavmc_dns::names::PREFIX);
         let vm = json!({
             "project": "p", "name": name, "vm": "0190d0c0-0000-7000-8000-000000000001", "addresses": [address], "ttl_s": 30,
         });

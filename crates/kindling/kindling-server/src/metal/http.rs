@@ -2,6 +2,7 @@
 
 use axum::extract::State;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
+use hearth_api::routes;
 use hearth_api::{Json, ListQuery, Pagination, Path, etag_of};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
@@ -12,7 +13,6 @@ use kindling_client::types::MadeToken;
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use crate::app::App;
 

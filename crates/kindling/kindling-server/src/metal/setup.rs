@@ -1,12 +1,12 @@
 //! Disk and network layouts: registration of the installers that apply them, and their REST API.
 
 use axum::extract::State;
+use hearth_api::routes;
 use hearth_api::{Json, Path};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef};
 use kindling_client::metal::{Action, Devices, Facts, Hello, Instruction, Mac, MetalSetup, Registration};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::http::MachinePath;
 use super::{MAX_DISKS, MAX_FACTS, unknown, word};

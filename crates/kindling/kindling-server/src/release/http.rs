@@ -6,6 +6,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderMap, StatusCode};
+use hearth_api::routes;
 use hearth_api::{Json, Path};
 use hearth_node::roles::{KINDLING, RELAY};
 use hearth_service::error::{ApiError, ErrorKind};
@@ -17,7 +18,6 @@ use kindling_client::release::{Release, Releases, Trial};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::{ask_supervisor, store_release};
 use crate::app::{App, unknown_node};

@@ -3,7 +3,6 @@
 mod floating_ip;
 mod load_balancer;
 mod pool;
-mod published;
 mod rest;
 
 pub use floating_ip::{
@@ -14,8 +13,8 @@ pub use load_balancer::{
     BackendHealth, HealthCheckProtocol, LoadBalancer, LoadBalancerBackend, LoadBalancerCreate,
     LoadBalancerHealthCheck, LoadBalancerList, LoadBalancerListener, LoadBalancerUpdate,
 };
+pub use plasmavmc_dns::addresses::{AddressKind, AddressName, published_address, published_value};
 pub use pool::{IpPool, IpPoolAllocation, IpPoolCreate, IpPoolList, IpPoolUpdate};
-pub use published::{AddressKind, AddressName, published_address, published_value};
 
 /// The feature of agents that serve external addresses.
 pub const FEATURE: &str = "edge";

@@ -2,6 +2,7 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
+use hearth_api::routes;
 use hearth_api::{Json, ListQuery, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
@@ -9,7 +10,6 @@ use plasmavmc_client::backups::{
     BackupTarget, BackupTargetCheck, BackupTargetCreate, BackupTargetList, BackupTargetUpdate,
 };
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, page_of};

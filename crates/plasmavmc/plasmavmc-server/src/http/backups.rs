@@ -4,6 +4,7 @@ mod cluster;
 
 use axum::extract::State;
 use axum::http::StatusCode;
+use hearth_api::routes;
 use hearth_api::{Json, ListQuery, Pagination, Path, Query};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
@@ -12,7 +13,6 @@ use plasmavmc_client::backups::{
 };
 use plasmavmc_client::types::Operation;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::idempotency::KeyHeader;
 use crate::app::App;

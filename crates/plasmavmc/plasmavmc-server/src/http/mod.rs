@@ -33,9 +33,9 @@ mod volumes;
 
 use axum::Router;
 use chainfire_client::Client;
+use hearth_api::routes;
 use hearth_api::{Api, RequestStore};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use crate::app::App;
 

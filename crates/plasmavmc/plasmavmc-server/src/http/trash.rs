@@ -2,13 +2,13 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
+use hearth_api::routes;
 use hearth_api::{Json, ListQuery, OptionalJson, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::trash::{TrashItem, TrashList, TrashRestore};
 use plasmavmc_client::types::Adoption;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::idempotency::KeyHeader;
 use crate::app::once::RequestKey;

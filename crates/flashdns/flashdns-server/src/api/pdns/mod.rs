@@ -20,6 +20,7 @@ use axum::{
     Extension, Router,
     routing::{get, put},
 };
+use hearth_api::BoxedHandler;
 use serde_json::{Value, json};
 use utoipa::OpenApi;
 
@@ -98,64 +99,86 @@ pub(super) fn complete_document(document: &mut Value) {
 /// The routes.
 pub(super) fn router(app: App) -> Router {
     Router::new()
-        .route("/api", get(server::versions))
-        .route("/api/v1", get(server::features))
-        .route("/api/v1/servers", get(server::list))
-        .route("/api/v1/servers/{server}", get(server::get))
-        .route("/api/v1/servers/{server}/config", get(server::config))
-        .route("/api/v1/servers/{server}/statistics", get(server::statistics))
+        .route("/api", get(BoxedHandler::new(server::versions)))
+        .route("/api/v1", get(BoxedHandler::new(server::features)))
+        .route("/api/v1/servers", get(BoxedHandler::new(server::list)))
+        .route("/api/v1/servers/{server}", get(BoxedHandler::new(server::get)))
+        .route(
+            "/api/v1/servers/{server}/config",
+            get(BoxedHandler::new(server::config)),
+        )
+        .route(
+            "/api/v1/servers/{server}/statistics",
+            get(BoxedHandler::new(server::statistics)),
+        )
         .route(
             "/api/v1/servers/{server}/autoprimaries",
-            get(server::autoprimaries),
+            get(BoxedHandler::new(server::autoprimaries)),
         )
-        .route("/api/v1/servers/{server}/cache/flush", put(server::flush))
-        .route("/api/v1/servers/{server}/search-data", get(search::search))
+        .route(
+            "/api/v1/servers/{server}/cache/flush",
+            put(BoxedHandler::new(server::flush)),
+        )
+        .route(
+            "/api/v1/servers/{server}/search-data",
+            get(BoxedHandler::new(search::search)),
+        )
         .route(
             "/api/v1/servers/{server}/tsigkeys",
-            get(tsigkeys::list).post(tsigkeys::create),
+            get(BoxedHandler::new(tsigkeys::list)).post(BoxedHandler::new(tsigkeys::create)),
         )
         .route(
             "/api/v1/servers/{server}/tsigkeys/{key}",
-            get(tsigkeys::get).put(tsigkeys::update).delete(tsigkeys::delete),
+            get(BoxedHandler::new(tsigkeys::get))
+                .put(BoxedHandler::new(tsigkeys::update))
+                .delete(BoxedHandler::new(tsigkeys::delete)),
         )
         .route(
             "/api/v1/servers/{server}/zones",
-            get(zones::list).post(zones::create),
+            get(BoxedHandler::new(zones::list)).post(BoxedHandler::new(zones::create)),
         )
         .route(
             "/api/v1/servers/{server}/zones/{zone}",
-            get(zones::get)
-                .patch(patch::patch)
-                .put(settings::update)
-                .delete(zones::delete),
+            get(BoxedHandler::new(zones::get))
+                .patch(BoxedHandler::new(patch::patch))
+                .put(BoxedHandler::new(settings::update))
+                .delete(BoxedHandler::new(zones::delete)),
         )
-        .route("/api/v1/servers/{server}/zones/{zone}/export", get(zones::export))
-        .route("/api/v1/servers/{server}/zones/{zone}/notify", put(zones::notify))
+        .route(
+            "/api/v1/servers/{server}/zones/{zone}/export",
+            get(BoxedHandler::new(zones::export)),
+        )
+        .route(
+            "/api/v1/servers/{server}/zones/{zone}/notify",
+            put(BoxedHandler::new(zones::notify)),
+        )
         .route(
             "/api/v1/servers/{server}/zones/{zone}/rectify",
-            put(zones::rectify),
+            put(BoxedHandler::new(zones::rectify)),
         )
         .route(
             "/api/v1/servers/{server}/zones/{zone}/axfr-retrieve",
-            put(zones::retrieve),
+            put(BoxedHandler::new(zones::retrieve)),
         )
         .route(
             "/api/v1/servers/{server}/zones/{zone}/metadata",
-            get(metadata::list).post(metadata::add),
+            get(BoxedHandler::new(metadata::list)).post(BoxedHandler::new(metadata::add)),
         )
         .route(
             "/api/v1/servers/{server}/zones/{zone}/metadata/{kind}",
-            get(metadata::get).put(metadata::replace).delete(metadata::delete),
+            get(BoxedHandler::new(metadata::get))
+                .put(BoxedHandler::new(metadata::replace))
+                .delete(BoxedHandler::new(metadata::delete)),
         )
         .route(
             "/api/v1/servers/{server}/zones/{zone}/cryptokeys",
-            get(cryptokeys::list).post(cryptokeys::create),
+            get(BoxedHandler::new(cryptokeys::list)).post(BoxedHandler::new(cryptokeys::create)),
         )
         .route(
             "/api/v1/servers/{server}/zones/{zone}/cryptokeys/{id}",
-            get(cryptokeys::get)
-                .put(cryptokeys::update)
-                .delete(cryptokeys::delete),
+            get(BoxedHandler::new(cryptokeys::get))
+                .put(BoxedHandler::new(cryptokeys::update))
+                .delete(BoxedHandler::new(cryptokeys::delete)),
         )
         .layer(Extension(server::Started::now()))
         .with_state(app)

@@ -2,6 +2,7 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
+use hearth_api::routes;
 use hearth_api::{Json, ListQuery, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
@@ -10,7 +11,6 @@ use plasmavmc_client::backups::cluster::{
     ClusterBackupStatus, ClusterRestore,
 };
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use crate::app::App;
 use crate::app::backup::cluster::{api, restore};

@@ -4,8 +4,8 @@ mod floating_ips;
 mod load_balancers;
 mod pools;
 
+use hearth_api::routes;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use crate::app::App;
 

@@ -1,0 +1,66 @@
+//! One type for all handlers, so that axum's and tower's layers are compiled once per service, not once per route.
+
+use std::sync::Arc;
+
+use axum::extract::Request;
+use axum::handler::Handler;
+use axum::response::Response;
+use futures::future::BoxFuture;
+use utoipa::openapi::path::{HttpMethod, Operation};
+use utoipa_axum::PathItemExt;
+use utoipa_axum::router::UtoipaMethodRouter;
+
+type ResponseFuture = BoxFuture<'static, Response>;
+
+/// A handler whose type is erased.
+#[derive(Clone)]
+pub struct BoxedHandler<S>(Arc<dyn Fn(Request, S) -> ResponseFuture + Send + Sync>);
+
+impl<S> std::fmt::Debug for BoxedHandler<S> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("BoxedHandler")
+    }
+}
+
+impl<S: Clone + Send + Sync + 'static> BoxedHandler<S> {
+    /// Wraps an `async fn`. axum already boxes its future, so a request allocates nothing more.
+    pub fn new<T>(handler: impl Handler<T, S, Future = ResponseFuture>) -> Self {
+        Self(Arc::new(move |request, state| {
+            handler.clone().call(request, state)
+        }))
+    }
+
+    /// Adds the handler and its OpenAPI operation to the routes of one path; [`routes!`](crate::routes!) calls it.
+    #[inline(never)]
+    pub fn add_to(
+        self,
+        (_, paths, router): &mut UtoipaMethodRouter<S>,
+        (path, operation, methods): (String, Operation, Vec<HttpMethod>),
+    ) {
+        for method in &methods {
+            *router = std::mem::take(router).on(method.to_method_filter(), self.clone());
+        }
+        paths.add_path_operation(path, methods, operation);
+    }
+}
+
+impl<S: Clone + Send + Sync + 'static> Handler<Self, S> for BoxedHandler<S> {
+    type Future = ResponseFuture;
+
+    fn call(self, request: Request, state: S) -> ResponseFuture {
+        (self.0)(request, state)
+    }
+}
+
+/// The handlers of one path, for `OpenApiRouter::routes`: `utoipa_axum::routes!` with each in a [`BoxedHandler`].
+#[macro_export]
+macro_rules! routes {
+    ($($handler:path),+ $(,)?) => {{
+        let mut routes = ::utoipa_axum::router::UtoipaMethodRouter::<_>::default();
+        $(
+            let operation = ::utoipa_axum::routes!(@resolve_types $handler : (routes.0));
+            $crate::BoxedHandler::new($handler).add_to(&mut routes, operation);
+        )+
+        routes
+    }};
+}
