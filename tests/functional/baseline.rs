@@ -1,4 +1,4 @@
-//! Against the baseline commit 9542c81: its configuration files are accepted, and a live cluster upgrades from it.
+//! Every release's configuration files are accepted, and a live cluster upgrades from 9542c81.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,8 +14,10 @@ const ZONE: &str = "default.hearth.internal";
 
 #[test]
 fn configuration_keys_keep_the_baseline() -> Result<()> {
-    let current = api_baseline::config::describe(&program("hearthd")?.with_file_name(""))?;
-    api_baseline::assert_compatible(&api_baseline::baseline("config")?.breaks(&current));
+    for release in api_baseline::RELEASES {
+        let current = api_baseline::config::describe(release, &program("hearthd")?.with_file_name(""))?;
+        api_baseline::assert_compatible(&api_baseline::baseline(release, "config")?.breaks(&current));
+    }
     Ok(())
 }
 

@@ -1,5 +1,5 @@
-//! The data directory that 9542c81 wrote (`fixtures/9542c81`) opens whole and takes writes, and the same data marked
-//! with a newer format version is refused unchanged.
+//! The data directory that each release wrote (`fixtures/`) opens whole and takes writes, and the same data marked with
+//! a newer format version is refused unchanged.
 
 use std::fs;
 use std::path::Path;
@@ -38,18 +38,33 @@ const WRITES: [(&str, &str); 6] = [
 
 #[test]
 fn data_of_9542c81_opens_whole_and_newer_formats_are_refused() -> Result<()> {
-    let Some(fixture) = Fixture::unpack()? else {
+    let Some(fixture) = Fixture::unpack("9542c81")? else {
         return Ok(());
     };
     newer_files_are_refused(&fixture).context("files with a newer format version")?;
-    let outcome = opens(&fixture);
-    if outcome.is_err() {
-        println!("{}", fixture.shell("tail -n 15 ../data/log/*").run()?);
-    }
-    outcome
+    fixture.with_logs(opens(&fixture, &[]))
 }
 
-fn opens(fixture: &Fixture) -> Result<()> {
+#[test]
+fn data_of_2da93797_opens_whole() -> Result<()> {
+    let Some(fixture) = Fixture::unpack("2da93797")? else {
+        return Ok(());
+    };
+    fixture.with_logs(opens(&fixture, &["agent-node01.image_cache_mib 1000 override"]))?;
+    // The fixture covers every format version of that release.
+    let versions = r#"https --cert ../data/pki/root.crt --key ../data/pki/root.key https://127.0.0.1:2379/v3/kv/range \
+        -d '{"key": "AA==", "range_end": "AA=="}' | jq -r '.kvs[].value // empty' | base64 -d | grep -aoE '"(v|version)":[0-9]+' | sort -u"#;
+    let markers = [
+        r#""v":1"#,
+        r#""v":2"#,
+        r#""version":1"#,
+        r#""version":2"#,
+        r#""version":3"#,
+    ];
+    fixture.shell(versions).ok()?.says(&markers).map(drop)
+}
+
+fn opens(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
     // Before the old node takes its ports.
     fixture
         .shell(&format!(
@@ -57,7 +72,7 @@ fn opens(fixture: &Fixture) -> Result<()> {
         ))
         .ok()?;
     starts_without_its_disks(fixture).context("an upgrade while the disks are not mounted")?;
-    equals_a_new_node(fixture).context("processes and settings")?;
+    equals_a_new_node(fixture, overrides).context("processes and settings")?;
     let checks = fixture.expected["checks"].as_array().context("no checks")?;
     ensure!(!checks.is_empty(), "no checks");
     for check in checks {
@@ -117,7 +132,7 @@ fn starts_without_its_disks(fixture: &Fixture) -> Result<()> {
 }
 
 /// The upgraded node runs the processes of a new one, with its settings except for the fixture's edits.
-fn equals_a_new_node(fixture: &Fixture) -> Result<()> {
+fn equals_a_new_node(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
     let lines = |script: &str| {
         anyhow::Ok(
             fixture
@@ -144,13 +159,15 @@ fn equals_a_new_node(fixture: &Fixture) -> Result<()> {
     };
     let (upgraded, new) = (settings("data")?, settings("new")?);
     let different: Vec<_> = upgraded.iter().filter(|setting| !new.contains(setting)).collect();
-    let edits = [
+    let mut edits = vec![
         "agent-node01.accelerator tcg file-edit",
         "agent-node01.memory_mib 2048 file-edit",
         "agent-node01.vcpus 8 file-edit",
     ];
+    edits.extend(overrides);
+    edits.sort_unstable();
     ensure!(
-        different == edits && upgraded.len() == new.len(),
+        different == edits && upgraded.len() == new.len() + overrides.len(),
         "{different:#?}"
     );
     fixture
@@ -269,8 +286,8 @@ impl Drop for Fixture {
 }
 
 impl Fixture {
-    fn unpack() -> Result<Option<Self>> {
-        let source = hearth_tests::root().join("tests/fixtures/9542c81");
+    fn unpack(release: &str) -> Result<Option<Self>> {
+        let source = hearth_tests::root().join("tests/fixtures").join(release);
         let expected: Value = serde_json::from_slice(&fs::read(source.join("expected.json"))?)?;
         let archive = fs::read(source.join("data.tar.xz"))?;
         let programs = program("hearthd")?.with_file_name("");
@@ -297,6 +314,13 @@ impl Fixture {
             expected,
             _sandbox: sandbox,
         }))
+    }
+
+    fn with_logs(&self, outcome: Result<()>) -> Result<()> {
+        if outcome.is_err() {
+            println!("{}", self.shell("tail -n 15 ../data/log/*").run()?);
+        }
+        outcome
     }
 
     fn shell(&self, script: &str) -> Cmd {

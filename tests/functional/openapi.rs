@@ -20,6 +20,9 @@ fn foreign_tools_validate_and_generate_from_the_served_document() -> Result<()> 
 
 #[test]
 fn schemathesis_fuzzes_the_served_document() -> Result<()> {
+    if test_env::requires_full("fuzzing the API") {
+        return Ok(());
+    }
     scenario(|run| {
         run.validate().context("validating")?;
         // This leaves a VM and an image for the fuzzer to find.
@@ -86,7 +89,7 @@ impl Run<'_> {
             merged.to_string(),
         )?;
         let mut validator = self.tool("openapi-spec-validator").arg("openapi.json");
-        for service in api_baseline::openapi::SERVICES {
+        for service in api_baseline::openapi::services(&root().join("openapi"))? {
             let file = root().join(format!("openapi/{service}.json"));
             let committed: serde_json::Value = serde_json::from_slice(&fs::read(&file)?)?;
             for path in committed["paths"].as_object().context("no paths")?.keys() {

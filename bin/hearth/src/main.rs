@@ -50,6 +50,6 @@ mod tests {
     #[test]
     fn the_command_line_keeps_the_baseline() {
         let current = api_baseline::command_line::describe(cli::command());
-        api_baseline::assert_compatible(&api_baseline::baseline("hearth").unwrap().breaks(&current));
+        api_baseline::assert_compatible(&api_baseline::breaks("hearth", &current).unwrap());
     }
 }

@@ -72,6 +72,8 @@ fn opentofu_applies_changes_repairs_imports_and_destroys() -> Result<()> {
         ];
         let first = Tofu::init(platform, &mirror, "first", &files)?;
         is_documented(&first, &(configuration("lan/main.tf")? + &main)).context("documentation")?;
+        let schemas = api_baseline::terraform::describe(&first.json("providers schema -json")?);
+        api_baseline::assert_compatible(&api_baseline::breaks("terraform", &schemas)?);
         create(platform, &first).context("creating")?;
         change(platform, &first).context("changing in place")?;
         ansible::reads_the_inventory(platform).context("Ansible")?;

@@ -1,19 +1,21 @@
-//! Writes the baseline files, except the command lines. `generate.sh` runs it as `generate SOURCES PROGRAMS`.
+//! Writes the baseline files, except the command lines. `generate.sh` runs it as `generate RELEASE SOURCES PROGRAMS`.
 
 use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Result, bail, ensure};
-use api_baseline::{Facts, config, grpc, openapi, rust_api, unlisted};
+use api_baseline::{Facts, config, grpc, openapi, rust_api, terraform, unlisted};
 
 fn main() -> Result<()> {
     let args: Vec<PathBuf> = std::env::args_os().skip(1).map(PathBuf::from).collect();
-    let [sources, programs] = args.as_slice() else {
-        bail!("usage: generate SOURCES PROGRAMS");
+    let [release, sources, programs] = args.as_slice() else {
+        bail!("usage: generate RELEASE SOURCES PROGRAMS");
     };
-    let out = api_baseline::directory();
+    let release = &release.to_string_lossy();
+    let out = api_baseline::directory(release);
+    fs::create_dir_all(out.join("openapi"))?;
     let write = |name: &str, facts: Facts| fs::write(out.join(format!("{name}.txt")), facts.to_string());
-    for service in openapi::SERVICES {
+    for service in &openapi::services(&sources.join("openapi"))? {
         let document = openapi::load(&sources.join("openapi"), service)?;
         fs::write(
             out.join(format!("openapi/{service}.json")),
@@ -23,12 +25,24 @@ fn main() -> Result<()> {
     write("grpc", grpc::describe(&sources.join("proto"))?)?;
     write("clients", rust_api::describe(sources, &rust_api::CLIENTS)?)?;
     for (name, paths) in unlisted::AREAS {
-        write(name, unlisted::describe(sources, paths)?)?;
+        let paths = Vec::from_iter(paths.iter().copied().filter(|path| sources.join(path).exists()));
+        write(name, unlisted::describe(sources, &paths)?)?;
     }
-    let keys = config::describe(programs)?;
-    ensure!(
-        !keys.to_string().contains(" unsampled"),
-        "config-samples.toml lacks the keys marked `unsampled`:\n{keys}"
-    );
+    let schemas = serde_json::from_slice(&fs::read(programs.join("terraform.json"))?)?;
+    write("terraform", terraform::describe(&schemas))?;
+    let keys = config::describe(release, programs)?;
+    // The two node specs complement each other.
+    let text = keys.to_string();
+    let is_sampled = |key: &str| text.lines().any(|line| line == key);
+    let mut item = "";
+    for line in text.lines() {
+        item = if line.starts_with(' ') { item } else { line };
+        if let Some(key) = line.strip_suffix(" unsampled") {
+            ensure!(
+                item.ends_with("node []") && is_sampled(key),
+                "config-samples.toml lacks{key} in {item}"
+            );
+        }
+    }
     Ok(write("config", keys)?)
 }

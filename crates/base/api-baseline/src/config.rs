@@ -8,12 +8,10 @@ use toml::{Table, Value};
 
 use crate::Facts;
 
-/// Every key of the baseline. `generate.sh` checks that none is missing.
-const SAMPLES: &str = include_str!("../baseline/config-samples.toml");
 const UNKNOWN: &str = "no-such-name";
 
 /// The roles of `hearthd`, with their own table and whether they have `[chainfire_client]`.
-pub const ROLES: [(&str, &str, bool); 11] = [
+pub const ROLES: [(&str, &str, bool); 15] = [
     ("chainfire", "chainfire", false),
     ("aegis", "aegis", true),
     ("flashdns", "flashdns", true),
@@ -25,16 +23,20 @@ pub const ROLES: [(&str, &str, bool); 11] = [
     ("plasmavmc", "plasmavmc", true),
     ("agent", "agent", true),
     ("guard", "guard", true),
+    ("relay", "relay", false),
+    ("api", "api", true),
+    ("monitor", "monitor", true),
+    ("node-monitor", "node_monitor", false),
 ];
 
-/// Describes what the `hearth` and `hearthd` in a directory accept.
+/// Describes what the `hearth` and `hearthd` in a directory accept of a release's `config-samples.toml`.
 ///
 /// # Errors
 /// When a program refuses a complete file of the baseline: a key is gone, has another type, or a new one is required.
-pub fn describe(programs: &Path) -> Result<Facts> {
-    let samples: Table = SAMPLES.parse()?;
+pub fn describe(release: &str, programs: &Path) -> Result<Facts> {
+    let samples: Table = crate::read(&crate::directory(release).join("config-samples.toml"))?.parse()?;
     let mut facts = Facts::default();
-    for (role, own, has_client) in ROLES {
+    for (role, own, has_client) in ROLES.into_iter().filter(|role| samples.contains_key(role.1)) {
         let mut sample = samples.clone();
         sample.retain(|table, _| {
             ["service", "tls", own].contains(&table) || has_client && table == "chainfire_client"
@@ -48,7 +50,18 @@ pub fn describe(programs: &Path) -> Result<Facts> {
         )?;
     }
     // Each of these commands reads the file and then fails on its argument, before it does anything.
-    let files: [(&str, &str, &[&str]); 3] = [
+    let spec = [
+        "hearthd",
+        "agent",
+        "--check-config",
+        "--node",
+        "conf/node.toml",
+        "--process",
+        UNKNOWN,
+    ];
+    let files: [(&str, &str, &[&str]); 5] = [
+        ("node", "conf/node.toml", &spec),
+        ("local_node", "conf/node.toml", &spec),
         (
             "cluster",
             "conf/cluster.toml",
@@ -66,10 +79,9 @@ pub fn describe(programs: &Path) -> Result<Facts> {
         ),
     ];
     for (name, file, command) in files {
-        let sample = samples
-            .get(name)
-            .and_then(Value::as_table)
-            .context("a sample is missing")?;
+        let Some(sample) = samples.get(name).and_then(Value::as_table) else {
+            continue;
+        };
         describe_file(
             name,
             sample,

@@ -1,4 +1,4 @@
-//! Compares Hearth's public interfaces with those of the baseline commit, 9542c81. Only tests depend on it.
+//! Compares Hearth's public interfaces with those of every [release](RELEASES). Only tests depend on it.
 //!
 //! It does not know any service: it reads clap definitions, OpenAPI documents, `.proto` files and Rust sources, and
 //! asks the built programs which configuration they accept.
@@ -6,8 +6,8 @@
 //! Entry points: [`assert_compatible`], one `describe` function for each kind of interface, and [`openapi::breaks`].
 //! `generate.sh` writes the files in `baseline/`.
 //!
-//! Invariants: additions pass; removals and new requirements fail; the baseline files are only ever generated from the
-//! baseline commit, never from the current tree.
+//! Invariants: additions pass; removals and new requirements fail; the baseline files are only ever generated from a
+//! released commit, never from the current tree.
 
 pub mod command_line;
 pub mod config;
@@ -15,6 +15,7 @@ mod facts;
 pub mod grpc;
 pub mod openapi;
 pub mod rust_api;
+pub mod terraform;
 pub mod unlisted;
 
 use std::path::{Path, PathBuf};
@@ -22,18 +23,38 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 pub use facts::Facts;
 
-/// The directory of the baseline files.
+/// The released commits, oldest first.
+pub const RELEASES: [&str; 2] = ["9542c81", "2da93797"];
+
+/// The directory of a release's baseline files.
 #[must_use]
-pub fn directory() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("baseline")
+pub fn directory(release: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("baseline")
+        .join(release)
 }
 
-/// Reads `baseline/NAME.txt`.
+/// Reads `baseline/RELEASE/NAME.txt`, which is empty if the release lacked that interface.
 ///
 /// # Errors
 /// When it cannot be read.
-pub fn baseline(name: &str) -> Result<Facts> {
-    Ok(Facts::parse(&read(&directory().join(format!("{name}.txt")))?))
+pub fn baseline(release: &str, name: &str) -> Result<Facts> {
+    Ok(Facts::parse(&read(
+        &directory(release).join(format!("{name}.txt")),
+    )?))
+}
+
+/// What `current` breaks of the interface `name` in any release.
+///
+/// # Errors
+/// When a baseline file cannot be read.
+pub fn breaks(name: &str, current: &Facts) -> Result<Vec<String>> {
+    let mut breaks = vec![];
+    for release in RELEASES {
+        let found = baseline(release, name)?.breaks(current);
+        breaks.extend(found.iter().map(|text| format!("{release}: {text}")));
+    }
+    Ok(breaks)
 }
 
 /// Fails the calling test when there is a break.
@@ -44,7 +65,7 @@ pub fn baseline(name: &str) -> Result<Facts> {
 pub fn assert_compatible(breaks: &[String]) {
     assert!(
         breaks.is_empty(),
-        "programs written against the baseline would break; add or alias instead (docs/guides/compatibility.md):\n  {}",
+        "programs written against a release would break; add or alias instead (docs/guides/compatibility.md):\n  {}",
         breaks.join("\n  ")
     );
 }

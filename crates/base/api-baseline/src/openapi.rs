@@ -5,8 +5,22 @@ use std::path::Path;
 use anyhow::Result;
 use serde_json::Value;
 
-/// The services that have a document in `openapi/`.
-pub const SERVICES: [&str; 5] = ["aegis", "flaredb", "flashdns", "kindling", "plasmavmc"];
+/// The services that have a document in this directory.
+///
+/// # Errors
+/// When it cannot be listed, or has no document.
+pub fn services(directory: &Path) -> Result<Vec<String>> {
+    let files = crate::files(directory, "json")?;
+    anyhow::ensure!(
+        !files.is_empty(),
+        "{} has no OpenAPI document",
+        directory.display()
+    );
+    Ok(files
+        .iter()
+        .filter_map(|file| Some(file.file_stem()?.to_str()?.to_owned()))
+        .collect())
+}
 
 /// Reads a service's document from a directory, without its prose.
 ///

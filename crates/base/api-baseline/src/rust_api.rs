@@ -12,23 +12,29 @@ use syn::{Attribute, Fields, FnArg, ImplItem, Item, ItemImpl, Signature, TraitIt
 use crate::Facts;
 
 /// The client crates, relative to the repository's root.
-pub const CLIENTS: [&str; 6] = [
+pub const CLIENTS: [&str; 8] = [
     "crates/aegis/iam-client",
     "crates/chainfire/chainfire-client",
     "crates/flaredb/flaredb-client",
     "crates/flashdns/flashdns-client",
     "crates/kindling/kindling-client",
+    "crates/monitor/monitor-client",
     "crates/plasmavmc/plasmavmc-client",
+    "crates/plasmavmc/plasmavmc-dns",
 ];
 
-/// Describes these crates below `root`.
+/// Describes those of these crates that exist below `root`.
 ///
 /// # Errors
 /// When a source file cannot be read or parsed.
 pub fn describe(root: &Path, crates: &[&str]) -> Result<Facts> {
     let mut facts = Facts::default();
-    for path in crates {
-        let name = path.rsplit('/').next().unwrap_or(path);
+    for path in crates.iter().filter(|path| root.join(path).exists()) {
+        let name = match path.rsplit('/').next().unwrap_or(path) {
+            // Its items are re-exported at the paths that they had there.
+            "plasmavmc-dns" => "plasmavmc-client",
+            name => name,
+        };
         let directory = root.join(path).join("src");
         let mut scanner = Scanner {
             name,

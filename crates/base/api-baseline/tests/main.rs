@@ -8,7 +8,7 @@ mod planted;
 
 use std::path::{Path, PathBuf};
 
-use api_baseline::{assert_compatible, baseline, grpc, openapi, rust_api, unlisted};
+use api_baseline::{RELEASES, assert_compatible, baseline, breaks, grpc, openapi, rust_api, unlisted};
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..")
@@ -16,29 +16,33 @@ fn root() -> PathBuf {
 
 #[test]
 fn rest_apis_keep_the_baseline() {
-    for service in openapi::SERVICES {
-        let old = openapi::load(&api_baseline::directory().join("openapi"), service).unwrap();
-        let new = openapi::load(&root().join("openapi"), service).unwrap();
-        assert_compatible(&openapi::breaks(&old, &new));
+    for directory in RELEASES.map(|release| api_baseline::directory(release).join("openapi")) {
+        for service in &openapi::services(&directory).unwrap() {
+            let old = openapi::load(&directory, service).unwrap();
+            let new = openapi::load(&root().join("openapi"), service).unwrap();
+            assert_compatible(&openapi::breaks(&old, &new));
+        }
     }
 }
 
 #[test]
 fn grpc_apis_keep_the_baseline() {
     let current = grpc::describe(&root().join("proto")).unwrap();
-    assert_compatible(&baseline("grpc").unwrap().breaks(&current));
+    assert_compatible(&breaks("grpc", &current).unwrap());
 }
 
 #[test]
 fn client_crates_keep_the_baseline() {
     let current = rust_api::describe(&root(), &rust_api::CLIENTS).unwrap();
-    assert_compatible(&baseline("clients").unwrap().breaks(&current));
+    assert_compatible(&breaks("clients", &current).unwrap());
 }
 
 #[test]
 fn json_and_routes_without_a_schema_keep_the_baseline() {
     for (name, sources) in unlisted::AREAS {
         let current = unlisted::describe(&root(), sources).unwrap();
-        assert_compatible(&baseline(name).unwrap().breaks_ignoring_names(&current));
+        for release in RELEASES {
+            assert_compatible(&baseline(release, name).unwrap().breaks_ignoring_names(&current));
+        }
     }
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use api_baseline::{Facts, command_line, config, grpc, openapi, rust_api, unlisted};
+use api_baseline::{Facts, command_line, config, grpc, openapi, rust_api, terraform, unlisted};
 use clap::{Arg, ArgAction, Command};
 use serde_json::{Value, json};
 
@@ -106,7 +106,7 @@ fn command_line_breaks_are_found() {
 
 #[test]
 fn rest_breaks_are_found() {
-    let old = openapi::load(&api_baseline::directory().join("openapi"), "plasmavmc").unwrap();
+    let old = openapi::load(&api_baseline::directory("9542c81").join("openapi"), "plasmavmc").unwrap();
     let vms = "/paths/~1v1~1projects~1{project}~1vms";
     let schemas = "/components/schemas";
     let parameter = |required: bool| json!({"name": "zone", "in": "query", "required": required});
@@ -183,6 +183,23 @@ fn rest_breaks_are_found() {
         }
         check(&openapi::breaks(&old, &new), expected);
     }
+}
+
+#[test]
+fn terraform_breaks_are_found() {
+    let source = r#"{"provider_schemas": {"p": {"resource_schemas": {"vm": {"block": {"attributes": {
+        "name": {"type": "string", "required": true}, "cpus": {"type": "number", "optional": true}}}}}}}}"#;
+    let edits = [
+        ("required", "optional", ""),
+        ("optional", "required", "`cpus` is now required"),
+        ("optional", "computed", "`cpus can be set` is gone"),
+        ("number", "string", r#"`cpus: "number"` is gone"#),
+        ("vm", "instance", "`resource vm` is gone"),
+    ];
+    let describe = |dir: &Path| {
+        terraform::describe(&serde_json::from_slice(&fs::read(dir.join("a.json")).unwrap()).unwrap())
+    };
+    check_edits("a.json", source, describe, Facts::breaks, &edits);
 }
 
 #[test]

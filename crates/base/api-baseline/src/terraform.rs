@@ -1,0 +1,46 @@
+//! The Terraform provider's resources, data sources and attributes, from `tofu providers schema -json`.
+
+use serde_json::Value;
+
+use crate::Facts;
+
+/// Describes every provider in that command's output.
+#[must_use]
+pub fn describe(schemas: &Value) -> Facts {
+    let mut facts = Facts::default();
+    for (_, provider) in entries(&schemas["provider_schemas"]) {
+        block(&mut facts, "provider", &provider["provider"]["block"]);
+        for (kind, key) in [("resource", "resource_schemas"), ("data", "data_source_schemas")] {
+            for (name, schema) in entries(&provider[key]) {
+                block(&mut facts, &format!("{kind} {name}"), &schema["block"]);
+            }
+        }
+    }
+    facts
+}
+
+fn block(facts: &mut Facts, item: &str, schema: &Value) {
+    facts.add_item(item);
+    for (name, attribute) in entries(&schema["attributes"]) {
+        if let Some(nested) = attribute.get("nested_type") {
+            facts.add(item, format!("{name}: {} of objects", nested["nesting_mode"]));
+            block(facts, &format!("{item}.{name}"), nested);
+        } else {
+            facts.add(item, format!("{name}: {}", attribute["type"]));
+        }
+        if attribute["required"] == true {
+            facts.require(item, std::slice::from_ref(name));
+        }
+        if attribute["required"] == true || attribute["optional"] == true {
+            facts.add(item, format!("{name} can be set"));
+        }
+    }
+    for (name, nested) in entries(&schema["block_types"]) {
+        facts.add(item, format!("{name}: {} of blocks", nested["nesting_mode"]));
+        block(facts, &format!("{item}.{name}"), &nested["block"]);
+    }
+}
+
+fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    object.as_object().into_iter().flatten()
+}
