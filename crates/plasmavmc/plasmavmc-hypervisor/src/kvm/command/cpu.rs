@@ -10,11 +10,11 @@ const TCG_CACHE_MIB: u32 = 128;
 pub(super) fn add(launch: &mut Launch<'_>) {
     match launch.accelerator {
         AcceleratorKind::Kvm => launch.add(&["-accel", "kvm"]),
-        // QEMU aborts if the thread of a hot-plugged vCPU finds no free region in the translation cache.
-        AcceleratorKind::Tcg if launch.spec.hotplug.max_vcpus > launch.spec.vcpus => {
+        // With a thread for each vCPU, QEMU 7.2 hangs a guest that patches its own code, as Linux does, and can abort
+        // when a vCPU is hot-plugged.
+        AcceleratorKind::Tcg => {
             launch.add(&["-accel", &format!("tcg,tb-size={TCG_CACHE_MIB},thread=single")]);
         }
-        AcceleratorKind::Tcg => launch.add(&["-accel", &format!("tcg,tb-size={TCG_CACHE_MIB}")]),
     }
     let cpu = cpu_model::option(launch.profile.guest.cpu_model.as_deref(), launch.accelerator);
     launch.add(&["-cpu", &cpu]);

@@ -234,7 +234,7 @@ mod tests {
         assert!(args.contains(&"guest=x,,debug-threads=off,debug-threads=on".to_owned()));
         assert!(args.contains(&"user,id=net0,restrict=on,hostfwd=tcp:127.77.0.5:22-:22".to_owned()));
         assert!(args.contains(&"type=1,serial=ds=nocloud;dsmode=net;s=http://192.0.2.1/a,,b/".to_owned()));
-        assert!(args.iter().any(|a| a.contains("tb-size=128")));
+        assert!(args.iter().any(|a| a == "tcg,tb-size=128,thread=single"));
         assert_eq!(
             args.iter().filter(|a| a.starts_with("pcie-root-port")).count(),
             16
