@@ -1,10 +1,11 @@
 //! Contexts: the cluster that commands talk to and the user's session, in ~/.config/hearth/config.toml (or $HEARTH_CONFIG).
 //!
-//! Tokens are renewed before they expire. A refresh token works once, so whoever renews holds a lock
+//! Tokens are renewed before they expire. Refresh tokens rotate, so whoever renews holds a lock
 //! and reads the file again first: two commands at once do not end each other's session.
 
 mod discovery;
 mod endpoints;
+mod refresh;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -20,7 +21,7 @@ use futures::future::BoxFuture;
 use hearth_service::format::{self, Format};
 use hearth_types::{ErrorKind, Name};
 use iam_client::wire::SIGN_IN_TOO_OLD;
-use iam_client::{AegisClient, Session};
+use iam_client::{AegisClient, DEFAULT_AUDIENCE, Session};
 use kindling_client::KindlingClient;
 use monitor_client::MonitorClient;
 use monitor_core::facts::EndpointFacts;
@@ -275,10 +276,10 @@ impl Context {
         let Some(token) = session.refresh_token else {
             return Err(sign_in("the session has expired"));
         };
-        let answer = self.anonymous(&settings).await?.refresh(&token).await;
-        let tokens = match answer {
+        let client = self.anonymous(&settings).await?;
+        let tokens = match refresh::with_retries(&client, &token, DEFAULT_AUDIENCE).await {
             Ok(tokens) => tokens,
-            Err(iam_client::ClientError::OAuth { .. }) => {
+            Err(iam_client::ClientError::OAuth { error, .. }) if error == "invalid_grant" => {
                 return Err(sign_in("the session has expired or was revoked"));
             }
             Err(other) => return Err(other.into()),
@@ -299,10 +300,10 @@ impl Context {
         let mut settings = self.settings()?;
         let client = self.anonymous(&settings).await?;
         let session = settings.session.as_mut().context("you are not signed in")?;
-        let Some(refresh) = &session.refresh_token else {
+        let Some(token) = &session.refresh_token else {
             return Ok(Some(session.access_token.clone()));
         };
-        match client.refresh_for(refresh, audience).await {
+        match refresh::with_retries(&client, token, audience).await {
             Ok(tokens) => {
                 session.refresh_token = tokens.refresh_token;
                 self.store(&settings)?;

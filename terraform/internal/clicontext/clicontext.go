@@ -1,6 +1,6 @@
 // Package clicontext reads the CLI's context file and shares its session.
 //
-// A refresh token works once, so a refresh follows the CLI's protocol (bin/hearth/src/context.rs): take the lock, read the
+// Refresh tokens rotate, so a refresh follows the CLI's protocol (bin/hearth/src/context.rs): take the lock, read the
 // file again, and store the new tokens before using them.
 package clicontext
 

@@ -28,7 +28,7 @@ const SERVER: Server = Server {
     hint: "`hearth status` shows what runs",
 };
 /// Prefixes of the POST requests that never carry the idempotency key. Aegis keeps no record of the first three, so the key
-/// would make the client repeat what must not be repeated: a second use of a refresh token ends its session. The others
+/// would make the client repeat what must not be repeated: a one-time code, for example, works only once. The others
 /// change nothing, and would use the key up.
 const UNKEYED: [&str; 7] = [
     "/oauth2/",
@@ -350,7 +350,8 @@ impl AegisClient {
         }
     }
 
-    /// The next pair of tokens. A refresh token works once; using it again ends the session.
+    /// The next pair of tokens. If the response is lost, repeat the call within five minutes; any other reuse of a
+    /// refresh token ends the session.
     ///
     /// # Errors
     /// [`ClientError::OAuth`] `invalid_grant` when the session has ended.

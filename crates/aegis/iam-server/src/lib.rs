@@ -10,7 +10,7 @@
 //!
 //! Invariants: every change of rights is one transaction that is guarded by the policy's revision, checked against
 //! exactly that revision; every act carries its one audit record in its transaction; nobody grants what they do not
-//! hold; of a secret only its hash or its sealed form is stored; the bootstrap happens once; a refresh token works once.
+//! hold; of a secret only its hash or its sealed form is stored; the bootstrap happens once; a refresh token has one live successor.
 //!
 //! ```text
 //!  api (axum, JSON, forms, pages)

@@ -76,7 +76,7 @@ const GROUPS: [Group; 55] = [
         "8 races for what works once",
         &[
             "iam-server/tests/races.rs what_works_once_does_so_while_the_leader_dies",
-            "iam-server/tests/flows.rs of_many_that_use_one_refresh_token_at_most_one_wins",
+            "iam-server/tests/flows.rs many_that_use_one_refresh_token_get_one_successor",
             "iam-server/tests/openid.rs parallel_refreshes_share_one_family_and_a_raced_code_ends_its_own",
         ],
         "",
@@ -252,6 +252,9 @@ const GROUPS: [Group; 55] = [
         &[
             "iam-server/tests/openid.rs refresh_tokens_rotate_and_end_with_what_they_stand_on",
             "iam-server/tests/sign_out.rs revocation_reports_what_stays_valid",
+            "iam-server/tests/refresh.rs a_superseded_successor_ends_the_session",
+            "iam-server/tests/refresh.rs the_third_late_retry_ends_the_session",
+            "iam-server/tests/refresh.rs a_retry_does_not_extend_the_five_minutes",
         ],
         "",
     ),
@@ -540,10 +543,10 @@ async fn no_secret_is_in_the_log() {
     let tokens = server.tokens("root").await;
     let refresh = tokens.str("/refresh_token");
     let form = format!("grant_type=refresh_token&refresh_token={refresh}");
-    // The second time ends the session, which is logged.
-    for status in [200, 400] {
-        assert_eq!(server.form("/oauth2/token", &form).await.status, status);
-    }
+    let successor = server.form("/oauth2/token", &form).await.str("/refresh_token");
+    assert_eq!(server.token_for_credentials(&successor).await.status, 200);
+    // Reuse ends the session, which is logged.
+    assert_eq!(server.form("/oauth2/token", &form).await.status, 400);
     let key = server
         .post("/v1/keys", Some(&root), &json!({"name": "ci"}))
         .await
@@ -563,6 +566,7 @@ async fn no_secret_is_in_the_log() {
         last(root),
         last(tokens.str("/access_token")),
         last(refresh),
+        last(successor),
         last(key),
         last(device.str("/device_code")),
         "PRIVATE KEY".to_owned(),

@@ -95,7 +95,7 @@ async fn join<T>(futures: impl Iterator<Item = impl Future<Output = T>>) -> Vec<
 }
 
 #[tokio::test]
-async fn a_refresh_token_works_once_and_its_reuse_ends_the_session() {
+async fn reuse_of_a_refresh_token_after_its_successor_ends_the_session() {
     let (server, _) = bootstrapped().await;
     let first = server.tokens("root").await.str("/refresh_token");
     let refresh = async |token: &str| {
@@ -117,13 +117,14 @@ async fn a_refresh_token_works_once_and_its_reuse_ends_the_session() {
             .status,
         StatusCode::OK
     );
+    let third = refresh(&second).await.str("/refresh_token");
     // A thief uses the first one again: both lose.
     let stolen = refresh(&first).await;
     assert_eq!(
         (stolen.status, stolen.str("/error")),
         (StatusCode::BAD_REQUEST, "invalid_grant".to_owned())
     );
-    assert_eq!(refresh(&second).await.str("/error"), "invalid_grant");
+    assert_eq!(refresh(&third).await.str("/error"), "invalid_grant");
     let trail = server.get("/v1/audit", &server.sign_in("root").await).await;
     assert!(trail.text.contains("session.refresh-reuse"), "{}", trail.text);
     for nonsense in [
@@ -142,7 +143,7 @@ async fn a_refresh_token_works_once_and_its_reuse_ends_the_session() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn of_many_that_use_one_refresh_token_at_most_one_wins() {
+async fn many_that_use_one_refresh_token_get_one_successor() {
     let (server, _) = bootstrapped().await;
     for _ in 0..10 {
         let token = server.tokens("root").await.str("/refresh_token");
@@ -155,26 +156,17 @@ async fn of_many_that_use_one_refresh_token_at_most_one_wins() {
                     .header("content-type", "application/x-www-form-urlencoded")
                     .body(axum::body::Body::from(form))
                     .unwrap();
-                router.oneshot(request).await.unwrap().status()
+                let response = router.oneshot(request).await.unwrap();
+                assert_eq!(response.status(), StatusCode::OK);
+                let body = axum::body::to_bytes(response.into_body(), 1 << 20).await.unwrap();
+                serde_json::from_slice::<serde_json::Value>(&body).unwrap()["refresh_token"].take()
             }
         });
         let mut set = tokio::task::JoinSet::new();
         racing.for_each(|one| drop(set.spawn(one)));
-        let won = set
-            .join_all()
-            .await
-            .into_iter()
-            .filter(|status| *status == StatusCode::OK)
-            .count();
-        assert_eq!(won, 1);
-        let sessions = server
-            .store
-            .dump()
-            .iter()
-            .filter(|one| one.key.contains("/secret/sessions/"))
-            .count();
-        // The first administrator's own sign-in is the one that is left.
-        assert_eq!(sessions, 1, "the raced session has ended");
+        let mut successors = set.join_all().await;
+        successors.dedup();
+        assert_eq!(successors.len(), 1, "the session has forked");
     }
 }
 

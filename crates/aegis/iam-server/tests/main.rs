@@ -25,6 +25,7 @@ mod passkeys;
 mod people;
 mod processes;
 mod races;
+mod refresh;
 mod rights;
 mod rotation;
 mod sign_out;

@@ -285,7 +285,8 @@ async fn a_code_is_good_for_one_program_with_its_proof_once() {
 
 async fn end_grace(server: &Server) {
     edit_records(server, "chains/", |chain| {
-        chain["rotation"]["until_ms"] = json!(0)
+        chain["rotation"]["until_ms"] = json!(0);
+        chain["rotation"]["retry_until_ms"] = json!(0);
     })
     .await;
 }

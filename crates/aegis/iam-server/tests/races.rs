@@ -83,15 +83,15 @@ impl Running {
     }
 }
 
-/// Sends the same request 64 times, spread over the servers, and kills the store's leader `after` that. Returns what the
-/// one that won got.
+/// Sends the same request 64 times, spread over the servers, and kills the store's leader `after` that. Returns the
+/// successful responses.
 async fn race(
     running: &mut Running,
     client: &Client,
     servers: &[Server],
     request: (&str, &str, String),
     after: Duration,
-) -> Option<Value> {
+) -> Vec<Value> {
     let leader = running.members.leader(client).await;
     let (path, kind, body) = request;
     let (mut tries, begun) = (tokio::task::JoinSet::new(), Instant::now());
@@ -125,7 +125,6 @@ async fn race(
         .iter()
         .filter(|(status, _)| matches!(status, 200 | 201))
         .collect();
-    assert!(won.len() <= 1, "{counts:?}");
     assert!(
         counts
             .keys()
@@ -133,7 +132,36 @@ async fn race(
         "{counts:?}"
     );
     running.members.leader(client).await;
-    won.first().map(|(_, body)| serde_json::from_slice(body).unwrap())
+    won.iter()
+        .map(|(_, body)| serde_json::from_slice(body).unwrap())
+        .collect()
+}
+
+fn at_most_one(mut winners: Vec<Value>) -> Option<Value> {
+    assert!(winners.len() <= 1, "{} winners", winners.len());
+    winners.pop()
+}
+
+/// Repeated refreshes may all succeed, but the session does not fork: at most one successor works, and once that has been
+/// used, the raced token ends the session.
+async fn one_successor_works(servers: &[Server], raced: &str, responses: &[Value]) {
+    let refresh = |token: &str| form(&[("grant_type", "refresh_token"), ("refresh_token", token)]);
+    let successors = responses
+        .iter()
+        .map(|tokens| tokens["refresh_token"].as_str().unwrap());
+    let mut working = vec![];
+    for successor in std::collections::BTreeSet::from_iter(successors) {
+        let answer = settled(&servers[1], &refresh(successor)).await;
+        working.extend((answer.status == 200).then(|| answer.json()));
+    }
+    if let Some(last) = at_most_one(working) {
+        for token in [raced, last["refresh_token"].as_str().unwrap()] {
+            assert_eq!(
+                settled(&servers[2], &refresh(token)).await.str("/error"),
+                "invalid_grant"
+            );
+        }
+    }
 }
 
 /// The answer, once the store has a leader again.
@@ -177,7 +205,7 @@ async fn what_works_once_does_so_while_the_leader_dies() {
     let boot = json!({"token": TOKEN, "username": "root", "password": PASSWORD}).to_string();
     let request = ("/v1/bootstrap", "application/json", boot.clone());
     // Hashing the password comes first, and takes longest.
-    race(
+    let winners = race(
         &mut running,
         &client,
         &servers,
@@ -185,6 +213,7 @@ async fn what_works_once_does_so_while_the_leader_dies() {
         Duration::from_millis(400),
     )
     .await;
+    at_most_one(winners);
     // When the answer of the one that won was lost, it is done all the same; when nobody won, somebody can now.
     let begun = Instant::now();
     let users = loop {
@@ -216,14 +245,8 @@ async fn what_works_once_does_so_while_the_leader_dies() {
             after(round),
         )
         .await;
-        won += usize::from(next.is_some());
-        // The others have proved that it was stolen: all that came of it is void, at every server.
-        no_second(&servers[1], &body, next.is_some()).await;
-        if let Some(next) = next {
-            let next = next["refresh_token"].as_str().unwrap();
-            let body = form(&[("grant_type", "refresh_token"), ("refresh_token", next)]);
-            assert_eq!(settled(&servers[2], &body).await.str("/error"), "invalid_grant");
-        }
+        won += usize::from(!next.is_empty());
+        one_successor_works(&servers, &token, &next).await;
 
         let code = program.code(&servers[0], &mut Browser::default(), &[]).await;
         let body = form(&[
@@ -241,6 +264,7 @@ async fn what_works_once_does_so_while_the_leader_dies() {
             after(round),
         )
         .await;
+        let tokens = at_most_one(tokens);
         won += usize::from(tokens.is_some());
         no_second(&servers[1], &body, tokens.is_some()).await;
         if let Some(tokens) = tokens {

@@ -33,6 +33,7 @@ mod places;
 mod policy;
 mod project_deletion;
 mod provision;
+mod refresh;
 mod restore;
 mod roles;
 pub mod scim;

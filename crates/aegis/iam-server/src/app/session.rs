@@ -3,7 +3,7 @@
 //! ```text
 //!  sign-in ──> open ──refresh──> open (next token) ──refresh──> ...
 //!                │                     │
-//!                └── an old token is used again, revoked, disabled, too old ──> gone
+//!                └── a token is reused, revoked, disabled, too old ──> gone
 //! ```
 
 use std::time::{Duration, SystemTime};
@@ -22,6 +22,7 @@ use uuid::Uuid;
 
 use super::openid::Browser;
 use super::paths::{no_such, parse_place};
+use super::refresh::{Family, Refreshed};
 use super::{Acting, Aegis, Caller, ms, now_ms, random};
 use crate::store::records::{AccountSecretRecord, SessionRecord, VERSION, account_secrets, session_key};
 use crate::store::{Commit, StoreError, Stored};
@@ -81,6 +82,16 @@ pub(super) struct Holder {
     pub(super) mfa_at: Option<u64>,
     /// When they last proved who they are, in seconds since 1970.
     pub(super) auth_at: Option<u64>,
+}
+
+impl SessionRecord {
+    fn family(&self) -> Family<'_> {
+        Family {
+            kind: SecretKind::Refresh,
+            current: &self.current,
+            rotation: self.rotation.as_ref(),
+        }
+    }
 }
 
 /// The audience that a program asks for.
@@ -268,6 +279,7 @@ impl Aegis {
             auth_at: holder.auth_at,
             idle_end_ms: now + ms(IDLE),
             end_ms: now + ms(LIFETIME),
+            rotation: None,
         };
         let key = session_key(&handle);
         let commit = commit.guard(&key, 0).put(&key, &record).audit(
@@ -315,8 +327,8 @@ impl Aegis {
             .cloned())
     }
 
-    /// Exchanges a refresh token for the next pair. Of any number that try the same token, one gets it; that the others
-    /// tried ends the session, since one of them is a thief.
+    /// Exchanges a refresh token for the next pair. A request may be repeated for a short time; any other reuse of a
+    /// token ends the session.
     ///
     /// # Errors
     /// [`SessionError::Ended`]; [`SessionError::TooOld`] for a token that makes credentials, and then the refresh token
@@ -338,11 +350,11 @@ impl Aegis {
             if now >= record.idle_end_ms || now >= record.end_ms {
                 return Err(SessionError::Ended);
             }
-            if !record.current.matches(&given.hash()) {
+            let Some(Refreshed { next, rotation }) = record.family().refresh(&given, now, random()?) else {
                 self.end_session(&stored, &record, "session.refresh-reuse", caller)
                     .await?;
                 return Err(SessionError::Ended);
-            }
+            };
             let lacks_mfa = record.mfa_at.is_none() && self.requires_mfa(record.principal);
             if self.current(record.principal, record.epoch)?.is_none() || lacks_mfa {
                 self.end_session(&stored, &record, "session.end-revoked", caller)
@@ -353,15 +365,6 @@ impl Aegis {
             if audience != DEFAULT_AUDIENCE && !record.auth_at.is_some_and(is_recent) {
                 return Err(SessionError::TooOld);
             }
-            let next = Secret::new(SecretKind::Refresh, given.handle(), &random()?);
-            let renewed = SessionRecord {
-                current: next.hash(),
-                idle_end_ms: now + ms(IDLE),
-                ..record.clone()
-            };
-            let commit = Commit::default()
-                .guard(&key, stored.mod_revision)
-                .put(&key, &renewed);
             let holder = Holder {
                 principal: record.principal,
                 epoch: record.epoch,
@@ -370,6 +373,18 @@ impl Aegis {
             };
             // Signed first: when that fails, the caller's refresh token must stay good.
             let tokens = self.tokens(holder, &record.client_id, audience, Some(&next))?;
+            if rotation.is_none() {
+                return Ok(tokens);
+            }
+            let renewed = SessionRecord {
+                current: next.hash(),
+                rotation,
+                idle_end_ms: now + ms(IDLE),
+                ..record
+            };
+            let commit = Commit::default()
+                .guard(&key, stored.mod_revision)
+                .put(&key, &renewed);
             match self.store().commit(commit).await {
                 Ok(_) => return Ok(tokens),
                 // Somebody used the same token at the same moment: the next round sees what became of it.
@@ -412,7 +427,7 @@ impl Aegis {
             return Ok(());
         };
         let record: SessionRecord = stored.read()?;
-        if record.current.matches(&given.hash()) {
+        if record.family().accepts(&given, now_ms()) {
             self.end_session(&stored, &record, "session.revoke", caller)
                 .await?;
         }

@@ -11,6 +11,7 @@ use iam_client::wire::IdTokenAlgorithm;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::records::Rotation;
 use crate::seal::Sealed;
 
 /// Programs that sign people in here.
@@ -246,17 +247,6 @@ pub struct ChainRecord {
     /// The last rotation. An older build drops it, which only ends the grace period early.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rotation: Option<Rotation>,
-}
-
-/// What lets parallel refreshes with one token all get the same next token.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Rotation {
-    /// Hash of the token that was replaced.
-    pub previous: SecretHash,
-    /// The current token is derived from this and the replaced token.
-    pub salt: [u8; 16],
-    /// End of the grace period.
-    pub until_ms: u64,
 }
 
 /// An OAuth client's device request.

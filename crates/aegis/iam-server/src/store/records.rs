@@ -251,6 +251,26 @@ pub struct SessionRecord {
     pub idle_end_ms: u64,
     /// When it ends in any case.
     pub end_ms: u64,
+    /// The last rotation. An older build drops it, which only ends the grace period early.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rotation: Option<Rotation>,
+}
+
+/// The last replacement of a refresh token, kept so that the request can be repeated.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Rotation {
+    /// Hash of the token that was replaced.
+    pub previous: SecretHash,
+    /// The current token is derived from this and the replaced token.
+    pub salt: [u8; 16],
+    /// Until then, the replaced token gets the same successor again.
+    pub until_ms: u64,
+    /// Until then, it gets a new successor.
+    #[serde(default)]
+    pub retry_until_ms: u64,
+    /// How often it got a new one.
+    #[serde(default)]
+    pub late_retries: u32,
 }
 
 /// How far a device has come.

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use aws_lc_rs::hmac;
 use chainfire_client::Retry;
 use hearth_service::error::ApiError;
 use iam_authn::openid::{AppClaims, IdClaims, at_hash, sign_access, sign_id};
@@ -12,16 +11,15 @@ use iam_client::wire::TokenResponse;
 use uuid::Uuid;
 
 use super::{Client, Scopes, UserInfo};
+use crate::app::refresh::{Family, Refreshed};
 use crate::app::{Acting, Aegis, Caller, invalid, ms, now_ms, random};
 use crate::store::openid_records::{
-    ChainRecord, CodeRecord, Grant, LogoutRecord, Rotation, chain_key, code_key, logout_key,
+    ChainRecord, CodeRecord, Grant, LogoutRecord, chain_key, code_key, logout_key,
 };
 use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError, Stored};
 use crate::trail::Audited;
 
-/// For this long, a refresh token that was just replaced returns the same next token again: applications refresh in parallel.
-const REFRESH_GRACE: Duration = Duration::from_secs(10);
 /// A chain that is not used for this long ends.
 const IDLE: Duration = Duration::from_secs(14 * 24 * 3600);
 /// A chain ends after this in any case.
@@ -57,28 +55,17 @@ impl From<StoreError> for GrantError {
     }
 }
 
-impl Rotation {
-    /// The token that replaces `previous`. Deriving it takes both that token and the stored salt.
-    fn next(&self, previous: &Secret) -> Secret {
-        let tag = hmac::sign(
-            &hmac::Key::new(hmac::HMAC_SHA256, &self.salt),
-            previous.reveal().as_bytes(),
-        );
-        let mut bytes = [0; 32];
-        bytes.copy_from_slice(tag.as_ref());
-        Secret::new(SecretKind::AppRefresh, previous.handle(), &bytes)
-    }
-}
-
 impl ChainRecord {
-    /// The rotation that replaced this token, during its grace period.
-    fn just_replaced(&self, token: &Secret) -> Option<&Rotation> {
-        let rotation = self.rotation.as_ref()?;
-        (rotation.previous.matches(&token.hash()) && now_ms() < rotation.until_ms).then_some(rotation)
+    fn family(&self) -> Family<'_> {
+        Family {
+            kind: SecretKind::AppRefresh,
+            current: &self.current,
+            rotation: self.rotation.as_ref(),
+        }
     }
 
     pub(super) fn accepts(&self, token: &Secret) -> bool {
-        self.current.matches(&token.hash()) || self.just_replaced(token).is_some()
+        self.family().accepts(token, now_ms())
     }
 }
 
@@ -210,38 +197,30 @@ impl Aegis {
             if record.grant.client != client.record.id {
                 return Err(GrantError::Invalid);
             }
-            let repeated = record.just_replaced(&given);
-            if !record.current.matches(&given.hash()) && repeated.is_none() {
+            let Some(Refreshed { next, rotation }) = record.family().refresh(&given, now_ms(), random()?)
+            else {
                 self.end_chain(given.handle(), &record.grant, "client.refresh-reuse", caller)
                     .await?;
                 return Err(GrantError::Invalid);
-            }
+            };
             if !self.is_live(client, &record).await? {
                 self.end_chain(given.handle(), &record.grant, "client.end-revoked", caller)
                     .await?;
                 return Err(GrantError::Invalid);
             }
-            if let Some(rotation) = repeated {
-                return Ok(self
-                    .app_tokens(client, &record.grant, &rotation.next(&given), None)
-                    .await?);
+            let tokens = self.app_tokens(client, &record.grant, &next, None).await?;
+            if rotation.is_none() {
+                return Ok(tokens);
             }
-            let rotation = Rotation {
-                previous: given.hash(),
-                salt: random()?,
-                until_ms: now_ms() + ms(REFRESH_GRACE),
-            };
-            let next = rotation.next(&given);
             let renewed = ChainRecord {
                 current: next.hash(),
-                rotation: Some(rotation),
+                rotation,
                 idle_end_ms: now_ms() + ms(IDLE),
                 ..record.clone()
             };
             let commit = Commit::default()
                 .guard(&stored.key, stored.mod_revision)
                 .put(&stored.key, &renewed);
-            let tokens = self.app_tokens(client, &record.grant, &next, None).await?;
             match self.store().commit(commit).await {
                 Ok(_) => return Ok(tokens),
                 Err(StoreError::Conflict) => {}

@@ -1,0 +1,87 @@
+//! Refresh-token rotation with reuse detection (RFC 9700, section 4.14.2), for sessions and OAuth clients alike.
+//!
+//! | token presented | result |
+//! |---|---|
+//! | the current one | a new successor |
+//! | the previous one, within 10 s | the same successor: a parallel request, or an immediate retry |
+//! | the previous one, within 5 min, at most twice | a new successor, which supersedes the one that was lost |
+//! | any other | reuse: the family ends |
+//!
+//! A late retry gets a new successor so that a thief and the owner cannot share a family: the one who holds the superseded
+//! token ends it.
+
+use std::time::Duration;
+
+use aws_lc_rs::hmac;
+use iam_authn::{Secret, SecretHash, SecretKind};
+
+use super::ms;
+use crate::store::records::Rotation;
+
+const PARALLEL_GRACE: Duration = Duration::from_secs(10);
+/// Counted from the token's first use.
+const RETRY_GRACE: Duration = Duration::from_secs(5 * 60);
+const MAX_LATE_RETRIES: u32 = 2;
+
+/// The stored state of a family of refresh tokens.
+pub(super) struct Family<'a> {
+    pub(super) kind: SecretKind,
+    pub(super) current: &'a SecretHash,
+    pub(super) rotation: Option<&'a Rotation>,
+}
+
+/// An accepted refresh.
+pub(super) struct Refreshed {
+    pub(super) next: Secret,
+    /// To be stored with the hash of `next`. `None` if both are stored already.
+    pub(super) rotation: Option<Rotation>,
+}
+
+impl Family<'_> {
+    /// The successor of `given`, or `None` if this is reuse. `salt` must be random.
+    pub(super) fn refresh(&self, given: &Secret, now_ms: u64, salt: [u8; 16]) -> Option<Refreshed> {
+        let mut rotation = Rotation {
+            previous: given.hash(),
+            salt,
+            until_ms: now_ms + ms(PARALLEL_GRACE),
+            retry_until_ms: now_ms + ms(RETRY_GRACE),
+            late_retries: 0,
+        };
+        if !self.current.matches(&given.hash()) {
+            let last = self.replaced(given, now_ms)?;
+            if now_ms < last.until_ms {
+                let next = self.successor(given, &last.salt);
+                return Some(Refreshed { next, rotation: None });
+            }
+            rotation.retry_until_ms = last.retry_until_ms;
+            rotation.late_retries = last.late_retries + 1;
+        }
+        Some(Refreshed {
+            next: self.successor(given, &salt),
+            rotation: Some(rotation),
+        })
+    }
+
+    /// Whether `given` would get a successor.
+    pub(super) fn accepts(&self, given: &Secret, now_ms: u64) -> bool {
+        self.current.matches(&given.hash()) || self.replaced(given, now_ms).is_some()
+    }
+
+    /// The rotation that replaced `given`, while it may be repeated.
+    fn replaced(&self, given: &Secret, now_ms: u64) -> Option<&Rotation> {
+        let last = self.rotation?;
+        let may_retry = now_ms < last.retry_until_ms && last.late_retries < MAX_LATE_RETRIES;
+        (last.previous.matches(&given.hash()) && (now_ms < last.until_ms || may_retry)).then_some(last)
+    }
+
+    /// Deriving it takes both the previous token and the stored salt.
+    fn successor(&self, previous: &Secret, salt: &[u8]) -> Secret {
+        let tag = hmac::sign(
+            &hmac::Key::new(hmac::HMAC_SHA256, salt),
+            previous.reveal().as_bytes(),
+        );
+        let mut bytes = [0; 32];
+        bytes.copy_from_slice(tag.as_ref());
+        Secret::new(self.kind, previous.handle(), &bytes)
+    }
+}
