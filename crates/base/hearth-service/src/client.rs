@@ -12,6 +12,7 @@ use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::external_tls::ExternalTls;
+use crate::preface::Confirmed;
 use crate::socket::Stream;
 use crate::tls::{Identity, peer_identity, server_name};
 
@@ -170,7 +171,7 @@ impl Connector {
         let tcp = TcpStream::connect((host.trim_matches(['[', ']']), port)).await?;
         tcp.set_nodelay(true)?;
         let config = match &self.security {
-            Security::Plaintext => return Ok(TokioIo::new(Box::new(tcp))),
+            Security::Plaintext => return Ok(TokioIo::new(Box::new(Confirmed::new(tcp).await?))),
             Security::Identity(identity) => identity.client_config(),
             Security::External(tls) => tls.client_config(),
         };

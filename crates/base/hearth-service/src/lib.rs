@@ -27,6 +27,7 @@ pub mod health;
 pub mod incarnation;
 pub mod machines;
 pub mod pki;
+mod preface;
 pub mod rest;
 pub mod server;
 pub mod socket;
@@ -36,6 +37,7 @@ pub mod telemetry;
 pub mod tls;
 pub mod volatile;
 
+pub use hearth_macros::boxed;
 pub use sync_arc::SyncArc;
 
 /// The version of this build, as `/version` and `--version` say it.

@@ -23,7 +23,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
 use axum::Router;
@@ -63,6 +63,8 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 pub const DRAIN: Duration = Duration::from_secs(3);
 /// How long a new connection may take to bring its first call when the server stops meanwhile.
 const FIRST_CALL: Duration = Duration::from_secs(1);
+/// How long a stopping server waits for an HTTP/1 client to close. Idle ones often never do.
+const HTTP1_LINGER: Duration = Duration::from_secs(1);
 /// Concurrent HTTP/2 streams on one connection, by default.
 const MAX_STREAMS: u32 = 4096;
 /// Bytes of a response that wait on one HTTP/2 stream for a client that does not read: what a stuck one costs.
@@ -179,6 +181,7 @@ impl Listener {
     ///
     /// # Errors
     /// [`BindError`] when an address is taken or not ours.
+    #[crate::boxed]
     pub async fn bind_with(address: SocketAddr, outside: Option<IpAddr>) -> Result<Self, BindError> {
         let mut listener = Self::bind(address).await?;
         if let Some(ip) = outside.filter(|ip| *ip != address.ip() && !address.ip().is_unspecified()) {
@@ -254,6 +257,7 @@ impl ServeOptions {
 ///
 /// # Errors
 /// None today; the result lets it be a critical task.
+#[crate::boxed]
 pub async fn serve(
     listener: Listener,
     router: Router,
@@ -389,7 +393,7 @@ async fn accept(
 async fn retirement(identity: &Identity, mut trusted: Vec<String>, chain: &[CertificateDer<'_>]) {
     let shown = UnixTime::now();
     loop {
-        tokio::time::sleep(RECHECK).await;
+        crate::clock::next_tick(RECHECK).await;
         let before = std::mem::replace(&mut trusted, identity.trusted());
         if before != trusted && !identity.vouches_for(chain, shown) {
             return;
@@ -403,7 +407,7 @@ async fn removal(identity: &Identity, peer: &PeerNames) {
         return std::future::pending().await;
     }
     while !identity.refuses(peer) {
-        tokio::time::sleep(RECHECK).await;
+        crate::clock::next_tick(RECHECK).await;
     }
 }
 
@@ -424,8 +428,8 @@ async fn drive(
     limits: ConnectionOptions,
     ending: BoxFuture<'_, ()>,
 ) -> Result<(), ConnectionError> {
-    let stopping = Arc::new(AtomicBool::new(false));
-    let stream = linger::Lingering::new(stream, stopping.clone());
+    let linger = Arc::new(OnceLock::new());
+    let stream = linger::Lingering::new(stream, linger.clone());
     let stream = authority::Repaired::new(Box::new(stream));
     let (mut driver, stream, executor) = match limits.dispatch {
         Dispatch::Spawned => (
@@ -467,7 +471,9 @@ async fn drive(
         ended = run(&mut driver, connection.as_mut()) => return ended,
         () = leaving => connection.as_mut().graceful_shutdown(),
     }
-    stopping.store(true, Ordering::Relaxed);
+    // An HTTP/2 client writes while it reads, so closing before it does can cost it a response.
+    let is_http2 = handler.is_http2.load(Ordering::Relaxed);
+    linger.get_or_init(|| if is_http2 { limits.drain } else { HTTP1_LINGER });
     // Streams that never end by themselves are cut when the time is over.
     tokio::time::timeout(limits.drain, run(&mut driver, connection))
         .await
@@ -491,6 +497,7 @@ struct Handler {
     peer: Peer,
     direct: Option<unary::Direct>,
     called: Notify,
+    is_http2: AtomicBool,
 }
 
 impl Handler {
@@ -511,6 +518,7 @@ impl Handler {
             peer,
             direct,
             called: Notify::new(),
+            is_http2: AtomicBool::new(false),
         }
     }
 
@@ -519,6 +527,8 @@ impl Handler {
         self: Arc<Self>,
         request: Request<Incoming>,
     ) -> BoxFuture<'static, Result<Response, Infallible>> {
+        let is_http2 = request.version() == http::Version::HTTP_2;
+        self.is_http2.store(is_http2, Ordering::Relaxed);
         self.called.notify_one();
         Box::pin(async move {
             let request = match self.direct.as_ref().filter(|direct| direct.accepts(&request)) {

@@ -387,3 +387,23 @@ async fn an_unknown_path_is_an_error_in_the_clients_protocol() {
     tasks.stop("test over");
     assert!(tasks.finished(Duration::from_secs(10)).await);
 }
+
+#[tokio::test]
+async fn no_call_is_sent_on_a_connection_that_the_server_never_serves() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let channel = channel(&address, None, &ChannelOptions::default()).unwrap();
+    let mut client = tonic_health::pb::health_client::HealthClient::new(channel);
+    // A reset with unread data, as for a connection in the queue of a listener that closes.
+    let reset = async {
+        let (stream, _) = listener.accept().await.unwrap();
+        stream.readable().await.unwrap();
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    };
+    let (outcome, ()) = tokio::join!(
+        client.check(tonic_health::pb::HealthCheckRequest::default()),
+        reset
+    );
+    let status = outcome.unwrap_err();
+    assert!(hearth_service::client::never_sent(&status), "{status:?}");
+}

@@ -56,6 +56,15 @@ struct Waiting {
     deadline: u64,
     /// The term in whose leader's log it may stand. `None`: a snapshot may hide it, only its deadline ends it.
     term: Option<u64>,
+    resend: Option<Resend>,
+}
+
+/// A forwarded proposal. The transport may lose it, and the leader ignores duplicates.
+struct Resend {
+    data: Bytes,
+    due: u64,
+    /// Doubles each time, so that a leader that is only slow gets few copies.
+    pause: u64,
 }
 
 /// This node's proposals without an outcome yet.
@@ -82,9 +91,34 @@ impl Proposals {
             request,
             deadline,
             term: Some(term),
+            resend: None,
         };
         self.waiting.insert(self.next_seq, waiting);
         self.next_seq
+    }
+
+    /// Schedules a forwarded proposal to be sent again after `pause` ticks without an outcome.
+    pub(crate) fn resend_after(&mut self, seq: u64, data: Bytes, now: u64, pause: u64) {
+        if let Some(waiting) = self.waiting.get_mut(&seq) {
+            let due = now + pause;
+            waiting.resend = Some(Resend { data, due, pause });
+        }
+    }
+
+    /// The proposals to send again now. Only those of `term`: a later leader would not recognise a duplicate.
+    pub(crate) fn due(&mut self, term: u64, now: u64) -> Vec<(u64, Bytes)> {
+        let mut due = Vec::new();
+        for (seq, waiting) in &mut self.waiting {
+            if let Some(resend) = &mut waiting.resend
+                && waiting.term == Some(term)
+                && resend.due <= now
+            {
+                resend.pause *= 2;
+                resend.due = now + resend.pause;
+                due.push((*seq, resend.data.clone()));
+            }
+        }
+        due
     }
 
     pub(crate) fn take(&mut self, seq: u64) -> Option<RequestId> {

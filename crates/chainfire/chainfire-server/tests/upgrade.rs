@@ -57,10 +57,6 @@ impl Used {
                     self.written.lock().unwrap().insert(key);
                     n += 1;
                 }
-                // The machine is too slow for the member's own limit: nobody's connection was cut.
-                Err(Error::UnknownOutcome { detail }) if detail.contains("request timed out") => {
-                    println!("{key} is repeated: {detail}");
-                }
                 Err(error) => self.fail(format!("{key}: {error}")),
             }
         }

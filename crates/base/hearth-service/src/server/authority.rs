@@ -14,9 +14,9 @@ use bytes::{Buf, BytesMut};
 use loona_hpack::{encoder::encode_integer, huffman::HuffmanDecoder};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use crate::preface::PREFACE;
 use crate::socket::Stream;
 
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER: usize = 9;
 /// Larger frames are a protocol error, which h2 reports.
 const MAX_FRAME: usize = 16 << 10;

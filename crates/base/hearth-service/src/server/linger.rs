@@ -5,8 +5,7 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -15,21 +14,19 @@ use tokio::time::Sleep;
 
 use crate::socket::Stream;
 
-/// Longest wait for the client to close.
-const LINGER: Duration = Duration::from_secs(1);
-
 pub(super) struct Lingering {
     stream: Box<dyn Stream>,
-    /// Off until the server stops: an upgraded connection reads on after closing its sending side.
-    enabled: Arc<AtomicBool>,
+    /// Longest wait for the client to close. Unset until the server stops: an upgraded connection reads on after
+    /// closing its sending side.
+    limit: Arc<OnceLock<Duration>>,
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
 impl Lingering {
-    pub(super) fn new(stream: Box<dyn Stream>, enabled: Arc<AtomicBool>) -> Self {
+    pub(super) fn new(stream: Box<dyn Stream>, limit: Arc<OnceLock<Duration>>) -> Self {
         Self {
             stream,
-            enabled,
+            limit,
             deadline: None,
         }
     }
@@ -74,13 +71,11 @@ impl AsyncWrite for Lingering {
         let this = &mut *self;
         if this.deadline.is_none() {
             ready!(Pin::new(&mut this.stream).poll_shutdown(context))?;
-            if !this.enabled.load(Ordering::Relaxed) {
-                return Poll::Ready(Ok(()));
-            }
+            this.deadline = this.limit.get().map(|limit| Box::pin(tokio::time::sleep(*limit)));
         }
-        let deadline = this
-            .deadline
-            .get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER)));
+        let Some(deadline) = &mut this.deadline else {
+            return Poll::Ready(Ok(()));
+        };
         let mut discarded = [0; 4096];
         while deadline.as_mut().poll(context).is_pending() {
             let mut buffer = ReadBuf::new(&mut discarded);
@@ -98,11 +93,12 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
+    use crate::server::HTTP1_LINGER;
 
     /// Whether the client can still write after it has seen the server's end of the stream.
-    async fn client_can_write(enabled: bool) -> bool {
+    async fn client_can_write(limit: OnceLock<Duration>) -> bool {
         let (server, mut client) = tokio::io::duplex(16);
-        let mut server = Lingering::new(Box::new(server), Arc::new(enabled.into()));
+        let mut server = Lingering::new(Box::new(server), Arc::new(limit));
         let close = async move { server.shutdown().await.unwrap() };
         let write = async move {
             assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
@@ -113,15 +109,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_stopping_server_reads_until_the_client_closes() {
-        assert!(client_can_write(true).await);
-        assert!(!client_can_write(false).await);
+        assert!(client_can_write(Duration::from_secs(60).into()).await);
+        assert!(!client_can_write(OnceLock::new()).await);
     }
 
     #[tokio::test]
     async fn a_client_that_never_closes_is_not_waited_for() {
         let (server, _client) = tokio::io::duplex(16);
-        let mut server = Lingering::new(Box::new(server), Arc::new(true.into()));
-        let closed = tokio::time::timeout(LINGER * 60, server.shutdown()).await;
+        let mut server = Lingering::new(Box::new(server), Arc::new(HTTP1_LINGER.into()));
+        let closed = tokio::time::timeout(HTTP1_LINGER * 60, server.shutdown()).await;
         assert!(matches!(closed, Ok(Ok(()))));
     }
 }

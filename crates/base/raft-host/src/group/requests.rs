@@ -40,13 +40,29 @@ impl<F: FileSystem> Group<F> {
         if self.leads() {
             self.propose_here(seq, data, out);
         } else if let Some(to) = leader {
-            let body = Body::Forward(Forward {
-                term,
-                incarnation: self.config.incarnation,
-                seq,
-                data,
-            });
-            out.messages.push(self.message(to, body));
+            let pause = (self.config.election_ticks as u64).div_ceil(2);
+            self.proposals.resend_after(seq, data.clone(), now, pause);
+            self.forward(to, seq, data, out);
+        }
+    }
+
+    fn forward(&self, to: NodeId, seq: u64, data: Bytes, out: &mut Output) {
+        let body = Body::Forward(Forward {
+            term: self.node.raft.term,
+            incarnation: self.config.incarnation,
+            seq,
+            data,
+        });
+        out.messages.push(self.message(to, body));
+    }
+
+    /// Sends forwarded proposals again that may have been lost, as when the connection to the leader was being reopened.
+    pub(super) fn forward_again(&mut self, now: u64, out: &mut Output) {
+        let Some(leader) = self.known_leader().filter(|_| !self.leads()) else {
+            return;
+        };
+        for (seq, data) in self.proposals.due(self.node.raft.term, now) {
+            self.forward(leader, seq, data, out);
         }
     }
 
@@ -88,6 +104,8 @@ impl<F: FileSystem> Group<F> {
         match self.forwarded.judge(origin, forward.term, leading) {
             Verdict::Ignore => {}
             Verdict::Refuse => refuse = true,
+            // A leader transfer is no overload: the follower proposes again, to the next leader.
+            Verdict::Take if self.node.raft.lead_transferee.is_some() => refuse = true,
             Verdict::Take => {
                 busy = forward.data.len() > self.config.max_proposal_bytes
                     || self.node.propose(origin.encode(), forward.data.to_vec()).is_err();

@@ -1,0 +1,75 @@
+//! Confirms that a server has accepted a plain-text HTTP/2 connection before a call is sent on it.
+//!
+//! The kernel completes the TCP handshake on its own, and resets the connections still in its queue when the server stops
+//! listening. A call sent on one of them would have an unknown outcome. So the client first waits for the server's SETTINGS
+//! (RFC 9113, section 3.4), as grpc-go does. With TLS, the handshake is the confirmation.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::net::TcpStream;
+
+/// The first bytes of every HTTP/2 client.
+pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// A connection whose server has answered the preface.
+pub(crate) struct Confirmed {
+    stream: TcpStream,
+    /// Bytes still to discard of the preface that hyper writes again.
+    skip: usize,
+}
+
+impl Confirmed {
+    pub(crate) async fn new(mut stream: TcpStream) -> io::Result<Self> {
+        stream.write_all(PREFACE).await?;
+        if stream.peek(&mut [0]).await? == 0 {
+            let message = "the server closed the connection: it is stopping, or requires TLS";
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, message));
+        }
+        let skip = PREFACE.len();
+        Ok(Self { stream, skip })
+    }
+}
+
+impl AsyncRead for Confirmed {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(context, buffer)
+    }
+}
+
+impl AsyncWrite for Confirmed {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[io::IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        if self.skip == 0 {
+            return Pin::new(&mut self.stream).poll_write_vectored(context, slices);
+        }
+        let skipped = self.skip.min(slices.iter().map(|slice| slice.len()).sum());
+        self.skip -= skipped;
+        Poll::Ready(Ok(skipped))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
