@@ -30,6 +30,7 @@ pub(crate) fn check(machines: &Machines, first: &Machine, second: &Machine) -> R
     println!("elsewhere {:.1?} after the cut", cut.elapsed());
 
     Cmd::new("ip").words("link set port1 up").ok()?;
+    first.wait_for_failover()?;
     first.done("--idempotency-key ha-purged trash purge ha")?;
     first.done("--idempotency-key ha-ends vm delete ha --wait")?;
     wait::until_ok("the second machine is well", 120, || {

@@ -1,56 +1,57 @@
 //! SIGKILL to every service in turn while VMs come and go: no guest dies, nothing is lost, nothing leaks.
+//!
+//! `./test` runs one node, and `./test --full` three. `compute_only` kills the services that only such a node has.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::fs;
+use std::net::IpAddr;
+use std::sync::mpsc;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::{self, Console};
-use hearth_tests::{Platform, leaks, repeat, send, store, wait};
+use hearth_tests::workload::Workload;
+use hearth_tests::{Cmd, Platform, is_running, leaks, repeat, send, store, wait};
 use nix::sys::signal::Signal;
+use test_env::size;
+
+const SUPERVISOR: &str = "supervisor";
 
 #[test]
 fn no_kill_touches_a_guest_and_everything_converges() -> Result<()> {
-    if test_env::requires_full("killing every service under load") {
-        return Ok(());
-    }
     Platform::scenario(&[store::NEED], |platform| {
-        platform.up("--no-first-vm")?;
+        // Kindling runs only on a node with an address.
+        Cmd::new("ip").words("link add lan up type bridge").ok()?;
+        Cmd::new("ip").words("address add 10.90.0.1/24 dev lan").ok()?;
+        platform.up(&format!(
+            "--no-first-vm {}",
+            size("--address 10.90.0.1", "--nodes 3")
+        ))?;
+        platform.import_light_image()?;
         platform
             .hearth("vm create steady --image tiny --cpus 1 --memory 128MiB --wait")
             .ok()?;
-        let clean = leaks::Traces::of(platform)?;
         let steady = Steady::of(platform)?;
-        let node = steady.node.clone();
-        let mut victims = members()?;
-        victims.extend(["aegis", "flashdns", "plasmavmc"].map(str::to_owned));
-        victims.push(format!("agent-{node}"));
+        let clean = leaks::Traces::of(platform)?;
+        platform.hearth("db put DEFAULT key kept --mode txn").ok()?;
 
-        let enough = AtomicBool::new(false);
-        let (killed, churned) = thread::scope(|scope| {
-            let churn = scope.spawn(|| churn(platform, &enough));
-            let killed = victims.iter().try_for_each(|victim| {
-                kill_and_recover(platform, &steady, victim).with_context(|| format!("kill -9 of {victim}"))
-            });
-            enough.store(true, Ordering::SeqCst);
-            (killed, churn.join())
-        });
-        killed?;
-        let churned = churned.map_err(|_| anyhow::anyhow!("the loop panicked"))??;
-        println!(
-            "VMs created and deleted meanwhile: {} ({} requests repeated)",
-            churned.ids.len(),
-            churned.repeated
-        );
-        ensure!(
-            churned.ids.len() >= 3,
-            "the loop made only {} VMs",
-            churned.ids.len()
-        );
+        let (created, ids) = mpsc::channel();
+        let churn = |number| Ok(created.send(create_and_delete(platform, number)?)?);
+        let [count] = Workload::during([&churn], |workload| {
+            for service in services(platform)? {
+                platform.restart(&service, Signal::SIGKILL)?;
+                steady.still_runs(platform)?;
+                workload.advances()?;
+            }
+            kill_supervisor(platform)
+        })?;
+        println!("{count} VMs created and deleted meanwhile");
 
         platform.is_healthy(60)?;
-        clean.are_all(platform, 30)?;
-        leaks::no_file_names(platform, &churned.ids)?;
+        platform
+            .hearth("db get DEFAULT key --mode txn")
+            .ok()?
+            .says(&["kept"])?;
+        clean.are_all(platform, 60)?;
+        leaks::no_file_names(platform, &Vec::from_iter(ids.try_iter()))?;
         steady.is_untouched(platform)
     })
 }
@@ -58,7 +59,7 @@ fn no_kill_touches_a_guest_and_everything_converges() -> Result<()> {
 /// The guest that must not notice anything.
 struct Steady {
     id: String,
-    node: String,
+    address: IpAddr,
     pid: u32,
     boot: String,
 }
@@ -71,7 +72,7 @@ impl Steady {
         console.log_in("steady")?;
         Ok(Steady {
             pid: platform.guest(&id)?,
-            node: vm["node"].as_str().context("no node")?.to_owned(),
+            address: platform.address("steady")?,
             boot: console.run("cat /proc/sys/kernel/random/boot_id")?,
             id,
         })
@@ -80,7 +81,7 @@ impl Steady {
     fn still_runs(&self, platform: &Platform) -> Result<()> {
         let pid = platform.guest(&self.id)?;
         ensure!(pid == self.pid, "its QEMU was {} and is {pid}", self.pid);
-        guest::answers_echo(platform.address("steady")?, 5)
+        guest::answers_echo(self.address, 60)
     }
 
     /// The same process, the same boot, the same name.
@@ -98,72 +99,47 @@ impl Steady {
     }
 }
 
-/// Every member of the store, the one that hurts most first: the leader.
-fn members() -> Result<Vec<String>> {
-    let status = store::etcdctl().words("endpoint status -w json").ok()?.json()?;
-    let all = status.as_array().context("no status")?;
-    let leads = |one: &serde_json::Value| one["Status"]["leader"] == one["Status"]["header"]["member_id"];
-    let leader = all.iter().position(leads).context("no leader")?;
-    let mut numbers: Vec<_> = (0..all.len()).collect();
-    numbers.swap(0, leader);
-    ensure!(numbers.len() == 3, "{} members", numbers.len());
-    Ok(numbers
-        .iter()
-        .map(|number| format!("chainfire-{}", number + 1))
-        .collect())
+/// Everything that the supervisor runs.
+fn services(platform: &Platform) -> Result<Vec<String>> {
+    let mut all = vec![];
+    for file in fs::read_dir(platform.data().join("run"))? {
+        let name = file?.file_name().to_string_lossy().into_owned();
+        all.extend(name.strip_suffix(".pid").map(str::to_owned));
+    }
+    all.retain(|name| name != SUPERVISOR);
+    all.sort();
+    let status = platform.json("status --local")?;
+    ensure!(
+        status.as_array().map(Vec::len) == Some(all.len()),
+        "{all:?} are not all of {status}"
+    );
+    Ok(all)
 }
 
-fn kill_and_recover(platform: &Platform, steady: &Steady, victim: &str) -> Result<()> {
-    let old = platform.pid(victim)?;
-    send(old, Signal::SIGKILL);
-    let begin = Instant::now();
-    wait::until_ok(&format!("{victim} is started again"), 30, || {
-        let new = platform.pid(victim)?;
-        ensure!(new != old, "still the killed process");
-        Ok(())
+/// The next supervisor adopts the running services.
+fn kill_supervisor(platform: &Platform) -> Result<()> {
+    let (supervisor, service) = (platform.pid(SUPERVISOR)?, platform.pid("plasmavmc")?);
+    send(supervisor, Signal::SIGKILL);
+    wait::until("the supervisor has ended", 60, || {
+        Ok((!is_running(supervisor)).then_some(()))
     })?;
-    platform.is_healthy(60)?;
-    println!(
-        "{victim}: everything ready again {:.1} s after the kill",
-        begin.elapsed().as_secs_f64()
-    );
-    // The guest itself, not through the control plane.
-    steady.still_runs(platform)?;
-    // Some more requests meet the new process before the next one dies.
-    thread::sleep(Duration::from_secs(3));
+    platform.up("--no-first-vm")?;
+    ensure!(platform.pid("plasmavmc")? == service, "a service was restarted");
     Ok(())
 }
 
-struct Churned {
-    ids: Vec<String>,
-    repeated: u32,
-}
-
-/// Creates and deletes VMs until told that it is enough.
-fn churn(platform: &Platform, enough: &AtomicBool) -> Result<Churned> {
-    let mut all = Churned {
-        ids: vec![],
-        repeated: 0,
-    };
-    for number in 0.. {
-        if enough.load(Ordering::SeqCst) {
-            break;
-        }
-        let name = format!("churn{number}");
-        let create = format!("vm create {name} --image tiny --cpus 1 --memory 96MiB");
-        // A create whose answer was lost has been done: the repetition finds the name taken.
-        all.repeated += repeat(|| platform.hearth(&create), |output| output.code == Some(7))?;
-        let mut id = None;
-        all.repeated += repeat(|| platform.hearth(&format!("-o json vm show {name}")), |_| false)?;
-        wait::until_ok(&format!("{name} is running"), 120, || {
-            let vm = platform.vm(&name)?;
-            id = vm["id"].as_str().map(str::to_owned);
-            ensure!(vm["state"] == "running", "it is {vm}");
-            Ok(())
-        })?;
-        all.ids.push(id.with_context(|| format!("{name} has no id"))?);
-        let delete = format!("vm delete {name} --wait");
-        all.repeated += repeat(|| platform.hearth(&delete), |output| output.code == Some(4))?;
-    }
-    Ok(all)
+/// Returns the VM's id. Requests that meet a dead service are repeated.
+fn create_and_delete(platform: &Platform, number: usize) -> Result<String> {
+    let name = format!("churn{number}");
+    let create = format!("vm create {name} --image light --cpus 1 --memory 96MiB");
+    // A create whose answer was lost has been done: the repetition finds the name taken.
+    repeat(|| platform.hearth(&create), |output| output.code == Some(7))?;
+    let id = wait::until(&format!("{name} is running"), 120, || {
+        let vm = platform.vm(&name)?;
+        ensure!(vm["state"] == "running", "it is {vm}");
+        Ok(vm["id"].as_str().map(str::to_owned))
+    })?;
+    let delete = format!("vm delete {name} --wait");
+    repeat(|| platform.hearth(&delete), |output| output.code == Some(4))?;
+    Ok(id)
 }

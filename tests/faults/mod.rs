@@ -8,5 +8,6 @@ pub(crate) mod guest_disks;
 pub(crate) mod installation;
 pub(crate) mod kill_nine;
 pub(crate) mod migration;
+mod rolling_restart;
 pub(crate) mod ticks;
 pub(crate) mod vm_data;

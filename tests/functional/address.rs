@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::machines::{Machine, Machines};
+use hearth_tests::machines::{Machine, Machines, wait_for_failover};
 use hearth_tests::{Cmd, Need, Output, wait};
 use serde_json::{Value, json};
 
@@ -42,6 +42,7 @@ fn clients_outlive_the_first_machine_through_the_cluster_name() -> Result<()> {
         wait::until_ok("the others have a quorum", 90, || {
             laptop.curl("/readyz").map(drop)
         })?;
+        wait_for_failover(|words| laptop.hearth(words))?;
         laptop.done("project create after")?;
         for command in [
             "project list",
@@ -183,15 +184,8 @@ impl<'a> Laptop<'a> {
         self.machine.hearth(words).env("SSL_CERT_FILE", &self.trust)
     }
 
-    /// Retries while the cluster reports being unavailable, as it may during an election.
     fn done(&self, words: &str) -> Result<Output> {
-        let output = wait::until(&format!("a result of `hearth {words}`"), 90, || {
-            let output = self.hearth(words).run()?;
-            ensure!(!matches!(output.code, Some(10 | 11)), "{output}");
-            Ok(Some(output))
-        })?;
-        ensure!(output.code == Some(0), "{output}");
-        Ok(output)
+        self.hearth(words).ok()
     }
 
     fn curl(&self, path: &str) -> Result<Output> {

@@ -7,4 +7,5 @@ pub(crate) mod isolation;
 pub(crate) mod kindling;
 mod people;
 pub(crate) mod rights;
+mod sessions;
 pub(crate) mod trust;

@@ -29,6 +29,7 @@ mod repeat;
 mod sandbox;
 pub mod store;
 pub mod wait;
+pub mod workload;
 
 pub use cmd::{Cmd, Output};
 pub use image::{

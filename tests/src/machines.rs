@@ -179,26 +179,28 @@ impl Machine {
             .env("HOME", &self.home)
     }
 
-    /// Runs `hearth` until the cluster answers: while members come and go it may say `not now`.
+    /// Runs `hearth` once. The caller judges the exit code.
     ///
     /// # Errors
-    /// When it says so for long; what else it says is the caller's to judge.
+    /// As [`Cmd::run`].
     pub fn ask(&self, words: &str) -> Result<Output> {
-        wait::until(&format!("an answer to `hearth {words}`"), 90, || {
-            let output = self.hearth(words).run()?;
-            anyhow::ensure!(!matches!(output.code, Some(10 | 11)), "{output}");
-            Ok(Some(output))
-        })
+        self.hearth(words).run()
     }
 
-    /// The same, and expects success.
+    /// Runs `hearth` once and expects success.
     ///
     /// # Errors
-    /// As [`Machine::ask`], and when it is refused.
+    /// As [`Cmd::ok`].
     pub fn done(&self, words: &str) -> Result<Output> {
-        let output = self.ask(words)?;
-        anyhow::ensure!(output.code == Some(0), "{output}");
-        Ok(output)
+        self.hearth(words).ok()
+    }
+
+    /// [`wait_for_failover`], as seen from this machine.
+    ///
+    /// # Errors
+    /// At the limit.
+    pub fn wait_for_failover(&self) -> Result<()> {
+        wait_for_failover(|words| self.hearth(words))
     }
 
     /// Its data folder.
@@ -271,4 +273,16 @@ impl Drop for Machine {
         let _ = self.holder.kill();
         let _ = self.holder.wait();
     }
+}
+
+/// After a test has killed or cut off a node: waits until Chainfire and FlareDB's placement driver have leaders again, and the
+/// services answer this client.
+///
+/// # Errors
+/// At the limit.
+pub fn wait_for_failover(hearth: impl Fn(&str) -> Cmd) -> Result<()> {
+    wait::until_ok("the cluster has failed over", 90, || {
+        let reads = ["node machines", "iam project list", "vm list", "db list"];
+        reads.iter().try_for_each(|read| hearth(read).ok().map(drop))
+    })
 }

@@ -5,9 +5,10 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use crate::sandbox::{QEMU, is_running};
+use crate::sandbox::{QEMU, is_running, send};
 use crate::{Cmd, Need, Sandbox, kvm_verdict, light_image, program, tiny_image, wait};
 
 /// Lines of each log that a failed test shows.
@@ -220,6 +221,20 @@ impl Platform {
         let pid: u32 = pid.parse()?;
         anyhow::ensure!(is_running(pid), "{service} (process {pid}) does not run");
         Ok(pid)
+    }
+
+    /// Ends a service with `signal`, and waits until the supervisor has restarted it and every service is ready.
+    ///
+    /// # Errors
+    /// When it does not come back.
+    pub fn restart(&self, service: &str, signal: Signal) -> Result<()> {
+        let old = self.pid(service)?;
+        println!("{signal} to {service}");
+        send(old, signal);
+        wait::until(&format!("{service} is restarted"), 60, || {
+            Ok((self.pid(service)? != old).then_some(()))
+        })?;
+        self.is_healthy(90)
     }
 
     /// The QEMU processes: pid and command line.

@@ -156,6 +156,7 @@ pub(super) fn failover(lan: &Lan<'_>) -> Result<()> {
     println!("the floating IP answered again after {:?}", cut.elapsed());
     has_health(lan, ["healthy", "healthy"])?;
 
+    lan.control.wait_for_failover()?;
     lan.delete_vms(&["moving", "staying"])?;
     done("load-balancer delete front")?;
     done("floating-ip delete site")?;

@@ -40,6 +40,9 @@ fn a_compute_only_node_runs_a_vm_and_is_lost_without_touching_the_quorum() -> Re
             .says(&["ROLES", "control-plane,compute"])?;
 
         runs_a_vm(control).context("a VM")?;
+        for service in ["relay", "node-monitor"] {
+            kill_and_recover(compute, service)?;
+        }
         holds_no_secret(control, compute).context("secrets")?;
         gets_no_secret(control, compute).context("requests with the node's certificate")?;
         wait::until_ok("the certificate is renewed", 90, || {
@@ -79,6 +82,15 @@ pub(super) fn join(control: &Machine, compute: &Machine, name: &str) -> Result<(
             .hearth(&format!("node label {name} place=compute"))
             .ok()
             .map(drop)
+    })
+}
+
+fn kill_and_recover(compute: &Machine, service: &str) -> Result<()> {
+    let killed = compute.pid(service)?;
+    hearth_tests::send(killed, nix::sys::signal::Signal::SIGKILL);
+    wait::until_ok(&format!("{service} is back"), 90, || {
+        ensure!(compute.pid(service)? != killed, "not yet restarted");
+        compute.done("status --local").map(drop)
     })
 }
 

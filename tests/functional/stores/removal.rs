@@ -90,6 +90,7 @@ fn live_and_dead_machines_are_removed_and_one_rejoins() -> Result<()> {
             is_whole(first, 3)?;
             if is_dead {
                 third.cut_power(machines)?;
+                first.wait_for_failover()?;
             }
             first.done("node remove node03")?;
             third.hearth("reset --yes").ok()?;

@@ -2,11 +2,15 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+#[path = "support/monitor.rs"]
+mod monitor;
 mod qemu;
 mod qemu_dirty_pages;
 mod qemu_export;
+mod qemu_final_sync;
 mod qemu_firmware;
 mod qemu_host;
+mod qemu_limited_host;
 mod qemu_merges;
 mod qemu_migration;
 mod qemu_resize;

@@ -2,9 +2,7 @@
 //! test writes through the disk's device from the monitor.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::MetadataExt;
-use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -20,6 +18,7 @@ use plasmavmc_hypervisor::{
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
+use crate::monitor;
 use crate::shell::LIMIT;
 use crate::sweep::Sweep;
 
@@ -89,31 +88,11 @@ impl Fixture {
     }
 
     fn qmp(&self, command: &str, arguments: Value) -> Value {
-        let sockets = [
-            self.disk.dir().join("sockets/qmp.sock"),
-            self.disk.dir().join("qmp.sock"),
-        ];
-        let mut stream = sockets
-            .iter()
-            .find_map(|path| UnixStream::connect(path).ok())
-            .unwrap();
-        stream.set_read_timeout(Some(LIMIT)).unwrap();
-        let request = json!({ "execute": command, "arguments": arguments, "id": "test" });
-        writeln!(stream, r#"{{"execute": "qmp_capabilities"}} {request}"#).unwrap();
-        let mut messages = BufReader::new(stream)
-            .lines()
-            .map(|line| line.unwrap().parse::<Value>().unwrap());
-        let response = messages.find(|message| message["id"] == "test").unwrap();
-        assert!(response["error"].is_null(), "{request}: {response}");
-        response["return"].clone()
+        monitor::qmp(self.disk.dir(), command, arguments)
     }
 
     /// An acknowledged write; a byte of 0 trims.
     fn write(&mut self, first: usize, count: usize, byte: u8) {
-        let device = self.qmp("query-block", json!({}))[0]["qdev"]
-            .as_str()
-            .unwrap()
-            .to_owned();
         let how = if byte == 0 {
             "-z -u".to_owned()
         } else {
@@ -123,8 +102,7 @@ impl Fixture {
             &format!("write -q {how} {} {}", first * BLOCK, count * BLOCK),
             "flush",
         ] {
-            let line = json!({ "command-line": format!("qemu-io -d {device} \"{command}\"") });
-            assert_eq!(self.qmp("human-monitor-command", line), "");
+            monitor::disk_io(self.disk.dir(), command);
         }
         self.expected[first..first + count].fill(byte);
     }

@@ -1,0 +1,34 @@
+//! QEMU's monitor, for a machine that has no owner at the moment.
+
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use crate::shell::LIMIT;
+
+/// Runs one command on the machine whose directory is `dir`.
+pub(crate) fn qmp(dir: &Path, command: &str, arguments: Value) -> Value {
+    let mut stream = ["sockets/qmp.sock", "qmp.sock"]
+        .iter()
+        .find_map(|path| UnixStream::connect(dir.join(path)).ok())
+        .unwrap();
+    stream.set_read_timeout(Some(LIMIT)).unwrap();
+    let request = json!({ "execute": command, "arguments": arguments, "id": "test" });
+    writeln!(stream, r#"{{"execute": "qmp_capabilities"}} {request}"#).unwrap();
+    let mut messages = BufReader::new(stream)
+        .lines()
+        .map(|line| line.unwrap().parse::<Value>().unwrap());
+    let response = messages.find(|message| message["id"] == "test").unwrap();
+    assert!(response["error"].is_null(), "{request}: {response}");
+    response["return"].clone()
+}
+
+/// Runs a `qemu-io` command through the root disk's device, as the guest would.
+pub(crate) fn disk_io(dir: &Path, command: &str) {
+    let disks = qmp(dir, "query-block", json!({}));
+    let device = disks[0]["qdev"].as_str().unwrap();
+    let line = json!({ "command-line": format!("qemu-io -d {device} \"{command}\"") });
+    assert_eq!(qmp(dir, "human-monitor-command", line), "");
+}

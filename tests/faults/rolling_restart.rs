@@ -1,0 +1,59 @@
+//! The Chainfire members and FlareDB stores of three nodes restart one by one under writes. No command fails, none is
+//! repeated, and every acknowledged write is there afterwards.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::workload::Workload;
+use hearth_tests::{Platform, wait};
+use nix::sys::signal::Signal;
+use test_env::size;
+
+#[test]
+fn no_call_fails_and_no_write_is_lost() -> Result<()> {
+    Platform::light_scenario(&[], |platform| {
+        platform.up("--only database --nodes 3")?;
+        wait_for_replicas(platform)?;
+        let run = |words: String| platform.hearth(&words).ok().map(drop);
+        let create_project = |n| run(format!("iam project create item-{n}"));
+        let put_key = |n| run(format!("db put DEFAULT k{n} item-{n} --mode txn"));
+        let [projects, keys] = Workload::during([&create_project, &put_key], |workload| {
+            for node in [1, 2, 3].repeat(size(1, 5)) {
+                for service in [format!("chainfire-{node}"), format!("flaredb-{node}")] {
+                    platform.restart(&service, Signal::SIGTERM)?;
+                    workload.advances().context(service)?;
+                }
+            }
+            Ok(())
+        })?;
+        println!("{projects} projects and {keys} keys written");
+        lists_all(platform, "iam project list", projects)?;
+        lists_all(
+            platform,
+            &format!("db scan DEFAULT --mode txn --limit {keys}"),
+            keys,
+        )
+    })
+}
+
+fn wait_for_replicas(platform: &Platform) -> Result<()> {
+    wait::until_ok("every region has three replicas", 180, || {
+        let status = platform.json("db status")?;
+        let regions = status["regions"].as_array().context("no regions")?;
+        let is_placed = regions.iter().all(|region| !region["stores"][2].is_null());
+        ensure!(
+            is_placed && status["covered"] == true && status["planned"][0].is_null(),
+            "{status}"
+        );
+        Ok(())
+    })
+}
+
+fn lists_all(platform: &Platform, command: &str, count: usize) -> Result<()> {
+    let listed = platform.hearth(command).ok()?;
+    let words: BTreeSet<&str> = listed.stdout.split_whitespace().collect();
+    for item in (0..count).map(|n| format!("item-{n}")) {
+        ensure!(words.contains(item.as_str()), "{item} is lost: {listed}");
+    }
+    Ok(())
+}

@@ -1,0 +1,90 @@
+//! A lost response to a token refresh does not sign the user out, and a stolen refresh token still ends the session.
+
+use std::fs;
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::thread;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Cmd, Platform, store};
+use nix::sys::signal::Signal;
+
+const AEGIS: &str = "127.0.0.1:8443";
+
+#[test]
+fn a_lost_refresh_response_is_survived_and_theft_is_not() -> Result<()> {
+    Platform::light_scenario(&[store::NEED], |platform| {
+        platform.up("--only identity")?;
+        let file = platform.sandbox().path().join("root.toml");
+        let saved = || fs::read_to_string(&file);
+        // A command with this context file, whose access token has expired.
+        let whoami = |context: &str| -> Result<Cmd> {
+            let expiry = context.lines().find(|line| line.starts_with("expires_at"));
+            fs::write(
+                &file,
+                context.replace(expiry.context("no session")?, "expires_at = 0"),
+            )?;
+            Ok(platform.hearth("whoami"))
+        };
+
+        // The command is interrupted before it stores the new token, and Aegis restarts.
+        let first = saved()?;
+        whoami(&first)?.ok()?;
+        platform.restart("aegis", Signal::SIGKILL)?;
+        whoami(&first)?.ok().context("the repeated refresh")?;
+
+        // The connection breaks after Aegis has rotated the token.
+        let (proxy, lost) = lossy_proxy()?;
+        whoami(&saved()?.replace(AEGIS, &proxy))?
+            .ok()
+            .context("the CLI's own retry")?;
+        ensure!(lost.load(SeqCst), "the proxy has lost no response");
+
+        // The first token's successor has been used, so whoever presents it now has a copy.
+        for context in [first, saved()?] {
+            whoami(&context)?.refused()?.says(&["revoked", "hearth login"])?;
+        }
+        Ok(())
+    })
+}
+
+fn stored_sessions() -> Result<String> {
+    let get = store::at(&store::MEMBERS[..1])
+        .words("--command-timeout 30s get --prefix /aegis/v1/secret/sessions/");
+    Ok(get.ok()?.stdout)
+}
+
+/// A proxy to Aegis that drops the first response after a session has changed. Returns its address, and whether it has.
+fn lossy_proxy() -> Result<(String, Arc<AtomicBool>)> {
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let (before, lost) = (stored_sessions()?, Arc::new(AtomicBool::new(false)));
+    let handle = (listener.local_addr()?.to_string(), lost.clone());
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let (before, lost) = (before.clone(), lost.clone());
+            let loses = move || {
+                !lost.load(SeqCst)
+                    && stored_sessions().is_ok_and(|now| now != before)
+                    && !lost.swap(true, SeqCst)
+            };
+            thread::spawn(move || relay(client, loses));
+        }
+    });
+    Ok(handle)
+}
+
+fn relay(mut client: TcpStream, loses: impl Fn() -> bool) -> io::Result<()> {
+    let mut server = TcpStream::connect(AEGIS)?;
+    let (mut from, mut to) = (client.try_clone()?, server.try_clone()?);
+    thread::spawn(move || io::copy(&mut from, &mut to));
+    let mut buffer = vec![0; 16 << 10];
+    while let length @ 1.. = server.read(&mut buffer)? {
+        if loses() {
+            break;
+        }
+        client.write_all(&buffer[..length])?;
+    }
+    client.shutdown(Shutdown::Both)
+}

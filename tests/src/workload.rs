@@ -1,0 +1,78 @@
+//! Clients that keep working while a test injects faults.
+
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::thread;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::wait;
+
+/// One step of a client, given its number.
+pub type Step<'a> = &'a (dyn Fn(usize) -> Result<()> + Sync);
+
+/// Running clients.
+#[derive(Debug)]
+pub struct Workload {
+    completed: Vec<AtomicUsize>,
+    stopped: AtomicBool,
+}
+
+impl Workload {
+    /// Repeats each client's step in a thread of its own while `faults` runs. Returns how many steps each has completed.
+    ///
+    /// # Errors
+    /// That of a step, or else of `faults`.
+    pub fn during<const N: usize>(
+        clients: [Step<'_>; N],
+        faults: impl FnOnce(&Workload) -> Result<()>,
+    ) -> Result<[usize; N]> {
+        let workload = &Workload {
+            completed: clients.iter().map(|_| AtomicUsize::new(0)).collect(),
+            stopped: AtomicBool::new(false),
+        };
+        thread::scope(|scope| {
+            let clients = clients.into_iter().zip(&workload.completed);
+            let threads: Vec<_> = clients
+                .map(|(step, completed)| scope.spawn(move || workload.run(step, completed)))
+                .collect();
+            let outcome = catch_unwind(AssertUnwindSafe(|| {
+                workload.advances().and_then(|()| faults(workload))
+            }));
+            workload.stopped.store(true, SeqCst);
+            let outcome = outcome.unwrap_or_else(|panic| resume_unwind(panic));
+            let mut counts = [0; N];
+            for (count, thread) in counts.iter_mut().zip(threads) {
+                *count = thread.join().unwrap_or_else(|panic| resume_unwind(panic))?;
+            }
+            outcome.map(|()| counts)
+        })
+    }
+
+    /// Waits until every client has completed another step.
+    ///
+    /// # Errors
+    /// When one has failed or hangs.
+    pub fn advances(&self) -> Result<()> {
+        let counts = || self.completed.iter().map(|count| count.load(SeqCst));
+        let before: Vec<_> = counts().collect();
+        wait::until("every client completes a step", 300, || {
+            let advanced = counts().zip(&before).all(|(now, before)| now > *before);
+            Ok((advanced || self.stopped.load(SeqCst)).then_some(()))
+        })?;
+        ensure!(!self.stopped.load(SeqCst), "a client has failed");
+        Ok(())
+    }
+
+    fn run(&self, step: Step<'_>, completed: &AtomicUsize) -> Result<usize> {
+        let mut number = 0;
+        while !self.stopped.load(SeqCst) {
+            step(number)
+                .inspect_err(|_| self.stopped.store(true, SeqCst))
+                .with_context(|| format!("step {number} of a client"))?;
+            number += 1;
+            completed.store(number, SeqCst);
+        }
+        Ok(number)
+    }
+}
