@@ -1,7 +1,11 @@
 #!/usr/bin/env bash
 # Runs a program as root under Debian's kernel in an emulated machine, and prints the console: run-in-guest.sh PROGRAM [WORD...]
 # The guest sees this machine's files, and its changes to them are discarded. It has cgroup v2, a software watchdog, the kernel's modules,
-# and $TMPDIR on a virtio disk. HEARTH_GUEST_DEVICES holds further arguments for QEMU.
+# and $TMPDIR on a virtio disk.
+#   HEARTH_GUEST_DEVICES  further arguments for QEMU
+#   HEARTH_GUEST_DISK     the size of that disk (default: 64M)
+#   HEARTH_GUEST_INPUT    the file that the console reads (default: /dev/null)
+#   HEARTH_GUEST_KERNEL   a directory that keeps the downloaded kernel for a later run. Without PROGRAM, it is only filled.
 set -euo pipefail
 
 export LC_ALL=C
@@ -11,16 +15,21 @@ export LC_ALL=C
 TMP=$(mktemp -d)
 trap 'rm -rf "$TMP"' EXIT
 root=$TMP/root
-use_image_suite main
-package=$(kernel_package linux-image-amd64)
-version=${package#linux-image-}
-modules=$TMP/pkg/lib/modules/$version
-fetch "$TMP/pkg" "$package" busybox-static
-rm -r "$modules"/kernel/{sound,drivers/{gpu,media,net/{ethernet,wireless}}}
-"$TMP/pkg/bin/busybox" depmod -b "$TMP/pkg" "$version"
+kernel=${HEARTH_GUEST_KERNEL:-$TMP}/pkg
+if [ ! -d "$kernel" ]; then
+  use_image_suite main
+  package=$(kernel_package linux-image-amd64)
+  fetch "$TMP/unpacked" "$package" busybox-static
+  rm -r "$TMP"/unpacked/lib/modules/*/kernel/{sound,drivers/{gpu,media,net/{ethernet,wireless}}}
+  "$TMP/unpacked/bin/busybox" depmod -b "$TMP/unpacked" "${package#linux-image-}"
+  mv "$TMP/unpacked" "$kernel"
+fi
+[ $# -gt 0 ] || exit 0
+version=$(ls "$kernel/lib/modules")
+modules=$kernel/lib/modules/$version
 
 mkdir -p "$root"/{bin,host,scratch,new,modules}
-cp "$TMP/pkg/bin/busybox" "$root/bin/"
+cp "$kernel/bin/busybox" "$root/bin/"
 number=10
 for module in $(modules_in_order "$modules" virtio_pci virtio_blk 9pnet_virtio 9p overlay crc32c_generic ext4 vfat nls_cp437 nls_ascii nvme softdog tun); do
   cp "$modules/$module" "$root/modules/$((number++)).ko"
@@ -51,10 +60,10 @@ INIT
 echo "PATH=/usr/sbin:/usr/bin:/sbin:/bin TMPDIR=/run/disk HEARTH_TEST_GUEST=1 ${*@Q}; /run/busybox reboot -f" >"$root/run-program"
 chmod +x "$root/init"
 (cd "$root" && find . | cpio --quiet -o -H newc -R 0:0) >"$TMP/initrd"
-mke2fs -q -t ext4 "$TMP/disk" 64M
+mke2fs -q -t ext4 "$TMP/disk" "${HEARTH_GUEST_DISK:-64M}"
 
 read -r -a devices <<<"${HEARTH_GUEST_DEVICES:-}"
-timeout 1800 qemu-system-x86_64 -machine q35 -accel tcg -cpu qemu64 -m 1G -nodefaults -display none -serial stdio -no-reboot \
-  -kernel "$TMP/pkg/boot/vmlinuz-$version" -initrd "$TMP/initrd" -append 'console=ttyS0 quiet panic=1 mitigations=off' \
+timeout 1800 qemu-system-x86_64 -machine q35 -accel tcg,thread=single -cpu qemu64 -m 1G -nodefaults -display none -serial stdio -no-reboot \
+  -kernel "$kernel/boot/vmlinuz-$version" -initrd "$TMP/initrd" -append 'console=ttyS0 quiet panic=1 mitigations=off' \
   -virtfs local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap -device virtio-rng-pci \
-  -drive "file=$TMP/disk,format=raw,if=none,id=scratch" -device virtio-blk-pci,drive=scratch "${devices[@]}" </dev/null
+  -drive "file=$TMP/disk,format=raw,if=none,id=scratch" -device virtio-blk-pci,drive=scratch "${devices[@]}" <"${HEARTH_GUEST_INPUT:-/dev/null}"

@@ -140,7 +140,7 @@ impl Metal {
             }
         };
         let mut qemu = Cmd::new("qemu-system-x86_64")
-            .words("-nodefaults -no-user-config -display none -machine q35 -accel tcg,thread=multi")
+            .words("-nodefaults -no-user-config -display none -machine q35 -accel tcg,thread=single")
             .words(&format!("-cpu {CPU} -smp {} -m 2560", self.cpus));
         if self.netboot {
             qemu = qemu.words(&format!(

@@ -68,6 +68,7 @@ pub(crate) fn remedy(feature: &str) -> &'static str {
         "vhost-net" => {
             "guest networking is slower; enable KVM, run `modprobe vhost_net` and restart the agent"
         }
+        "hyper-v" => "Windows guests are slower; use a kernel with CONFIG_KVM_HYPERV",
         "multiqueue" => "guest networking uses one queue; run the agent as root",
         "iothread" => "disks are slower under heavy load; install QEMU 9.0 or later, such as Debian 13's",
         "direct-io" => "disks are cached twice; move the data directory to a file system such as ext4 or XFS",

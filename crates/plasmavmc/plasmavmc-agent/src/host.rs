@@ -39,6 +39,7 @@ pub(crate) fn info(hypervisor: &dyn Hypervisor) -> Option<HostInfo> {
         cpu_models: host.cpu_models.clone(),
         cpu_vendor: host.cpu_vendor.clone(),
         cpu_flags: host.cpu_flags.clone(),
+        address_bits: host.address_bits,
         features: features.collect(),
     })
 }
@@ -50,6 +51,9 @@ pub(crate) fn running(machine: &dyn Machine) -> Option<RunningPlatform> {
         machine_type: guest.machine_type,
         qemu_version: guest.qemu_version,
         confined: guest.confined,
+        cpu_vendor: guest.cpu_vendor,
+        address_bits: guest.address_bits,
+        hyper_v: guest.hyper_v,
     })
 }
 

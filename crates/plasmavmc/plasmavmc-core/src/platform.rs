@@ -14,6 +14,8 @@ const LEVELS: [&str; 5] = [
     "x86-64-v2",
     "x86-64-v1",
 ];
+/// The feature of a node whose KVM has Hyper-V enlightenments.
+const HYPER_V: &str = "hyper-v";
 /// Missing CPU flags that a refusal names.
 const NAMED_FLAGS: usize = 6;
 
@@ -27,16 +29,19 @@ pub struct Host {
     pub machine_types: Vec<String>,
     /// The models that it runs without leaving out a flag.
     pub cpu_models: BTreeSet<String>,
-    /// The vendor of [`HOST_CPU`].
+    /// The CPU vendor, which every model has under KVM; empty under emulation.
     pub cpu_vendor: String,
     /// The flags of [`HOST_CPU`]; none under emulation.
     pub cpu_flags: BTreeSet<String>,
+    /// The most physical address bits that a guest can use. Older agents do not report them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub address_bits: Option<u32>,
     /// Optional features, with the reason for each that is missing.
     pub features: BTreeMap<String, Option<String>>,
 }
 
 /// What a running guest was started with.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Running {
     /// Its CPU model.
     pub cpu_model: String,
@@ -46,6 +51,15 @@ pub struct Running {
     pub qemu_version: String,
     /// It runs as its own user.
     pub confined: bool,
+    /// The CPU vendor that it sees under KVM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu_vendor: Option<String>,
+    /// The physical address bits that it sees under KVM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address_bits: Option<u32>,
+    /// It has Hyper-V enlightenments.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub hyper_v: bool,
 }
 
 /// What a VM needs of a node's QEMU and CPU. The default is nothing.
@@ -55,8 +69,11 @@ pub struct Requirement {
     machine_type: Option<String>,
     /// QEMU does not promise that an older version can load the state of a newer one.
     min_qemu_version: Option<String>,
-    /// The vendor and flags that a running guest with [`HOST_CPU`] has seen.
-    host_cpu: Option<(String, BTreeSet<String>)>,
+    cpu_vendor: Option<String>,
+    /// The flags that a running guest with [`HOST_CPU`] has seen.
+    cpu_flags: BTreeSet<String>,
+    address_bits: Option<u32>,
+    hyper_v: bool,
 }
 
 /// Why a node cannot run a VM.
@@ -85,15 +102,24 @@ pub enum Mismatch {
         running: String,
     },
     /// It has another vendor's CPU.
-    #[error(
-        "its CPU vendor is not {0}, which the guest's CPU model `host` needs (`--cpu-model baseline` runs on every node)"
-    )]
+    #[error("its CPU vendor is not {0}, which the running guest has (stop the VM to move it)")]
     Vendor(String),
     /// Its CPU lacks flags.
     #[error(
         "its CPU lacks {0}, which the guest's CPU model `host` has (`--cpu-model baseline` runs on every node)"
     )]
     Flags(String),
+    /// Its CPU cannot reach every address that the guest may use.
+    #[error("its CPU has {bits} address bits and the running guest has {needed} (stop the VM to move it)")]
+    AddressBits {
+        /// The node's.
+        bits: u32,
+        /// The guest's.
+        needed: u32,
+    },
+    /// Its KVM lacks the guest's enlightenments.
+    #[error("it lacks the Hyper-V enlightenments that the running guest has (stop the VM to move it)")]
+    HyperV,
 }
 
 impl Requirement {
@@ -107,16 +133,33 @@ impl Requirement {
         }
     }
 
-    /// To take over a guest that runs on `source`. A guest can see the flags of each node that it has come to, so those of
-    /// its current node count.
+    /// To take over a guest that runs on `source`.
     #[must_use]
     pub fn to_migrate(guest: &Running, source: Option<&Host>) -> Self {
-        let source = source.filter(|source| guest.cpu_model == HOST_CPU && !source.cpu_flags.is_empty());
-        Self {
+        let reported = Self {
             min_qemu_version: Some(guest.qemu_version.clone()),
-            host_cpu: source.map(|source| (source.cpu_vendor.clone(), source.cpu_flags.clone())),
+            cpu_vendor: guest.cpu_vendor.clone(),
+            address_bits: guest.address_bits,
+            hyper_v: guest.hyper_v,
             ..Self::to_boot(Some(&guest.cpu_model), Some(&guest.machine_type))
+        };
+        reported.running_on(source)
+    }
+
+    /// Adds what a guest has from the CPU of `source`, which under emulation is nothing.
+    #[must_use]
+    pub fn running_on(mut self, source: Option<&Host>) -> Self {
+        let Some(source) = source.filter(|source| !source.cpu_vendor.is_empty()) else {
+            return self;
+        };
+        self.cpu_vendor.get_or_insert_with(|| source.cpu_vendor.clone());
+        // Older releases gave named models 40 bits on any node, but no guest uses more than its node has.
+        self.address_bits = self.address_bits.into_iter().chain(source.address_bits).min();
+        if self.cpu_model.is_none() {
+            // A guest can see the flags of each node that it has come to, so those of its current node count.
+            self.cpu_flags.clone_from(&source.cpu_flags);
         }
+        self
     }
 
     /// Everything that `host` lacks.
@@ -153,13 +196,24 @@ impl Requirement {
                 running: running.clone(),
             });
         }
-        match &self.host_cpu {
-            Some((vendor, _)) if *vendor != host.cpu_vendor => found.push(Mismatch::Vendor(vendor.clone())),
-            Some((_, flags)) if !flags.is_subset(&host.cpu_flags) => {
-                let missing: Vec<&str> = flags.difference(&host.cpu_flags).map(String::as_str).collect();
-                found.push(Mismatch::Flags(abridged(&missing)));
-            }
+        let missing: Vec<&str> = self
+            .cpu_flags
+            .difference(&host.cpu_flags)
+            .map(String::as_str)
+            .collect();
+        match &self.cpu_vendor {
+            Some(vendor) if *vendor != host.cpu_vendor => found.push(Mismatch::Vendor(vendor.clone())),
+            _ if !missing.is_empty() => found.push(Mismatch::Flags(abridged(&missing))),
             _ => {}
+        }
+        // Older agents report neither of these. Refusing them would block the drains of a rolling upgrade.
+        if let (Some(bits), Some(needed)) = (host.address_bits, self.address_bits)
+            && bits < needed
+        {
+            found.push(Mismatch::AddressBits { bits, needed });
+        }
+        if self.hyper_v && host.features.get(HYPER_V).is_some_and(Option::is_some) {
+            found.push(Mismatch::HyperV);
         }
         found
     }
@@ -216,8 +270,52 @@ mod tests {
             cpu_models: words(models).into_iter().collect(),
             cpu_vendor: vendor.to_owned(),
             cpu_flags: words(flags).into_iter().collect(),
-            features: BTreeMap::new(),
+            ..Host::default()
         }
+    }
+
+    #[test]
+    fn a_running_guest_keeps_its_vendor_address_bits_and_enlightenments() {
+        let node = |vendor, address_bits| Host {
+            address_bits,
+            ..host("7.2.0", "q7", "x86-64-v2", vendor, "")
+        };
+        let guest = |address_bits| Running {
+            cpu_model: "x86-64-v2".to_owned(),
+            machine_type: "q7".to_owned(),
+            address_bits,
+            ..Running::default()
+        };
+        for (has, source, target, lacking) in [
+            (Some(39), Some(46), Some(39), None),
+            (Some(40), Some(39), Some(39), None),
+            (Some(40), Some(46), Some(39), Some(40)),
+            (None, Some(46), Some(39), Some(46)),
+            (None, None, Some(39), None),
+            (Some(46), Some(46), None, None),
+        ] {
+            let needs = Requirement::to_migrate(&guest(has), Some(&node("Intel", source)));
+            let expected = Vec::from_iter(lacking.map(|needed| Mismatch::AddressBits { bits: 39, needed }));
+            assert_eq!(
+                needs.mismatches(Some(&node("Intel", target))),
+                expected,
+                "{has:?} {source:?}"
+            );
+        }
+
+        let (intel, mut amd) = (node("Intel", None), node("AMD", None));
+        let vendor = || Mismatch::Vendor("Intel".to_owned());
+        let unreported = Requirement::default().running_on(Some(&intel));
+        assert_eq!(unreported.mismatches(Some(&amd)), [vendor()]);
+        let windows = Running {
+            cpu_vendor: Some("Intel".to_owned()),
+            hyper_v: true,
+            ..guest(None)
+        };
+        let needs = Requirement::to_migrate(&windows, None);
+        assert_eq!(needs.mismatches(Some(&intel)), []);
+        amd.features.insert(HYPER_V.to_owned(), Some("no".to_owned()));
+        assert_eq!(needs.mismatches(Some(&amd)), [vendor(), Mismatch::HyperV]);
     }
 
     #[test]
@@ -246,7 +344,7 @@ mod tests {
                 cpu_model: model.to_owned(),
                 machine_type: machine_type.to_owned(),
                 qemu_version: source.qemu_version.clone(),
-                confined: true,
+                ..Running::default()
             };
             let found = Requirement::to_migrate(&guest, Some(source)).mismatches(target);
             table += &format!(
@@ -257,8 +355,8 @@ mod tests {
         expect_test::expect![[r#"
             []
             []
-            []
-            ["its CPU vendor is not Intel, which the guest's CPU model `host` needs (`--cpu-model baseline` runs on every node)"]
+            ["its CPU vendor is not Intel, which the running guest has (stop the VM to move it)"]
+            ["its CPU vendor is not Intel, which the running guest has (stop the VM to move it)"]
             ["its agent is too old to report its CPU models and machine types"]
             ["its QEMU 7.2.22 is older than the guest's QEMU 10.0.2", "its CPU lacks a b c d e f and 2 more flags, which the guest's CPU model `host` has (`--cpu-model baseline` runs on every node)"]
             ["it cannot run the CPU model x86-64-v3", "its QEMU 7.2.22 does not have the machine type q10", "its QEMU 7.2.22 is older than the guest's QEMU 10.0.2"]

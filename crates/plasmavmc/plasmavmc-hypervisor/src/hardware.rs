@@ -60,7 +60,7 @@ pub struct Hardware {
     pub sata: bool,
     /// The network card is an Intel 82540EM.
     pub e1000: bool,
-    /// It has a USB tablet, a clock in local time and, under KVM, Hyper-V enlightenments.
+    /// It has a USB tablet, a clock in local time and, where KVM has them, Hyper-V enlightenments.
     pub windows: bool,
     /// What it may boot from, in order. Empty: the disk, then the CD-ROM drives.
     pub boot_order: Vec<BootDevice>,

@@ -23,6 +23,12 @@ pub struct RunningPlatform {
     pub qemu_version: String,
     /// It runs as its own user.
     pub confined: bool,
+    /// The CPU vendor that it sees under KVM.
+    pub cpu_vendor: Option<String>,
+    /// The physical address bits that it sees under KVM.
+    pub address_bits: Option<u32>,
+    /// It has Hyper-V enlightenments.
+    pub hyper_v: bool,
 }
 
 /// What a host offers to guests.
@@ -38,6 +44,8 @@ pub struct HostInfo {
     pub cpu_vendor: String,
     /// The flags of the model `host`. Empty under TCG, where that model is the same on every host.
     pub cpu_flags: Vec<String>,
+    /// The most physical address bits that a guest can use; `None` if the probe failed.
+    pub address_bits: Option<u32>,
     /// The optional features.
     pub features: Vec<HostFeature>,
 }

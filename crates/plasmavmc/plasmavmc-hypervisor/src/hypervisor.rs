@@ -52,6 +52,12 @@ impl RunState {
         }
     }
 
+    /// Whether the guest has suspended itself to RAM. [`Machine::resume`] wakes it.
+    #[must_use]
+    pub fn is_suspended(&self) -> bool {
+        matches!(self, Self::Paused(why) if why == "suspended")
+    }
+
     /// An error unless there is a guest, running or paused, that can do something.
     pub(crate) fn expect_guest(&self, id: &MachineId, act: &'static str) -> Result<(), HypervisorError> {
         let state = match self {

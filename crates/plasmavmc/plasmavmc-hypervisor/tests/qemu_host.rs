@@ -301,6 +301,8 @@ async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend,
     );
     let mut shell = Shell::open(machine).await;
     shell.run("modprobe -a virtio_balloon pvpanic-mmio").await;
+    let sleep_states = shell.run("dmesg | grep 'ACPI.*supports S'").await;
+    assert!(sleep_states.contains("(supports S0 S5)"), "{sleep_states}");
 
     use_tap(&mut spec, "second0");
     let mut shell = migrate(shell, second, &spec).await;

@@ -11,7 +11,7 @@
 //! once. Where a reset starts a new process, a changed pid shows that it has been done.
 //!
 //! The agent resumes only guests that it paused itself, and journals that before it pauses. The same holds for a guest
-//! that is migrating, until the control plane has decided where it runs.
+//! that is migrating, until the control plane has decided where it runs. A guest that has suspended itself is woken.
 
 use plasmavmc_hypervisor::{Machine, RunState};
 
@@ -79,6 +79,7 @@ pub(crate) fn cpu_action(paused: bool, state: RunState, paused_by_agent: bool) -
         RunState::Paused(why) if why == IO_ERROR && paused => here(true, disk_error()),
         RunState::Paused(why) if why == IO_ERROR => CpuAction::Retry,
         RunState::Paused(_) if paused => here(true, String::new()),
+        _ if state.is_suspended() => CpuAction::Resume,
         RunState::Paused(why) if paused_by_agent || why == POST_MIGRATE => CpuAction::Resume,
         RunState::Paused(why) => here(false, format!("the guest is paused: {why}")),
         RunState::PoweredOff | RunState::Gone => CpuAction::Report(GuestStatus::Ended),
@@ -93,6 +94,16 @@ pub(crate) fn disk_error() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_suspended_guest_is_woken_unless_it_should_be_paused() {
+        let action = |paused| cpu_action(paused, RunState::Paused("suspended".to_owned()), false);
+        assert_eq!(action(false), CpuAction::Resume);
+        assert!(matches!(
+            action(true),
+            CpuAction::Report(GuestStatus::Here { paused: true, .. })
+        ));
+    }
 
     #[test]
     fn only_guests_that_the_agent_paused_are_resumed() {

@@ -4,14 +4,16 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::KvmBackend;
 use super::command::{Board, utf8};
 use super::host::{self, cpu_model, query};
 use super::machine::KvmMachine;
 use super::profile::{GuestProfile, Profile};
 use super::sandbox::{self, Access, Cgroups, Grant};
+use super::{KvmBackend, address_space};
 use crate::intent::Intent;
-use crate::{DiskId, Ended, Hypervisor, HypervisorError, MachineSpec, RunningPlatform};
+use crate::{
+    AcceleratorKind, DiskId, Ended, Hypervisor, HypervisorError, Machine, MachineSpec, RunningPlatform,
+};
 
 /// What QEMU printed before its last crash.
 const CRASH_LOG: &str = "qemu-crash.log";
@@ -30,10 +32,10 @@ pub(super) fn keep_crash_log(folder: &Path) -> Result<(), HypervisorError> {
 }
 
 impl KvmBackend {
-    /// Chooses the profile of a process that is about to start, and creates its cgroup.
+    /// Chooses the profile of a process that is about to start, fits `spec` to the host, and creates the cgroup.
     pub(super) async fn choose_profile(
         &self,
-        spec: &MachineSpec,
+        spec: &mut MachineSpec,
         folder: &Path,
         board: Board<'_>,
     ) -> Result<Profile, HypervisorError> {
@@ -44,10 +46,13 @@ impl KvmBackend {
                 ..source.profile.clone()
             },
             Board::Q35(None) => {
+                if let Some(bits) = host.address_bits {
+                    address_space::fit(spec, bits)?;
+                }
                 let pinned = Intent::read(folder)?.and_then(|last| last.profile.guest.machine_type);
                 GuestProfile::for_boot(spec, pinned, &host)
             }
-            Board::Microvm(_) => GuestProfile::for_microvm(spec),
+            Board::Microvm(_) => GuestProfile::for_microvm(spec, &host),
         };
         let mut profile = Profile::new(guest, &host)?;
         if host.has(host::CGROUP) {
@@ -114,7 +119,7 @@ impl KvmMachine {
         self.set_limits(size.vcpus, size.memory_mib).await
     }
 
-    /// Asks QEMU itself, because the record of an older build's guest names neither. `None` for a microvm.
+    /// Asks QEMU itself, because the record of an older build's guest says too little. `None` for a microvm.
     pub(super) async fn query_platform(&mut self) -> Result<Option<RunningPlatform>, HypervisorError> {
         let class = self
             .ask("qom-get", json!({ "path": "/machine", "property": "type" }))
@@ -124,12 +129,26 @@ impl KvmMachine {
             return Ok(None);
         }
         let version = self.ask("query-version", json!({})).await?;
+        let is_kvm = self.info().accelerator == AcceleratorKind::Kvm.as_str();
+        let (mut cpu_vendor, mut address_bits) = (None, None);
+        if is_kvm {
+            let cpus = self.ask("query-cpus-fast", json!({})).await?;
+            let vendor = self.ask("qom-get", query::cpu_property(&cpus, "vendor")).await?;
+            cpu_vendor = vendor.as_str().map(str::to_owned);
+            let bits = self
+                .ask("qom-get", query::cpu_property(&cpus, "phys-bits"))
+                .await?;
+            address_bits = Some(query::address_bits(bits)?);
+        }
         let model = self.profile().guest.cpu_model.as_deref();
         Ok(Some(RunningPlatform {
             cpu_model: model.unwrap_or(cpu_model::HOST).to_owned(),
             machine_type: machine_type.to_owned(),
             qemu_version: query::version_text(&version),
             confined: self.profile().confined,
+            cpu_vendor,
+            address_bits,
+            hyper_v: is_kvm && self.spec().hardware.windows && !self.profile().guest.no_hyper_v,
         }))
     }
 }

@@ -97,6 +97,10 @@ impl KvmMachine {
             machine.watch.begin_boot(console_length);
         }
         machine.platform = machine.query_platform().await?;
+        if let Some(platform) = &machine.platform {
+            // The target of a migration keeps them, also for a guest that an older build started.
+            machine.intent.profile.guest.address_bits = platform.address_bits;
+        }
         // Pins the machine type of a guest that an older build started.
         if let (None, Some(platform)) = (&machine.profile().guest.machine_type, &machine.platform) {
             machine.intent.profile.guest.machine_type = Some(platform.machine_type.clone());
@@ -201,6 +205,14 @@ impl KvmMachine {
         state.expect_guest(&self.info.id, act)
     }
 
+    /// A guest in ACPI S3 ignores both `cont` and the power button.
+    async fn wake_if_suspended(&mut self) -> Result<(), HypervisorError> {
+        if self.query().await?.is_suspended() {
+            self.command("system_wakeup").await?;
+        }
+        Ok(())
+    }
+
     async fn end_process(&mut self) -> Result<Ended, HypervisorError> {
         if let Some(ended) = &self.ended {
             return Ok(ended.clone());
@@ -268,6 +280,7 @@ impl Machine for KvmMachine {
     fn press_power_button(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
         Box::pin(async {
             self.expect_guest("be shut down").await?;
+            self.wake_if_suspended().await?;
             self.command("system_powerdown").await.map(drop)
         })
     }
@@ -292,6 +305,7 @@ impl Machine for KvmMachine {
         Box::pin(async {
             self.expect_guest("be resumed").await?;
             self.command("cont").await?;
+            self.wake_if_suspended().await?;
             self.watch.resumes += 1;
             if self.firmware.is_some() {
                 // It may have been reset while it stood still: its firmware begins now.

@@ -5,6 +5,7 @@
 //! whoever started it. (Its own `-daemonize` cannot be used: it forks after the sandbox is up.)
 
 mod activation;
+mod address_space;
 mod backup;
 mod boot_log;
 mod cdrom;
@@ -174,9 +175,10 @@ impl KvmBackend {
         tpm::stop(folder).await?;
         launch::keep_crash_log(folder)?;
         let accelerator = self.accelerator().kind;
-        let profile = self.choose_profile(spec, folder, board).await?;
+        let mut spec = spec.clone();
+        let profile = self.choose_profile(&mut spec, folder, board).await?;
         let sandbox = Sandbox::prepare(folder, &profile, accelerator)?;
-        let qemu = Launch::build(spec, accelerator, folder, board, profile)?;
+        let qemu = Launch::build(&spec, accelerator, folder, board, profile)?;
         let mut intent = Intent::new(spec.clone(), accelerator.as_str(), host_boot_id());
         intent.profile = qemu.profile.clone();
         intent.write(folder)?;

@@ -10,6 +10,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::address_space;
 use super::host::{self, cpu_model};
 use super::sandbox::Cgroup;
 use crate::{Firmware, HostInfo, HypervisorError, MachineSpec};
@@ -36,6 +37,10 @@ pub(crate) struct GuestProfile {
     pub(super) vhost_net: bool,
     /// Its memory is 8 KiB larger than specified; see [`needs_padding`].
     pub(super) padded_memory: bool,
+    /// The limit of its physical address bits under KVM. Without one, `host` has the host's and other models have 40.
+    pub(super) address_bits: Option<u32>,
+    /// It started where Windows guests get no Hyper-V enlightenments.
+    pub(super) no_hyper_v: bool,
 }
 
 /// How a QEMU process was started.
@@ -64,6 +69,14 @@ fn needs_padding(spec: &MachineSpec, host: &HostInfo) -> bool {
     is_affected && is_small && spec.hardware.firmware == Firmware::Bios
 }
 
+/// A guest cannot migrate to a host with fewer address bits, so one with a portable CPU model gets no more than it needs.
+fn address_bits(spec: &MachineSpec, host: &HostInfo) -> Option<u32> {
+    let most = host.address_bits.filter(|_| host.has(host::KVM))?;
+    let model = spec.platform.cpu_model.as_deref().unwrap_or(cpu_model::HOST);
+    let fewest = address_space::fewest_bits(spec).filter(|_| model != cpu_model::HOST);
+    Some(fewest.unwrap_or(most).min(most))
+}
+
 impl GuestProfile {
     /// For a q35 guest that boots. `pinned` is the machine type of its last start on this host.
     pub(super) fn for_boot(spec: &MachineSpec, pinned: Option<String>, host: &HostInfo) -> Self {
@@ -78,13 +91,16 @@ impl GuestProfile {
             net_queues: queues.min(MAX_NET_QUEUES),
             vhost_net: true,
             padded_memory: needs_padding(spec, host),
+            address_bits: address_bits(spec, host),
+            no_hyper_v: !host.has(host::HYPER_V),
         }
     }
 
-    pub(super) fn for_microvm(spec: &MachineSpec) -> Self {
+    pub(super) fn for_microvm(spec: &MachineSpec, host: &HostInfo) -> Self {
         Self {
             cpu_model: spec.platform.cpu_model.clone(),
             vhost_net: true,
+            address_bits: host.address_bits.filter(|_| host.has(host::KVM)),
             ..Self::default()
         }
     }
@@ -165,6 +181,31 @@ fn supports_direct_io(path: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_model_host_gets_more_address_bits_than_it_needs() {
+        for (model, memory_gib, expected) in [
+            ("host", 4, 46),
+            ("x86-64-v2", 4, 36),
+            ("EPYC", 64, 39),
+            ("EPYC", 1024, 46),
+        ] {
+            let host = HostInfo {
+                address_bits: Some(46),
+                features: vec![crate::HostFeature {
+                    name: host::KVM,
+                    missing: None,
+                }],
+                ..HostInfo::default()
+            };
+            let spec = json!({
+                "id": "a", "epoch": 1, "generation": 1, "name": "a", "vcpus": 1, "memory_mib": memory_gib << 10,
+                "disk": { "image": "/i", "format": "raw", "size_bytes": 0 }, "platform": { "cpu_model": model },
+            });
+            let profile = GuestProfile::for_boot(&serde_json::from_value(spec).unwrap(), None, &host);
+            assert_eq!(profile.address_bits, Some(expected), "{model} {memory_gib}");
+        }
+    }
 
     #[test]
     fn only_small_guests_of_an_old_emulator_are_padded() {

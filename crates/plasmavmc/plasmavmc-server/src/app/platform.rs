@@ -83,7 +83,7 @@ pub(super) async fn resolve(store: &Store, settings: &mut VmSettings) -> Result<
             ErrorKind::FailedPrecondition,
             format!("the nodes have no {what} in common"),
         )
-        .hint("upgrade the agents, or name one that `hearth node show` lists")
+        .hint("name one that `hearth node show` lists; if it lists none, upgrade the agents")
     };
     if wants_baseline {
         let model = platform::cpu_baseline(&hosts).ok_or_else(|| none("CPU model"))?;
@@ -108,9 +108,15 @@ pub(super) fn to_boot(vm: &VmRecord) -> Requirement {
 
 /// What a node needs to take over the running VM.
 pub(super) fn to_migrate(view: &VmView, source: &NodeSnapshot) -> Requirement {
+    let node = &source.info.value;
+    // A guest that started before its node's KVM probe succeeded does not see the node's CPU.
+    let sees_cpu = view
+        .seen()
+        .is_none_or(|seen| seen.accelerator.is_empty() || seen.accelerator == node.accelerator);
+    let host = node.host.as_ref().filter(|_| sees_cpu);
     match running(view) {
-        Some(guest) => Requirement::to_migrate(guest, source.info.value.host.as_ref()),
-        None => to_boot(&view.record.value),
+        Some(guest) => Requirement::to_migrate(guest, host),
+        None => to_boot(&view.record.value).running_on(host),
     }
 }
 

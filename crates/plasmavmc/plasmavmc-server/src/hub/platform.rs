@@ -14,6 +14,7 @@ pub(super) fn host(info: &HostInfo) -> Host {
         cpu_models: info.cpu_models.iter().take(MAX_NAMES).cloned().collect(),
         cpu_vendor: info.cpu_vendor.clone(),
         cpu_flags: info.cpu_flags.iter().take(MAX_NAMES).cloned().collect(),
+        address_bits: info.address_bits,
         features: features
             .map(|feature| (feature.name.clone(), feature.missing.clone()))
             .collect(),
@@ -26,5 +27,8 @@ pub(super) fn running(guest: &RunningPlatform) -> Running {
         machine_type: guest.machine_type.clone(),
         qemu_version: guest.qemu_version.clone(),
         confined: guest.confined,
+        cpu_vendor: guest.cpu_vendor.clone(),
+        address_bits: guest.address_bits,
+        hyper_v: guest.hyper_v,
     }
 }

@@ -39,6 +39,7 @@ pub(crate) fn host(features: &[String]) -> Option<HostInfo> {
         cpu_models: words(models),
         cpu_vendor: "GenuineIntel".to_owned(),
         cpu_flags: words(flags),
+        address_bits: Some(if version == "7.2.0" { 39 } else { 46 }),
         features: vec![HostFeature {
             name: "vhost-net".to_owned(),
             missing: Some("no such device".to_owned()),
@@ -54,6 +55,9 @@ pub(crate) fn running(features: &[String], spec: &VmSpec) -> Option<RunningPlatf
         machine_type: machine_type.or_else(|| host.machine_types.pop())?,
         qemu_version: host.qemu_version,
         confined: true,
+        cpu_vendor: Some(host.cpu_vendor),
+        address_bits: Some(40),
+        hyper_v: false,
     })
 }
 
@@ -115,6 +119,10 @@ async fn a_vm_keeps_its_machine_type_and_goes_only_where_it_can_run() {
             "{why}"
         );
         assert!(why.contains("its CPU lacks avx2"), "{why}");
+        assert!(
+            why.contains("39 address bits and the running guest has 40"),
+            "{why}"
+        );
     }
 
     let common = config(

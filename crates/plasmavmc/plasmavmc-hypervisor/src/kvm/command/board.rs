@@ -22,6 +22,10 @@ fn add_q35(launch: &mut Launch<'_>, incoming: Option<&Guise>) {
     let name = launch.profile.guest.machine_type.as_deref().unwrap_or("q35");
     launch.add(&["-machine", &format!("{name},vmport=off")]);
     launch.add(&["-boot", "strict=on"]);
+    // Guests wake from ACPI sleep unreliably, and 64-bit OVMF with SMM does not start if S3 is offered. This changes only
+    // the ACPI tables, which an incoming guest brings along.
+    launch.add(&["-global", "ICH9-LPC.disable_s3=1"]);
+    launch.add(&["-global", "ICH9-LPC.disable_s4=1"]);
     for port in 0..ROOT_PORTS + usize::from(launch.spec.rescue.is_some()) {
         let device = format!(
             "pcie-root-port,id=rp{port},bus=pcie.0,chassis={},slot={port}",

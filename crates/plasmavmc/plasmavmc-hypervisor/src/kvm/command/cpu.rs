@@ -16,6 +16,10 @@ pub(super) fn add(launch: &mut Launch<'_>) {
             launch.add(&["-accel", &format!("tcg,tb-size={TCG_CACHE_MIB},thread=single")]);
         }
     }
-    let cpu = cpu_model::option(launch.profile.guest.cpu_model.as_deref(), launch.accelerator);
+    let mut cpu = cpu_model::option(launch.profile.guest.cpu_model.as_deref(), launch.accelerator);
+    if let Some(bits) = launch.profile.guest.address_bits {
+        // Unlike `phys-bits`, this is valid for 32-bit models too.
+        cpu += &format!(",host-phys-bits=on,host-phys-bits-limit={bits}");
+    }
     launch.add(&["-cpu", &cpu]);
 }

@@ -7,22 +7,9 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::{Launch, utf8};
+use crate::kvm::host::hyper_v;
 use crate::kvm::{cdrom, firmware, tpm};
 use crate::{AcceleratorKind, BootDevice, Firmware, Hardware, HypervisorError};
-
-/// See QEMU's `docs/system/i386/hyperv.rst`. These need nothing of the host's CPU, so they do not restrict migration.
-const ENLIGHTENMENTS: [(&str, &str); 10] = [
-    ("hv-relaxed", "on"),
-    ("hv-vapic", "on"),
-    ("hv-spinlocks", "0x1fff"),
-    ("hv-vpindex", "on"),
-    ("hv-runtime", "on"),
-    ("hv-time", "on"),
-    ("hv-synic", "on"),
-    ("hv-stimer", "on"),
-    ("hv-tlbflush", "on"),
-    ("hv-ipi", "on"),
-];
 
 pub(super) const SEED_DEVICE: &str = "ide-cd,bus=ide.3,drive=seed";
 
@@ -55,8 +42,6 @@ fn add_firmware(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     launch.blockdev(&file_node("uefi-code", &flash.code, "raw", true)?);
     launch.blockdev(&file_node("uefi-vars", &flash.variables, "raw", false)?);
     launch.add(&["-machine", "pflash0=uefi-code,pflash1=uefi-vars"]);
-    // 64-bit builds of OVMF with SMM refuse to start on a machine that offers suspend to RAM.
-    launch.add(&["-global", "ICH9-LPC.disable_s3=1"]);
     if kind == Firmware::SecureBoot {
         launch.add(&["-machine", "smm=on"]);
         launch.add(&["-global", "driver=cfi.pflash01,property=secure,value=on"]);
@@ -68,10 +53,8 @@ fn add_windows(launch: &mut Launch<'_>) {
     launch.add(&["-rtc", "base=localtime,driftfix=slew"]);
     launch.add(&["-device", "qemu-xhci,id=usb,bus=pcie.0,addr=0x1d"]);
     launch.add(&["-device", "usb-tablet,bus=usb.0"]);
-    if launch.accelerator == AcceleratorKind::Kvm {
-        for (name, value) in ENLIGHTENMENTS {
-            launch.add(&["-global", &format!("x86_64-cpu.{name}={value}")]);
-        }
+    if launch.accelerator == AcceleratorKind::Kvm && !launch.profile.guest.no_hyper_v {
+        launch.args.extend(hyper_v::arguments());
     }
 }
 

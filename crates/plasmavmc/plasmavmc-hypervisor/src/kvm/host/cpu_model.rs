@@ -21,12 +21,13 @@ const LEVELS: [(&str, &str); 5] = [
     ("x86-64-v4", "avx512bw avx512cd avx512dq avx512f avx512vl"),
 ];
 
-/// The levels that a CPU with these flags reaches.
-pub(super) fn levels(flags: &[String]) -> impl Iterator<Item = String> {
+/// The levels that a CPU reaches that runs these named models and has these flags.
+pub(super) fn levels(models: &[String], flags: &[String]) -> impl Iterator<Item = String> {
+    let has_base = models.iter().any(|model| model == "qemu64");
     let has = |flag: &str| flags.iter().any(|known| known == flag);
     let reached = LEVELS
         .iter()
-        .take_while(move |(_, added)| added.split_whitespace().all(has));
+        .take_while(move |(_, added)| has_base && added.split_whitespace().all(has));
     reached.map(|(name, _)| (*name).to_owned())
 }
 
@@ -59,7 +60,10 @@ mod tests {
 
     #[test]
     fn a_level_needs_every_level_below_it() {
-        let reached = |flags: &str| levels(&flags.split(' ').map(str::to_owned).collect::<Vec<_>>()).last();
+        assert_eq!(levels(&["kvm32".to_owned()], &[]).count(), 0);
+        let base = ["qemu64".to_owned()];
+        let reached =
+            |flags: &str| levels(&base, &flags.split(' ').map(str::to_owned).collect::<Vec<_>>()).last();
         let v2 = "cx16 lahf-lm popcnt pni sse4.1 sse4.2 ssse3";
         let v3 = "abm avx avx2 bmi1 bmi2 f16c fma movbe xsave xsaveopt";
         assert_eq!(reached("cx16").unwrap(), "x86-64-v1");

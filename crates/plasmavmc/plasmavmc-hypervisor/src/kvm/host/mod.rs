@@ -1,6 +1,7 @@
 //! Finds out what this host offers to QEMU guests, by trying.
 
 pub(super) mod cpu_model;
+pub(super) mod hyper_v;
 pub(super) mod query;
 
 use std::fs::{self, File};
@@ -27,10 +28,14 @@ pub(super) const DIRECT_IO: &str = "direct-io";
 pub(super) const BALLOON: &str = "balloon";
 pub(super) const WATCHDOG: &str = "watchdog";
 pub(super) const PVPANIC: &str = "pvpanic";
+pub(super) const HYPER_V: &str = "hyper-v";
 /// What [`Settings::disable`] may name.
-const OPTIONAL: [&str; 8] = [
-    CGROUP, VHOST_NET, MULTIQUEUE, IOTHREAD, DIRECT_IO, BALLOON, WATCHDOG, PVPANIC,
+const OPTIONAL: [&str; 9] = [
+    CGROUP, VHOST_NET, MULTIQUEUE, IOTHREAD, DIRECT_IO, BALLOON, WATCHDOG, PVPANIC, HYPER_V,
 ];
+
+/// The physical address bits of an emulated CPU.
+const TCG_ADDRESS_BITS: u32 = 40;
 
 const TRIAL_FAILED: &str = "QEMU does not start as another user";
 
@@ -167,7 +172,28 @@ impl HostProbe {
             missing: self.unless_disabled(name, || check).err(),
         });
         info.features = features.into();
+        match kind {
+            AcceleratorKind::Kvm => self.probe_vcpu(&mut info).await,
+            AcceleratorKind::Tcg => info.address_bits = Some(TCG_ADDRESS_BITS),
+        }
         info
+    }
+
+    /// Adds what KVM shows only when it creates a vCPU.
+    async fn probe_vcpu(&self, info: &mut HostInfo) {
+        let program = &self.settings.program;
+        match query::host_vcpu(program, Vec::new()).await {
+            Ok(bits) => info.address_bits = Some(bits),
+            Err(reason) => tracing::warn!(reason, "cannot probe the CPU's address bits; retrying"),
+        }
+        let missing = match self.unless_disabled(HYPER_V, || Ok(())) {
+            Ok(()) => hyper_v::probe(program).await.err(),
+            Err(disabled) => Some(disabled),
+        };
+        info.features.push(HostFeature {
+            name: HYPER_V,
+            missing,
+        });
     }
 
     fn unless_disabled(&self, name: &str, check: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
@@ -213,12 +239,13 @@ pub(super) fn is_qemu_9_or_later(version: &str) -> bool {
     matches!(version.split('.').next().map(str::parse::<u32>), Some(Ok(9..)))
 }
 
-/// A run of QEMU may have failed only because the host was busy, which must not leave guests unconfined for good.
+/// A run of QEMU may have failed only because the host was busy, which must not cost guests a feature for good.
 fn is_final(info: &HostInfo) -> bool {
+    let failed = |feature, prefix| info.missing(feature).is_some_and(|why| why.starts_with(prefix));
     info.has(QEMU)
-        && !info
-            .missing(CONFINEMENT)
-            .is_some_and(|why| why.starts_with(TRIAL_FAILED))
+        && info.address_bits.is_some()
+        && !failed(CONFINEMENT, TRIAL_FAILED)
+        && !failed(HYPER_V, hyper_v::INCONCLUSIVE)
 }
 
 fn can_open(device: &str) -> Result<(), String> {

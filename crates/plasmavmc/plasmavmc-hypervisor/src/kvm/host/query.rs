@@ -1,4 +1,4 @@
-//! Asks the installed QEMU what it supports, in a process without a machine.
+//! Asks the installed QEMU what it supports, in processes that run no guest.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use super::cpu_model;
@@ -30,13 +30,48 @@ pub(super) struct Supported {
 
 /// Runs `qemu`, a command without arguments, and returns its answers or its last message.
 pub(super) async fn run(mut qemu: Command, accelerator: AcceleratorKind) -> Result<Supported, String> {
+    qemu.args(["-machine", "none", "-accel", accelerator.as_str()]);
+    let (child, monitor) = spawn(qemu)?;
+    finish(child, ask(monitor, accelerator).await).await
+}
+
+/// Creates a vCPU of the model `host` under KVM, and returns its physical address bits or QEMU's last message.
+pub(super) async fn host_vcpu(program: &str, arguments: Vec<String>) -> Result<u32, String> {
+    let mut qemu = Command::new(program);
+    qemu.args(["-machine", "q35", "-accel", "kvm", "-cpu", cpu_model::HOST, "-S"])
+        .args(arguments);
+    let (child, monitor) = spawn(qemu)?;
+    finish(child, ask_address_bits(monitor).await).await
+}
+
+async fn ask_address_bits(stream: tokio::net::UnixStream) -> Result<u32, HypervisorError> {
+    let mut qmp = Qmp::negotiate(stream, LIMIT).await?;
+    let cpus = qmp.execute("query-cpus-fast", json!({}), LIMIT).await?;
+    address_bits(
+        qmp.execute("qom-get", cpu_property(&cpus, "phys-bits"), LIMIT)
+            .await?,
+    )
+}
+
+/// The arguments of `qom-get` for a property of the first CPU in the result of `query-cpus-fast`.
+pub(crate) fn cpu_property(cpus: &Value, name: &str) -> Value {
+    json!({ "path": cpus[0]["qom-path"], "property": name })
+}
+
+/// The property `phys-bits` as a number.
+pub(crate) fn address_bits(property: Value) -> Result<u32, HypervisorError> {
+    serde_json::from_value(property)
+        .map_err(|error| HypervisorError::Monitor(format!("invalid `phys-bits`: {error}")))
+}
+
+/// Starts QEMU and returns it with its monitor.
+fn spawn(mut qemu: Command) -> Result<(Child, tokio::net::UnixStream), String> {
     let sockets = UnixStream::pair().and_then(|(ours, theirs)| {
         ours.set_nonblocking(true)?;
         Ok((tokio::net::UnixStream::from_std(ours)?, OwnedFd::from(theirs)))
     });
     let (ours, theirs) = sockets.map_err(|error| error.to_string())?;
-    qemu.args(["-machine", "none", "-accel", accelerator.as_str()])
-        .args(["-nodefaults", "-no-user-config", "-display", "none"])
+    qemu.args(["-nodefaults", "-no-user-config", "-display", "none"])
         .args([
             "-chardev",
             "socket,id=monitor,fd=0",
@@ -53,9 +88,11 @@ pub(super) async fn run(mut qemu: Command, accelerator: AcceleratorKind) -> Resu
     unsafe {
         qemu.pre_exec(|| Ok(nix::sys::prctl::set_pdeathsig(nix::sys::signal::SIGKILL)?));
     }
-    let mut child = qemu.spawn().map_err(|error| error.to_string())?;
-    drop(qemu);
-    let answers = ask(ours, accelerator).await;
+    Ok((qemu.spawn().map_err(|error| error.to_string())?, ours))
+}
+
+/// Ends QEMU, and replaces an error with its last message.
+async fn finish<T>(mut child: Child, answers: Result<T, HypervisorError>) -> Result<T, String> {
     // It may have exited already; either way it is reaped.
     let _ = child.kill().await;
     let mut messages = String::new();
@@ -65,7 +102,7 @@ pub(super) async fn run(mut qemu: Command, accelerator: AcceleratorKind) -> Resu
     answers.map_err(|error| {
         messages
             .lines()
-            .last()
+            .rfind(|line| !line.contains("warning:"))
             .map_or_else(|| error.to_string(), str::to_owned)
     })
 }
@@ -79,7 +116,8 @@ async fn ask(
     let machines = qmp.execute("query-machines", json!({}), LIMIT).await?;
     let models = qmp.execute("query-cpu-definitions", json!({}), LIMIT).await?;
     let is_kvm = accelerator == AcceleratorKind::Kvm;
-    let best = json!({ "type": "static", "model": { "name": if is_kvm { "host" } else { "max" } } });
+    // Under KVM, `max` is `host`.
+    let best = json!({ "type": "static", "model": { "name": "max" } });
     let cpu = qmp.execute("query-cpu-model-expansion", best, LIMIT).await?;
     let mut devices = Vec::new();
     // One by one, because listing all devices would load every module of QEMU.
@@ -100,8 +138,9 @@ async fn ask(
         .map(|(flag, _)| flag.clone())
         .collect();
     let mut cpu_models = vec![cpu_model::HOST.to_owned()];
-    cpu_models.extend(cpu_model::levels(&flags));
-    cpu_models.extend(named_models(&models));
+    let named = named_models(&models);
+    cpu_models.extend(cpu_model::levels(&named, &flags));
+    cpu_models.extend(named);
     let mut info = HostInfo {
         qemu_version: version_text(&version),
         machine_types: machine_types(&machines),

@@ -1,0 +1,84 @@
+//! Fits a q35 guest into the physical addresses that its host's CPU has.
+//!
+//! ```text
+//!   | first 4 GiB | rest of the boot memory | room for hot-plug, plus 1 GiB a slot | 64-bit PCI window |
+//! ```
+//!
+//! The layout is that of `pc_max_used_gpa` in QEMU's `hw/i386/pc.c`. All sizes are in MiB.
+
+use super::resize::MEMORY_SLOTS;
+use crate::{HypervisorError, MachineSpec};
+
+const GIB: u64 = 1 << 10;
+/// A guest with at least this much memory has all but 2 GiB of it above 4 GiB.
+const SPLIT_MEMORY: u64 = 2816;
+const SLOT_ALIGNMENT: u64 = MEMORY_SLOTS as u64 * GIB;
+const PCI_WINDOW: u64 = 32 * GIB;
+/// Widths that real CPUs have, which firmware expects, each with the addresses that are usable with it. AMD reserves the
+/// last 12 GiB below 1 TiB.
+const COMMON_WIDTHS: [(u32, u64); 3] = [(36, 64 * GIB), (39, 512 * GIB), (40, 1012 * GIB)];
+
+fn needed_without_hotplug(memory: u64) -> u64 {
+    let high = if memory < SPLIT_MEMORY {
+        0
+    } else {
+        memory - 2 * GIB
+    };
+    4 * GIB + high.next_multiple_of(GIB) + PCI_WINDOW
+}
+
+/// Lowers the guest's limit for memory hot-plug to what `bits` address bits can reach.
+pub(super) fn fit(spec: &mut MachineSpec, bits: u32) -> Result<(), HypervisorError> {
+    let available = 2_u64.saturating_pow(bits) >> 20;
+    let Some(spare) = available.checked_sub(needed_without_hotplug(spec.memory_mib)) else {
+        return Err(HypervisorError::Unsupported {
+            hypervisor: "this node",
+            what: format!(
+                "give a guest {} MiB of memory, because its CPU has only {bits} address bits; use less memory or another node",
+                spec.memory_mib
+            ),
+        });
+    };
+    let most = spec.memory_mib + spare.saturating_sub(SLOT_ALIGNMENT);
+    spec.hotplug.max_memory_mib = spec.hotplug.max_memory_mib.min(most);
+    Ok(())
+}
+
+/// The fewest address bits that hold the guest, if a common width does.
+pub(super) fn fewest_bits(spec: &MachineSpec) -> Option<u32> {
+    let room = spec.hotplug.max_memory_mib.saturating_sub(spec.memory_mib);
+    let hotplug = if room == 0 { 0 } else { room + SLOT_ALIGNMENT };
+    let needed = needed_without_hotplug(spec.memory_mib) + hotplug;
+    let width = COMMON_WIDTHS.into_iter().find(|(_, usable)| needed <= *usable);
+    width.map(|(bits, _)| bits)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_room_for_hot_plug_shrinks_to_the_address_bits() {
+        for (bits, memory_gib, max_gib, expected) in [
+            (36, 1, 4, Some((4, Some(36)))),
+            (36, 1, 64, Some((13, Some(36)))),
+            (36, 4, 16, Some((14, Some(36)))),
+            (36, 30, 120, Some((30, Some(36)))),
+            (36, 31, 0, None),
+            (39, 4, 16, Some((16, Some(39)))),
+            (39, 4, 512, Some((462, Some(39)))),
+            (46, 4, 512, Some((512, Some(40)))),
+            (46, 1024, 256, Some((256, None))),
+        ] {
+            let spec = serde_json::json!({
+                "id": "a", "epoch": 1, "generation": 1, "name": "a", "vcpus": 1, "memory_mib": memory_gib * GIB,
+                "disk": { "image": "/i", "format": "raw", "size_bytes": 0 },
+            });
+            let mut spec: MachineSpec = serde_json::from_value(spec).unwrap();
+            spec.hotplug.max_memory_mib = max_gib * GIB;
+            let fitted = fit(&mut spec, bits).ok();
+            let found = fitted.map(|()| (spec.hotplug.max_memory_mib / GIB, fewest_bits(&spec)));
+            assert_eq!(found, expected, "{bits} bits, {memory_gib} to {max_gib} GiB");
+        }
+    }
+}

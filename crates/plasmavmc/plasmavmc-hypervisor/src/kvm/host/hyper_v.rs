@@ -1,0 +1,41 @@
+//! The Hyper-V enlightenments of Windows guests, which not every KVM has.
+
+use super::query;
+
+/// See QEMU's `docs/system/i386/hyperv.rst`. These need nothing of the host's CPU, only of its kernel.
+const ENLIGHTENMENTS: [(&str, &str); 10] = [
+    ("hv-relaxed", "on"),
+    ("hv-vapic", "on"),
+    ("hv-spinlocks", "0x1fff"),
+    ("hv-vpindex", "on"),
+    ("hv-runtime", "on"),
+    ("hv-time", "on"),
+    ("hv-synic", "on"),
+    ("hv-stimer", "on"),
+    ("hv-tlbflush", "on"),
+    ("hv-ipi", "on"),
+];
+
+/// Begins the reason of a trial that says nothing about the host.
+pub(super) const INCONCLUSIVE: &str = "the probe failed and will be repeated";
+
+/// QEMU's arguments for the enlightenments.
+pub(crate) fn arguments() -> impl Iterator<Item = String> {
+    ENLIGHTENMENTS
+        .into_iter()
+        .flat_map(|(name, value)| ["-global".to_owned(), format!("x86_64-cpu.{name}={value}")])
+}
+
+/// Creates a vCPU with the enlightenments. Nothing less shows whether KVM accepts their registers.
+pub(super) async fn probe(program: &str) -> Result<(), String> {
+    let trial = query::host_vcpu(program, arguments().collect()).await;
+    trial.map(drop).map_err(|why| {
+        let message = why.to_lowercase();
+        let refusals = ["hyper-v", "hyperv", "msr", "not implemented"];
+        if refusals.iter().any(|word| message.contains(word)) {
+            format!("KVM refuses the enlightenments: {why}")
+        } else {
+            format!("{INCONCLUSIVE}: {why}")
+        }
+    })
+}

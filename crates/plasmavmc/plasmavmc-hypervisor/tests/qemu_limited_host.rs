@@ -1,0 +1,100 @@
+//! Guests start on a KVM host that has few address bits or no Hyper-V support. A wrapper makes the emulator such a host.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use plasmavmc_hypervisor::kvm::{Confinement, Settings, volume_file};
+use plasmavmc_hypervisor::{
+    Accelerator, AcceleratorKind, HotplugLimits, Hypervisor, KvmBackend, MachineSpec,
+};
+
+use crate::qemu_migration::spec;
+use crate::{sweep, tiny};
+
+async fn host(dir: &Path) -> (KvmBackend, MachineSpec) {
+    let program = dir.join("qemu");
+    let wrapper = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/limited-kvm.sh");
+    // A file that this process has written may be busy, in the child that another test is starting.
+    assert!(
+        Command::new("cp")
+            .arg(wrapper)
+            .arg(&program)
+            .status()
+            .unwrap()
+            .success()
+    );
+    let settings = Settings {
+        program: program.to_str().unwrap().to_owned(),
+        confinement: Confinement::Off,
+        ..Settings::default()
+    };
+    let accelerator = Accelerator {
+        kind: AcceleratorKind::Kvm,
+        reason: "test".to_owned(),
+    };
+    let spec = spec(dir, 1, &[]);
+    volume_file::make(&spec.disk.image, 1 << 20, None).await.unwrap();
+    (
+        KvmBackend::with_settings(&dir.join("vms"), accelerator, settings).unwrap(),
+        spec,
+    )
+}
+
+#[tokio::test]
+async fn a_guest_is_fitted_to_36_address_bits() {
+    if let Err(reason) = tiny::image() {
+        return test_env::skip(reason);
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let _sweep = sweep::Sweep(dir.path().to_owned());
+    let (backend, mut spec) = host(dir.path()).await;
+    for (memory_mib, max_mib) in [(4096, None), (2815, Some(1 << 19)), (2816, Some(1 << 19))] {
+        spec.memory_mib = memory_mib;
+        spec.hotplug = HotplugLimits::new(1, memory_mib, None, max_mib);
+        let mut machine = backend.start(&spec).await.unwrap();
+        assert_eq!(machine.platform().unwrap().address_bits, Some(36));
+        let mut size = machine.size().await.unwrap().unwrap();
+        size.memory_mib += 128;
+        machine.resize(size).await.unwrap();
+        assert_eq!(machine.size().await.unwrap(), Some(size));
+        machine.end().await.unwrap();
+    }
+    spec.memory_mib = 31 << 10;
+    let error = backend.start(&spec).await.unwrap_err().to_string();
+    assert!(error.contains("only 36 address bits"), "{error}");
+}
+
+#[tokio::test]
+async fn windows_starts_without_hyper_v_and_only_an_inconclusive_probe_is_repeated() {
+    if let Err(reason) = tiny::image() {
+        return test_env::skip(reason);
+    }
+    for (message, is_repeated) in [
+        ("kernel doesn't allow setting HyperV VP_INDEX", false),
+        (
+            "cannot set up guest memory 'pc.ram': Cannot allocate memory",
+            true,
+        ),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let _sweep = sweep::Sweep(dir.path().to_owned());
+        let (backend, mut spec) = host(dir.path()).await;
+        spec.hardware.windows = true;
+        let starts_with_hyper_v = async || {
+            let mut machine = backend.start(&spec).await.unwrap();
+            let arguments = fs::read_to_string(format!("/proc/{}/cmdline", machine.info().pid)).unwrap();
+            let reported = machine.platform().unwrap().hyper_v;
+            assert_eq!(reported, arguments.contains("hv-relaxed"), "{arguments}");
+            machine.end().await.unwrap();
+            reported
+        };
+        let refusal = dir.path().join("qemu.refusal");
+        fs::write(&refusal, message).unwrap();
+        assert!(!starts_with_hyper_v().await);
+        let info = backend.host_info().unwrap();
+        assert!(info.missing("hyper-v").unwrap().ends_with(message), "{info:?}");
+        fs::remove_file(refusal).unwrap();
+        assert_eq!(starts_with_hyper_v().await, is_repeated, "{message}");
+    }
+}

@@ -1,0 +1,19 @@
+#!/usr/bin/env bash
+# QEMU on a pretended KVM host with 36 address bits. Hyper-V enlightenments fail with the text of $0.refusal, if that exists.
+words=()
+for word in "$@"; do
+  case $word in
+    kvm) word=tcg ;;
+    host | host,*) word=qemu64,phys-bits=36 ;;
+    x86_64-cpu.hv-*)
+      if [ -e "$0.refusal" ]; then
+        cat "$0.refusal" >&2
+        exit 1
+      fi
+      # One that the emulator accepts.
+      word=x86_64-cpu.hv-relaxed=on
+      ;;
+  esac
+  words+=("$word")
+done
+exec qemu-system-x86_64 "${words[@]}"

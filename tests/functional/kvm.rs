@@ -1,0 +1,171 @@
+//! A compute node with real KVM, vhost-net and cgroups. It is an emulated machine, so the test's host needs none of them.
+
+mod node;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::machines::{Machine, Machines};
+use hearth_tests::{tiny_image, wait};
+
+use self::node::Node;
+use super::machines::token;
+use super::suspend::sleeper_is_woken;
+
+/// The limit of each step. A guest of an emulated KVM boots in a minute or two.
+const LIMIT_S: u64 = 600;
+
+#[test]
+fn a_node_runs_guests_under_kvm_with_vhost_net_and_cgroups() -> Result<()> {
+    if test_env::requires_full("KVM inside an emulated machine") {
+        return Ok(());
+    }
+    let kernel = tempfile::tempdir()?;
+    node::download_kernel(kernel.path())?;
+    Machines::scenario(1, &[], |machines| {
+        let mut node = Node::boot(machines, kernel.path())?;
+        scenario(machines, &mut node).inspect_err(|_| node.show_logs())
+    })
+}
+
+fn scenario(machines: &Machines, node: &mut Node) -> Result<()> {
+    let control = machines.get(1)?;
+    joins(control, node).context("joining")?;
+    runs_the_windows_preset(machines, node).context("the Windows preset")?;
+    boots(control).context("booting Linux")?;
+    is_confined(node).context("the QEMU process")?;
+    grows(control, node).context("hot-plug")?;
+
+    control.hearth("vm snapshot create web one --wait").ok()?;
+    let snapshot = control.hearth("-o json vm snapshot show web one").ok()?.json()?;
+    ensure!(snapshot["consistent"] == true, "{snapshot}");
+
+    control.hearth("vm delete web --wait").ok()?;
+    let left = node.run("find /sys/fs/cgroup/hearth -mindepth 1 -type d")?;
+    ensure!(left.is_empty(), "cgroups are left: {left}");
+    Ok(())
+}
+
+fn joins(control: &Machine, node: &mut Node) -> Result<()> {
+    control
+        .hearth("up --only control-plane --no-first-vm --address")
+        .arg(&control.address)
+        .ok()?;
+    let token = token(control, "--name nested --roles compute")?;
+    // The node has no image for the KVM probe, which would reject a KVM as slow as this one.
+    node.run(&format!("hearth join {} --token {token}", control.address))?;
+    node.run("hearth config set agent.accelerator kvm --restart")?;
+    wait::until_ok("the node reports its features", LIMIT_S, || {
+        let shown = control.hearth("-o json node show nested").ok()?.json()?;
+        let features = &shown["host"]["features"];
+        for name in ["kvm", "vhost-net", "cgroup", "confinement", "hyper-v"] {
+            let mut listed = features.as_array().into_iter().flatten();
+            let has = listed.any(|feature| feature["name"] == name && feature["available"] == true);
+            ensure!(has, "no {name}: {features}");
+        }
+        ensure!(shown["state"] == "ready", "{shown}");
+        Ok(())
+    })
+}
+
+/// The preset has 4 GiB, whose default room for hot-plug does not fit the node's 36 address bits.
+fn runs_the_windows_preset(machines: &Machines, node: &mut Node) -> Result<()> {
+    let control = machines.get(1)?;
+    // The outer QEMU 7.2 can abort while a nested guest runs OVMF.
+    let options =
+        "--os windows --cpus 1 --cpu-model baseline --firmware bios --secure-boot=false --tpm=false";
+    sleeper_is_woken(&|words| control.hearth(words), machines.path(), options)?;
+    let arguments = in_qemu_process(node, r"tr '\0' ' ' <cmdline")?;
+    for expected in [
+        "-accel kvm",
+        "-cpu qemu64,enforce=on",
+        "hv-stimer=on",
+        "-m 4096M,slots=16,maxmem=14336M",
+    ] {
+        ensure!(arguments.contains(expected), "no `{expected}` in {arguments}");
+    }
+    control.hearth("vm stop sleeper --force --wait").ok()?;
+    control.hearth("vm delete sleeper --wait").ok().map(drop)
+}
+
+fn boots(control: &Machine) -> Result<()> {
+    control
+        .hearth("image import --name tiny")
+        .arg(tiny_image()?)
+        .ok()?;
+    control
+        .hearth("vm create web --image tiny --memory 256MiB --max-memory 1GiB --wait-for running")
+        .ok()?;
+    guest_prints(control, "hostname", "web")?;
+    let vm = control.hearth("-o json vm show web").ok()?.json()?;
+    let address = vm["address"].as_str().context("no address")?;
+    guest_prints(control, "dmesg | grep Hypervisor", "Hypervisor detected: KVM")?;
+    guest_prints(control, "dmesg | grep 'ACPI.*supports S'", "(supports S0 S5)")?;
+    guest_prints(control, "ip address show eth0", &format!("inet {address}/"))?;
+    guest_prints(
+        control,
+        "nslookup -type=a web.default.hearth.internal",
+        &format!("Address: {address}"),
+    )
+}
+
+fn is_confined(node: &mut Node) -> Result<()> {
+    let files = in_qemu_process(node, "ls -l fd/")?;
+    ensure!(
+        files.contains("/dev/vhost-net") && files.contains("kvm-vcpu:0"),
+        "{files}"
+    );
+    let user: u32 = in_qemu_process(node, "grep ^Uid status | cut -f 2")?.parse()?;
+    ensure!(user >= 0x7000_0000, "it runs as user {user}");
+    has_limits(node, 1, 256)
+}
+
+fn grows(control: &Machine, node: &mut Node) -> Result<()> {
+    control
+        .hearth("vm update web --cpus 2 --memory 384MiB --wait")
+        .ok()?;
+    guest_prints(control, "cat /sys/devices/system/cpu/online", "0-1")?;
+    guest_prints(
+        control,
+        "grep -l online /sys/devices/system/memory/*/state | wc -l",
+        "3",
+    )?;
+    has_limits(node, 2, 384)?;
+    control.hearth("network create back --subnet 10.20.0.0/24").ok()?;
+    control
+        .hearth("vm nic add web --network back --address 10.20.0.6 --wait")
+        .ok()?;
+    guest_prints(
+        control,
+        "ip link set eth1 up; udhcpc -i eth1 -nq -s /bin/true 2>&1",
+        "lease of 10.20.0.6",
+    )?;
+    let queues: u32 = in_qemu_process(node, "ls -l fd/ | grep -c /dev/vhost-net")?.parse()?;
+    ensure!(queues > 1, "the added NIC does not use vhost-net");
+    Ok(())
+}
+
+/// Compares the cgroup that QEMU is in with the limits of `docs/guides/hosts.md`.
+fn has_limits(node: &mut Node, vcpus: u64, memory_mib: u64) -> Result<()> {
+    let found = in_qemu_process(
+        node,
+        "cd /sys/fs/cgroup$(cut -d : -f 3 cgroup); cat cpu.max memory.max pids.max",
+    )?;
+    let memory = (memory_mib + memory_mib / 32 + 512 + 160) << 20;
+    let expected = format!("{} 100000\n{memory}\n{}", (vcpus + 1) * 100_000, vcpus + 2048);
+    ensure!(found == expected, "the limits are {found:?}, not {expected:?}");
+    Ok(())
+}
+
+/// Runs a script in the `/proc` directory of the node's only guest.
+fn in_qemu_process(node: &mut Node, script: &str) -> Result<String> {
+    node.run(&format!(
+        "cd /proc/$(cat $HEARTH_DATA_DIR/agent-*/vms/*/qemu.pid); {script}"
+    ))
+}
+
+fn guest_prints(control: &Machine, script: &str, expected: &str) -> Result<()> {
+    wait::until_ok(&format!("`{script}` in the guest"), LIMIT_S, || {
+        let output = control.hearth("vm exec web -- sh -ec").arg(script).ok()?;
+        ensure!(output.stdout.contains(expected), "no `{expected}`: {output}");
+        Ok(())
+    })
+}

@@ -1,0 +1,72 @@
+//! An emulated machine with AMD's virtualization extensions, on which Debian's kernel runs KVM.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::guest::Console;
+use hearth_tests::machines::Machines;
+use hearth_tests::{Cmd, program, root, wait};
+
+use super::LIMIT_S;
+
+const DEVICES: &str = "-cpu max,phys-bits=36,la57=off -m 7G \
+    -netdev tap,id=lan,ifname=kvm0,script=no,downscript=no -device virtio-net-pci,netdev=lan,romfile=";
+
+pub(super) struct Node {
+    console: Console,
+}
+
+fn run_in_guest(kernel: &Path) -> Cmd {
+    Cmd::new(root().join("images/run-in-guest.sh")).env("HEARTH_GUEST_KERNEL", kernel)
+}
+
+/// Call it outside the sandbox, which reaches no mirror.
+pub(super) fn download_kernel(into: &Path) -> Result<()> {
+    run_in_guest(into).limit_s(LIMIT_S).ok().map(drop)
+}
+
+impl Node {
+    /// Boots it on the link of `machines`, whose sandbox ends it.
+    pub(super) fn boot(machines: &Machines, kernel: &Path) -> Result<Self> {
+        Cmd::new("ip").words("tuntap add dev kvm0 mode tap").ok()?;
+        Cmd::new("ip").words("link set kvm0 master lan up").ok()?;
+        let command = run_in_guest(kernel)
+            .env("TMPDIR", machines.path())
+            .env("HEARTH_GUEST_DEVICES", DEVICES)
+            .env("HEARTH_GUEST_DISK", "16G")
+            .env("HEARTH_GUEST_INPUT", "/dev/stdin")
+            .arg("bash")
+            .arg(root().join("tests/functional/kvm/node.sh"))
+            .arg(program("hearth")?.parent().context("no directory")?);
+        let mut console = Console::open(command)?;
+        console.expect("node: ready", LIMIT_S)?;
+        Ok(Self { console })
+    }
+
+    /// Runs a line of bash as root, and returns its trimmed output.
+    pub(super) fn run(&mut self, script: &str) -> Result<String> {
+        let before = self.console.text().len();
+        self.console.type_line(script)?;
+        let (output, succeeded) = wait::until(script, LIMIT_S, || {
+            let text = self.console.text().split_off(before);
+            let ended = text
+                .split_once("node: exit ")
+                .filter(|(_, status)| status.contains(".\n"));
+            Ok(ended.map(|(output, status)| (output.trim().to_owned(), status.starts_with("0."))))
+        })?;
+        ensure!(succeeded, "`{script}` failed on the node: {output}");
+        Ok(output)
+    }
+
+    /// Prints its console, with the ends of the logs of its kernel, services and guests.
+    pub(super) fn show_logs(&mut self) {
+        let script =
+            "dmesg | tail -n 20; find $HEARTH_DATA_DIR -name '*.log' | xargs tail -n 60; echo end of logs";
+        // If the emulator has died, the error below has its last message.
+        let _ = self.console.type_line(script);
+        match self.console.expect("end of logs", 60) {
+            Ok(()) => println!("--- the KVM node\n{}", self.console.text()),
+            Err(error) => println!("--- the KVM node does not respond: {error:#}"),
+        }
+    }
+}
