@@ -19,7 +19,7 @@ fn etcdctl_and_etcd_client_work_unchanged() -> Result<()> {
         None
     };
     Platform::scenario(&[store::NEED], |platform| {
-        platform.up("--no-first-vm")?;
+        platform.up("--only store --nodes 3")?;
         put_get_delete()?;
         transaction()?;
         watch()?;

@@ -2,58 +2,98 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::time::Duration;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::Platform;
+use hearth_tests::{Platform, root};
 
-/// The promise (SPECIFICATION.md): three members, three agents, all services, no guest; what the machine gives up for
-/// them. All processes are one program, and its pages are there once (`Pss` in Linux's terms).
-const RESIDENT_LIMIT_MIB: u64 = 300;
-/// Unoptimised code is several times as large, and every process has its own copy of the relocated part.
-const UNOPTIMISED_LIMIT_MIB: u64 = 400;
-const WATCHED: Duration = Duration::from_secs(20);
+/// Services count as busy for this long after their last request.
+const SETTLE: Duration = Duration::from_secs(10);
+/// The period of the slowest frequent work: sweeps and the metrics collector.
+const WATCHED: Duration = Duration::from_secs(30);
+
+/// What an idle cloud with all services and no guest may use (SPECIFICATION.md).
+struct Budget {
+    /// Counts only the times that a thread went to sleep. How often it is preempted depends on the host's load.
+    wakeups_per_s: f64,
+    /// Of `release` programs. All processes are one program, whose pages count once (`Pss`).
+    memory_mib: u64,
+}
 
 #[test]
-fn the_idle_platform_is_small() -> Result<()> {
+fn an_idle_node_sleeps() -> Result<()> {
+    check(
+        1,
+        &Budget {
+            wakeups_per_s: 130.0,
+            memory_mib: 200,
+        },
+    )
+}
+
+#[test]
+fn three_idle_nodes_are_small() -> Result<()> {
+    check(
+        3,
+        &Budget {
+            wakeups_per_s: 1200.0,
+            memory_mib: 300,
+        },
+    )
+}
+
+fn check(nodes: u32, budget: &Budget) -> Result<()> {
     Platform::scenario(&[], |platform| {
-        platform.up("--no-first-vm")?;
-        let begin = of_all(platform)?;
+        platform.up(&format!("--no-first-vm --nodes {nodes}"))?;
+        std::thread::sleep(SETTLE);
+        let (began, before) = (Instant::now(), of_all(platform)?);
         std::thread::sleep(WATCHED);
-        let end = of_all(platform)?;
-        let (mut resident, mut apart, mut ticks) = (0, 0, 0);
-        for (pid, process) in &end {
-            let name = &process.role;
-            let earlier = begin
+        let (seconds, after) = (began.elapsed().as_secs_f64(), of_all(platform)?);
+        let (mut all_wakeups, mut all_cpu, mut all_kib) = (0.0, 0.0, 0);
+        for (pid, process) in &after {
+            let role = &process.role;
+            let earlier = before
                 .get(pid)
-                .with_context(|| format!("process {pid} ({name}) is new"))?;
-            let used = process.ticks - earlier.ticks;
+                .with_context(|| format!("process {pid} ({role}) is new"))?;
+            let sleeps = process
+                .sleeps
+                .iter()
+                .map(|(thread, count)| count.saturating_sub(*earlier.sleeps.get(thread).unwrap_or(&0)));
+            let wakeups = sleeps.sum::<u64>() as f64 / seconds;
+            let cpu = (process.ticks - earlier.ticks) as f64 / seconds;
             println!(
-                "{name}: {} MiB, {} MiB with what others share, {} ms of CPU",
-                process.pss_kib >> 10,
-                process.rss_kib >> 10,
-                used * 10
+                "{role}: {wakeups:.1} wake-ups/s, {cpu:.2} % of a core, {} MiB",
+                process.pss_kib >> 10
             );
-            resident += process.pss_kib;
-            apart += process.rss_kib;
-            ticks += used;
+            all_wakeups += wakeups;
+            all_cpu += cpu;
+            all_kib += process.pss_kib;
         }
-        // A time on a shared machine is a figure to read, not one to fail on; a size is the same everywhere.
+        let mib = all_kib >> 10;
+        // CPU time depends on the host, so it is only printed.
         println!(
-            "idle platform: {} MiB resident ({} MiB if each process counts what it shares), {:.1} % of one core over {} s",
-            resident >> 10,
-            apart >> 10,
-            ticks as f64 / WATCHED.as_secs_f64(),
-            WATCHED.as_secs()
+            "idle with --nodes {nodes}: {all_wakeups:.0} wake-ups/s, {all_cpu:.2} % of a core, {mib} MiB"
         );
-        let limit = test_env::size(UNOPTIMISED_LIMIT_MIB, RESIDENT_LIMIT_MIB);
         ensure!(
-            resident >> 10 < limit,
-            "{} MiB are more than the promised {limit}",
-            resident >> 10
+            all_wakeups < budget.wakeups_per_s,
+            "{all_wakeups:.0} wake-ups/s exceed the budget of {}; look for a new poll in the processes above",
+            budget.wakeups_per_s
+        );
+        ensure!(
+            !runs_release_programs() || mib < budget.memory_mib,
+            "{mib} MiB exceed the promised {}",
+            budget.memory_mib
         );
         Ok(())
     })
+}
+
+/// Unoptimised code is several times as large, and nothing is promised of it.
+fn runs_release_programs() -> bool {
+    let directory = |name| std::env::var_os(name).map(|path| root().join(path));
+    let release = directory("HEARTH_RELEASE_PROGRAMS");
+    release.is_some() && release == directory("HEARTH_TEST_PROGRAMS")
 }
 
 /// One process of the platform.
@@ -61,7 +101,8 @@ struct Process {
     role: String,
     /// Its memory, what it shares by its share.
     pss_kib: u64,
-    rss_kib: u64,
+    /// Voluntary context switches by thread.
+    sleeps: BTreeMap<PathBuf, u64>,
     /// CPU time, in the kernel's hundredths of a second.
     ticks: u64,
 }
@@ -69,6 +110,14 @@ struct Process {
 fn of_all(platform: &Platform) -> Result<BTreeMap<u32, Process>> {
     let mut all = BTreeMap::new();
     for (pid, line) in platform.sandbox().processes() {
+        // The agent's short-lived helpers, such as `nft`, come and go.
+        if !line
+            .split_whitespace()
+            .next()
+            .is_some_and(|program| program.ends_with("hearthd"))
+        {
+            continue;
+        }
         let memory = fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?;
         let kib = |what: &str| -> Result<u64> {
             let line = memory.lines().find_map(|l| l.strip_prefix(what));
@@ -87,10 +136,30 @@ fn of_all(platform: &Platform) -> Result<BTreeMap<u32, Process>> {
         let process = Process {
             role: role.to_owned(),
             pss_kib: kib("Pss:")?,
-            rss_kib: kib("Rss:")?,
+            sleeps: sleeps(pid)?,
             ticks: time(11)? + time(12)?,
         };
         all.insert(pid, process);
     }
+    ensure!(!all.is_empty(), "no hearthd process runs");
     Ok(all)
+}
+
+fn sleeps(pid: u32) -> Result<BTreeMap<PathBuf, u64>> {
+    let mut threads = BTreeMap::new();
+    for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
+        let thread = thread?.path();
+        // It may just have ended.
+        let Ok(status) = fs::read_to_string(thread.join("status")) else {
+            continue;
+        };
+        let count = status
+            .lines()
+            .find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+        threads.insert(
+            thread,
+            count.context("no count of context switches")?.trim().parse()?,
+        );
+    }
+    Ok(threads)
 }

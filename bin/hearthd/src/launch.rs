@@ -16,6 +16,9 @@ use serde::{Deserialize, Serialize};
 use crate::source::{self, Source};
 use crate::{RoleArgs, certificate, roles, stored, supervise};
 
+/// Roles with little work, whose slow file access is on other threads. Several workers would only wake each other.
+const SINGLE_THREADED: [&str; 4] = ["guard", "metrics", "monitor", "node-monitor"];
+
 /// What to do with a process's configuration, once its type is known.
 pub(crate) struct Job<'a> {
     pub(crate) role: &'static Role,
@@ -134,7 +137,12 @@ impl Job<'_> {
             version = hearth_service::VERSION,
             "starting"
         );
-        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+        let mut builder = if SINGLE_THREADED.contains(&self.role.name) {
+            tokio::runtime::Builder::new_current_thread()
+        } else {
+            tokio::runtime::Builder::new_multi_thread()
+        };
+        let runtime = builder.enable_all().build()?;
         let node = match self.source {
             Source::Node(node) => Some(node),
             Source::File(_) => None,

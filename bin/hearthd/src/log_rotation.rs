@@ -12,7 +12,10 @@ use std::time::Duration;
 const LIMIT_BYTES: u64 = 16 << 20;
 /// `NAME.log.1` to `NAME.log.3`.
 const OLD_FILES: u32 = 3;
-const PERIOD: Duration = Duration::from_secs(2);
+/// Shortest time between two checks. Each log line asks for one.
+const MIN_PAUSE: Duration = Duration::from_secs(2);
+/// Longest wait for a log line: child processes write to the file too.
+const MAX_WAIT: Duration = Duration::from_secs(20);
 const STDERR: &str = "/proc/self/fd/2";
 
 /// Renames a log that is above the limit, and drops the oldest one.
@@ -39,19 +42,21 @@ pub(crate) fn start() {
     let rotate = move || {
         let mut failing = false;
         loop {
-            std::thread::sleep(PERIOD);
+            std::thread::park_timeout(MAX_WAIT);
             let outcome = rotate_if_large(&log).and_then(|()| reopen_if_moved(&log));
             if let (Err(error), false) = (&outcome, failing) {
                 tracing::warn!(%error, "cannot rotate the log");
             }
             failing = outcome.is_err();
+            std::thread::sleep(MIN_PAUSE);
         }
     };
-    if let Err(error) = std::thread::Builder::new()
+    match std::thread::Builder::new()
         .name("log-rotation".to_owned())
         .spawn(rotate)
     {
-        tracing::warn!(%error, "cannot start log rotation");
+        Ok(rotator) => hearth_service::telemetry::before_write(Box::new(move || rotator.thread().unpark())),
+        Err(error) => tracing::warn!(%error, "cannot start log rotation"),
     }
 }
 

@@ -105,6 +105,8 @@ pub(crate) fn start_supervisor(layout: &Layout) -> Result<()> {
         if supervisor_follows_spec(&layout.data) {
             let request = layout.data.join(RELOAD_FILE);
             std::fs::write(&request, "").context("cannot ask the supervisor to reload")?;
+            // Wakes a supervisor of any release; SIGHUP would end an earlier one.
+            running.signal(nix::sys::signal::Signal::SIGCHLD);
             // It removes the file when it begins; one that is still starting does so later.
             let begin = Instant::now();
             while request.exists() && begin.elapsed() < Duration::from_secs(1) {

@@ -41,8 +41,9 @@ use releases::ReleaseStore;
 /// How long a stage may take to become ready before the next one starts anyway. Services wait for each other by
 /// themselves; the order only keeps their logs quiet.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often a reload request is looked for while every process runs.
-const IDLE_TICK: Duration = Duration::from_millis(500);
+/// How often a reload request is looked for while every process runs. `hearth up` sends SIGCHLD with its request, but that of
+/// an earlier release does not.
+const IDLE_TICK: Duration = Duration::from_secs(4);
 /// The processes that forward upgrade requests to the supervisor.
 const UPGRADE_CLIENTS: [&str; 2] = [KINDLING, "relay"];
 

@@ -1,6 +1,7 @@
 //! The decision in process.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -97,6 +98,8 @@ pub(crate) struct Inner {
     age: Mutex<Age>,
     /// Asks for a proof of freshness now.
     pub(crate) poke: tokio::sync::Notify,
+    /// A request has relied on the snapshot since the last proof.
+    pub(crate) used: AtomicBool,
     /// Asks for a reload: the watch misses something.
     pub(crate) reload: tokio::sync::Notify,
 }
@@ -201,6 +204,7 @@ impl Authorizer {
     ///
     /// # Errors
     /// [`StartError`] when the configuration is incomplete.
+    #[hearth_service::boxed]
     pub async fn start(
         chainfire: Client,
         config: AuthorizerConfig,
@@ -245,6 +249,7 @@ impl Authorizer {
                 reach: tokio::sync::watch::Sender::new(reach),
                 age: Mutex::new(age),
                 poke: tokio::sync::Notify::new(),
+                used: AtomicBool::new(true),
                 reload: tokio::sync::Notify::new(),
             }),
         }
@@ -294,6 +299,10 @@ impl Authorizer {
     }
 
     fn is_fresh(&self, limit: Duration) -> bool {
+        // Read first: a write by every request would make the cores contend.
+        if !self.inner.used.load(Ordering::Relaxed) {
+            self.inner.used.store(true, Ordering::Relaxed);
+        }
         self.staleness().is_some_and(|age| age <= limit)
     }
 
@@ -315,6 +324,7 @@ impl Authorizer {
     ///
     /// # Errors
     /// [`Denied::Stale`] when that takes longer than `timeout`.
+    #[hearth_service::boxed]
     pub async fn at_least(&self, revision: i64, timeout: Duration) -> Result<(), Denied> {
         let mut reach = self.inner.reach.subscribe();
         // One borrow only: a second one would deadlock behind a writer that waits for the first.

@@ -3,10 +3,13 @@
 //! One task lists and watches; another proves, once a second, that nothing is missing: every change of the policy
 //! writes [`POLICY_KEY`], so a linearizable read of that key tells the revision that the snapshot must have reached.
 //! A watch that has silently stopped is found by that, and the snapshot is loaded again.
+//! A service without requests proves every other second; the limits on the snapshot's age are the same.
 
-use std::time::{Duration, Instant, SystemTime};
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use chainfire_client::{Client, ListWatchUpdate, WatchEvent};
+use hearth_service::clock::{since_epoch, until_tick};
 use hearth_service::tasks::{Kind, Tasks};
 
 use crate::records::{POLICY_KEY, PUBLIC_PREFIX};
@@ -14,6 +17,10 @@ use crate::{Authorizer, Snapshot};
 
 /// How long `start` waits for the first snapshot.
 pub(crate) const FIRST_LOAD: Duration = Duration::from_secs(5);
+const PROOF_PERIOD: Duration = Duration::from_secs(1);
+const IDLE_PROOF_PERIOD: Duration = Duration::from_secs(2);
+/// A service is idle after this long without a request and without a slow or failed proof.
+const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// Shortest pause between two proofs of freshness.
 const MIN_PROOF_PAUSE: Duration = Duration::from_millis(250);
 /// Longest a proof may take.
@@ -99,6 +106,9 @@ fn apply(authorizer: &Authorizer, revision: i64, events: &[WatchEvent]) {
 async fn prove_forever(client: &Client, authorizer: &Authorizer) {
     let client = client.with_deadline(PROOF_DEADLINE);
     let mut reach = authorizer.inner.reach.subscribe();
+    let mut pace = Pace {
+        busy_at: Instant::now(),
+    };
     loop {
         let sent = Instant::now();
         match client.get_at(POLICY_KEY, 0).await {
@@ -115,18 +125,36 @@ async fn prove_forever(client: &Client, authorizer: &Authorizer) {
             }
             Err(error) => tracing::debug!(%error, "the freshness of the policy cannot be proven now"),
         }
+        let used = authorizer.inner.used.swap(false, Ordering::Relaxed);
+        let age = authorizer.staleness().unwrap_or(Duration::MAX);
+        let pause = pace.pause(Instant::now(), since_epoch(), used, age);
         tokio::select! {
-            () = tokio::time::sleep(until_next_proof(SystemTime::now())) => {}
+            () = tokio::time::sleep(pause) => {}
             () = authorizer.inner.poke.notified() => {}
         }
     }
 }
 
-/// All services prove on the full second, so that their reads share one round of Raft messages.
-fn until_next_proof(now: SystemTime) -> Duration {
-    let earliest = (now + MIN_PROOF_PAUSE).duration_since(SystemTime::UNIX_EPOCH);
-    let past_the_second = Duration::from_nanos(earliest.unwrap_or_default().subsec_nanos().into());
-    MIN_PROOF_PAUSE + Duration::from_secs(1) - past_the_second
+/// Decides when the next proof is due.
+struct Pace {
+    busy_at: Instant,
+}
+
+impl Pace {
+    /// All services prove on the full second, so that their reads share one round of Raft messages. `age` is the snapshot's.
+    fn pause(&mut self, now: Instant, wall_clock: Duration, used: bool, age: Duration) -> Duration {
+        let was_idle = now - self.busy_at >= IDLE_AFTER;
+        let is_late = age > MIN_PROOF_PAUSE;
+        if used || is_late {
+            self.busy_at = now;
+        }
+        match (was_idle, is_late) {
+            // Makes up for the skipped second: the second attempt is as early as a busy service's.
+            (true, true) => Duration::ZERO,
+            (true, false) if !used => until_tick(wall_clock, IDLE_PROOF_PERIOD),
+            _ => MIN_PROOF_PAUSE + until_tick(wall_clock + MIN_PROOF_PAUSE, PROOF_PERIOD),
+        }
+    }
 }
 
 #[cfg(test)]
@@ -142,8 +170,29 @@ mod tests {
             (7_750, 1250),
             (7_999, 1001),
         ] {
-            let now = SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms);
-            assert_eq!(until_next_proof(now), Duration::from_millis(pause_ms), "{now_ms}");
+            let now = Instant::now();
+            let pause =
+                Pace { busy_at: now }.pause(now, Duration::from_millis(now_ms), false, Duration::ZERO);
+            assert_eq!(pause, Duration::from_millis(pause_ms), "{now_ms}");
+        }
+    }
+
+    #[test]
+    fn only_a_service_without_requests_and_failures_skips_proofs() {
+        let (start, seconds) = (Instant::now(), Duration::from_secs);
+        let mut pace = Pace { busy_at: start };
+        for (at_s, used, age_s, pause_s) in [
+            (8, false, 0, 1),
+            (10, false, 0, 2),
+            (12, true, 0, 1),
+            (20, false, 0, 1),
+            (22, false, 0, 2),
+            (26, false, 4, 0),
+            (26, false, 4, 1),
+            (28, false, 0, 1),
+        ] {
+            let pause = pace.pause(start + seconds(at_s), seconds(at_s), used, seconds(age_s));
+            assert_eq!(pause, seconds(pause_s), "at {at_s} s");
         }
     }
 }

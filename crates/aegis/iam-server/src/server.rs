@@ -228,12 +228,14 @@ fn watch_readiness(aegis: &Aegis, health: &Health, tasks: &Tasks) {
     let (aegis, health, stop) = (aegis.clone(), health.clone(), tasks.clone());
     tasks.spawn("aegis-readiness", Kind::Background, async move {
         loop {
-            match aegis.authorizer().staleness() {
-                Some(age) if age <= iam_client::MAX_STALE_MUTATION => health.ready(),
-                _ => health.not_ready("the policy snapshot is too old; is Chainfire available?"),
+            let age = aegis.authorizer().staleness();
+            let fresh_for = age.and_then(|age| iam_client::MAX_STALE_MUTATION.checked_sub(age));
+            match fresh_for {
+                Some(_) => health.ready(),
+                None => health.not_ready("the policy snapshot is too old; is Chainfire available?"),
             }
             tokio::select! {
-                () = tokio::time::sleep(Duration::from_secs(1)) => {}
+                () = tokio::time::sleep(fresh_for.unwrap_or(RETRY)) => {}
                 () = stop.stopping() => return Ok(()),
             }
         }

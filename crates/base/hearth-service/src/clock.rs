@@ -1,4 +1,4 @@
-//! The wall clock, and its RFC 3339 form.
+//! The wall clock, its RFC 3339 form, and timers that are aligned to it.
 
 use std::time::{Duration, SystemTime};
 
@@ -23,6 +23,21 @@ pub fn now_s() -> u64 {
     since_epoch().as_secs()
 }
 
+/// Sleeps until the wall clock's next multiple of `period`, and never longer than `period`.
+///
+/// For periodic work, which then shares one wake-up with the process's other periodic work. The sleep can be arbitrarily short,
+/// so it is no back-off.
+pub fn next_tick(period: Duration) -> tokio::time::Sleep {
+    tokio::time::sleep(until_tick(since_epoch(), period))
+}
+
+/// The time from `now` to the next multiple of `period`.
+#[must_use]
+pub fn until_tick(now: Duration, period: Duration) -> Duration {
+    let past = now.as_nanos().checked_rem(period.as_nanos()).unwrap_or(0);
+    period.saturating_sub(Duration::from_nanos(u64::try_from(past).unwrap_or(0)))
+}
+
 /// Formats a time since the Unix epoch in UTC. `None` after the year 9999, which RFC 3339 cannot express.
 #[must_use]
 pub fn rfc3339(since_epoch: Duration) -> Option<String> {
@@ -33,6 +48,19 @@ pub fn rfc3339(since_epoch: Duration) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_tick_is_on_a_multiple_of_its_period_and_at_most_a_period_away() {
+        let ms = Duration::from_millis;
+        for (now, period, wait) in [
+            (8_000, 2_000, 2_000),
+            (9_999, 2_000, 1),
+            (9_999, 5_000, 1),
+            (7, 0, 0),
+        ] {
+            assert_eq!(until_tick(ms(now), ms(period)), ms(wait), "{now} {period}");
+        }
+    }
 
     #[test]
     fn formats_in_utc_up_to_the_year_9999() {

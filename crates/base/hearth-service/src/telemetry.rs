@@ -1,8 +1,24 @@
 //! Logging: one initialisation for every server.
 
+use std::sync::OnceLock;
+
 use tracing_subscriber::EnvFilter;
 
 use crate::config::ServiceConfig;
+
+static BEFORE_WRITE: OnceLock<Box<dyn Fn() + Send + Sync>> = OnceLock::new();
+
+/// Calls `hook` before each log line is written. It must not log. A second call in one process changes nothing.
+pub fn before_write(hook: Box<dyn Fn() + Send + Sync>) {
+    let _ = BEFORE_WRITE.set(hook);
+}
+
+fn writer() -> std::io::Stderr {
+    if let Some(hook) = BEFORE_WRITE.get() {
+        hook();
+    }
+    std::io::stderr()
+}
 
 /// Sends logs to standard error, one line an event, filtered by `log_level`. A filter that does not parse falls back
 /// to `info` and says so. A second call in one process changes nothing.
@@ -13,7 +29,7 @@ pub fn init(service: &ServiceConfig) {
     };
     let installed = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr)
+        .with_writer(writer)
         .with_ansi(false)
         // Reporting a failed write to the same full disk would panic.
         .log_internal_errors(false)

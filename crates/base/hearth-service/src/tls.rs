@@ -1,6 +1,6 @@
 //! TLS identities: our own certificate, the authorities that we trust, and who the peer is.
 //!
-//! Files are looked at again at most every [`RECHECK`] when a connection is made, so a renewed certificate is used
+//! Files are looked at again once per [`RECHECK`] when a connection is made, so a renewed certificate is used
 //! without a restart; a file that cannot be read leaves the old one in use and is logged.
 
 use std::collections::BTreeSet;
@@ -220,7 +220,8 @@ impl Identity {
 
     fn refresh(&self) {
         let mut checked = self.0.checked.lock().unwrap_or_else(PoisonError::into_inner);
-        if checked.0.elapsed() < RECHECK {
+        // Once per tick of the clock, so that a task which wakes on the tick finds the files as they are then.
+        if checked.0.elapsed() + crate::clock::until_tick(crate::clock::since_epoch(), RECHECK) < RECHECK {
             return;
         }
         let times = modification_times(&self.0.files);

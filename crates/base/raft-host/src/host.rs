@@ -420,6 +420,12 @@ impl<F: FileSystem> Host<F> {
         Ok(())
     }
 
+    /// Whether a tick can have any effect before the next other input. Looks at every group.
+    pub(crate) fn needs_ticks(&self) -> bool {
+        // Hibernation counts ticks, and replaces the groups' heartbeats by the nodes'.
+        self.config.sleep_ticks.is_some() || self.groups.values().any(|group| group.needs_ticks(self.now))
+    }
+
     /// How many groups sleep.
     pub fn sleeping(&self) -> usize {
         self.groups.len() - self.awake.len()

@@ -1,8 +1,10 @@
 //! The threaded shell: [`Host`] on a thread of its own, and the handle to it.
+//!
+//! The thread stops ticking when a tick finds that no group needs the next one. Any input or new group starts the ticks again.
 
 use std::collections::{BTreeMap, HashMap};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
@@ -113,6 +115,7 @@ struct Overview {
     /// Groups that are led here, with their terms.
     led: RwLock<BTreeMap<GroupId, u64>>,
     sleeping: AtomicUsize,
+    ticks_stopped: AtomicBool,
 }
 
 impl Overview {
@@ -253,6 +256,11 @@ impl HostHandle {
         self.inner.overview.sleeping.load(Ordering::Relaxed)
     }
 
+    /// Whether the host wakes for ticks. It does not while it is the idle only member of all its groups.
+    pub fn is_ticking(&self) -> bool {
+        !self.inner.overview.ticks_stopped.load(Ordering::Relaxed)
+    }
+
     /// The members, as applied here, and their changes. `None` when the group does not run here.
     pub fn membership(&self, group: GroupId) -> Option<watch::Receiver<Membership>> {
         self.watched(group).map(|watch| watch.membership)
@@ -346,9 +354,10 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
         for (node, address) in self.host.addresses() {
             self.outside.transport.peer_changed(node, Some(&address));
         }
-        let mut next_tick = Instant::now() + tick;
+        let mut next_tick = Some(Instant::now() + tick);
         loop {
             let (inputs, stop) = self.collect(&mut next_tick, tick);
+            let ticked = matches!(inputs.last(), Some(Input::Tick));
             let mut early = |output: &mut Output| self.outside.deliver(std::mem::take(output));
             // The libraries below assert (a failed fsync panics in raft-engine); a panic must stop this host as
             // any fatal error does, not leave its callers waiting.
@@ -366,10 +375,14 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
                     return;
                 }
             }
-            self.outside
-                .overview
-                .sleeping
-                .store(self.host.sleeping(), Ordering::Relaxed);
+            if ticked && !self.host.needs_ticks() {
+                next_tick = None;
+            }
+            let overview = &self.outside.overview;
+            overview
+                .ticks_stopped
+                .store(next_tick.is_none(), Ordering::Relaxed);
+            overview.sleeping.store(self.host.sleeping(), Ordering::Relaxed);
             if stop {
                 return;
             }
@@ -421,13 +434,13 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
     }
 
     /// Waits for the first input, then takes all that wait.
-    fn collect(&mut self, next_tick: &mut Instant, tick: Duration) -> (Vec<Input>, bool) {
+    fn collect(&mut self, next_tick: &mut Option<Instant>, tick: Duration) -> (Vec<Input>, bool) {
         let mut inputs = Vec::new();
-        let mut stop = false;
+        let (mut stop, mut added) = (false, false);
         let wait = if self.outside.barriers.any_due() {
             Duration::ZERO
         } else {
-            next_tick.saturating_duration_since(Instant::now())
+            next_tick.map_or(Duration::MAX, |at| at.saturating_duration_since(Instant::now()))
         };
         let mut request = match self.receiver.recv_timeout(wait) {
             Ok(request) => Some(request),
@@ -443,7 +456,10 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
                     inputs.push(input);
                 }
                 Request::Status(group, reply) => drop(reply.send(self.host.status(group))),
-                Request::Add(group, reply) => drop(reply.send(self.add(*group))),
+                Request::Add(group, reply) => {
+                    added = true;
+                    drop(reply.send(self.add(*group)));
+                }
                 Request::Remove(group, reply) => drop(reply.send(self.remove(group))),
                 Request::Wake => {}
                 Request::Shutdown => {
@@ -456,19 +472,23 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
             }
             request = self.receiver.try_recv().ok();
         }
-        for (group, readers) in self.outside.barriers.take_due(Instant::now() >= *next_tick) {
+        let due_tick = next_tick.filter(|at| Instant::now() >= *at);
+        for (group, readers) in self.outside.barriers.take_due(due_tick.is_some()) {
             let id = self.next.fetch_add(1, Ordering::Relaxed);
             self.outside.waiting.insert(id, Waiter::Barrier(group, readers));
             inputs.push(Input::ReadIndex { group, id });
         }
         let now = Instant::now();
+        if added || !inputs.is_empty() {
+            next_tick.get_or_insert(now + tick);
+        }
         let clock = self.clock.map(|began| Input::Clock(now - began));
         inputs.extend(clock);
-        if now >= *next_tick {
+        if let Some(due) = due_tick {
             inputs.push(Input::Tick);
             // After a stall (a slow fsync, SIGSTOP) the lost ticks are not made up for: a burst of ticks would
             // call elections although every peer is well.
-            *next_tick = (*next_tick + tick).max(now);
+            *next_tick = Some((due + tick).max(now));
         }
         (inputs, stop)
     }

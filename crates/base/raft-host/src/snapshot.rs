@@ -210,6 +210,10 @@ pub(crate) struct Arrivals {
 }
 
 impl Arrivals {
+    pub(crate) fn is_receiving(&self) -> bool {
+        self.running.is_some()
+    }
+
     /// Takes a chunk. With `closed` no new transfer begins: the machine's one sink is in use; the sender repeats.
     pub(crate) fn take(
         &mut self,

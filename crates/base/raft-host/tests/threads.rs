@@ -295,6 +295,52 @@ async fn idle_groups_sleep_until_there_is_news() {
     assert_eq!(three.lines[&left].all(), ["news", "after"]);
 }
 
+/// Loses the first copy of a node's first forwarded proposal, and delivers all others twice.
+struct Unreliable {
+    queues: Queues,
+    has_lost: bool,
+}
+
+impl Transport for Unreliable {
+    fn send(&mut self, message: PeerMessage) {
+        if matches!(message.body, Some(Body::Forward(_))) {
+            if !std::mem::replace(&mut self.has_lost, true) {
+                return;
+            }
+            self.queues.send(message.clone());
+        }
+        self.queues.send(message);
+    }
+
+    fn peer_changed(&mut self, _node: NodeId, _address: Option<&str>) {}
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_forward_is_sent_again_and_applied_once() {
+    let (dir, routes) = (tempfile::tempdir().unwrap(), Routes::default());
+    let hosts = [1, 2, 3].map(|node| {
+        let group = GroupConfig {
+            id: 1,
+            initial: [1, 2, 3].map(peer).into(),
+            machine: Box::new(Lines::default()),
+        };
+        let transport = Unreliable {
+            queues: Queues(routes.clone()),
+            has_lost: false,
+        };
+        let files = Arc::new(DefaultFileSystem);
+        let host = raft_host::start(config(node, dir.path()), files, transport, vec![group]).unwrap();
+        routes.lock().unwrap().insert(node, host.clone());
+        host
+    });
+    for (count, host) in (1..).zip(hosts.iter().chain(&hosts)) {
+        assert_eq!(
+            propose(host, "line".to_owned()).await.response,
+            format!("{count}")
+        );
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn many_proposals_share_a_sync() {
     let three = three();
@@ -490,6 +536,49 @@ async fn an_only_member_needs_a_majority_for_reads_once_it_has_a_second_voter() 
         matches!(outcome, Err(raft_host::ReadError::TimedOut { .. })),
         "{outcome:?}"
     );
+    stop(host, &routes, 1).await;
+}
+
+async fn ticks_stop(host: &HostHandle) {
+    until("the end of ticks", async || !host.is_ticking()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_only_member_stops_ticking_until_it_has_a_peer() {
+    let (dir, routes) = (tempfile::tempdir().unwrap(), Routes::default());
+    let host = start(1, dir.path(), &[peer(1)], &Lines::default(), &routes);
+    ticks_stop(&host).await;
+    host.propose(1, "first".into()).await.unwrap();
+    host.read_barrier(1).await.unwrap();
+    ticks_stop(&host).await;
+    host.conf_change(1, ConfChange::AddLearner(peer(2)))
+        .await
+        .unwrap();
+    // The first append is lost by now, so only a heartbeat finds the learner.
+    host.status(1).await.unwrap();
+    let lines = Lines::default();
+    let learner = start(2, dir.path(), &[], &lines, &routes);
+    until("the learner's catching up", async || lines.all() == ["first"]).await;
+    assert!(host.is_ticking() && learner.is_ticking());
+    stop(learner, &routes, 2).await;
+    host.conf_change(1, ConfChange::Remove(2)).await.unwrap();
+    ticks_stop(&host).await;
+    stop(host, &routes, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_group_added_to_a_host_without_ticks_elects_its_leader() {
+    let (dir, routes) = (tempfile::tempdir().unwrap(), Routes::default());
+    let host = start(1, dir.path(), &[peer(1)], &Lines::default(), &routes);
+    ticks_stop(&host).await;
+    let group = GroupConfig {
+        id: 2,
+        initial: vec![peer(1)],
+        machine: Box::new(Lines::default()),
+    };
+    host.add_group(group).await.unwrap();
+    until("the election", async || host.led().len() == 2).await;
+    ticks_stop(&host).await;
     stop(host, &routes, 1).await;
 }
 

@@ -2,9 +2,9 @@
 
 use std::{sync::atomic::AtomicI64, time::Duration};
 
+use hearth_service::clock::next_tick;
 use hearth_service::health::Health;
 use prometheus_client::metrics::gauge::Gauge;
-use tokio::time::sleep;
 use tonic_health::{ServingStatus, server::HealthReporter};
 
 use crate::{
@@ -131,7 +131,7 @@ pub(crate) async fn run(node: &Node, health: &Health, reporter: &HealthReporter)
             () = node.tasks.stopping() => return,
             changed = leader.changed() => if changed.is_err() { return },
             () = node.until_has_state(), if !has_state => {}
-            () = sleep(PERIOD) => {}
+            () = next_tick(PERIOD) => {}
         }
     }
 }

@@ -12,6 +12,7 @@ use std::{
 use chainfire_client::wire::etcdserverpb as pb;
 use chainfire_core::{Alarm, AlarmKind, OpError, Range, RangeOutcome, auth::By};
 use hearth_service::SyncArc;
+use hearth_service::clock::next_tick;
 use hearth_service::tasks::Tasks;
 use prost::Message;
 use raft_host::{GroupId, HostHandle, LeaderInfo, Membership, NodeId, ProposeError, ReadError, Role};
@@ -335,7 +336,7 @@ impl Node {
             }
             tokio::select! {
                 () = self.tasks.stopping() => return,
-                () = sleep(SPACE_PERIOD) => {}
+                () = next_tick(SPACE_PERIOD) => {}
             }
         }
     }

@@ -11,15 +11,17 @@ use std::time::Duration;
 
 use chainfire_client::wire::etcdserverpb::{AlarmRequest, alarm_request::AlarmAction};
 use chainfire_core::{Alarm, AlarmKind};
-use tokio::time::sleep;
+use hearth_service::clock::next_tick;
 
 use crate::{
     node::Node,
     state::{convert, members::MEMBER_ENTRIES, record::LogBody},
 };
 
-/// How often the count is looked at.
+/// How often the count is checked while keys are written or the alarm is on.
 const PERIOD: Duration = Duration::from_millis(500);
+/// How often otherwise: an operator can raise the alarm without a write.
+const IDLE_PERIOD: Duration = Duration::from_secs(2);
 /// How much below the quota the count must be before the alarm goes: this part of the quota.
 const MARGIN: u64 = 64;
 
@@ -57,7 +59,9 @@ pub(crate) async fn run(node: &Node) {
         kind: AlarmKind::NoSpace,
         member: node.id,
     };
+    let mut revisions = node.shared.revisions();
     loop {
+        revisions.mark_unchanged();
         let stored = node.shared.live_bytes();
         let raised = node.shared.store().alarms().is_on(alarm);
         let action = match change(stored, quota, raised) {
@@ -79,7 +83,13 @@ pub(crate) async fn run(node: &Node) {
                 Err(error) => tracing::warn!(%error, "cannot update the quota alarm yet"),
             }
         }
-        sleep(PERIOD).await;
+        if !raised && action.is_none() {
+            tokio::select! {
+                Ok(()) = revisions.changed() => {}
+                () = next_tick(IDLE_PERIOD) => continue,
+            }
+        }
+        next_tick(PERIOD).await;
     }
 }
 

@@ -19,6 +19,7 @@ use flaredb_client::wire::own::{
 use flaredb_client::{Eraser, Pd, gateway};
 use flaredb_core::access::{Access, Grants};
 use flaredb_core::keys::{BUILT_IN, KeyspaceId, MAX_KEYSPACE_ID, Mode, bounds};
+use hearth_service::clock::next_tick;
 use hearth_service::clock::now_ms;
 use hearth_service::tls::{Identity, PeerIdentity};
 use hearth_types::{Name, ProjectId};
@@ -43,6 +44,8 @@ const MAKING_PATIENCE: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(200);
 /// Between two looks for databases whose keys are to go.
 const ERASE_PERIOD: Duration = Duration::from_secs(1);
+/// The safety net while there is nothing to erase.
+const IDLE_ERASE_PERIOD: Duration = Duration::from_secs(60);
 
 /// Serves the operator and the gateway.
 #[derive(Clone)]
@@ -578,7 +581,7 @@ pub(crate) async fn erase(shared: &Shared, own_address: &str, identity: &Identit
     };
     let eraser = Eraser::new(pd, Some(identity.clone()));
     loop {
-        sleep(ERASE_PERIOD).await;
+        next_tick(ERASE_PERIOD).await;
         let Ok(term) = shared.term() else { continue };
         let deleting: Vec<KeyspaceId> = {
             let cluster = term.cluster();
@@ -586,7 +589,11 @@ pub(crate) async fn erase(shared: &Shared, own_address: &str, identity: &Identit
             let deleting = deleting.filter(|(_, record)| record.stage() == Stage::Deleting);
             deleting.map(|(id, _)| *id).collect()
         };
-        if deleting.is_empty() || !term.all_know() {
+        if deleting.is_empty() {
+            let _elapsed = tokio::time::timeout(IDLE_ERASE_PERIOD, term.deletions.notified()).await;
+            continue;
+        }
+        if !term.all_know() {
             continue;
         }
         for id in deleting {

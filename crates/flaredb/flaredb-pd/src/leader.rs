@@ -96,6 +96,8 @@ pub(crate) struct Term {
     /// Somebody has asked for timestamps lately: windows are kept ahead. Nobody: an idle driver writes nothing.
     asked: AtomicBool,
     demand: Notify,
+    /// A database may have been marked as deleted.
+    pub(crate) deletions: Notify,
 }
 
 /// What requests see. Clones share it.
@@ -254,6 +256,7 @@ impl Leader {
             lease: alive.clone(),
             asked: AtomicBool::new(false),
             demand: Notify::new(),
+            deletions: Notify::new(),
         });
         let mut owner = Owner {
             keep: keep.clone(),
@@ -310,6 +313,10 @@ pub(crate) struct Owner {
 impl Owner {
     async fn serve(&mut self, events: &mut mpsc::Receiver<Event>) -> Result<(), KeepError> {
         while let Some(event) = events.recv().await {
+            let may_delete = matches!(
+                event,
+                Event::DeleteDatabase(..) | Event::DeleteOrphan(..) | Event::Reconcile(..)
+            );
             match event {
                 Event::Join(request, reply) => answer(reply, self.join(request).await)?,
                 Event::Heartbeat(request, reply) => answer(reply, self.heartbeat(*request).await)?,
@@ -327,6 +334,9 @@ impl Owner {
                 Event::AdoptOrphan(request, reply) => answer(reply, self.adopt_orphan(request).await)?,
                 Event::DeleteOrphan(id, reply) => answer(reply, self.delete_orphan(id).await)?,
                 Event::RecoverRegions(request, reply) => answer(reply, self.recover_regions(request).await)?,
+            }
+            if may_delete {
+                self.term.deletions.notify_one();
             }
         }
         Ok(())

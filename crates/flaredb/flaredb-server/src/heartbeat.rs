@@ -12,6 +12,7 @@ use flaredb_client::wire::own::{
 use flaredb_core::keys::KeyspaceId;
 use flaredb_core::merge::Merging;
 use flaredb_core::region::{Epoch, Region};
+use hearth_service::clock::next_tick;
 use hearth_service::tasks::Tasks;
 use hearth_service::tls::Identity;
 use prost::Message;
@@ -112,8 +113,13 @@ impl Heart {
                 self.bootstrap().await?;
                 BOOTSTRAP_PERIOD
             };
+            let due = if pause == PERIOD {
+                next_tick(PERIOD)
+            } else {
+                sleep(pause)
+            };
             tokio::select! {
-                () = sleep(pause) => soon = u32::saturating_sub(soon, 1),
+                () = due => soon = u32::saturating_sub(soon, 1),
                 () = self.store.shared.news.notified() => {
                     soon = SOON_BEATS;
                     sleep(SOON).await;

@@ -9,6 +9,7 @@ use flaredb_core::merge::{self, Fate, Next};
 use flaredb_core::region::Region;
 use futures::future::join_all;
 use hearth_service::client::{ChannelOptions, channel};
+use hearth_service::clock::next_tick;
 use hearth_service::tasks::Tasks;
 use hearth_service::tls::Identity;
 use prost::Message;
@@ -126,7 +127,7 @@ impl Merger {
             tokio::select! {
                 () = tasks.stopping() => return Ok(()),
                 () = self.store.shared.frozen.notified() => {}
-                () = sleep(period) => {}
+                () = next_tick(period) => {}
             }
             let frozen = self.store.shared.all_frozen();
             period = if frozen.is_empty() { IDLE_PERIOD } else { PERIOD };

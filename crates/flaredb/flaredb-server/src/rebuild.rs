@@ -15,6 +15,7 @@ use std::{fs, io};
 use flaredb_client::recovery::{REBUILT_CONF_VER, rebuild_count};
 use flaredb_client::wire::own::{JoinReply, JoinRequest};
 use flaredb_core::region::Region;
+use hearth_service::clock::next_tick;
 use hearth_service::tasks::{Kind, Tasks};
 use kv_engine::Batch;
 use prost::Message;
@@ -100,7 +101,12 @@ pub(crate) fn spawn(tasks: &Tasks, store: Store, join: JoinRequest, directory: P
     let stop = tasks.clone();
     tasks.spawn("rebuild", Kind::Critical, async move {
         let mut seen = None;
-        while tokio::time::timeout(POLL, stop.stopping()).await.is_err() {
+        loop {
+            // Rules arrive with heartbeats, which wake the process on the same ticks.
+            tokio::select! {
+                () = next_tick(POLL) => {}
+                () = stop.stopping() => break,
+            }
             let revision = Some(store.rules.revision());
             if revision == seen || !store.tables.is_bootstrapped()? {
                 continue;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use axum::Router;
 use chainfire_client::Client;
 use hearth_api::RequestStore;
+use hearth_service::clock::next_tick;
 use hearth_service::server::{BindError, Listener, ServeOptions, serve};
 use hearth_service::tasks::{Kind, RoleFuture, Tasks};
 use hearth_service::tls::{ClientAuth, Identity, TlsError};
@@ -70,7 +71,7 @@ fn spawn_member_cache(node: Node, tasks: &Tasks) {
                 if let Ok(probe) = node.probe() {
                     probe.members().await;
                 }
-                tokio::time::sleep(MEMBERS_PERIOD).await;
+                next_tick(MEMBERS_PERIOD).await;
             }
         };
         tokio::select! {

@@ -4,10 +4,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use hearth_service::clock::next_tick;
 use hearth_service::tasks::{TaskError, Tasks};
 use plasmavmc_client::agent::Shutdown;
 use plasmavmc_client::agent::node_disks_client::NodeDisksClient;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::hub_client::dial;
 use crate::node::Node;
@@ -46,7 +47,7 @@ pub(crate) async fn watch_lock(path: PathBuf, tasks: Tasks) -> Result<(), TaskEr
     let held = identity()?;
     while !identity().is_ok_and(|found| found != held) {
         tokio::select! {
-            () = sleep(LOCK_INTERVAL) => {}
+            () = next_tick(LOCK_INTERVAL) => {}
             () = tasks.stopping() => return Ok(()),
         }
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chainfire_client::{Client, Compare, Error, Op, Txn};
+use hearth_service::clock::{since_epoch, until_tick};
 use hearth_service::tasks::chain;
 use plasmavmc_client::guard::{self, GuardRecord};
 use plasmavmc_core::fence::{GuardInput, TIMES};
@@ -75,7 +76,9 @@ impl Holder {
             Ok(_) => {
                 self.shared.hear(GuardInput::Held { sent_ms });
                 let next = sent_ms + TIMES.renew_ms;
-                Duration::from_millis(next.saturating_sub(now_ms()))
+                // Earlier if that shares a wake-up with the list of members; never later.
+                let tick = until_tick(since_epoch(), Duration::from_millis(TIMES.renew_ms));
+                Duration::from_millis(next.saturating_sub(now_ms())).min(tick)
             }
             Err(Error::LeaseNotFound) => {
                 tracing::warn!(node = self.node, "the lease expired; requesting a new one");

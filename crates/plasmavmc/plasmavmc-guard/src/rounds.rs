@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chainfire_client::{Client, ClientConfig, LeaderAnswer, Member};
+use hearth_service::clock::next_tick;
 use hearth_service::tasks::chain;
 use hearth_service::tls::Identity;
 use plasmavmc_client::guard::Members;
@@ -31,7 +32,7 @@ pub(crate) async fn follow_members(chainfire: Client, shared: Arc<Shared>) {
             // The lease says it louder.
             Err(error) => tracing::debug!(error = chain(&error), "no list of members"),
         }
-        tokio::time::sleep(period).await;
+        next_tick(period).await;
     }
 }
 
@@ -66,7 +67,9 @@ pub(crate) async fn ask(identity: Identity, shared: Arc<Shared>) {
             }
         }
         let until_due_ms = without_renewal_ms.map_or(0, |ms| ASK_AFTER_MS.saturating_sub(ms));
-        tokio::time::sleep(PAUSE.max(Duration::from_millis(until_due_ms))).await;
+        // A renewal moves the deadline, so it never expires while all is well.
+        let pause = PAUSE.max(Duration::from_millis(until_due_ms));
+        let _elapsed = tokio::time::timeout(pause, shared.renewed.notified()).await;
     }
 }
 

@@ -35,6 +35,8 @@ pub(crate) struct Shared {
     inner: Mutex<Inner>,
     /// What the state file holds may have changed.
     changed: Notify,
+    /// The lease was granted or renewed.
+    pub(crate) renewed: Notify,
     boot_id: String,
     pub(crate) watchdog: Watchdog,
 }
@@ -77,6 +79,7 @@ impl Shared {
         Self {
             inner: Mutex::new(inner),
             changed: Notify::new(),
+            renewed: Notify::new(),
             boot_id,
             watchdog,
         }
@@ -90,6 +93,7 @@ impl Shared {
         let mut inner = self.lock();
         if matches!(input, GuardInput::Held { .. }) {
             inner.trouble.clear();
+            self.renewed.notify_one();
         }
         inner.guard.hear(input, now_ms());
         self.changed.notify_one();

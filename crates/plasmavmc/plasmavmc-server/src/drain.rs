@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use chainfire_client::Leadership;
+use hearth_service::clock::next_tick;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::chain;
 use hearth_types::Name;
@@ -13,12 +14,13 @@ use plasmavmc_core::{Desired, Phase};
 
 use crate::app::migrate::Mover;
 use crate::app::vm::now_ms;
+use crate::changes::Changes;
 use crate::nodes::NodeBook;
 use crate::store::maintenance::{MaintenanceRecord, replacing};
 use crate::store::node::NodeSnapshot;
 use crate::store::requests::Along;
 use crate::store::vm::VmView;
-use crate::store::{Store, Stored};
+use crate::store::{Store, Stored, keys};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// VMs of one node that are on their way at once: they share its network.
@@ -33,17 +35,31 @@ pub(crate) async fn run(store: &Store, nodes: &NodeBook, leadership: &Leadership
         nodes,
         who: "drain",
     };
+    let mut node_changes = nodes.subscribe();
+    let mut maintenance_changes = Changes::new(store.client(), keys::MAINTENANCE);
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
-        for node in nodes.draining() {
-            if let Err(error) = drain(&mover, &node, leadership).await {
+        next_tick(LOOK_EVERY).await;
+        node_changes.mark_unchanged();
+        let draining = nodes.draining();
+        for node in &draining {
+            if let Err(error) = drain(&mover, node, leadership).await {
                 tracing::warn!(node = %node.name, error = %chain(&error), "cannot drain the node; retrying");
             }
         }
-        for (node, record) in store.maintenances().await.unwrap_or_default() {
+        let maintenances = store.maintenances().await;
+        let is_idle = draining.is_empty() && maintenances.as_ref().is_ok_and(Vec::is_empty);
+        for (node, record) in maintenances.unwrap_or_default() {
             if let Err(error) = end_maintenance(&mover, &node, &record, leadership).await {
                 tracing::warn!(%node, error = %chain(&error), "cannot return the node's VMs; retrying");
             }
+        }
+        if is_idle {
+            tokio::select! {
+                Ok(()) = node_changes.changed() => {}
+                () = maintenance_changes.wait() => {}
+            }
+        } else {
+            maintenance_changes.suspend();
         }
     }
 }

@@ -15,6 +15,7 @@
 //! a report of "gone" in the current epoch of a VM that is being deleted frees anything.
 
 mod app;
+mod changes;
 mod config;
 mod copies;
 mod drain;

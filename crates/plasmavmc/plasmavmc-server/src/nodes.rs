@@ -14,6 +14,7 @@ use chainfire_client::{KeyValue, ListWatchUpdate, WatchEvent};
 use hearth_service::tasks::{Tasks, chain};
 use hearth_types::{Name, VmId};
 use plasmavmc_core::{Cluster, Decision, NoPlace, NodeVerdict, Pick, Placement, Policy, Resources};
+use tokio::sync::watch;
 
 use crate::store::node::{NodeSnapshot, name_of, no_claims};
 use crate::store::records::{AllocRecord, NodeRecord, Record};
@@ -30,6 +31,7 @@ pub(crate) struct NodeBook(Arc<Mutex<Inner>>);
 struct Inner {
     entries: BTreeMap<Name, Entry>,
     cluster: Cluster,
+    changed: watch::Sender<()>,
 }
 
 /// One node's keys: what they hold, and the revision that this was seen at.
@@ -142,6 +144,7 @@ impl Inner {
 
     /// Gives the scheduler the node as it is known now.
     fn show(&mut self, name: &Name) {
+        self.changed.send_replace(());
         match self.entries.get(name).and_then(|entry| entry.snapshot(name)) {
             Some(node) => self.cluster.upsert(node.view()),
             None => drop(self.cluster.remove(name.as_str())),
@@ -180,11 +183,26 @@ impl NodeBook {
         Self(Arc::new(Mutex::new(Inner {
             entries: BTreeMap::new(),
             cluster: Cluster::new(policy),
+            changed: watch::Sender::new(()),
         })))
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Signals each change of any node.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
+        self.lock().changed.subscribe()
+    }
+
+    /// The number of registered nodes, up or down.
+    pub(crate) fn count(&self) -> usize {
+        self.lock()
+            .entries
+            .values()
+            .filter(|entry| entry.info.is_some())
+            .count()
     }
 
     /// Keeps the picture until the server stops.

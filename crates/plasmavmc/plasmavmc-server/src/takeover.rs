@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use chainfire_client::Leadership;
+use hearth_service::clock::next_tick;
 use hearth_service::tasks::chain;
 use hearth_types::Name;
 use plasmavmc_core::fence::{Look, Standing, TIMES, TakeOver, may_restart_elsewhere};
@@ -15,6 +16,7 @@ use plasmavmc_core::{Pick, Placement};
 
 use crate::app::explain::placement_of;
 use crate::app::vm::now_ms;
+use crate::changes::Changes;
 use crate::nodes::NodeBook;
 use crate::store::disks::rewriting;
 use crate::store::records::VmRecord;
@@ -42,11 +44,24 @@ pub(crate) async fn run(store: &Store, nodes: &NodeBook, leadership: &Leadership
         looked: BTreeMap::new(),
         leases: BTreeMap::new(),
     };
+    let mut node_changes = nodes.subscribe();
+    let mut lease_changes = Changes::new(store.client(), plasmavmc_client::guard::LEASES);
     loop {
-        if let Err(error) = watch.look().await {
+        node_changes.mark_unchanged();
+        let is_settled = watch.look().await.unwrap_or_else(|error| {
             tracing::warn!(error = %chain(&error), "cannot read the nodes' guard records");
+            false
+        });
+        // Fencing needs an unbroken series of reads, so they stop only while no other node could take a guest.
+        if is_settled && nodes.count() == 1 {
+            tokio::select! {
+                Ok(()) = node_changes.changed() => {}
+                () = lease_changes.wait() => {}
+            }
+        } else {
+            lease_changes.suspend();
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        next_tick(LOOK_EVERY).await;
     }
 }
 
@@ -67,7 +82,8 @@ impl Watch<'_> {
         u64::try_from(self.begin.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    async fn look(&mut self) -> Result<(), StoreError> {
+    /// Returns whether every guard holds its lease and no VM waits to be assigned again.
+    async fn look(&mut self) -> Result<bool, StoreError> {
         let asked_ms = self.clock_ms();
         let guards = match self.store.guards().await {
             Ok(guards) => guards,
@@ -109,7 +125,11 @@ impl Watch<'_> {
                 self.take_over(&node, standing).await?;
             }
         }
-        self.assign_to_returned(&guards).await
+        self.assign_to_returned(&guards).await?;
+        Ok(
+            guards.values().all(|guard| guard.lease)
+                && self.leases.values().all(|(_, since)| since.is_none()),
+        )
     }
 
     /// A node that has lost its lease starts an HA guest only when that is assigned to it again.

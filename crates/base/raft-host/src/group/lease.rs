@@ -42,7 +42,11 @@ impl<F: FileSystem> Group<F> {
         let call = kind == MessageType::MsgRequestVote || kind == MessageType::MsgRequestPreVote;
         // With a context it is a handover: its leader has no lease.
         // Without leases nobody has to keep quiet, not even before the first tick.
-        self.config.lease_ticks > 0 && call && message.context.is_empty() && now <= self.lease.quiet_until
+        self.config.lease_ticks > 0 && call && message.context.is_empty() && self.is_quiet(now)
+    }
+
+    pub(super) fn is_quiet(&self, now: u64) -> bool {
+        now <= self.lease.quiet_until
     }
 
     /// A majority has confirmed this leader, after `asked_at`.

@@ -33,6 +33,13 @@ impl<F: FileSystem> Group<F> {
         self.asleep
     }
 
+    /// False for a leader that is the only member and has nothing pending: it has no heartbeat to send and no timeout to run.
+    pub(crate) fn needs_ticks(&self, now: u64) -> bool {
+        let is_alone =
+            self.leads() && matches!(&self.membership().members[..], [only] if only.id == self.config.node);
+        !is_alone || !self.is_settled(self.applied) || self.arrivals.is_receiving() || self.is_quiet(now)
+    }
+
     /// The clock goes on.
     pub(super) fn rouse(&mut self) {
         self.asleep = false;
@@ -103,7 +110,12 @@ impl<F: FileSystem> Group<F> {
             || !self.conf_changes.is_empty()
             || !self.transfers.is_empty();
         let waited_for = self.proposals.len() > 0 || !self.reads.is_empty();
-        let moving = !self.outgoing.is_empty() || !self.catching_up.is_empty() || self.received.is_some();
+        // A removed member's entry stays until the next compaction.
+        let catching_up = self
+            .catching_up
+            .keys()
+            .any(|id| self.membership().get(*id).is_some());
+        let moving = !self.outgoing.is_empty() || catching_up || self.received.is_some();
         same && !changing && !waited_for && !moving
     }
 }

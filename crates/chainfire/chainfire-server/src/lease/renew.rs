@@ -48,7 +48,10 @@ impl Lessor {
             if taken == 0 {
                 return;
             }
-            sleep_until(next).await;
+            // A timer that is already due still waits for the next millisecond.
+            if Instant::now() < next {
+                sleep_until(next).await;
+            }
             next = Instant::now() + GATHER;
             // What came meanwhile goes along.
             while batch.len() < MAX_RENEWALS

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use hearth_service::clock::next_tick;
+use tokio::time::Instant;
 
 use crate::members::{
     publish::hello,
@@ -47,7 +48,7 @@ pub(crate) async fn run(node: &Node) {
     loop {
         tokio::select! {
             () = node.tasks.stopping() => return,
-            () = sleep(PERIOD) => {}
+            () = next_tick(PERIOD) => {}
         }
         if !node.leads() || last.is_some_and(|last| last.elapsed() < LEAST_PAUSE) {
             continue;

@@ -14,6 +14,7 @@ use std::{collections::BTreeMap, time::Duration};
 use chainfire_client::wire::etcdserverpb::alarm_request::AlarmAction;
 use chainfire_core::{Alarm, AlarmKind, Digest};
 use futures::future::join_all;
+use hearth_service::clock::next_tick;
 use raft_host::NodeId;
 use tokio::time::{sleep, timeout};
 
@@ -114,7 +115,7 @@ fn common_index(own: u64, newest: &BTreeMap<NodeId, StateHash>, voters: &[NodeId
 pub(crate) async fn run(node: &Node) -> Diverged {
     let mut checked = None;
     loop {
-        sleep(PERIOD).await;
+        next_tick(PERIOD).await;
         let index = node.shared.stamp(u64::MAX).map(|stamp| stamp.index);
         // Nothing has happened since everybody was seen to agree.
         if index == checked {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use hearth_service::clock::next_tick;
 use prometheus_client::{
     metrics::{
         counter::Counter,
@@ -12,7 +13,7 @@ use prometheus_client::{
     registry::Registry,
 };
 use raft_host::NodeId;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tonic::Code;
 
 use crate::{node::Node, peer::wire::StateHashRequest};
@@ -90,7 +91,7 @@ impl Traffic {
 /// Measures the round-trip times for ever.
 pub(crate) async fn probe(node: &Node) {
     loop {
-        sleep(PROBE_PERIOD).await;
+        next_tick(PROBE_PERIOD).await;
         let ids: Vec<NodeId> = node
             .membership
             .borrow()

@@ -63,17 +63,24 @@ pub(crate) fn item_id(text: &str) -> Uuid {
     text.parse().unwrap_or_else(|_| Uuid::now_v7())
 }
 
+/// Signals that a trash directory may have a new entry. Process-wide, so that no caller of [`retire`] can forget it.
+static RETIRED: tokio::sync::Notify = tokio::sync::Notify::const_new();
+
 /// Retires a disk. Does nothing if it does not exist, so it can be repeated after a crash.
 pub(crate) async fn retire(disk: GuestDisk<'_>, disposal: Disposal) -> Result<(), VolumeError> {
     match disk {
         GuestDisk::Directory(directory) => {
             let path = directory.to_owned();
-            let retired = blocking(move || match disposal {
-                Disposal::Trash(item, reason) if files::has_data(&path)? => {
-                    files::move_to_trash(&path, item, reason)
-                }
-                Disposal::Destroy | Disposal::Trash(..) => files::remove(&path),
-                Disposal::Overwrite(item) => files::link_into_trash(&path, item),
+            let retired = blocking(move || {
+                let outcome = match disposal {
+                    Disposal::Trash(item, reason) if files::has_data(&path)? => {
+                        files::move_to_trash(&path, item, reason)
+                    }
+                    Disposal::Destroy | Disposal::Trash(..) => files::remove(&path),
+                    Disposal::Overwrite(item) => files::link_into_trash(&path, item),
+                };
+                RETIRED.notify_waiters();
+                outcome
             });
             retired.await.map_err(VolumeError::io("retire", directory))
         }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use hearth_service::clock::next_tick;
 use hearth_service::tasks::{Kind, TaskError, chain};
 use plasmavmc_client::agent::node_disks_client::NodeDisksClient;
 use plasmavmc_client::agent::{Purge, TrashEntry, TrashReport, Volume};
@@ -27,6 +28,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// Gathers the requests of a mass deletion.
 const SYNC_PAUSE: Duration = Duration::from_millis(300);
 const SPACE_INTERVAL: Duration = Duration::from_secs(1);
+/// An empty trash has nothing to purge, and this agent announces its own entries. Other nodes add to a shared one.
+const EMPTY_INTERVAL: Duration = Duration::from_secs(10);
 const POOL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What the trash's tasks share.
@@ -94,6 +97,8 @@ async fn watch_space(node: &Node, class: &str) {
     }
     let mut known = Vec::new();
     loop {
+        // Before the listing, so that an entry which it misses ends the wait.
+        let retired = super::RETIRED.notified();
         let mut entries = Vec::new();
         for trash in directories(node, class) {
             let (trashes, data_dir) = (space::trashes_for(node, &trash), node.data_dir.clone());
@@ -114,7 +119,13 @@ async fn watch_space(node: &Node, class: &str) {
             known = entries;
             node.trash.request_sync();
         }
-        sleep(SPACE_INTERVAL).await;
+        if known.is_empty() {
+            tokio::select! {
+                () = retired => {}
+                () = next_tick(EMPTY_INTERVAL) => continue,
+            }
+        }
+        next_tick(SPACE_INTERVAL).await;
     }
 }
 

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use chainfire_client::Leadership;
+use hearth_service::clock::next_tick;
 use hearth_service::tasks::chain;
 use hearth_types::{Name, ProjectId};
 use plasmavmc_client::edge::FEATURE;
@@ -33,7 +34,10 @@ pub(crate) async fn run(store: &Store, cache: &EdgeCache, nodes: &NodeBook, lead
         if is_loaded && let Err(error) = place(store, cache, nodes, leadership).await {
             tracing::warn!(error = %chain(&error), "cannot place load balancers; retrying");
         }
-        let _ = tokio::time::timeout(PERIOD, changes.changed()).await;
+        tokio::select! {
+            Ok(()) = changes.changed() => {}
+            () = next_tick(PERIOD) => {}
+        }
     }
 }
 

@@ -7,7 +7,7 @@ use plasmavmc_client::guard::{GuardRecord, lease_key, record_key};
 use plasmavmc_client::types::{Vm, VmCreate, VmState};
 
 use crate::agent::{SMALL, SimAgent, Size};
-use crate::harness::{Cluster, Server, name, until};
+use crate::harness::{Cluster, PATIENCE, Server, name, until};
 use crate::lifecycle::settled;
 
 /// A steady store for 20 s, the margin, a loaded machine.
@@ -167,4 +167,40 @@ async fn guests_of_a_lost_node_are_restarted_elsewhere_and_its_own_are_left_alon
         (end.node, end.epoch, end.state),
         (there.node, 2, VmState::Running)
     );
+}
+
+/// With one node the leader does not poll the guards, so each step here has to wake it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_only_node_is_fenced_and_gets_its_guest_back_with_each_new_lease() {
+    let cluster = Cluster::start().await;
+    let (server, client, _) = cluster.ready().await;
+    let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
+    until("the node registers", async || {
+        client.list_nodes().await.unwrap().items.pop()
+    })
+    .await;
+    let lease = guard(&cluster, "node01").await;
+    create(&client, "web", "", true).await;
+    agent.die().await;
+    cluster.store.lease_revoke(lease).await.unwrap();
+    let begin = Instant::now();
+    while !fenced(&cluster, "node01").await {
+        assert!(begin.elapsed() < TAKES, "the node is not fenced");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    // One deadline for all: the safety net alone would take half a minute for each.
+    let deadline = Instant::now() + PATIENCE;
+    for _ in 0..5 {
+        guard(&cluster, "node01").await;
+        let record = cluster.store.get(record_key("node01")).await.unwrap().unwrap();
+        until("the VM is assigned again", async || {
+            assert!(Instant::now() < deadline, "new leases do not wake the leader");
+            let assigned = cluster.store.list("/plasmavmc/v1/assign/").await.unwrap();
+            assigned
+                .kvs
+                .into_iter()
+                .find(|kv| kv.mod_revision > record.mod_revision)
+        })
+        .await;
+    }
 }

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use hearth_service::clock::next_tick;
 use hearth_service::format::Format;
 use hearth_service::tasks::{Kind, chain};
 use plasmavmc_client::agent::{HostNetworkStatus, HostNetworks};
@@ -160,7 +161,7 @@ async fn follow_networks(state: &Mutex<State>, mut setup: Setup) {
         state.host_networks.report(|status| status.bridges = bridges);
         drop(state);
         tokio::select! {
-            () = tokio::time::sleep(LOOK) => {}
+            () = next_tick(LOOK) => {}
             () = changed.notified() => {}
         }
     }

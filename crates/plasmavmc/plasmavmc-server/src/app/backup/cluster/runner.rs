@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use chainfire_client::Compare;
 use hearth_backup::{BackupError, Manifest, Repository};
+use hearth_service::clock::next_tick;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::chain;
 use plasmavmc_client::backups::cluster::format::Metadata;
@@ -16,6 +17,7 @@ use crate::app::backup::repositories::api_error;
 use crate::app::backup::retention::{Candidate, expired, file_names};
 use crate::app::backup::{describe, precondition, targets};
 use crate::app::vm::now_ms;
+use crate::changes::Changes;
 
 const POLL: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_secs(10);
@@ -26,18 +28,23 @@ const MAX_MESSAGE_CHARS: usize = 4000;
 /// Runs until it is dropped.
 pub(crate) async fn run(app: &App, leader: &Compare) {
     let backups = async {
+        let mut changes = Changes::new(app.0.store.client(), state::KEY);
         loop {
-            if let Err(error) = Box::pin(step(app, leader)).await {
-                tracing::warn!(error = %chain(&error), "the cluster backup was interrupted; retrying");
-                sleep(RETRY).await;
+            match Box::pin(step(app, leader, &mut changes)).await {
+                // Schedules are due on full minutes, when this returns too.
+                Ok(()) => changes.wait().await,
+                Err(error) => {
+                    tracing::warn!(error = %chain(&error), "the cluster backup was interrupted; retrying");
+                    sleep(RETRY).await;
+                }
             }
-            sleep(POLL).await;
+            next_tick(POLL).await;
         }
     };
     tokio::join!(backups, Box::pin(restore::run(app, leader)));
 }
 
-async fn step(app: &App, leader: &Compare) -> Result<(), ApiError> {
+async fn step(app: &App, leader: &Compare, changes: &mut Changes) -> Result<(), ApiError> {
     let mut state = state::update(&app.0.store, Some(leader), &|state| {
         if app.0.repositories.is_drill() {
             Ok(())
@@ -49,6 +56,7 @@ async fn step(app: &App, leader: &Compare) -> Result<(), ApiError> {
     let Some(run) = state.active().cloned() else {
         return Ok(());
     };
+    changes.suspend();
     let attempt = Attempt { app, leader, run };
     attempt.update(&|run| run.attempts += 1).await?;
     let result = tokio::select! {

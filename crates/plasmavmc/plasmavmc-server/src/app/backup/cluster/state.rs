@@ -15,7 +15,7 @@ use crate::store::records::{Record, VERSION};
 use crate::store::requests::Along;
 use crate::store::{Store, Stored, encode, unchanged};
 
-const KEY: &str = "/plasmavmc/v1/backups/cluster";
+pub(super) const KEY: &str = "/plasmavmc/v1/backups/cluster";
 const MAX_RUNS: usize = 10;
 /// How long after its time a scheduled backup may still be missing.
 const GRACE_MS: i64 = 6 * 3_600_000;
