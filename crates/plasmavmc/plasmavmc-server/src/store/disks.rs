@@ -179,10 +179,11 @@ impl Store {
             && matches!(seen.phase, Phase::Preparing | Phase::Starting | Phase::Failed)
             && is_journaled
             && vm.placed.epoch > 1;
-        // Snapshots, clones and restores create a disk without a start. The last two leave no trace in the record but a later
-        // generation, so that counts if the node has forgotten the VM, or if it has nothing else to boot from.
+        // Snapshots, clones and restores create a disk without a start. The first two leave a required node feature. A restore
+        // leaves only a later generation, so that counts if the node has forgotten the VM, or if it has nothing else to boot from.
+        let is_layered = vm.wishes.features.contains(super::snapshot::SNAPSHOTS);
         let was_filled = !vm.snapshots.entries.is_empty()
-            || ((!is_journaled || (vm.image.is_none() && vm.cdroms.is_empty()))
+            || ((is_layered || !is_journaled || (vm.image.is_none() && vm.cdroms.is_empty()))
                 && vm.hold.is_none()
                 && vm.generation > 1
                 && seen.phase == Phase::Stopped);
