@@ -2,7 +2,7 @@
 //!
 //! Each bug is a change of one place of FlashDNS's answer code, made in a copy of its crate below
 //! `target/mutants`; the differential test must fail there, and must pass without a bug. It needs NSD, Knot
-//! or BIND, and takes a few seconds for each bug. It is not a part of `ci`: what it checks is the test.
+//! or BIND, and takes a few seconds for each bug. `./test --full --part mutants` runs it.
 
 use std::{
     fs,
@@ -47,14 +47,14 @@ const BUGS: &[Bug] = &[
     (
         "a negative answer has the SOA's own time to live",
         "answer.rs",
-        "soa.ttl_s.min(minimum)",
-        "soa.ttl_s.max(minimum)",
+        "negative_ttl(soa.ttl_s, rdata)",
+        "negative_ttl(soa.ttl_s, rdata).max(soa.ttl_s)",
     ),
     (
         "a referral has no glue",
         "answer.rs",
-        "if self.addresses(step, servers, Some(start)) {",
-        "if start < MAX_NAME {",
+        "self.addresses(step, servers, Some(start))",
+        "Ok(())",
     ),
     (
         "a name that became too long is not reported",
@@ -153,17 +153,21 @@ fn prepare(folder: &Path, bug: Option<&Bug>) -> Result<()> {
     let manifest = manifest.replace(members, &format!("members = [\"{CRATE}\"]"));
     fs::write(folder.join("Cargo.toml"), manifest)?;
     fs::copy(root().join("Cargo.lock"), folder.join("Cargo.lock"))?;
-    if let Some((name, file, before, after)) = bug {
-        let path = folder.join(CRATE).join("src").join(file);
-        let code = fs::read_to_string(&path)?;
-        let places = code.matches(before).count();
-        ensure!(
-            places == 1,
-            "`{name}` has {places} places in {file}; mend its entry"
-        );
-        fs::write(path, code.replace(before, after))?;
+    if let Some(bug) = bug {
+        fs::write(folder.join(CRATE).join("src").join(bug.1), mutated(bug)?)?;
     }
     Ok(())
+}
+
+/// The source file with the bug in it.
+fn mutated((name, file, before, after): &Bug) -> Result<String> {
+    let code = fs::read_to_string(root().join(CRATE).join("src").join(file))?;
+    let matches = code.matches(before).count();
+    ensure!(
+        matches == 1,
+        "`{name}` matches {matches} places in {file}; update its entry"
+    );
+    Ok(code.replace(before, after))
 }
 
 pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
@@ -178,4 +182,14 @@ pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn every_mutant_applies_to_the_current_source() {
+        for bug in super::BUGS {
+            super::mutated(bug).unwrap();
+        }
+    }
 }

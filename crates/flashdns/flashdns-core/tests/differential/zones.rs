@@ -113,17 +113,15 @@ const TYPES: [u16; 16] = [1, 1, 1, 1, 2, 5, 6, 15, 16, 28, 33, 39, 43, 255, 257,
 pub fn question(random: &mut Random, zone: &str, id: usize) -> (String, u16, Vec<u8>) {
     let mut name = match random.below(40) {
         0..=2 => zone.to_owned(),
-        // Long enough for a DNAME to overflow.
-        3 => format!(
-            "{}.{}.{zone}",
-            ["n".repeat(60).as_str(); 4][..3].join("."),
-            "m".repeat(45)
-        ),
-        4 => format!(
-            "{}.{}.{zone}",
-            ["n".repeat(60).as_str(); 4][..3].join("."),
-            random.name(false)
-        ),
+        // Of the maximum length, so that any DNAME with a longer target overflows.
+        3 | 4 => {
+            let suffix = format!(
+                "{}.{}.{zone}",
+                ["n".repeat(60).as_str(); 3].join("."),
+                random.name(false)
+            );
+            format!("{}.{suffix}", "m".repeat((253 - suffix.len()).min(63)))
+        }
         _ => format!("{}.{zone}", random.name(true)),
     };
     if random.below(4) == 0 {
