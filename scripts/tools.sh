@@ -90,7 +90,7 @@ install_console_packages() {
   fi
 }
 
-# install_tools [full] : installs what is missing and puts it on PATH. A check whose tool is missing is skipped by name, or fails.
+# install_tools [full] : installs what is missing and puts it on PATH. A check whose tool is missing fails, unless .config/expected-skips.txt allows the skip.
 install_tools() {
   local tool name version prefix tools=("${VERSIONS[@]}")
   [ "${1:-}" != full ] || tools+=("${FULL_VERSIONS[@]}")

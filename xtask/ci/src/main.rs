@@ -11,28 +11,34 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
+use crate::changed::Selection;
 use crate::options::{Level, Options, USAGE};
 use crate::report::{Counts, Results};
+use crate::skips::ExpectedSkips;
 use crate::steps::{Kind, Lane, Step};
 
-mod long;
+mod changed;
+mod gate;
 mod options;
+mod parts;
 mod process;
 mod report;
+mod skips;
 mod steps;
 
 /// Lines of a simulation's figures that are shown.
 const FIGURE_LINES: usize = 72;
 
 fn main() -> Result<ExitCode> {
+    let usage = format!("{USAGE}\n\nParts: {}", parts::names());
     let options = match Options::parse(std::env::args().skip(1)) {
         Ok(Some(options)) => options,
         Ok(None) => {
-            println!("{USAGE}");
+            println!("{usage}");
             return Ok(ExitCode::SUCCESS);
         }
         Err(error) => {
-            eprintln!("error: {error}\n\n{USAGE}");
+            eprintln!("error: {error}\n\n{usage}");
             return Ok(ExitCode::from(2));
         }
     };
@@ -42,9 +48,17 @@ fn main() -> Result<ExitCode> {
     let target = std::path::absolute(std::env::var_os("CARGO_TARGET_DIR").unwrap_or("target".into()))?;
     let runner = Runner {
         level: options.level,
+        expected_skips: ExpectedSkips::load(options.level)?,
         logs: target.join("ci"),
     };
-    let (steps, left_out) = steps::select(steps::all(&options, &target), &options.only)?;
+    let mut changed = None;
+    if options.changed {
+        changed = Selection::of(&changed::files(options.base.as_deref())?, Path::new("."));
+        if changed.is_none() {
+            println!("one of them can affect every check, so all are run");
+        }
+    }
+    let (steps, left_out) = steps::select(steps::all(&options, changed.as_ref(), &target), &options.only)?;
     let mut done = runner.run_all(&steps)?;
     done.extend(
         left_out
@@ -82,6 +96,7 @@ impl Done {
 
 struct Runner {
     level: Level,
+    expected_skips: ExpectedSkips,
     logs: PathBuf,
 }
 
@@ -121,11 +136,12 @@ impl Runner {
         let (mut results, mut shown) = match &step.kind {
             Kind::Tests(junit) if junit.exists() => {
                 let mut results = Results::from_junit(&std::fs::read_to_string(junit)?)?;
-                for (name, _) in long::SCENARIOS.iter().filter(|_| step.skips_long_scenarios) {
-                    results.add_skipped(name, long::REASON);
-                }
-                std::fs::write(self.logs.join("test-times.txt"), results.times(usize::MAX))?;
-                let shown = results.details(self.level);
+                step.required.iter().for_each(|name| results.require(name));
+                std::fs::write(
+                    self.logs.join(format!("{}-times.txt", step.name)),
+                    results.times(usize::MAX),
+                )?;
+                let shown = results.details(&self.expected_skips);
                 (results, shown)
             }
             _ => {
@@ -134,16 +150,16 @@ impl Runner {
                     Kind::Figures if outcome.ok => report::tail(&outcome.output, FIGURE_LINES),
                     _ => String::new(),
                 };
-                let shown = shown + &results.problems(self.level);
+                let shown = shown + &results.problems(&self.expected_skips);
                 (results, shown)
             }
         };
-        if !outcome.ok && results.counts(self.level).failed == 0 {
+        if !outcome.ok && results.counts(&self.expected_skips).failed == 0 {
             // The runner itself failed, or was stopped.
             results = Results::of_step(step.name, false, &outcome.output);
-            shown += &results.problems(self.level);
+            shown += &results.problems(&self.expected_skips);
         }
-        let counts = results.counts(self.level);
+        let counts = results.counts(&self.expected_skips);
         let seconds = outcome.took.as_secs_f64();
         println!("{shown}   {} in {seconds:.1} s: {counts}", step.name);
         Ok(Done {

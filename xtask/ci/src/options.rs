@@ -2,12 +2,16 @@
 
 use anyhow::{Context, Result, bail, ensure};
 
-pub(crate) const USAGE: &str = "\
-Usage: ./test [--quick | --full] [--only STEP]... [--filter EXPRESSION]
+use crate::parts::{self, Part};
 
-  (default)            what CI runs: every feature at a small size
+pub(crate) const USAGE: &str = "\
+Usage: ./test [--quick | --changed [BASE] | --full [--part NAME]] [--only STEP]... [--filter EXPRESSION]
+
+  (default)            what CI runs: lints, simulations and tests at a small size
   --quick              formatting, lints, unit tests and the README's first VM
-  --full               full sizes, cloud images, the rack, foreign test suites; takes hours
+  --changed [BASE]     the checks for files changed since BASE (default: the upstream branch, or HEAD)
+  --full               full sizes, KVM, cloud images, the rack, foreign test suites; takes hours
+  --part NAME          one part of --full
   --only STEP          run only this step and the build; may be repeated
   --filter EXPRESSION  run only the tests that this nextest filter selects, as in 'test(cloud_image)'";
 
@@ -33,14 +37,18 @@ impl Level {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Options {
     pub(crate) level: Level,
+    pub(crate) part: Option<&'static Part>,
+    pub(crate) changed: bool,
+    /// What `--changed` compares with.
+    pub(crate) base: Option<String>,
     pub(crate) only: Vec<String>,
     pub(crate) filter: Option<String>,
 }
 
 impl Options {
     /// `None` when help was requested.
-    pub(crate) fn parse(mut args: impl Iterator<Item = String>) -> Result<Option<Options>> {
-        let mut options = Options::default();
+    pub(crate) fn parse(args: impl Iterator<Item = String>) -> Result<Option<Options>> {
+        let (mut options, mut args) = (Options::default(), args.peekable());
         while let Some(arg) = args.next() {
             let (flag, inline) = arg
                 .split_once('=')
@@ -58,6 +66,16 @@ impl Options {
                         Level::Full
                     };
                 }
+                "--part" => {
+                    ensure!(options.part.is_none(), "give one --part for each run");
+                    options.part = Some(parts::find(&value()?)?);
+                }
+                "--changed" => {
+                    options.changed = true;
+                    options.base = inline
+                        .map(str::to_owned)
+                        .or_else(|| args.next_if(|next| !next.starts_with('-')));
+                }
                 "--only" => options.only.push(value()?),
                 "--filter" => options.filter = Some(value()?),
                 // Still accepted; no step depends on the time that is left.
@@ -66,6 +84,14 @@ impl Options {
                 _ => bail!("unknown argument `{arg}`"),
             }
         }
+        ensure!(
+            options.part.is_none() || options.level == Level::Full,
+            "--part needs --full"
+        );
+        ensure!(
+            !options.changed || options.level == Level::Standard,
+            "--changed cannot be combined with --quick or --full"
+        );
         Ok(Some(options))
     }
 }
@@ -84,11 +110,22 @@ mod tests {
             level: Level::Full,
             only: vec!["test".into(), "sim".into()],
             filter: Some("test(=a)".into()),
+            ..Options::default()
         };
         let line = "--full --only test --only=sim --minutes 83 --filter=test(=a)";
         assert_eq!(parse(line).unwrap(), Some(expected));
         assert_eq!(parse("--help").unwrap(), None);
-        for bad in ["--ful", "--only", "--quick --full"] {
+        let base = |line| parse(line).unwrap().unwrap().base;
+        assert_eq!(base("--changed main").as_deref(), Some("main"));
+        assert_eq!(base("--changed --only test"), None);
+        for bad in [
+            "--ful",
+            "--only",
+            "--quick --full",
+            "--part kvm",
+            "--full --part kmv",
+            "--full --changed",
+        ] {
             assert!(parse(bad).is_err(), "{bad}");
         }
     }

@@ -4,12 +4,10 @@ use std::fmt::Write;
 
 use anyhow::{Context, Result};
 
-use crate::options::Level;
+use crate::skips::{self, ExpectedSkips};
 
 /// A test that returns early prints this; the runner sees a pass.
 const SKIPPED: &str = "SKIPPED: ";
-/// The reason of a skip that no installation step avoids (`test_env::unsupported`).
-const UNSUPPORTED: &str = "not supported on this machine: ";
 /// Lines of a failed check's output that are shown.
 const TAIL_LINES: usize = 80;
 /// Slowest tests that every run shows.
@@ -72,9 +70,8 @@ impl Check {
             .filter_map(|line| Some(line.split_once(SKIPPED)?.1))
     }
 
-    fn count(&self, level: Level) -> Counts {
-        let avoidable = self.skips().any(|reason| !reason.starts_with(UNSUPPORTED));
-        if !self.ok || (avoidable && level == Level::Full) {
+    fn count(&self, expected: &ExpectedSkips) -> Counts {
+        if !self.ok || self.skips().any(|reason| !expected.contains(reason)) {
             Counts::FAILED
         } else if self.skips().next().is_some() {
             Counts::SKIPPED
@@ -132,13 +129,17 @@ impl Results {
         Ok(Results(checks))
     }
 
-    pub(crate) fn add_skipped(&mut self, name: &str, reason: &str) {
-        self.0
-            .extend(Results::of_step(name, true, &format!("{SKIPPED}{reason}")).0);
+    /// Adds a failure unless a test whose name contains `name` ran without a skip.
+    pub(crate) fn require(&mut self, name: &str) {
+        let ran = |check: &Check| check.name.contains(name) && check.skips().next().is_none();
+        if !self.0.iter().any(ran) {
+            let message = "this test is required (xtask/ci/src/gate.rs), but it was skipped or not found";
+            self.0.extend(Results::of_step(name, false, message).0);
+        }
     }
 
-    pub(crate) fn counts(&self, level: Level) -> Counts {
-        self.0.iter().map(|check| check.count(level)).sum()
+    pub(crate) fn counts(&self, expected: &ExpectedSkips) -> Counts {
+        self.0.iter().map(|check| check.count(expected)).sum()
     }
 
     /// The slowest tests, one a line.
@@ -150,7 +151,7 @@ impl Results {
     }
 
     /// Every skip with its reason, and every failure, also of a first attempt, with the end of its output.
-    pub(crate) fn problems(&self, level: Level) -> String {
+    pub(crate) fn problems(&self, expected: &ExpectedSkips) -> String {
         let mut text = String::new();
         for check in &self.0 {
             for reason in check.skips() {
@@ -162,9 +163,19 @@ impl Results {
                 let _ = write!(text, "   FLAKY: {}\n{}", check.name, tail(output, TAIL_LINES));
             }
         }
-        for check in self.0.iter().filter(|check| check.count(level) == Counts::FAILED) {
+        for check in self
+            .0
+            .iter()
+            .filter(|check| check.count(expected) == Counts::FAILED)
+        {
             let _ = if check.ok {
-                writeln!(text, "   FAILED: {}: --full allows no avoidable skip", check.name)
+                let mut unexpected = check.skips().filter(|reason| !expected.contains(reason));
+                let (name, reason) = (&check.name, unexpected.next().unwrap_or_default());
+                writeln!(
+                    text,
+                    "   FAILED: {name}: this skip is not in {}: {reason}",
+                    skips::FILE
+                )
             } else {
                 write!(
                     text,
@@ -177,11 +188,11 @@ impl Results {
         text
     }
 
-    pub(crate) fn details(&self, level: Level) -> String {
+    pub(crate) fn details(&self, expected: &ExpectedSkips) -> String {
         format!(
             "   slowest tests:\n{}{}",
             self.times(SLOWEST),
-            self.problems(level)
+            self.problems(expected)
         )
     }
 }
@@ -201,6 +212,7 @@ pub(crate) fn tail(output: &str, count: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::options::Level;
 
     const REPORT: &str = r#"<testsuites><testsuite name="a">
 <testcase name="passes" classname="a" time="0.5"><system-out>noise</system-out></testcase>
@@ -210,15 +222,33 @@ SKIPPED: not supported on this machine: no KVM</system-out></testcase>
 <testcase name="no_kvm" classname="a" time="1.0"><system-err>SKIPPED: not supported on this machine: no KVM</system-err></testcase>
 </testsuite></testsuites>"#;
 
+    fn expected(level: Level) -> ExpectedSkips {
+        let text = "[every level]\nnot supported on this machine: no KVM\n[below full]\nno etcd";
+        ExpectedSkips::parse(text, level, true).unwrap()
+    }
+
     #[test]
-    fn each_test_counts_once_and_full_fails_avoidable_skips() {
+    fn a_required_test_must_run() {
+        for (name, failed) in [("passes", 1), ("no_kvm", 2), ("renamed", 2)] {
+            let mut results = Results::from_junit(REPORT).unwrap();
+            results.require(name);
+            assert_eq!(
+                results.counts(&expected(Level::Standard)).failed,
+                failed,
+                "{name}"
+            );
+        }
+    }
+
+    #[test]
+    fn each_test_counts_once_and_an_unexpected_skip_fails() {
         let results = Results::from_junit(REPORT).unwrap();
         assert_eq!(
-            results.counts(Level::Standard).to_string(),
+            results.counts(&expected(Level::Standard)).to_string(),
             "1 passed, 1 failed, 2 skipped"
         );
         assert_eq!(
-            results.counts(Level::Full).to_string(),
+            results.counts(&expected(Level::Full)).to_string(),
             "1 passed, 2 failed, 1 skipped"
         );
     }
@@ -226,7 +256,7 @@ SKIPPED: not supported on this machine: no KVM</system-out></testcase>
     #[test]
     fn shows_what_failed_tests_printed_and_not_what_others_did() {
         let results = Results::from_junit(REPORT).unwrap();
-        let shown = results.problems(Level::Standard);
+        let shown = results.problems(&expected(Level::Standard));
         assert!(shown.contains("FAILED: a fails\n   | why it failed"), "{shown}");
         assert!(
             shown.contains("a two_skips: no etcd") && !shown.contains("noise"),
@@ -248,9 +278,9 @@ SKIPPED: not supported on this machine: no KVM</system-out></testcase>
 <flakyFailure type="test failure"><system-err>why it failed</system-err></flakyFailure>
 <system-out>noise</system-out></testcase></testsuite></testsuites>"#;
         let results = Results::from_junit(report).unwrap();
-        assert_eq!(results.counts(Level::Standard), Counts::PASSED);
+        assert_eq!(results.counts(&expected(Level::Standard)), Counts::PASSED);
         assert_eq!(
-            results.problems(Level::Standard),
+            results.problems(&expected(Level::Standard)),
             "   FLAKY: a racy\n   | why it failed\n"
         );
     }
@@ -258,6 +288,6 @@ SKIPPED: not supported on this machine: no KVM</system-out></testcase>
     #[test]
     fn a_step_that_counted_nothing_but_failed_is_a_failure() {
         let results = Results::of_step("build", false, "error[E0308]: mismatched types");
-        assert_eq!(results.counts(Level::Standard), Counts::FAILED);
+        assert_eq!(results.counts(&expected(Level::Standard)), Counts::FAILED);
     }
 }

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use crate::long;
+use crate::changed::Selection;
+use crate::gate;
 use crate::options::{Level, Options};
+use crate::parts::{self, Part};
 
 /// The step that every later one needs.
 pub(crate) const BUILD: &str = "build";
@@ -52,12 +54,12 @@ pub(crate) struct Step {
     pub(crate) lane: Lane,
     pub(crate) kind: Kind,
     pub(crate) limit: Duration,
-    /// Whether it leaves out [`long::SCENARIOS`].
-    pub(crate) skips_long_scenarios: bool,
+    /// Tests that it must run.
+    pub(crate) required: &'static [&'static str],
 }
 
-/// The steps of a level, each lane's in the order of running.
-pub(crate) fn all(options: &Options, target: &Path) -> Vec<Step> {
+/// The steps of a level, part or change, each lane's in the order of running.
+pub(crate) fn all(options: &Options, changed: Option<&Selection>, target: &Path) -> Vec<Step> {
     let (level, full) = (options.level, options.level == Level::Full);
     // Only a hang reaches the limit: a background step may wait for the whole of the tests.
     let limit = Duration::from_secs(if full { 24 * 3600 } else { 75 * 60 });
@@ -67,34 +69,48 @@ pub(crate) fn all(options: &Options, target: &Path) -> Vec<Step> {
         lane,
         kind: Kind::Whole,
         limit,
-        skips_long_scenarios: false,
+        required: &[],
     };
     let path = |name: &str| quoted(&target.join(name).to_string_lossy());
-    let profile = if full { "test-full" } else { "test-standard" };
+    let optimised = full && options.part.is_none_or(Part::is_optimised);
+    let profile = if optimised { "test-full" } else { "test-standard" };
     let xtask = path(&format!("{profile}/xtask"));
     // Programs and tests are built together, so that cargo resolves features once. nextest is then given the list of
     // binaries and runs no cargo, which leaves the build directory's lock to the other steps.
     let (binaries, metadata) = (path("ci/binaries.json"), path("ci/metadata.json"));
-    let wrapper = if full { "" } else { LINT_WHILE_BUILDING };
+    let wrapper = if optimised { "" } else { LINT_WHILE_BUILDING };
     let compile = format!("{wrapper}cargo build --locked --workspace --bins --tests --profile {profile}");
+    let directory = path(profile);
     let build = format!(
-        "{compile} --timings; \
+        "scripts/crate-cache restore {directory}; {compile} --timings; scripts/crate-cache save {directory}; \
          cargo nextest list --locked --workspace --cargo-profile {profile} --list-type binaries-only -T json >{binaries}; \
          cargo metadata --locked --format-version 1 >{metadata}"
     );
     // At small sizes, a test waits for about half of its time. More tests at once only slow each other down.
     let threads = std::thread::available_parallelism().map_or(2, usize::from) * if full { 1 } else { 2 };
-    let mut test = format!(
-        "cargo nextest run --binaries-metadata {binaries} --cargo-metadata {metadata} --profile {} --test-threads {threads}",
-        level.name()
-    );
-    if let Some(filter) = &options.filter {
-        test += &format!(" --ignore-default-filter -E {}", quoted(filter));
-    }
-    let skips_long_scenarios = level == Level::Standard && options.filter.is_none();
-    if skips_long_scenarios {
-        test += &format!(" -E {}", quoted(&long::filter()));
-    }
+    let nextest = |filters: &[String]| {
+        let mut command = format!(
+            "cargo nextest run --binaries-metadata {binaries} --cargo-metadata {metadata} --profile {} --test-threads {threads}",
+            level.name()
+        );
+        let filters = Vec::from_iter(
+            filters
+                .iter()
+                .chain(&options.filter)
+                .map(|filter| format!("({filter})")),
+        );
+        if !filters.is_empty() {
+            command += &format!(" --ignore-default-filter -E {}", quoted(&filters.join(" & ")));
+        }
+        command
+    };
+    // nextest keeps its reports here whatever the target directory is.
+    let report = || Kind::Tests(Path::new("target/nextest").join(level.name()).join("junit.xml"));
+    let mut filters = Vec::from_iter(changed.map(Selection::filter));
+    filters.extend(options.part.and_then(Part::filter));
+    filters.extend(full.then(|| format!("not ({})", parts::RELEASE_TESTS)));
+    let mut test = nextest(&filters);
+    let is_gate = level == Level::Standard && filters.is_empty() && options.filter.is_none();
     let mut steps = vec![
         step("fmt", Lane::First, "cargo fmt --all --check"),
         step(BUILD, Lane::First, &build),
@@ -112,12 +128,27 @@ pub(crate) fn all(options: &Options, target: &Path) -> Vec<Step> {
         let speed =
             format!("cargo xtask-fast bench summary --check --hearthd {dist}/hearthd --dir {scratch}");
         steps.push(step("speed", Lane::First, &speed));
+        // What `./hearth up` builds. An emulated machine with nested guests also needs the host to itself.
+        steps.push(step(
+            "release",
+            Lane::First,
+            "cargo build --locked --release -p hearth -p hearthd",
+        ));
+        let (release, mut kvm) = (path("release"), nextest(&[parts::RELEASE_TESTS.to_owned()]));
+        if options.filter.is_some() && options.part.is_none() {
+            // The filter may be meant for the `test` step alone.
+            kvm += " --no-tests pass";
+        }
+        let kvm = format!("HEARTH_TEST_PROGRAMS={release} HEARTH_RELEASE_PROGRAMS={release} {kvm}");
+        steps.push(Step {
+            kind: report(),
+            ..step("kvm", Lane::First, &kvm)
+        });
         test = format!("HEARTH_BASELINE_PROGRAMS={baseline} HEARTH_DIST_PROGRAMS={dist} {test}");
     }
     steps.push(Step {
-        // nextest keeps its reports here whatever the target directory is.
-        kind: Kind::Tests(Path::new("target/nextest").join(level.name()).join("junit.xml")),
-        skips_long_scenarios,
+        kind: report(),
+        required: if is_gate { &gate::REQUIRED } else { &[] },
         ..step("test", Lane::Tests, &test)
     });
     steps.push(if full {
@@ -155,8 +186,16 @@ pub(crate) fn all(options: &Options, target: &Path) -> Vec<Step> {
         steps.push(step("doc", Lane::Background, &doc));
         steps.push(step("advisories", Lane::Background, "scripts/check-advisories"));
         steps.push(step("attacks", Lane::Background, &format!("{xtask} attacks")));
-        steps.push(step("mutants", Lane::Background, &format!("{xtask} mutants")));
+        steps.push(Step {
+            kind: Kind::Figures,
+            ..step("mutants", Lane::Background, &format!("{xtask} mutants"))
+        });
     }
+    steps.retain(|step| {
+        step.name == BUILD
+            || options.part.is_none_or(|part| part.steps.contains(&step.name))
+                && changed.is_none_or(|changed| changed.steps.contains(step.name))
+    });
     steps
 }
 
@@ -189,7 +228,7 @@ mod tests {
             level,
             ..Options::default()
         };
-        all(&options, Path::new("/target"))
+        all(&options, None, Path::new("/target"))
     }
 
     fn names(steps: &[Step]) -> String {
@@ -204,8 +243,24 @@ mod tests {
         assert_eq!(names(&steps(Level::Standard)), format!("fmt build tidy {checks}"));
         assert_eq!(
             names(&steps(Level::Full)),
-            format!("fmt build tidy baseline dist speed {checks} doc advisories attacks mutants")
+            format!("fmt build tidy baseline dist speed release kvm {checks} doc advisories attacks mutants")
         );
+    }
+
+    #[test]
+    fn the_parts_together_have_every_step() {
+        let mut found = std::collections::BTreeSet::new();
+        for part in parts::PARTS {
+            let options = Options {
+                level: Level::Full,
+                part: Some(part),
+                ..Options::default()
+            };
+            let steps = all(&options, None, Path::new("/target"));
+            assert_eq!(steps.len(), part.steps.len() + 1, "{}", part.name);
+            found.extend(steps.iter().map(|step| step.name));
+        }
+        assert_eq!(found, steps(Level::Full).iter().map(|step| step.name).collect());
     }
 
     #[test]

@@ -80,12 +80,12 @@ pub fn requires_full(what: &str) -> bool {
     skipped
 }
 
-/// Reports a skip that can be avoided, such as a missing package. `./test --full` counts it as a failure.
+/// Reports a skip that can be avoided, such as a missing package. It fails unless it is in `.config/expected-skips.txt`.
 pub fn skip(reason: impl Display) {
     println!("SKIPPED: {reason}");
 }
 
-/// Reports a skip that no installation step avoids (hardware, kernel, privileges). No level counts it as a failure.
+/// Reports a skip that no installation step avoids (hardware, kernel, privileges). It must be in that file too.
 pub fn unsupported(reason: impl Display) {
     println!("SKIPPED: not supported on this machine: {reason}");
 }

@@ -15,8 +15,7 @@ use tempfile::TempDir;
 /// The guest's address, in a network namespace of its own.
 pub(super) const ADDRESS: &str = "192.0.2.2";
 /// The processor that Hearth emulates.
-const TCG: &str =
-    "-accel tcg,tb-size=128 -cpu qemu64,+cx16,+lahf_lm,+popcnt,+sse3,+ssse3,+sse4.1,+sse4.2,+rdrand";
+const TCG: &str = "-accel tcg,tb-size=128,thread=single -cpu qemu64,+cx16,+lahf_lm,+popcnt,+sse3,+ssse3,+sse4.1,+sse4.2,+rdrand";
 const TAP: &str = "ip tuntap add tap0 mode tap && ip address add 192.0.2.1/24 dev tap0 && ip link set tap0 up && exec \"$@\"";
 
 pub(super) struct Bare {

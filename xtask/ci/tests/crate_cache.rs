@@ -1,0 +1,34 @@
+//! `scripts/crate-cache` on a small build directory.
+
+use std::process::Command;
+
+const SCENARIO: &str = r#"
+cd "$(mktemp -d)"; trap 'rm -rf "$PWD"' EXIT
+export HEARTH_CRATE_CACHE="$PWD/the cache"
+mkdir -p a/test-standard/{deps,build/serde_json-1a,.fingerprint/{serde_json-1a,hearth-ci-2b}}
+touch a/test-standard/deps/{libserde_json-1a.rlib,hearth_ci-2b}
+"$0" save "$PWD/a/test-standard"
+"$0" restore "$PWD/b/test-standard" >&2
+(cd b/test-standard; echo */* .fingerprint/*)
+
+CFLAGS=-Dother "$0" restore "$PWD/other/test-standard"
+test ! -e other/test-standard
+truncate -s -3 "$HEARTH_CRATE_CACHE"/*
+"$0" restore "$PWD/damaged/test-standard"
+rmdir damaged "$HEARTH_CRATE_CACHE"
+HEARTH_CRATE_CACHE=/dev/null/unwritable "$0" save "$PWD/a/test-standard"
+"#;
+
+#[test]
+fn only_foreign_crates_are_restored_and_a_bad_cache_is_harmless() {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/crate-cache");
+    let output = Command::new("bash")
+        .args(["-euc", SCENARIO, script])
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(
+        String::from_utf8_lossy(&output.stdout),
+        "build/serde_json-1a deps/libserde_json-1a.rlib .fingerprint/serde_json-1a\n"
+    );
+}
