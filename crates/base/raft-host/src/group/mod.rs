@@ -192,6 +192,7 @@ impl<F: FileSystem> Group<F> {
         for id in self.proposals.expired(now) {
             out.replies.push(Reply::Proposed(id, Err(ProposeError::Unknown)));
         }
+        self.forward_again(now, out);
         let replies = &mut out.replies;
         self.conf_changes.retain(|_, (id, deadline)| {
             let keep = *deadline > now;
