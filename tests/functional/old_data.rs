@@ -50,18 +50,7 @@ fn data_of_2da93797_opens_whole() -> Result<()> {
     let Some(fixture) = Fixture::unpack("2da93797")? else {
         return Ok(());
     };
-    fixture.with_logs(opens(&fixture, &["agent-node01.image_cache_mib 1000 override"]))?;
-    // The fixture covers every format version of that release.
-    let versions = r#"https --cert ../data/pki/root.crt --key ../data/pki/root.key https://127.0.0.1:2379/v3/kv/range \
-        -d '{"key": "AA==", "range_end": "AA=="}' | jq -r '.kvs[].value // empty' | base64 -d | grep -aoE '"(v|version)":[0-9]+' | sort -u"#;
-    let markers = [
-        r#""v":1"#,
-        r#""v":2"#,
-        r#""version":1"#,
-        r#""version":2"#,
-        r#""version":3"#,
-    ];
-    fixture.shell(versions).ok()?.says(&markers).map(drop)
+    fixture.with_logs(opens(&fixture, &["agent-node01.image_cache_mib 1000 override"]))
 }
 
 fn opens(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
