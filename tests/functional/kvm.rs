@@ -2,6 +2,8 @@
 
 mod node;
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{tiny_image, wait};
@@ -12,6 +14,8 @@ use super::suspend::sleeper_is_woken;
 
 /// The limit of each step. A guest of an emulated KVM boots in a minute or two.
 const LIMIT_S: u64 = 600;
+/// Each request takes the node's only CPU from the guest that is waited for.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 #[test]
 fn a_node_runs_guests_under_kvm_with_vhost_net_and_cgroups() -> Result<()> {
@@ -164,7 +168,8 @@ fn in_qemu_process(node: &mut Node, script: &str) -> Result<String> {
 
 fn guest_prints(control: &Machine, script: &str, expected: &str) -> Result<()> {
     wait::until_ok(&format!("`{script}` in the guest"), LIMIT_S, || {
-        let output = control.hearth("vm exec web -- sh -ec").arg(script).ok()?;
+        let output = control.hearth("vm exec web -- sh -ec").arg(script).ok();
+        let output = output.inspect_err(|_| std::thread::sleep(POLL_INTERVAL))?;
         ensure!(output.stdout.contains(expected), "no `{expected}`: {output}");
         Ok(())
     })

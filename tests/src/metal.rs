@@ -28,7 +28,7 @@ const SILENCE: Duration = Duration::from_secs(240);
 const LIMIT: Duration = Duration::from_secs(900);
 /// A processor that QEMU emulates well, with what the programs are built for. Without the AES and carry-less multiplication
 /// instructions, emulated TLS is twelve times slower.
-const CPU: &str =
+pub const CPU: &str =
     "qemu64,+svm,+npt,+cx16,+lahf_lm,+popcnt,+sse3,+ssse3,+sse4.1,+sse4.2,+rdrand,+aes,+pclmulqdq";
 
 /// Begins a cluster, and leads machines there as `docs/guides/bare-metal.md` says.

@@ -5,12 +5,12 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::Console;
 use hearth_tests::machines::Machines;
-use hearth_tests::{Cmd, program, root, wait};
+use hearth_tests::{Cmd, metal, program, root, wait};
 
 use super::LIMIT_S;
 
-const DEVICES: &str = "-cpu max,phys-bits=36,la57=off -m 7G \
-    -netdev tap,id=lan,ifname=kvm0,script=no,downscript=no -device virtio-net-pci,netdev=lan,romfile=";
+const DEVICES: &str =
+    "-m 7G -netdev tap,id=lan,ifname=kvm0,script=no,downscript=no -device virtio-net-pci,netdev=lan,romfile=";
 
 pub(super) struct Node {
     console: Console,
@@ -32,7 +32,10 @@ impl Node {
         Cmd::new("ip").words("link set kvm0 master lan up").ok()?;
         let command = run_in_guest(kernel)
             .env("TMPDIR", machines.path())
-            .env("HEARTH_GUEST_DEVICES", DEVICES)
+            .env(
+                "HEARTH_GUEST_DEVICES",
+                format!("-cpu {},phys-bits=36 {DEVICES}", metal::CPU),
+            )
             .env("HEARTH_GUEST_DISK", "16G")
             .env("HEARTH_GUEST_INPUT", "/dev/stdin")
             .arg("bash")
