@@ -85,3 +85,12 @@ async fn a_client_that_lost_the_response_can_sign_out() {
     server.form("/oauth2/revoke", &format!("token={first}")).await;
     assert_eq!(refresh(&server, &lost).await, None);
 }
+
+#[tokio::test]
+async fn signing_out_with_a_superseded_token_ends_the_thiefs_session() {
+    let (server, first, owners) = rotated().await;
+    pass(&server, 11).await;
+    let thiefs = refresh(&server, &first).await.unwrap();
+    server.form("/oauth2/revoke", &format!("token={owners}")).await;
+    assert_eq!(refresh(&server, &thiefs).await, None);
+}

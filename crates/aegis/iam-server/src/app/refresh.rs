@@ -7,8 +7,8 @@
 //! | the previous one, within 5 min, at most twice | a new successor, which supersedes the one that was lost |
 //! | any other | reuse: the family ends |
 //!
-//! A late retry gets a new successor so that a thief and the owner cannot share a family: the one who holds the superseded
-//! token ends it.
+//! A late retry gets a new successor so that a thief and the owner share a family only while they refresh within 10 s of
+//! each other: whoever holds a superseded token ends it, by a refresh or by signing out.
 
 use std::time::Duration;
 
@@ -55,16 +55,15 @@ impl Family<'_> {
             }
             rotation.retry_until_ms = last.retry_until_ms;
             rotation.late_retries = last.late_retries + 1;
+            tracing::warn!(
+                family = given.handle(),
+                "a used refresh token was accepted as a retry"
+            );
         }
         Some(Refreshed {
             next: self.successor(given, &salt),
             rotation: Some(rotation),
         })
-    }
-
-    /// Whether `given` would get a successor.
-    pub(super) fn accepts(&self, given: &Secret, now_ms: u64) -> bool {
-        self.current.matches(&given.hash()) || self.replaced(given, now_ms).is_some()
     }
 
     /// The rotation that replaced `given`, while it may be repeated.

@@ -427,11 +427,8 @@ impl Aegis {
             return Ok(());
         };
         let record: SessionRecord = stored.read()?;
-        if record.family().accepts(&given, now_ms()) {
-            self.end_session(&stored, &record, "session.revoke", caller)
-                .await?;
-        }
-        Ok(())
+        // As in a refresh, a superseded token counts: a thief may hold the current one.
+        self.end_session(&stored, &record, "session.revoke", caller).await
     }
 
     /// A service account's access token.

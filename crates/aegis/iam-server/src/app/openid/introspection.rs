@@ -172,18 +172,17 @@ impl Aegis {
             }
             return Ok(self.revoke(text, caller).await?);
         }
-        let (handle, refresh) = if let Ok(secret) = Secret::parse(SecretKind::AppRefresh, text) {
-            (secret.handle().to_owned(), Some(secret))
+        // As in a refresh, a superseded token counts: a thief may hold the current one.
+        let handle = if let Ok(secret) = Secret::parse(SecretKind::AppRefresh, text) {
+            secret.handle().to_owned()
         } else if let Some(claims) = self.live_access(text).await? {
-            (claims.chain, None)
+            claims.chain
         } else if self.is_irrevocable(text).await {
             return Err(GrantError::NotRevocable);
         } else {
             return Ok(());
         };
-        let found = self.chain(&handle).await?.map(|(_, chain)| chain);
-        let Some(chain) = found.filter(|chain| refresh.as_ref().is_none_or(|secret| chain.accepts(secret)))
-        else {
+        let Some((_, chain)) = self.chain(&handle).await? else {
             return Ok(());
         };
         if client.is_none_or(|client| client.record.id != chain.grant.client) {

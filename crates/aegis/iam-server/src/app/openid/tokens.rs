@@ -63,10 +63,6 @@ impl ChainRecord {
             rotation: self.rotation.as_ref(),
         }
     }
-
-    pub(super) fn accepts(&self, token: &Secret) -> bool {
-        self.family().accepts(token, now_ms())
-    }
 }
 
 /// A verifier for a request without a challenge means that somebody removed the challenge (RFC 9700 section 4.8.2).
