@@ -133,8 +133,25 @@ func (c *Context) reload() (*session, error) {
 	return now.Session, nil
 }
 
+var errNoSession = errors.New("has no valid session; sign in with `hearth login`")
+
+// refresh retries at once: if the response was lost, Aegis accepts the old token for only five more minutes.
 func (c *Context) refresh(ctx context.Context, client *http.Client, old *session) (*session, error) {
-	ended := fmt.Errorf("the context %q has no valid session; sign in with `hearth login`", c.name)
+	for attempt := 1; ; attempt++ {
+		renewed, err := c.refreshOnce(ctx, client, old)
+		if err == nil || errors.Is(err, errNoSession) || attempt == 3 {
+			return renewed, err
+		}
+		select {
+		case <-ctx.Done():
+			return nil, err
+		case <-time.After(time.Duration(attempt) * 500 * time.Millisecond):
+		}
+	}
+}
+
+func (c *Context) refreshOnce(ctx context.Context, client *http.Client, old *session) (*session, error) {
+	ended := fmt.Errorf("the context %q %w", c.name, errNoSession)
 	if old == nil || old.RefreshToken == "" {
 		return nil, ended
 	}

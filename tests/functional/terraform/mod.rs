@@ -50,7 +50,7 @@ const HISTORY: [&str; 5] = ["/changes/", "/operations/", "/requests/", "/serials
 #[test]
 fn the_providers_unit_tests_pass() -> Result<()> {
     if tofu::has_go() {
-        tofu::go("test -buildvcs=false -vet=off -count=1 ./internal/api ./internal/generate ./internal/size")
+        tofu::go("test -buildvcs=false -vet=off -count=1 ./internal/api ./internal/clicontext ./internal/generate ./internal/size")
             .ok()?;
     }
     Ok(())
