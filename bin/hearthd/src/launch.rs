@@ -16,8 +16,9 @@ use serde::{Deserialize, Serialize};
 use crate::source::{self, Source};
 use crate::{RoleArgs, certificate, roles, stored, supervise};
 
-/// Roles with little work, whose slow file access is on other threads. Several workers would only wake each other.
-const SINGLE_THREADED: [&str; 4] = ["guard", "metrics", "monitor", "node-monitor"];
+/// Roles with little work and no deadline; several workers would only wake each other. Not the guard: a certificate renewal
+/// on a slow disk would block its lease renewals.
+const SINGLE_THREADED: [&str; 3] = ["metrics", "monitor", "node-monitor"];
 
 /// What to do with a process's configuration, once its type is known.
 pub(crate) struct Job<'a> {

@@ -140,15 +140,14 @@ impl Watch<'_> {
             if *revision != record.revision {
                 (*revision, *since) = (record.revision, Some(Instant::now()));
             }
-            if guard.lease
-                && !record.fenced
-                && since.take_if(|since| since.elapsed() >= LEASE_SETTLE).is_some()
-            {
+            if guard.lease && !record.fenced && since.is_some_and(|since| since.elapsed() >= LEASE_SETTLE) {
                 for VmView { record: vm, .. } in self.store.movable_on(node).await? {
                     self.store
                         .commit("assigning a VM again", rewriting(&vm, &vm.value)?)
                         .await?;
                 }
+                // Only now, so that a store error leads to another attempt.
+                *since = None;
             }
         }
         Ok(())
