@@ -166,13 +166,13 @@ fn equals_a_new_node(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
         .map(drop)
 }
 
-/// Whether `found` has everything of `expected`. Later builds may add fields and list items.
+/// Whether `found` has everything of `expected`. Later builds may add fields, and items to lists that were not empty.
 fn includes(found: &Value, expected: &Value) -> bool {
     match (found, expected) {
         (Value::Object(found), Value::Object(expected)) => expected
             .iter()
             .all(|(key, value)| found.get(key).is_some_and(|found| includes(found, value))),
-        (Value::Array(found), Value::Array(expected)) => expected
+        (Value::Array(found), Value::Array(expected)) if !expected.is_empty() => expected
             .iter()
             .all(|value| found.iter().any(|found| includes(found, value))),
         _ => found == expected,

@@ -31,7 +31,6 @@ const fn tests(name: &'static str, steps: &'static [&'static str], filter: &'sta
 }
 
 const TEST: &[&str] = &["test"];
-const ON_DIST: &[&str] = &["dist", "test"];
 
 #[rustfmt::skip]
 pub(crate) static PARTS: &[Part] = &[
@@ -45,11 +44,11 @@ pub(crate) static PARTS: &[Part] = &[
     steps("sim-flaredb", &["sim-flaredb"]),
     steps("sim-stores", &["sim-stores"]),
     tests("upgrade", &["baseline", "test"], "test(/^(functional::(baseline|upgrade|old_data)|upgrade)::/)"),
-    tests("rack", ON_DIST, "test(/^functional::rack::/)"),
-    tests("metal", ON_DIST, "test(/^functional::(metal|bmc|console)::/)"),
-    tests("server-hardware", ON_DIST, "test(/^functional::server_hardware::/)"),
-    tests("power-cuts", ON_DIST, "test(/^faults::installation::/)"),
-    tests("packages", ON_DIST, "test(/^functional::(nixos|package|wrapper)::/)"),
+    tests("rack", &["dist", "test"], "test(/^functional::rack::/)"),
+    tests("metal", TEST, "test(/^functional::(metal|bmc|console)::/)"),
+    tests("server-hardware", TEST, "test(/^functional::server_hardware::/)"),
+    tests("power-cuts", TEST, "test(/^faults::installation::/)"),
+    tests("packages", TEST, "test(/^functional::(nixos|package|wrapper)::/)"),
     tests("fencing", TEST, "test(/^faults::(fencing|cut_off)::/)"),
     tests("migration", TEST, "test(/^faults::(migration|disk_copies)::/)"),
     tests("faults", TEST, "package(hearth-tests) & test(/^faults::/)"),

@@ -1,5 +1,5 @@
-//! PyPI's package `tikv-client` 0.0.4, unmodified: raw keys and transactions, of API version 1. Skipped, with a line that says
-//! so, where pip or the package cannot be had.
+//! PyPI's package `tikv-client` 0.0.4, unmodified: raw keys and transactions, of API version 1. Skipped on a Python
+//! newer than 3.11 for which it has no wheel.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,7 +14,7 @@ async fn a_raw_and_a_transactional_tour() {
     let packages = tempfile::tempdir().unwrap();
     let pip = Command::new("timeout")
         .args([
-            "60",
+            "300",
             "python3",
             "-m",
             "pip",
@@ -29,10 +29,14 @@ async fn a_raw_and_a_transactional_tour() {
         .unwrap();
     if !pip.status.success() {
         let errors = String::from_utf8_lossy(&pip.stderr);
-        let why = errors.lines().last().unwrap_or_default();
-        test_env::unsupported(format_args!(
-            "PyPI's tikv-client cannot be installed here ({why})"
-        ));
+        let is_newer = Command::new("python3")
+            .args(["-c", "import sys; sys.exit(sys.version_info < (3, 12))"])
+            .status();
+        assert!(
+            is_newer.unwrap().success() && errors.contains("No matching distribution"),
+            "{errors}"
+        );
+        test_env::unsupported("PyPI's tikv-client has no wheel for this Python");
         return;
     }
     let mut cluster = Cluster::start(&Options::default());
