@@ -12,6 +12,9 @@ const CNAME: u16 = 5;
 const DNAME: u16 = 39;
 const ANY: u16 = 255;
 const SERVFAIL: u16 = 2;
+const YXDOMAIN: u16 = 6;
+/// Only query names are this long.
+const LONG_NAME: usize = 200;
 
 /// Why a server may answer otherwise; `None`: it may not.
 pub fn reason(kind: Kind, rtype: u16, zone: &str, ours: &Reply, theirs: &Reply) -> Option<&'static str> {
@@ -45,6 +48,17 @@ pub fn reason(kind: Kind, rtype: u16, zone: &str, ours: &Reply, theirs: &Reply) 
         }
         Kind::Bind if same && they.is_subset(we) && are_optional(we.difference(they), ours) => {
             Some("BIND with minimal-responses adds only the glue below the cut")
+        }
+        // Unless it synthesized a CNAME, which would mean that the name fits.
+        Kind::Knot
+            if ours.rcode == YXDOMAIN
+                && ours.answer.is_subset(&theirs.answer)
+                && theirs
+                    .answer
+                    .difference(&ours.answer)
+                    .all(|(owner, ..)| owner.len() < LONG_NAME) =>
+        {
+            Some("after a DNAME overflows (RFC 6672, 2.2), Knot goes on to look up the DNAME's target")
         }
         Kind::Knot
             if ours.tc
