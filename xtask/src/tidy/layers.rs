@@ -26,7 +26,6 @@ enum Layer {
 /// A new crate is entered here, which makes its place a decision. A role that only `hearthd` links needs no row.
 const TABLE: &[(&str, Layer, &str)] = &[
     ("hearth-types", Layer::Types, ""),
-    ("hearth-macros", Layer::Types, ""),
     ("chainfire-core", Layer::Core, "chainfire"),
     ("iam-authn", Layer::Core, "aegis"),
     ("iam-authz", Layer::Core, "aegis"),
@@ -37,6 +36,7 @@ const TABLE: &[(&str, Layer, &str)] = &[
     ("kv-engine", Layer::Frame, ""),
     ("raft-host", Layer::Frame, ""),
     ("hearth-allocator", Layer::Frame, ""),
+    ("hearth-macros", Layer::Frame, ""),
     ("hearth-service", Layer::Frame, ""),
     ("hearth-node", Layer::Frame, ""),
     ("hearth-backup", Layer::Frame, ""),
