@@ -65,6 +65,9 @@ fn cpu(pid: u32) -> Duration {
 
 /// p50 and p99.
 fn show(times: &mut [Duration]) -> String {
+    if times.is_empty() {
+        return "no samples".to_owned();
+    }
     times.sort();
     let at = |part: usize| times[(times.len() * part / 100).min(times.len() - 1)];
     format!(
