@@ -14,29 +14,10 @@
 //! every change is one transaction guarded by the revisions it was decided on; any number of replicas may run; only
 //! a report of "gone" in the current epoch of a VM that is being deleted frees anything.
 
-mod app;
-mod changes;
-mod config;
-mod copies;
-mod drain;
-mod edge;
-mod firewall;
-mod host_networks;
+mod health;
 mod http;
-mod hub;
-mod images;
-mod metrics;
-mod nodes;
-mod reconcile;
-mod restore;
 mod run;
-mod store;
-mod takeover;
-mod transfer;
-mod trash;
-mod trim;
-mod turns;
 
-pub use config::{Config, PlasmaConfig};
 pub use http::openapi_json;
+pub use plasmavmc_hub::config::{Config, PlasmaConfig};
 pub use run::{Parts, RunError, run, serve};

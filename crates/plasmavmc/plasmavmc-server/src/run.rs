@@ -10,17 +10,17 @@ use hearth_service::server::{BindError, Listener, ServeOptions};
 use hearth_service::tasks::{Kind, RoleFuture, Tasks};
 use hearth_service::tls::{ClientAuth, Identity, TlsError};
 use iam_client::{Authorizer, AuthorizerConfig, StartError};
+use plasmavmc_backups::{Repositories, cluster};
+use plasmavmc_hub::config::{Config, PlasmaConfig};
+use plasmavmc_hub::image_replication::ImageReplicator;
+use plasmavmc_hub::images::ImageFiles;
+use plasmavmc_hub::node_cache::NodeCache;
+use plasmavmc_hub::{Endpoints, Hub};
+use plasmavmc_store::Store;
+use plasmavmc_vms::trim::Trimmer;
+use plasmavmc_vms::{App, reconcile};
 
-use crate::app::App;
-use crate::app::backup::{Repositories, cluster};
-use crate::config::{Config, PlasmaConfig};
-use crate::copies::Copies;
-use crate::hub::{Hub, Reach};
-use crate::images::ImageFiles;
-use crate::nodes::NodeBook;
-use crate::store::Store;
-use crate::trim::Trimmer;
-use crate::{http, reconcile};
+use crate::http;
 
 /// Why the server could not start or go on.
 #[derive(Debug, thiserror::Error)]
@@ -120,7 +120,7 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
         address,
         own_aegis,
     } = parts;
-    let reach = Reach {
+    let reach = Endpoints {
         identity: identity.clone(),
         aegis_url: own_aegis.unwrap_or_else(|| config.aegis_url.clone()),
         address: address.map(|ip| (ip, listener.local_addr().port()).into()),
@@ -136,7 +136,7 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
             path: data_dir,
             source,
         })?;
-    let copies = Copies {
+    let copies = ImageReplicator {
         store: store.clone(),
         files: images.clone(),
         identity: identity.clone(),
@@ -160,7 +160,7 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
     let health = Health::new(&name);
     health.register(|registry| hub.metrics().register(registry));
     let period = Duration::from_secs(config.sweep_s.max(1));
-    let nodes = NodeBook::new(config.policy());
+    let nodes = NodeCache::new(config.policy());
     let store_and_nodes = (store.clone(), nodes.clone(), hub.edge().clone());
     let trimmer = Trimmer::new(&config);
     let sweeper = reconcile::run(
@@ -198,15 +198,16 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
     let app = App::new(
         store,
         authorizer,
-        (images, repositories),
+        images,
         hub.clone(),
         nodes,
         config,
         tasks.clone(),
     );
-    crate::app::backup::spawn(&app, own_address);
+    let app = plasmavmc_backups::Backups::new(app, repositories);
+    plasmavmc_backups::spawn(&app, own_address);
     let others = hub.routes().merge(hearth_service::health::router(health.clone()));
-    let others = others.merge(crate::app::health::router(app.clone()));
+    let others = others.merge(crate::health::router(app.clone()));
     let router = http::router(app, &chainfire, others);
     health.ready();
     tracing::info!(address = %listener.local_addr(), "PlasmaVMC is listening");

@@ -2,22 +2,20 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use hearth_api::routes;
-use hearth_api::{Json, ListQuery, Pagination, Path};
+use hearth_api::{Json, ListQuery, Pagination, Path, routes};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
+use plasmavmc_backups::{Backups, schedules};
 use plasmavmc_client::backups::{
     BackupSchedule, BackupScheduleCreate, BackupScheduleList, BackupScheduleUpdate,
 };
+use plasmavmc_vms::idempotency::IdempotencyKey;
 use utoipa_axum::router::OpenApiRouter;
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, page_of};
-use crate::app::App;
-use crate::app::backup::schedules;
-use crate::app::once::RequestKey;
 
-pub(super) fn routes() -> OpenApiRouter<App> {
+pub(super) fn routes() -> OpenApiRouter<Backups> {
     OpenApiRouter::new()
         .routes(routes!(create, list))
         .routes(routes!(get, update, delete))
@@ -33,9 +31,9 @@ pub(super) fn routes() -> OpenApiRouter<App> {
 )]
 async fn create(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     Path(project): Path<String>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<BackupScheduleCreate>,
 ) -> Result<Json<BackupSchedule>, ApiError> {
     schedules::create(&app, &ctx, &project, &request, &key)
@@ -51,7 +49,7 @@ async fn create(
 )]
 async fn list(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     Path(project): Path<String>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<Page<BackupSchedule>>, ApiError> {
@@ -70,7 +68,7 @@ async fn list(
 )]
 async fn get(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     Path((project, schedule)): Path<(String, String)>,
 ) -> Result<Json<BackupSchedule>, ApiError> {
     schedules::get(&app, &ctx, &project, &schedule).await.map(Json)
@@ -85,9 +83,9 @@ async fn get(
 )]
 async fn update(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     Path((project, schedule)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<BackupScheduleUpdate>,
 ) -> Result<Json<BackupSchedule>, ApiError> {
     schedules::update(&app, &ctx, (&project, &schedule), &request, &key)
@@ -105,9 +103,9 @@ async fn update(
 )]
 async fn delete(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     Path((project, schedule)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
     schedules::delete(&app, &ctx, &project, &schedule, &key)
         .await
@@ -124,9 +122,9 @@ async fn delete(
 )]
 async fn run(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     Path((project, schedule)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<BackupSchedule>), ApiError> {
     Ok((
         StatusCode::ACCEPTED,

@@ -2,22 +2,20 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use hearth_api::routes;
-use hearth_api::{Json, ListQuery, Pagination, Path};
+use hearth_api::{Json, ListQuery, Pagination, Path, routes};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
+use plasmavmc_backups::{Backups, targets};
 use plasmavmc_client::backups::{
     BackupTarget, BackupTargetCheck, BackupTargetCreate, BackupTargetList, BackupTargetUpdate,
 };
+use plasmavmc_vms::idempotency::IdempotencyKey;
 use utoipa_axum::router::OpenApiRouter;
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, page_of};
-use crate::app::App;
-use crate::app::backup::targets;
-use crate::app::once::RequestKey;
 
-pub(super) fn routes() -> OpenApiRouter<App> {
+pub(super) fn routes() -> OpenApiRouter<Backups> {
     OpenApiRouter::new()
         .routes(routes!(create, list))
         .routes(routes!(get, update, delete))
@@ -37,8 +35,8 @@ pub(super) fn routes() -> OpenApiRouter<App> {
 )]
 async fn create(
     ctx: OpContext,
-    State(app): State<App>,
-    key: RequestKey,
+    State(app): State<Backups>,
+    key: IdempotencyKey,
     Json(request): Json<BackupTargetCreate>,
 ) -> Result<Json<BackupTarget>, ApiError> {
     targets::create(&app, &ctx, &request, &key).await.map(Json)
@@ -52,7 +50,7 @@ async fn create(
 )]
 async fn list(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<Page<BackupTarget>>, ApiError> {
     Ok(page_of(&page, targets::list(&app, &ctx).await?, |item| {
@@ -68,7 +66,7 @@ async fn list(
 )]
 async fn get(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     Path(target): Path<String>,
 ) -> Result<Json<BackupTarget>, ApiError> {
     targets::get(&app, &ctx, &target).await.map(Json)
@@ -85,9 +83,9 @@ async fn get(
 )]
 async fn update(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     Path(target): Path<String>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<BackupTargetUpdate>,
 ) -> Result<Json<BackupTarget>, ApiError> {
     targets::update(&app, &ctx, &target, &request, &key)
@@ -105,9 +103,9 @@ async fn update(
 )]
 async fn delete(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     Path(target): Path<String>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
     targets::delete(&app, &ctx, &target, &key)
         .await
@@ -124,7 +122,7 @@ async fn delete(
 )]
 async fn check(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     Path(target): Path<String>,
 ) -> Result<Json<BackupTargetCheck>, ApiError> {
     targets::check(&app, &ctx, &target).await.map(Json)
@@ -140,7 +138,7 @@ async fn check(
 )]
 async fn collect_garbage(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     Path(target): Path<String>,
 ) -> Result<(StatusCode, Json<BackupTarget>), ApiError> {
     Ok((
@@ -159,7 +157,7 @@ async fn collect_garbage(
 )]
 async fn list_in_project(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     Path(project): Path<String>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<Page<BackupTarget>>, ApiError> {

@@ -4,22 +4,20 @@ mod cluster;
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use hearth_api::routes;
-use hearth_api::{Json, ListQuery, Pagination, Path, Query};
+use hearth_api::{Json, ListQuery, Pagination, Path, Query, routes};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
+use plasmavmc_backups::{Backups, catalog, jobs};
 use plasmavmc_client::backups::{
     Backup, BackupCreate, BackupFilter, BackupJob, BackupList, BackupLocator, BackupRestore, BackupVerify,
 };
 use plasmavmc_client::types::Operation;
+use plasmavmc_vms::idempotency::IdempotencyKey;
 use utoipa_axum::router::OpenApiRouter;
 
 use super::idempotency::KeyHeader;
-use crate::app::App;
-use crate::app::backup::{self, catalog, jobs};
-use crate::app::once::RequestKey;
 
-pub(super) fn routes() -> OpenApiRouter<App> {
+pub(super) fn routes() -> OpenApiRouter<Backups> {
     OpenApiRouter::new()
         .merge(cluster::routes())
         .routes(routes!(create, list))
@@ -40,9 +38,9 @@ pub(super) fn routes() -> OpenApiRouter<App> {
 )]
 async fn create(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     Path(project): Path<String>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<BackupCreate>,
 ) -> Result<(StatusCode, Json<BackupJob>), ApiError> {
     Ok((
@@ -61,7 +59,7 @@ async fn create(
 )]
 async fn list(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     Path(project): Path<String>,
     ListQuery { page, filter }: ListQuery<BackupFilter>,
 ) -> Result<Json<BackupList>, ApiError> {
@@ -78,7 +76,7 @@ async fn list(
 )]
 async fn get(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     Path((project, backup)): Path<(String, String)>,
     Query(at): Query<BackupLocator>,
 ) -> Result<Json<Backup>, ApiError> {
@@ -95,10 +93,10 @@ async fn get(
 )]
 async fn delete(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     Path((project, backup)): Path<(String, String)>,
     Query(at): Query<BackupLocator>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
     catalog::delete(&app, &ctx, (&project, &backup), &at, &key)
         .await
@@ -116,10 +114,10 @@ async fn delete(
 )]
 async fn verify(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     Path((project, backup)): Path<(String, String)>,
     Query(at): Query<BackupLocator>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<BackupVerify>,
 ) -> Result<(StatusCode, Json<BackupJob>), ApiError> {
     Ok((
@@ -139,15 +137,18 @@ async fn verify(
 )]
 async fn restore(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     Path((project, backup)): Path<(String, String)>,
     Query(at): Query<BackupLocator>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<BackupRestore>,
 ) -> Result<(StatusCode, Json<BackupJob>), ApiError> {
     Ok((
         StatusCode::ACCEPTED,
-        Json(backup::restore::request(&app, &ctx, (&project, &backup), (&at, &request), &key).await?),
+        Json(
+            plasmavmc_backups::restore::request(&app, &ctx, (&project, &backup), (&at, &request), &key)
+                .await?,
+        ),
     ))
 }
 
@@ -161,7 +162,7 @@ async fn restore(
 )]
 async fn cancel(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     Path((project, operation)): Path<(String, String)>,
 ) -> Result<(StatusCode, Json<Operation>), ApiError> {
     Ok((

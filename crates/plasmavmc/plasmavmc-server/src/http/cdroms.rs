@@ -8,10 +8,10 @@ use iam_client::OpContext;
 use plasmavmc_client::hardware::CdromInsert;
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::Vm;
+use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::{App, cdrom};
 
 use super::idempotency::KeyHeader;
-use crate::app::once::RequestKey;
-use crate::app::{App, cdrom};
 
 /// Insert CD
 ///
@@ -31,7 +31,7 @@ pub(super) async fn insert(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm, drive)): Path<(String, String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<CdromInsert>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let vm = cdrom::change(&app, &ctx, (&project, &vm, &drive), Some(&request.image), &key).await?;
@@ -55,7 +55,7 @@ pub(super) async fn eject(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm, drive)): Path<(String, String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let vm = cdrom::change(&app, &ctx, (&project, &vm, &drive), None, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))

@@ -12,12 +12,12 @@ use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 use plasmavmc_client::agent::open_console::Tunnel;
 use plasmavmc_client::agent::{Backup, Screen};
+use plasmavmc_hub::carry;
+use plasmavmc_store::records::VmRecord;
+use plasmavmc_vms::{App, vm};
 use serde::Deserialize;
 
 use super::revocation::revoked;
-use crate::app::{App, vm};
-use crate::hub::carry;
-use crate::store::records::VmRecord;
 
 type Upgrade = Result<WebSocketUpgrade, WebSocketUpgradeRejection>;
 

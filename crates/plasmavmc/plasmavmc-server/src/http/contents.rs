@@ -10,10 +10,10 @@ use iam_client::OpContext;
 use plasmavmc_client::contents::{ImageCreate, VolumeDownloadQuery, VolumeUploadQuery};
 use plasmavmc_client::images::ProjectImage;
 use plasmavmc_client::types::Volume;
+use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::{App, image_create, image_import, volume_contents};
 
 use super::idempotency::KeyHeader;
-use crate::app::once::RequestKey;
-use crate::app::{App, image_create, image_import, volume_contents};
 
 /// The bytes of a disk.
 #[derive(utoipa::ToSchema)]
@@ -36,7 +36,7 @@ pub(super) async fn upload(
     State(app): State<App>,
     Path((project, volume)): Path<(String, String)>,
     Query(query): Query<VolumeUploadQuery>,
-    key: RequestKey,
+    key: IdempotencyKey,
     body: Body,
 ) -> Result<Json<Volume>, ApiError> {
     let mut body = body.into_data_stream();
@@ -87,7 +87,7 @@ pub(super) async fn create_image(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<ImageCreate>,
 ) -> Result<(StatusCode, Json<ProjectImage>), ApiError> {
     let image = Box::pin(image_create::create(&app, &ctx, &project, &request, &key)).await?;

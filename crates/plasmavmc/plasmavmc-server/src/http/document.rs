@@ -7,11 +7,11 @@ use plasmavmc_client::networks::{NetworkConfig, NetworkDetails};
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_core::nic::MAX_NICS;
 use plasmavmc_core::{Limits, MAX_RULES, MAX_SECURITY_GROUPS, MAX_VOLUME_BYTES, MIN_VOLUME_BYTES};
+use plasmavmc_vms::vm::MAX_STOP_TIMEOUT_S;
 use serde_json::{Value, json};
 use utoipa::{PartialSchema, ToSchema};
 
 use super::vm_create::USER_DATA_BASE64;
-use crate::app::vm::MAX_STOP_TIMEOUT_S;
 
 const IMAGE_NAME_PATTERN: &str = "^[a-z]([a-z0-9.-]{0,61}[a-z0-9])?$";
 const MIB: u64 = 1 << 20;

@@ -10,8 +10,7 @@ use hearth_api::{Path, Query};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::events::{Event, EventQuery, LAST_EVENT};
-
-use crate::app::{App, event};
+use plasmavmc_vms::{App, event};
 
 /// A sign of life so often, for whatever lies between.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(15);

@@ -11,11 +11,10 @@ use hearth_api::{Json, Path, Query};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::guest::{Exec, ExecCreate, FILE_CHUNK_BYTES, GuestInfo};
+use plasmavmc_vms::App;
+use plasmavmc_vms::guest::{self, Guest};
+use plasmavmc_vms::vm::invalid;
 use serde::Deserialize;
-
-use crate::app::App;
-use crate::app::guest::{self, Guest};
-use crate::app::vm::invalid;
 
 const DEFAULT_MODE: u32 = 0o644;
 /// An upload that sends nothing for this long is abandoned.

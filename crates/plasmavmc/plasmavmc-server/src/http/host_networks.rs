@@ -2,22 +2,23 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use hearth_api::routes;
-use hearth_api::{Json, ListQuery, Pagination, Path};
+use hearth_api::{Json, ListQuery, Pagination, Path, routes};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
+use plasmavmc_backups::Backups;
 use plasmavmc_client::bridges::{
     BridgedNetwork, BridgedNetworkConfig, BridgedNetworkCreate, BridgedNetworkList,
 };
 use plasmavmc_client::overlay::{Overlay, OverlayUpdate};
+use plasmavmc_networks::{bridge, overlay};
+use plasmavmc_vms::App;
+use plasmavmc_vms::idempotency::IdempotencyKey;
 use utoipa_axum::router::OpenApiRouter;
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, page_of};
-use crate::app::once::RequestKey;
-use crate::app::{App, bridge, overlay};
 
-pub(super) fn routes() -> OpenApiRouter<App> {
+pub(super) fn routes() -> OpenApiRouter<Backups> {
     OpenApiRouter::new()
         .routes(routes!(create, list))
         .routes(routes!(get, update, delete))
@@ -37,7 +38,7 @@ pub(super) fn routes() -> OpenApiRouter<App> {
 async fn create(
     ctx: OpContext,
     State(app): State<App>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<BridgedNetworkCreate>,
 ) -> Result<Json<BridgedNetwork>, ApiError> {
     bridge::create(&app, &ctx, &request, &key).await.map(Json)
@@ -107,7 +108,7 @@ async fn update(
     ctx: OpContext,
     State(app): State<App>,
     Path(network): Path<String>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(config): Json<BridgedNetworkConfig>,
 ) -> Result<Json<BridgedNetwork>, ApiError> {
     bridge::update(&app, &ctx, &network, &config, &key)
@@ -127,7 +128,7 @@ async fn delete(
     ctx: OpContext,
     State(app): State<App>,
     Path(network): Path<String>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
     bridge::delete(&app, &ctx, &network, &key)
         .await
@@ -157,7 +158,7 @@ async fn get_overlay(ctx: OpContext, State(app): State<App>) -> Result<Json<Over
 async fn update_overlay(
     ctx: OpContext,
     State(app): State<App>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(update): Json<OverlayUpdate>,
 ) -> Result<Json<Overlay>, ApiError> {
     overlay::update(&app, &ctx, &update, &key).await.map(Json)

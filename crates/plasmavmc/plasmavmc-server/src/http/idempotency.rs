@@ -4,10 +4,9 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use hearth_api::IdempotencyKey;
 use hearth_service::error::ApiError;
+use plasmavmc_vms::idempotency::IdempotencyKey;
 
-use crate::app::once::RequestKey;
-
-impl<S: Send + Sync> FromRequestParts<S> for RequestKey {
+impl<S: Send + Sync> FromRequestParts<S> for IdempotencyKey {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {

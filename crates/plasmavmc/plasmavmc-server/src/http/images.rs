@@ -9,12 +9,12 @@ use iam_client::OpContext;
 use plasmavmc_client::image_catalog::{CatalogImage, CatalogImageList, ImageDownload};
 use plasmavmc_client::images::{ProjectImage, ProjectImageList};
 use plasmavmc_client::types::{Image, ImageList};
+use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::image_import::{self, Upload, UploadQuery};
+use plasmavmc_vms::{App, image, image_download};
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, page_of};
-use crate::app::image_import::{self, Upload, UploadQuery};
-use crate::app::once::RequestKey;
-use crate::app::{App, image, image_download};
 
 /// List public images
 ///
@@ -64,7 +64,7 @@ pub(super) async fn import(
     State(app): State<App>,
     Path(name): Path<String>,
     Query(query): Query<UploadQuery>,
-    key: RequestKey,
+    key: IdempotencyKey,
     body: Body,
 ) -> Result<Json<Image>, ApiError> {
     image_import::public(&app, &ctx, Upload::new(name, query, key, body))
@@ -84,7 +84,7 @@ pub(super) async fn delete(
     ctx: OpContext,
     State(app): State<App>,
     Path(name): Path<String>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
     image::delete(&app, &ctx, &name, &key)
         .await
@@ -142,7 +142,7 @@ pub(super) async fn import_in_project(
     State(app): State<App>,
     Path((project, name)): Path<(String, String)>,
     Query(query): Query<UploadQuery>,
-    key: RequestKey,
+    key: IdempotencyKey,
     body: Body,
 ) -> Result<Json<ProjectImage>, ApiError> {
     let upload = Upload::new(name, query, key, body);
@@ -182,7 +182,7 @@ pub(super) async fn download(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<ImageDownload>,
 ) -> Result<(StatusCode, Json<ProjectImage>), ApiError> {
     let image = Box::pin(image_download::download(&app, &ctx, &project, &request, &key)).await?;
@@ -201,7 +201,7 @@ pub(super) async fn delete_in_project(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, name)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
     image::delete_in_project(&app, &ctx, &project, &name, &key)
         .await
@@ -220,7 +220,7 @@ pub(super) async fn publish(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, name)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<Json<ProjectImage>, ApiError> {
     image::set_public(&app, &ctx, &project, &name, true, &key)
         .await
@@ -239,7 +239,7 @@ pub(super) async fn unpublish(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, name)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<Json<ProjectImage>, ApiError> {
     image::set_public(&app, &ctx, &project, &name, false, &key)
         .await

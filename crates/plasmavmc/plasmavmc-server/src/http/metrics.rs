@@ -7,9 +7,8 @@ use hearth_api::{Json, Path, Query};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::metrics::MetricHistory;
+use plasmavmc_vms::{App, metrics};
 use serde::Deserialize;
-
-use crate::app::{App, metrics};
 
 const DEFAULT_SINCE_S: u64 = 3600;
 

@@ -33,11 +33,9 @@ mod volumes;
 
 use axum::Router;
 use chainfire_client::Client;
-use hearth_api::routes;
-use hearth_api::{Api, RequestStore};
+use hearth_api::{Api, RequestStore, routes};
+use plasmavmc_backups::Backups;
 use utoipa_axum::router::OpenApiRouter;
-
-use crate::app::App;
 
 /// Largest JSON body: 32 SSH keys of 16 KiB, 32 KiB of user data, and a margin.
 const MAX_JSON_BYTES: usize = 1 << 20;
@@ -45,7 +43,7 @@ const MAX_JSON_BYTES: usize = 1 << 20;
 /// Where `hearth_api` keeps its records. The operations' own idempotency records are under `requests/`.
 const FRAME_PREFIX: &str = "/plasmavmc/v1/api/";
 
-fn routes() -> OpenApiRouter<App> {
+fn routes() -> OpenApiRouter<Backups> {
     OpenApiRouter::new()
         .routes(routes!(vms::create, vms::list))
         .routes(routes!(vms::get, vm_update::update, vms::delete))
@@ -126,7 +124,7 @@ fn routes() -> OpenApiRouter<App> {
         .merge(backup_schedules::routes())
 }
 
-fn api() -> Api<App> {
+fn api() -> Api<Backups> {
     let description = "Virtual machines, images, volumes, networks and nodes.";
     Api::new("PlasmaVMC", description, routes())
         .body_limit(MAX_JSON_BYTES)
@@ -134,7 +132,7 @@ fn api() -> Api<App> {
 }
 
 /// All routes of the REST API, and `others` beside them.
-pub(crate) fn router(app: App, chainfire: &Client, others: Router) -> Router {
+pub(crate) fn router(app: Backups, chainfire: &Client, others: Router) -> Router {
     let authorizer = app.authorizer().clone();
     let requests = RequestStore::new(chainfire, FRAME_PREFIX, app.tasks(), move |parts| {
         authorizer.caller_scope(parts)

@@ -7,11 +7,12 @@ use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::networks::{NetworkConfig, NetworkDetails, NetworkUpdate};
 use plasmavmc_client::types::{Network, NetworkCreate, NetworkList};
+use plasmavmc_networks::{network, network_update};
+use plasmavmc_vms::App;
+use plasmavmc_vms::idempotency::IdempotencyKey;
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, page_of};
-use crate::app::once::RequestKey;
-use crate::app::{App, network, network_update};
 
 /// Create private network
 ///
@@ -26,7 +27,7 @@ pub(super) async fn create(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<NetworkConfig>,
 ) -> Result<Json<NetworkDetails>, ApiError> {
     network::create(&app, &ctx, &project, &request, &key)
@@ -81,7 +82,7 @@ pub(super) async fn update(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, network)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<NetworkUpdate>,
 ) -> Result<Json<NetworkDetails>, ApiError> {
     network_update::update(&app, &ctx, (&project, &network), &request, &key)
@@ -101,7 +102,7 @@ pub(super) async fn delete(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, network)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
     network::delete(&app, &ctx, &project, &network, &key)
         .await

@@ -8,12 +8,12 @@ use iam_client::OpContext;
 use plasmavmc_client::nics::{Nic, NicCreate, NicList, NicUpdate};
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::Vm;
+use plasmavmc_vms::App;
+use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::nic::{self, Change};
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, page_of};
-use crate::app::App;
-use crate::app::nic::{self, Change};
-use crate::app::once::RequestKey;
 
 /// List NICs
 ///
@@ -54,7 +54,7 @@ pub(super) async fn add(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<NicCreate>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let vm = nic::change(&app, &ctx, (&project, &vm), Change::Add(&request), &key).await?;
@@ -97,7 +97,7 @@ pub(super) async fn update(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm, index)): Path<(String, String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<NicUpdate>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let vm = nic::change(
@@ -128,7 +128,7 @@ pub(super) async fn remove(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm, index)): Path<(String, String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let vm = nic::change(&app, &ctx, (&project, &vm), Change::Remove(&index), &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))

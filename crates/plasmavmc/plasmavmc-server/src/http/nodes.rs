@@ -8,11 +8,11 @@ use iam_client::OpContext;
 use plasmavmc_client::host::NodeHost;
 use plasmavmc_client::maintenance::{Maintenance, MaintenanceUpdate};
 use plasmavmc_client::types::{Node, NodeList, NodeUpdate, NodeVm, NodeVmList};
+use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::{App, maintenance, node, platform};
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, Tagged, etag, page_of};
-use crate::app::once::RequestKey;
-use crate::app::{App, maintenance, node, platform};
 
 /// List nodes
 ///
@@ -96,7 +96,7 @@ pub(super) async fn update(
     ctx: OpContext,
     State(app): State<App>,
     Path(node): Path<String>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(change): Json<NodeUpdate>,
 ) -> Result<Json<Node>, ApiError> {
     node::update(&app, &ctx, &node, &change, &key).await.map(Json)
@@ -114,7 +114,7 @@ pub(super) async fn delete(
     ctx: OpContext,
     State(app): State<App>,
     Path(node): Path<String>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
     node::delete(&app, &ctx, &node, &key).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -149,7 +149,7 @@ pub(super) async fn set_maintenance(
     ctx: OpContext,
     State(app): State<App>,
     Path(node): Path<String>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(change): Json<MaintenanceUpdate>,
 ) -> Result<Json<Maintenance>, ApiError> {
     maintenance::set(&app, &ctx, &node, change.enabled, &key)

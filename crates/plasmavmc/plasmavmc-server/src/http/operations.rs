@@ -5,8 +5,7 @@ use hearth_api::{Json, ListQuery, PageSizeAlias, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::types::{Operation, OperationList};
-
-use crate::app::{App, operation};
+use plasmavmc_vms::{App, operation};
 
 /// List operations
 ///

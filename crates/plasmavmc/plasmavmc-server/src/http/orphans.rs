@@ -7,11 +7,11 @@ use hearth_service::error::ApiError;
 use hearth_types::{Name, PageToken};
 use iam_client::OpContext;
 use plasmavmc_client::types::{Adoption, Orphan, OrphanAdopt, OrphanKind, OrphanList};
+use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::{App, orphan};
 use serde::Serialize;
 
 use super::idempotency::KeyHeader;
-use crate::app::once::RequestKey;
-use crate::app::{App, orphan};
 
 /// An [`OrphanList`] with the token of the next page.
 #[derive(Serialize)]
@@ -59,7 +59,7 @@ pub(super) async fn adopt(
     ctx: OpContext,
     State(app): State<App>,
     Path(id): Path<String>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<OrphanAdopt>,
 ) -> Result<Json<Adoption>, ApiError> {
     orphan::adopt(&app, &ctx, &id, &request, &key).await.map(Json)
@@ -77,7 +77,7 @@ pub(super) async fn delete(
     ctx: OpContext,
     State(app): State<App>,
     Path(id): Path<String>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
     orphan::delete(&app, &ctx, &id, &key).await?;
     Ok(StatusCode::NO_CONTENT)

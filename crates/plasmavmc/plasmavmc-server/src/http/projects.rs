@@ -6,12 +6,12 @@ use hearth_api::{Json, ListQuery, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::types::{Explanation, Group, GroupCreate, GroupList, Quota, QuotaLimits, VmCreate};
+use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::{App, explain, group, hardware, quota};
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, Tagged, etag, page_of};
 use super::vm_create::VmCreateBody;
-use crate::app::once::RequestKey;
-use crate::app::{App, explain, group, hardware, quota};
 
 /// Get quota
 ///
@@ -43,7 +43,7 @@ pub(super) async fn set_quota(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(limits): Json<QuotaLimits>,
 ) -> Result<Json<Quota>, ApiError> {
     quota::set(&app, &ctx, &project, limits, &key).await.map(Json)
@@ -62,7 +62,7 @@ pub(super) async fn create_group(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<GroupCreate>,
 ) -> Result<Json<Group>, ApiError> {
     group::create(&app, &ctx, &project, &request, &key)
@@ -116,7 +116,7 @@ pub(super) async fn delete_group(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, group)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
     group::delete(&app, &ctx, &project, &group, &key)
         .await

@@ -9,11 +9,12 @@ use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::{
     SecurityGroup, SecurityGroupCreate, SecurityGroupList, SecurityRulesChange, Vm, VmSecurityGroups,
 };
+use plasmavmc_networks::security;
+use plasmavmc_vms::App;
+use plasmavmc_vms::idempotency::IdempotencyKey;
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, Tagged, etag, page_of};
-use crate::app::once::RequestKey;
-use crate::app::{App, security};
 
 /// Create security group
 ///
@@ -28,7 +29,7 @@ pub(super) async fn create(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<SecurityGroupCreate>,
 ) -> Result<Json<SecurityGroup>, ApiError> {
     security::create(&app, &ctx, &project, &request, &key)
@@ -83,7 +84,7 @@ pub(super) async fn delete(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, group)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
     security::delete(&app, &ctx, &project, &group, &key)
         .await
@@ -103,7 +104,7 @@ pub(super) async fn change_rules(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, group)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(change): Json<SecurityRulesChange>,
 ) -> Result<Json<SecurityGroup>, ApiError> {
     security::change_rules(&app, &ctx, &project, &group, &change, &key)
@@ -124,7 +125,7 @@ pub(super) async fn set_groups(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<VmSecurityGroups>,
 ) -> Result<Json<VmDetails>, ApiError> {
     security::set_groups(&app, &ctx, &project, &vm, &request, &key)

@@ -8,11 +8,11 @@ use iam_client::OpContext;
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::snapshots::{VmClone, VmSnapshot, VmSnapshotCreate, VmSnapshotList};
 use plasmavmc_client::types::Vm;
+use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::{App, clone, snapshot};
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, Tagged, etag, page_of};
-use crate::app::once::RequestKey;
-use crate::app::{App, clone, snapshot};
 
 /// Create VM snapshot
 ///
@@ -28,7 +28,7 @@ pub(super) async fn create(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<VmSnapshotCreate>,
 ) -> Result<(StatusCode, Json<VmSnapshot>), ApiError> {
     let snapshot = snapshot::create(&app, &ctx, (&project, &vm), &request, &key).await?;
@@ -82,7 +82,7 @@ pub(super) async fn delete(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm, name)): Path<(String, String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmSnapshot>), ApiError> {
     let snapshot = snapshot::delete(&app, &ctx, (&project, &vm, &name), &key).await?;
     Ok((StatusCode::ACCEPTED, Json(snapshot)))
@@ -101,7 +101,7 @@ pub(super) async fn roll_back(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm, name)): Path<(String, String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let vm = snapshot::roll_back(&app, &ctx, (&project, &vm, &name), &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
@@ -121,7 +121,7 @@ pub(super) async fn clone(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<VmClone>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let clone = clone::create(&app, &ctx, (&project, &vm), &request, &key).await?;

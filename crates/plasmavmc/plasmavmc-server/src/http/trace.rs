@@ -5,8 +5,8 @@ use hearth_api::{Json, Path, Query};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::trace::{Trace, TraceRequest};
-
-use crate::app::{App, trace};
+use plasmavmc_networks::trace;
+use plasmavmc_vms::App;
 
 /// Trace packet
 ///

@@ -2,19 +2,19 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use hearth_api::routes;
-use hearth_api::{Json, ListQuery, OptionalJson, Pagination, Path};
+use hearth_api::{Json, ListQuery, OptionalJson, Pagination, Path, routes};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
+use plasmavmc_backups::Backups;
 use plasmavmc_client::trash::{TrashItem, TrashList, TrashRestore};
 use plasmavmc_client::types::Adoption;
+use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::{App, trash};
 use utoipa_axum::router::OpenApiRouter;
 
 use super::idempotency::KeyHeader;
-use crate::app::once::RequestKey;
-use crate::app::{App, trash};
 
-pub(super) fn routes() -> OpenApiRouter<App> {
+pub(super) fn routes() -> OpenApiRouter<Backups> {
     OpenApiRouter::new()
         .routes(routes!(list))
         .routes(routes!(get, purge))
@@ -70,7 +70,7 @@ async fn restore(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, id)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
     OptionalJson(request): OptionalJson<TrashRestore>,
 ) -> Result<Json<Adoption>, ApiError> {
     trash::restore(&app, &ctx, (&project, &id), &request, &key)
@@ -90,7 +90,7 @@ async fn purge(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, id)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
     trash::purge(&app, &ctx, &project, &id, &key).await?;
     Ok(StatusCode::NO_CONTENT)

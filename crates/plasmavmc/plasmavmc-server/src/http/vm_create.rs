@@ -11,12 +11,11 @@ use hearth_service::error::ApiError;
 use plasmavmc_client::settings::{VmConfig, VmSettings};
 use plasmavmc_client::types::VmCreate;
 use plasmavmc_core::{InvalidRequest, UserData};
+use plasmavmc_vms::App;
+use plasmavmc_vms::create::refused;
+use plasmavmc_vms::vm::invalid;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
-
-use crate::app::App;
-use crate::app::create::refused;
-use crate::app::vm::invalid;
 
 pub(super) const USER_DATA_BASE64: &str = "user_data_base64";
 

@@ -8,11 +8,11 @@ use iam_client::OpContext;
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::Vm;
 use plasmavmc_client::update::{VmReboot, VmUpdate};
+use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::{App, power_actions, update};
 
 use super::idempotency::KeyHeader;
 use super::vm_create::decode_user_data;
-use crate::app::once::RequestKey;
-use crate::app::{App, act, update};
 
 /// Update VM
 ///
@@ -28,7 +28,7 @@ pub(super) async fn update(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(mut request): Json<VmUpdate>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     if let Some(encoded) = request.user_data_base64.take() {
@@ -52,9 +52,9 @@ pub(super) async fn reboot(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
     OptionalJson(how): OptionalJson<VmReboot>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    let vm = act::reboot(&app, &ctx, &project, &vm, how, &key).await?;
+    let vm = power_actions::reboot(&app, &ctx, &project, &vm, how, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }

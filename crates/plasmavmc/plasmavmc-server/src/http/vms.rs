@@ -8,12 +8,12 @@ use iam_client::OpContext;
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::trash::DeleteQuery;
 use plasmavmc_client::types::{Vm, VmCreate, VmList, VmMigrate, VmRescue, VmStop, VmUsageList};
+use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::{App, create, hardware, migrate, power_actions, usage, vm};
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, Tagged, etag};
 use super::vm_create::VmCreateBody;
-use crate::app::once::RequestKey;
-use crate::app::{App, act, create, hardware, migrate, usage, vm};
 
 /// Create VM
 ///
@@ -31,7 +31,7 @@ pub(super) async fn create(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-    key: RequestKey,
+    key: IdempotencyKey,
     VmCreateBody(request): VmCreateBody,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let request = hardware::with_defaults(&app, &ctx, &project, request).await?;
@@ -93,7 +93,7 @@ pub(super) async fn delete(
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
     Query(query): Query<DeleteQuery>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     Ok((
         StatusCode::ACCEPTED,
@@ -113,7 +113,7 @@ pub(super) async fn start(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     Ok((
         StatusCode::ACCEPTED,
@@ -134,7 +134,7 @@ pub(super) async fn stop(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
     OptionalJson(how): OptionalJson<VmStop>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     Ok((
@@ -155,11 +155,11 @@ pub(super) async fn reset(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     Ok((
         StatusCode::ACCEPTED,
-        Json(act::reset(&app, &ctx, &project, &vm, &key).await?),
+        Json(power_actions::reset(&app, &ctx, &project, &vm, &key).await?),
     ))
 }
 
@@ -176,7 +176,7 @@ pub(super) async fn migrate(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
     OptionalJson(how): OptionalJson<VmMigrate>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     Ok((
@@ -197,11 +197,11 @@ pub(super) async fn pause(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     Ok((
         StatusCode::ACCEPTED,
-        Json(act::pause(&app, &ctx, &project, &vm, &key).await?),
+        Json(power_actions::pause(&app, &ctx, &project, &vm, &key).await?),
     ))
 }
 
@@ -217,11 +217,11 @@ pub(super) async fn resume(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     Ok((
         StatusCode::ACCEPTED,
-        Json(act::resume(&app, &ctx, &project, &vm, &key).await?),
+        Json(power_actions::resume(&app, &ctx, &project, &vm, &key).await?),
     ))
 }
 
@@ -255,10 +255,10 @@ pub(super) async fn rescue(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(how): Json<VmRescue>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    let vm = act::rescue(&app, &ctx, &project, &vm, Some(&how), &key).await?;
+    let vm = power_actions::rescue(&app, &ctx, &project, &vm, Some(&how), &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -274,8 +274,8 @@ pub(super) async fn unrescue(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    let vm = act::rescue(&app, &ctx, &project, &vm, None, &key).await?;
+    let vm = power_actions::rescue(&app, &ctx, &project, &vm, None, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }

@@ -7,11 +7,11 @@ use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::trash::DeleteQuery;
 use plasmavmc_client::types::{Volume, VolumeAttach, VolumeCreate, VolumeList, VolumeResize};
+use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::{App, volume, volume_create};
 
 use super::idempotency::KeyHeader;
 use super::response::{Tagged, etag};
-use crate::app::once::RequestKey;
-use crate::app::{App, volume, volume_create};
 
 /// Create volume
 ///
@@ -26,7 +26,7 @@ pub(super) async fn create(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<VolumeCreate>,
 ) -> Result<(StatusCode, Json<Volume>), ApiError> {
     let volume = volume_create::create(&app, &ctx, &project, &request, &key).await?;
@@ -80,7 +80,7 @@ pub(super) async fn delete(
     State(app): State<App>,
     Path((project, volume)): Path<(String, String)>,
     Query(query): Query<DeleteQuery>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<Volume>), ApiError> {
     let volume = volume::delete(&app, &ctx, &project, &volume, query.purge, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))
@@ -99,7 +99,7 @@ pub(super) async fn attach(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, volume)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<VolumeAttach>,
 ) -> Result<(StatusCode, Json<Volume>), ApiError> {
     let volume = volume::attach(&app, &ctx, (&project, &volume), &request.vm, &key).await?;
@@ -118,7 +118,7 @@ pub(super) async fn detach(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, volume)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<Volume>), ApiError> {
     let volume = volume::detach(&app, &ctx, &project, &volume, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))
@@ -137,7 +137,7 @@ pub(super) async fn resize(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, volume)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<VolumeResize>,
 ) -> Result<(StatusCode, Json<Volume>), ApiError> {
     let volume = volume::resize(&app, &ctx, (&project, &volume), request.size_bytes, &key).await?;

@@ -2,20 +2,18 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use hearth_api::routes;
-use hearth_api::{Json, ListQuery, Pagination, Path};
+use hearth_api::{Json, ListQuery, Pagination, Path, routes};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
+use plasmavmc_backups::Backups;
+use plasmavmc_backups::cluster::{api, restore};
 use plasmavmc_client::backups::cluster::{
     ClusterBackup, ClusterBackupCreate, ClusterBackupList, ClusterBackupRun, ClusterBackupSchedule,
     ClusterBackupStatus, ClusterRestore,
 };
 use utoipa_axum::router::OpenApiRouter;
 
-use crate::app::App;
-use crate::app::backup::cluster::{api, restore};
-
-pub(super) fn routes() -> OpenApiRouter<App> {
+pub(super) fn routes() -> OpenApiRouter<Backups> {
     OpenApiRouter::new()
         .routes(routes!(create, list))
         .routes(routes!(get, delete))
@@ -34,7 +32,7 @@ pub(super) fn routes() -> OpenApiRouter<App> {
 )]
 async fn list(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<ClusterBackupList>, ApiError> {
     let mut list = api::list(&app, &ctx).await?;
@@ -53,7 +51,7 @@ async fn list(
 )]
 async fn create(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     Json(request): Json<ClusterBackupCreate>,
 ) -> Result<(StatusCode, Json<ClusterBackupRun>), ApiError> {
     Ok((
@@ -70,7 +68,7 @@ async fn create(
 )]
 async fn get(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     Path(backup): Path<String>,
 ) -> Result<Json<ClusterBackup>, ApiError> {
     api::get(&app, &ctx, &backup).await.map(Json)
@@ -84,7 +82,7 @@ async fn get(
 )]
 async fn delete(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     Path(backup): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     api::delete(&app, &ctx, &backup)
@@ -102,7 +100,7 @@ async fn delete(
 )]
 async fn verify(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     Path(backup): Path<String>,
 ) -> Result<(StatusCode, Json<ClusterBackupRun>), ApiError> {
     Ok((
@@ -116,7 +114,7 @@ async fn verify(
     delete, path = "/v1/cluster/backup-run", operation_id = "cancel_cluster_backup", tag = "backups",
     responses((status = 204, description = "Done"))
 )]
-async fn cancel(ctx: OpContext, State(app): State<App>) -> Result<StatusCode, ApiError> {
+async fn cancel(ctx: OpContext, State(app): State<Backups>) -> Result<StatusCode, ApiError> {
     api::cancel(&app, &ctx).await.map(|()| StatusCode::NO_CONTENT)
 }
 
@@ -127,7 +125,7 @@ async fn cancel(ctx: OpContext, State(app): State<App>) -> Result<StatusCode, Ap
     get, path = "/v1/cluster/backup-status", operation_id = "get_cluster_backup_status", tag = "backups",
     responses((status = 200, body = ClusterBackupStatus))
 )]
-async fn status(ctx: OpContext, State(app): State<App>) -> Result<Json<ClusterBackupStatus>, ApiError> {
+async fn status(ctx: OpContext, State(app): State<Backups>) -> Result<Json<ClusterBackupStatus>, ApiError> {
     api::status(&app, &ctx).await.map(Json)
 }
 
@@ -139,7 +137,7 @@ async fn status(ctx: OpContext, State(app): State<App>) -> Result<Json<ClusterBa
 )]
 async fn set_schedule(
     ctx: OpContext,
-    State(app): State<App>,
+    State(app): State<Backups>,
     Json(request): Json<ClusterBackupSchedule>,
 ) -> Result<Json<ClusterBackupStatus>, ApiError> {
     api::set_schedule(&app, &ctx, &request).await.map(Json)
@@ -152,7 +150,7 @@ async fn set_schedule(
     delete, path = "/v1/cluster/backup-schedule", operation_id = "delete_cluster_backup_schedule", tag = "backups",
     responses((status = 204, description = "Done"))
 )]
-async fn delete_schedule(ctx: OpContext, State(app): State<App>) -> Result<StatusCode, ApiError> {
+async fn delete_schedule(ctx: OpContext, State(app): State<Backups>) -> Result<StatusCode, ApiError> {
     api::delete_schedule(&app, &ctx)
         .await
         .map(|()| StatusCode::NO_CONTENT)
@@ -165,6 +163,6 @@ async fn delete_schedule(ctx: OpContext, State(app): State<App>) -> Result<Statu
     get, path = "/v1/cluster/restore", operation_id = "get_cluster_restore", tag = "backups",
     responses((status = 200, body = ClusterRestore))
 )]
-async fn get_restore(ctx: OpContext, State(app): State<App>) -> Result<Json<ClusterRestore>, ApiError> {
+async fn get_restore(ctx: OpContext, State(app): State<Backups>) -> Result<Json<ClusterRestore>, ApiError> {
     restore::get(&app, &ctx).await.map(Json)
 }

@@ -9,10 +9,10 @@ use plasmavmc_client::edge::{
     FloatingIp, FloatingIpAttach, FloatingIpCreate, FloatingIpList, FloatingIpUpdate, PortForward,
     PortForwardCreate, PortForwardList, TransportProtocol,
 };
+use plasmavmc_networks::edge::{floating_ip, forward};
+use plasmavmc_vms::App;
+use plasmavmc_vms::idempotency::IdempotencyKey;
 
-use crate::app::App;
-use crate::app::edge::{floating_ip, forward};
-use crate::app::once::RequestKey;
 use crate::http::idempotency::KeyHeader;
 use crate::http::response::{Page, Tagged, etag, page_of};
 
@@ -32,7 +32,7 @@ pub(super) async fn create(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<FloatingIpCreate>,
 ) -> Result<Json<FloatingIp>, ApiError> {
     floating_ip::create(&app, &ctx, &project, &request, &key)
@@ -101,7 +101,7 @@ pub(super) async fn update(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, floating_ip)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<FloatingIpUpdate>,
 ) -> Result<Json<FloatingIp>, ApiError> {
     floating_ip::update(&app, &ctx, (&project, &floating_ip), &request, &key)
@@ -125,7 +125,7 @@ pub(super) async fn delete(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, floating_ip)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
     floating_ip::delete(&app, &ctx, (&project, &floating_ip), &key).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -148,7 +148,7 @@ pub(super) async fn attach(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, floating_ip)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<FloatingIpAttach>,
 ) -> Result<Json<FloatingIp>, ApiError> {
     floating_ip::attach(&app, &ctx, (&project, &floating_ip), &request, &key)
@@ -172,7 +172,7 @@ pub(super) async fn detach(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, floating_ip)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<Json<FloatingIp>, ApiError> {
     floating_ip::detach(&app, &ctx, (&project, &floating_ip), &key)
         .await
@@ -196,7 +196,7 @@ pub(super) async fn create_forward(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, floating_ip)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<PortForwardCreate>,
 ) -> Result<Json<PortForward>, ApiError> {
     forward::create(&app, &ctx, (&project, &floating_ip), &request, &key)
@@ -246,7 +246,7 @@ pub(super) async fn delete_forward(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, floating_ip, protocol, port)): Path<(String, String, TransportProtocol, u16)>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
     forward::delete(&app, &ctx, (&project, &floating_ip), (protocol, port), &key).await?;
     Ok(StatusCode::NO_CONTENT)

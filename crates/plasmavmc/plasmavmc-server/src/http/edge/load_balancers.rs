@@ -6,10 +6,10 @@ use hearth_api::{Json, ListQuery, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::edge::{LoadBalancer, LoadBalancerCreate, LoadBalancerList, LoadBalancerUpdate};
+use plasmavmc_networks::edge::load_balancer;
+use plasmavmc_vms::App;
+use plasmavmc_vms::idempotency::IdempotencyKey;
 
-use crate::app::App;
-use crate::app::edge::load_balancer;
-use crate::app::once::RequestKey;
 use crate::http::idempotency::KeyHeader;
 use crate::http::response::{Page, Tagged, etag, page_of};
 
@@ -29,7 +29,7 @@ pub(super) async fn create(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<LoadBalancerCreate>,
 ) -> Result<Json<LoadBalancer>, ApiError> {
     load_balancer::create(&app, &ctx, &project, &request, &key)
@@ -103,7 +103,7 @@ pub(super) async fn update(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, load_balancer)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<LoadBalancerUpdate>,
 ) -> Result<Json<LoadBalancer>, ApiError> {
     load_balancer::update(&app, &ctx, (&project, &load_balancer), &request, &key)
@@ -127,7 +127,7 @@ pub(super) async fn delete(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, load_balancer)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
     load_balancer::delete(&app, &ctx, (&project, &load_balancer), &key).await?;
     Ok(StatusCode::NO_CONTENT)

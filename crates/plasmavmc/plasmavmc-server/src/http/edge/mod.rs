@@ -5,11 +5,10 @@ mod load_balancers;
 mod pools;
 
 use hearth_api::routes;
+use plasmavmc_backups::Backups;
 use utoipa_axum::router::OpenApiRouter;
 
-use crate::app::App;
-
-pub(super) fn routes() -> OpenApiRouter<App> {
+pub(super) fn routes() -> OpenApiRouter<Backups> {
     OpenApiRouter::new()
         .routes(routes!(pools::create, pools::list))
         .routes(routes!(pools::get, pools::update, pools::delete))

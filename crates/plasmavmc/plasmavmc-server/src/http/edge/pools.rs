@@ -8,10 +8,10 @@ use iam_client::OpContext;
 use plasmavmc_client::edge::{
     IpPool, IpPoolCreate, IpPoolList, IpPoolUpdate, NetworkQuota, NetworkQuotaLimits,
 };
+use plasmavmc_networks::edge::{pool, quota};
+use plasmavmc_vms::App;
+use plasmavmc_vms::idempotency::IdempotencyKey;
 
-use crate::app::App;
-use crate::app::edge::{pool, quota};
-use crate::app::once::RequestKey;
 use crate::http::idempotency::KeyHeader;
 use crate::http::response::{Page, Tagged, etag, page_of};
 
@@ -29,7 +29,7 @@ use crate::http::response::{Page, Tagged, etag, page_of};
 pub(super) async fn create(
     ctx: OpContext,
     State(app): State<App>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<IpPoolCreate>,
 ) -> Result<Json<IpPool>, ApiError> {
     pool::create(&app, &ctx, &request, &key).await.map(Json)
@@ -119,7 +119,7 @@ pub(super) async fn update(
     ctx: OpContext,
     State(app): State<App>,
     Path(pool): Path<String>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<IpPoolUpdate>,
 ) -> Result<Json<IpPool>, ApiError> {
     pool::update(&app, &ctx, &pool, &request, &key).await.map(Json)
@@ -140,7 +140,7 @@ pub(super) async fn delete(
     ctx: OpContext,
     State(app): State<App>,
     Path(pool): Path<String>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
     pool::delete(&app, &ctx, &pool, &key).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -162,7 +162,7 @@ pub(super) async fn release(
     ctx: OpContext,
     State(app): State<App>,
     Path((pool, address)): Path<(String, String)>,
-    key: RequestKey,
+    key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
     pool::release(&app, &ctx, (&pool, &address), &key).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -203,7 +203,7 @@ pub(super) async fn set_quota(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-    key: RequestKey,
+    key: IdempotencyKey,
     Json(request): Json<NetworkQuotaLimits>,
 ) -> Result<Json<NetworkQuota>, ApiError> {
     quota::set(&app, &ctx, &project, request, &key).await.map(Json)

@@ -1,0 +1,297 @@
+//! Lists, finds and deletes backups, and decides who sees which.
+//!
+//! A project sees its own namespace on the targets that are offered to it. A cluster administrator can reach every backup
+//! by id, and also sees in every list those whose project this cluster does not have.
+
+use futures::future::join_all;
+use hearth_api::Pagination;
+use hearth_backup::{BackupError, Manifest, Repository};
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::{OpContext, ResourceRef};
+use plasmavmc_client::backups::cluster::format::NAMESPACE_PREFIX;
+use plasmavmc_client::backups::{
+    Backup, BackupDisk, BackupFilter, BackupList, BackupLocator, BackupVerification,
+};
+use plasmavmc_store::Stored;
+use plasmavmc_store::backups::TargetRecord;
+use plasmavmc_store::time::rfc3339;
+use plasmavmc_vms::Scope;
+use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
+use uuid::Uuid;
+
+use crate::metadata::{Metadata, ROOT_FILE};
+use crate::repositories::{api_error, in_request};
+use crate::{Backups, describe, precondition, targets};
+
+/// The backups that a caller can reach from a project.
+pub(super) struct Catalog<'a> {
+    app: &'a Backups,
+    scope: &'a Scope<'a>,
+    is_admin: bool,
+}
+
+/// Where a backup is. Its manifest may be unreadable.
+pub(super) struct Found {
+    pub(super) target: Stored<TargetRecord>,
+    repository: Repository,
+    namespace: String,
+    manifest: Result<Manifest, BackupError>,
+}
+
+impl Found {
+    pub(super) fn read(&self) -> Result<(&Manifest, Metadata), ApiError> {
+        let manifest = self
+            .manifest
+            .as_ref()
+            .map_err(|error| precondition(error.to_string()))?;
+        Ok((manifest, Metadata::of(manifest)?))
+    }
+}
+
+impl<'a> Catalog<'a> {
+    pub(super) fn new(app: &'a Backups, ctx: &OpContext, scope: &'a Scope<'a>) -> Self {
+        let is_admin = ctx.check(targets::MANAGE, &ResourceRef::Root).is_ok();
+        Self { app, scope, is_admin }
+    }
+
+    async fn targets(&self, name: Option<&str>) -> Result<Vec<Stored<TargetRecord>>, ApiError> {
+        let mut targets = self.scope.store.backup_targets().await?;
+        targets.retain(|Stored { value: target, .. }| {
+            (self.is_admin || target.is_offered_to(self.scope.project.id))
+                && name.is_none_or(|name| target.name.as_str() == name)
+        });
+        match name {
+            Some(name) if targets.is_empty() => Err(targets::missing(name)),
+            _ => Ok(targets),
+        }
+    }
+
+    /// The project's own namespace comes first.
+    async fn namespaces(&self, repository: &Repository) -> Result<Vec<String>, ApiError> {
+        let own = self.scope.project.id.to_string();
+        let all = if self.is_admin {
+            repository.namespaces().await.map_err(api_error)?
+        } else {
+            Vec::new()
+        };
+        Ok(std::iter::once(own.clone())
+            .chain(
+                all.into_iter()
+                    .filter(|other| *other != own && !other.starts_with(NAMESPACE_PREFIX)),
+            )
+            .collect())
+    }
+
+    fn is_foreign(&self, namespace: &str) -> bool {
+        namespace
+            .parse()
+            .ok()
+            .and_then(|id| self.app.authorizer().project_by_id(id))
+            .is_none()
+    }
+
+    pub(super) async fn find(&self, id: &str, at: &BackupLocator) -> Result<Found, ApiError> {
+        let missing = || {
+            ApiError::new(
+                ErrorKind::NotFound,
+                format!("backup `{id}` not found in project `{}`", self.scope.project.name),
+            )
+            .hint("list backups with `hearth backup list`")
+        };
+        let id = id.parse::<Uuid>().map_err(|_| missing())?.to_string();
+        let targets = self.targets(at.target.as_deref()).await?;
+        let searches = targets
+            .iter()
+            .map(|target| in_request(&target.value.name, self.search(target, &id)));
+        let mut searches: futures::stream::FuturesUnordered<_> = searches.collect();
+        let mut failure = None;
+        while let Some(result) = futures::StreamExt::next(&mut searches).await {
+            match result {
+                Ok(Some(found)) => return Ok(found),
+                Ok(None) => {}
+                Err(error) => failure = Some(error),
+            }
+        }
+        let jobs = self.scope.store.backup_jobs(Some(self.scope.project.id)).await?;
+        if jobs
+            .iter()
+            .any(|job| job.id.to_string() == id && job.backup == id)
+        {
+            return Err(
+                precondition(format!("backup `{id}` is still being taken")).hint(format!(
+                    "wait with `hearth op wait {id}`, or stop it with `hearth backup cancel {id}`"
+                )),
+            );
+        }
+        Err(failure.unwrap_or_else(missing))
+    }
+
+    async fn search(&self, target: &Stored<TargetRecord>, id: &str) -> Result<Option<Found>, ApiError> {
+        let repository = self.app.repositories.open(&target.value).await?;
+        for namespace in self.namespaces(&repository).await? {
+            match repository.manifest(&namespace, id).await {
+                Err(BackupError::NotFound(_)) => {}
+                manifest @ (Ok(_) | Err(BackupError::Damaged { .. })) => {
+                    return Ok(Some(Found {
+                        target: target.clone(),
+                        repository,
+                        namespace,
+                        manifest,
+                    }));
+                }
+                Err(error) => return Err(api_error(error)),
+            }
+        }
+        Ok(None)
+    }
+
+    async fn list(&self, target: &TargetRecord, all_projects: bool) -> Result<BackupList, ApiError> {
+        let repository = self.app.repositories.open(target).await?;
+        let mut list = BackupList::default();
+        for (index, namespace) in self.namespaces(&repository).await?.iter().enumerate() {
+            if index > 0 && !all_projects && !self.is_foreign(namespace) {
+                continue;
+            }
+            let listing = repository.list(namespace).await.map_err(api_error)?;
+            let unreadable = listing.unreadable.iter();
+            list.warnings
+                .extend(unreadable.map(|(id, error)| format!("cannot read backup {id}: {error}")));
+            for manifest in &listing.backups {
+                match Metadata::of(manifest) {
+                    Ok(metadata) => list.items.push(self.show(target, manifest, metadata)),
+                    Err(error) => list.warnings.push(describe(&error)),
+                }
+            }
+        }
+        Ok(list)
+    }
+
+    fn show(&self, target: &TargetRecord, manifest: &Manifest, metadata: Metadata) -> Backup {
+        let mut backup = Backup::default();
+        (backup.id, backup.target) = (manifest.id.clone(), target.name.to_string());
+        (backup.project, backup.foreign) =
+            (metadata.project.to_string(), self.is_foreign(&manifest.namespace));
+        (backup.vm, backup.vm_id) = (metadata.vm.to_string(), metadata.vm_id.to_string());
+        backup.schedule = metadata.schedule.map(|name| name.to_string());
+        (backup.description, backup.consistency) = (metadata.description, metadata.consistency);
+        (backup.incremental, backup.read_bytes) = (metadata.incremental, metadata.read_bytes);
+        backup.vcpus = metadata.config["vcpus"]
+            .as_u64()
+            .and_then(|vcpus| vcpus.try_into().ok())
+            .unwrap_or_default();
+        backup.memory_bytes = metadata.config["memory_bytes"].as_u64().unwrap_or_default();
+        backup.stored_bytes = manifest.files.iter().map(|file| file.stored_bytes).sum();
+        backup.added_bytes = manifest.added_bytes;
+        backup.created_at = rfc3339(metadata.created_at_ms);
+        backup.disks.extend(manifest.files.iter().map(|file| {
+            let (kind, name) = file.name.split_once('/').unwrap_or((ROOT_FILE, &file.name));
+            let mut disk = BackupDisk::default();
+            (disk.kind, disk.name, disk.size_bytes) = (kind.to_owned(), name.to_owned(), file.size_bytes);
+            disk
+        }));
+        backup.verification = metadata.verification.map(|last| {
+            let mut shown = BackupVerification::default();
+            (shown.intact, shown.booted) = (last.intact, last.booted);
+            (shown.detail, shown.verified_at) = (last.detail, rfc3339(last.at_ms));
+            shown
+        });
+        backup
+    }
+}
+
+pub async fn list(
+    app: &Backups,
+    ctx: &OpContext,
+    project: &str,
+    filter: &BackupFilter,
+    page: &Pagination,
+) -> Result<BackupList, ApiError> {
+    let scope = app.in_project(ctx, "vmc.backup.list", project)?;
+    if filter.all_projects {
+        app.in_cluster(ctx, targets::MANAGE)?;
+    }
+    let catalog = Catalog::new(app, ctx, &scope);
+    let targets = catalog.targets(filter.target.as_deref()).await?;
+    let lists = targets.iter().map(|target| {
+        in_request(
+            &target.value.name,
+            catalog.list(&target.value, filter.all_projects),
+        )
+    });
+    let mut all = BackupList::default();
+    for list in join_all(lists).await {
+        match list {
+            Ok(list) => {
+                all.items.extend(list.items);
+                all.warnings.extend(list.warnings);
+            }
+            Err(error) if targets.len() == 1 => return Err(error),
+            Err(error) => all.warnings.push(describe(&error)),
+        }
+    }
+    all.items
+        .retain(|backup| filter.vm.as_ref().is_none_or(|vm| backup.vm == *vm));
+    (all.items, all.next_page_token) =
+        page.select(all.items, |backup| format!("{}-{}", backup.id, backup.target));
+    Ok(all)
+}
+
+pub async fn get(
+    app: &Backups,
+    ctx: &OpContext,
+    project: &str,
+    id: &str,
+    at: &BackupLocator,
+) -> Result<Backup, ApiError> {
+    let scope = app.in_project(ctx, "vmc.backup.list", project)?;
+    let catalog = Catalog::new(app, ctx, &scope);
+    let found = catalog.find(id, at).await?;
+    let (manifest, metadata) = found.read()?;
+    Ok(catalog.show(&found.target.value, manifest, metadata))
+}
+
+pub async fn delete(
+    app: &Backups,
+    ctx: &OpContext,
+    (project, id): (&str, &str),
+    at: &BackupLocator,
+    key: &IdempotencyKey,
+) -> Result<(), ApiError> {
+    let scope = app.in_project(ctx, "vmc.backup.delete", project)?;
+    let once = Once::new(
+        scope.store,
+        Some(scope.project.id),
+        key,
+        "delete_backup",
+        &(id, at),
+    )?;
+    if let Some(()) = once.earlier().await? {
+        return Ok(());
+    }
+    let Found {
+        target,
+        repository,
+        namespace,
+        ..
+    } = Catalog::new(app, ctx, &scope).find(id, at).await?;
+    let id = id
+        .parse::<Uuid>()
+        .map_err(|error| ApiError::internal("deleting a backup", error))?
+        .to_string();
+    let jobs = scope.store.backup_jobs(None).await?;
+    if let Some(job) = jobs.iter().find(|job| job.backup == id) {
+        return Err(
+            precondition(format!("operation {} is using backup `{id}`", job.id))
+                .hint("wait for it, or cancel it with `hearth backup cancel`"),
+        );
+    }
+    let target = &target.value.name;
+    // Noted before in case this server dies, and after in case a collection ran in between.
+    scope.store.note_garbage(target, &namespace).await?;
+    in_request(target, async {
+        repository.delete(&namespace, &id).await.map_err(api_error)
+    })
+    .await?;
+    scope.store.note_garbage(target, &namespace).await?;
+    once.keep(&(), Vec::new()).await.map(drop)
+}

@@ -1,0 +1,269 @@
+//! The requests for cluster backups.
+
+use hearth_backup::{BackupError, Manifest, Repository};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use iam_client::OpContext;
+use plasmavmc_client::backups::cluster::format::Metadata;
+use plasmavmc_client::backups::cluster::{
+    ClusterBackup, ClusterBackupCreate, ClusterBackupList, ClusterBackupRun, ClusterBackupSchedule,
+    ClusterBackupStatus,
+};
+use plasmavmc_core::backup::Retention;
+use plasmavmc_store::Store;
+use plasmavmc_store::time::now_ms;
+use plasmavmc_vms::vm::invalid;
+
+use super::state::{self, Outcome, Run, Schedule, Task};
+use super::{node, restore};
+use crate::repositories::{api_error, in_request};
+use crate::{Backups, describe, precondition, schedules, targets};
+
+const CREATE: &str = "cluster.backup.create";
+const DELETE: &str = "cluster.backup.delete";
+pub(super) const LIST: &str = "cluster.backup.list";
+const SET: &str = "cluster.backup.set";
+const MAX_DESCRIPTION_CHARS: usize = 1024;
+
+pub(super) fn metadata(backup: &Manifest) -> Result<Metadata, ApiError> {
+    Metadata::parse(&backup.id, &backup.metadata).map_err(|error| precondition(error.to_string()))
+}
+
+fn summary(target: &Name, backup: &Manifest) -> Result<ClusterBackup, ApiError> {
+    let mut shown = metadata(backup)?.summary(
+        &backup.id,
+        backup.files.iter().map(|file| file.stored_bytes).sum(),
+    );
+    shown.target = target.to_string();
+    Ok(shown)
+}
+
+/// The named target, or the only one.
+async fn choose_target(store: &Store, name: Option<&str>) -> Result<Name, ApiError> {
+    if let Some(name) = name {
+        return Ok(targets::find(store, name).await?.value.name);
+    }
+    match store.backup_targets().await?.as_slice() {
+        [only] => Ok(only.value.name.clone()),
+        [] => Err(precondition("the cluster has no backup target")
+            .hint("add one with `hearth backup target create`")),
+        _ => Err(invalid("the cluster has several backup targets")
+            .hint("choose one from `hearth backup target list` with --target")),
+    }
+}
+
+/// The target that holds the backup `id`, whether or not its manifest is readable.
+async fn locate(app: &Backups, id: &str) -> Result<(Name, Repository, String), ApiError> {
+    let mut failure = None;
+    for target in app.store().backup_targets().await? {
+        let namespace = app.repositories.cluster_namespace().await?;
+        let found = in_request(&target.value.name, async {
+            let repository = app.repositories.open(&target.value).await?;
+            let ids = repository.ids(&namespace).await.map_err(api_error)?;
+            Ok(ids.iter().any(|known| known == id).then_some(repository))
+        });
+        match found.await {
+            Ok(Some(repository)) => return Ok((target.value.name, repository, namespace)),
+            Ok(None) => {}
+            Err(error) => failure = Some(error),
+        }
+    }
+    Err(failure.unwrap_or_else(|| {
+        api_error(BackupError::NotFound(id.to_owned())).hint("list backups with `hearth cluster backup list`")
+    }))
+}
+
+async fn start(store: &Store, run: Run) -> Result<ClusterBackupRun, ApiError> {
+    state::update(store, None, &|state| state.start(run.clone())).await?;
+    Ok(run.wire())
+}
+
+pub async fn create(
+    app: &Backups,
+    ctx: &OpContext,
+    request: ClusterBackupCreate,
+) -> Result<ClusterBackupRun, ApiError> {
+    let store = app.in_cluster(ctx, CREATE)?;
+    app.repositories.check_no_drill()?;
+    if request.description.chars().count() > MAX_DESCRIPTION_CHARS {
+        return Err(invalid(format!(
+            "a description is limited to {MAX_DESCRIPTION_CHARS} characters"
+        )));
+    }
+    let target = choose_target(store, request.target.as_deref()).await?;
+    node::layout(app)?;
+    let task = Task::Backup {
+        disks: request.disks,
+        description: request.description,
+        scheduled: false,
+    };
+    start(store, Run::new(target, task)).await
+}
+
+pub async fn verify(app: &Backups, ctx: &OpContext, id: &str) -> Result<ClusterBackupRun, ApiError> {
+    let store = app.in_cluster(ctx, CREATE)?;
+    let (target, ..) = locate(app, id).await?;
+    start(
+        store,
+        Run::new(
+            target,
+            Task::Verify {
+                backup: id.to_owned(),
+            },
+        ),
+    )
+    .await
+}
+
+pub async fn cancel(app: &Backups, ctx: &OpContext) -> Result<(), ApiError> {
+    let store = app.in_cluster(ctx, CREATE)?;
+    let reason = format!("cancelled by {}", ctx.actor().name());
+    let mut state = state::load(store).await?.value;
+    let Some(Run { id, target, .. }) = state.active().cloned() else {
+        return Err(ApiError::new(
+            ErrorKind::NotFound,
+            "no cluster backup or verification is running",
+        ));
+    };
+    store
+        .note_garbage(&target, &app.repositories.cluster_namespace().await?)
+        .await?;
+    state::update(store, None, &|state| {
+        if let Some(run) = state.active().filter(|run| run.id == id) {
+            run.outcome = Some(Outcome::Failed(reason.clone()));
+        }
+        Ok(())
+    })
+    .await
+    .map(drop)
+}
+
+pub async fn list(app: &Backups, ctx: &OpContext) -> Result<ClusterBackupList, ApiError> {
+    let store = app.in_cluster(ctx, LIST)?;
+    let mut list = ClusterBackupList::default();
+    for target in store.backup_targets().await? {
+        let name = &target.value.name;
+        let listing = in_request(name, async {
+            let repository = app.repositories.open(&target.value).await?;
+            repository
+                .list(&app.repositories.cluster_namespace().await?)
+                .await
+                .map_err(api_error)
+        });
+        let listing = match listing.await {
+            Ok(listing) => listing,
+            Err(error) => {
+                list.warnings.push(describe(&error));
+                continue;
+            }
+        };
+        for backup in &listing.backups {
+            match summary(name, backup) {
+                Ok(shown) => list.items.push(shown),
+                Err(error) => list.warnings.push(error.message),
+            }
+        }
+        list.warnings
+            .extend(listing.unreadable.iter().map(|(_, error)| error.to_string()));
+    }
+    Ok(list)
+}
+
+pub async fn get(app: &Backups, ctx: &OpContext, id: &str) -> Result<ClusterBackup, ApiError> {
+    app.in_cluster(ctx, LIST)?;
+    let (target, repository, namespace) = locate(app, id).await?;
+    let backup = in_request(&target, async {
+        repository.manifest(&namespace, id).await.map_err(api_error)
+    });
+    summary(&target, &backup.await?)
+}
+
+pub async fn delete(app: &Backups, ctx: &OpContext, id: &str) -> Result<(), ApiError> {
+    let store = app.in_cluster(ctx, DELETE)?;
+    let (target, repository, namespace) = locate(app, id).await?;
+    let is_running = state::load(store)
+        .await?
+        .value
+        .active()
+        .is_some_and(|run| run.backup_id() == id);
+    if is_running
+        || restore::needed_backup(store)
+            .await?
+            .is_some_and(|(_, needed)| needed == id)
+    {
+        return Err(precondition(format!("backup `{id}` is in use"))
+            .hint("see `hearth cluster backup status` and `hearth cluster restore-status`"));
+    }
+    in_request(&target, async {
+        repository.delete(&namespace, id).await.map_err(api_error)
+    })
+    .await?;
+    Ok(store.note_garbage(&target, &namespace).await?)
+}
+
+pub async fn status(app: &Backups, ctx: &OpContext) -> Result<ClusterBackupStatus, ApiError> {
+    super::status(app.in_cluster(ctx, LIST)?).await
+}
+
+pub async fn set_schedule(
+    app: &Backups,
+    ctx: &OpContext,
+    request: &ClusterBackupSchedule,
+) -> Result<ClusterBackupStatus, ApiError> {
+    let store = app.in_cluster(ctx, SET)?;
+    app.in_cluster(ctx, CREATE)?;
+    let schedule = Schedule {
+        cron: schedules::cron(&request.schedule)?,
+        retention: schedules::retention(request.retention, Retention::default())?,
+        target: choose_target(store, request.target.as_deref()).await?,
+        disks: request.disks,
+        created_at_ms: now_ms(),
+        handled_at_ms: now_ms(),
+    };
+    if schedule.retention != Retention::default() {
+        app.in_cluster(ctx, DELETE)?;
+    }
+    state::update(store, None, &|state| {
+        // Setting the same times again neither skips a run nor hides that one is overdue.
+        let (created_at_ms, handled_at_ms) = {
+            let times = state
+                .schedule
+                .as_ref()
+                .filter(|old| old.cron == schedule.cron)
+                .unwrap_or(&schedule);
+            (times.created_at_ms, times.handled_at_ms)
+        };
+        state.schedule = Some(Schedule {
+            created_at_ms,
+            handled_at_ms,
+            ..schedule.clone()
+        });
+        Ok(())
+    })
+    .await?;
+    super::status(store).await
+}
+
+pub async fn delete_schedule(app: &Backups, ctx: &OpContext) -> Result<(), ApiError> {
+    let missing = || ApiError::new(ErrorKind::NotFound, "the cluster has no backup schedule");
+    state::update(app.in_cluster(ctx, SET)?, None, &|state| {
+        state.schedule.take().map(drop).ok_or_else(missing)
+    })
+    .await
+    .map(drop)
+}
+
+/// Fails if the schedule, a run or an unfinished restore needs `target`.
+pub async fn check_unused(store: &Store, target: &Name) -> Result<(), ApiError> {
+    let mut state = super::load(store).await?.value;
+    let users = [
+        state.active().map(|run| run.target.clone()),
+        state.schedule.map(|schedule| schedule.target),
+        restore::needed_backup(store).await?.map(|(target, _)| target),
+    ];
+    if users.iter().flatten().all(|used| used != target) {
+        return Ok(());
+    }
+    Err(precondition(format!("cluster backups use target `{target}`"))
+        .hint("see `hearth cluster backup status` and `hearth cluster restore-status`"))
+}

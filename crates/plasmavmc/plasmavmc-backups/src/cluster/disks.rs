@@ -1,0 +1,221 @@
+//! The disks of VMs and the volumes in a cluster backup.
+//!
+//! A volume's file is named by the volume alone, because it may be attached elsewhere in the backup's copy of Chainfire.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use hearth_backup::BackupWriter;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{VmId, VolumeId};
+use plasmavmc_core::Desired;
+use plasmavmc_hub::transfer::{Export, ExportOptions, Extent, Item};
+use plasmavmc_store::keys;
+use plasmavmc_store::records::{VmRecord, VolumeRecord};
+use plasmavmc_vms::Scope;
+use plasmavmc_vms::volume_contents::{Opener, open};
+use tokio::time::{Instant, sleep};
+
+use super::restore;
+use super::runner::Attempt;
+use crate::repositories::api_error;
+use crate::{Backups, precondition};
+
+/// How long to wait for a VM whose disks another backup or a migration is using.
+const BUSY_LIMIT: Duration = Duration::from_secs(1800);
+const BUSY_POLL: Duration = Duration::from_secs(2);
+
+pub(super) fn volume_file(volume: VolumeId) -> String {
+    format!("volume/{volume}")
+}
+
+pub(super) fn state_prefix(vm: VmId) -> String {
+    format!("vm/{vm}/state/")
+}
+
+pub(super) fn item_file(vm: &VmRecord, item: &Item) -> String {
+    match (item, vm.boot_volume()) {
+        (Item::Root, None) => format!("vm/{}/root", vm.id),
+        (Item::Root, Some(volume)) => volume_file(volume.id),
+        (Item::Volume(id), _) => volume_file(*id),
+        (Item::State(name), _) => format!("{}{name}", state_prefix(vm.id)),
+    }
+}
+
+pub(super) fn vm_label(vm: &VmRecord) -> String {
+    format!("VM {}/{}", vm.project, vm.name)
+}
+
+pub(super) fn volume_label(volume: &VolumeRecord) -> String {
+    format!("volume {}/{}", volume.project, volume.name)
+}
+
+/// Finds who can open a volume now.
+pub(super) async fn open_volume(
+    app: &Backups,
+    volume: &VolumeRecord,
+) -> Result<(VolumeRecord, Opener), ApiError> {
+    let project = app.authorizer().project_by_id(volume.project_id);
+    let project = project.ok_or_else(|| precondition("its project was not found"))?;
+    let (found, opener) = open(
+        &Scope {
+            store: app.store(),
+            project,
+        },
+        volume.name.as_str(),
+    )
+    .await?;
+    if found.id != volume.id {
+        return Err(precondition("it was deleted, and another volume has its name"));
+    }
+    Ok((found, opener))
+}
+
+pub(super) async fn add_all(
+    attempt: &Attempt<'_>,
+    writer: &mut BackupWriter,
+    omitted: &mut Vec<String>,
+) -> Result<(), ApiError> {
+    let (app, store) = (attempt.app, attempt.app.store());
+    let mut handled = BTreeSet::new();
+    for vm in store
+        .list_all::<VmRecord>(keys::VMS)
+        .await?
+        .into_iter()
+        .map(|stored| stored.value)
+    {
+        attempt.step(&format!("copying {}", vm_label(&vm))).await?;
+        match export_vm(app, &vm).await {
+            Ok(Some((vm, export))) => {
+                let names = export
+                    .items
+                    .iter()
+                    .map(|item| item_file(&vm, &item.item))
+                    .collect();
+                if let Err(error) = copy(export, names, writer, &mut handled).await {
+                    return Err(restart_if(is_vm_deleted(app, &vm).await?, error));
+                }
+            }
+            Ok(None) => {}
+            Err(_) if is_vm_deleted(app, &vm).await? => {}
+            Err(error) => {
+                omitted.push(format!("the disks of {}: {}", vm_label(&vm), error.message));
+                handled.extend(vm.volumes.iter().map(|volume| volume_file(volume.id)));
+            }
+        }
+    }
+    for volume in store
+        .list_all::<VolumeRecord>(keys::VOLUMES)
+        .await?
+        .into_iter()
+        .map(|stored| stored.value)
+    {
+        if volume.volume.deleting || !volume.volume.made || handled.contains(&volume_file(volume.id)) {
+            continue;
+        }
+        attempt
+            .step(&format!("copying {}", volume_label(&volume)))
+            .await?;
+        match export_volume(app, &volume).await {
+            Ok(export) => {
+                if let Err(error) = copy(export, vec![volume_file(volume.id)], writer, &mut handled).await {
+                    return Err(restart_if(is_volume_deleted(app, &volume).await?, error));
+                }
+            }
+            Err(_) if is_volume_deleted(app, &volume).await? => {}
+            Err(error) => omitted.push(format!("{}: {}", volume_label(&volume), error.message)),
+        }
+    }
+    Ok(())
+}
+
+async fn is_vm_deleted(app: &Backups, vm: &VmRecord) -> Result<bool, ApiError> {
+    let now = app.store().vm(vm.project_id, vm.id).await?;
+    Ok(now.is_none_or(|now| now.record.value.desired == Desired::Deleted))
+}
+
+async fn is_volume_deleted(app: &Backups, volume: &VolumeRecord) -> Result<bool, ApiError> {
+    let now = app.store().volume(volume.project_id, volume.id).await?;
+    Ok(now.is_none_or(|now| now.value.volume.deleting))
+}
+
+/// A disk that is deleted halfway through its copy starts the backup again, without it.
+fn restart_if(is_deleted: bool, error: ApiError) -> ApiError {
+    if is_deleted {
+        ApiError::new(
+            ErrorKind::Unavailable,
+            "a disk was deleted while it was being copied",
+        )
+    } else {
+        error
+    }
+}
+
+/// `None`: the VM was deleted.
+async fn export_vm(app: &Backups, listed: &VmRecord) -> Result<Option<(VmRecord, Export)>, ApiError> {
+    let deadline = Instant::now() + BUSY_LIMIT;
+    loop {
+        let view = app.store().vm(listed.project_id, listed.id).await?;
+        let Some(view) = view.filter(|view| view.record.value.desired != Desired::Deleted) else {
+            return Ok(None);
+        };
+        let vm = view.record.value;
+        vm.check_not_held()?;
+        if !view.node_alive {
+            return Err(precondition(format!("node {} is down", vm.placed.node)));
+        }
+        match app.hub().export_vm(&vm, ExportOptions::default()).await {
+            Err(error) if error.kind == ErrorKind::Unavailable && Instant::now() < deadline => {
+                sleep(BUSY_POLL).await
+            }
+            export => return Ok(Some((vm, export?))),
+        }
+    }
+}
+
+async fn export_volume(app: &Backups, volume: &VolumeRecord) -> Result<Export, ApiError> {
+    if restore::is_pending(app.store(), *volume.id.as_uuid()).await? {
+        return Err(precondition("its data has not been restored yet"));
+    }
+    match open_volume(app, volume).await? {
+        (volume, Opener::Node(node)) => app.hub().export_volume(&volume, &node).await,
+        (volume, Opener::Vm(vm)) => {
+            let options = ExportOptions {
+                only: Some(Item::Volume(volume.id)),
+                ..ExportOptions::default()
+            };
+            app.hub().export_vm(&vm, options).await
+        }
+    }
+}
+
+/// Stores the items of an export under `names`, except a volume that another VM had a moment ago.
+async fn copy(
+    mut export: Export,
+    names: Vec<String>,
+    writer: &mut BackupWriter,
+    handled: &mut BTreeSet<String>,
+) -> Result<(), ApiError> {
+    let mut next = export.next().await?;
+    for (index, (name, item)) in names.into_iter().zip(export.items.clone()).enumerate() {
+        let mut file = None;
+        if handled.insert(name.clone()) {
+            file = Some(
+                writer
+                    .file(&name, item.size_bytes, None)
+                    .await
+                    .map_err(api_error)?,
+            );
+        }
+        while let Some((_, offset, extent)) = next.take_if(|(of, ..)| *of == index) {
+            if let (Some(file), Extent::Data(data)) = (&mut file, extent) {
+                file.write(offset, &data).await.map_err(api_error)?;
+            }
+            next = export.next().await?;
+        }
+        if let Some(file) = file {
+            file.finish().await.map_err(api_error)?;
+        }
+    }
+    Ok(())
+}

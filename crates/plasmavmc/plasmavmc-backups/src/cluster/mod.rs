@@ -1,0 +1,21 @@
+//! Backups of the whole cluster, and PlasmaVMC's part of restoring one.
+//!
+//! ```text
+//!   request or schedule --> run in the state record --> runner (the elected server)
+//!                                                         '--> Chainfire, keys, specs, databases, images, disks --> verify --> prune
+//! ```
+//!
+//! They are taken here because the targets, images and disks are here. For Chainfire and FlareDB the runner uses its node's
+//! operator certificates, as `hearth chainfire backup` and `hearth db backup` do. One run is active at a time.
+
+pub mod api;
+pub mod disks;
+pub mod node;
+pub mod restore;
+pub mod runner;
+pub mod state;
+pub mod take;
+
+pub(super) use node::publish_spec_forever;
+pub(super) use runner::run;
+pub use state::{load, status};

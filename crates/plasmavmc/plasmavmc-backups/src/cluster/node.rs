@@ -1,0 +1,156 @@
+//! The files and specs of control-plane nodes. Every server publishes its node's spec, so that any can back up all.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use chainfire_client::{Client, Op, Txn};
+use hearth_backup::BackupWriter;
+use hearth_node::{Layout, NodeError, Source, SpecFile};
+use hearth_service::error::ApiError;
+use hearth_service::tasks::chain;
+use plasmavmc_client::backups::cluster::format::{NODE_FILE_PREFIX, PUBLIC_CERTIFICATE_FILES};
+use plasmavmc_store::while_doing;
+
+use crate::repositories::api_error;
+use crate::{Backups, precondition};
+
+/// The text of each node's spec, which has its own version.
+const SPECS: &str = "/plasmavmc/v1/nodespecs/";
+const PUBLISH_PERIOD: Duration = Duration::from_secs(60);
+/// A cluster cannot be restored without these.
+const REQUIRED: [&str; 4] = ["pki/ca.crt", "pki/ca.key", "pki/seal.key", "pki/dns-seal.key"];
+
+fn unreadable(error: &NodeError) -> ApiError {
+    precondition(format!("cannot read the node spec: {}", chain(error)))
+}
+
+/// The data directory of the node whose seal key this server uses.
+fn node_dir(app: &Backups) -> Option<&Path> {
+    app.config()
+        .seal_key_file
+        .as_deref()?
+        .ancestors()
+        .nth(2)
+        .filter(|directory| Layout::exists(directory))
+}
+
+pub(super) fn layout(app: &Backups) -> Result<Layout, ApiError> {
+    let Some(directory) = node_dir(app) else {
+        return Err(
+            precondition("this server does not belong to a node, so it cannot back up the cluster")
+                .hint("`plasmavmc.seal_key_file` must be `pki/seal.key` in a node's data directory"),
+        );
+    };
+    Layout::load(directory).map_err(|error| unreadable(&error))
+}
+
+/// The node's spec, with the edits in `conf/NAME.toml` as overrides.
+fn spec_text(layout: &Layout) -> Result<String, NodeError> {
+    let mut file = SpecFile::of(&layout.data, &layout.spec)?;
+    for process in layout.processes() {
+        for setting in layout.settings(&process)? {
+            if let (Source::FileEdit, Some(value)) = (setting.source, &setting.value) {
+                file.set(&setting.key, value)?;
+            }
+        }
+    }
+    Ok(file.text().to_owned())
+}
+
+async fn publish_spec(app: &Backups) -> Result<(), ApiError> {
+    let layout = layout(app)?;
+    let (key, text) = (
+        format!("{SPECS}{}", layout.spec.name),
+        spec_text(&layout).map_err(|error| unreadable(&error))?,
+    );
+    let stored = app
+        .store()
+        .client()
+        .get(&key)
+        .await
+        .map_err(while_doing("reading a node spec"))?;
+    if stored.is_none_or(|stored| stored.value != text) {
+        app.store()
+            .txn("publishing a node spec", Txn::new().then([Op::put(key, text)]))
+            .await?;
+    }
+    Ok(())
+}
+
+pub async fn publish_spec_forever(app: &Backups) {
+    loop {
+        if node_dir(app).is_some()
+            && let Err(error) = publish_spec(app).await
+        {
+            tracing::debug!(error = %chain(&error), "cannot publish the node spec");
+        }
+        tokio::time::sleep(PUBLISH_PERIOD).await;
+    }
+}
+
+/// The specs of the nodes that have a Chainfire member.
+pub(super) async fn specs(
+    app: &Backups,
+    layout: &Layout,
+    chainfire: &Client,
+) -> Result<BTreeMap<String, String>, ApiError> {
+    publish_spec(app).await?;
+    let members = chainfire
+        .member_list()
+        .await
+        .map_err(while_doing("listing members"))?;
+    let listing = chainfire
+        .list(SPECS)
+        .await
+        .map_err(while_doing("reading the node specs"))?;
+    let specs = listing.kvs.iter().filter_map(|kv| {
+        let node = kv.key_text().strip_prefix(SPECS)?.to_owned();
+        let is_member = members
+            .iter()
+            .any(|member| member.name.strip_prefix("chainfire-") == Some(node.as_str()));
+        (is_member || node == layout.spec.name.as_str())
+            .then(|| (node, String::from_utf8_lossy(&kv.value).into_owned()))
+    });
+    Ok(specs.collect())
+}
+
+/// Adds the cluster's keys: everything in `pki/` except the certificates of processes, which a restore issues anew.
+pub(super) async fn add_files(layout: &Layout, writer: &mut BackupWriter) -> Result<(), ApiError> {
+    let mut files: BTreeMap<String, PathBuf> = BTreeMap::new();
+    let mut holders: Vec<String> = layout
+        .processes()
+        .into_iter()
+        .map(|process| process.name)
+        .collect();
+    holders.push("root".to_owned());
+    for entry in fs::read_dir(layout.pki("")).into_iter().flatten().flatten() {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let is_leaf = holders
+            .iter()
+            .any(|holder| name.split('.').next() == Some(holder.as_str()));
+        if !is_leaf && !name.starts_with('.') && entry.path().is_file() {
+            files.insert(format!("pki/{name}"), entry.path());
+        }
+    }
+    let named = REQUIRED.into_iter().chain(["admin-credentials"]);
+    files.extend(named.map(|name| (name.to_owned(), layout.data.join(name))));
+    let public = [&layout.spec.public.certificate, &layout.spec.public.key];
+    for (name, path) in PUBLIC_CERTIFICATE_FILES.into_iter().zip(public) {
+        files.extend(path.clone().map(|path| (name.to_owned(), path)));
+    }
+    for (name, path) in files {
+        match File::open(&path) {
+            Ok(file) => writer
+                .add_file(&format!("{NODE_FILE_PREFIX}{name}"), file)
+                .await
+                .map_err(api_error)?,
+            Err(error) if REQUIRED.contains(&name.as_str()) => {
+                return Err(precondition(format!("cannot read `{}`: {error}", path.display())));
+            }
+            Err(_) => {}
+        }
+    }
+    Ok(())
+}

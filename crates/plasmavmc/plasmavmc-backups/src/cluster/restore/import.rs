@@ -1,0 +1,298 @@
+//! Imports the pending images and disks, on the server that runs backup jobs. Whatever fails is retried until it is deleted.
+
+use std::time::Duration;
+
+use chainfire_client::Compare;
+use futures::StreamExt;
+use hearth_backup::{Manifest, Repository};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::tasks::chain;
+use hearth_types::{ProjectId, VmId, VolumeId};
+use plasmavmc_core::Desired;
+use plasmavmc_hub::transfer::{Import, Item};
+use plasmavmc_store::power::DesiredState;
+use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::{encode, keys, unchanged};
+use plasmavmc_vms::volume_contents::Opener;
+
+use super::{ItemRecord, Work, item_key, items, needed_backup};
+use crate::cluster::disks::{item_file, open_volume, state_prefix, volume_file};
+use crate::cluster::take::image_file;
+use crate::repositories::api_error;
+use crate::{Backups, contended, describe, precondition, targets};
+
+const POLL: Duration = Duration::from_secs(2);
+
+/// Returns when nothing is pending.
+pub async fn run(app: &Backups, leader: &Compare) {
+    loop {
+        match Box::pin(pass(app, leader)).await {
+            Ok(true) => return,
+            Ok(false) => {}
+            Err(error) => {
+                tracing::warn!(error = %chain(&error), "the cluster restore was interrupted; retrying")
+            }
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Tries everything that is pending once. True if nothing was.
+async fn pass(app: &Backups, leader: &Compare) -> Result<bool, ApiError> {
+    let store = app.store();
+    let Some((target, backup)) = needed_backup(store).await? else {
+        return Ok(true);
+    };
+    for item in items(store).await? {
+        let Some(work) = item.pending.clone() else {
+            continue;
+        };
+        let mut importer = Importer {
+            app,
+            leader,
+            source: (target.as_str(), &backup),
+            item,
+        };
+        let result = match work {
+            Work::Images => importer.images().await,
+            Work::Vm {
+                project,
+                vm,
+                start,
+                files,
+            } => Box::pin(importer.vm(project, vm, start, &files)).await,
+            Work::Volume {
+                project,
+                volume,
+                read_only,
+            } => Box::pin(importer.volume(project, volume, read_only)).await,
+        };
+        if let Err(error) = result {
+            importer.report(Some(describe(&error))).await?;
+        }
+    }
+    Ok(false)
+}
+
+struct Importer<'a> {
+    app: &'a Backups,
+    leader: &'a Compare,
+    /// The target and the backup.
+    source: (&'a str, &'a str),
+    item: ItemRecord,
+}
+
+impl Importer<'_> {
+    fn change_to(&self, item: &ItemRecord) -> Result<WriteSet, ApiError> {
+        Ok(WriteSet {
+            guards: vec![self.leader.clone()],
+            writes: vec![encode(&item_key(item.id), item)?],
+        })
+    }
+
+    async fn commit(&self, change: WriteSet) -> Result<(), ApiError> {
+        self.app
+            .store()
+            .commit("recording a restore's progress", change)
+            .await?
+            .then_some(())
+            .ok_or_else(contended)
+    }
+
+    async fn report(&mut self, error: Option<String>) -> Result<(), ApiError> {
+        if self.item.error == error {
+            return Ok(());
+        }
+        self.item.error = error;
+        self.commit(self.change_to(&self.item)?).await
+    }
+
+    /// The change that ends the item.
+    fn done(&self, not_restored: impl IntoIterator<Item = String>) -> Result<WriteSet, ApiError> {
+        let mut item = ItemRecord {
+            pending: None,
+            error: None,
+            ..self.item.clone()
+        };
+        item.not_restored.extend(not_restored);
+        self.change_to(&item)
+    }
+
+    async fn open(&self) -> Result<(Repository, Manifest), ApiError> {
+        let repositories = &self.app.repositories;
+        let repository = repositories
+            .open(&targets::find(self.app.store(), self.source.0).await?.value)
+            .await?;
+        let backup = repository
+            .manifest(&repositories.cluster_namespace().await?, self.source.1)
+            .await;
+        Ok((repository, backup.map_err(api_error)?))
+    }
+
+    async fn images(&mut self) -> Result<(), ApiError> {
+        let (repository, backup) = self.open().await?;
+        self.report(None).await?;
+        let (files, mut lost) = (self.app.images(), Vec::new());
+        for image in self
+            .app
+            .store()
+            .images()
+            .await?
+            .into_iter()
+            .map(|stored| stored.value)
+        {
+            let file = image_file(&image.sha256);
+            if image.deleting || files.path(&image.sha256).exists() {
+                continue;
+            }
+            if backup.file(&file).is_none() {
+                lost.push(format!(
+                    "image {}: it is not in the backup; import it again",
+                    image.name
+                ));
+                continue;
+            }
+            let mut is_damaged = false;
+            let received = match repository.read_all(&backup, &file).await {
+                Ok(contents) => {
+                    let contents = contents.inspect(|chunk| {
+                        is_damaged |= chunk.as_ref().is_err_and(|error| !error.is_transient())
+                    });
+                    files
+                        .receive(contents, &image.sha256)
+                        .await
+                        .map_err(|error| chain(&error))
+                }
+                Err(error) => {
+                    is_damaged = !error.is_transient();
+                    Err(error.to_string())
+                }
+            };
+            match received {
+                Ok(received) => files
+                    .keep(received)
+                    .await
+                    .map_err(|error| precondition(error.to_string()))?,
+                Err(why) if is_damaged => lost.push(format!("image {}: {why}", image.name)),
+                Err(why) => return Err(precondition(format!("image {}: {why}", image.name))),
+            }
+        }
+        self.commit(self.done(lost)?).await
+    }
+
+    /// Sends `files` and commits them. Returns what is lost if the backup is damaged.
+    async fn send(
+        &mut self,
+        mut import: Import,
+        source: &(Repository, Manifest),
+        files: &[String],
+    ) -> Result<Option<String>, ApiError> {
+        self.report(None).await?;
+        let sent = async {
+            for (index, file) in files.iter().enumerate() {
+                let mut chunks = source.0.read(&source.1, file).await.map_err(api_error)?;
+                while let Some(chunk) = chunks.next().await {
+                    let (offset, data) = chunk.map_err(api_error)?;
+                    import.write(index, offset, data).await?;
+                }
+            }
+            import.commit().await
+        };
+        match sent.await {
+            Err(error) if error.kind == ErrorKind::DataLoss => {
+                Ok(Some(format!("the data of {}: {}", self.item.name, error.message)))
+            }
+            sent => sent.map(|()| None),
+        }
+    }
+
+    async fn vm(
+        &mut self,
+        project: ProjectId,
+        id: VmId,
+        start: bool,
+        files: &[String],
+    ) -> Result<(), ApiError> {
+        let store = self.app.store();
+        let view = store.vm(project, id).await?;
+        let Some(view) = view.filter(|view| view.record.value.desired != Desired::Deleted) else {
+            return self.commit(self.done(None)?).await;
+        };
+        let vm = &view.record.value;
+        if !view.node_alive {
+            return Err(precondition(format!("waiting for node {}", vm.placed.node)));
+        }
+        let source = self.open().await?;
+        let items = files
+            .iter()
+            .map(|file| Some((item_of(vm, file)?, source.1.file(file)?.size_bytes)));
+        let items: Vec<_> = items
+            .collect::<Option<_>>()
+            .ok_or_else(|| precondition("the VM's volumes have changed"))?;
+        let import = self.app.hub().import_vm(vm, &items).await?;
+        let lost = self.send(import, &source, files).await?;
+        let now = store
+            .get::<VmRecord>(&keys::vm(project, id))
+            .await?
+            .ok_or_else(contended)?;
+        let starts = start && lost.is_none() && now.value.desired == Desired::Stopped;
+        let wanted = if starts {
+            DesiredState::power(&now.value, Desired::Running, false)
+        } else {
+            DesiredState::now(&now.value)
+        };
+        let released = VmRecord {
+            hold: None,
+            ..wanted.of(&now.value)
+        };
+        store
+            .change_desired(&now, &released, self.done(lost)?)
+            .await?
+            .then_some(())
+            .ok_or_else(contended)
+    }
+
+    async fn volume(&mut self, project: ProjectId, id: VolumeId, read_only: bool) -> Result<(), ApiError> {
+        let store = self.app.store();
+        let Some(stored) = store
+            .volume(project, id)
+            .await?
+            .filter(|stored| !stored.value.volume.deleting)
+        else {
+            return self.commit(self.done(None)?).await;
+        };
+        if let Some(node) = &stored.value.volume.node
+            && !store
+                .nodes()
+                .await?
+                .iter()
+                .any(|known| known.alive && known.name.as_str() == node)
+        {
+            return Err(precondition(format!("waiting for node {node}")));
+        }
+        let source = self.open().await?;
+        let (volume, Opener::Node(node)) = open_volume(self.app, &stored.value).await? else {
+            return Err(precondition("the volume is attached; detach it"));
+        };
+        let import = self.app.hub().import_volume(&volume, &node).await?;
+        let lost = self.send(import, &source, &[volume_file(id)]).await?;
+        let mut now = store.volume(project, id).await?.ok_or_else(contended)?;
+        (now.value.volume.frozen, now.value.volume.trouble) = (read_only, lost.clone());
+        let (key, mut change) = (keys::volume(project, id), self.done(lost)?);
+        change.guards.push(unchanged(&key, now.revision));
+        change.writes.push(encode(&key, &now.value)?);
+        self.commit(change).await
+    }
+}
+
+/// The inverse of [`item_file`].
+fn item_of(vm: &VmRecord, file: &str) -> Option<Item> {
+    if let Some(name) = file.strip_prefix(&state_prefix(vm.id)) {
+        return Some(Item::State(name.to_owned()));
+    }
+    let volumes = vm.volumes.iter().map(|volume| Item::Volume(volume.id));
+    std::iter::once(Item::Root)
+        .chain(volumes)
+        .find(|item| item_file(vm, item) == file)
+}

@@ -1,0 +1,153 @@
+//! PlasmaVMC's part of `hearth cluster restore`: the records are back, and every image and disk is gone.
+//!
+//! ```text
+//!   handover file --before the server listens--> VMs held, volumes read-only, one record each     (prepare.rs)
+//!                 --as each node is up---------> data imported, VM released and started            (import.rs)
+//! ```
+//!
+//! No VM starts on an empty disk by itself: it is held until its data is back, or stopped and listed as not restored.
+
+pub mod import;
+pub mod prepare;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, ProjectId, VmId, VolumeId};
+use iam_client::OpContext;
+use plasmavmc_client::backups::cluster::{ClusterRestore, PendingRestore};
+use plasmavmc_store::Store;
+use plasmavmc_store::records::{Record, VmRecord};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::{Backups, precondition};
+
+pub(super) use self::import::run;
+pub use self::prepare::prepare;
+
+const KEY: &str = "/plasmavmc/v1/clusterrestore/info";
+const ITEMS: &str = "/plasmavmc/v1/clusterrestore/items/";
+/// The id of a hold that belongs to no job.
+const HOLD: Uuid = Uuid::nil();
+/// The item that stands for all images.
+const IMAGES: Uuid = Uuid::nil();
+/// How the stored entries of `not_restored` begin if they are about users' data.
+const MISSING_DATA: [&str; 3] = ["the data of ", "the disks of ", "the keys of "];
+const OPERATOR: &str = "operator/root";
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct RestoreRecord {
+    version: u32,
+    id: String,
+    target: Name,
+    backup: String,
+    not_restored: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct ItemRecord {
+    version: u32,
+    id: Uuid,
+    name: String,
+    node: Option<String>,
+    pending: Option<Work>,
+    error: Option<String>,
+    not_restored: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Work {
+    Images,
+    Vm {
+        project: ProjectId,
+        vm: VmId,
+        start: bool,
+        files: Vec<String>,
+    },
+    Volume {
+        project: ProjectId,
+        volume: VolumeId,
+        read_only: bool,
+    },
+}
+
+impl Record for RestoreRecord {
+    fn version(&self) -> u32 {
+        self.version
+    }
+}
+
+impl Record for ItemRecord {
+    fn version(&self) -> u32 {
+        self.version
+    }
+}
+
+fn item_key(id: Uuid) -> String {
+    format!("{ITEMS}{id}")
+}
+
+async fn items(store: &Store) -> Result<Vec<ItemRecord>, ApiError> {
+    Ok(store
+        .list_all(ITEMS)
+        .await?
+        .into_iter()
+        .map(|stored| stored.value)
+        .collect())
+}
+
+pub(super) async fn is_pending(store: &Store, id: Uuid) -> Result<bool, ApiError> {
+    let item = store.get::<ItemRecord>(&item_key(id)).await?;
+    Ok(item.is_some_and(|item| item.value.pending.is_some()))
+}
+
+/// The target and id of the backup that something is still to be restored from.
+pub(super) async fn needed_backup(store: &Store) -> Result<Option<(Name, String)>, ApiError> {
+    let Some(restore) = store.get::<RestoreRecord>(KEY).await? else {
+        return Ok(None);
+    };
+    let is_needed = items(store).await?.iter().any(|item| item.pending.is_some());
+    Ok(is_needed.then_some((restore.value.target, restore.value.backup)))
+}
+
+/// A backup of a VM that still waits for its disks would be empty, and would displace good ones.
+pub fn check_has_disks(vm: &VmRecord) -> Result<(), ApiError> {
+    match &vm.hold {
+        Some(hold) if hold.id == HOLD => Err(precondition(format!("the VM is {}", hold.reason))),
+        _ => Ok(()),
+    }
+}
+
+pub async fn get(app: &Backups, ctx: &OpContext) -> Result<ClusterRestore, ApiError> {
+    // `hearth cluster restore` follows the progress before anybody has signed in.
+    if ctx.actor().workload().is_none() || ctx.actor().name() != OPERATOR {
+        app.in_cluster(ctx, super::api::LIST)?;
+    }
+    let missing = || {
+        ApiError::new(
+            ErrorKind::NotFound,
+            "this cluster was not restored from a cluster backup",
+        )
+    };
+    let restore = app
+        .store()
+        .get::<RestoreRecord>(KEY)
+        .await?
+        .ok_or_else(missing)?
+        .value;
+    let mut shown = ClusterRestore::default();
+    (shown.backup, shown.not_restored) = (restore.backup, restore.not_restored);
+    for item in items(app.store()).await? {
+        shown.not_restored.extend(item.not_restored);
+        if item.pending.is_some() {
+            let mut pending = PendingRestore::default();
+            (pending.name, pending.node, pending.error) = (item.name, item.node, item.error);
+            shown.pending.push(pending);
+        }
+    }
+    shown.data_missing = shown
+        .not_restored
+        .iter()
+        .any(|what| MISSING_DATA.iter().any(|start| what.starts_with(start)));
+    Ok(shown)
+}

@@ -1,0 +1,381 @@
+//! Adapts the restored records to a cluster whose nodes are empty. It runs before any agent can connect, and is repeated
+//! after a crash: a VM or volume that has its item record is done.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use chainfire_client::Op;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, ProjectId};
+use plasmavmc_client::backups::cluster::format::{FORMAT, HANDOVER_FILE, Handover};
+use plasmavmc_core::{Desired, Holder, StorageClass};
+use plasmavmc_hub::transfer::Item;
+use plasmavmc_store::hold::Hold;
+use plasmavmc_store::migration::regrouped;
+use plasmavmc_store::overlay::NodeNetwork;
+use plasmavmc_store::power::DesiredState;
+use plasmavmc_store::records::{NodeRecord, VERSION, VmRecord, VolumeRecord};
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::{Store, Stored, edge, encode, keys, snapshot};
+use uuid::Uuid;
+
+use super::{HOLD, IMAGES, ITEMS, ItemRecord, KEY, RestoreRecord, Work, item_key, items};
+use crate::cluster::disks::{item_file, state_prefix, vm_label, volume_file, volume_label};
+use crate::cluster::state::{self, Outcome};
+use crate::{Repositories, contended, parse_name, precondition, targets};
+
+const MIB: u64 = 1 << 20;
+const INTERRUPTED: &str = "interrupted by a cluster restore";
+
+/// Does nothing unless `hearth cluster restore` has left its handover in `data_dir`.
+pub async fn prepare(store: &Store, repositories: &Repositories, data_dir: &Path) -> Result<(), ApiError> {
+    let path = data_dir.join(HANDOVER_FILE);
+    let unusable =
+        |error: &dyn std::fmt::Display| precondition(format!("cannot use `{}`: {error}", path.display()));
+    let bytes = match std::fs::read(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+        bytes => bytes.map_err(|error| unusable(&error))?,
+    };
+    FORMAT
+        .check_json(path.display(), "version", &bytes)
+        .map_err(|error| unusable(&error))?;
+    let handover: Handover = serde_json::from_slice(&bytes).map_err(|error| unusable(&error))?;
+    let restore = Restore {
+        store,
+        move_to: handover.move_to.as_deref().map(parse_name).transpose()?,
+        handover,
+    };
+    loop {
+        match restore.apply(repositories).await {
+            Err(error) if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::DeadlineExceeded) => {
+                tracing::warn!(%error, "cannot prepare the cluster restore; retrying");
+                tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            }
+            applied => break applied?,
+        }
+    }
+    hearth_service::fs::rename_durably(&path, &path.with_extension("done")).map_err(|error| unusable(&error))
+}
+
+struct Restore<'a> {
+    store: &'a Store,
+    handover: Handover,
+    move_to: Option<Name>,
+}
+
+fn item(id: Uuid, name: String) -> ItemRecord {
+    ItemRecord {
+        version: VERSION,
+        id,
+        name,
+        node: None,
+        pending: None,
+        error: None,
+        not_restored: Vec::new(),
+    }
+}
+
+impl Restore<'_> {
+    async fn write(&self, writes: Vec<Op>) -> Result<(), ApiError> {
+        self.store
+            .commit(
+                "preparing a restore",
+                WriteSet {
+                    guards: Vec::new(),
+                    writes,
+                },
+            )
+            .await?;
+        Ok(())
+    }
+
+    async fn apply(&self, repositories: &Repositories) -> Result<(), ApiError> {
+        let store = self.store;
+        if store
+            .get::<RestoreRecord>(KEY)
+            .await?
+            .is_none_or(|known| known.value.id != self.handover.id)
+        {
+            let target = targets::relocate(store, repositories, HANDOVER_FILE, &self.handover.target).await?;
+            let record = RestoreRecord {
+                version: VERSION,
+                id: self.handover.id.clone(),
+                target,
+                backup: self.handover.backup.clone(),
+                not_restored: self.handover.not_restored.clone(),
+            };
+            self.write(vec![Op::delete_prefix(ITEMS), encode(KEY, &record)?])
+                .await?;
+        }
+        let done: BTreeSet<Uuid> = items(store).await?.iter().map(|item| item.id).collect();
+        if !done.contains(&IMAGES) {
+            self.end_jobs().await?;
+            let images = ItemRecord {
+                pending: Some(Work::Images),
+                ..item(IMAGES, "images".to_owned())
+            };
+            self.write(vec![encode(&item_key(IMAGES), &images)?]).await?;
+        }
+        for volume in store.list_all::<VolumeRecord>(keys::VOLUMES).await? {
+            if !done.contains(volume.value.id.as_uuid()) {
+                self.prepare_volume(volume.value).await?;
+            }
+        }
+        for vm in store.list_all::<VmRecord>(keys::VMS).await? {
+            if !done.contains(vm.value.id.as_uuid()) {
+                Box::pin(self.prepare_vm(&vm)).await?;
+            }
+        }
+        for node in store.nodes().await? {
+            // An empty node has nothing to report, so addresses need not be held back for it.
+            store.cluster(Some(&node.name)).await?;
+            self.forget_addresses(&node.name, node.info.value.clone()).await?;
+            if self.move_to.as_ref().is_some_and(|own| *own != node.name) {
+                self.write(vec![
+                    Op::delete(keys::node_info(&node.name)),
+                    Op::delete(keys::node_alloc(&node.name)),
+                ])
+                .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The original may still run at these addresses. The node that replaces it reports its own.
+    async fn forget_addresses(&self, node: &Name, mut info: NodeRecord) -> Result<(), ApiError> {
+        // Not `None`, which stands for an agent that needs multicast.
+        info.network = Some(NodeNetwork::default());
+        self.write(vec![
+            encode(&keys::node_info(node), &info)?,
+            Op::delete(keys::hub(node)),
+            Op::delete(edge::status_key(node)),
+        ])
+        .await
+    }
+
+    /// Ends what was running when the backup was taken, which includes that backup itself.
+    async fn end_jobs(&self) -> Result<(), ApiError> {
+        for mut job in self.store.backup_jobs(None).await? {
+            job.outcome.get_or_insert_with(|| Err(INTERRUPTED.to_owned()));
+            self.write(vec![encode(&job.key(), &job)?]).await?;
+        }
+        state::update(self.store, None, &|state| {
+            if let Some(run) = state.active() {
+                run.outcome = Some(Outcome::Succeeded);
+                "restored".clone_into(&mut run.step);
+            }
+            state.schedule_met_at_ms = None;
+            state.last_success_at_ms = Some(self.handover.created_at_ms);
+            Ok(())
+        })
+        .await
+        .map(drop)
+    }
+
+    const fn has_survived(&self, class: StorageClass) -> bool {
+        class.is_shared() && self.handover.keep_shared_volumes
+    }
+
+    /// A volume may have grown between the copy of its record and that of its data.
+    fn fitting_size(&self, file: &str, size_bytes: u64) -> u64 {
+        size_bytes.max(self.handover.files.get(file).map_or(0, |size| size / MIB * MIB))
+    }
+
+    async fn prepare_volume(&self, mut record: VolumeRecord) -> Result<(), ApiError> {
+        let (file, mut item) = (
+            volume_file(record.id),
+            item(*record.id.as_uuid(), volume_label(&record)),
+        );
+        let volume = &mut record.volume;
+        if let Some(own) = &self.move_to {
+            volume.node = volume.node.as_ref().map(|_| own.to_string());
+            if let Holder::Keeper { node } | Holder::Vm { node, .. } = &mut volume.holder {
+                *node = own.to_string();
+            }
+        }
+        if let Some(first) = self
+            .handover
+            .drill_node
+            .as_deref()
+            .filter(|_| volume.class.is_shared())
+        {
+            volume.node = Some(volume.holder_node().unwrap_or(first).to_owned());
+            volume.class = StorageClass::Local;
+        }
+        if !self.has_survived(volume.class) && !volume.deleting {
+            volume.size_bytes = self.fitting_size(&file, volume.size_bytes);
+            if !self.handover.files.contains_key(&file) && volume.made {
+                item.not_restored.push(format!(
+                    "the data of {}: it is not in the backup, so the volume is missing; upload its data with `hearth volume upload`, or delete it",
+                    item.name
+                ));
+                volume.trouble = Some("its data was not in the cluster backup".to_owned());
+            } else if self.handover.files.contains_key(&file) && volume.vm().is_none() {
+                item.node.clone_from(&volume.node);
+                item.pending = Some(Work::Volume {
+                    project: record.project_id,
+                    volume: record.id,
+                    read_only: volume.frozen,
+                });
+                // Nobody may write to it before its data is back.
+                (volume.frozen, volume.trouble) = (
+                    true,
+                    Some("waiting for its data from the cluster backup".to_owned()),
+                );
+            }
+        }
+        let mut writes = vec![
+            encode(&keys::volume(record.project_id, record.id), &record)?,
+            encode(&item_key(item.id), &item)?,
+        ];
+        if let Some(node) = &record.volume.node {
+            let (id, size_bytes) = (record.id, record.volume.size_bytes);
+            writes.extend(
+                self.store
+                    .claiming(&parse_name(node)?, |alloc| alloc.restore_volume(id, size_bytes))
+                    .await?
+                    .writes,
+            );
+        }
+        self.write(writes).await
+    }
+
+    /// The VM's files that the backup has, and whether it lacks one of its disks.
+    fn files_of(&self, vm: &VmRecord) -> (Vec<String>, bool) {
+        let root = vm.boot_volume().is_none().then(|| item_file(vm, &Item::Root));
+        let volumes = vm
+            .volumes
+            .iter()
+            .filter(|volume| !self.has_survived(volume.class));
+        let lost = root
+            .into_iter()
+            .chain(volumes.map(|volume| volume_file(volume.id)));
+        let (mut files, missing): (Vec<_>, Vec<_>) =
+            lost.partition(|file| self.handover.files.contains_key(file));
+        let state = state_prefix(vm.id);
+        files.extend(
+            self.handover
+                .files
+                .keys()
+                .filter(|file| file.starts_with(&state))
+                .cloned(),
+        );
+        (files, !missing.is_empty())
+    }
+
+    async fn prepare_vm(&self, stored: &Stored<VmRecord>) -> Result<(), ApiError> {
+        let before = &stored.value;
+        let mut item = item(*before.id.as_uuid(), vm_label(before));
+        let (files, lacks_disks) = self.files_of(before);
+        let exists = before.desired != Desired::Deleted;
+        let is_drill = self.handover.drill_node.is_some();
+        let stops = exists && (is_drill || lacks_disks || !files.is_empty());
+        let mut vm = if stops {
+            DesiredState::power(before, Desired::Stopped, true)
+        } else {
+            DesiredState::now(before)
+        }
+        .of(before);
+        let mut write_set = self.place(before, &mut vm).await?;
+        if is_drill {
+            vm.ha = false;
+            vm.volumes
+                .iter_mut()
+                .for_each(|volume| volume.class = StorageClass::Local);
+        }
+        for volume in vm
+            .volumes
+            .iter_mut()
+            .filter(|volume| !self.has_survived(volume.class))
+        {
+            volume.size_bytes = self.fitting_size(&volume_file(volume.id), volume.size_bytes);
+        }
+        for entry in std::mem::take(&mut vm.snapshots).entries {
+            item.not_restored.push(format!(
+                "snapshot {} of {}: backups hold only the current disks",
+                entry.name, item.name
+            ));
+        }
+        if exists && lacks_disks {
+            item.not_restored.push(format!(
+                "the disks of {}: they are not all in the backup, so the VM is stopped; restore them with `hearth vm restore BACKUP --overwrite`",
+                item.name
+            ));
+            self.disable_schedules(vm.project_id, &mut item, &mut write_set)
+                .await?;
+        }
+        vm.hold = None;
+        if exists && !files.is_empty() {
+            let start = before.desired == Desired::Running && !lacks_disks && !is_drill;
+            vm.hold = Some(Hold {
+                id: HOLD,
+                reason: "waiting for its disks from the cluster backup".to_owned(),
+            });
+            item.node = Some(vm.placed.node.to_string());
+            item.pending = Some(Work::Vm {
+                project: vm.project_id,
+                vm: vm.id,
+                start,
+                files,
+            });
+        }
+        write_set.writes.extend([
+            Op::delete_prefix(snapshot::keys_of(vm.project_id, vm.id)),
+            Op::delete(keys::observed(vm.id)),
+            Op::delete(plasmavmc_client::names::key(&vm.project, &vm.name)),
+            encode(&item_key(item.id), &item)?,
+        ]);
+        self.store
+            .change_desired(stored, &vm, write_set)
+            .await?
+            .then_some(())
+            .ok_or_else(contended)
+    }
+
+    /// Gives up a migration, and moves the VM if one node takes over all. The sweep frees its old claims.
+    async fn place(&self, before: &VmRecord, vm: &mut VmRecord) -> Result<WriteSet, ApiError> {
+        let mut write_set = WriteSet::default();
+        let mut left = vec![before.placed.node.clone()];
+        if let Some(migration) = vm.migration.take() {
+            vm.spent_epoch = vm.spent_epoch.max(migration.way.epoch);
+            left.push(migration.to);
+        }
+        if let Some(own) = self.move_to.as_ref().filter(|own| **own != before.placed.node) {
+            (vm.placed.node, vm.placed.epoch) = (own.clone(), vm.next_epoch());
+            let (basis, claim) = (self.store.basis(vm.project_id, &vm.groups).await?, vm.claim());
+            write_set = regrouped(before, &basis, own)?.and(
+                self.store
+                    .claiming(own, |alloc| alloc.restore(before.id, claim))
+                    .await?,
+            );
+        }
+        left.retain(|node| *node != vm.placed.node);
+        write_set
+            .writes
+            .extend(left.iter().map(|node| Op::delete(keys::assign(node, vm.id))));
+        Ok(write_set)
+    }
+
+    /// Their next run would back up an empty disk, and their retention would then delete the backups that can restore it.
+    async fn disable_schedules(
+        &self,
+        project: ProjectId,
+        item: &mut ItemRecord,
+        write_set: &mut WriteSet,
+    ) -> Result<(), ApiError> {
+        for Stored {
+            value: mut schedule, ..
+        } in self.store.backup_schedules(Some(project)).await?
+        {
+            if schedule.enabled {
+                (schedule.enabled, schedule.run) = (false, None);
+                write_set.writes.push(encode(&schedule.key(), &schedule)?);
+                item.not_restored.push(format!(
+                    "backup schedule {}: it is disabled because {} has no data; enable it once its project's VMs are restored",
+                    schedule.name, item.name
+                ));
+            }
+        }
+        Ok(())
+    }
+}

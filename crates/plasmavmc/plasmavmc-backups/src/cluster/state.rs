@@ -1,0 +1,347 @@
+//! The one record with the schedule and the recent runs.
+
+use chainfire_client::{Compare, Retry};
+use hearth_service::error::ApiError;
+use hearth_types::Name;
+use plasmavmc_client::backups::cluster::{ClusterBackupRun, ClusterBackupSchedule, ClusterBackupStatus};
+use plasmavmc_core::backup::{Cron, Retention};
+use plasmavmc_store::records::{Record, VERSION};
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::time::{now_ms, rfc3339};
+use plasmavmc_store::{Store, Stored, encode, unchanged};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::{contended, precondition, schedules};
+
+pub(super) const KEY: &str = "/plasmavmc/v1/backups/cluster";
+const MAX_RUNS: usize = 10;
+/// How long after its time a scheduled backup may still be missing.
+const GRACE_MS: i64 = 6 * 3_600_000;
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct StateRecord {
+    version: u32,
+    pub schedule: Option<Schedule>,
+    /// Newest first.
+    pub(super) runs: Vec<Run>,
+    pub last_success_at_ms: Option<i64>,
+    /// When the last backup began that did all that the schedule asks for. `None`: at `last_success_at_ms`.
+    pub(super) schedule_met_at_ms: Option<i64>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Schedule {
+    pub target: Name,
+    pub(super) cron: String,
+    pub(super) disks: bool,
+    pub(super) retention: Retention,
+    pub(super) created_at_ms: i64,
+    /// Every run up to this time was started or skipped.
+    pub(super) handled_at_ms: i64,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Run {
+    pub(super) id: Uuid,
+    pub(super) target: Name,
+    pub(super) task: Task,
+    pub(super) step: String,
+    pub(super) started_at_ms: i64,
+    pub(super) attempts: u32,
+    pub(super) outcome: Option<Outcome>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Task {
+    Backup {
+        disks: bool,
+        description: String,
+        scheduled: bool,
+    },
+    Verify {
+        backup: String,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Outcome {
+    Succeeded,
+    Partial(String),
+    Failed(String),
+}
+
+impl Record for StateRecord {
+    fn version(&self) -> u32 {
+        self.version
+    }
+}
+
+impl Run {
+    pub(super) fn new(target: Name, task: Task) -> Self {
+        Self {
+            id: Uuid::now_v7(),
+            target,
+            task,
+            step: "queued".to_owned(),
+            started_at_ms: now_ms(),
+            attempts: 0,
+            outcome: None,
+        }
+    }
+
+    pub(super) fn backup_id(&self) -> String {
+        match &self.task {
+            Task::Backup { .. } => self.id.to_string(),
+            Task::Verify { backup } => backup.clone(),
+        }
+    }
+
+    pub(super) const fn is_scheduled(&self) -> bool {
+        matches!(self.task, Task::Backup { scheduled: true, .. })
+    }
+
+    pub(super) fn wire(&self) -> ClusterBackupRun {
+        let (state, error) = match &self.outcome {
+            None => ("running", None),
+            Some(Outcome::Succeeded) => ("succeeded", None),
+            Some(Outcome::Partial(why)) => ("partial", Some(why.clone())),
+            Some(Outcome::Failed(why)) => ("failed", Some(why.clone())),
+        };
+        let kind = if matches!(self.task, Task::Verify { .. }) {
+            "verify"
+        } else {
+            "backup"
+        };
+        let mut run = ClusterBackupRun::default();
+        (run.id, run.backup, run.target) = (self.id.to_string(), self.backup_id(), self.target.to_string());
+        (run.kind, run.state, run.error) = (kind.to_owned(), state.to_owned(), error);
+        (run.step, run.started_at) = (self.step.clone(), rfc3339(self.started_at_ms));
+        run
+    }
+}
+
+impl StateRecord {
+    pub(super) fn active(&mut self) -> Option<&mut Run> {
+        self.runs.first_mut().filter(|run| run.outcome.is_none())
+    }
+
+    pub(super) fn start(&mut self, run: Run) -> Result<(), ApiError> {
+        if self.active().is_some() {
+            return Err(
+                precondition("a cluster backup or verification is already running").hint(
+                    "see `hearth cluster backup status`, or stop it with `hearth cluster backup cancel`",
+                ),
+            );
+        }
+        self.runs.insert(0, run);
+        if self.runs.len() > MAX_RUNS {
+            // Other runs must not push out the result of the last scheduled one.
+            let last_scheduled = self
+                .runs
+                .iter()
+                .position(|run| run.is_scheduled() && run.outcome.is_some());
+            self.runs
+                .remove(MAX_RUNS - usize::from(last_scheduled == Some(MAX_RUNS)));
+        }
+        Ok(())
+    }
+
+    fn schedule_met_at_ms(&self) -> i64 {
+        self.schedule_met_at_ms.or(self.last_success_at_ms).unwrap_or(0)
+    }
+
+    /// Ends the run `id` if it is active. A manual backup stands in for a scheduled one only if it is equivalent.
+    pub(super) fn finish(&mut self, id: Uuid, outcome: Outcome) {
+        let Some(run) = self.active().filter(|run| run.id == id) else {
+            return;
+        };
+        run.outcome = Some(outcome);
+        let run = run.clone();
+        if let (Some(Outcome::Succeeded), Task::Backup { disks, .. }) = (&run.outcome, &run.task) {
+            let is_equivalent =
+                |schedule: &Schedule| schedule.target == run.target && (*disks || !schedule.disks);
+            let meets_schedule = run.is_scheduled() || self.schedule.as_ref().is_none_or(is_equivalent);
+            self.schedule_met_at_ms = (!meets_schedule).then(|| self.schedule_met_at_ms());
+            self.last_success_at_ms = Some(run.started_at_ms);
+        }
+    }
+
+    /// Starts the scheduled run if it is due and nothing else is running.
+    pub(super) fn advance(&mut self, now_ms: i64) -> Result<(), ApiError> {
+        let is_busy = self.active().is_some();
+        let Some(schedule) = self.schedule.as_mut().filter(|_| !is_busy) else {
+            return Ok(());
+        };
+        if schedules::is_from_the_future(schedule.handled_at_ms, now_ms) {
+            schedule.handled_at_ms = now_ms;
+        }
+        let cron = schedule.cron.parse::<Cron>().ok();
+        if cron
+            .and_then(|cron| cron.due(schedule.handled_at_ms, now_ms))
+            .is_none()
+        {
+            return Ok(());
+        }
+        schedule.handled_at_ms = now_ms;
+        let task = Task::Backup {
+            disks: schedule.disks,
+            description: String::new(),
+            scheduled: true,
+        };
+        let run = Run::new(schedule.target.clone(), task);
+        self.start(run)
+    }
+
+    /// When the first scheduled backup after the last success is due, and why the last attempt at it failed.
+    fn outstanding(&self) -> Option<(Option<i64>, Option<&String>)> {
+        let schedule = self.schedule.as_ref()?;
+        let since = self.schedule_met_at_ms().max(schedule.created_at_ms);
+        let due = schedule
+            .cron
+            .parse::<Cron>()
+            .ok()
+            .and_then(|cron| cron.next_after(since));
+        let mut attempts = self
+            .runs
+            .iter()
+            .filter(|run| run.is_scheduled() && run.started_at_ms > since);
+        let error = attempts.find_map(|run| match &run.outcome {
+            Some(Outcome::Partial(why) | Outcome::Failed(why)) => Some(why),
+            _ => None,
+        });
+        Some((due, error))
+    }
+
+    fn is_overdue(&self, now_ms: i64) -> bool {
+        self.outstanding()
+            .is_some_and(|(due, error)| error.is_some() || due.is_some_and(|due| now_ms > due + GRACE_MS))
+    }
+
+    /// The schedule as the monitor reads it.
+    pub fn health(&self) -> Option<serde_json::Value> {
+        let (due_ms, error) = self.outstanding()?;
+        Some(serde_json::json!({ "due_ms": due_ms, "grace_ms": GRACE_MS, "error": error }))
+    }
+}
+
+pub async fn load(store: &Store) -> Result<Stored<StateRecord>, ApiError> {
+    let empty = || Stored {
+        value: StateRecord {
+            version: VERSION,
+            ..StateRecord::default()
+        },
+        revision: 0,
+    };
+    Ok(store.get(KEY).await?.unwrap_or_else(empty))
+}
+
+/// Applies `change` in a transaction that also checks `guard`, and returns the result. Writes only if something changes.
+pub(super) async fn update(
+    store: &Store,
+    guard: Option<&Compare>,
+    change: &(dyn Fn(&mut StateRecord) -> Result<(), ApiError> + Sync),
+) -> Result<StateRecord, ApiError> {
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        let before = load(store).await?;
+        let mut after = before.value.clone();
+        change(&mut after)?;
+        let mut guards = vec![unchanged(KEY, before.revision)];
+        guards.extend(guard.cloned());
+        let writes = vec![encode(KEY, &after)?];
+        if after == before.value
+            || store
+                .commit("updating cluster backups", WriteSet { guards, writes })
+                .await?
+        {
+            return Ok(after);
+        }
+    }
+    Err(contended())
+}
+
+pub async fn status(store: &Store) -> Result<ClusterBackupStatus, ApiError> {
+    let state = load(store).await?.value;
+    let mut status = ClusterBackupStatus::default();
+    if let Some(schedule) = &state.schedule {
+        let mut shown = ClusterBackupSchedule::default();
+        (shown.schedule, shown.target) = (schedule.cron.clone(), Some(schedule.target.to_string()));
+        (shown.disks, shown.retention) = (schedule.disks, schedules::show_retention(schedule.retention));
+        status.schedule = Some(shown);
+        let cron = schedule.cron.parse::<Cron>().ok();
+        status.next_run_at = cron
+            .and_then(|cron| cron.next_after(schedule.handled_at_ms))
+            .map(rfc3339);
+    }
+    status.last_success_at = state.last_success_at_ms.map(rfc3339);
+    status.overdue = state.is_overdue(now_ms());
+    status.runs = state.runs.iter().map(Run::wire).collect();
+    Ok(status)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DAY_MS: i64 = 24 * 3_600_000;
+
+    fn daily(handled_at_ms: i64) -> StateRecord {
+        let schedule = Schedule {
+            target: "nas".parse().unwrap(),
+            cron: "0 0 * * *".to_owned(),
+            disks: false,
+            retention: Retention::default(),
+            created_at_ms: 1,
+            handled_at_ms,
+        };
+        StateRecord {
+            schedule: Some(schedule),
+            ..StateRecord::default()
+        }
+    }
+
+    #[test]
+    fn missed_runs_are_made_up_once_and_a_failed_one_is_overdue() {
+        let mut state = daily(1);
+        state.advance(DAY_MS - 1).unwrap();
+        assert!(state.runs.is_empty() && !state.is_overdue(DAY_MS + GRACE_MS));
+        assert!(state.is_overdue(DAY_MS + GRACE_MS + 1));
+        state.advance(5 * DAY_MS).unwrap();
+        state.active().unwrap().outcome = Some(Outcome::Failed("no space".to_owned()));
+        state.advance(5 * DAY_MS + 1).unwrap();
+        assert!(state.runs.len() == 1 && state.is_overdue(2));
+    }
+
+    #[test]
+    fn only_an_equivalent_backup_clears_a_failed_schedule() {
+        let mut state = daily(1);
+        state.schedule.as_mut().unwrap().disks = true;
+        state.advance(DAY_MS).unwrap();
+        state.finish(state.runs[0].id, Outcome::Failed("no space".to_owned()));
+        let mut is_failed_after = |target: &str, disks| {
+            let task = Task::Backup {
+                disks,
+                description: String::new(),
+                scheduled: false,
+            };
+            state.start(Run::new(target.parse().unwrap(), task)).unwrap();
+            state.finish(state.runs[0].id, Outcome::Succeeded);
+            state.health().unwrap()["error"] == "no space"
+        };
+        for _ in 0..MAX_RUNS {
+            assert!(is_failed_after("nas", false) && is_failed_after("other", true));
+        }
+        assert!(!is_failed_after("nas", true));
+    }
+
+    #[test]
+    fn a_clock_that_was_ahead_does_not_stop_the_schedule() {
+        let mut state = daily(700 * DAY_MS);
+        state.advance(DAY_MS + 1).unwrap();
+        state.advance(2 * DAY_MS).unwrap();
+        assert_eq!(state.runs.len(), 1);
+    }
+}

@@ -1,0 +1,220 @@
+//! Writes one cluster backup.
+//!
+//! Chainfire comes first. What it refers to (audit blocks, images, disks) is written before the reference, so the later copies
+//! hold at least that much. A part that cannot be read is listed as omitted: a broken cluster still needs its backups.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{BufWriter, Write};
+use std::time::Duration;
+
+use chainfire_client::{Client, ClientConfig};
+use flaredb_client::backup::{Subject, save};
+use flaredb_client::wire::own::Database;
+use flaredb_client::{KeyspaceId, METRICS, Pd};
+use hearth_backup::{BackupWriter, Manifest, scratch_file};
+use hearth_node::Layout;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::tasks::chain;
+use hearth_service::tls::Identity;
+use plasmavmc_client::backups::cluster::format::{CHAINFIRE_FILE, Metadata, VERSION, database_file};
+use plasmavmc_core::StorageClass;
+use plasmavmc_store::records::VolumeRecord;
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::{keys, while_doing};
+
+use super::runner::Attempt;
+use super::{disks, node};
+use crate::precondition;
+use crate::repositories::api_error;
+
+/// How long Chainfire may take to stream its state.
+const SNAPSHOT_LIMIT: Duration = Duration::from_secs(3600);
+
+pub(super) fn image_file(sha256: &str) -> String {
+    format!("image/{sha256}")
+}
+
+fn scratch(layout: &Layout) -> Result<File, ApiError> {
+    scratch_file(&layout.state("plasmavmc")).map_err(api_error)
+}
+
+fn identity(layout: &Layout, name: &str) -> Result<Identity, ApiError> {
+    Identity::load(&layout.tls(name)).map_err(|error| precondition(chain(&error)))
+}
+
+pub(super) async fn write(
+    attempt: &Attempt<'_>,
+    mut writer: BackupWriter,
+    mut metadata: Metadata,
+) -> Result<Manifest, ApiError> {
+    let (app, store) = (attempt.app, attempt.app.store());
+    let layout = node::layout(app)?;
+    (metadata.version, metadata.created_at_ms) = (VERSION, now_ms());
+    metadata.target = attempt.run.target.to_string();
+
+    attempt.step("copying Chainfire").await?;
+    let own_member = ClientConfig::new(
+        layout
+            .chainfire_endpoints()
+            .into_iter()
+            .take(1)
+            .collect::<Vec<_>>(),
+    );
+    let chainfire = Client::connect(&own_member, Some(identity(&layout, &layout.operator())?));
+    let chainfire = chainfire.map_err(while_doing("connecting"))?;
+    // These reads are linearizable, so the member's snapshot has everything that was acknowledged before.
+    metadata.specs = node::specs(app, &layout, &chainfire).await?;
+    let snapshot = snapshot(&chainfire.with_deadline(SNAPSHOT_LIMIT), scratch(&layout)?).await?;
+    writer
+        .add_file(CHAINFIRE_FILE, snapshot)
+        .await
+        .map_err(api_error)?;
+    node::add_files(&layout, &mut writer).await?;
+    metadata.compute_nodes = store
+        .nodes()
+        .await?
+        .iter()
+        .map(|node| node.name.to_string())
+        .collect();
+    let volumes = store.list_all::<VolumeRecord>(keys::VOLUMES).await?;
+    metadata.has_rbd_volumes = volumes
+        .iter()
+        .any(|stored| stored.value.volume.class == StorageClass::Rbd);
+
+    Box::pin(add_databases(attempt, &layout, &mut writer, &mut metadata)).await?;
+    add_images(attempt, &mut writer, &mut metadata.omitted).await?;
+    if metadata.disks {
+        Box::pin(disks::add_all(attempt, &mut writer, &mut metadata.omitted)).await?;
+    }
+    store.fail_points().reach("clusterbackup.copied").await;
+    writer
+        .commit(serde_json::json!(metadata))
+        .await
+        .map_err(api_error)
+}
+
+async fn snapshot(chainfire: &Client, mut file: File) -> Result<File, ApiError> {
+    const DOING: &str = "copying Chainfire";
+    let mut pieces = chainfire.snapshot().await.map_err(while_doing(DOING))?;
+    let mut is_complete = false;
+    while let Some((piece, remaining)) = pieces.next().await.map_err(while_doing(DOING))? {
+        file.write_all(&piece)
+            .map_err(|error| precondition(format!("cannot write a temporary file: {error}")))?;
+        is_complete = remaining == 0;
+    }
+    let cut = || ApiError::new(ErrorKind::Unavailable, "Chainfire's snapshot ended early");
+    is_complete.then_some(file).ok_or_else(cut)
+}
+
+/// Tenants' databases and the built-in ones, which hold the audit log. Stored metrics are left out for their size.
+async fn list_databases(layout: &Layout, identity: &Identity) -> flaredb_client::Result<(Pd, Vec<Database>)> {
+    let pd = Pd::connect(&layout.placement_drivers(), Some(identity.clone()))?;
+    let tenants = pd.databases().await?;
+    let keyspaces = pd
+        .status()
+        .await?
+        .keyspaces
+        .into_iter()
+        .filter(|keyspace| keyspace.id != METRICS.0);
+    let all = keyspaces.map(|keyspace| {
+        let tenant = tenants
+            .iter()
+            .find(|database| database.keyspace == keyspace.id)
+            .cloned();
+        tenant.unwrap_or_else(|| Database {
+            keyspace: keyspace.id,
+            name: keyspace.name,
+            ..Database::default()
+        })
+    });
+    Ok((pd, all.collect()))
+}
+
+async fn add_databases(
+    attempt: &Attempt<'_>,
+    layout: &Layout,
+    writer: &mut BackupWriter,
+    metadata: &mut Metadata,
+) -> Result<(), ApiError> {
+    let identity = identity(layout, layout.database_operator())?;
+    let (pd, databases) = match list_databases(layout, &identity).await {
+        Ok(listed) => listed,
+        Err(error) => {
+            metadata.omitted.push(format!("all databases: {}", chain(&error)));
+            return Ok(());
+        }
+    };
+    for database in databases {
+        attempt
+            .step(&format!("copying database {}", database.name))
+            .await?;
+        let subject = Subject {
+            pd: pd.clone(),
+            identity: Some(identity.clone()),
+            keyspace: KeyspaceId(database.keyspace),
+        };
+        let file = scratch(layout)?;
+        let saved = save(&subject, &database, BufWriter::new(&file), |_| {}).await;
+        match saved {
+            Ok(_) => {
+                writer
+                    .add_file(&database_file(database.keyspace), file)
+                    .await
+                    .map_err(api_error)?;
+                metadata.databases.insert(database.keyspace, database.name);
+            }
+            Err(_) if is_database_deleted(&pd, &database).await => {}
+            Err(error) => metadata
+                .omitted
+                .push(format!("database {}: {}", database.name, chain(&error))),
+        }
+    }
+    Ok(())
+}
+
+async fn is_database_deleted(pd: &Pd, database: &Database) -> bool {
+    pd.status().await.is_ok_and(|status| {
+        status
+            .keyspaces
+            .iter()
+            .all(|keyspace| keyspace.id != database.keyspace)
+    })
+}
+
+async fn is_image_deleted(attempt: &Attempt<'_>, sha256: &str) -> Result<bool, ApiError> {
+    let images = attempt.app.store().images().await?;
+    Ok(images
+        .iter()
+        .all(|image| image.value.deleting || image.value.sha256 != sha256))
+}
+
+async fn add_images(
+    attempt: &Attempt<'_>,
+    writer: &mut BackupWriter,
+    omitted: &mut Vec<String>,
+) -> Result<(), ApiError> {
+    let mut added = BTreeSet::new();
+    for image in attempt
+        .app
+        .store()
+        .images()
+        .await?
+        .into_iter()
+        .map(|stored| stored.value)
+    {
+        if image.deleting || !added.insert(image.sha256.clone()) {
+            continue;
+        }
+        attempt.step(&format!("copying image {}", image.name)).await?;
+        match File::open(attempt.app.images().path(&image.sha256)) {
+            Ok(file) => writer
+                .add_file(&image_file(&image.sha256), file)
+                .await
+                .map_err(api_error)?,
+            Err(_) if is_image_deleted(attempt, &image.sha256).await? => {}
+            Err(error) => omitted.push(format!("image {}: cannot read its file: {error}", image.name)),
+        }
+    }
+    Ok(())
+}

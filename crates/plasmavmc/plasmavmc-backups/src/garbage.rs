@@ -1,0 +1,101 @@
+//! Garbage collection of the namespaces that were marked after a deletion or an interrupted backup.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use chainfire_client::{Compare, Op};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use plasmavmc_store::backups::{CollectionRecord, GARBAGE, collection_key, garbage_key, target_key};
+use plasmavmc_store::records::VERSION;
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::{Store, encode, unchanged, while_doing};
+
+use crate::repositories::api_error;
+use crate::{Backups, describe, targets};
+
+/// The pause after a namespace was locked or the target was unreachable.
+const RETRY: Duration = Duration::from_secs(10);
+
+/// Marked namespaces, with the revisions of their marks.
+pub(super) type Marks = Vec<(String, i64)>;
+
+/// The marks of each target.
+pub(super) async fn marked(store: &Store) -> Result<BTreeMap<Name, Marks>, ApiError> {
+    let listing = store
+        .client()
+        .list(GARBAGE)
+        .await
+        .map_err(while_doing("reading garbage marks"))?;
+    let mut marks = BTreeMap::<Name, Marks>::new();
+    for kv in listing.kvs {
+        let key = kv.key_text();
+        if let Some((target, namespace)) = key.strip_prefix(GARBAGE).and_then(|rest| rest.split_once('/'))
+            && let Ok(target) = target.parse()
+        {
+            marks
+                .entry(target)
+                .or_default()
+                .push((namespace.to_owned(), kv.mod_revision));
+        }
+    }
+    Ok(marks)
+}
+
+/// Collects the marked namespaces of a target. A mark stays if it was renewed meanwhile, or if a retry may succeed.
+pub(super) async fn collect(app: &Backups, name: &Name, marks: Marks) -> Result<(), ApiError> {
+    let store = app.store();
+    let mut result = CollectionRecord {
+        version: VERSION,
+        ended_at_ms: 0,
+        freed_bytes: 0,
+        error: None,
+    };
+    let (mut done, total) = (Vec::new(), marks.len());
+    for (namespace, revision) in marks {
+        let collected = async {
+            let repository = app
+                .repositories
+                .open(&targets::find(store, name.as_str()).await?.value)
+                .await?;
+            repository.collect_garbage(&namespace).await.map_err(api_error)
+        };
+        match collected.await {
+            Ok(collected) => result.freed_bytes += collected.bytes,
+            Err(error) if error.kind == ErrorKind::Conflict => continue,
+            Err(error) => {
+                tracing::warn!(target = %name, %namespace, error = %error.message, "garbage collection failed");
+                result.error = Some(describe(&error));
+                if error.kind == ErrorKind::Unavailable {
+                    continue;
+                }
+            }
+        }
+        done.push((garbage_key(name, &namespace), revision));
+    }
+    if !done.is_empty() || result.error.is_some() {
+        result.ended_at_ms = now_ms();
+        let writes = vec![encode(&collection_key(name), &result)?];
+        store
+            .commit(
+                "recording a garbage collection",
+                WriteSet {
+                    guards: vec![Compare::exists(target_key(name))],
+                    writes,
+                },
+            )
+            .await?;
+    }
+    for (key, revision) in &done {
+        let change = WriteSet {
+            guards: vec![unchanged(key, *revision)],
+            writes: vec![Op::delete(key)],
+        };
+        store.commit("clearing a garbage mark", change).await?;
+    }
+    if done.len() < total {
+        tokio::time::sleep(RETRY).await;
+    }
+    Ok(())
+}

@@ -1,0 +1,84 @@
+//! Whether each target's repository is still there, for the monitor.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use futures::future::join_all;
+use hearth_backup::BackupError;
+use hearth_service::error::ApiError;
+use hearth_service::tasks::Kind;
+use hearth_types::Name;
+use plasmavmc_store::backups::TargetRecord;
+use serde_json::{Value, json};
+use tokio::sync::watch;
+
+use crate::Backups;
+use crate::repositories::{api_error, location};
+
+/// The monitor waits 8 seconds for the whole report.
+const LIMIT: Duration = Duration::from_secs(4);
+
+/// The checks in progress. Reports share them, so that a hung file system holds only one thread.
+pub(super) type Checks = Mutex<BTreeMap<Name, watch::Receiver<Value>>>;
+
+pub async fn targets(app: &Backups) -> Result<Vec<Value>, ApiError> {
+    // A drill need not reach the original's other targets.
+    if app.repositories.is_drill() {
+        return Ok(Vec::new());
+    }
+    let targets = app.store().backup_targets().await?;
+    let results = targets
+        .into_iter()
+        .map(|target| result(start_check(app, target.value)));
+    Ok(join_all(results).await)
+}
+
+async fn result(mut check: watch::Receiver<Value>) -> Value {
+    let _ = tokio::time::timeout(LIMIT, check.changed()).await;
+    check.borrow().clone()
+}
+
+fn start_check(app: &Backups, target: TargetRecord) -> watch::Receiver<Value> {
+    let mut checks = app
+        .repositories
+        .checks
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
+    checks.retain(|_, check| matches!(check.has_changed(), Ok(false)));
+    let running = checks.entry(target.name.clone()).or_insert_with(|| {
+        let (sender, receiver) =
+            watch::channel(json!({ "name": target.name, "unreachable": "it does not respond" }));
+        let server = app.clone();
+        app.tasks()
+            .spawn("backup target check", Kind::Background, async move {
+                let facts = tokio::select! {
+                    facts = check(&server, &target) => facts,
+                    () = server.tasks().stopping() => return Ok(()),
+                };
+                sender
+                    .send_replace(facts.unwrap_or_else(
+                        |error| json!({ "name": target.name, "unreachable": error.message }),
+                    ));
+                Ok(())
+            });
+        receiver
+    });
+    running.clone()
+}
+
+async fn check(app: &Backups, target: &TargetRecord) -> Result<Value, ApiError> {
+    let repositories = &app.repositories;
+    let location = location(&target.location, &repositories.unseal(target).await?);
+    let missing = match location.repository_id().await {
+        Ok(Some(id)) if id == target.repository => {
+            let volatility = repositories.volatility(&target.location).await?;
+            return Ok(json!({ "name": target.name, "volatility": volatility.map(|why| why.to_string()) }));
+        }
+        Ok(Some(_)) => format!("{location} holds another repository"),
+        Ok(None) => format!("{location} is empty or not mounted"),
+        Err(error @ BackupError::Damaged { .. }) => error.to_string(),
+        Err(error) => return Err(api_error(error)),
+    };
+    Ok(json!({ "name": target.name, "missing": missing }))
+}

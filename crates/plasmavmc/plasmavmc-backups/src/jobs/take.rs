@@ -1,0 +1,292 @@
+//! Takes a backup: streams a VM's export into the repository, then applies its schedule's retention.
+
+use std::collections::BTreeSet;
+
+use hearth_backup::{BackupError, BackupWriter, Manifest, Repository};
+use hearth_service::error::ApiError;
+use plasmavmc_core::backup::Retention;
+use plasmavmc_core::{DEFAULT_GROUP, Hypervisor};
+use plasmavmc_hub::transfer::{Checkpoint, Export, ExportOptions, Extent, Item};
+use plasmavmc_store::backups::BackupTask;
+use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::time::now_ms;
+use uuid::Uuid;
+
+use super::attempt::Job;
+use super::verify;
+use crate::metadata::{self, Metadata, ROOT_FILE, STATE_PREFIX, SavedVolume, VOLUME_PREFIX};
+use crate::repositories::api_error;
+use crate::retention::{self, Candidate};
+use crate::{cluster, contended, precondition, size_text};
+
+pub(super) async fn run(job: &mut Job, task: &BackupTask) -> Result<String, ApiError> {
+    let repository = job.repository().await?;
+    let backup = match repository
+        .manifest(&job.record.namespace, &job.record.backup)
+        .await
+    {
+        Err(BackupError::NotFound(_)) => write(job, task, &repository).await?,
+        earlier_attempt => earlier_attempt.map_err(api_error)?,
+    };
+    job.store().fail_points().reach("backup.committed").await;
+    let metadata = Metadata::of(&backup)?;
+    let mut result = format!(
+        "{} backup: read {}, added {} to the target",
+        if metadata.incremental {
+            "incremental"
+        } else {
+            "full"
+        },
+        size_text(metadata.read_bytes),
+        size_text(backup.added_bytes),
+    );
+    if let Some(schedule) = job.schedule(task).await? {
+        if schedule.value.verify {
+            verify::check(job, &repository, &backup).await?;
+            result += ", verified";
+        }
+        let deleted = prune(job, task, &repository, &backup, schedule.value.retention).await?;
+        result += &format!("; expired backups deleted: {deleted}");
+    }
+    Ok(result)
+}
+
+/// The backups of the job's VM that are not known to be corrupt.
+async fn backups_of_vm(job: &Job, repository: &Repository) -> Result<Vec<(Manifest, Metadata)>, ApiError> {
+    let listing = repository.list(&job.record.namespace).await.map_err(api_error)?;
+    let readable = listing
+        .backups
+        .into_iter()
+        .filter_map(|backup| Metadata::of(&backup).ok().map(|metadata| (backup, metadata)));
+    Ok(readable
+        .filter(|(_, metadata)| metadata.vm_id == job.record.vm && !metadata.is_corrupt())
+        .collect())
+}
+
+/// The VM's newest backup, if all of its chunks are still there.
+async fn base(
+    job: &Job,
+    repository: &Repository,
+    writer: &BackupWriter,
+) -> Result<Option<(Manifest, Metadata)>, ApiError> {
+    let backups = backups_of_vm(job, repository).await?;
+    let Some((backup, metadata)) = backups
+        .into_iter()
+        .max_by_key(|(_, metadata)| metadata.created_at_ms)
+    else {
+        return Ok(None);
+    };
+    match writer.check_base(&backup).await {
+        Ok(()) => Ok(Some((backup, metadata))),
+        Err(error @ BackupError::Damaged { .. }) => {
+            tracing::warn!(backup = %backup.id, %error, "the previous backup is damaged; taking a full one");
+            Ok(None)
+        }
+        Err(error) => Err(api_error(error)),
+    }
+}
+
+async fn write(job: &mut Job, task: &BackupTask, repository: &Repository) -> Result<Manifest, ApiError> {
+    job.step("preparing", None).await?;
+    let mut writer = repository
+        .begin(&job.record.namespace, &job.record.backup)
+        .await
+        .map_err(api_error)?;
+    let base = if task.full {
+        None
+    } else {
+        base(job, repository, &writer).await?
+    };
+    let checkpoint = Checkpoint {
+        series: repository.id().to_owned(),
+        // Each attempt has its own point in time.
+        name: Uuid::now_v7().to_string(),
+        since: base.as_ref().map(|(_, metadata)| metadata.checkpoint.clone()),
+    };
+    let vm = job.vm().await?.record.value;
+    cluster::restore::check_has_disks(&vm)?;
+    let mut metadata = describe_vm(job, task, &vm, checkpoint.name.clone()).await?;
+    let options = ExportOptions {
+        checkpoint: Some(checkpoint),
+        ..ExportOptions::default()
+    };
+    let mut export = job.app.hub().export_vm(&vm, options).await?;
+    metadata.incremental = export.items.iter().any(|item| item.incremental);
+    metadata.consistency = match (export.running, export.frozen) {
+        (false, _) => "stopped",
+        (true, true) => "filesystem",
+        (true, false) => "crash",
+    }
+    .to_owned();
+    metadata.read_bytes = copy(
+        job,
+        &vm,
+        &mut export,
+        &mut writer,
+        base.as_ref().map(|(backup, _)| backup),
+    )
+    .await?;
+    job.store().fail_points().reach("backup.copied").await;
+    writer
+        .commit(serde_json::json!(metadata))
+        .await
+        .map_err(api_error)
+}
+
+async fn describe_vm(
+    job: &Job,
+    task: &BackupTask,
+    vm: &VmRecord,
+    checkpoint: String,
+) -> Result<Metadata, ApiError> {
+    let mut groups = job.store().security_groups(vm.project_id).await?;
+    groups.retain(|group| {
+        vm.security_groups.contains(&group.name)
+            || (vm.security_groups.is_empty() && group.name.as_str() == DEFAULT_GROUP)
+    });
+    let volumes = vm.volumes.iter().map(|volume| SavedVolume {
+        name: volume.name.clone(),
+        class: volume.class.as_str().to_owned(),
+        boot: volume.boot,
+    });
+    Ok(Metadata {
+        version: metadata::VERSION,
+        project: job.record.project.clone(),
+        vm: vm.name.clone(),
+        vm_id: vm.id,
+        created_at_ms: now_ms(),
+        schedule: task.schedule.clone(),
+        description: task.description.clone(),
+        consistency: String::new(),
+        checkpoint,
+        incremental: false,
+        read_bytes: 0,
+        config: serde_json::json!(vm.config()),
+        identity: Some(vm.identity()),
+        machine_type: vm
+            .pinned_machine_type
+            .clone()
+            .filter(|_| vm.hypervisor == Hypervisor::KVM),
+        volumes: volumes.collect(),
+        security_rules: groups
+            .into_iter()
+            .map(|group| (group.name, group.rules))
+            .collect(),
+        omitted: vm
+            .cdroms
+            .iter()
+            .map(|(drive, iso)| format!("the ISO image `{}` of CD-ROM drive {drive}", iso.display_name()))
+            .collect(),
+        verification: None,
+    })
+}
+
+fn file_name(vm: &VmRecord, item: &Item) -> Result<String, ApiError> {
+    Ok(match item {
+        Item::Root => ROOT_FILE.to_owned(),
+        Item::State(name) => format!("{STATE_PREFIX}{name}"),
+        Item::Volume(id) => {
+            let volume = vm.volumes.iter().find(|volume| volume.id == *id);
+            format!("{VOLUME_PREFIX}{}", volume.ok_or_else(contended)?.name)
+        }
+    })
+}
+
+/// Returns the number of data bytes that were read.
+async fn copy(
+    job: &mut Job,
+    vm: &VmRecord,
+    export: &mut Export,
+    writer: &mut BackupWriter,
+    base: Option<&Manifest>,
+) -> Result<u64, ApiError> {
+    let items = export.items.clone();
+    let total_bytes = items.iter().map(|item| item.size_bytes).sum();
+    let (mut done_bytes, mut read_bytes) = (0, 0);
+    let mut next = export.next().await?;
+    for (index, item) in items.iter().enumerate() {
+        let name = file_name(vm, &item.item)?;
+        let base = base
+            .and_then(|base| base.file(&name))
+            .filter(|_| item.incremental);
+        if item.incremental && base.is_none() {
+            return Err(precondition(format!(
+                "the node sent only the changes of `{name}`, which the previous backup lacks"
+            ))
+            .hint("take a backup with --full"));
+        }
+        let mut file = writer
+            .file(&name, item.size_bytes, base)
+            .await
+            .map_err(api_error)?;
+        while let Some((_, offset, extent)) = next.take_if(|(of, _, _)| *of == index) {
+            match extent {
+                Extent::Data(data) => {
+                    read_bytes += data.len() as u64;
+                    file.write(offset, &data).await.map_err(api_error)?;
+                }
+                Extent::Zero(length) => file.zero(offset, length).await.map_err(api_error)?,
+                Extent::Unchanged(_) => {}
+            }
+            job.progress("copying", done_bytes + offset, total_bytes).await;
+            next = export.next().await?;
+        }
+        file.finish().await.map_err(api_error)?;
+        done_bytes += item.size_bytes;
+    }
+    match next {
+        None => Ok(read_bytes),
+        Some(_) => Err(precondition("the node sent the VM's disks out of order")),
+    }
+}
+
+/// Deletes the expired backups that the same schedule took of this VM, except those that a job is using.
+async fn prune(
+    job: &mut Job,
+    task: &BackupTask,
+    repository: &Repository,
+    newest: &Manifest,
+    retention: Retention,
+) -> Result<usize, ApiError> {
+    if retention == Retention::default() {
+        return Ok(0);
+    }
+    job.step("pruning", None).await?;
+    let mut backups = backups_of_vm(job, repository).await?;
+    backups.retain(|(_, metadata)| metadata.schedule == task.schedule);
+    let in_use: BTreeSet<String> = job
+        .store()
+        .backup_jobs(None)
+        .await?
+        .into_iter()
+        .map(|job| job.backup)
+        .collect();
+    let expired = retention::expired(&Candidate::of_vm(&backups), retention, now_ms())
+        .into_iter()
+        .filter_map(|index| backups.get(index));
+    let expired: Vec<_> = expired
+        .map(|(backup, _)| backup)
+        .filter(|backup| !in_use.contains(&backup.id))
+        .collect();
+    if !expired.is_empty() {
+        let report = repository
+            .verify_replacement(newest, &expired)
+            .await
+            .map_err(api_error)?;
+        if report.damaged_chunks > 0 {
+            // Records the damage, and fails the job.
+            verify::check(job, repository, newest).await?;
+        }
+        // The collection waits for the end of this job.
+        job.store()
+            .note_garbage(&job.record.target, &job.record.namespace)
+            .await?;
+    }
+    for backup in &expired {
+        repository
+            .delete(&backup.namespace, &backup.id)
+            .await
+            .map_err(api_error)?;
+    }
+    Ok(expired.len())
+}

@@ -1,0 +1,119 @@
+//! Checks that a directory is the same one on every control-plane machine.
+//!
+//! The asking server writes a file with a random name and announces it at `PROBES/NAME`. Every server answers at
+//! `PROBES/NAME/ADDRESS` whether it sees the file. A copy of the repository does not pass, because it lacks that file.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use chainfire_client::{Compare, Op, Txn, WatchEvent, WatchOptions, WatchUpdate};
+use hearth_service::error::ApiError;
+use plasmavmc_store::backups::PROBES;
+use plasmavmc_store::{Store, StoreError, keys, while_doing};
+use tokio::time::{Instant, sleep};
+use uuid::Uuid;
+
+use crate::precondition;
+
+/// Removes the keys of a probe whose server died.
+const LEASE_S: i64 = 30;
+const ANSWER_LIMIT: Duration = Duration::from_secs(8);
+const POLL: Duration = Duration::from_millis(50);
+
+/// Fails if a server does not see the directory. Returns the servers that did not answer.
+pub(super) async fn check_shared(store: &Store, directory: &Path) -> Result<Vec<SocketAddr>, ApiError> {
+    let servers = store.servers().await?;
+    if servers.len() < 2 {
+        return Ok(Vec::new());
+    }
+    let name = Uuid::now_v7();
+    let file = directory.join(format!(".probe-{name}"));
+    let written = tokio::fs::write(&file, "").await;
+    written.map_err(|error| precondition(format!("cannot write to `{}`: {error}", directory.display())))?;
+    let answers = ask(store, &format!("{PROBES}{name}"), &file, &servers).await;
+    // An empty file that stays behind does no harm.
+    let _ = tokio::fs::remove_file(&file).await;
+    let answers = answers?;
+    if let Some((server, error)) = answers.iter().find(|(_, error)| !error.is_empty()) {
+        let message = format!(
+            "`{}` is not the same directory on all control-plane machines: the server at {server} cannot see a file that was just written there ({error})",
+            directory.display()
+        );
+        return Err(
+            precondition(message).hint("mount one shared file system at that path on all of them, or use S3")
+        );
+    }
+    Ok(servers
+        .into_iter()
+        .filter(|server| !answers.contains_key(server))
+        .collect())
+}
+
+/// The answer of each server: empty, or an error.
+async fn ask(
+    store: &Store,
+    key: &str,
+    file: &Path,
+    servers: &[SocketAddr],
+) -> Result<BTreeMap<SocketAddr, String>, StoreError> {
+    let client = store.client();
+    let lease = client
+        .lease_grant(LEASE_S)
+        .await
+        .map_err(while_doing("taking a lease"))?;
+    let question = Op::put_with_lease(key, file.as_os_str().as_encoded_bytes(), lease.id());
+    store
+        .txn("probing a directory", Txn::new().then([question]))
+        .await?;
+    let deadline = Instant::now() + ANSWER_LIMIT;
+    loop {
+        sleep(POLL).await;
+        let listing = client
+            .list(format!("{key}/"))
+            .await
+            .map_err(while_doing("reading a probe's answers"))?;
+        let answers = listing.kvs.iter().filter_map(|kv| {
+            Some((
+                keys::last(&kv.key)?,
+                String::from_utf8_lossy(&kv.value).into_owned(),
+            ))
+        });
+        let answers: BTreeMap<_, _> = answers.collect();
+        if servers.iter().all(|server| answers.contains_key(server)) || Instant::now() >= deadline {
+            // Otherwise the lease expires.
+            let _ = lease.revoke().await;
+            return Ok(answers);
+        }
+    }
+}
+
+/// Answers the probes of all servers.
+pub(super) async fn answer_forever(store: &Store, address: SocketAddr) {
+    loop {
+        let mut watcher = store.client().watch_with(WatchOptions::prefix(PROBES));
+        while let Ok(update @ (WatchUpdate::Events { .. } | WatchUpdate::Progress { .. })) =
+            watcher.next().await
+        {
+            let WatchUpdate::Events { events, .. } = update else {
+                continue;
+            };
+            for event in events {
+                let WatchEvent::Put { kv, .. } = event else {
+                    continue;
+                };
+                if keys::last::<Uuid>(&kv.key).is_none() {
+                    continue;
+                }
+                let seen = tokio::fs::File::open(&*String::from_utf8_lossy(&kv.value)).await;
+                let error = seen.err().map(|error| error.to_string()).unwrap_or_default();
+                let answer = Op::put_with_lease(format!("{}/{address}", kv.key_text()), error, kv.lease);
+                let txn = Txn::new().when([Compare::exists(&kv.key)]).then([answer]);
+                // Without the answer, this server is reported as unchecked.
+                let _ = store.txn("answering a probe", txn).await;
+            }
+        }
+        sleep(Duration::from_secs(2)).await;
+    }
+}

@@ -1,0 +1,261 @@
+//! Opens the repositories of targets, and seals their secrets.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+
+use hearth_backup::{BackupError, Location, Repository, S3Location, Sealer};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::incarnation::Incarnation;
+use hearth_service::volatile::Volatility;
+use hearth_types::Name;
+use plasmavmc_client::backups::cluster::format::NAMESPACE_PREFIX;
+use plasmavmc_client::backups::{BackupS3Credentials, BackupSecret};
+use plasmavmc_store::backups::{TargetLocation, TargetRecord};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use crate::precondition;
+
+const DRILL: &str =
+    "this cluster is a restore drill, which writes to no backup repository; use the original cluster";
+const SEAL_KEY_BYTES: usize = 32;
+/// How long a request waits for a repository; clients give up after 30 seconds.
+const REQUEST_LIMIT: Duration = Duration::from_secs(25);
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Secrets {
+    pub(super) passphrase: BackupSecret,
+    pub(super) s3: Option<BackupS3Credentials>,
+}
+
+#[derive(Debug)]
+pub struct Repositories {
+    seal_key_file: Option<PathBuf>,
+    pub(super) data_dir: PathBuf,
+    incarnation: Option<Incarnation>,
+    pub(super) checks: crate::health::Checks,
+    address: OnceLock<SocketAddr>,
+    /// Opening stretches the passphrase. An entry is valid as long as the target is unchanged.
+    opened: Mutex<BTreeMap<Name, (TargetRecord, Repository)>>,
+}
+
+impl Repositories {
+    pub fn new(seal_key_file: Option<PathBuf>, data_dir: &Path, incarnation: Option<Incarnation>) -> Self {
+        Self {
+            seal_key_file,
+            data_dir: data_dir.to_owned(),
+            incarnation,
+            checks: Default::default(),
+            address: OnceLock::new(),
+            opened: Mutex::new(BTreeMap::new()),
+        }
+    }
+
+    pub(super) fn is_drill(&self) -> bool {
+        self.incarnation.as_ref().is_some_and(Incarnation::is_drill)
+    }
+
+    /// Refuses early what a drill's read-only repositories would refuse later.
+    pub(super) fn check_no_drill(&self) -> Result<(), ApiError> {
+        if self.is_drill() {
+            Err(precondition(DRILL))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Why a location would lose backups. The machine's `/var/tmp` keeps them, because they are exempt from its cleaning.
+    pub(super) async fn volatility(&self, at: &TargetLocation) -> Result<Option<Volatility>, ApiError> {
+        let (TargetLocation::Directory(directory), data_dir) = (at.clone(), self.data_dir.clone()) else {
+            return Ok(None);
+        };
+        let found = blocking(move || Volatility::relative_to(&directory, &data_dir)).await?;
+        Ok(found.filter(|found| *found != Volatility::VarTmp))
+    }
+
+    pub(super) fn set_address(&self, address: SocketAddr) {
+        self.address.get_or_init(|| address);
+    }
+
+    pub(super) async fn seal_key(&self) -> Result<Vec<u8>, ApiError> {
+        let hint = "set `plasmavmc.seal_key_file` to a file of 32 random bytes that all control-plane machines share";
+        let Some(path) = &self.seal_key_file else {
+            return Err(
+                precondition("this server has no seal key for the secrets of backup targets").hint(hint),
+            );
+        };
+        let why = match tokio::fs::read(path).await {
+            Ok(key) if key.len() == SEAL_KEY_BYTES => return Ok(key),
+            Ok(key) => format!("it has {} bytes", key.len()),
+            Err(error) => error.to_string(),
+        };
+        Err(precondition(format!("cannot use the seal key `{}`: {why}", path.display())).hint(hint))
+    }
+
+    /// Names this server in repository locks, across restarts. Servers of different clusters can have the same address.
+    async fn holder(&self) -> Result<String, ApiError> {
+        let cluster = Sha256::new_with_prefix("backup lock holder").chain_update(self.seal_key().await?);
+        let cluster = cluster.chain_update(
+            self.incarnation
+                .as_ref()
+                .map(ToString::to_string)
+                .unwrap_or_default(),
+        );
+        let address = self.address.get().map(ToString::to_string).unwrap_or_default();
+        Ok(format!(
+            "{address} of cluster {:.8}",
+            hex::encode(cluster.finalize())
+        ))
+    }
+
+    /// The namespace of this cluster's own backups. The seal key outlives restores, and differs between clusters.
+    pub(super) async fn cluster_namespace(&self) -> Result<String, ApiError> {
+        let cluster = Sha256::new_with_prefix("cluster backups").chain_update(self.seal_key().await?);
+        Ok(format!(
+            "{NAMESPACE_PREFIX}{:.16}",
+            hex::encode(cluster.finalize())
+        ))
+    }
+
+    pub(super) async fn seal(&self, target: &Name, secrets: &Secrets) -> Result<String, ApiError> {
+        let json =
+            serde_json::to_vec(secrets).map_err(|error| ApiError::internal("sealing secrets", error))?;
+        Sealer::new(&self.seal_key().await?)
+            .seal(target.as_str(), &json)
+            .map_err(api_error)
+    }
+
+    pub(super) async fn unseal(&self, target: &TargetRecord) -> Result<Secrets, ApiError> {
+        let name = &target.name;
+        let json = Sealer::new(&self.seal_key().await?).open(name.as_str(), &target.secrets);
+        json.and_then(|json| serde_json::from_slice(&json).ok())
+            .ok_or_else(|| {
+                precondition(format!(
+                    "the secrets of backup target `{name}` were sealed with another seal key"
+                ))
+                .hint("put the cluster's seal key back, or delete the target and add it again")
+            })
+    }
+
+    /// Opens the repository at a location, or creates one.
+    pub(super) async fn open_or_create(
+        &self,
+        at: &TargetLocation,
+        secrets: &Secrets,
+    ) -> Result<Repository, ApiError> {
+        let (location, holder) = (location(at, secrets), self.holder().await?);
+        self.check_no_drill()?;
+        let repository = Repository::open_or_create(&location, secrets.passphrase.expose(), &holder)
+            .await
+            .map_err(api_error)?;
+        location.exempt_from_cleaning().await.map_err(api_error)?;
+        Ok(repository)
+    }
+
+    /// Opens a target's repository with the given secrets.
+    pub(super) async fn open_with(
+        &self,
+        target: &TargetRecord,
+        secrets: &Secrets,
+    ) -> Result<Repository, ApiError> {
+        let (location, holder) = (location(&target.location, secrets), self.holder().await?);
+        let volatile = self.volatility(&target.location).await?.map(|why| {
+            format!("no backup is written to {location}, because it is {why}; see `hearth status`")
+        });
+        let passphrase = secrets.passphrase.expose();
+        let repository = match self.is_drill().then(|| DRILL.to_owned()).or(volatile) {
+            Some(why) => Repository::open_read_only(&location, passphrase, why).await,
+            None => Repository::open(&location, passphrase, &holder).await,
+        };
+        let repository = repository.map_err(api_error)?;
+        if repository.id() != target.repository {
+            let message = format!(
+                "{location} holds another repository than that of backup target `{}`",
+                target.name
+            );
+            return Err(precondition(message)
+                .hint("mount the right file system, or delete the target and add it again"));
+        }
+        Ok(repository)
+    }
+
+    pub(super) async fn open(&self, target: &TargetRecord) -> Result<Repository, ApiError> {
+        let opened = || self.opened.lock().unwrap_or_else(PoisonError::into_inner);
+        let cached = opened().get(&target.name).cloned();
+        if let Some((_, repository)) = cached.filter(|(known, _)| known == target) {
+            return Ok(repository);
+        }
+        let repository = self.open_with(target, &self.unseal(target).await?).await?;
+        opened().insert(target.name.clone(), (target.clone(), repository.clone()));
+        Ok(repository)
+    }
+}
+
+/// Runs file system calls, which hang with a network file system, off the async runtime.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, ApiError> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| ApiError::internal("examining a backup directory", error))
+}
+
+pub(super) fn location(at: &TargetLocation, secrets: &Secrets) -> Location {
+    match at {
+        TargetLocation::Directory(path) => Location::Directory(path.clone()),
+        TargetLocation::S3(bucket) => {
+            let credentials = secrets.s3.clone().unwrap_or_default();
+            Location::S3(S3Location {
+                endpoint: bucket.endpoint.clone(),
+                bucket: bucket.bucket.clone(),
+                prefix: bucket.prefix.clone(),
+                region: if bucket.region.is_empty() {
+                    "us-east-1"
+                } else {
+                    &bucket.region
+                }
+                .to_owned(),
+                secret_key: credentials.secret_key.expose().to_owned(),
+                access_key: credentials.access_key,
+                ca_certificate: bucket.ca_certificate.clone(),
+            })
+        }
+    }
+}
+
+/// `Conflict` stands for a lock that will be released, and `Unavailable` for what may work on retry.
+#[expect(clippy::needless_pass_by_value, reason = "for `map_err`")]
+pub(super) fn api_error(error: BackupError) -> ApiError {
+    let kind = match &error {
+        BackupError::Invalid(_) | BackupError::WrongPassphrase(_) => ErrorKind::InvalidArgument,
+        BackupError::NotFound(_) => ErrorKind::NotFound,
+        BackupError::Locked(_) => ErrorKind::Conflict,
+        BackupError::Damaged { .. } => ErrorKind::DataLoss,
+        error if error.is_transient() => ErrorKind::Unavailable,
+        _ => ErrorKind::FailedPrecondition,
+    };
+    ApiError::new(kind, error.to_string())
+}
+
+/// Bounds the time that a request spends on a target, and reports its failure as the target's rather than the server's.
+pub(super) async fn in_request<T>(
+    target: &Name,
+    work: impl Future<Output = Result<T, ApiError>>,
+) -> Result<T, ApiError> {
+    let hint = format!("a cluster administrator can test it with `hearth backup target check {target}`");
+    match tokio::time::timeout(REQUEST_LIMIT, work).await {
+        Ok(Err(error))
+            if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::DataLoss) && error.hint.is_none() =>
+        {
+            Err(precondition(format!(
+                "backup target `{target}`: {}",
+                error.message
+            )))
+        }
+        Ok(result) => result,
+        Err(_) => Err(precondition(format!("backup target `{target}` did not answer in time")).hint(hint)),
+    }
+}

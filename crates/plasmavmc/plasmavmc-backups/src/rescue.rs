@@ -1,0 +1,152 @@
+//! Gets repositories out of directories that the system empties, into `rescued/` in the node's data directory.
+//!
+//! Such a repository is open read-only, so it does not change while it is copied. The original is left where it is.
+//! `packaging/rescue-backups` moves a unit's private directories to `rescued/NAME/tmp` and `rescued/NAME/var/tmp`.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use chainfire_client::WatchOptions;
+use hearth_backup::Location;
+use hearth_service::error::ApiError;
+use hearth_service::tasks::chain;
+use hearth_service::volatile::resolve;
+use plasmavmc_store::backups::{TARGETS, TargetLocation, TargetRecord, target_key};
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::watch::changed;
+use plasmavmc_store::{Stored, encode, unchanged, while_doing};
+
+use crate::repositories::{api_error, blocking};
+use crate::{Backups, Repositories, contended, precondition, size_text};
+
+const RETRY: Duration = Duration::from_secs(10);
+/// What a copy leaves free for Chainfire and the guests.
+const RESERVE_BYTES: u64 = 1 << 30;
+
+pub(super) fn directory(repositories: &Repositories) -> PathBuf {
+    repositories.data_dir.with_file_name("rescued")
+}
+
+/// Looks at all targets now and whenever one changes. Runs until it is dropped.
+pub(super) async fn run(app: &Backups) {
+    if app.repositories.is_drill() {
+        return std::future::pending().await;
+    }
+    loop {
+        match Box::pin(rescue_all(app)).await {
+            Ok(revision) => {
+                let options = WatchOptions::prefix(TARGETS).from_revision(revision + 1);
+                if changed(&mut app.store().client().watch_with(options)).await {
+                    continue;
+                }
+            }
+            Err(error) => {
+                tracing::warn!(error = %chain(&error), "cannot secure the backup directories; retrying")
+            }
+        }
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
+/// Returns a revision that is not newer than the targets that it has seen.
+async fn rescue_all(app: &Backups) -> Result<i64, ApiError> {
+    let listing = app.store().client().list(TARGETS).await;
+    let revision = listing.map_err(while_doing("listing backup targets"))?.revision;
+    let targets = app.store().backup_targets().await?;
+    let results = futures::future::join_all(targets.into_iter().map(|target| rescue(app, target))).await;
+    results.into_iter().collect::<Result<(), _>>().map(|()| revision)
+}
+
+async fn rescue(app: &Backups, stored: Stored<TargetRecord>) -> Result<(), ApiError> {
+    let (repositories, mut target) = (&app.repositories, stored.value);
+    let TargetLocation::Directory(recorded) = target.location.clone() else {
+        return Ok(());
+    };
+    let Some(mut found) = find(repositories, &recorded, &target.repository).await? else {
+        return Ok(());
+    };
+    if repositories
+        .volatility(&TargetLocation::Directory(found.clone()))
+        .await?
+        .is_some()
+    {
+        found = copy(repositories, found, &target).await?;
+    }
+    Location::Directory(found.clone())
+        .exempt_from_cleaning()
+        .await
+        .map_err(api_error)?;
+    if found == recorded {
+        return Ok(());
+    }
+    tracing::warn!(name = %target.name, from = %recorded.display(), to = %found.display(), "moving a backup target out of a temporary directory");
+    target.location = TargetLocation::Directory(found);
+    let key = target_key(&target.name);
+    let change = WriteSet {
+        guards: vec![unchanged(&key, stored.revision)],
+        writes: vec![encode(&key, &target)?],
+    };
+    app.store()
+        .commit("moving a backup target", change)
+        .await?
+        .then_some(())
+        .ok_or_else(contended)
+}
+
+/// Where the repository `id` is now.
+async fn find(repositories: &Repositories, recorded: &Path, id: &str) -> Result<Option<PathBuf>, ApiError> {
+    let (recorded, rescued) = (recorded.to_owned(), directory(repositories));
+    for candidate in blocking(move || candidates(&recorded, &rescued)).await? {
+        let found = Location::Directory(candidate.clone()).repository_id().await;
+        if found.is_ok_and(|found| found.as_deref() == Some(id)) {
+            return Ok(Some(candidate));
+        }
+    }
+    Ok(None)
+}
+
+fn candidates(recorded: &Path, rescued: &Path) -> Vec<PathBuf> {
+    let resolved = resolve(recorded);
+    let relative = resolved.strip_prefix("/").unwrap_or(&resolved);
+    let trees = std::fs::read_dir(rescued).into_iter().flatten().flatten();
+    let mut moved: Vec<PathBuf> = trees.map(|tree| tree.path().join(relative)).collect();
+    moved.sort();
+    // A link in a temporary directory does not last either.
+    let is_temporary = recorded.starts_with("/tmp") || recorded.starts_with("/var/tmp");
+    let own = if is_temporary {
+        resolved
+    } else {
+        recorded.to_owned()
+    };
+    std::iter::once(own).chain(moved).collect()
+}
+
+async fn copy(
+    repositories: &Repositories,
+    source: PathBuf,
+    target: &TargetRecord,
+) -> Result<PathBuf, ApiError> {
+    let destination = directory(repositories).join(format!("{}-{}", target.name, target.created_at_ms));
+    let (from, to) = (
+        Location::Directory(source),
+        Location::Directory(destination.clone()),
+    );
+    let copied_bytes = to.size_bytes().await.map_err(api_error)?;
+    let needed_bytes = from
+        .size_bytes()
+        .await
+        .map_err(api_error)?
+        .saturating_sub(copied_bytes)
+        + RESERVE_BYTES;
+    let space = destination
+        .ancestors()
+        .find_map(|path| nix::sys::statvfs::statvfs(path).ok());
+    if space.is_none_or(|space| space.blocks_available() * space.fragment_size() < needed_bytes) {
+        return Err(precondition(format!(
+            "copying {from} to {to} needs {} of free space",
+            size_text(needed_bytes)
+        )));
+    }
+    from.copy_to(&to).await.map_err(api_error)?;
+    Ok(destination)
+}

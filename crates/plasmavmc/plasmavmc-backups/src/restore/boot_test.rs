@@ -1,0 +1,201 @@
+//! Boot tests: a backup is restored into a temporary VM that can reach nothing, and started.
+//!
+//! On a routed node the VM is alone in a security group without rules. A node with a user-mode network qualifies only
+//! if it lets no guest open connections.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use hearth_backup::{Manifest, Repository};
+use hearth_service::error::ApiError;
+use hearth_types::{Labels, Name, VmId};
+use plasmavmc_client::backups::BackupJob;
+use plasmavmc_client::guest::{BootState, GuestAgentState};
+use plasmavmc_client::types::RestartPolicy;
+use plasmavmc_core::{Desired, NetworkMode, Phase, StorageClass};
+use plasmavmc_store::Stored;
+use plasmavmc_store::backups::Purpose;
+use plasmavmc_store::power::DesiredState;
+use plasmavmc_store::records::{SecurityGroupRecord, VERSION};
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::time::now_ms;
+use uuid::Uuid;
+
+use super::job::{replace, start};
+use super::{Plan, Request};
+use crate::jobs::attempt::Job;
+use crate::metadata::Verification;
+use crate::{contended, parse_name, precondition};
+
+/// The agent can run a guest without network access.
+const ISOLATION: &str = "isolated_guests";
+const NAME_PREFIX: &str = "boot-test-";
+const POLL: Duration = Duration::from_secs(1);
+/// After the first packets, how long to wait for the guest agent's answer or for firmware to report a failed boot.
+const AGENT_GRACE: Duration = Duration::from_secs(20);
+
+pub(super) fn is_test_name(vm: &Name) -> bool {
+    vm.as_str().starts_with(NAME_PREFIX)
+}
+
+/// A name that ends in the random part of an id.
+fn name_after(id: Uuid) -> Result<Name, ApiError> {
+    parse_name(&format!("{NAME_PREFIX}{:08x}", id.as_u128() & 0xffff_ffff))
+}
+
+impl Request<'_> {
+    pub async fn boot_test(&self, timeout_s: u32) -> Result<BackupJob, ApiError> {
+        let (name, local) = (name_after(Uuid::now_v7())?, Some(StorageClass::Local));
+        let mut config = self.empty_vm(&name, local)?;
+        // Nothing may take the copy for the original: no label selects it, and no group has it as a member.
+        (config.labels, config.network) = (Labels::default(), None);
+        (config.groups, config.security_groups) = (Vec::new(), Vec::new());
+        config.nics.clear();
+        (config.ha, config.restart) = (false, Some(RestartPolicy::Never));
+        let volumes = self.plan_volumes(&name, &[], local, &mut Vec::new()).await?;
+        // The guest needs its disk serials to boot. It has another MAC address, for which cloud-init needs a new instance id.
+        let mut identity = self.saved_identity(&volumes);
+        (identity.uuid, identity.nics) = (VmId::from_uuid(Uuid::now_v7()), Vec::new());
+        let plan = Plan {
+            purpose: Purpose::BootTest { timeout_s },
+            start: true,
+            identity: Some(identity),
+            volumes,
+            warnings: Vec::new(),
+        };
+        self.create(&config, &plan, Some(ISOLATION)).await
+    }
+}
+
+/// Boots the imported VM, and records the result in the backup.
+pub(super) async fn run(
+    job: &mut Job,
+    repository: &Repository,
+    backup: &Manifest,
+    timeout_s: u32,
+) -> Result<String, ApiError> {
+    isolate(job).await?;
+    let view = job.vm().await?;
+    if view.record.value.desired != Desired::Running {
+        let mut vm = view.record.value.clone();
+        let change = start(job, &mut vm)?.and(replace(&view.record, &vm)?);
+        job.update(change, &|_, _| {}).await?;
+    }
+    job.step("booting", None).await?;
+    job.store().fail_points().reach("verify.booting").await;
+    let observed = observe(job, timeout_s).await?;
+    let detail = match &observed {
+        Ok(evidence) => format!("all data is intact, and the guest came up: {evidence}"),
+        Err(why) => format!("all data is intact, but the guest did not come up: {why}"),
+    };
+    // The import has read and checked every chunk.
+    let result = Verification {
+        intact: true,
+        booted: Some(observed.is_ok()),
+        detail,
+        at_ms: now_ms(),
+    };
+    result.record(repository, backup).await?;
+    match observed {
+        Ok(_) => Ok(result.detail),
+        Err(_) => Err(precondition(result.detail)
+            .hint("to look at its console, restore it with `hearth vm restore --name`")),
+    }
+}
+
+async fn isolate(job: &Job) -> Result<(), ApiError> {
+    let (store, view, name) = (job.store(), job.vm().await?, name_after(job.record.id)?);
+    let (before, groups) = (&view.record.value, BTreeSet::from([name.clone()]));
+    if before.placed.network_mode == NetworkMode::User || before.security_groups == groups {
+        return Ok(());
+    }
+    let group = SecurityGroupRecord {
+        version: VERSION,
+        name,
+        rules: BTreeSet::new(),
+        created_at_ms: now_ms(),
+    };
+    let guarded = WriteSet {
+        guards: job.guards().await?,
+        writes: Vec::new(),
+    };
+    // It is not written if an earlier attempt has created it.
+    store
+        .write_security_group(
+            before.project_id,
+            &Stored {
+                value: group,
+                revision: 0,
+            },
+            guarded.clone(),
+        )
+        .await?;
+    let mut after = DesiredState::now(before).of(before);
+    after.security_groups = groups;
+    store
+        .regroup_vm(&view.record, &after, guarded)
+        .await?
+        .then_some(())
+        .ok_or_else(contended)
+}
+
+/// Returns whether the test's security group is gone, or was taken over by another VM.
+pub(super) async fn remove_security_group(job: &Job) -> Result<bool, ApiError> {
+    let (store, project, name) = (job.store(), job.record.project_id, name_after(job.record.id)?);
+    let Some(group) = store.security_group(project, &name).await? else {
+        return Ok(true);
+    };
+    let (quota_revision, vms) = store.vms_of(project).await?;
+    if vms.iter().any(|vm| vm.security_groups.contains(&name)) {
+        return Ok(true);
+    }
+    Ok(store
+        .delete_security_group(project, &group, quota_revision, WriteSet::default())
+        .await?)
+}
+
+/// Waits for evidence that the guest came up, or for the reason why it did not.
+async fn observe(job: &Job, timeout_s: u32) -> Result<Result<&'static str, String>, ApiError> {
+    let deadline = Instant::now() + Duration::from_secs(timeout_s.into());
+    let mut first_packets: Option<Instant> = None;
+    loop {
+        let view = job.vm().await?;
+        let (vm, seen) = (&view.record.value, view.observed.as_ref().map(|seen| &seen.value));
+        if let Some(seen) = seen.filter(|seen| {
+            seen.generation >= vm.generation && matches!(seen.phase, Phase::Stopped | Phase::Failed)
+        }) {
+            return Ok(Err(format!("the VM stopped ({})", seen.reason)));
+        }
+        let late = Instant::now() >= deadline;
+        match job.app.hub().guest_info(vm).await {
+            Ok(guest) if guest.agent == GuestAgentState::Connected => {
+                return Ok(Ok("its guest agent answered"));
+            }
+            Ok(guest) if guest.boot == BootState::Failed => {
+                return Ok(Err(guest
+                    .boot_failure
+                    .unwrap_or_else(|| "it found nothing to boot".to_owned())));
+            }
+            // Firmware sends packets too, when it tries to boot from the network.
+            Ok(guest) if guest.network_active && guest.boot != BootState::Firmware => {
+                if first_packets.get_or_insert_with(Instant::now).elapsed() >= AGENT_GRACE || late {
+                    return Ok(Ok("it used its network interface; no guest agent answered"));
+                }
+            }
+            Ok(_) if late => {
+                return Ok(Err(format!(
+                    "no guest agent answered and no packet was sent within {timeout_s} s"
+                )));
+            }
+            // The test could not be made, which says nothing about the backup.
+            Err(error) if late => {
+                return Err(precondition(format!(
+                    "cannot observe the guest: {}",
+                    error.message
+                )));
+            }
+            Ok(_) | Err(_) => {}
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}

@@ -1,0 +1,78 @@
+//! Undoes a failed restore, and removes the VM of a boot test.
+
+use hearth_service::error::ApiError;
+use plasmavmc_core::{Desired, OperationKind};
+use plasmavmc_store::backups::{Purpose, RestoreTask, Stage};
+use plasmavmc_store::requests::WriteSet;
+
+use super::job::{POLL, replace, request_power, start};
+use super::{boot_test, volumes};
+use crate::jobs::attempt::Job;
+
+/// Returns when nothing is left, and adds the state of an overwritten VM to a failure.
+pub async fn run(
+    job: &Job,
+    task: &RestoreTask,
+    outcome: &mut Result<String, String>,
+) -> Result<(), ApiError> {
+    let (in_place, boot_test) = (
+        matches!(task.purpose, Purpose::InPlace { .. }),
+        matches!(task.purpose, Purpose::BootTest { .. }),
+    );
+    match outcome {
+        Ok(_) if !boot_test => return Ok(()),
+        Err(error) if in_place => error.push_str(match task.stage {
+            Stage::Importing => " (the VM's disks and settings are unchanged)",
+            Stage::Committing => {
+                " (the VM is left stopped, with either all of its old disks or all of the restored ones)"
+            }
+            Stage::Committed => " (the VM is left stopped, with the restored disks and its old settings)",
+        }),
+        _ => {}
+    }
+    let remove_volumes = !in_place || task.stage == Stage::Importing;
+    let mut pause = POLL;
+    loop {
+        let mut done = settle_vm(job, task).await?;
+        for volume in task.volumes.iter().filter(|volume| volume.new && remove_volumes) {
+            done &= volumes::remove(job, volume).await?;
+        }
+        if done && (!boot_test || boot_test::remove_security_group(job).await?) {
+            return Ok(());
+        }
+        // This lasts as long as the VM's node is unreachable.
+        tokio::time::sleep(pause).await;
+        pause = (pause + POLL).min(40 * POLL);
+    }
+}
+
+/// Releases an overwritten VM, or deletes a new one. Returns whether that is complete.
+async fn settle_vm(job: &Job, task: &RestoreTask) -> Result<bool, ApiError> {
+    let Some(view) = job.store().vm(job.record.project_id, job.record.vm).await? else {
+        return Ok(true);
+    };
+    let mut vm = view.record.value.clone();
+    let mut change = match task.purpose {
+        Purpose::InPlace { was_running } => {
+            if vm.hold.take_if(|hold| hold.id == job.record.id).is_none() {
+                return Ok(true);
+            }
+            let restart = was_running && task.stage == Stage::Importing && vm.desired == Desired::Stopped;
+            if restart {
+                start(job, &mut vm)?
+            } else {
+                WriteSet::default()
+            }
+        }
+        _ if vm.desired == Desired::Deleted => return Ok(false),
+        _ => request_power(job, &mut vm, Desired::Deleted, OperationKind::Delete)?,
+    };
+    change.guards.push(job.leader.clone());
+    job.store()
+        .commit(
+            "cleaning up after a restore",
+            change.and(replace(&view.record, &vm)?),
+        )
+        .await?;
+    Ok(false)
+}

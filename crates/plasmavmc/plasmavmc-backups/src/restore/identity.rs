@@ -1,0 +1,131 @@
+//! Decides whether a restored guest is the machine of the backup again, or a copy of it.
+
+use hearth_service::error::ApiError;
+use hearth_types::VmId;
+use plasmavmc_client::backups::BackupRestore;
+use plasmavmc_store::backups::RestoredVolume;
+use plasmavmc_store::identity::{Identity, is_in_use};
+use plasmavmc_store::records::VmRecord;
+use uuid::Uuid;
+
+use super::{Plan, Request};
+use crate::metadata::VOLUME_PREFIX;
+
+const NEW_MAC: &str = "a guest that expects its old MAC address has no network until you change that on its console, or restore with --new-identity";
+
+impl Request<'_> {
+    /// The backup's identity, with its volumes under the names that they are restored as.
+    pub(super) fn saved_identity(&self, volumes: &[RestoredVolume]) -> Identity {
+        let saved = self.metadata.identity.clone();
+        Self::renamed(
+            saved.unwrap_or_else(|| Identity::of_uuid(self.metadata.vm_id)),
+            volumes,
+        )
+    }
+
+    /// What the trash still knows of the backup's VM.
+    async fn identity_in_trash(&self) -> Result<Option<Identity>, ApiError> {
+        let items = self.scope.store.trash(Some(self.scope.project.id)).await?;
+        let original = items
+            .iter()
+            .filter_map(|item| item.value.vm.as_ref())
+            .rfind(|vm| vm.id == self.metadata.vm_id);
+        Ok(original.map(|vm| vm.identity_with(&self.config)))
+    }
+
+    fn renamed(mut identity: Identity, volumes: &[RestoredVolume]) -> Identity {
+        let serials = std::mem::take(&mut identity.serials).into_iter();
+        identity.serials.extend(serials.filter_map(|(name, serial)| {
+            let file = format!("{VOLUME_PREFIX}{name}");
+            Some((
+                volumes.iter().find(|volume| volume.file == file)?.name.clone(),
+                serial,
+            ))
+        }));
+        identity
+    }
+
+    /// The identity for a new VM, or for the `existing` one that is overwritten. `None`: its own.
+    pub(super) async fn choose_identity(
+        &self,
+        existing: Option<&VmRecord>,
+        options: &BackupRestore,
+        volumes: &[RestoredVolume],
+        warnings: &mut Vec<String>,
+    ) -> Result<Option<Identity>, ApiError> {
+        if options.new_identity {
+            return Ok(existing.map(|vm| Identity {
+                uuid: VmId::from_uuid(Uuid::now_v7()),
+                revision: 0,
+                ..vm.identity()
+            }));
+        }
+        let (saved, is_recorded) = (self.saved_identity(volumes), self.metadata.identity.is_some());
+        if let Some(vm) = existing.filter(|vm| vm.guest_uuid() == saved.uuid) {
+            return Ok(Some(if is_recorded {
+                saved
+            } else {
+                vm.identity_with(&self.config)
+            }));
+        }
+        if is_in_use(self.scope.store, saved.uuid).await? {
+            if !self.config.user_data.is_empty() {
+                warnings.push("the original VM still exists, so this copy has its own identity, and cloud-init runs its user data again".to_owned());
+            }
+            return Ok(None);
+        }
+        if !is_recorded {
+            if let Some(known) = self.identity_in_trash().await? {
+                return Ok(Some(Self::renamed(known, volumes)));
+            }
+            // Only a new instance configures a NIC with a new MAC address, and here no user data would run again.
+            let keeps_mac = self
+                .config
+                .nics
+                .iter()
+                .any(|nic| nic.index == Some(0) && (nic.mac.is_some() || nic.address.is_some()));
+            if self.config.user_data.is_empty() && !keeps_mac {
+                warnings.push("this backup is of an older release, and lacks the VM's addresses and disk serials, so the VM gets a new identity".to_owned());
+                return Ok(None);
+            }
+            warnings.push(format!("this backup is of an older release, and lacks the VM's generated addresses and disk serials; {NEW_MAC}"));
+        }
+        Ok(Some(saved))
+    }
+}
+
+pub(super) fn old_agent_warning() -> String {
+    "the node's agent is too old to show the guest its instance id and disk serials; upgrade it before you start the VM".to_owned()
+}
+
+impl Plan {
+    /// Its warnings, and one for each address that `vm` could not get back.
+    pub(super) fn warnings_for(&self, vm: &VmRecord) -> Vec<String> {
+        let mut warnings = self.warnings.clone();
+        for port in vm.ports() {
+            let mut nics = self.identity.iter().flat_map(|identity| &identity.nics);
+            let Some(saved) = nics.find(|saved| saved.matches(&port)) else {
+                continue;
+            };
+            let address = saved
+                .address
+                .filter(|address| *address != port.address && saved.is_in_network_of(&port));
+            let lost = [
+                address.map(|address| ("address", format!("{address} is not available"))),
+                (saved.mac != port.mac()).then(|| {
+                    (
+                        "MAC address",
+                        format!("{} is not available; {NEW_MAC}", saved.mac),
+                    )
+                }),
+            ];
+            for (part, why) in lost.into_iter().flatten() {
+                let what = format!("NIC {} does not keep its {part}", port.index);
+                if !warnings.iter().any(|known| known.starts_with(&what)) {
+                    warnings.push(format!("{what}: {why}"));
+                }
+            }
+        }
+        warnings
+    }
+}

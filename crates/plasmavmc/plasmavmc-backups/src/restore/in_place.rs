@@ -1,0 +1,171 @@
+//! Plans a restore into an existing VM. The VM keeps its id, networks, security groups and labels.
+
+use hearth_service::error::ApiError;
+use plasmavmc_client::backups::{BackupJob, BackupRestore};
+use plasmavmc_client::settings::VmConfig;
+use plasmavmc_core::{Desired, StorageClass};
+use plasmavmc_store::backups::Purpose;
+use plasmavmc_store::identity::FEATURE;
+use plasmavmc_store::power::DesiredState;
+use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::vm::VmView;
+use plasmavmc_vms::identity::restore_nics;
+use plasmavmc_vms::settings::check_unprotected;
+use plasmavmc_vms::update::reconfigure;
+use plasmavmc_vms::vm::invalid;
+
+use super::identity::old_agent_warning;
+use super::{Plan, Request, volumes};
+use crate::{precondition, size_text};
+
+/// The settings of a backup, with the size that its root disk really had.
+pub(super) fn settings_for(mut config: VmConfig, root_bytes: u64) -> VmConfig {
+    config.disk_bytes = root_bytes;
+    config
+}
+
+impl Request<'_> {
+    /// `None`: the VM has changed meanwhile.
+    pub(super) async fn in_place(
+        &self,
+        view: &VmView,
+        options: &BackupRestore,
+    ) -> Result<Option<BackupJob>, ApiError> {
+        let vm = &view.record.value;
+        self.require("vmc.vm.update")?;
+        if options.network.is_some()
+            || options.shared_network
+            || options.security_groups.is_some()
+            || options.any_node
+        {
+            return Err(
+                invalid("a VM that is overwritten keeps its node, network and security groups")
+                    .hint("omit those options, or restore under another name"),
+            );
+        }
+        self.check_replaceable(vm)?;
+        let was_running = vm.desired == Desired::Running;
+        let start = options.start.unwrap_or(was_running);
+        for (needed, permission) in [(was_running, "vmc.vm.stop"), (start, "vmc.vm.start")] {
+            if needed {
+                self.require(permission)?;
+            }
+        }
+        let mut warnings = self.differences(vm);
+        let volumes = self
+            .plan_volumes(
+                &vm.name,
+                &vm.volumes,
+                volumes::requested_class(options)?,
+                &mut warnings,
+            )
+            .await?;
+        plasmavmc_vms::nic::draft::check_devices(vm, volumes.iter().filter(|volume| volume.new).count())?;
+        if vm.ha && volumes.iter().any(|volume| volume.class == StorageClass::Local) {
+            return Err(
+                precondition("a highly available VM cannot use the backup's local volumes")
+                    .hint("use --volume-class shared"),
+            );
+        }
+        self.check_new_volumes(&volumes).await?;
+        // Refused now rather than after the import.
+        reconfigure(
+            self.app,
+            self.scope,
+            view,
+            &settings_for(self.config.clone(), self.root_bytes),
+        )
+        .await?;
+        let identity = self
+            .choose_identity(Some(vm), options, &volumes, &mut warnings)
+            .await?;
+        let mut restored = vm.clone();
+        if let Some(identity) = &identity {
+            restored.inherit(identity);
+            restore_nics(self.app, self.scope, &mut restored, &identity.nics).await?;
+        }
+        let node = self.scope.store.node(&vm.placed.node).await?;
+        if restored.has_inherited_identity()
+            && node.is_some_and(|node| !node.info.value.features.contains(FEATURE))
+        {
+            warnings.push(old_agent_warning());
+        }
+        let plan = Plan {
+            identity,
+            purpose: Purpose::InPlace { was_running },
+            start,
+            volumes,
+            warnings,
+        };
+        let (answer, hold, change) = self.queue(&plan, &restored)?;
+        let mut held = DesiredState::power(vm, Desired::Stopped, !was_running && vm.forced).of(vm);
+        held.hold = Some(hold);
+        Ok(self
+            .scope
+            .store
+            .change_desired(&view.record, &held, change)
+            .await?
+            .then_some(answer))
+    }
+
+    fn check_replaceable(&self, vm: &VmRecord) -> Result<(), ApiError> {
+        check_unprotected(vm)?;
+        vm.check_not_held()?;
+        vm.check_disks_idle()?;
+        let (name, elsewhere) = (&vm.name, "restore under another name with --name");
+        if vm.desired == Desired::Deleted || vm.migration.is_some() {
+            let doing = if vm.migration.is_some() {
+                "migrated"
+            } else {
+                "deleted"
+            };
+            return Err(precondition(format!("VM `{name}` is being {doing}"))
+                .hint("try again when that has finished"));
+        }
+        if vm.hypervisor.as_str() != self.config.hypervisor {
+            return Err(
+                precondition(format!("VM `{name}` uses another hypervisor than the backup")).hint(elsewhere),
+            );
+        }
+        match vm
+            .boot_volume()
+            .filter(|volume| volume.size_bytes < self.root_bytes)
+        {
+            Some(volume) => {
+                let message = format!(
+                    "the boot volume `{}` is smaller than the backup's {}",
+                    volume.name,
+                    size_text(self.root_bytes)
+                );
+                Err(precondition(message)
+                    .hint(format!("grow it with `hearth volume resize`, or {elsewhere}")))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// What stays as it is, although the backup has it otherwise.
+    fn differences(&self, vm: &VmRecord) -> Vec<String> {
+        let (now, then) = (vm.config(), &self.config);
+        let root_bytes = vm
+            .boot_volume()
+            .map_or(vm.resources.disk_bytes, |volume| volume.size_bytes);
+        let kept = [
+            (
+                "larger root disk size",
+                root_bytes > self.root_bytes.next_multiple_of(1 << 20),
+            ),
+            ("network", now.network != then.network),
+            ("NICs", now.nics != then.nics),
+            ("security groups", now.security_groups != then.security_groups),
+            ("placement groups", now.groups != then.groups),
+            ("labels", now.labels != then.labels),
+            ("high availability setting", now.ha != then.ha),
+            ("rescue mode", vm.rescue.is_some()),
+        ];
+        let differing = kept.into_iter().filter(|(_, differs)| *differs);
+        differing
+            .map(|(what, _)| format!("the VM keeps its present {what}, unlike in the backup"))
+            .collect()
+    }
+}

@@ -1,0 +1,201 @@
+//! The job of a restore: waits for the VM to stop, imports the backup, and releases the VM.
+
+use std::time::Duration;
+
+use futures::StreamExt;
+use hearth_backup::{Manifest, Repository};
+use hearth_service::error::{ApiError, ErrorKind};
+use plasmavmc_core::{Desired, OperationKind, Phase};
+use plasmavmc_hub::transfer::Item;
+use plasmavmc_store::backups::{Purpose, RestoreTask, Stage, Task};
+use plasmavmc_store::operation::beginning;
+use plasmavmc_store::power::{DesiredState, assignment_of};
+use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::vm::VmView;
+use plasmavmc_store::{Stored, encode, keys, unchanged};
+use plasmavmc_vms::identity;
+use plasmavmc_vms::operation::begin_by;
+use plasmavmc_vms::update::reconfigure;
+
+use super::{boot_test, in_place, volumes};
+use crate::jobs::attempt::{Job, Success};
+use crate::jobs::verify;
+use crate::metadata::{Metadata, ROOT_FILE, STATE_PREFIX};
+use crate::repositories::api_error;
+use crate::{precondition, size_text};
+
+pub(super) const POLL: Duration = Duration::from_millis(250);
+
+pub async fn run(job: &mut Job, task: &RestoreTask) -> Result<Success, ApiError> {
+    let (repository, backup) = job.backup().await?;
+    if task.stage != Stage::Committed {
+        for volume in &task.volumes {
+            let serial = task
+                .identity
+                .as_ref()
+                .and_then(|identity| identity.serials.get(&volume.name));
+            volumes::create(job, volume, serial.cloned()).await?;
+        }
+        wait_until_stopped(job).await?;
+        match import(job, task, &repository, &backup).await {
+            // Records the damage in the backup, so that later backups and retention do not rely on it.
+            Err(error) if error.kind == ErrorKind::DataLoss => {
+                return verify::check(job, &repository, &backup).await.and(Err(error));
+            }
+            imported => imported?,
+        }
+    }
+    if let Purpose::BootTest { timeout_s } = task.purpose {
+        return Ok((
+            boot_test::run(job, &repository, &backup, timeout_s).await?,
+            WriteSet::default(),
+        ));
+    }
+    let view = job.vm().await?;
+    let (mut vm, mut change) = restored_record(job, task, &view, &backup).await?;
+    vm.hold = None;
+    if task.start {
+        change = change.and(start(job, &mut vm)?);
+    }
+    let size = size_text(backup.files.iter().map(|file| file.size_bytes).sum());
+    let state = if task.start { "starting" } else { "stopped" };
+    let result = format!(
+        "restored {size} from backup {}; VM `{}` is {state}",
+        backup.id, vm.name
+    );
+    Ok((result, change.and(replace(&view.record, &vm)?)))
+}
+
+/// The VM with the settings that it gets once its disks are restored.
+async fn restored_record(
+    job: &Job,
+    task: &RestoreTask,
+    view: &VmView,
+    backup: &Manifest,
+) -> Result<(VmRecord, WriteSet), ApiError> {
+    let (config, before) = (Metadata::of(backup)?.config()?, &view.record.value);
+    if matches!(task.purpose, Purpose::InPlace { .. }) {
+        let root_bytes = backup.file(ROOT_FILE).map_or(0, |root| root.size_bytes);
+        let (mut vm, mut change) = reconfigure(
+            &job.app,
+            &job.scope(),
+            view,
+            &in_place::settings_for(config, root_bytes),
+        )
+        .await?;
+        if let Some(saved) = &task.identity {
+            change =
+                change.and(Box::pin(identity::restore(&job.app, &job.scope(), view, &mut vm, saved)).await?);
+        }
+        return Ok((vm, change));
+    }
+    let mut vm = DesiredState::now(before).of(before);
+    vm.settings.deletion_protection |= config.settings.deletion_protection;
+    let change = match &task.identity {
+        Some(saved) => identity::restore_serials(job.store(), &mut vm, saved).await?,
+        None => WriteSet::default(),
+    };
+    Ok((vm, change))
+}
+
+/// Changes `vm` so that it runs, and returns the operation of that.
+pub(super) fn start(job: &Job, vm: &mut VmRecord) -> Result<WriteSet, ApiError> {
+    request_power(job, vm, Desired::Running, OperationKind::Start)
+}
+
+pub(super) fn request_power(
+    job: &Job,
+    vm: &mut VmRecord,
+    desired: Desired,
+    kind: OperationKind,
+) -> Result<WriteSet, ApiError> {
+    *vm = DesiredState::power(vm, desired, desired == Desired::Deleted).of(vm);
+    Ok(beginning(&begin_by(
+        &format!("operation/{}", job.record.id),
+        kind,
+        vm,
+        now_ms(),
+    ))?)
+}
+
+/// Writes a VM and tells its node, if the VM is as it was read.
+pub(super) fn replace(before: &Stored<VmRecord>, vm: &VmRecord) -> Result<WriteSet, ApiError> {
+    let key = keys::vm(vm.project_id, vm.id);
+    Ok(WriteSet {
+        guards: vec![unchanged(&key, before.revision)],
+        writes: vec![
+            encode(&key, vm)?,
+            encode(&keys::assign(&vm.placed.node, vm.id), &assignment_of(vm))?,
+        ],
+    })
+}
+
+/// The node powers the guest off after the VM's stop timeout, so this ends while the node is reachable.
+async fn wait_until_stopped(job: &mut Job) -> Result<(), ApiError> {
+    loop {
+        let view = job.vm().await?;
+        if matches!(view.phase(), Phase::Stopped | Phase::Failed) {
+            return Ok(());
+        }
+        if !view.node_alive {
+            return Err(ApiError::new(
+                ErrorKind::Unavailable,
+                format!("node {} is unreachable", view.record.value.placed.node),
+            ));
+        }
+        job.step("waiting for the VM", None).await?;
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+async fn set_stage(job: &mut Job, stage: Stage) -> Result<(), ApiError> {
+    job.update(WriteSet::default(), &|job, _| {
+        if let Task::Restore(task) = &mut job.task {
+            task.stage = stage;
+        }
+    })
+    .await
+}
+
+async fn import(
+    job: &mut Job,
+    task: &RestoreTask,
+    repository: &Repository,
+    backup: &Manifest,
+) -> Result<(), ApiError> {
+    let item = |file: &str| match file.strip_prefix(STATE_PREFIX) {
+        Some(name) => Some(Item::State(name.to_owned())),
+        None if file == ROOT_FILE => Some(Item::Root),
+        None => task
+            .volumes
+            .iter()
+            .find(|volume| volume.file == file)
+            .map(|volume| Item::Volume(volume.id)),
+    };
+    let items = backup.files.iter().map(|file| {
+        let unknown = || precondition(format!("this build cannot restore `{}` of the backup", file.name));
+        Ok((item(&file.name).ok_or_else(unknown)?, file.size_bytes))
+    });
+    let items = items.collect::<Result<Vec<_>, ApiError>>()?;
+    let (mut done_bytes, total_bytes) = (0, items.iter().map(|(_, size)| size).sum());
+    let vm = job.vm().await?.record.value;
+    let mut import = job.app.hub().import_vm(&vm, &items).await?;
+    for (index, file) in backup.files.iter().enumerate() {
+        let mut chunks = repository.read(backup, &file.name).await.map_err(api_error)?;
+        while let Some(chunk) = chunks.next().await {
+            let (offset, data) = chunk.map_err(api_error)?;
+            import.write(index, offset, data).await?;
+            job.progress("restoring", done_bytes + offset, total_bytes).await;
+        }
+        done_bytes += file.size_bytes;
+    }
+    // The last moment at which a refusal of the settings leaves the VM untouched.
+    restored_record(job, task, &job.vm().await?, backup).await?;
+    job.store().fail_points().reach("restore.copied").await;
+    set_stage(job, Stage::Committing).await?;
+    import.commit().await?;
+    job.store().fail_points().reach("restore.committed").await;
+    set_stage(job, Stage::Committed).await
+}

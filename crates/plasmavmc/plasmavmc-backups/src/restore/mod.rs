@@ -1,0 +1,174 @@
+//! Restores: into a new VM, into an existing one, or into a temporary one for a boot test.
+//!
+//! The request checks permissions and quotas, and in one transaction queues the job and holds the VM stopped. The job
+//! creates missing volumes, imports all disks at once, and releases the VM. Until that import commits, an existing VM
+//! keeps its disks and settings.
+
+pub mod boot_test;
+pub(super) mod clean_up;
+pub mod identity;
+pub mod in_place;
+pub(super) mod job;
+pub mod new_vm;
+pub mod volumes;
+
+use chainfire_client::Retry;
+use hearth_backup::Manifest;
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::{OpContext, ResourceRef};
+use plasmavmc_client::backups::{BackupJob, BackupLocator, BackupRestore};
+use plasmavmc_client::settings::VmConfig;
+use plasmavmc_store::backups::{Purpose, RestoreTask, RestoredVolume, Stage, TargetRecord, Task};
+use plasmavmc_store::hold::Hold;
+use plasmavmc_store::identity::Identity;
+use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_vms::Scope;
+use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
+
+use crate::catalog::{Catalog, Found};
+use crate::metadata::{Metadata, ROOT_FILE};
+use crate::{Backups, contended, jobs, parse_name, precondition};
+
+pub async fn request(
+    app: &Backups,
+    ctx: &OpContext,
+    (project, id): (&str, &str),
+    (at, options): (&BackupLocator, &BackupRestore),
+    key: &IdempotencyKey,
+) -> Result<BackupJob, ApiError> {
+    let scope = app.in_project(ctx, "vmc.backup.restore", project)?;
+    let once = Once::new(
+        scope.store,
+        Some(scope.project.id),
+        key,
+        "restore_backup",
+        &(id, at, options),
+    )?;
+    if let Some(earlier) = once.earlier().await? {
+        return Ok(earlier);
+    }
+    let found = Catalog::new(app, ctx, &scope).find(id, at).await?;
+    jobs::check_queue(&scope).await?;
+    let request = Request::new(app, ctx, &scope, &once, &found)?;
+    let name = options
+        .name
+        .as_deref()
+        .map_or_else(|| Ok(request.metadata.vm.clone()), parse_name)?;
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        let existing = scope.store.vm_by_name(scope.project.id, &name).await?;
+        if let Some(earlier) = once.earlier().await? {
+            return Ok(earlier);
+        }
+        let Some(existing) = existing else {
+            return request.new_vm(&name, options).await;
+        };
+        if !options.overwrite {
+            return Err(ApiError::new(
+                ErrorKind::AlreadyExists,
+                format!("VM `{name}` already exists in project `{project}`"),
+            )
+            .hint(
+                "restore under another name with --name, or replace its disks and settings with --overwrite",
+            ));
+        }
+        if let Some(answer) = request.in_place(&existing, options).await? {
+            return Ok(answer);
+        }
+    }
+    Err(contended())
+}
+
+/// A request to restore a backup that the caller may read.
+pub(super) struct Request<'a> {
+    app: &'a Backups,
+    ctx: &'a OpContext,
+    scope: &'a Scope<'a>,
+    once: &'a Once<'a>,
+    target: &'a TargetRecord,
+    backup: &'a Manifest,
+    metadata: Metadata,
+    config: VmConfig,
+    root_bytes: u64,
+}
+
+/// What the job will do, and what the caller should know about it.
+struct Plan {
+    purpose: Purpose,
+    start: bool,
+    identity: Option<Identity>,
+    volumes: Vec<RestoredVolume>,
+    warnings: Vec<String>,
+}
+
+impl<'a> Request<'a> {
+    pub(super) fn new(
+        app: &'a Backups,
+        ctx: &'a OpContext,
+        scope: &'a Scope<'a>,
+        once: &'a Once<'a>,
+        found: &'a Found,
+    ) -> Result<Self, ApiError> {
+        let (backup, metadata) = found.read()?;
+        let root = backup
+            .file(ROOT_FILE)
+            .ok_or_else(|| precondition("the backup has no root disk"))?;
+        let (config, root_bytes) = (metadata.config()?, root.size_bytes);
+        Ok(Self {
+            app,
+            ctx,
+            scope,
+            once,
+            target: &found.target.value,
+            backup,
+            metadata,
+            config,
+            root_bytes,
+        })
+    }
+
+    fn require(&self, permission: &'static str) -> Result<(), ApiError> {
+        self.ctx
+            .check(permission, &ResourceRef::Project(self.scope.project.id))?;
+        Ok(())
+    }
+
+    /// The response, the VM's hold, and the writes that queue the job.
+    fn queue(&self, plan: &Plan, vm: &VmRecord) -> Result<(BackupJob, Hold, WriteSet), ApiError> {
+        let name = &vm.name;
+        let task = RestoreTask {
+            purpose: plan.purpose,
+            start: plan.start,
+            identity: plan.identity.clone().map(Box::new),
+            volumes: plan.volumes.clone(),
+            stage: Stage::Importing,
+        };
+        let job = jobs::new_job(
+            self.scope,
+            self.target,
+            Some(self.backup),
+            vm.id,
+            Task::Restore(task),
+        );
+        let mut answer = jobs::accepted(&job, name);
+        answer.warnings = plan.warnings_for(vm);
+        answer.warnings.extend(
+            self.metadata
+                .omitted
+                .iter()
+                .map(|what| format!("the backup does not hold {what}")),
+        );
+        let reason = match plan.purpose {
+            Purpose::BootTest { .. } => {
+                format!("a temporary copy for the boot test of backup {}", job.backup)
+            }
+            _ => format!("being restored from backup {}", job.backup),
+        };
+        let change = self
+            .once
+            .write_set(&answer)?
+            .and(jobs::queue(&job, self.ctx.actor().name(), name)?);
+        Ok((answer, Hold { id: job.id, reason }, change))
+    }
+}

@@ -1,0 +1,240 @@
+//! Plans a restore into a new VM. What protects the VM must exist or be replaced explicitly; the rest gives a warning.
+
+use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Labels, Name};
+use plasmavmc_client::backups::{BackupJob, BackupRestore};
+use plasmavmc_client::settings::VmConfig;
+use plasmavmc_core::nic::MacAddress;
+use plasmavmc_core::{DEFAULT_GROUP, StorageClass};
+use plasmavmc_hub::transfer;
+use plasmavmc_store::backups::Purpose;
+use plasmavmc_store::identity::FEATURE;
+use plasmavmc_store::node::volume_feature;
+use plasmavmc_store::records::VmRecord;
+use plasmavmc_vms::create::{self, Extension};
+use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
+use plasmavmc_vms::nic::lookup;
+use plasmavmc_vms::vm::invalid;
+
+use super::identity::old_agent_warning;
+use super::{Plan, Request, volumes};
+use crate::{contended, precondition};
+
+impl Request<'_> {
+    pub(super) async fn new_vm(&self, name: &Name, options: &BackupRestore) -> Result<BackupJob, ApiError> {
+        let mut warnings = Vec::new();
+        let class = volumes::requested_class(options)?;
+        let mut config = self.empty_vm(name, class)?;
+        if let Some(volume) = &self.config.boot_volume {
+            warnings.push(format!("the boot volume `{volume}` is restored as the VM's root disk, and will be deleted with the VM"));
+        }
+        if options.any_node {
+            clear_node_constraints(&mut config);
+        }
+        self.choose_network(&mut config, options).await?;
+        self.choose_security_groups(&mut config, options, &mut warnings)
+            .await?;
+        for nic in &mut config.nics {
+            // A generated MAC address cannot be requested; it comes back with the identity.
+            nic.mac
+                .take_if(|mac| options.new_identity || mac.parse().is_ok_and(MacAddress::is_reserved));
+            nic.address.take_if(|_| options.new_identity);
+        }
+        plasmavmc_vms::nic::copy::fit_restored(self.app, self.scope, &mut config, &mut warnings).await?;
+        self.keep_existing_placement_groups(&mut config, &mut warnings)
+            .await?;
+        let volumes = self.plan_volumes(name, &[], class, &mut warnings).await?;
+        let has_local_disk =
+            config.volume_class.is_none() || volumes.iter().any(|volume| volume.class == StorageClass::Local);
+        if config.ha && has_local_disk {
+            config.ha = false;
+            warnings.push("high availability is turned off, because another node could not recreate the VM's local disks".to_owned());
+        }
+        let identity = self
+            .choose_identity(None, options, &volumes, &mut warnings)
+            .await?;
+        let nodes = self.scope.store.nodes().await?;
+        let is_supported = nodes
+            .iter()
+            .any(|node| node.info.value.features.contains(FEATURE));
+        warnings.extend((identity.is_some() && !is_supported).then(old_agent_warning));
+        let feature = (identity.is_some() && is_supported).then_some(FEATURE);
+        let plan = Plan {
+            identity,
+            purpose: Purpose::NewVm,
+            start: options.start.unwrap_or(false),
+            volumes,
+            warnings,
+        };
+        self.create(&config, &plan, feature).await
+    }
+
+    /// The VM of the backup, stopped, with an empty root disk instead of its image.
+    pub(super) fn empty_vm(&self, name: &Name, class: Option<StorageClass>) -> Result<VmConfig, ApiError> {
+        let mut config = self.config.clone();
+        let boot_volume = self.metadata.volumes.iter().find(|volume| volume.boot);
+        let root_class = boot_volume
+            .map(|volume| volumes::class_of(volume, class))
+            .transpose()?;
+        config.volume_class = root_class
+            .filter(|class| *class != StorageClass::Local)
+            .map(|class| class.as_str().to_owned());
+        config.disk_bytes = self.root_bytes.next_multiple_of(1 << 20);
+        (config.name, config.image, config.boot_volume, config.start) =
+            (name.to_string(), String::new(), None, false);
+        // The guest sees the same hardware as before, whichever QEMU the node has.
+        if config.settings.machine_type.is_none() {
+            config
+                .settings
+                .machine_type
+                .clone_from(&self.metadata.machine_type);
+        }
+        // The job sets it at the end, so that the VM of a failed restore can be deleted.
+        config.settings.deletion_protection = false;
+        Ok(config)
+    }
+
+    async fn choose_network(&self, config: &mut VmConfig, options: &BackupRestore) -> Result<(), ApiError> {
+        match (&options.network, options.shared_network) {
+            (Some(_), true) => return Err(invalid("give either a private network or the shared one")),
+            (None, false) => {}
+            (network, _) => config.network.clone_from(network),
+        }
+        match lookup::network(self.scope, config.network.as_deref()).await {
+            Err(error) if error.kind == ErrorKind::NotFound && options.network.is_none() => {
+                Err(precondition(format!("the VM was in a private network that is missing: {}", error.message))
+                    .hint("create it with `hearth network create`, or choose another with --network or --shared-network"))
+            }
+            found => found.map(drop),
+        }
+    }
+
+    async fn choose_security_groups(
+        &self,
+        config: &mut VmConfig,
+        options: &BackupRestore,
+        warnings: &mut Vec<String>,
+    ) -> Result<(), ApiError> {
+        if let Some(groups) = &options.security_groups {
+            config.security_groups.clone_from(groups);
+            if groups == &[DEFAULT_GROUP] {
+                config.security_groups.clear();
+            }
+            return Ok(());
+        }
+        let names = lookup::group_names(&config.security_groups)?;
+        for name in names
+            .iter()
+            .chain(self.metadata.security_rules.keys())
+            .collect::<BTreeSet<_>>()
+        {
+            let Some(group) = self
+                .scope
+                .store
+                .security_group(self.scope.project.id, name)
+                .await?
+            else {
+                let message = format!(
+                    "the VM was in security group `{name}`, which project `{}` does not have",
+                    self.scope.project.name
+                );
+                return Err(precondition(message).hint(
+                    "create it with `hearth security-group create`, or choose others with --security-group",
+                ));
+            };
+            if self
+                .metadata
+                .security_rules
+                .get(name)
+                .is_some_and(|rules| !group.value.rules.is_subset(rules))
+            {
+                warnings.push(format!(
+                    "security group `{name}` has rules that it did not have at the time of the backup; see `hearth security-group show {name}`"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    async fn keep_existing_placement_groups(
+        &self,
+        config: &mut VmConfig,
+        warnings: &mut Vec<String>,
+    ) -> Result<(), ApiError> {
+        let names: BTreeSet<Name> = config
+            .groups
+            .iter()
+            .filter_map(|name| name.parse().ok())
+            .collect();
+        let basis = self.scope.store.basis(self.scope.project.id, &names).await?;
+        for (name, _) in basis.groups.iter().filter(|(_, group)| group.is_none()) {
+            config.groups.retain(|group| group != name.as_str());
+            warnings.push(format!(
+                "placement group `{name}` does not exist, so the VM is placed without it"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Creates the VM, held, together with its job, on a node that can take its volumes and has `feature`.
+    pub(super) async fn create(
+        &self,
+        config: &VmConfig,
+        plan: &Plan,
+        feature: Option<&str>,
+    ) -> Result<BackupJob, ApiError> {
+        self.require("vmc.vm.create")?;
+        self.check_new_volumes(&plan.volumes).await?;
+        let mut features: BTreeSet<String> = plan
+            .volumes
+            .iter()
+            .map(|volume| volume_feature(volume.class))
+            .collect();
+        features.extend([transfer::FEATURE].into_iter().chain(feature).map(str::to_owned));
+        let local = plan
+            .volumes
+            .iter()
+            .filter(|volume| volume.class == StorageClass::Local);
+        let answer = Mutex::new(None);
+        let complete = |vm: &mut VmRecord| {
+            let (job, hold, change) = self.queue(plan, vm)?;
+            if let Some(identity) = &plan.identity {
+                vm.inherit(identity);
+            }
+            vm.hold = Some(hold);
+            *answer.lock().unwrap_or_else(PoisonError::into_inner) = Some(job);
+            Ok(change)
+        };
+        let extension = Extension {
+            features,
+            spare_disk_bytes: local.map(|volume| volume.size_bytes).sum(),
+            identity: plan.identity.as_ref(),
+            complete: Some(&complete),
+        };
+        // The idempotency record is that of the restore, and `complete` writes it.
+        let unkeyed = Once::new(
+            self.scope.store,
+            None,
+            &IdempotencyKey::default(),
+            "create_vm",
+            &(),
+        )?;
+        match create::place(self.app, self.ctx, self.scope, config, &unkeyed, &extension).await {
+            Ok(_) => answer
+                .into_inner()
+                .unwrap_or_else(PoisonError::into_inner)
+                .ok_or_else(contended),
+            Err(error) => self.once.earlier().await?.ok_or(error),
+        }
+    }
+}
+
+fn clear_node_constraints(config: &mut VmConfig) {
+    config.node_selector = Labels::default();
+    config.features.clear();
+    (config.settings.cpu_model, config.settings.machine_type) = (None, None);
+    (config.network_mode, config.one_numa_cell) = (None, false);
+}

@@ -1,0 +1,306 @@
+//! The data volumes of a restore. Only a volume that is attached to the restored VM is ever overwritten.
+
+use std::collections::BTreeSet;
+
+use hearth_service::error::ApiError;
+use hearth_types::Name;
+use plasmavmc_client::backups::BackupRestore;
+use plasmavmc_core::{Desired, MAX_VOLUMES_OF_VM, StorageClass, Volume, VolumeRefused};
+use plasmavmc_store::backups::RestoredVolume;
+use plasmavmc_store::records::{VERSION, VmRecord, VmVolume, VolumeRecord};
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::volume::VolumeChange;
+use plasmavmc_vms::volume::{admitted, claimed, keeper, new_id, refused, takes_volumes, vm_with};
+
+use super::Request;
+use crate::jobs::attempt::Job;
+use crate::metadata::{SavedVolume, VOLUME_PREFIX};
+use crate::{contended, parse_name, precondition};
+
+/// Names that are tried for a volume whose own is taken.
+const MAX_NAME_ATTEMPTS: u32 = 100;
+
+pub(super) fn requested_class(options: &BackupRestore) -> Result<Option<StorageClass>, ApiError> {
+    options
+        .volume_class
+        .as_deref()
+        .map(str::parse)
+        .transpose()
+        .map_err(|why| refused(&why))
+}
+
+pub(super) fn class_of(
+    volume: &SavedVolume,
+    requested: Option<StorageClass>,
+) -> Result<StorageClass, ApiError> {
+    requested.or_else(|| volume.class.parse().ok()).ok_or_else(|| {
+        precondition(format!(
+            "volume `{}` had the unknown storage class `{}`",
+            volume.name, volume.class
+        ))
+        .hint("choose one with --volume-class")
+    })
+}
+
+impl Request<'_> {
+    /// Restores each volume into its counterpart among those `attached` to the VM, or else into a new one.
+    pub(super) async fn plan_volumes(
+        &self,
+        vm: &Name,
+        attached: &[VmVolume],
+        class: Option<StorageClass>,
+        warnings: &mut Vec<String>,
+    ) -> Result<Vec<RestoredVolume>, ApiError> {
+        let mut unused: Vec<&VmVolume> = attached
+            .iter()
+            .filter(|volume| !volume.boot && !volume.leaving)
+            .collect();
+        let mut planned: Vec<RestoredVolume> = Vec::new();
+        for saved in self.metadata.volumes.iter().filter(|volume| !volume.boot) {
+            let file = format!("{VOLUME_PREFIX}{}", saved.name);
+            // A volume that was being detached may not have been exported.
+            let Some(size_bytes) = self.backup.file(&file).map(|file| file.size_bytes) else {
+                warnings.push(format!("the backup does not hold volume `{}`", saved.name));
+                continue;
+            };
+            // An earlier restore may have given the same disk another name.
+            let serial = self
+                .metadata
+                .identity
+                .as_ref()
+                .and_then(|identity| identity.serials.get(&saved.name));
+            let is_renamed = |volume: &VmVolume| {
+                Some(&volume.guest_serial()) == serial
+                    && self
+                        .metadata
+                        .volumes
+                        .iter()
+                        .all(|other| other.name != volume.name)
+            };
+            let find = |matches: &dyn Fn(&VmVolume) -> bool| {
+                unused
+                    .iter()
+                    .position(|volume| matches(volume) && volume.size_bytes >= size_bytes)
+            };
+            let counterpart = find(&is_renamed).or_else(|| find(&|volume| volume.name == saved.name));
+            let volume = if let Some(index) = counterpart {
+                let VmVolume {
+                    id,
+                    name,
+                    class,
+                    size_bytes,
+                    ..
+                } = unused.remove(index).clone();
+                RestoredVolume {
+                    file,
+                    id,
+                    name,
+                    class,
+                    size_bytes,
+                    new: false,
+                }
+            } else {
+                let name = self.free_volume_name(vm, &saved.name, &planned).await?;
+                if name != saved.name {
+                    warnings.push(format!(
+                        "volume `{}` is restored as `{name}`, because its name is taken",
+                        saved.name
+                    ));
+                }
+                let (class, size_bytes) = (class_of(saved, class)?, size_bytes.next_multiple_of(1 << 20));
+                RestoredVolume {
+                    file,
+                    id: new_id(),
+                    name,
+                    class,
+                    size_bytes,
+                    new: true,
+                }
+            };
+            planned.push(volume);
+        }
+        if attached.len() + planned.iter().filter(|volume| volume.new).count() > MAX_VOLUMES_OF_VM {
+            return Err(refused(&VolumeRefused::TooMany));
+        }
+        warnings.extend(unused.iter().map(|volume| {
+            format!(
+                "volume `{}` is not in the backup, and stays attached as it is",
+                volume.name
+            )
+        }));
+        Ok(planned)
+    }
+
+    async fn free_volume_name(
+        &self,
+        vm: &Name,
+        wanted: &Name,
+        planned: &[RestoredVolume],
+    ) -> Result<Name, ApiError> {
+        // A root volume takes the name of its VM.
+        let root = self
+            .metadata
+            .volumes
+            .iter()
+            .any(|volume| volume.boot)
+            .then_some(vm);
+        let reserved: BTreeSet<&Name> = planned.iter().map(|volume| &volume.name).chain(root).collect();
+        let prefixed = format!("{vm}-{wanted}");
+        let numbered = (2..MAX_NAME_ATTEMPTS).map(|number| format!("{prefixed:.60}-{number}"));
+        // A boot test must not take a name that a real restore may need meanwhile.
+        let own = (!super::boot_test::is_test_name(vm)).then(|| wanted.to_string());
+        for name in own.into_iter().chain([prefixed.clone()]).chain(numbered) {
+            if let Ok(name) = parse_name(&name)
+                && !reserved.contains(&name)
+                && self
+                    .scope
+                    .store
+                    .volume_by_name(self.scope.project.id, &name)
+                    .await?
+                    .is_none()
+            {
+                return Ok(name);
+            }
+        }
+        Err(
+            precondition(format!("no free name was found for volume `{wanted}`"))
+                .hint("restore under another name"),
+        )
+    }
+
+    /// Checks the permissions and the quota for the volumes that the job will create. The job charges the quota.
+    pub(super) async fn check_new_volumes(&self, volumes: &[RestoredVolume]) -> Result<(), ApiError> {
+        let new = volumes.iter().filter(|volume| volume.new);
+        let (count, bytes) = new.fold((0, 0), |(count, bytes), volume| {
+            (count + 1, bytes + volume.size_bytes)
+        });
+        if count > 0 {
+            self.require("vmc.volume.create")?;
+            self.require("vmc.volume.attach")?;
+            admitted(self.scope, count, bytes).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Creates a new volume attached to the job's VM, unless an earlier attempt has.
+pub(super) async fn create(
+    job: &Job,
+    planned: &RestoredVolume,
+    serial: Option<String>,
+) -> Result<(), ApiError> {
+    let (scope, view) = (job.scope(), job.vm().await?);
+    let (vm, name) = (&view.record.value, &planned.name);
+    if vm
+        .volumes
+        .iter()
+        .any(|volume| volume.id == planned.id && !volume.leaving)
+    {
+        return Ok(());
+    }
+    if !planned.new || scope.store.volume_by_name(vm.project_id, name).await?.is_some() {
+        return Err(precondition(format!(
+            "volume `{name}` was detached or created by another request"
+        ))
+        .hint("restore again"));
+    }
+    let node = vm.placed.node.as_str();
+    let volume = Volume {
+        serial,
+        ..Volume::new(planned.class, node, planned.size_bytes)
+    }
+    .attach(vm.id, node);
+    let record = VolumeRecord {
+        version: VERSION,
+        id: planned.id,
+        project_id: vm.project_id,
+        project: vm.project.clone(),
+        name: name.clone(),
+        volume: volume.map_err(|why| refused(&why))?,
+        image: None,
+        source: None,
+        created_at_ms: now_ms(),
+        operation: None,
+    };
+    // The hold is this job's own.
+    let unheld = VmRecord {
+        hold: None,
+        ..vm.clone()
+    };
+    takes_volumes(&scope, &unheld, &record).await?;
+    let (quota, used) = admitted(&scope, 1, planned.size_bytes).await?;
+    let alloc = if planned.class == StorageClass::Local {
+        Some(claimed(&job.app, &scope, node, &record).await?)
+    } else {
+        None
+    };
+    let with = vm_with(vm, |vm| vm.volumes.push(record.of_vm(vm.generation, false)));
+    let change = VolumeChange {
+        before: None,
+        after: Some(&record),
+        vm: Some((&view.record, &with)),
+        quota: Some((&quota, used)),
+        alloc: alloc
+            .as_ref()
+            .map(|(node, after)| (&node.name, &node.alloc, after)),
+        write_set: WriteSet {
+            guards: job.guards().await?,
+            writes: Vec::new(),
+        },
+    };
+    scope
+        .store
+        .change_volume(change)
+        .await?
+        .then_some(())
+        .ok_or_else(contended)
+}
+
+/// Takes the next step towards deleting a volume that the job created. Returns whether it is gone.
+pub(super) async fn remove(job: &Job, planned: &RestoredVolume) -> Result<bool, ApiError> {
+    let scope = job.scope();
+    let Some(before) = scope.store.volume(scope.project.id, planned.id).await? else {
+        return Ok(true);
+    };
+    let (mut after, mut vm) = (before.value.clone(), None);
+    match after.volume.vm() {
+        // Somebody has attached it elsewhere, and so taken it over.
+        Some(holder) if holder != job.record.vm => return Ok(true),
+        Some(holder) => {
+            let view = scope.store.vm(scope.project.id, holder).await?;
+            let Some(view) = view.filter(|view| view.record.value.desired != Desired::Deleted) else {
+                return Ok(false);
+            };
+            after.volume = after.volume.detach().map_err(|why| refused(&why))?;
+            let with = vm_with(&view.record.value, |vm| {
+                let leaving = after.of_vm(vm.generation, true);
+                vm.volumes
+                    .iter_mut()
+                    .filter(|volume| volume.id == leaving.id)
+                    .for_each(|volume| *volume = leaving.clone());
+            });
+            vm = Some((view.record, with));
+        }
+        None if after.volume.deleting => return Ok(false),
+        None => {
+            let keeper = keeper(&scope, &after).await?;
+            after.volume = after.volume.delete().map_err(|why| refused(&why))?.keep(&keeper);
+        }
+    }
+    if after != before.value {
+        let change = VolumeChange {
+            before: Some(&before),
+            after: Some(&after),
+            vm: vm.as_ref().map(|(before, after)| (before, after)),
+            quota: None,
+            alloc: None,
+            write_set: WriteSet {
+                guards: vec![job.leader.clone()],
+                writes: Vec::new(),
+            },
+        };
+        scope.store.change_volume(change).await?;
+    }
+    Ok(false)
+}

@@ -1,0 +1,136 @@
+//! Which scheduled backups to delete: those that the `--keep-*` options give up, except the last good backup of anything.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use hearth_backup::Manifest;
+use plasmavmc_client::backups::cluster::format::Metadata as ClusterMetadata;
+use plasmavmc_core::backup::Retention;
+
+use crate::metadata::{Metadata, VOLUME_PREFIX};
+
+/// What retention needs to know of a backup that is not corrupt.
+pub(super) struct Candidate<'a> {
+    created_at_ms: i64,
+    /// What it is a good backup of.
+    holds: Vec<&'a str>,
+    /// What has one of these prefixes and is not in `holds` no longer existed.
+    covers: &'static [&'static str],
+}
+
+const CONTROL_PLANE: &[&str] = &["chainfire", "node/", "database/", "image/"];
+const EVERYTHING: &[&str] = &[""];
+/// These stand for a backup as a whole among the names of its files.
+const COMPLETE: &str = "complete";
+const COMPLETE_WITH_DISKS: &str = "complete with disks";
+const BOOT_TESTED: &str = "boot-tested";
+const BOOTS: &str = "boots";
+
+pub(super) fn file_names(backup: &Manifest) -> Vec<&str> {
+    backup.files.iter().map(|file| file.name.as_str()).collect()
+}
+
+impl<'a> Candidate<'a> {
+    pub(super) fn of_cluster(files: Vec<&'a str>, metadata: &ClusterMetadata) -> Self {
+        let (holds, covers) = match (metadata.verification, metadata.omitted.is_empty(), metadata.disks) {
+            (None | Some((_, false)), ..) => (Vec::new(), &[][..]),
+            (_, false, _) => (files, &[][..]),
+            (_, true, false) => (vec![COMPLETE], CONTROL_PLANE),
+            (_, true, true) => (vec![COMPLETE_WITH_DISKS], EVERYTHING),
+        };
+        Self {
+            created_at_ms: metadata.created_at_ms,
+            holds,
+            covers,
+        }
+    }
+
+    /// A volume that has left its VM may have no other backup. After a failed boot test, so may a guest that boots.
+    pub(super) fn of_vm(backups: &'a [(Manifest, Metadata)]) -> Vec<Self> {
+        let booted = |metadata: &Metadata| metadata.verification.as_ref().and_then(|last| last.booted);
+        let has_failed = backups
+            .iter()
+            .any(|(_, metadata)| booted(metadata) == Some(false));
+        let candidates = backups.iter().map(|(backup, metadata)| {
+            let mut holds = file_names(backup);
+            holds.retain(|name| name.starts_with(VOLUME_PREFIX));
+            if has_failed && let Some(boots) = booted(metadata) {
+                // The last test is kept too, as the evidence.
+                holds.push(BOOT_TESTED);
+                holds.extend(boots.then_some(BOOTS));
+            }
+            Self {
+                created_at_ms: metadata.created_at_ms,
+                holds,
+                covers: &[],
+            }
+        });
+        candidates.collect()
+    }
+}
+
+/// The indexes of the backups to delete. Those that a wrong clock has dated ahead stay, and displace none.
+pub(super) fn expired(backups: &[Candidate<'_>], retention: Retention, now_ms: i64) -> Vec<usize> {
+    let mut past: Vec<_> = backups
+        .iter()
+        .enumerate()
+        .filter(|(_, backup)| backup.created_at_ms <= now_ms)
+        .collect();
+    past.sort_by_key(|(_, backup)| Reverse(backup.created_at_ms));
+    let times: Vec<i64> = past.iter().map(|(_, backup)| backup.created_at_ms).collect();
+    let given_up = BTreeSet::from_iter(retention.expired(&times));
+    let (mut held, mut covered, mut expired) = (BTreeSet::<&str>::new(), BTreeSet::<&str>::new(), Vec::new());
+    for (position, (index, backup)) in past.into_iter().enumerate() {
+        let is_last_copy =
+            |name: &&str| !held.contains(*name) && !covered.iter().any(|prefix| name.starts_with(prefix));
+        if given_up.contains(&position) && !backup.holds.iter().any(is_last_copy) {
+            expired.push(index);
+        }
+        held.extend(backup.holds.iter().copied());
+        covered.extend(backup.covers);
+    }
+    expired
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Applies `--keep-last 1` to cluster backups, oldest first, each described by words and file names.
+    fn deleted(backups: &[&str]) -> Vec<usize> {
+        let candidates = backups.iter().zip(0..).map(|(words, at_ms)| {
+            let mut metadata = ClusterMetadata::default();
+            metadata.created_at_ms = if words.contains("future") { 99 } else { at_ms };
+            metadata.disks = words.contains("disks");
+            metadata
+                .omitted
+                .extend(words.contains("partial").then(String::new));
+            metadata.verification = (!words.contains("unverified")).then_some((0, true));
+            Candidate::of_cluster(
+                words.split(' ').filter(|word| word.contains('/')).collect(),
+                &metadata,
+            )
+        });
+        expired(
+            &Vec::from_iter(candidates),
+            Retention {
+                last: 1,
+                ..Retention::default()
+            },
+            10,
+        )
+    }
+
+    #[test]
+    fn the_last_good_cluster_backup_of_everything_is_kept() {
+        assert_eq!(deleted(&["", "", "partial", "partial", "future"]), [2, 0]);
+        assert_eq!(deleted(&["disks", "disks", "", ""]), [2, 0]);
+        assert_eq!(deleted(&["disks", "disks unverified", "disks partial"]), [1]);
+        assert_eq!(
+            deleted(&["disks partial vm/a", "disks partial vm/a", "disks partial vm/b"]),
+            [0]
+        );
+        assert_eq!(deleted(&["", "disks partial vm/deleted", "disks"]), [1, 0]);
+        assert_eq!(deleted(&["partial image/deleted", ""]), [0]);
+    }
+}

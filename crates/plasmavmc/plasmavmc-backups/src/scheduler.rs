@@ -1,0 +1,136 @@
+//! Advances schedules: starts a run that is due, and queues the run's backups one after the other.
+//!
+//! Each step is one transaction on the schedule's record, so a run continues wherever its server died.
+
+use chainfire_client::{Compare, Op};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, VmId};
+use plasmavmc_core::Desired;
+use plasmavmc_core::backup::Cron;
+use plasmavmc_store::backups::{
+    BackupTask, JobRecord, Purpose, ScheduleRecord, ScheduleRun, Selection, Task,
+};
+use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::{Stored, encode, unchanged};
+use plasmavmc_vms::Scope;
+
+use crate::{Backups, describe, jobs, targets};
+
+/// A younger schedule may be of a project that this server has not heard of yet.
+const ORPHAN_AGE_MS: i64 = 60_000;
+
+/// A VM that a schedule names: itself even if it was renamed, or else the VM that now has its name, as after a restore.
+pub(super) fn named_vm<'a>(vms: &'a [VmRecord], id: VmId, name: &Name) -> Option<&'a VmRecord> {
+    vms.iter()
+        .find(|vm| vm.id == id)
+        .or_else(|| vms.iter().find(|vm| vm.name == *name))
+}
+
+/// Takes the schedule's next step, if one is due.
+pub(super) async fn advance(
+    app: &Backups,
+    leader: &Compare,
+    stored: &Stored<ScheduleRecord>,
+    jobs: &[JobRecord],
+) -> Result<(), ApiError> {
+    let (store, mut schedule) = (app.store(), stored.value.clone());
+    let mut change = WriteSet {
+        guards: vec![leader.clone(), unchanged(&schedule.key(), stored.revision)],
+        writes: Vec::new(),
+    };
+    let Some(project) = app.authorizer().project_by_id(schedule.project_id) else {
+        if app.authorizer().can_decide("vmc.backupschedule.delete").is_ok()
+            && now_ms() - schedule.created_at_ms > ORPHAN_AGE_MS
+        {
+            change.writes.push(Op::delete(schedule.key()));
+            store
+                .commit("deleting the schedule of a deleted project", change)
+                .await?;
+        }
+        return Ok(());
+    };
+    match schedule.run.clone().filter(|run| !run.finished) {
+        Some(run) if run.job.is_some() => return Ok(()),
+        Some(mut run) => {
+            change = change.and(queue_next(&Scope { store, project }, &schedule, &mut run, jobs).await?);
+            schedule.run = Some(run);
+        }
+        None if crate::schedules::is_from_the_future(schedule.handled_at_ms, now_ms()) => {
+            schedule.handled_at_ms = now_ms()
+        }
+        None => {
+            let (now, cron) = (
+                now_ms(),
+                schedule.cron.parse::<Cron>().ok().filter(|_| schedule.enabled),
+            );
+            let Some(due) = cron.and_then(|cron| cron.due(schedule.handled_at_ms, now)) else {
+                return Ok(());
+            };
+            schedule.handled_at_ms = now;
+            schedule.run = Some(ScheduleRun {
+                started_at_ms: now,
+                missed: due.missed,
+                ..ScheduleRun::default()
+            });
+        }
+    }
+    change.writes.push(encode(&schedule.key(), &schedule)?);
+    store.commit("advancing a backup schedule", change).await?;
+    Ok(())
+}
+
+/// Returns the job for the run's next VM, or finishes the run.
+async fn queue_next(
+    scope: &Scope<'_>,
+    schedule: &ScheduleRecord,
+    run: &mut ScheduleRun,
+    jobs: &[JobRecord],
+) -> Result<WriteSet, ApiError> {
+    let (_, mut vms) = scope.store.vms_of(scope.project.id).await?;
+    vms.retain(|vm| vm.desired != Desired::Deleted && !jobs.iter().any(|job| creates(job, vm.id)));
+    let mut selected: Vec<&VmRecord> = match &schedule.selection {
+        Selection::All => vms.iter().collect(),
+        Selection::Labels(labels) => vms.iter().filter(|vm| vm.labels.matches(labels)).collect(),
+        Selection::Vms(named) => {
+            let found = named.iter().filter_map(|(id, name)| {
+                let vm = named_vm(&vms, *id, name);
+                if vm.is_none() && run.cursor.is_none() {
+                    run.fail(&format!(
+                        "{name}: the VM no longer exists; remove it from the schedule"
+                    ));
+                }
+                vm
+            });
+            found.collect()
+        }
+    };
+    selected.retain(|vm| Some(vm.id) > run.cursor);
+    run.pending = u32::try_from(selected.len()).unwrap_or(u32::MAX);
+    let Some(vm) = selected.into_iter().min_by_key(|vm| vm.id) else {
+        run.finished = true;
+        return Ok(WriteSet::default());
+    };
+    let target = match targets::choose(scope, Some(schedule.target.as_str())).await {
+        Err(error) if error.kind == ErrorKind::NotFound => {
+            run.fail(&describe(&error));
+            run.finished = true;
+            return Ok(WriteSet::default());
+        }
+        target => target?,
+    };
+    let task = BackupTask {
+        schedule: Some(schedule.name.clone()),
+        ..BackupTask::default()
+    };
+    let job = jobs::new_job(scope, &target.value, None, vm.id, Task::Backup(task));
+    (run.cursor, run.job) = (Some(vm.id), Some(job.id));
+    jobs::queue(&job, &format!("schedule/{}", schedule.name), &vm.name)
+}
+
+/// Whether the VM is still being restored for the first time, or exists only for a boot test.
+fn creates(job: &JobRecord, vm: VmId) -> bool {
+    job.vm == vm
+        && matches!(&job.task, Task::Restore(task) if !matches!(task.purpose, Purpose::InPlace { .. }))
+}

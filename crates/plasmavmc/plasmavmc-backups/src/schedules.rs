@@ -1,0 +1,385 @@
+//! Backup schedules in the API. A schedule runs with the cluster's authority, so whoever writes one needs the permissions
+//! for what it will do.
+
+use std::collections::BTreeSet;
+
+use chainfire_client::{Compare, Op, Retry};
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::{OpContext, ResourceRef};
+use plasmavmc_client::backups::{
+    BackupRetention, BackupSchedule, BackupScheduleCreate, BackupScheduleRun, BackupScheduleUpdate,
+    BackupSelection,
+};
+use plasmavmc_core::backup::{Cron, CronError, MAX_KEEP, Retention};
+use plasmavmc_store::backups::{ScheduleRecord, ScheduleRun, Selection, schedule_key, target_key};
+use plasmavmc_store::records::{VERSION, VmRecord};
+use plasmavmc_store::time::{now_ms, rfc3339};
+use plasmavmc_store::{Stored, encode, unchanged};
+use plasmavmc_vms::Scope;
+use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
+use plasmavmc_vms::vm::{self, invalid};
+
+use crate::{Backups, contended, parse_name, precondition, scheduler, targets};
+
+const MAX_SCHEDULES: usize = 64;
+const MAX_NAMED_VMS: usize = 500;
+const WRITE: &str = "vmc.backupschedule.set";
+
+async fn find(scope: &Scope<'_>, name: &str) -> Result<Stored<ScheduleRecord>, ApiError> {
+    let missing = || {
+        ApiError::new(
+            ErrorKind::NotFound,
+            format!(
+                "backup schedule `{name}` not found in project `{}`",
+                scope.project.name
+            ),
+        )
+        .hint("list schedules with `hearth backup schedule list`")
+    };
+    let name = name.parse().map_err(|_| missing())?;
+    scope
+        .store
+        .get(&schedule_key(scope.project.id, &name))
+        .await?
+        .ok_or_else(missing)
+}
+
+/// Whether a time was recorded by a clock that was far ahead. The schedule would otherwise wait for that date.
+pub(super) const fn is_from_the_future(recorded_ms: i64, now_ms: i64) -> bool {
+    recorded_ms > now_ms + 3_600_000
+}
+
+pub(super) fn cron(text: &str) -> Result<String, ApiError> {
+    text.parse::<Cron>()
+        .map_err(|error: CronError| invalid(error.to_string()))?;
+    Ok(Vec::from_iter(text.split_whitespace()).join(" "))
+}
+
+async fn selection(scope: &Scope<'_>, asked: &BackupSelection) -> Result<Selection, ApiError> {
+    match (asked.all, asked.labels.is_empty(), asked.vms.len()) {
+        (true, true, 0) => Ok(Selection::All),
+        (false, false, 0) => Ok(Selection::Labels(asked.labels.clone())),
+        (false, true, 1..=MAX_NAMED_VMS) => {
+            let mut vms = Vec::new();
+            for name in BTreeSet::from_iter(&asked.vms) {
+                let vm = vm::find(scope, name).await?.record.value;
+                vms.push((vm.id, vm.name));
+            }
+            Ok(Selection::Vms(vms))
+        }
+        _ => Err(invalid(format!(
+            "a schedule selects either all VMs, or VMs by label, or 1 to {MAX_NAMED_VMS} VMs by name"
+        ))),
+    }
+}
+
+pub(super) fn retention(asked: BackupRetention, before: Retention) -> Result<Retention, ApiError> {
+    let keep = |asked: Option<u32>, before| match asked {
+        Some(count) if count > MAX_KEEP => Err(invalid(format!(
+            "a retention option can be at most {MAX_KEEP}, not {count}"
+        ))),
+        asked => Ok(asked.unwrap_or(before)),
+    };
+    Ok(Retention {
+        last: keep(asked.keep_last, before.last)?,
+        hourly: keep(asked.keep_hourly, before.hourly)?,
+        daily: keep(asked.keep_daily, before.daily)?,
+        weekly: keep(asked.keep_weekly, before.weekly)?,
+        monthly: keep(asked.keep_monthly, before.monthly)?,
+        yearly: keep(asked.keep_yearly, before.yearly)?,
+    })
+}
+
+fn authorize(ctx: &OpContext, schedule: &ScheduleRecord) -> Result<(), ApiError> {
+    let project = ResourceRef::Project(schedule.project_id);
+    ctx.check("vmc.vm.backup", &project)?;
+    if schedule.retention != Retention::default() {
+        ctx.check("vmc.backup.delete", &project)?;
+    }
+    if schedule.verify {
+        ctx.check("vmc.backup.verify", &project)?;
+    }
+    Ok(())
+}
+
+pub(super) fn show_retention(retention: Retention) -> BackupRetention {
+    let (mut keep, set) = (BackupRetention::default(), |count| {
+        Some(count).filter(|count| *count > 0)
+    });
+    let Retention {
+        last,
+        hourly,
+        daily,
+        weekly,
+        monthly,
+        yearly,
+    } = retention;
+    (keep.keep_last, keep.keep_hourly, keep.keep_daily) = (set(last), set(hourly), set(daily));
+    (keep.keep_weekly, keep.keep_monthly, keep.keep_yearly) = (set(weekly), set(monthly), set(yearly));
+    keep
+}
+
+fn show(schedule: &ScheduleRecord, vms: &[VmRecord]) -> BackupSchedule {
+    let mut shown = BackupSchedule::default();
+    (shown.name, shown.target) = (schedule.name.to_string(), schedule.target.to_string());
+    (shown.schedule, shown.verify, shown.enabled) =
+        (schedule.cron.clone(), schedule.verify, schedule.enabled);
+    match &schedule.selection {
+        Selection::All => shown.selection.all = true,
+        Selection::Labels(labels) => shown.selection.labels = labels.clone(),
+        Selection::Vms(named) => {
+            let current = |id, name| {
+                scheduler::named_vm(vms, id, name).map_or_else(|| name.to_string(), |vm| vm.name.to_string())
+            };
+            shown.selection.vms = named.iter().map(|(id, name)| current(*id, name)).collect();
+        }
+    }
+    shown.retention = show_retention(schedule.retention);
+    let cron = schedule.cron.parse::<Cron>().ok().filter(|_| schedule.enabled);
+    shown.next_run_at = cron
+        .and_then(|cron| cron.next_after(schedule.handled_at_ms))
+        .map(rfc3339);
+    shown.last_run = schedule.run.as_ref().map(show_run);
+    shown.created_at = rfc3339(schedule.created_at_ms);
+    shown
+}
+
+fn show_run(run: &ScheduleRun) -> BackupScheduleRun {
+    let mut shown = BackupScheduleRun::default();
+    shown.state = match (run.finished, run.failed) {
+        (false, _) => "running",
+        (true, 0) => "succeeded",
+        (true, _) => "failed",
+    }
+    .to_owned();
+    (shown.succeeded, shown.failed, shown.pending) = (run.succeeded, run.failed, run.pending);
+    (shown.missed_runs, shown.errors) = (run.missed, run.errors.clone());
+    shown.started_at = rfc3339(run.started_at_ms);
+    shown
+}
+
+/// Writes a schedule if it is still at `revision` and its target exists.
+async fn write(
+    ctx: &OpContext,
+    scope: &Scope<'_>,
+    once: &Once<'_>,
+    schedule: &ScheduleRecord,
+    revision: i64,
+) -> Result<Option<BackupSchedule>, ApiError> {
+    authorize(ctx, schedule)?;
+    let answer = show(schedule, &scope.store.vms_of(scope.project.id).await?.1);
+    let mut change = once.write_set(&answer)?;
+    change.guards.extend([
+        unchanged(&schedule.key(), revision),
+        Compare::exists(target_key(&schedule.target)),
+    ]);
+    change.writes.push(encode(&schedule.key(), schedule)?);
+    Ok(scope
+        .store
+        .commit("writing a backup schedule", change)
+        .await?
+        .then_some(answer))
+}
+
+pub async fn create(
+    app: &Backups,
+    ctx: &OpContext,
+    project: &str,
+    request: &BackupScheduleCreate,
+    key: &IdempotencyKey,
+) -> Result<BackupSchedule, ApiError> {
+    let scope = app.in_project(ctx, WRITE, project)?;
+    let once = Once::new(
+        scope.store,
+        Some(scope.project.id),
+        key,
+        "create_backup_schedule",
+        request,
+    )?;
+    let (name, cron) = (parse_name(&request.name)?, cron(&request.schedule)?);
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(earlier) = once.earlier().await? {
+            return Ok(earlier);
+        }
+        let others = scope.store.backup_schedules(Some(scope.project.id)).await?;
+        if others.iter().any(|other| other.value.name == name) {
+            return Err(ApiError::new(
+                ErrorKind::AlreadyExists,
+                format!("backup schedule `{name}` already exists"),
+            )
+            .hint("choose another name, or change it with `hearth backup schedule update`"));
+        }
+        if others.len() >= MAX_SCHEDULES {
+            let message =
+                format!("project `{project}` has reached its limit of {MAX_SCHEDULES} backup schedules");
+            return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
+                .hint("select several VMs in one schedule"));
+        }
+        let schedule = ScheduleRecord {
+            version: VERSION,
+            project_id: scope.project.id,
+            name: name.clone(),
+            target: targets::choose(&scope, request.target.as_deref())
+                .await?
+                .value
+                .name,
+            cron: cron.clone(),
+            selection: selection(&scope, &request.selection).await?,
+            retention: retention(request.retention, Retention::default())?,
+            verify: request.verify,
+            enabled: true,
+            handled_at_ms: now_ms(),
+            run: None,
+            created_at_ms: now_ms(),
+        };
+        if let Some(answer) = write(ctx, &scope, &once, &schedule, 0).await? {
+            return Ok(answer);
+        }
+    }
+    Err(contended())
+}
+
+pub async fn list(app: &Backups, ctx: &OpContext, project: &str) -> Result<Vec<BackupSchedule>, ApiError> {
+    let scope = app.in_project(ctx, "vmc.backupschedule.list", project)?;
+    let schedules = scope.store.backup_schedules(Some(scope.project.id)).await?;
+    let (_, vms) = scope.store.vms_of(scope.project.id).await?;
+    Ok(schedules
+        .iter()
+        .map(|schedule| show(&schedule.value, &vms))
+        .collect())
+}
+
+pub async fn get(
+    app: &Backups,
+    ctx: &OpContext,
+    project: &str,
+    name: &str,
+) -> Result<BackupSchedule, ApiError> {
+    let scope = app.in_project(ctx, "vmc.backupschedule.list", project)?;
+    let schedule = find(&scope, name).await?.value;
+    Ok(show(&schedule, &scope.store.vms_of(scope.project.id).await?.1))
+}
+
+pub async fn update(
+    app: &Backups,
+    ctx: &OpContext,
+    (project, name): (&str, &str),
+    update: &BackupScheduleUpdate,
+    key: &IdempotencyKey,
+) -> Result<BackupSchedule, ApiError> {
+    let scope = app.in_project(ctx, WRITE, project)?;
+    let once = Once::new(
+        scope.store,
+        Some(scope.project.id),
+        key,
+        "update_backup_schedule",
+        &(name, update),
+    )?;
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(earlier) = once.earlier().await? {
+            return Ok(earlier);
+        }
+        let Stored {
+            value: mut schedule,
+            revision,
+        } = find(&scope, name).await?;
+        let timing = (schedule.cron.clone(), schedule.enabled);
+        if let Some(target) = &update.target {
+            schedule.target = targets::choose(&scope, Some(target)).await?.value.name;
+        }
+        if let Some(text) = &update.schedule {
+            schedule.cron = cron(text)?;
+        }
+        if let Some(asked) = &update.selection {
+            schedule.selection = selection(&scope, asked).await?;
+        }
+        schedule.retention = retention(update.retention, schedule.retention)?;
+        schedule.verify = update.verify.unwrap_or(schedule.verify);
+        schedule.enabled = update.enabled.unwrap_or(schedule.enabled);
+        if timing != (schedule.cron.clone(), schedule.enabled) {
+            // Earlier times of the new timing are not missed runs.
+            schedule.handled_at_ms = now_ms();
+        }
+        if let Some(answer) = write(ctx, &scope, &once, &schedule, revision).await? {
+            return Ok(answer);
+        }
+    }
+    Err(contended())
+}
+
+pub async fn run_now(
+    app: &Backups,
+    ctx: &OpContext,
+    project: &str,
+    name: &str,
+    key: &IdempotencyKey,
+) -> Result<BackupSchedule, ApiError> {
+    let scope = app.in_project(ctx, WRITE, project)?;
+    app.repositories.check_no_drill()?;
+    let once = Once::new(
+        scope.store,
+        Some(scope.project.id),
+        key,
+        "run_backup_schedule",
+        &name,
+    )?;
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(earlier) = once.earlier().await? {
+            return Ok(earlier);
+        }
+        let Stored {
+            value: mut schedule,
+            revision,
+        } = find(&scope, name).await?;
+        if schedule.is_running() {
+            return Err(
+                precondition(format!("backup schedule `{name}` is already running"))
+                    .hint(format!("see `hearth backup schedule show {name}`")),
+            );
+        }
+        schedule.run = Some(ScheduleRun {
+            started_at_ms: now_ms(),
+            ..ScheduleRun::default()
+        });
+        if let Some(answer) = write(ctx, &scope, &once, &schedule, revision).await? {
+            return Ok(answer);
+        }
+    }
+    Err(contended())
+}
+
+pub async fn delete(
+    app: &Backups,
+    ctx: &OpContext,
+    project: &str,
+    name: &str,
+    key: &IdempotencyKey,
+) -> Result<(), ApiError> {
+    let scope = app.in_project(ctx, "vmc.backupschedule.delete", project)?;
+    let once = Once::new(
+        scope.store,
+        Some(scope.project.id),
+        key,
+        "delete_backup_schedule",
+        &name,
+    )?;
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(()) = once.earlier().await? {
+            return Ok(());
+        }
+        let schedule = find(&scope, name).await?;
+        let mut change = once.write_set(&())?;
+        change
+            .guards
+            .push(unchanged(&schedule.value.key(), schedule.revision));
+        change.writes.push(Op::delete(schedule.value.key()));
+        if scope.store.commit("deleting a backup schedule", change).await? {
+            return Ok(());
+        }
+    }
+    Err(contended())
+}

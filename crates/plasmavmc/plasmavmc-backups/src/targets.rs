@@ -1,0 +1,519 @@
+//! Backup targets. Cluster administrators manage them; a project sees only the names of those that are offered to it.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use chainfire_client::{Compare, Op, Retry, Txn};
+use hearth_backup::{Repository, Sealer};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, ProjectId};
+use iam_client::OpContext;
+use plasmavmc_client::backups::{
+    BackupGarbageCollection, BackupSecret, BackupTarget, BackupTargetCheck, BackupTargetCreate,
+    BackupTargetUpdate,
+};
+use plasmavmc_store::backups::{
+    self, CollectionRecord, TargetLocation, TargetRecord, collection_key, garbage_key, target_key,
+};
+use plasmavmc_store::records::VERSION;
+use plasmavmc_store::time::{now_ms, rfc3339};
+use plasmavmc_store::{Store, Stored, encode, unchanged, while_doing};
+use plasmavmc_vms::Scope;
+use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
+use plasmavmc_vms::vm::invalid;
+use uuid::Uuid;
+
+use crate::repositories::{Secrets, api_error, in_request};
+use crate::{Backups, contended, location, parse_name, precondition, probe};
+
+const MAX_TARGETS: usize = 32;
+const MAX_PROJECTS: usize = 1000;
+const MAX_SECRET_BYTES: usize = 1024;
+/// Bounds the location in a record, most of which is a CA certificate.
+const MAX_LOCATION_BYTES: usize = 64 << 10;
+/// The permission that makes a cluster administrator, as far as backups are concerned.
+pub(super) const MANAGE: &str = "vmc.backuptarget.set";
+
+pub(super) fn missing(name: &str) -> ApiError {
+    ApiError::new(ErrorKind::NotFound, format!("backup target `{name}` not found"))
+        .hint("list targets with `hearth backup target list`")
+}
+
+pub(super) async fn find(store: &Store, name: &str) -> Result<Stored<TargetRecord>, ApiError> {
+    let parsed: Name = name.parse().map_err(|_| missing(name))?;
+    store
+        .get(&target_key(&parsed))
+        .await?
+        .ok_or_else(|| missing(name))
+}
+
+/// The target that a project's new backups go to: the named one, or its only one.
+pub(super) async fn choose(scope: &Scope<'_>, name: Option<&str>) -> Result<Stored<TargetRecord>, ApiError> {
+    let mut targets = scope.store.backup_targets().await?;
+    targets.retain(|target| {
+        target.value.is_offered_to(scope.project.id)
+            && name.is_none_or(|name| target.value.name.as_str() == name)
+    });
+    let project = &scope.project.name;
+    match (targets.pop(), name) {
+        (Some(target), _) if targets.is_empty() => Ok(target),
+        (Some(_), _) => Err(invalid(format!("project `{project}` has several backup targets"))
+            .hint("choose one from `hearth backup target list` with --target")),
+        (None, Some(name)) => Err(ApiError::new(
+            ErrorKind::NotFound,
+            format!("backup target `{name}` not found in project `{project}`"),
+        )
+        .hint("`hearth backup target list` shows the targets and the projects that they are offered to")),
+        (None, None) => Err(precondition(format!("project `{project}` has no backup target"))
+            .hint("a cluster administrator can add one with `hearth backup target create`")),
+    }
+}
+
+/// What a project may know about a target.
+fn summary(target: &TargetRecord) -> BackupTarget {
+    let mut shown = BackupTarget::default();
+    shown.name = target.name.to_string();
+    shown.kind = match target.location {
+        TargetLocation::Directory(_) => "directory",
+        TargetLocation::S3(_) => "s3",
+    }
+    .to_owned();
+    shown.all_projects = target.projects.is_none();
+    shown.created_at = rfc3339(target.created_at_ms);
+    shown
+}
+
+async fn details(app: &Backups, store: &Store, target: &TargetRecord) -> Result<BackupTarget, ApiError> {
+    let mut shown = summary(target);
+    shown.location = Some(location::text(&target.location));
+    let projects = target
+        .projects
+        .iter()
+        .flatten()
+        .filter_map(|id| app.authorizer().project_by_id(*id));
+    shown.projects = projects.map(|project| project.name.to_string()).collect();
+    let garbage = store.client().list(garbage_key(&target.name, "")).await;
+    shown.gc_pending = !garbage
+        .map_err(while_doing("reading a backup target"))?
+        .kvs
+        .is_empty();
+    let last = store
+        .get::<CollectionRecord>(&collection_key(&target.name))
+        .await?;
+    shown.last_gc = last.map(|Stored { value, .. }| {
+        let mut gc = BackupGarbageCollection::default();
+        (gc.ended_at, gc.freed_bytes, gc.error) =
+            (rfc3339(value.ended_at_ms), value.freed_bytes, value.error);
+        gc
+    });
+    Ok(shown)
+}
+
+fn project_ids(app: &Backups, names: &[String]) -> Result<BTreeSet<ProjectId>, ApiError> {
+    if names.len() > MAX_PROJECTS {
+        return Err(invalid(format!(
+            "a backup target can name at most {MAX_PROJECTS} projects"
+        ))
+        .hint("offer it to all projects"));
+    }
+    let id = |name: &String| {
+        let project = name.parse().ok().and_then(|name| app.authorizer().project(&name));
+        let missing = || {
+            invalid(format!("project `{name}` not found")).hint("list projects with `hearth project list`")
+        };
+        project.map(|project| project.id).ok_or_else(missing)
+    };
+    names.iter().map(id).collect()
+}
+
+fn check_secrets(location: &TargetLocation, secrets: &Secrets) -> Result<(), ApiError> {
+    if matches!(location, TargetLocation::S3(_)) != secrets.s3.is_some() {
+        return Err(invalid(
+            "an S3 target needs credentials, and a directory target takes none",
+        ));
+    }
+    let mut texts = vec![("passphrase", secrets.passphrase.expose())];
+    if let Some(s3) = &secrets.s3 {
+        texts.extend([
+            ("S3 access key", s3.access_key.as_str()),
+            ("S3 secret key", s3.secret_key.expose()),
+        ]);
+    }
+    match texts
+        .iter()
+        .find(|(_, text)| !(1..=MAX_SECRET_BYTES).contains(&text.len()))
+    {
+        Some((what, _)) => Err(invalid(format!(
+            "the {what} must have 1 to {MAX_SECRET_BYTES} bytes"
+        ))),
+        None => Ok(()),
+    }
+}
+
+fn requested_location(request: &BackupTargetCreate) -> Result<TargetLocation, ApiError> {
+    let location = match (&request.directory, &request.s3) {
+        (Some(directory), None) => TargetLocation::Directory(directory.into()),
+        (None, Some(bucket)) => TargetLocation::S3(bucket.clone()),
+        _ => {
+            return Err(invalid(
+                "a backup target needs either a directory or an S3 bucket",
+            ));
+        }
+    };
+    if !serde_json::to_vec(&location).is_ok_and(|json| json.len() <= MAX_LOCATION_BYTES) {
+        return Err(invalid(
+            "the location of a backup target, with its CA certificate, is limited to 64 KiB",
+        ));
+    }
+    Ok(location)
+}
+
+/// Tests a write, and that all servers share a directory. Returns the servers that did not answer.
+async fn exercise(
+    store: &Store,
+    repository: &Repository,
+    location: &TargetLocation,
+) -> Result<Vec<SocketAddr>, ApiError> {
+    // Beginning a backup writes, lists and deletes a lock.
+    repository
+        .begin("check", &Uuid::now_v7().to_string())
+        .await
+        .map_err(api_error)?
+        .abort()
+        .await;
+    match location {
+        TargetLocation::Directory(directory) => probe::check_shared(store, directory).await,
+        TargetLocation::S3(_) => Ok(Vec::new()),
+    }
+}
+
+pub async fn create(
+    app: &Backups,
+    ctx: &OpContext,
+    request: &BackupTargetCreate,
+    key: &IdempotencyKey,
+) -> Result<BackupTarget, ApiError> {
+    let store = app.in_cluster(ctx, MANAGE)?;
+    let (name, location) = (parse_name(&request.name)?, requested_location(request)?);
+    let secrets = Secrets {
+        passphrase: request.passphrase.clone(),
+        s3: request.s3_credentials.clone(),
+    };
+    check_secrets(&location, &secrets)?;
+    let projects = Some(project_ids(app, &request.projects)?).filter(|projects| !projects.is_empty());
+    // Without the secrets: the request's digest is stored, and would allow guessing them.
+    let once = Once::new(
+        store,
+        None,
+        key,
+        "create_backup_target",
+        &(&name, &location, &projects),
+    )?;
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(earlier) = once.earlier().await? {
+            return Ok(earlier);
+        }
+        let others = store.backup_targets().await?;
+        if others.iter().any(|other| other.value.name == name) {
+            return Err(ApiError::new(
+                ErrorKind::AlreadyExists,
+                format!("backup target `{name}` already exists"),
+            )
+            .hint("choose another name, or change it with `hearth backup target update`"));
+        }
+        if others.len() >= MAX_TARGETS {
+            let message = format!("the cluster has reached its limit of {MAX_TARGETS} backup targets");
+            return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete unused targets"));
+        }
+        let (repository, location, warnings) = in_request(&name, async {
+            let (location, warnings) = location::admit(app, &location, &secrets, &others).await?;
+            let repository = app.repositories.open_or_create(&location, &secrets).await?;
+            exercise(store, &repository, &location).await?;
+            Ok((repository, location, warnings))
+        })
+        .await?;
+        if let Some(other) = others
+            .iter()
+            .find(|other| other.value.repository == repository.id())
+        {
+            let message = format!(
+                "backup target `{}` already uses that repository",
+                other.value.name
+            );
+            return Err(
+                ApiError::new(ErrorKind::AlreadyExists, message).hint("use that target, or delete it first")
+            );
+        }
+        let target = TargetRecord {
+            version: VERSION,
+            name: name.clone(),
+            repository: repository.id().to_owned(),
+            location,
+            secrets: app.repositories.seal(&name, &secrets).await?,
+            projects: projects.clone(),
+            created_at_ms: now_ms(),
+        };
+        let mut answer = details(app, store, &target).await?;
+        answer.warnings = warnings;
+        let mut change = once.write_set(&answer)?;
+        change.guards.push(Compare::absent(target_key(&name)));
+        change.writes.push(encode(&target_key(&name), &target)?);
+        if store.commit("adding a backup target", change).await? {
+            return Ok(answer);
+        }
+    }
+    Err(contended())
+}
+
+/// Points a target at the location and secrets that a cluster restore was given, sealed for `context`.
+pub(super) async fn relocate(
+    store: &Store,
+    repositories: &crate::Repositories,
+    context: &str,
+    sealed: &str,
+) -> Result<Name, ApiError> {
+    let opened = Sealer::new(&repositories.seal_key().await?).open(context, sealed);
+    let request: BackupTargetCreate = opened
+        .and_then(|json| serde_json::from_slice(&json).ok())
+        .ok_or_else(|| precondition("the restore was sealed with another seal key"))?;
+    let mut target = find(store, &request.name).await?.value;
+    target.location = requested_location(&request)?;
+    let secrets = Secrets {
+        passphrase: request.passphrase,
+        s3: request.s3_credentials,
+    };
+    target.secrets = repositories.seal(&target.name, &secrets).await?;
+    let put = Txn::new().then([encode(&target_key(&target.name), &target)?]);
+    store.txn("relocating a backup target", put).await?;
+    Ok(target.name)
+}
+
+pub async fn list(app: &Backups, ctx: &OpContext) -> Result<Vec<BackupTarget>, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.backuptarget.list")?;
+    let mut shown = Vec::new();
+    for target in store.backup_targets().await? {
+        shown.push(details(app, store, &target.value).await?);
+    }
+    Ok(shown)
+}
+
+pub async fn list_in_project(
+    app: &Backups,
+    ctx: &OpContext,
+    project: &str,
+) -> Result<Vec<BackupTarget>, ApiError> {
+    let scope = app.in_project(ctx, "vmc.backuptarget.list", project)?;
+    let targets = scope.store.backup_targets().await?;
+    let offered = targets
+        .iter()
+        .filter(|target| target.value.is_offered_to(scope.project.id));
+    let shown = offered.map(|target| {
+        let mut shown = summary(&target.value);
+        shown
+            .projects
+            .extend((!shown.all_projects).then(|| scope.project.name.to_string()));
+        shown
+    });
+    Ok(shown.collect())
+}
+
+pub async fn get(app: &Backups, ctx: &OpContext, name: &str) -> Result<BackupTarget, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.backuptarget.list")?;
+    details(app, store, &find(store, name).await?.value).await
+}
+
+pub async fn update(
+    app: &Backups,
+    ctx: &OpContext,
+    name: &str,
+    update: &BackupTargetUpdate,
+    key: &IdempotencyKey,
+) -> Result<BackupTarget, ApiError> {
+    let store = app.in_cluster(ctx, MANAGE)?;
+    let access_key = update.s3_credentials.as_ref().map(|s3| &s3.access_key);
+    let public = (
+        name,
+        update.all_projects,
+        &update.projects,
+        access_key,
+        update.passphrase.is_some(),
+        &update.directory,
+    );
+    let once = Once::new(store, None, key, "update_backup_target", &public)?;
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(earlier) = once.earlier().await? {
+            return Ok(earlier);
+        }
+        let Stored {
+            value: mut target,
+            revision,
+        } = find(store, name).await?;
+        target.projects = match (update.all_projects, &update.projects) {
+            (Some(true), Some(_)) => return Err(invalid("give either `all_projects` or `projects`")),
+            (Some(true), None) => None,
+            (_, Some(projects)) => Some(project_ids(app, projects)?),
+            (Some(false), None) => Some(target.projects.unwrap_or_default()),
+            (None, None) => target.projects,
+        };
+        if let Some(directory) = &update.directory {
+            if matches!(target.location, TargetLocation::S3(_)) {
+                return Err(
+                    invalid("an S3 target has no directory").hint("delete it, and create a directory target")
+                );
+            }
+            target.location = TargetLocation::Directory(directory.into());
+            if let Some(why) = in_request(&target.name, app.repositories.volatility(&target.location)).await?
+            {
+                return Err(location::volatile(&target.location, why));
+            }
+            check_idle(store, &target.name).await?;
+        }
+        if update.directory.is_some() || update.s3_credentials.is_some() || update.passphrase.is_some() {
+            target.secrets = in_request(&target.name, new_secrets(app, store, &target, update)).await?;
+        }
+        let answer = details(app, store, &target).await?;
+        let mut change = once.write_set(&answer)?;
+        change.guards.push(unchanged(&target_key(&target.name), revision));
+        change.writes.push(encode(&target_key(&target.name), &target)?);
+        if store.commit("changing a backup target", change).await? {
+            return Ok(answer);
+        }
+    }
+    Err(contended())
+}
+
+/// Tests the new secrets, changes the repository's passphrase if it has another one, and returns them sealed.
+async fn new_secrets(
+    app: &Backups,
+    store: &Store,
+    target: &TargetRecord,
+    update: &BackupTargetUpdate,
+) -> Result<String, ApiError> {
+    let repositories = &app.repositories;
+    let old = repositories.unseal(target).await?;
+    let with = |passphrase: &BackupSecret| Secrets {
+        passphrase: passphrase.clone(),
+        s3: update.s3_credentials.clone().or_else(|| old.s3.clone()),
+    };
+    let secrets = with(update.passphrase.as_ref().unwrap_or(&old.passphrase));
+    check_secrets(&target.location, &secrets)?;
+    // The repository has the new passphrase already if another cluster changed it, or an earlier attempt was cut off.
+    match repositories.open_with(target, &secrets).await {
+        Err(error) if error.kind == ErrorKind::InvalidArgument && update.passphrase.is_some() => {
+            let repository = repositories.open_with(target, &with(&old.passphrase)).await?;
+            repository
+                .change_passphrase(secrets.passphrase.expose())
+                .await
+                .map_err(api_error)?;
+        }
+        opened => drop(exercise(store, &opened?, &target.location).await?),
+    }
+    repositories.seal(&target.name, &secrets).await
+}
+
+pub async fn check(app: &Backups, ctx: &OpContext, name: &str) -> Result<BackupTargetCheck, ApiError> {
+    let store = app.in_cluster(ctx, MANAGE)?;
+    let target = find(store, name).await?.value;
+    in_request(&target.name, async {
+        let repositories = &app.repositories;
+        let repository = repositories
+            .open_with(&target, &repositories.unseal(&target).await?)
+            .await?;
+        let mut check = BackupTargetCheck::default();
+        let unchecked = exercise(store, &repository, &target.location).await?;
+        check.unchecked_servers = unchecked.iter().map(ToString::to_string).collect();
+        for namespace in repository.namespaces().await.map_err(api_error)? {
+            check.backups += repository.ids(&namespace).await.map_err(api_error)?.len() as u64;
+        }
+        Ok(check)
+    })
+    .await
+}
+
+pub async fn collect_garbage(app: &Backups, ctx: &OpContext, name: &str) -> Result<BackupTarget, ApiError> {
+    let store = app.in_cluster(ctx, MANAGE)?;
+    let target = find(store, name).await?.value;
+    app.repositories.check_no_drill()?;
+    let namespaces = async {
+        app.repositories
+            .open(&target)
+            .await?
+            .namespaces()
+            .await
+            .map_err(api_error)
+    };
+    for namespace in in_request(&target.name, namespaces).await? {
+        store.note_garbage(&target.name, &namespace).await?;
+    }
+    details(app, store, &target).await
+}
+
+pub async fn delete(
+    app: &Backups,
+    ctx: &OpContext,
+    name: &str,
+    key: &IdempotencyKey,
+) -> Result<(), ApiError> {
+    let store = app.in_cluster(ctx, "vmc.backuptarget.delete")?;
+    let once = Once::new(store, None, key, "delete_backup_target", &name)?;
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(()) = once.earlier().await? {
+            return Ok(());
+        }
+        let listing = store.client().list(backups::TARGETS).await;
+        let revision = listing.map_err(while_doing("reading backup targets"))?.revision;
+        let record = find(store, name).await?.value;
+        let target = record.name.clone();
+        check_unused(app, store, &target).await?;
+        crate::cluster::api::check_unused(store, &target).await?;
+        let mut change = once.write_set(&())?;
+        // No target, schedule or job was written since.
+        change
+            .guards
+            .push(Compare::mod_revision(backups::ALL).of_prefix().less(revision + 1));
+        change.writes.extend([
+            Op::delete(target_key(&target)),
+            location::remember(&record),
+            Op::delete(collection_key(&target)),
+            Op::delete_prefix(garbage_key(&target, "")),
+        ]);
+        if store.commit("deleting a backup target", change).await? {
+            return Ok(());
+        }
+    }
+    Err(contended())
+}
+
+async fn check_unused(app: &Backups, store: &Store, target: &Name) -> Result<(), ApiError> {
+    for Stored { value: schedule, .. } in store.backup_schedules(None).await? {
+        if let Some(project) = app.authorizer().project_by_id(schedule.project_id)
+            && schedule.target == *target
+        {
+            let message = format!(
+                "backup schedule `{}` of project `{}` uses target `{target}`",
+                schedule.name, project.name
+            );
+            return Err(precondition(message).hint("delete that schedule, or give it another target"));
+        }
+    }
+    check_idle(store, target).await
+}
+
+async fn check_idle(store: &Store, target: &Name) -> Result<(), ApiError> {
+    match store
+        .backup_jobs(None)
+        .await?
+        .iter()
+        .find(|job| job.target == *target)
+    {
+        Some(job) => Err(precondition(format!(
+            "operation {} of project `{}` uses target `{target}`",
+            job.id, job.project
+        ))
+        .hint("wait for it, or cancel it with `hearth backup cancel`")),
+        None => Ok(()),
+    }
+}

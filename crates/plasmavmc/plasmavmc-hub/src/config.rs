@@ -1,0 +1,176 @@
+//! The configuration file of `hearthd plasmavmc`.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use hearth_service::config::{ServiceConfig, TlsConfig};
+use plasmavmc_core::{Limits, Network, Policy, Weigher};
+use serde::{Deserialize, Serialize};
+
+use crate::images::ImageLimits;
+
+/// The whole file.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Config {
+    /// Name, data folder, log level.
+    pub service: ServiceConfig,
+    /// Our certificate.
+    pub tls: TlsConfig,
+    /// Where Chainfire is.
+    pub chainfire_client: chainfire_client::ClientConfig,
+    /// PlasmaVMC's own.
+    pub plasmavmc: PlasmaConfig,
+}
+
+/// The `[plasmavmc]` table.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PlasmaConfig {
+    /// Address of the one HTTPS port: REST for people, gRPC for agents.
+    pub listen: SocketAddr,
+    /// The cluster's domain: VMs are `NAME.PROJECT.DOMAIN`.
+    pub domain: String,
+    /// Pool of guests' addresses on nodes with routed networks.
+    pub routed_network: Network,
+    /// IPv6 /64 of the shared routed network. Without it, new VMs in that network have only IPv4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub routed_network6: Option<plasmavmc_core::Subnet6>,
+    /// Pool of loopback addresses on nodes with user-mode networks.
+    pub user_network: Network,
+    /// Aegis's public URL, the issuer of tokens.
+    pub aegis_url: String,
+    /// Loopback address of the FlashDNS server on this host, for the guests of nodes that have none.
+    #[serde(default = "default_resolver")]
+    pub resolver: SocketAddr,
+    /// CPU overcommit: the vCPUs that can be allocated, as a percentage of a node's CPUs.
+    #[serde(default = "default_vcpu_percent")]
+    pub vcpu_percent: u32,
+    /// Disk overcommit: the space that can be allocated, as a percentage of a node's. Disks are sparse.
+    #[serde(default = "default_disk_percent")]
+    pub disk_percent: u32,
+    /// Whether VMs are spread over nodes or packed onto few.
+    #[serde(default)]
+    pub placement: Weigher,
+    /// CPU model of new VMs that name none, such as `baseline`. Default: `host`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub default_cpu_model: Option<String>,
+    /// Largest image file, in bytes: as uploaded, after unpacking, and after conversion.
+    #[serde(default = "default_max_image_bytes")]
+    pub max_image_bytes: u64,
+    /// Largest disk of an image, in bytes.
+    #[serde(default = "default_max_image_disk_bytes")]
+    pub max_image_disk_bytes: u64,
+    /// Most bytes that the private images of one project may take together.
+    #[serde(default = "default_max_project_image_bytes")]
+    pub max_project_image_bytes: u64,
+    /// Seconds between two sweeps of the background reconciler, at least 1.
+    #[serde(default = "default_sweep_s")]
+    pub sweep_s: u64,
+    /// Seconds for which the response to a request with an idempotency key is retained.
+    #[serde(default = "default_request_memory_s")]
+    pub request_memory_s: u64,
+    /// Seconds for which a finished operation is retained.
+    #[serde(default = "default_operation_memory_s")]
+    pub operation_memory_s: u64,
+    /// Seconds after which an unfinished operation is marked as failed. The change itself is still retried.
+    #[serde(default = "default_operation_limit_s")]
+    pub operation_limit_s: u64,
+    /// Seconds for which deleted VMs and volumes, and overwritten disks, stay in the trash. 0 destroys them at once.
+    #[serde(default = "default_trash_retention_s")]
+    pub trash_retention_s: u64,
+    /// File with 32 random bytes, the same on every server, from which the key that encrypts the secrets of backup targets
+    /// is derived. Without it no target can be added.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seal_key_file: Option<PathBuf>,
+}
+
+fn default_resolver() -> SocketAddr {
+    ([127, 0, 0, 1], 5300).into()
+}
+
+fn default_vcpu_percent() -> u32 {
+    Policy::default().vcpu_percent
+}
+
+fn default_disk_percent() -> u32 {
+    Policy::default().disk_percent
+}
+
+const fn default_max_image_bytes() -> u64 {
+    64 << 30
+}
+
+const fn default_max_image_disk_bytes() -> u64 {
+    1 << 40
+}
+
+const fn default_max_project_image_bytes() -> u64 {
+    256 << 30
+}
+
+const fn default_request_memory_s() -> u64 {
+    24 * 3600
+}
+
+const fn default_operation_memory_s() -> u64 {
+    7 * 24 * 3600
+}
+
+const fn default_operation_limit_s() -> u64 {
+    3600
+}
+
+const fn default_trash_retention_s() -> u64 {
+    24 * 3600
+}
+
+const fn default_sweep_s() -> u64 {
+    30
+}
+
+impl PlasmaConfig {
+    pub fn policy(&self) -> Policy {
+        Policy {
+            vcpu_percent: self.vcpu_percent,
+            disk_percent: self.disk_percent,
+            weigher: self.placement,
+            ..Policy::default()
+        }
+    }
+
+    pub fn trash_retention_ms(&self) -> i64 {
+        i64::try_from(self.trash_retention_s.saturating_mul(1000)).unwrap_or(i64::MAX)
+    }
+
+    /// The id of a new trash item for a deletion; `None` if the data is to be destroyed.
+    pub fn trash_item(&self, purge: bool) -> Option<uuid::Uuid> {
+        (!purge && self.trash_retention_s > 0).then(uuid::Uuid::now_v7)
+    }
+
+    pub fn limits(&self) -> Limits {
+        Limits::default()
+    }
+
+    pub const fn image_limits(&self) -> ImageLimits {
+        ImageLimits {
+            max_bytes: self.max_image_bytes,
+            max_virtual_bytes: self.max_image_disk_bytes,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_table_of_the_architecture_document_is_read_and_unknown_keys_are_not() {
+        let text = r#"{"listen":"127.0.0.1:8444","domain":"hearth.internal","routed_network":"10.77.0.0/16",
+            "user_network":"127.77.0.0/16","aegis_url":"https://127.0.0.1:8443"}"#;
+        let config: PlasmaConfig = serde_json::from_str(text).unwrap();
+        assert_eq!(config.policy().vcpu_percent, 400);
+        assert!(serde_json::from_str::<PlasmaConfig>(&text.replace("domain", "domian")).is_err());
+        assert!(serde_json::from_str::<PlasmaConfig>(&text.replace("10.77.0.0/16", "10.77.0.0/99")).is_err());
+    }
+}

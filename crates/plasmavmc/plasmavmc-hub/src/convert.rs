@@ -1,0 +1,403 @@
+//! The agent's protocol to records and back.
+
+use std::collections::BTreeMap;
+
+use hearth_types::{LabelError, Labels, Name, VmId};
+use plasmavmc_client::agent::{self, Assignment, ImageRef, MigrateIn, MigrateOut, NodeStatus, VmSpec};
+use plasmavmc_client::types::RestartPolicy;
+use plasmavmc_core::{
+    Cell, Desired, InvalidRequest, KeeperOutcome, KeeperReport, Listed, PassageReport, Phase, Reading,
+    Resources,
+};
+use plasmavmc_store::records::{
+    EvictedRecord, ImageUse, NodeRecord, ObservedRecord, VERSION, VmRecord, VmVolume, VolumeRecord,
+};
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::volume::VolumesSeen;
+
+use crate::config::PlasmaConfig;
+use crate::firewall::groups_of;
+use crate::ports;
+
+/// Most NUMA cells of a node that are kept.
+const MAX_CELLS: usize = 64;
+/// Most features of an agent that are kept.
+const MAX_FEATURES: usize = 64;
+/// Most images of a node that are kept.
+const MAX_IMAGES: usize = 256;
+
+/// Most volumes in the report of a VM.
+const MAX_VOLUMES_SEEN: usize = 64;
+
+/// Why what an agent says cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum Unusable {
+    #[error("unknown network mode")]
+    NetworkMode(#[from] InvalidRequest),
+    #[error("invalid node labels")]
+    Labels(#[from] LabelError),
+    #[error("unknown VM state {0}; the agent may be newer than this server")]
+    State(i32),
+}
+
+pub fn node_record(
+    status: &NodeStatus,
+    agent_version: &str,
+    boot_id: &str,
+    features: &[String],
+) -> Result<NodeRecord, Unusable> {
+    let labels: BTreeMap<String, String> = status.labels.clone().into_iter().collect();
+    Ok(NodeRecord {
+        version: VERSION,
+        capacity: Resources {
+            vcpus: status.vcpus,
+            memory_bytes: status.memory_bytes,
+            disk_bytes: status.disk_bytes,
+        },
+        network_mode: status.network_mode.parse()?,
+        accelerator: status.accelerator.clone(),
+        accelerator_reason: status.accelerator_reason.clone(),
+        labels: Labels::try_from(labels)?,
+        agent_version: agent_version.to_owned(),
+        boot_id: boot_id.to_owned(),
+        features: features.iter().take(MAX_FEATURES).cloned().collect(),
+        schedulable: true,
+        draining: false,
+        own_labels: Labels::default(),
+        architecture: status.architecture.clone(),
+        hypervisors: status
+            .hypervisors
+            .iter()
+            .take(MAX_FEATURES)
+            .filter_map(|name| name.parse().ok())
+            .collect(),
+        cells: status
+            .cells
+            .iter()
+            .take(MAX_CELLS)
+            .map(|cell| Cell {
+                vcpus: cell.vcpus,
+                memory_bytes: cell.memory_bytes,
+            })
+            .collect(),
+        network: status.network.as_ref().map(crate::host_network::node_network),
+        host: status.host.as_ref().map(crate::platform::host),
+        images: status.images.iter().take(MAX_IMAGES).cloned().collect(),
+        storage_classes: status
+            .storage_classes
+            .iter()
+            .filter_map(|class| class.parse().ok())
+            .collect(),
+    })
+}
+
+pub fn observed_record(seen: &agent::Observed, reporter: &str) -> Result<ObservedRecord, Unusable> {
+    use agent::VmState;
+    let phase = match VmState::try_from(seen.state) {
+        Ok(VmState::Preparing) => Phase::Preparing,
+        Ok(VmState::Starting) => Phase::Starting,
+        Ok(VmState::Running) => Phase::Running,
+        Ok(VmState::Stopping) => Phase::Stopping,
+        Ok(VmState::Stopped) => Phase::Stopped,
+        Ok(VmState::Failed) => Phase::Failed,
+        Ok(VmState::Gone) => Phase::Gone,
+        Ok(VmState::Unspecified) | Err(_) => return Err(Unusable::State(seen.state)),
+    };
+    Ok(ObservedRecord {
+        version: VERSION,
+        epoch: seen.epoch,
+        generation: seen.observed_generation,
+        phase,
+        reason: seen.reason.clone(),
+        reporter: reporter.to_owned(),
+        seq: seen.seq,
+        pid: seen.pid,
+        started_at_ms: seen.started_at_unix_ms,
+        accelerator: seen.accelerator.clone(),
+        paused: seen.paused && phase == Phase::Running,
+        resets: seen.resets,
+        stood_ms: seen.passage.as_ref().map_or(0, |passage| passage.stood_ms),
+        meter: seen.meter.map(|meter| Reading {
+            run: meter.run,
+            cpu_ms: meter.cpu_ms,
+            received_bytes: meter.received_bytes,
+            sent_bytes: meter.sent_bytes,
+        }),
+        running: seen.running.as_ref().map(Into::into),
+        disks: seen.disks.as_ref().map(Into::into),
+        platform: seen.platform.as_ref().map(crate::platform::running),
+        accepted_at_ms: now_ms(),
+    })
+}
+
+/// What a node is told of a VM that it has, or that is on its way to it.
+pub fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> Assignment {
+    let moving = vm.migration.as_ref();
+    let arriving = moving.filter(|moving| moving.to == *node);
+    let power = match (vm.desired, vm.forced) {
+        (Desired::Running, _) => agent::Power::On,
+        (Desired::Stopped, false) => agent::Power::Off,
+        (Desired::Stopped, true) | (Desired::Deleted, _) => agent::Power::OffForced,
+    };
+    Assignment {
+        vm_id: vm.id.to_string(),
+        epoch: arriving.map_or(vm.placed.epoch, |moving| moving.way.epoch),
+        generation: vm.generation,
+        power: power.into(),
+        delete: vm.desired == Desired::Deleted,
+        spec: Some(spec(vm, config)),
+        graceful_stop_timeout_s: vm.stop_timeout_s,
+        paused: vm.paused && vm.desired == Desired::Running,
+        resets: vm.resets,
+        power_generation: vm.power_generation,
+        boot_generation: vm.boot_generation,
+        migrate_out: moving.filter(|_| arriving.is_none()).map(|moving| MigrateOut {
+            epoch: moving.way.epoch,
+            node: moving.to.to_string(),
+            address: moving.way.address.clone().unwrap_or_default(),
+            offline: moving.offline,
+        }),
+        migrate_in: arriving.map(|moving| MigrateIn {
+            offline: moving.offline,
+            node: vm.placed.node.to_string(),
+        }),
+        spent_epoch: vm.spent_epoch,
+        snapshots: vm.snapshots.plan(),
+        disks: Some(agent::DiskPlan {
+            files: vm.disks.files.iter().flatten().cloned().collect(),
+            restore: vm.disks.restore.as_deref().map(trash_source),
+            trash_item: vm
+                .disks
+                .trash_item
+                .map(|item| item.to_string())
+                .unwrap_or_default(),
+            migrated: false,
+        }),
+    }
+}
+
+/// What a node is told of an incarnation that is not its own any more.
+pub fn removal(vm: VmId, epoch: u64, evicted: &EvictedRecord) -> Assignment {
+    Assignment {
+        vm_id: vm.to_string(),
+        epoch,
+        power: agent::Power::OffForced.into(),
+        delete: true,
+        disks: Some(agent::DiskPlan {
+            trash_item: evicted
+                .trash_item
+                .map(|item| item.to_string())
+                .unwrap_or_default(),
+            migrated: evicted.migrated,
+            ..Default::default()
+        }),
+        spec: Some(VmSpec {
+            hypervisor: evicted.hypervisor.as_str().to_owned(),
+            ..VmSpec::default()
+        }),
+        ..Assignment::default()
+    }
+}
+
+/// What a node says of a migration.
+pub fn migration_report(passage: &agent::Passage) -> PassageReport {
+    PassageReport {
+        epoch: passage.epoch,
+        address: passage.address.clone(),
+        handed_over: passage.handed_over,
+        stood_ms: passage.stood_ms,
+        sent_bytes: passage.sent_bytes,
+        left_bytes: passage.left_bytes,
+        trouble: passage.trouble.clone(),
+    }
+}
+
+/// Splits assignments so that no part is much larger than `max_bytes`.
+pub fn in_parts(assignments: Vec<Assignment>, max_bytes: usize) -> Vec<Vec<Assignment>> {
+    /// What everything but keys and user data takes at most: names are 63 bytes long.
+    const SMALL_FIELDS: usize = 4096;
+    const SNAPSHOT: usize = 512;
+    const NIC: usize = 2048;
+    let (mut parts, mut bytes): (Vec<Vec<Assignment>>, usize) = (Vec::new(), usize::MAX);
+    for assignment in assignments {
+        let variable = assignment.spec.as_ref().map_or(0, |spec| {
+            spec.user_data.len() + spec.ssh_keys.iter().map(String::len).sum::<usize>()
+        });
+        let variable = variable
+            + assignment
+                .snapshots
+                .as_ref()
+                .map_or(0, |plan| plan.snapshots.len() * SNAPSHOT);
+        let nics = assignment
+            .spec
+            .as_ref()
+            .map_or(0, |spec| spec.secondary_nics.len());
+        let variable = variable + nics * NIC;
+        bytes = bytes.saturating_add(variable + SMALL_FIELDS);
+        match parts.last_mut() {
+            Some(part) if bytes <= max_bytes => part.push(assignment),
+            _ => {
+                parts.push(vec![assignment]);
+                bytes = variable + SMALL_FIELDS;
+            }
+        }
+    }
+    parts
+}
+
+/// Splits what is said of security groups so that no part is much larger than `max_bytes`.
+pub fn firewall_parts(all: agent::Firewall, max_bytes: usize) -> Vec<agent::Firewall> {
+    /// What they take at most, ids included.
+    const GROUP: usize = 128;
+    const MEMBER: usize = 41;
+    const RULE: usize = 160;
+    let (mut parts, mut bytes) = (
+        vec![agent::Firewall {
+            groups: Vec::new(),
+            ..all
+        }],
+        0,
+    );
+    for group in all.groups {
+        bytes += GROUP + group.members.len() * MEMBER + (group.ingress.len() + group.egress.len()) * RULE;
+        if let Some(last) = parts.last_mut() {
+            last.groups.push(group);
+            last.more = bytes > max_bytes;
+            if last.more {
+                parts.push(agent::Firewall::default());
+                bytes = 0;
+            }
+        }
+    }
+    parts
+}
+
+fn spec(vm: &VmRecord, config: &PlasmaConfig) -> VmSpec {
+    let restart = match vm.restart {
+        RestartPolicy::OnFailure => agent::Restart::OnFailure,
+        RestartPolicy::Always => agent::Restart::Always,
+        RestartPolicy::Never => agent::Restart::Never,
+    };
+    VmSpec {
+        name: vm.name.to_string(),
+        project: vm.project.to_string(),
+        hostname: vm.name.to_string(),
+        vcpus: vm.resources.vcpus,
+        memory_bytes: vm.resources.memory_bytes,
+        image: vm.image.as_ref().map(image),
+        disk_bytes: vm.resources.disk_bytes,
+        nic: Some(ports::nic(vm, &vm.primary_port(), config)),
+        secondary_nics: (vm.nics.secondary.iter())
+            .map(|port| ports::nic(vm, port, config))
+            .collect(),
+        ssh_keys: vm.ssh_keys.clone(),
+        user_data: vm.user_data.clone(),
+        boot_volume: vm.boot_volume().map(volume_of_vm),
+        movable: vm.ha,
+        pinned_machine_type: vm.pinned_machine_type.clone(),
+        restart: restart.into(),
+        rescue: vm.rescue.as_ref().map(image),
+        cdroms: vm
+            .cdroms
+            .iter()
+            .map(|(drive, cd)| ((*drive).into(), image(cd)))
+            .collect(),
+        security_groups: groups_of(vm),
+        guest_data_revision: vm.updates.guest_data_revision,
+        guest_uuid: vm.inherited.uuid.map(|uuid| uuid.to_string()),
+        root_serial: vm.inherited.root_serial.clone(),
+        settings_json: vm.settings.to_wire(),
+        hypervisor: vm.hypervisor.as_str().to_owned(),
+        volumes: vm
+            .volumes
+            .iter()
+            .filter(|volume| !volume.leaving && !volume.boot)
+            .map(volume_of_vm)
+            .collect(),
+    }
+}
+
+fn image(image: &ImageUse) -> ImageRef {
+    ImageRef {
+        id: image.id.to_string(),
+        sha256: image.sha256.clone(),
+        size_bytes: image.size_bytes,
+        format: image.format.as_str().to_owned(),
+    }
+}
+
+fn trash_source(source: &plasmavmc_core::TrashSource) -> agent::TrashSource {
+    agent::TrashSource {
+        entry: source.entry.clone(),
+        replaced_item: source.replaced_item.clone(),
+    }
+}
+
+fn volume_of_vm(volume: &VmVolume) -> agent::Volume {
+    agent::Volume {
+        volume_id: volume.id.to_string(),
+        epoch: volume.epoch,
+        serial: volume.serial.clone(),
+        class: volume.class.as_str().to_owned(),
+        exists: volume.exists,
+        restore: volume.restore.as_deref().map(trash_source),
+        trash_item: String::new(),
+        size_bytes: volume.size_bytes,
+        image: volume.image.as_ref().map(image),
+        source_id: volume
+            .source
+            .as_ref()
+            .map(|source| source.id.to_string())
+            .unwrap_or_default(),
+        source_class: volume
+            .source
+            .as_ref()
+            .map(|source| source.class.as_str().to_owned())
+            .unwrap_or_default(),
+    }
+}
+
+/// What a keeper has to do.
+pub fn volume_task(record: &VolumeRecord) -> agent::VolumeTask {
+    agent::VolumeTask {
+        volume: Some(agent::Volume {
+            trash_item: record.volume.trash_item.clone().unwrap_or_default(),
+            ..volume_of_vm(&record.of_vm(0, false))
+        }),
+        generation: record.volume.generation,
+        delete: record.volume.deleting,
+    }
+}
+
+/// What a keeper says.
+pub fn keeper_report(result: &agent::VolumeWorkResult) -> KeeperReport {
+    KeeperReport {
+        epoch: result.epoch,
+        generation: result.generation,
+        outcome: if !result.trouble.is_empty() {
+            KeeperOutcome::Trouble(result.trouble.clone())
+        } else if result.gone {
+            KeeperOutcome::Gone
+        } else {
+            KeeperOutcome::Ready(result.size_bytes)
+        },
+    }
+}
+
+/// What the report of a VM says of its volumes.
+pub fn volumes_seen(seen: &agent::Observed) -> VolumesSeen {
+    let listed = seen.volumes.iter().take(MAX_VOLUMES_SEEN).filter_map(|volume| {
+        let listed = Listed {
+            epoch: volume.epoch,
+            plugged: volume.plugged,
+            kept: volume.kept,
+            size_bytes: volume.size_bytes,
+            trouble: Some(volume.trouble.clone()).filter(|why| !why.is_empty()),
+        };
+        Some((volume.volume_id.parse().ok()?, listed))
+    });
+    VolumesSeen {
+        known: seen.volumes_known && seen.volumes.len() <= MAX_VOLUMES_SEEN,
+        listed: listed.collect(),
+    }
+}

@@ -1,0 +1,41 @@
+//! The gRPC service at which agents report their trash and announce shutdowns.
+
+use hearth_service::error::ApiError;
+use plasmavmc_client::agent::node_disks_server::NodeDisks;
+use plasmavmc_client::agent::{Shutdown, ShutdownRecorded, TrashOrders, TrashReport};
+use plasmavmc_store::time::now_ms;
+use tonic::{Request, Response, Status};
+
+use crate::service::{Service, node_of};
+
+#[tonic::async_trait]
+impl NodeDisks for Service {
+    async fn sync_trash(&self, request: Request<TrashReport>) -> Result<Response<TrashOrders>, Status> {
+        let (node, hub, report) = (node_of(&self.0, &request)?, &self.0.0, request.get_ref());
+        let class = report
+            .class
+            .parse()
+            .map_err(|_| Status::invalid_argument("unknown storage class"))?;
+        let purges = hub
+            .store
+            .sync_trash(&node, class, report, hub.config.trash_retention_ms())
+            .await;
+        Ok(Response::new(TrashOrders {
+            purges: purges.map_err(ApiError::from)?,
+        }))
+    }
+
+    async fn announce_shutdown(
+        &self,
+        request: Request<Shutdown>,
+    ) -> Result<Response<ShutdownRecorded>, Status> {
+        let (node, shutdown) = (node_of(&self.0, &request)?, request.get_ref());
+        let recorded =
+            self.0
+                .0
+                .store
+                .announce_shutdown(&node, &shutdown.incarnation, shutdown.whole_node, now_ms());
+        recorded.await.map_err(ApiError::from)?;
+        Ok(Response::new(ShutdownRecorded {}))
+    }
+}

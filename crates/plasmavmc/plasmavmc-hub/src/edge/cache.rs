@@ -1,0 +1,167 @@
+//! Keeps an [`EdgeState`] current by watch. Every server has one.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use chainfire_client::{KeyValue, ListWatchUpdate, WatchEvent};
+use hearth_service::tasks::{Tasks, chain};
+use hearth_types::{Name, ProjectId, VmId};
+use plasmavmc_client::agent::EdgePlan;
+use plasmavmc_store::edge::{EDGE, POOLS, PROJECTS, PoolsRecord, STATUSES};
+use plasmavmc_store::records::{Record, VmRecord};
+use plasmavmc_store::{Store, StoreError, Stored, decode, keys, while_doing};
+use tokio::sync::watch;
+
+use super::state::{EdgeState, VmSummary};
+
+/// Pause before a broken watch is restarted.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// The cache. Clones share it.
+#[derive(Clone, Debug)]
+pub struct EdgeCache {
+    state: Arc<Mutex<EdgeState>>,
+    /// Whether it has been loaded. Sent again after every change that may alter a plan.
+    changes: watch::Sender<bool>,
+}
+
+fn readable<T: Record>(kv: &KeyValue) -> Option<Stored<T>> {
+    decode(kv)
+        .inspect_err(
+            |error| tracing::error!(error = %chain(error), "cannot read a record for external addresses"),
+        )
+        .ok()
+}
+
+fn vm_of_key(key: &str) -> Option<(ProjectId, VmId)> {
+    let (project, vm) = key.strip_prefix(keys::VMS)?.split_once('/')?;
+    Some((project.parse().ok()?, vm.parse().ok()?))
+}
+
+impl EdgeState {
+    /// Applies the new value of a key, or its deletion. Returns whether a plan may have changed.
+    fn apply(&mut self, key: &[u8], kv: Option<&KeyValue>) -> bool {
+        let text = String::from_utf8_lossy(key);
+        if let Some((project, id)) = vm_of_key(&text) {
+            let summary = kv
+                .and_then(readable::<VmRecord>)
+                .and_then(|vm| VmSummary::of(&vm.value));
+            let vms = self.vms.entry(project).or_default();
+            let before = match summary.clone() {
+                Some(summary) => vms.insert(id, summary),
+                None => vms.remove(&id),
+            };
+            if vms.is_empty() {
+                self.vms.remove(&project);
+            }
+            return before != summary && self.projects.contains_key(&project);
+        }
+        if text == POOLS {
+            self.pools = kv
+                .and_then(readable::<PoolsRecord>)
+                .map(|pools| pools.value)
+                .unwrap_or_default();
+        } else if let Some(project) = text.strip_prefix(PROJECTS).and_then(|id| id.parse().ok()) {
+            self.projects.remove(&project);
+            self.projects
+                .extend(kv.and_then(readable).map(|record| (project, record)));
+        } else if let Some(node) = text
+            .strip_prefix(STATUSES)
+            .and_then(|name| name.parse::<Name>().ok())
+        {
+            self.statuses.remove(&node);
+            self.statuses
+                .extend(kv.and_then(readable).map(|status| (node, status.value)));
+        } else if let Some(node) = text
+            .strip_prefix(keys::SESSIONS)
+            .and_then(|name| name.parse::<Name>().ok())
+        {
+            self.alive.remove(&node);
+            self.alive.extend(kv.map(|_| node));
+        }
+        true
+    }
+}
+
+impl EdgeCache {
+    pub fn new() -> Self {
+        Self {
+            state: Arc::default(),
+            changes: watch::Sender::new(false),
+        }
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, EdgeState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn subscribe(&self) -> watch::Receiver<bool> {
+        self.changes.subscribe()
+    }
+
+    /// The plan of a node; `None` until the cache is loaded.
+    pub fn plan(&self, node: &Name) -> Option<EdgePlan> {
+        let is_loaded = *self.changes.borrow();
+        is_loaded.then(|| self.lock().plan(node))
+    }
+
+    /// Keeps the cache current until the server stops.
+    pub async fn keep(self, store: Store, tasks: Tasks) {
+        while !tasks.is_stopping() {
+            let followed = async {
+                if let Err(error) = self.follow(&store).await {
+                    tracing::warn!(error = %chain(&error), "the watch of external addresses failed; restarting it");
+                }
+                tokio::time::sleep(RETRY).await;
+            };
+            tokio::select! {
+                () = followed => {}
+                () = tasks.stopping() => return,
+            }
+        }
+    }
+
+    /// Loads everything, then watches until that breaks.
+    async fn follow(&self, store: &Store) -> Result<(), StoreError> {
+        let failed = || while_doing("watching external addresses");
+        let mut watches = [EDGE, keys::VMS, keys::SESSIONS].map(|prefix| store.client().list_watch(prefix));
+        let mut loaded = EdgeState::default();
+        for watch in &mut watches {
+            if let ListWatchUpdate::Snapshot(listing) = watch.next().await.map_err(failed())? {
+                for kv in &listing.kvs {
+                    loaded.apply(&kv.key, Some(kv));
+                }
+            }
+        }
+        *self.lock() = loaded;
+        self.changes.send_replace(true);
+        let [edge, vms, sessions] = &mut watches;
+        loop {
+            let update = tokio::select! {
+                update = edge.next() => update,
+                update = vms.next() => update,
+                update = sessions.next() => update,
+            };
+            match update.map_err(failed())? {
+                ListWatchUpdate::Events { events, .. } => self.apply(&events),
+                // After a compaction. The cache is built from all three prefixes, so the caller starts over.
+                ListWatchUpdate::Snapshot(_) => return Ok(()),
+            }
+        }
+    }
+
+    fn apply(&self, events: &[WatchEvent]) {
+        let mut state = self.lock();
+        let mut changed = false;
+        for event in events {
+            changed |= match event {
+                WatchEvent::Put { kv, .. } => state.apply(&kv.key, Some(kv)),
+                WatchEvent::Delete { key, .. } => state.apply(key, None),
+            };
+        }
+        drop(state);
+        if changed {
+            self.changes.send_replace(true);
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Gives each load balancer a node, and each of its backends relay ports. Runs on the server that holds the election.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use chainfire_client::Leadership;
+use hearth_service::clock::next_tick;
+use hearth_service::tasks::chain;
+use hearth_types::{Name, ProjectId};
+use plasmavmc_client::edge::FEATURE;
+use plasmavmc_store::edge::{EdgeRecord, LoadBalancer, Relay, project_write};
+use plasmavmc_store::{Store, StoreError};
+
+use super::cache::EdgeCache;
+use super::state::EdgeState;
+use crate::node_cache::NodeCache;
+
+/// Above Linux's ephemeral ports.
+const RELAY_PORTS: RangeInclusive<u16> = 61_000..=65_535;
+/// Most backends of a load balancer.
+const MAX_BACKENDS: usize = 100;
+/// How soon a drained or upgraded node is noticed, and a failed write is repeated.
+const PERIOD: Duration = Duration::from_secs(2);
+
+/// The live nodes that can run load balancers, and whether each is being drained.
+pub(super) type Candidates = BTreeMap<Name, bool>;
+
+/// Runs as long as the term lasts.
+pub async fn run(store: &Store, cache: &EdgeCache, nodes: &NodeCache, leadership: &Leadership) {
+    let mut changes = cache.subscribe();
+    loop {
+        let is_loaded = *changes.borrow_and_update();
+        if is_loaded && let Err(error) = place(store, cache, nodes, leadership).await {
+            tracing::warn!(error = %chain(&error), "cannot place load balancers; retrying");
+        }
+        tokio::select! {
+            Ok(()) = changes.changed() => {}
+            () = next_tick(PERIOD) => {}
+        }
+    }
+}
+
+async fn place(
+    store: &Store,
+    cache: &EdgeCache,
+    nodes: &NodeCache,
+    leadership: &Leadership,
+) -> Result<(), StoreError> {
+    let capable = nodes.with_feature(FEATURE);
+    let mut writes = Vec::new();
+    {
+        let state = cache.lock();
+        let candidates = capable.into_iter().filter(|(node, _)| state.alive.contains(node));
+        for (project, after) in state.placed(&candidates.collect()) {
+            if let Some(before) = state.projects.get(&project) {
+                writes.push(project_write(project, before, &after)?);
+            }
+        }
+    }
+    for mut write in writes {
+        write.guards.push(leadership.guard());
+        // A record that has changed meanwhile comes back through the cache.
+        store.write_edge(write).await?;
+    }
+    Ok(())
+}
+
+/// What one pass has given out.
+struct Pass<'a> {
+    candidates: &'a Candidates,
+    load: BTreeMap<Name, usize>,
+    /// The ports of stored relays. One that is freed in this pass is not given out in it.
+    stored: BTreeSet<u16>,
+    given: BTreeSet<u16>,
+}
+
+impl EdgeState {
+    /// The records of the projects in which a load balancer's node or relays have to change.
+    pub(super) fn placed(&self, candidates: &Candidates) -> Vec<(ProjectId, EdgeRecord)> {
+        let mut pass = Pass {
+            candidates,
+            load: BTreeMap::new(),
+            stored: BTreeSet::new(),
+            given: BTreeSet::new(),
+        };
+        for balancer in self
+            .projects
+            .values()
+            .flat_map(|record| record.value.load_balancers.values())
+        {
+            pass.stored.extend(balancer.relays.iter().map(|relay| relay.port));
+            if let Some(node) = &balancer.node {
+                *pass.load.entry(node.clone()).or_default() += 1;
+            }
+        }
+        let mut changed = Vec::new();
+        for (project, record) in self
+            .projects
+            .iter()
+            .filter(|(_, record)| !record.value.load_balancers.is_empty())
+        {
+            let mut after = record.value.clone();
+            for balancer in after.load_balancers.values_mut() {
+                balancer.node = pass.node(balancer.node.as_ref());
+                balancer.relays = self.wanted_relays(*project, balancer, &mut pass);
+            }
+            if after != record.value {
+                changed.push((*project, after));
+            }
+        }
+        changed
+    }
+
+    fn wanted_relays(&self, project: ProjectId, balancer: &LoadBalancer, pass: &mut Pass<'_>) -> Vec<Relay> {
+        let settings = &balancer.settings;
+        let services: BTreeSet<_> = settings
+            .listener_services()
+            .chain(settings.check_service())
+            .collect();
+        let vms = self.vms.get(&project).into_iter().flatten();
+        let backends = vms.filter(|(_, vm)| {
+            vm.running && vm.nics.contains_key(&0) && vm.labels.matches(&settings.selector)
+        });
+        // A backend on the load balancer's own machine is relayed through the load balancer's address.
+        let is_listener = |port: u16| settings.listeners.iter().any(|listener| listener.port == port);
+        let mut relays = Vec::new();
+        for (&vm, _) in backends.take(MAX_BACKENDS) {
+            for &service in &services {
+                let mut known = balancer.relays.iter();
+                let known = known.find(|relay| relay.vm == vm && relay.service == service);
+                let is_free = |port: &u16| !pass.given.contains(port) && !is_listener(*port);
+                let mut unused = RELAY_PORTS.filter(|port| !pass.stored.contains(port));
+                let kept = known.map(|relay| relay.port).filter(is_free);
+                if let Some(port) = kept.or_else(|| unused.find(is_free)) {
+                    pass.given.insert(port);
+                    relays.push(Relay { vm, service, port });
+                }
+            }
+        }
+        relays
+    }
+}
+
+impl Pass<'_> {
+    /// A load balancer stays on its node while it can, because a move resets its connections.
+    fn node(&mut self, current: Option<&Name>) -> Option<Name> {
+        let load = |node: &Name| self.load.get(node).copied().unwrap_or(0);
+        let candidates = self.candidates.iter();
+        let best = candidates.min_by_key(|&(node, draining)| (*draining, Some(node) != current, load(node)));
+        let node = best.map(|(node, _)| node).or(current)?.clone();
+        if Some(&node) != current {
+            *self.load.entry(node.clone()).or_default() += 1;
+        }
+        Some(node)
+    }
+}

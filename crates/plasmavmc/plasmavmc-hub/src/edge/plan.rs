@@ -1,0 +1,178 @@
+//! The agent protocol of external addresses: a node's plan, and its report.
+
+use hearth_types::{Name, ProjectId, VmId};
+use plasmavmc_client::agent::{
+    EdgeAddress, EdgeAddressStatus, EdgeBackend, EdgeBalancer, EdgeCheck, EdgeForward, EdgeListener, EdgeNic,
+    EdgePlan, EdgeRelay, EdgeStatus,
+};
+use plasmavmc_client::edge::{LoadBalancerHealthCheck, TransportProtocol};
+use plasmavmc_store::edge::{
+    AddressStatus, Allocation, FloatingIp, LoadBalancer, Service, StatusRecord, Target,
+};
+use plasmavmc_store::records::VERSION;
+
+use super::state::EdgeState;
+
+fn nic(target: Target) -> EdgeNic {
+    EdgeNic {
+        vm_id: target.vm.to_string(),
+        index: target.nic.into(),
+    }
+}
+
+fn check(check: &LoadBalancerHealthCheck) -> Option<EdgeCheck> {
+    Some(EdgeCheck {
+        http_path: check.path.clone().unwrap_or_default(),
+        interval_s: check.interval_s?,
+        timeout_s: check.timeout_s?,
+        healthy_threshold: check.healthy_threshold?,
+        unhealthy_threshold: check.unhealthy_threshold?,
+    })
+}
+
+impl EdgeState {
+    /// Everything that `node` has to do. The target of a migration gets a VM's addresses before the guest arrives.
+    pub(super) fn plan(&self, node: &Name) -> EdgePlan {
+        let mut plan = EdgePlan::default();
+        for (project, record) in &self.projects {
+            for ip in record.value.floating_ips.values() {
+                plan.addresses.extend(self.attached(node, *project, ip));
+                plan.addresses.extend(self.forwarded(node, *project, ip));
+            }
+            for balancer in record.value.load_balancers.values() {
+                if balancer.node.as_ref() == Some(node) {
+                    plan.addresses.push(self.balancer(node, *project, balancer));
+                }
+                plan.relays.extend(self.relays(node, *project, balancer));
+            }
+        }
+        plan
+    }
+
+    /// How `node` addresses `other`: empty on the same machine, `None` until `other` has reported.
+    fn peer(&self, node: &Name, other: &Name) -> Option<String> {
+        if node == other {
+            return Some(String::new());
+        }
+        let address = self.statuses.get(other)?.node_address;
+        Some(address.map(|address| address.to_string()).unwrap_or_default())
+    }
+
+    fn address(&self, allocation: &Allocation) -> EdgeAddress {
+        let pool = self.pools.pools.get(&allocation.pool);
+        EdgeAddress {
+            address: allocation.address.to_string(),
+            interface: pool.and_then(|pool| pool.interface.clone()).unwrap_or_default(),
+            ..EdgeAddress::default()
+        }
+    }
+
+    fn attached(&self, node: &Name, project: ProjectId, ip: &FloatingIp) -> Option<EdgeAddress> {
+        let target = ip.attached?;
+        self.target(project, target)?.concerns(node).then(|| EdgeAddress {
+            attached: Some(nic(target)),
+            ..self.address(&ip.allocation)
+        })
+    }
+
+    /// Every node with a target gets all forwards. The first such node that is alive announces the address.
+    fn forwarded(&self, node: &Name, project: ProjectId, ip: &FloatingIp) -> Option<EdgeAddress> {
+        let forwards = ip.forwards.iter();
+        let forwards: Vec<_> = forwards
+            .filter_map(|forward| Some((forward, self.target(project, forward.target)?)))
+            .collect();
+        if !forwards.iter().any(|(_, vm)| vm.concerns(node)) {
+            return None;
+        }
+        let serving = forwards
+            .iter()
+            .filter(|(_, vm)| vm.running && self.alive.contains(&vm.node));
+        let announcer = serving.map(|(_, vm)| &vm.node).min();
+        let forwards = forwards.iter().map(|(forward, vm)| EdgeForward {
+            udp: forward.protocol == TransportProtocol::Udp,
+            first_port: forward.port.into(),
+            last_port: forward.last_port.into(),
+            target_port: forward.target_port.into(),
+            nic: Some(nic(forward.target)),
+            peer: self.peer(node, &vm.node).unwrap_or_default(),
+        });
+        Some(EdgeAddress {
+            forwards: forwards.collect(),
+            announce_forwards: announcer == Some(node),
+            ..self.address(&ip.allocation)
+        })
+    }
+
+    fn balancer(&self, node: &Name, project: ProjectId, balancer: &LoadBalancer) -> EdgeAddress {
+        let settings = &balancer.settings;
+        let mut vms: Vec<VmId> = balancer.relays.iter().map(|relay| relay.vm).collect();
+        vms.dedup();
+        let backend = |vm: VmId| {
+            let port = |service: Service| {
+                let mut relays = balancer.relays.iter();
+                let relay = relays.find(|relay| relay.vm == vm && relay.service == service);
+                relay.map(|relay| u32::from(relay.port))
+            };
+            Some(EdgeBackend {
+                vm_id: vm.to_string(),
+                peer: self.peer(node, &self.vm(project, vm)?.node)?,
+                // 0 until the reconciler has given a new listener its port; the other listeners keep the backend.
+                relay_ports: settings
+                    .listener_services()
+                    .map(|service| port(service).unwrap_or(0))
+                    .collect(),
+                check_relay_port: settings.check_service().map_or(Some(0), port)?,
+            })
+        };
+        let listeners = settings.listeners.iter().map(|listener| EdgeListener {
+            udp: listener.protocol == TransportProtocol::Udp,
+            port: listener.port.into(),
+        });
+        EdgeAddress {
+            balancer: Some(EdgeBalancer {
+                listeners: listeners.collect(),
+                backends: vms.into_iter().filter_map(backend).collect(),
+                check: check(&settings.check),
+                allowed_sources: settings.allowed_sources.clone(),
+            }),
+            ..self.address(&balancer.allocation)
+        }
+    }
+
+    fn relays(&self, node: &Name, project: ProjectId, balancer: &LoadBalancer) -> Vec<EdgeRelay> {
+        let peer = balancer.node.as_ref().and_then(|owner| self.peer(node, owner));
+        let is_here = |vm: VmId| self.vm(project, vm).is_some_and(|vm| vm.concerns(node));
+        let relays = balancer.relays.iter().filter(|relay| is_here(relay.vm));
+        relays
+            .map(|relay| EdgeRelay {
+                balancer: balancer.allocation.address.to_string(),
+                peer: peer.clone().unwrap_or_default(),
+                udp: relay.service.0 == TransportProtocol::Udp,
+                port: relay.port.into(),
+                vm_id: relay.vm.to_string(),
+                target_port: relay.service.1.into(),
+            })
+            .collect()
+    }
+}
+
+/// The record of an agent's report; `None` if the node has nothing to do.
+pub fn status_record(status: &EdgeStatus) -> Option<StatusRecord> {
+    let address = |status: &EdgeAddressStatus| {
+        let backends = status.backends.iter().filter_map(|backend| {
+            let reason = (!backend.healthy).then(|| backend.reason.clone());
+            Some((backend.vm_id.parse().ok()?, reason))
+        });
+        let record = AddressStatus {
+            announced: status.announced,
+            problem: Some(status.problem.clone()).filter(|problem| !problem.is_empty()),
+            backends: backends.collect(),
+        };
+        Some((status.address.parse().ok()?, record))
+    };
+    status.active.then(|| StatusRecord {
+        version: VERSION,
+        node_address: status.node_address.parse().ok(),
+        addresses: status.addresses.iter().filter_map(address).collect(),
+    })
+}

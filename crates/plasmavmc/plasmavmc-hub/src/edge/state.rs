@@ -1,0 +1,83 @@
+//! What plans and placements are computed from.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hearth_types::{Labels, Name, ProjectId, VmId};
+use plasmavmc_core::{Desired, NetworkMode};
+use plasmavmc_store::Stored;
+use plasmavmc_store::edge::{EdgeRecord, PoolsRecord, StatusRecord, Target};
+use plasmavmc_store::port::Port;
+use plasmavmc_store::records::VmRecord;
+
+/// What external addresses need to know of a VM.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VmSummary {
+    pub name: Name,
+    pub labels: Labels,
+    pub node: Name,
+    pub migrating_to: Option<Name>,
+    pub running: bool,
+    /// The NICs that its node routes, by index.
+    pub nics: BTreeMap<u8, RoutedNic>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RoutedNic {
+    pub serial: u64,
+    pub has_ipv6: bool,
+}
+
+impl VmSummary {
+    /// `None` for a VM that is being deleted.
+    pub fn of(vm: &VmRecord) -> Option<Self> {
+        let is_routed =
+            |port: &Port| vm.placed.network_mode == NetworkMode::Routed && port.bridge().is_none();
+        let nic = |port: Port| {
+            let nic = RoutedNic {
+                serial: port.options.serial,
+                has_ipv6: port.options.ipv6.is_some(),
+            };
+            (port.index, nic)
+        };
+        (vm.desired != Desired::Deleted).then(|| Self {
+            name: vm.name.clone(),
+            labels: vm.labels.clone(),
+            node: vm.placed.node.clone(),
+            migrating_to: vm.migration.as_ref().map(|migration| migration.to.clone()),
+            running: vm.desired == Desired::Running,
+            nics: vm.ports().into_iter().filter(is_routed).map(nic).collect(),
+        })
+    }
+
+    /// Whether it still has the NIC that `target` names.
+    pub fn has(&self, target: Target) -> bool {
+        self.nics
+            .get(&target.nic)
+            .is_some_and(|nic| nic.serial == target.serial)
+    }
+
+    /// Whether it is on a node, or migrating there.
+    pub(super) fn concerns(&self, node: &Name) -> bool {
+        self.node == *node || self.migrating_to.as_ref() == Some(node)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct EdgeState {
+    pub(super) pools: PoolsRecord,
+    pub(super) projects: BTreeMap<ProjectId, Stored<EdgeRecord>>,
+    pub(super) statuses: BTreeMap<Name, StatusRecord>,
+    pub(super) vms: BTreeMap<ProjectId, BTreeMap<VmId, VmSummary>>,
+    /// The nodes that hold their lease.
+    pub(super) alive: BTreeSet<Name>,
+}
+
+impl EdgeState {
+    pub(super) fn vm(&self, project: ProjectId, vm: VmId) -> Option<&VmSummary> {
+        self.vms.get(&project)?.get(&vm)
+    }
+
+    pub(super) fn target(&self, project: ProjectId, target: Target) -> Option<&VmSummary> {
+        self.vm(project, target.vm).filter(|vm| vm.has(target))
+    }
+}

@@ -1,0 +1,186 @@
+//! Plans and placements, computed from small states.
+
+use std::collections::BTreeMap;
+
+use hearth_types::{Labels, Name, ProjectId, VmId};
+use plasmavmc_client::edge::{LoadBalancerHealthCheck, LoadBalancerListener, TransportProtocol};
+use plasmavmc_store::Stored;
+use plasmavmc_store::edge::{
+    Allocation, BalancerSettings, EdgeRecord, FloatingIp, Forward, LoadBalancer, StatusRecord, Target,
+};
+use uuid::Uuid;
+
+use super::placement::Candidates;
+use super::state::{EdgeState, RoutedNic, VmSummary};
+
+const PROJECT: ProjectId = ProjectId::from_uuid(Uuid::from_u128(1));
+
+fn name(text: &str) -> Name {
+    text.parse().unwrap()
+}
+
+fn target(vm: u128) -> Target {
+    Target {
+        vm: VmId::from_uuid(Uuid::from_u128(vm)),
+        nic: 0,
+        serial: 0,
+    }
+}
+
+fn web() -> Labels {
+    BTreeMap::from([("app".to_owned(), "web".to_owned())])
+        .try_into()
+        .unwrap()
+}
+
+fn allocation() -> Allocation {
+    Allocation {
+        address: "192.0.2.7".parse().unwrap(),
+        pool: name("public"),
+        created_at_ms: 0,
+    }
+}
+
+/// The nodes a, b and c, with the VM 1 on a and the VM 2 on b.
+fn state(edit: impl FnOnce(&mut EdgeRecord)) -> EdgeState {
+    let mut state = EdgeState::default();
+    for (number, node) in [(1_u8, "a"), (2, "b"), (3, "c")] {
+        state.alive.insert(name(node));
+        let status = StatusRecord {
+            version: 1,
+            node_address: Some([10, 0, 0, number].into()),
+            addresses: BTreeMap::new(),
+        };
+        state.statuses.insert(name(node), status);
+    }
+    for (number, node) in [(1, "a"), (2, "b")] {
+        let nic = RoutedNic {
+            serial: 0,
+            has_ipv6: false,
+        };
+        let summary = VmSummary {
+            name: name("vm"),
+            labels: web(),
+            node: name(node),
+            migrating_to: None,
+            running: true,
+            nics: [(0, nic)].into(),
+        };
+        state
+            .vms
+            .entry(PROJECT)
+            .or_default()
+            .insert(target(number).vm, summary);
+    }
+    let mut value = EdgeRecord::new(name("shop"));
+    edit(&mut value);
+    state.projects.insert(PROJECT, Stored { value, revision: 1 });
+    state
+}
+
+fn with_floating_ip(attached: Option<Target>, forwards: Vec<Forward>) -> EdgeState {
+    let ip = FloatingIp {
+        allocation: allocation(),
+        description: String::new(),
+        attached,
+        forwards,
+    };
+    state(|record| drop(record.floating_ips.insert(name("ip"), ip)))
+}
+
+fn vm(state: &mut EdgeState, number: u128) -> &mut VmSummary {
+    state
+        .vms
+        .get_mut(&PROJECT)
+        .unwrap()
+        .get_mut(&target(number).vm)
+        .unwrap()
+}
+
+fn addresses(state: &EdgeState) -> [usize; 3] {
+    ["a", "b", "c"].map(|node| state.plan(&name(node)).addresses.len())
+}
+
+#[test]
+fn a_floating_ip_goes_to_both_nodes_of_a_migration_and_not_to_a_replaced_nic() {
+    let mut state = with_floating_ip(Some(target(1)), Vec::new());
+    assert_eq!(addresses(&state), [1, 0, 0]);
+    vm(&mut state, 1).migrating_to = Some(name("c"));
+    assert_eq!(addresses(&state), [1, 0, 1]);
+    vm(&mut state, 1).nics.get_mut(&0).unwrap().serial = 9;
+    assert_eq!(addresses(&state), [0, 0, 0]);
+}
+
+#[test]
+fn one_live_node_announces_port_forwards() {
+    let forward = |port: u16, vm| Forward {
+        protocol: TransportProtocol::Tcp,
+        port,
+        last_port: port,
+        target: target(vm),
+        target_port: 22,
+    };
+    let mut state = with_floating_ip(None, vec![forward(2201, 1), forward(2202, 2)]);
+    let announcers =
+        |state: &EdgeState| ["a", "b"].map(|node| state.plan(&name(node)).addresses[0].announce_forwards);
+    assert_eq!(
+        (addresses(&state), announcers(&state)),
+        ([1, 1, 0], [true, false])
+    );
+    let plan = state.plan(&name("a"));
+    let peers: Vec<&str> = plan.addresses[0]
+        .forwards
+        .iter()
+        .map(|forward| forward.peer.as_str())
+        .collect();
+    assert_eq!(peers, ["", "10.0.0.2"]);
+    state.alive.remove(&name("a"));
+    assert_eq!(announcers(&state), [false, true]);
+}
+
+#[test]
+fn a_load_balancer_moves_only_when_it_must_and_backends_keep_their_ports() {
+    let mut listener = LoadBalancerListener::default();
+    listener.port = 61_000;
+    let balancer = LoadBalancer {
+        allocation: allocation(),
+        settings: BalancerSettings {
+            selector: web(),
+            listeners: vec![listener],
+            check: LoadBalancerHealthCheck::default(),
+            allowed_sources: Vec::new(),
+        },
+        node: None,
+        relays: Vec::new(),
+    };
+    let mut state = state(|record| drop(record.load_balancers.insert(name("lb"), balancer)));
+    let place = |state: &mut EdgeState, nodes: &[(&str, bool)]| {
+        let candidates: Candidates = nodes
+            .iter()
+            .map(|(node, draining)| (name(node), *draining))
+            .collect();
+        for (project, value) in state.placed(&candidates) {
+            state.projects.insert(project, Stored { value, revision: 2 });
+        }
+        assert!(
+            state.placed(&candidates).is_empty(),
+            "a second pass changes something"
+        );
+        let balancer = &state.projects[&PROJECT].value.load_balancers[&name("lb")];
+        let ports: Vec<u16> = balancer.relays.iter().map(|relay| relay.port).collect();
+        format!("{} {ports:?}", balancer.node.as_ref().unwrap())
+    };
+    assert_eq!(
+        place(&mut state, &[("a", false), ("b", false)]),
+        "a [61001, 61002]"
+    );
+    assert_eq!(state.plan(&name("b")).relays[0].peer, "10.0.0.1");
+    assert_eq!(place(&mut state, &[("b", false)]), "b [61001, 61002]");
+    assert_eq!(
+        place(&mut state, &[("a", false), ("b", false)]),
+        "b [61001, 61002]"
+    );
+    vm(&mut state, 1).running = false;
+    assert_eq!(place(&mut state, &[("a", false), ("b", true)]), "a [61002]");
+    assert_eq!(place(&mut state, &[]), "a [61002]");
+}

@@ -1,0 +1,232 @@
+//! Calls to a node's agent that are answered from live state: guest agent commands and metrics.
+//!
+//! ```text
+//! server ──Forward──> the server that the node is connected to ──GuestCall (session)──> agent
+//!                                                              <──Reply─────────────────┘
+//! ```
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use hearth_service::client::{ChannelOptions, channel};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use plasmavmc_client::agent::guest_call::Request as Call;
+use plasmavmc_client::agent::guest_calls_client::GuestCallsClient;
+use plasmavmc_client::agent::guest_calls_server::{GuestCalls, GuestCallsServer};
+use plasmavmc_client::agent::guest_report::{Agent, Boot};
+use plasmavmc_client::agent::{
+    ForwardedGuestCall, GuestCall, GuestFailure, GuestInfoRequest, GuestReply, GuestReplyAck, GuestReport,
+    guest_failure, hub_message,
+};
+use plasmavmc_client::guest::{
+    BootState, FEATURE, GuestAgentState, GuestInfo, GuestInterface, MAX_OUTPUT_BYTES,
+};
+use plasmavmc_store::records::VmRecord;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
+
+use crate::service::{Service, actor_of, node_of};
+use crate::{Forget, Hub, lock};
+
+/// Both output streams of a command, and a margin.
+const MAX_REPLY_BYTES: usize = 2 * MAX_OUTPUT_BYTES + (1 << 20);
+/// What each hop adds to a call's timeout, so that the innermost error is the one reported.
+const HOP_MARGIN: Duration = Duration::from_secs(2);
+const INFO_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A call that waits for the reply of this node.
+pub(super) type Waiting = (Name, oneshot::Sender<GuestReply>);
+
+pub(super) fn service(hub: &Hub) -> GuestCallsServer<Service> {
+    GuestCallsServer::new(Service(hub.clone())).max_decoding_message_size(MAX_REPLY_BYTES)
+}
+
+/// The way to one node's agent, for any number of calls.
+pub struct NodeCalls {
+    hub: Hub,
+    node: Name,
+    /// The server that the node is connected to, if that is another one.
+    relay: Option<Channel>,
+}
+
+impl Hub {
+    /// Finds the way to a node's agent.
+    pub async fn calls_to(&self, node: &Name) -> Result<NodeCalls, ApiError> {
+        let found = self.0.store.node(node).await?.filter(|found| found.alive);
+        let found = found.ok_or_else(|| unreachable(node, "it is down"))?;
+        if !found.info.value.features.contains(FEATURE) {
+            let message = format!("the agent of node {node} is too old for guest agents and metrics");
+            return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+                .hint("upgrade the agent; its guests keep running"));
+        }
+        let options = ChannelOptions {
+            expect: Some("service/plasmavmc"),
+            ..ChannelOptions::default()
+        };
+        let dial = |server: SocketAddr| channel(&server.to_string(), Some(&self.0.reach.identity), &options);
+        let relay = self.elsewhere(node).await?.map(dial).transpose();
+        Ok(NodeCalls {
+            hub: self.clone(),
+            node: node.clone(),
+            relay: relay.map_err(|error| ApiError::internal("connecting to another server", error))?,
+        })
+    }
+
+    /// The state of a running VM's guest.
+    pub async fn guest_info(&self, vm: &VmRecord) -> Result<GuestInfo, ApiError> {
+        let node = self.calls_to(&vm.placed.node).await?;
+        let reply = node.call(Some(vm), Call::Info(GuestInfoRequest {}), INFO_TIMEOUT);
+        Ok(guest_info(reply.await?.info.unwrap_or_default()))
+    }
+
+    async fn call_connected(&self, node: &Name, mut call: GuestCall) -> Result<GuestReply, ApiError> {
+        call.call_id = uuid::Uuid::now_v7().to_string();
+        let (done, reply) = oneshot::channel();
+        lock(&self.0.guest_calls).insert(call.call_id.clone(), (node.clone(), done));
+        let _forget = Forget {
+            table: &self.0.guest_calls,
+            id: call.call_id.clone(),
+        };
+        let (session, limit) = (
+            self.connected(node)?,
+            Duration::from_millis(call.timeout_ms.into()),
+        );
+        self.tell(node, hub_message::Kind::GuestCall(call)).await?;
+        tokio::select! {
+            reply = timeout(limit + HOP_MARGIN, reply) => {
+                reply.ok().and_then(Result::ok).ok_or_else(|| unreachable(node, "it did not respond in time"))
+            }
+            () = session.to_agent.closed() => Err(unreachable(node, "its connection was closed")),
+            () = self.0.tasks.stopping() => Err(unreachable(node, "this server is shutting down")),
+        }
+    }
+}
+
+impl NodeCalls {
+    /// Makes a call about a VM, or about the node.
+    pub async fn call(
+        &self,
+        vm: Option<&VmRecord>,
+        request: Call,
+        limit: Duration,
+    ) -> Result<GuestReply, ApiError> {
+        let call = GuestCall {
+            call_id: String::new(),
+            vm_id: vm.map(|vm| vm.id.to_string()).unwrap_or_default(),
+            timeout_ms: u32::try_from(limit.as_millis()).unwrap_or(u32::MAX),
+            request: Some(request),
+        };
+        let mut reply = match &self.relay {
+            None => self.hub.call_connected(&self.node, call).await?,
+            Some(relay) => {
+                let mut relay =
+                    GuestCallsClient::new(relay.clone()).max_decoding_message_size(MAX_REPLY_BYTES);
+                let forwarded = relay.forward(ForwardedGuestCall {
+                    node: self.node.to_string(),
+                    call: Some(call),
+                });
+                let reply = timeout(limit + 2 * HOP_MARGIN, forwarded).await;
+                let reply =
+                    reply.map_err(|_| unreachable(&self.node, "its server did not respond in time"))?;
+                let failed = |status: Status| {
+                    ApiError::new(ErrorKind::Unavailable, status.message()).hint("try again")
+                };
+                reply.map_err(failed)?.into_inner()
+            }
+        };
+        match reply.failure.take() {
+            Some(failure) => Err(api_error(
+                vm.map_or(&self.node, |vm| &vm.name),
+                vm.is_some(),
+                &failure,
+            )),
+            None => Ok(reply),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl GuestCalls for Service {
+    async fn reply(&self, request: Request<GuestReply>) -> Result<Response<GuestReplyAck>, Status> {
+        let (node, reply) = (node_of(&self.0, &request)?, request.into_inner());
+        let mut calls = lock(&self.0.0.guest_calls);
+        if calls.get(&reply.call_id).is_some_and(|(asked, _)| *asked == node)
+            && let Some((_, done)) = calls.remove(&reply.call_id)
+        {
+            // The caller may have given up.
+            let _ = done.send(reply);
+        }
+        Ok(Response::new(GuestReplyAck {}))
+    }
+
+    async fn forward(&self, request: Request<ForwardedGuestCall>) -> Result<Response<GuestReply>, Status> {
+        if !actor_of(&self.0, &request)?.is_service("plasmavmc") {
+            return Err(Status::permission_denied(
+                "only PlasmaVMC servers may forward calls",
+            ));
+        }
+        let ForwardedGuestCall { node, call } = request.into_inner();
+        let (Ok(node), Some(call)) = (node.parse(), call) else {
+            return Err(Status::invalid_argument("a node and a call are required"));
+        };
+        Ok(Response::new(self.0.call_connected(&node, call).await?))
+    }
+}
+
+fn unreachable(node: &Name, why: &str) -> ApiError {
+    ApiError::new(
+        ErrorKind::Unavailable,
+        format!("the agent of node {node} is not reachable: {why}"),
+    )
+    .hint("check `hearth node list` and try again")
+}
+
+fn api_error(name: &Name, is_vm: bool, failure: &GuestFailure) -> ApiError {
+    let subject = if is_vm { "VM" } else { "node" };
+    let error = |kind| ApiError::new(kind, format!("{subject} `{name}`: {}", failure.message));
+    match failure.kind() {
+        guest_failure::Kind::Rejected => error(ErrorKind::FailedPrecondition),
+        guest_failure::Kind::NoChannel => error(ErrorKind::FailedPrecondition)
+            .hint("a QEMU VM that an older version started gets one when it is stopped and started"),
+        guest_failure::Kind::NoAgent => error(ErrorKind::FailedPrecondition).hint(format!(
+            "install qemu-guest-agent in the guest; `hearth vm start {name} --wait --wait-for guest` waits until it runs"
+        )),
+        guest_failure::Kind::NotFound => error(ErrorKind::NotFound)
+            .hint("results are kept for ten minutes, and not across a restart of the guest or its agent"),
+        guest_failure::Kind::Busy => error(ErrorKind::ResourceExhausted).hint("try again"),
+        guest_failure::Kind::Timeout => error(ErrorKind::DeadlineExceeded)
+            .hint(format!("the request may still take effect; check the guest with `hearth vm console {name}`")),
+    }
+}
+
+fn guest_info(report: GuestReport) -> GuestInfo {
+    let given = |text: String| Some(text).filter(|text| !text.is_empty());
+    let mut info = GuestInfo::default();
+    info.agent = match report.agent() {
+        Agent::NoChannel => GuestAgentState::NoChannel,
+        Agent::NotRunning => GuestAgentState::NotRunning,
+        Agent::Unresponsive => GuestAgentState::Unresponsive,
+        Agent::Connected => GuestAgentState::Connected,
+    };
+    info.boot = match report.boot() {
+        Boot::Unknown => BootState::Unknown,
+        Boot::Firmware => BootState::Firmware,
+        Boot::Started => BootState::Started,
+        Boot::Failed => BootState::Failed,
+    };
+    info.boot_failure = given(report.boot_failure);
+    info.network_active = report.network_active;
+    info.hostname = given(report.hostname);
+    (info.os_id, info.os_name, info.kernel) =
+        (given(report.os_id), given(report.os_name), given(report.kernel));
+    for reported in report.interfaces {
+        let mut interface = GuestInterface::default();
+        (interface.name, interface.mac, interface.addresses) =
+            (reported.name, reported.mac, reported.addresses);
+        info.interfaces.push(interface);
+    }
+    info
+}

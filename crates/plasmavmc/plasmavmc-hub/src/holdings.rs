@@ -1,0 +1,22 @@
+//! The gRPC service at which agents report what their nodes hold (`plasmavmc_store::recovery`).
+
+use hearth_service::error::ApiError;
+use plasmavmc_client::agent::node_holdings_server::NodeHoldings;
+use plasmavmc_client::agent::{Holdings, HoldingsReply};
+use plasmavmc_store::StoreError;
+use tonic::{Request, Response, Status};
+
+use crate::service::{Service, node_of};
+
+#[tonic::async_trait]
+impl NodeHoldings for Service {
+    async fn report(&self, request: Request<Holdings>) -> Result<Response<HoldingsReply>, Status> {
+        let node = node_of(&self.0, &request)?;
+        match self.0.0.store.take_holdings(&node, request.get_ref()).await {
+            Ok(reply) => Ok(Response::new(reply)),
+            // Trying again would not help, and one damaged record must not keep every node from connecting.
+            Err(error @ StoreError::Damaged { .. }) => Err(Status::internal(error.to_string())),
+            Err(error) => Err(ApiError::from(error).into()),
+        }
+    }
+}

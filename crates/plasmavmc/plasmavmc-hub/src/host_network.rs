@@ -1,0 +1,69 @@
+//! What agents report of their hosts' networks.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+use hearth_types::Name;
+use plasmavmc_client::agent::{BridgedLease, HostNetworkStatus};
+use plasmavmc_core::nic::MacAddress;
+use plasmavmc_store::bridge::MAX_NETWORKS;
+use plasmavmc_store::overlay::{NodeBridge, NodeNetwork};
+use plasmavmc_store::{Store, StoreError};
+
+/// Longest text that is stored.
+const MAX_TEXT: usize = 400;
+
+/// A network's number, a port's MAC address, and its leased address.
+type Lease = (u16, MacAddress, Ipv4Addr);
+
+/// The leases of one session that are in the store.
+#[derive(Debug, Default)]
+pub(super) struct Leases(BTreeSet<Lease>);
+
+fn text(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.chars().take(MAX_TEXT).collect())
+}
+
+pub(super) fn node_network(status: &HostNetworkStatus) -> NodeNetwork {
+    let address = status.address.split_once('/');
+    let bridges = status.bridges.iter().take(MAX_NETWORKS).map(|bridge| NodeBridge {
+        name: text(&bridge.name).unwrap_or_default(),
+        generation: bridge.generation,
+        error: text(&bridge.error),
+    });
+    NodeNetwork {
+        address: address.and_then(|(address, prefix)| Some((address.parse().ok()?, prefix.parse().ok()?))),
+        public_key: text(&status.public_key),
+        wireguard_missing: text(&status.wireguard_missing),
+        encrypted: status.encrypted,
+        overlay_error: text(&status.overlay_error),
+        bridges: bridges.collect(),
+    }
+}
+
+fn lease(lease: &BridgedLease) -> Option<Lease> {
+    Some((
+        lease.network.try_into().ok()?,
+        lease.mac.parse().ok()?,
+        lease.address.parse().ok()?,
+    ))
+}
+
+impl Leases {
+    /// Stores the leases that are news. The agent repeats all of them with every status.
+    pub(super) async fn record(
+        &mut self,
+        store: &Store,
+        node: &Name,
+        status: &HostNetworkStatus,
+    ) -> Result<(), StoreError> {
+        let reported: BTreeSet<Lease> = status.leases.iter().filter_map(lease).collect();
+        self.0.retain(|lease| reported.contains(lease));
+        for lease @ (number, mac, address) in reported {
+            if !self.0.contains(&lease) && store.learn_address(node, (number, mac), address).await? {
+                self.0.insert(lease);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,203 @@
+//! The bridged networks and the overlay as agents are told of them, kept by watch.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use chainfire_client::{KeyValue, ListWatchUpdate, WatchEvent};
+use hearth_service::tasks::{Tasks, chain};
+use hearth_types::Name;
+use plasmavmc_client::agent::{BridgedDhcp, BridgedNetwork, HostNetworks, Overlay, OverlayPeer};
+use plasmavmc_core::Network;
+use plasmavmc_store::bridge::{BRIDGES, BridgeRecord, BridgesRecord, HOST_NETWORKS};
+use plasmavmc_store::node::name_of;
+use plasmavmc_store::overlay::{NodeNetwork, OVERLAY, OverlayRecord};
+use plasmavmc_store::records::NodeRecord;
+use plasmavmc_store::{Store, StoreError, decode, keys, while_doing};
+use tokio::sync::watch;
+
+/// Pause before a broken watch is restarted.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// The current message; `None` until the store was read.
+pub type Current = Option<Arc<HostNetworks>>;
+
+/// The cache. Clones share it.
+#[derive(Clone, Debug)]
+pub struct HostNetworkCache {
+    current: watch::Sender<Current>,
+    shared_subnet: Network,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    bridges: BTreeMap<Name, BridgeRecord>,
+    overlay: OverlayRecord,
+    /// The routed nodes.
+    nodes: BTreeMap<Name, Option<NodeNetwork>>,
+    /// The claimed MAC addresses, by network.
+    macs: BTreeMap<u16, BTreeSet<String>>,
+}
+
+fn mac_of(key: &[u8]) -> Option<(u16, String)> {
+    let (number, mac) = std::str::from_utf8(key)
+        .ok()?
+        .strip_prefix(keys::MACS)?
+        .split_once('/')?;
+    Some((number.parse().ok()?, mac.to_owned()))
+}
+
+impl State {
+    /// Applies a key's new value, or its deletion. True if the message may have changed.
+    fn apply(&mut self, key: &[u8], kv: Option<&KeyValue>) -> Result<bool, StoreError> {
+        if key == BRIDGES.as_bytes() {
+            let record = kv.map(decode::<BridgesRecord>).transpose()?;
+            self.bridges = record.map(|record| record.value.networks).unwrap_or_default();
+        } else if key == OVERLAY.as_bytes() {
+            let record = kv.map(decode::<OverlayRecord>).transpose()?;
+            self.overlay = record.map(|record| record.value).unwrap_or_default();
+        } else if let Some((number, mac)) = mac_of(key) {
+            let macs = self.macs.entry(number).or_default();
+            return Ok(if kv.is_some() {
+                macs.insert(mac)
+            } else {
+                macs.remove(&mac)
+            });
+        } else if let Some(name) = name_of(key, "/info") {
+            // A node whose record cannot be read is no peer, and must not hold up the others.
+            let node = kv.and_then(|kv| decode::<NodeRecord>(kv).ok());
+            return Ok(match node.map(|node| node.value).filter(NodeRecord::is_routed) {
+                Some(node) => self.nodes.insert(name, node.network.clone()) != Some(node.network),
+                None => self.nodes.remove(&name).is_some(),
+            });
+        } else {
+            return Ok(false);
+        }
+        Ok(true)
+    }
+
+    fn bridge(&self, name: &Name, bridge: &BridgeRecord) -> BridgedNetwork {
+        let settings = &bridge.settings;
+        BridgedNetwork {
+            name: name.to_string(),
+            number: bridge.number.into(),
+            interface: settings.interface.to_string(),
+            uplink: settings.uplink,
+            node_interfaces: (settings.node_interfaces.iter())
+                .map(|(node, interface)| (node.to_string(), interface.to_string()))
+                .collect(),
+            vlan: settings.vlan.unwrap_or(0).into(),
+            dhcp: settings.ports.addresses.as_ref().map(|addresses| BridgedDhcp {
+                gateway: addresses
+                    .gateway
+                    .map(|gateway| gateway.to_string())
+                    .unwrap_or_default(),
+                dns_servers: addresses.dns_servers.iter().map(ToString::to_string).collect(),
+            }),
+            macs: self
+                .macs
+                .get(&bridge.number)
+                .into_iter()
+                .flatten()
+                .cloned()
+                .collect(),
+            generation: bridge.generation,
+        }
+    }
+
+    fn overlay(&self) -> Overlay {
+        let peers = self.nodes.iter().filter_map(|(name, network)| {
+            let network = network.as_ref()?;
+            Some(OverlayPeer {
+                node: name.to_string(),
+                address: network.address?.0.to_string(),
+                public_key: network.public_key.clone().unwrap_or_default(),
+            })
+        });
+        Overlay {
+            peers: peers.collect(),
+            multicast: !self.overlay.encrypted && self.nodes.values().any(Option::is_none),
+            encrypted: self.overlay.encrypted,
+            tunnel_shared: self
+                .overlay
+                .tunnels_shared(self.nodes.values().map(Option::as_ref)),
+        }
+    }
+}
+
+impl HostNetworkCache {
+    pub fn new(shared_subnet: Network) -> Self {
+        Self {
+            current: watch::Sender::new(None),
+            shared_subnet,
+        }
+    }
+
+    pub fn subscribe(&self) -> watch::Receiver<Current> {
+        self.current.subscribe()
+    }
+
+    /// Keeps the cache current until the server stops.
+    pub async fn run(self, store: Store, tasks: Tasks) {
+        while !tasks.is_stopping() {
+            let followed = async {
+                if let Err(error) = self.follow(&store).await {
+                    tracing::warn!(error = %chain(&error), "the watch of host networks failed; restarting it");
+                }
+                tokio::time::sleep(RETRY).await;
+            };
+            tokio::select! {
+                () = followed => {}
+                () = tasks.stopping() => return,
+            }
+        }
+    }
+
+    /// Loads everything, then watches until that breaks or the history is compacted.
+    async fn follow(&self, store: &Store) -> Result<(), StoreError> {
+        let failed = || while_doing("watching host networks");
+        let mut watches =
+            [HOST_NETWORKS, keys::NODES, keys::MACS].map(|prefix| store.client().list_watch(prefix));
+        let mut state = State::default();
+        for watch in &mut watches {
+            if let ListWatchUpdate::Snapshot(listing) = watch.next().await.map_err(failed())? {
+                for kv in &listing.kvs {
+                    state.apply(&kv.key, Some(kv))?;
+                }
+            }
+        }
+        self.publish(&state);
+        let [settings, nodes, macs] = &mut watches;
+        loop {
+            let update = tokio::select! {
+                update = settings.next() => update,
+                update = nodes.next() => update,
+                update = macs.next() => update,
+            };
+            let ListWatchUpdate::Events { events, .. } = update.map_err(failed())? else {
+                return Ok(());
+            };
+            let mut changed = false;
+            for event in &events {
+                changed |= match event {
+                    WatchEvent::Put { kv, .. } => state.apply(&kv.key, Some(kv))?,
+                    WatchEvent::Delete { key, .. } => state.apply(key, None)?,
+                };
+            }
+            if changed {
+                self.publish(&state);
+            }
+        }
+    }
+
+    fn publish(&self, state: &State) {
+        let bridges = state.bridges.iter();
+        let message = Some(Arc::new(HostNetworks {
+            bridges: bridges.map(|(name, bridge)| state.bridge(name, bridge)).collect(),
+            overlay: Some(state.overlay()),
+            shared_subnet: self.shared_subnet.to_string(),
+        }));
+        self.current
+            .send_if_modified(|current| std::mem::replace(current, message.clone()) != message);
+    }
+}

@@ -1,0 +1,45 @@
+//! Tokens that say which VM their holder is. The node knows the guest by its network card, this server knows the node by its
+//! certificate, and Aegis signs.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use iam_client::wire::NewVmToken;
+use iam_client::{AegisClient, ClientError};
+use plasmavmc_client::agent::VmTokenRequest;
+
+use crate::Hub;
+
+impl Hub {
+    pub(super) async fn vm_token(&self, node: &Name, asked: VmTokenRequest) -> Result<String, ApiError> {
+        let foreign = || ApiError::new(ErrorKind::NotFound, format!("node {node} has no such VM"));
+        let project = asked
+            .project
+            .parse()
+            .ok()
+            .and_then(|name| self.0.authorizer.project(&name));
+        let (project, id) = project.zip(asked.vm_id.parse().ok()).ok_or_else(foreign)?;
+        let vm = self
+            .0
+            .store
+            .vm(project.id, id)
+            .await?
+            .map(|view| view.record.value);
+        let vm = vm.filter(|vm| vm.placed.node == *node).ok_or_else(foreign)?;
+        let new = NewVmToken {
+            vm: vm.id.to_string(),
+            name: vm.name.to_string(),
+            project: project.name.to_string(),
+            audience: Some(asked.audience).filter(|audience| !audience.is_empty()),
+        };
+        let failed = |error: ClientError| match error {
+            ClientError::Api {
+                kind: ErrorKind::InvalidArgument,
+                ..
+            } => ApiError::new(ErrorKind::InvalidArgument, error.to_string()),
+            _ => ApiError::new(ErrorKind::Unavailable, "Aegis cannot issue a token now").source(error),
+        };
+        let aegis =
+            AegisClient::with_identity(&self.0.reach.aegis_url, &self.0.reach.identity).map_err(failed)?;
+        Ok(aegis.create_vm_token(&new).await.map_err(failed)?.token)
+    }
+}

@@ -1,0 +1,187 @@
+//! Every server keeps a copy of every image, so that none goes with the machine that it was imported on.
+//!
+//! A server says where it is under a lease, follows the records of images, and fetches what it lacks from the others. What comes
+//! must have the record's hash. Until then it passes its agents' requests on.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use chainfire_client::WatchOptions;
+use futures::TryStreamExt;
+use hearth_service::client::{ChannelOptions, channel};
+use hearth_service::error::ApiError;
+use hearth_service::tasks::{Tasks, chain};
+use hearth_service::tls::Identity;
+use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
+use plasmavmc_client::agent::{FetchImageRequest, ImageChunk};
+use plasmavmc_store::records::ImageRecord;
+use plasmavmc_store::watch::changed;
+use plasmavmc_store::{Store, StoreError, keys, while_doing};
+use tokio::time::{sleep, timeout};
+use tonic::Streaming;
+
+use crate::images::{ImageError, ImageFiles};
+
+/// Seconds after which a silent server is not asked any more.
+const LEASE_S: i64 = 60;
+/// Longest wait for another server's answer to begin.
+const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+/// Pause before what has failed is tried again; it doubles up to the second one.
+const RETRY: Duration = Duration::from_secs(2);
+const LONGEST_RETRY: Duration = Duration::from_secs(60);
+
+#[derive(Debug, thiserror::Error)]
+enum CopyError {
+    #[error("no reachable server has it")]
+    Nowhere,
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Image(#[from] ImageError),
+}
+
+/// This server's images, and the way to those of the others.
+#[derive(Clone)]
+pub struct ImageReplicator {
+    pub store: Store,
+    pub files: ImageFiles,
+    pub identity: Identity,
+    /// Where the others reach this server.
+    pub address: SocketAddr,
+}
+
+impl ImageReplicator {
+    /// An image's bytes from the first other server that has them.
+    pub async fn elsewhere(
+        &self,
+        request: &FetchImageRequest,
+    ) -> Result<Option<Streaming<ImageChunk>>, StoreError> {
+        let options = ChannelOptions {
+            expect: Some("service/plasmavmc"),
+            ..ChannelOptions::default()
+        };
+        let servers = self.store.servers().await?;
+        for server in servers.into_iter().filter(|server| *server != self.address) {
+            let Ok(channel) = channel(&server.to_string(), Some(&self.identity), &options) else {
+                continue;
+            };
+            let mut other = AgentHubClient::new(channel);
+            match timeout(ANSWER_LIMIT, other.fetch_image(request.clone())).await {
+                Ok(Ok(answer)) => return Ok(Some(answer.into_inner())),
+                Ok(Err(status)) => tracing::debug!(%server, %status, "no image from there"),
+                Err(_) => tracing::debug!(%server, "no answer from there"),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Runs until the server stops.
+    pub async fn keep(self, tasks: Tasks) {
+        let present = async {
+            loop {
+                if let Err(error) = self.announce(&tasks).await {
+                    tracing::warn!(error = %chain(&error), "cannot register this server");
+                }
+                sleep(RETRY).await;
+            }
+        };
+        tokio::select! {
+            () = present => {}
+            () = self.follow() => {}
+            () = tasks.stopping() => {}
+        }
+    }
+
+    /// Until the lease is lost.
+    async fn announce(&self, tasks: &Tasks) -> Result<(), StoreError> {
+        let lease = self.store.client().lease_grant(LEASE_S).await;
+        let lease = lease.map_err(while_doing("taking a lease"))?;
+        self.store.note_server(self.address, lease.id()).await?;
+        lease.keep_alive_in(tasks).lost().await;
+        Ok(())
+    }
+
+    async fn follow(&self) {
+        let (mut known, mut pause) = (BTreeSet::new(), RETRY);
+        loop {
+            let settled = match self.settle(&mut known).await {
+                Ok(settled) => settled,
+                Err(error) => {
+                    tracing::warn!(error = %chain(&error), "cannot compare the images with their records");
+                    sleep(RETRY).await;
+                    continue;
+                }
+            };
+            let options = WatchOptions::prefix(keys::ALL_IMAGES).from_revision(settled.revision + 1);
+            let mut watcher = self.store.client().watch_with(options);
+            let limit = if settled.is_whole { Duration::MAX } else { pause };
+            match timeout(limit, changed(&mut watcher)).await {
+                Ok(true) => pause = RETRY,
+                Ok(false) => sleep(RETRY).await,
+                Err(_) => pause = LONGEST_RETRY.min(2 * pause),
+            }
+        }
+    }
+
+    /// Removes only what had a record in this process's time (`known`): a store that is empty by mistake costs no image.
+    async fn settle(&self, known: &mut BTreeSet<String>) -> Result<Settled, ApiError> {
+        let (images, revision) = self.store.images_at().await?;
+        let wanted: BTreeSet<String> = images.iter().map(|image| image.value.sha256.clone()).collect();
+        for gone in known.difference(&wanted) {
+            let _changing = self.files.changing.lock().await;
+            drop_bytes(&self.files, &self.store, gone).await?;
+        }
+        *known = wanted;
+        let mut is_whole = true;
+        for image in images.iter().map(|image| &image.value) {
+            if self.files.path(&image.sha256).exists() {
+                continue;
+            }
+            match self.copy(image).await {
+                Ok(()) => tracing::info!(image = %image.name, "image copied from another server"),
+                Err(error) => {
+                    tracing::warn!(image = %image.name, error = %chain(&error), "this server has no copy of the image");
+                    is_whole = false;
+                }
+            }
+        }
+        Ok(Settled { revision, is_whole })
+    }
+
+    async fn copy(&self, image: &ImageRecord) -> Result<(), CopyError> {
+        let request = FetchImageRequest {
+            sha256: image.sha256.clone(),
+            offset: 0,
+        };
+        let chunks = self.elsewhere(&request).await?.ok_or(CopyError::Nowhere)?;
+        let bytes = chunks.map_ok(|chunk| chunk.data.into());
+        let received = self.files.receive(bytes, &image.sha256).await?;
+        let kept = self.files.keep(received).await;
+        Ok(kept.map_err(ImageError::from)?)
+    }
+}
+
+/// What a comparison of files and records has come to.
+struct Settled {
+    /// Of the records.
+    revision: i64,
+    /// No image is missing.
+    is_whole: bool,
+}
+
+/// Removes bytes that no record speaks of. The caller holds the lock on changes.
+pub async fn drop_bytes(files: &ImageFiles, store: &Store, sha256: &str) -> Result<(), ApiError> {
+    if store
+        .images()
+        .await?
+        .iter()
+        .any(|image| image.value.sha256 == sha256)
+    {
+        return Ok(());
+    }
+    files
+        .remove(sha256)
+        .await
+        .map_err(|error| ApiError::internal("deleting the image file", error))
+}

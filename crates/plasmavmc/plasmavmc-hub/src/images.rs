@@ -1,0 +1,382 @@
+//! The bytes of images on this server's disk, by their SHA-256.
+//!
+//! ```text
+//! DATA/images/SHA256        whole images; a file here is complete and has this hash
+//! DATA/images/incoming/ID/  an upload under way, and what is unpacked from it; emptied at start
+//! DATA/images/.lock         held by the one server that uses the folder
+//! ```
+//!
+//! An upload becomes an image by one rename, after it was hashed, checked or converted, and synced. The other servers
+//! copy it from here ([`crate::image_replication`]).
+
+pub mod scratch;
+
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{Stream, StreamExt};
+use plasmavmc_client::types::ImageFormat;
+use plasmavmc_image::{DataDisk, ImportError, Kind, Limits, Options, Prepared, Requirements, StoredFormat};
+use sha2::{Digest, Sha256};
+use tokio::fs::{self, File};
+use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
+use tokio::sync::{Mutex, Semaphore};
+
+pub use scratch::blocking;
+
+/// Uploads that are checked or converted at once; further ones wait.
+const MAX_CONVERSIONS: usize = 2;
+/// Longest time for unpacking and converting one upload.
+const CONVERSION_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Bytes sent to an agent at once (the protocol allows 1 MiB).
+pub const FETCH_CHUNK: usize = 256 << 10;
+
+/// How long the sender of an upload may be silent.
+pub const MAX_SILENCE: Duration = Duration::from_secs(60);
+
+/// What images are held to.
+#[derive(Clone, Copy, Debug)]
+pub struct ImageLimits {
+    pub max_bytes: u64,
+    pub max_virtual_bytes: u64,
+}
+
+/// Why bytes did not become an image. Nothing of them is left.
+#[derive(Debug, thiserror::Error)]
+pub enum ImageError {
+    #[error("the image exceeds this server's limit of {max} bytes")]
+    TooLarge { max: u64 },
+    #[error("the image's SHA-256 is {actual}, not {expected}: it was modified or truncated in transit")]
+    Checksum { expected: String, actual: String },
+    #[error("the upload was interrupted after {bytes} bytes: {why}")]
+    Broken { bytes: u64, why: String },
+    #[error(transparent)]
+    Content(#[from] ImportError),
+    #[error("cannot write the image to disk")]
+    Disk(#[from] std::io::Error),
+}
+
+/// What an upload turned out to be.
+#[derive(Debug)]
+pub struct Inspected {
+    /// The file to store: the upload, or what was made of it.
+    pub file: Incoming,
+    pub format: ImageFormat,
+    pub virtual_size_bytes: u64,
+    /// The upload's formats, outermost first.
+    pub layers: Vec<&'static str>,
+    pub warnings: Vec<String>,
+    pub kind: Kind,
+    pub requirements: Requirements,
+    pub data_disks: Vec<InspectedDisk>,
+}
+
+/// A further disk of an appliance.
+#[derive(Debug)]
+pub struct InspectedDisk {
+    /// `None` for an empty disk.
+    pub file: Option<DiskFile>,
+    pub size_bytes: u64,
+}
+
+/// A synced file in the directory of an [`Incoming`].
+#[derive(Debug)]
+pub struct DiskFile {
+    path: PathBuf,
+    pub format: ImageFormat,
+    pub sha256: String,
+    pub size_bytes: u64,
+}
+
+impl DiskFile {
+    fn of(prepared: &Prepared) -> std::io::Result<Self> {
+        let (mut file, mut hash) = (std::fs::File::open(&prepared.path)?, Sha256::new());
+        let size_bytes = std::io::copy(&mut file, &mut hash)?;
+        file.sync_all()?;
+        Ok(Self {
+            path: prepared.path.clone(),
+            format: image_format(prepared.format),
+            sha256: hex::encode(hash.finalize()),
+            size_bytes,
+        })
+    }
+}
+
+const fn image_format(format: StoredFormat) -> ImageFormat {
+    match format {
+        StoredFormat::Qcow2 => ImageFormat::Qcow2,
+        StoredFormat::Raw => ImageFormat::Raw,
+    }
+}
+
+/// The folder of images. Clones share it.
+#[derive(Clone, Debug)]
+pub struct ImageFiles {
+    folder: PathBuf,
+    limits: ImageLimits,
+    /// Locked as long as this server lives.
+    _lock: Arc<std::fs::File>,
+    /// Held while a file and its record come or go together.
+    pub changing: Arc<Mutex<()>>,
+    conversions: Arc<Semaphore>,
+}
+
+/// A file that waits to be kept, in a directory of its own that is removed with this value.
+#[derive(Debug)]
+pub struct Incoming {
+    directory: PathBuf,
+    path: PathBuf,
+    pub sha256: String,
+    pub size_bytes: u64,
+}
+
+impl Drop for Incoming {
+    fn drop(&mut self) {
+        if let Err(error) = std::fs::remove_dir_all(&self.directory) {
+            tracing::warn!(path = %self.directory.display(), %error, "cannot delete an unfinished upload; it is removed at the next start");
+        }
+    }
+}
+
+/// Stops a conversion whose request has gone away.
+struct CancelOnDrop(Arc<AtomicBool>);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+impl ImageFiles {
+    /// Opens the folder and removes what interrupted uploads have left.
+    pub async fn open(data_dir: &Path, limits: ImageLimits) -> std::io::Result<Self> {
+        let folder = data_dir.join("images");
+        fs::create_dir_all(&folder).await?;
+        let lock = std::fs::File::create(folder.join(".lock"))?;
+        lock.try_lock().map_err(|error| match error {
+            std::fs::TryLockError::WouldBlock => std::io::Error::new(
+                std::io::ErrorKind::ResourceBusy,
+                "another server uses it; give each server its own",
+            ),
+            std::fs::TryLockError::Error(error) => error,
+        })?;
+        let incoming = folder.join("incoming");
+        match fs::remove_dir_all(&incoming).await {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        fs::create_dir_all(&incoming).await?;
+        Ok(Self {
+            folder,
+            limits,
+            _lock: Arc::new(lock),
+            changing: Arc::new(Mutex::new(())),
+            conversions: Arc::new(Semaphore::new(MAX_CONVERSIONS)),
+        })
+    }
+
+    pub fn path(&self, sha256: &str) -> PathBuf {
+        self.folder.join(sha256)
+    }
+
+    /// Creates an empty file in a directory of its own. It does not await, so a cancelled request cannot leave them behind.
+    pub fn begin(&self) -> std::io::Result<(Incoming, std::fs::File)> {
+        let directory = self
+            .folder
+            .join("incoming")
+            .join(uuid::Uuid::now_v7().to_string());
+        std::fs::DirBuilder::new().mode(0o700).create(&directory)?;
+        let incoming = Incoming {
+            path: directory.join("upload"),
+            directory,
+            sha256: String::new(),
+            size_bytes: 0,
+        };
+        let mut options = std::fs::OpenOptions::new();
+        let file = options
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&incoming.path)?;
+        Ok((incoming, file))
+    }
+
+    /// Writes an upload to disk and compares its hash. It is an image only after [`Self::keep`].
+    pub async fn receive<E: std::fmt::Display>(
+        &self,
+        body: impl Stream<Item = Result<Bytes, E>>,
+        expected_sha256: &str,
+    ) -> Result<Incoming, ImageError> {
+        let incoming = self.receive_unverified(body).await?;
+        if incoming.sha256 != expected_sha256 {
+            return Err(ImageError::Checksum {
+                expected: expected_sha256.to_owned(),
+                actual: incoming.sha256.clone(),
+            });
+        }
+        Ok(incoming)
+    }
+
+    /// Like [`Self::receive`], for bytes whose SHA-256 is not known in advance.
+    pub async fn receive_unverified<E: std::fmt::Display>(
+        &self,
+        body: impl Stream<Item = Result<Bytes, E>>,
+    ) -> Result<Incoming, ImageError> {
+        let (mut incoming, file) = self.begin()?;
+        let mut file = File::from_std(file);
+        let (mut hash, mut bytes) = (Sha256::new(), 0_u64);
+        let mut body = std::pin::pin!(body);
+        while let Some(chunk) = next_chunk(&mut body, bytes).await? {
+            let chunk = chunk.map_err(|error| ImageError::Broken {
+                bytes,
+                why: error.to_string(),
+            })?;
+            bytes += chunk.len() as u64;
+            self.check_size(bytes)?;
+            hash.update(&chunk);
+            file.write_all(&chunk).await?;
+        }
+        incoming.sha256 = hex::encode(hash.finalize());
+        file.flush().await?;
+        incoming.size_bytes = bytes;
+        Ok(incoming)
+    }
+
+    /// Checks an upload, and unpacks and converts it if it is not plain qcow2 or raw.
+    pub async fn inspect(
+        &self,
+        upload: Incoming,
+        declared: Option<ImageFormat>,
+    ) -> Result<Inspected, ImageError> {
+        let slot = self.conversions.clone().acquire_owned().await;
+        let cancel = CancelOnDrop(Arc::default());
+        let (cancelled, limits) = (cancel.0.clone(), self.limits);
+        let work = tokio::task::spawn_blocking(move || {
+            let _slot = slot;
+            prepare(upload, declared, limits, &cancelled)
+        });
+        match work.await.map_err(std::io::Error::other)? {
+            Err(ImportError::Io(error)) => Err(error.into()),
+            outcome => Ok(outcome?),
+        }
+    }
+
+    /// Makes a received file an image file: it is synced and renamed, then the folder is synced.
+    pub async fn keep(&self, incoming: Incoming) -> std::io::Result<()> {
+        File::open(&incoming.path).await?.sync_all().await?;
+        fs::rename(&incoming.path, self.path(&incoming.sha256)).await?;
+        File::open(&self.folder).await?.sync_all().await
+    }
+
+    /// Keeps an upload with its data disks.
+    pub async fn keep_all(&self, inspected: Inspected) -> std::io::Result<()> {
+        for file in inspected.data_disks.iter().flat_map(|disk| &disk.file) {
+            fs::rename(&file.path, self.path(&file.sha256)).await?;
+        }
+        self.keep(inspected.file).await
+    }
+
+    /// Removes an image's bytes; that they are not here is no error.
+    pub async fn remove(&self, sha256: &str) -> std::io::Result<()> {
+        match fs::remove_file(self.path(sha256)).await {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// An image's bytes from an offset on, in chunks. `None` when they are not here.
+    pub async fn read(
+        &self,
+        sha256: &str,
+        offset: u64,
+    ) -> std::io::Result<Option<impl Stream<Item = std::io::Result<Bytes>> + Send + use<>>> {
+        if !is_sha256(sha256) {
+            return Ok(None);
+        }
+        let mut file = match File::open(self.path(sha256)).await {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+            opened => opened?,
+        };
+        file.seek(std::io::SeekFrom::Start(offset)).await?;
+        Ok(Some(futures::stream::try_unfold(file, |mut file| async move {
+            let mut chunk = bytes::BytesMut::with_capacity(FETCH_CHUNK);
+            while chunk.len() < FETCH_CHUNK && file.read_buf(&mut chunk).await? > 0 {}
+            Ok((!chunk.is_empty()).then(|| (chunk.freeze(), file)))
+        })))
+    }
+}
+
+/// The blocking part of [`ImageFiles::inspect`].
+fn prepare(
+    mut file: Incoming,
+    declared: Option<ImageFormat>,
+    limits: ImageLimits,
+    cancelled: &AtomicBool,
+) -> Result<Inspected, ImportError> {
+    let options = Options {
+        declared: declared.map(|format| match format {
+            ImageFormat::Qcow2 => StoredFormat::Qcow2,
+            ImageFormat::Raw => StoredFormat::Raw,
+        }),
+        limits: Limits {
+            max_file_bytes: limits.max_bytes,
+            max_disk_bytes: limits.max_virtual_bytes,
+            timeout: CONVERSION_TIMEOUT,
+        },
+        work_dir: &file.directory,
+        cancelled,
+    };
+    let prepared = plasmavmc_image::prepare(&file.path, &options)?;
+    if prepared.path != file.path {
+        let converted = DiskFile::of(&prepared)?;
+        (file.path, file.sha256, file.size_bytes) = (converted.path, converted.sha256, converted.size_bytes);
+    }
+    let mut data_disks = Vec::new();
+    for disk in &prepared.data_disks {
+        let (file, size_bytes) = match disk {
+            DataDisk::Image(disk) => (Some(DiskFile::of(disk)?), disk.virtual_size_bytes),
+            DataDisk::Empty(size_bytes) => (None, *size_bytes),
+        };
+        data_disks.push(InspectedDisk { file, size_bytes });
+    }
+    // The slow sync happens here, and not in `keep` under the lock on changes.
+    std::fs::File::open(&file.path)?.sync_all()?;
+    Ok(Inspected {
+        file,
+        format: image_format(prepared.format),
+        virtual_size_bytes: prepared.virtual_size_bytes,
+        layers: prepared.layers,
+        warnings: prepared.warnings,
+        kind: prepared.kind,
+        requirements: prepared.requirements,
+        data_disks,
+    })
+}
+
+/// The next piece of an upload, unless the sender has fallen silent.
+async fn next_chunk<T>(
+    body: &mut (impl Stream<Item = T> + Unpin),
+    bytes: u64,
+) -> Result<Option<T>, ImageError> {
+    let silent = |_| ImageError::Broken {
+        bytes,
+        why: format!("no data received for {} seconds", MAX_SILENCE.as_secs()),
+    };
+    tokio::time::timeout(MAX_SILENCE, body.next())
+        .await
+        .map_err(silent)
+}
+
+/// True for 64 lower-case hexadecimal digits; nothing else ever becomes a part of a path.
+pub fn is_sha256(text: &str) -> bool {
+    text.len() == 64 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+}
+
+#[cfg(test)]
+#[path = "images_tests.rs"]
+mod tests;

@@ -1,0 +1,61 @@
+//! A VM's ports in the agent protocol.
+
+use plasmavmc_client::agent::{self, Nic};
+use plasmavmc_core::NetworkMode;
+use plasmavmc_store::port::Port;
+use plasmavmc_store::records::VmRecord;
+
+use crate::config::PlasmaConfig;
+use crate::firewall::ids;
+
+/// On routed networks the gateway is also the resolver (the agent relays to FlashDNS). In QEMU's user-mode network the
+/// hypervisor assigns the guest's addresses.
+pub(super) fn nic(vm: &VmRecord, port: &Port, config: &PlasmaConfig) -> Nic {
+    let routed = vm.placed.network_mode == NetworkMode::Routed;
+    let private = port.network.as_ref();
+    let subnet = private.map(|network| network.subnet).unwrap_or(if routed {
+        config.routed_network
+    } else {
+        config.user_network
+    });
+    let gateway = subnet.gateway().to_string();
+    let options = &port.options;
+    let allowed = options.allowed.iter().map(|allowed| agent::AllowedAddress {
+        range: allowed.range.to_string(),
+        mac: allowed.mac.map(String::from).unwrap_or_default(),
+    });
+    let ranges = private
+        .iter()
+        .flat_map(|network| &network.options.secondary_ranges);
+    Nic {
+        mac: port.mac().to_string(),
+        address: port.address.to_string(),
+        prefix_length: subnet.prefix_length().into(),
+        resolvers: if routed { vec![gateway.clone()] } else { Vec::new() },
+        gateway: if routed { gateway } else { String::new() },
+        search_domain: format!("{}.{}", vm.project, config.domain),
+        network: port.network_number().unwrap_or(0).into(),
+        bridged_network: (private.filter(|_| port.bridge().is_some()))
+            .map(|network| network.name.to_string())
+            .unwrap_or_default(),
+        index: port.index.into(),
+        serial: options.serial,
+        security_groups: match port.index {
+            0 => Vec::new(),
+            _ => ids(vm.project_id, &port.security_groups),
+        },
+        allowed_addresses: allowed.collect(),
+        mtu: options.mtu.unwrap_or(0).into(),
+        network_mtu: private
+            .and_then(|network| network.options.mtu)
+            .unwrap_or(0)
+            .into(),
+        secondary_ranges: ranges.map(ToString::to_string).collect(),
+        ingress_bits_per_second: options.ingress_bits_per_second.unwrap_or(0),
+        egress_bits_per_second: options.egress_bits_per_second.unwrap_or(0),
+        ipv6_address: options
+            .ipv6
+            .map(|address| address.to_string())
+            .unwrap_or_default(),
+    }
+}

@@ -1,0 +1,128 @@
+//! The gRPC face of the hub: who is this, then hand over.
+
+use std::pin::Pin;
+
+use futures::{Stream, StreamExt};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::tasks::Kind;
+use hearth_service::tls::PeerIdentity;
+use hearth_types::Name;
+use iam_client::Actor;
+use plasmavmc_client::agent::agent_hub_server::AgentHub;
+use plasmavmc_client::agent::{
+    AgentMessage, ConsoleChunk, FetchImageRequest, HubMessage, ImageChunk, VmTokenRequest, VmTokenResponse,
+};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::{Hub, TO_AGENT_QUEUE, console, session};
+
+/// The service as tonic wants it.
+pub(super) struct Service(pub(super) Hub);
+
+pub(super) type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+/// Who calls, from the certificate.
+pub(super) fn actor_of<T>(hub: &Hub, request: &Request<T>) -> Result<Actor, Status> {
+    let missing = || {
+        ApiError::new(ErrorKind::Unauthenticated, "a node certificate is required")
+            .hint("connect with the certificate of an agent (`node/NAME`)")
+    };
+    let peer = request.extensions().get::<PeerIdentity>().ok_or_else(missing)?;
+    Ok(hub.0.authorizer.authenticate_peer(peer).map_err(ApiError::from)?)
+}
+
+/// The node of an agent.
+pub(super) fn node_of<T>(hub: &Hub, request: &Request<T>) -> Result<Name, Status> {
+    let actor = actor_of(hub, request)?;
+    actor.node().cloned().ok_or_else(|| {
+        let message = format!("`{}` is not a node agent", actor.name());
+        Status::from(ApiError::new(ErrorKind::PermissionDenied, message))
+    })
+}
+
+#[tonic::async_trait]
+impl AgentHub for Service {
+    type SessionStream = ReceiverStream<Result<HubMessage, Status>>;
+
+    async fn session(
+        &self,
+        request: Request<Streaming<AgentMessage>>,
+    ) -> Result<Response<Self::SessionStream>, Status> {
+        let node = node_of(&self.0, &request)?;
+        if let Some(address) = self.0.0.reach.address {
+            self.0
+                .0
+                .store
+                .note_hub(&node, address)
+                .await
+                .map_err(ApiError::from)?;
+        }
+        let (to_agent, messages) = mpsc::channel(TO_AGENT_QUEUE);
+        let (hub, inbound) = (self.0.clone(), request.into_inner());
+        // The answer begins at once: the agent may wait for it before it says hello.
+        self.0
+            .0
+            .tasks
+            .spawn("agent session", Kind::Background, async move {
+                session::run(hub, node, inbound, to_agent).await;
+                Ok(())
+            });
+        Ok(Response::new(ReceiverStream::new(messages)))
+    }
+
+    type ConsoleAttachStream = ReceiverStream<Result<ConsoleChunk, Status>>;
+
+    async fn console_attach(
+        &self,
+        request: Request<Streaming<ConsoleChunk>>,
+    ) -> Result<Response<Self::ConsoleAttachStream>, Status> {
+        let node = node_of(&self.0, &request)?;
+        let (to_agent, chunks) = mpsc::channel(console::QUEUE);
+        let (hub, inbound) = (self.0.clone(), request.into_inner());
+        self.0
+            .0
+            .tasks
+            .spawn("console attach", Kind::Background, async move {
+                console::attach(&hub, &node, inbound, to_agent).await;
+                Ok(())
+            });
+        Ok(Response::new(ReceiverStream::new(chunks)))
+    }
+
+    async fn vm_token(&self, request: Request<VmTokenRequest>) -> Result<Response<VmTokenResponse>, Status> {
+        let node = node_of(&self.0, &request)?;
+        let token = self.0.vm_token(&node, request.into_inner()).await?;
+        Ok(Response::new(VmTokenResponse { token }))
+    }
+
+    type FetchImageStream = Answers<ImageChunk>;
+
+    async fn fetch_image(
+        &self,
+        request: Request<FetchImageRequest>,
+    ) -> Result<Response<Self::FetchImageStream>, Status> {
+        let is_server = actor_of(&self.0, &request)?.is_service("plasmavmc");
+        if !is_server {
+            node_of(&self.0, &request)?;
+        }
+        let (images, request) = (&self.0.0.images, request.into_inner());
+        let failed = |error: std::io::Error| Status::from(ApiError::internal("reading the image", error));
+        let own = images.files.read(&request.sha256, request.offset).await;
+        let Some(bytes) = own.map_err(failed)? else {
+            // What a server asks is not passed on: it would go round.
+            if !is_server && let Some(chunks) = images.elsewhere(&request).await.map_err(ApiError::from)? {
+                return Ok(Response::new(Box::pin(chunks)));
+            }
+            let message = format!("no reachable server has image {}", request.sha256);
+            let hint = "start the node that it was imported on, or import the same file again";
+            return Err(ApiError::new(ErrorKind::NotFound, message).hint(hint).into());
+        };
+        let chunks = bytes.map(move |chunk| match chunk {
+            Ok(data) => Ok(ImageChunk { data: data.into() }),
+            Err(error) => Err(failed(error)),
+        });
+        Ok(Response::new(Box::pin(chunks)))
+    }
+}

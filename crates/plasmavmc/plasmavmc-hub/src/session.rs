@@ -1,0 +1,696 @@
+//! One agent's session.
+//!
+//! ```text
+//! agent                               hub
+//!   Hello  ──────────────────────────>  certificate and name agree, protocol fits, node registered
+//!   <─────────────────────────  Welcome
+//!   <──────────────────────── Firewall    the security groups that matter to the VMs that follow
+//!   <─────────────────────── FullSync(R)  everything assigned at revision R; what does not fit into
+//!   <───────────────────────── Delta(R)   MAX_SYNC_BYTES follows in deltas of the same revision
+//!   Inventory, Observed, ... ────────>  accepted by epoch, one transaction each
+//!   <──────────────────────── Delta(>R)  by watch
+//! ```
+//!
+//! Anything that goes wrong ends the stream; the agent comes back and both sides say everything again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use chainfire_client::{KeyValue, WatchEvent, WatchUpdate};
+use hearth_service::tasks::chain;
+use hearth_types::{Name, VmId, VolumeId};
+use plasmavmc_client::agent::{
+    self, AgentMessage, Delta, FullSync, Hello, VolumeWork, VolumeWorkResult, Welcome, agent_message,
+    hub_message,
+};
+use plasmavmc_client::edge;
+use plasmavmc_store::observe::Observed;
+use plasmavmc_store::records::{AssignRecord, EvictedRecord, VolumeRecord};
+use plasmavmc_store::security::SECURITY_GROUPS;
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::volume_sweep::VOLUMES;
+use plasmavmc_store::{StoreError, decode, keys};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tonic::{Status, Streaming};
+
+use crate::convert::{self, Unusable};
+use crate::firewall::{GroupId, Told};
+use crate::host_network::Leases;
+use crate::host_networks::Current;
+use crate::{Connected, Hub, ToAgent, lock, send};
+
+/// The version of the agent's protocol that this server speaks.
+const PROTOCOL: u32 = 1;
+/// How long an agent may take to say hello.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Largest set of assignments in one message: gRPC clients take 4 MiB unless told otherwise.
+const MAX_SYNC_BYTES: usize = 2 << 20;
+
+/// Most volumes in one message.
+const MAX_WORK: usize = 1000;
+
+/// A revision as the protocol carries it.
+fn told(revision: i64) -> u64 {
+    u64::try_from(revision).unwrap_or(0)
+}
+
+/// Why a session ended.
+#[derive(Debug, thiserror::Error)]
+enum Ended {
+    #[error("the agent closed the stream")]
+    Closed,
+    #[error("the stream failed: {}", .0.message())]
+    Broken(Status),
+    #[error("{0}")]
+    Refused(String),
+    #[error(transparent)]
+    Unusable(#[from] Unusable),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error("the assignment watch ended")]
+    Watch(#[source] chainfire_client::Error),
+    #[error("the assignment history was compacted")]
+    Compacted,
+    #[error("replaced by a newer session of the node")]
+    Replaced,
+    #[error("this server is shutting down")]
+    Stopping,
+    #[error("cannot send to the agent: {0}")]
+    Unreachable(&'static str),
+}
+
+impl Ended {
+    /// What the agent is told as the stream ends.
+    fn status(&self) -> Status {
+        let text = chain(self);
+        match self {
+            Self::Refused(_) | Self::Unusable(_) => Status::invalid_argument(text),
+            Self::Replaced => Status::already_exists(text),
+            _ => Status::unavailable(text),
+        }
+    }
+}
+
+struct Session {
+    hub: Hub,
+    node: Name,
+    to_agent: ToAgent,
+    /// The agent's incarnation.
+    reporter: String,
+    hello: Hello,
+    /// Highest revision that the agent was told of.
+    revision: i64,
+    /// The revision of the work on volumes that it was told of first.
+    work_revision: i64,
+    /// The security groups of each VM that it was told of.
+    groups: BTreeMap<String, Vec<GroupId>>,
+    /// What it was told of security groups.
+    told_groups: Told,
+    host_networks: watch::Receiver<Current>,
+    leases: Leases,
+    /// The plan of external addresses that was sent last.
+    edge_plan: Option<agent::EdgePlan>,
+}
+
+/// Runs a session to its end.
+pub(super) async fn run(hub: Hub, node: Name, mut inbound: Streaming<AgentMessage>, to_agent: ToAgent) {
+    static NEXT: AtomicU64 = AtomicU64::new(1);
+    let number = NEXT.fetch_add(1, Ordering::Relaxed);
+    let replaced = CancellationToken::new();
+    let ended = tokio::select! {
+        ended = talk(&hub, &node, &mut inbound, &to_agent, number, &replaced) => ended,
+        () = replaced.cancelled() => Ended::Replaced,
+        () = hub.0.tasks.stopping() => Ended::Stopping,
+    };
+    {
+        let mut sessions = lock(&hub.0.sessions);
+        if sessions.get(&node).is_some_and(|now| now.session == number) {
+            sessions.remove(&node);
+        }
+        hub.0
+            .metrics
+            .agent_sessions
+            .set(i64::try_from(sessions.len()).unwrap_or(i64::MAX));
+    }
+    match &ended {
+        Ended::Closed | Ended::Stopping => tracing::info!(%node, why = %ended, "agent session ended"),
+        _ => tracing::warn!(%node, why = %chain(&ended), "agent session ended"),
+    }
+    // A full queue means that the agent does not read: it will notice the end of the stream instead.
+    let _ = to_agent.try_send(Err(ended.status()));
+}
+
+async fn talk(
+    hub: &Hub,
+    node: &Name,
+    inbound: &mut Streaming<AgentMessage>,
+    to_agent: &ToAgent,
+    number: u64,
+    replaced: &CancellationToken,
+) -> Ended {
+    let begun = async {
+        let hello = hello(inbound, node).await?;
+        let mut session = Session {
+            hub: hub.clone(),
+            node: node.clone(),
+            to_agent: to_agent.clone(),
+            reporter: hello.incarnation.clone(),
+            hello,
+            revision: 0,
+            work_revision: 0,
+            groups: BTreeMap::new(),
+            told_groups: Told::new(),
+            host_networks: hub.0.host_networks.subscribe(),
+            leases: Leases::default(),
+            edge_plan: None,
+        };
+        session.welcome(number, replaced).await?;
+        Ok(session)
+    };
+    match begun.await {
+        Ok(session) => match session.serve(inbound).await {
+            Ok(never) => match never {},
+            Err(ended) => ended,
+        },
+        Err(ended) => ended,
+    }
+}
+
+async fn hello(inbound: &mut Streaming<AgentMessage>, node: &Name) -> Result<Hello, Ended> {
+    let first = tokio::time::timeout(HELLO_TIMEOUT, inbound.message())
+        .await
+        .map_err(|_| Ended::Refused("no hello within 10 seconds".to_owned()))?;
+    let Some(agent_message::Kind::Hello(hello)) = first.map_err(Ended::Broken)?.ok_or(Ended::Closed)?.kind
+    else {
+        return Err(Ended::Refused("the first message is not a hello".to_owned()));
+    };
+    if hello.node != node.as_str() {
+        let text = format!(
+            "the certificate is for node `{node}`, but the hello names `{}`",
+            hello.node
+        );
+        return Err(Ended::Refused(text));
+    }
+    if hello.incarnation.is_empty() {
+        return Err(Ended::Refused("the hello has no incarnation".to_owned()));
+    }
+    if !(hello.protocol_min..=hello.protocol_max).contains(&PROTOCOL) {
+        let text = format!(
+            "the agent speaks protocol {} to {}, this server {PROTOCOL}; upgrade the older one",
+            hello.protocol_min, hello.protocol_max
+        );
+        return Err(Ended::Refused(text));
+    }
+    Ok(hello)
+}
+
+/// A value that cannot be: sessions end by an error only.
+enum Never {}
+
+impl Session {
+    /// Registers the node, makes this its session, and tells the agent everything.
+    async fn welcome(&mut self, number: u64, replaced: &CancellationToken) -> Result<(), Ended> {
+        let status = self.hello.status.clone().unwrap_or_default();
+        if self.hub.identity().is_drill()
+            && (status.network_mode != "user" || status.storage_classes.iter().any(|class| class != "local"))
+        {
+            return Err(Ended::Refused(
+                "this cluster is a restore drill, and this agent cannot isolate its guests; upgrade it"
+                    .to_owned(),
+            ));
+        }
+        // Such an agent would send guests' traffic in the clear.
+        if status.network.is_none()
+            && status.network_mode == "routed"
+            && self.hub.0.store.overlay().await?.value.encrypted
+        {
+            return Err(Ended::Refused(
+                "the overlay is encrypted, and this agent cannot encrypt; upgrade it".to_owned(),
+            ));
+        }
+        // The agent has reported its holdings before this session.
+        self.hub.0.store.cluster(Some(&self.node)).await?;
+        self.register(&status).await?;
+        let connected = Connected {
+            session: number,
+            to_agent: self.to_agent.clone(),
+            replaced: replaced.clone(),
+        };
+        let older = {
+            let mut sessions = lock(&self.hub.0.sessions);
+            let older = sessions.insert(self.node.clone(), connected);
+            self.hub
+                .0
+                .metrics
+                .agent_sessions
+                .set(i64::try_from(sessions.len()).unwrap_or(i64::MAX));
+            older
+        };
+        if let Some(older) = older {
+            older.replaced.cancel();
+        }
+        tracing::info!(node = %self.node, incarnation = %self.reporter, "agent connected");
+        let welcome = Welcome {
+            protocol: PROTOCOL,
+            server: self.hub.0.server.clone(),
+        };
+        self.tell(hub_message::Kind::Welcome(welcome)).await?;
+        self.send_host_networks().await?;
+        let assignments = self.hub.0.store.assignments(&self.node).await?;
+        self.revision = assignments.revision;
+        let mut all: Vec<_> = assignments
+            .vms
+            .iter()
+            .map(|vm| convert::assignment(vm, &self.node, &self.hub.0.config))
+            .collect();
+        // Also where nothing of it is left any more: that it is gone may have been said to nobody.
+        let evicted = self.hub.0.store.all_evicted(&self.node).await?;
+        all.extend(
+            evicted
+                .iter()
+                .filter(|(_, one)| self.may_remove(one))
+                .map(|(vm, one)| convert::removal(*vm, one.epoch, one)),
+        );
+        if self.keeps_security_groups() {
+            // Before anything is known, everybody would be shut out.
+            let known = self
+                .hub
+                .0
+                .firewall
+                .subscribe()
+                .wait_for(|change| *change > 0)
+                .await
+                .is_ok();
+            assert!(known, "the picture of security groups lives as long as the hub");
+        }
+        self.note_groups(&all, &[]);
+        self.tell_groups(true).await?;
+        let mut parts = convert::in_parts(all, MAX_SYNC_BYTES).into_iter();
+        let sync = FullSync {
+            revision: told(self.revision),
+            assignments: parts.next().unwrap_or_default(),
+        };
+        self.tell(hub_message::Kind::FullSync(sync)).await?;
+        for upserts in parts {
+            self.tell_delta(upserts, Vec::new()).await?;
+        }
+        if self.keeps_volumes() {
+            let (revision, work) = self.hub.0.store.volume_work(&self.node).await?;
+            self.work_revision = revision;
+            let mut parts = work.chunks(MAX_WORK);
+            let first = parts.next().unwrap_or_default();
+            self.tell_work(first, Vec::new(), true).await?;
+            for part in parts {
+                self.tell_work(part, Vec::new(), false).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends the bridged networks and the overlay, as soon as they are known, to an agent that has a use for them.
+    async fn send_host_networks(&mut self) -> Result<(), Ended> {
+        let current =
+            (self.host_networks.wait_for(Option::is_some).await.ok()).and_then(|current| current.clone());
+        let is_supported = self
+            .hello
+            .status
+            .as_ref()
+            .is_some_and(|status| status.network.is_some());
+        match current.filter(|_| is_supported) {
+            Some(current) => {
+                self.tell(hub_message::Kind::HostNetworks((*current).clone()))
+                    .await
+            }
+            None => Ok(()),
+        }
+    }
+
+    fn has_trash(&self) -> bool {
+        self.hello
+            .features
+            .iter()
+            .any(|feature| feature == plasmavmc_client::trash::FEATURE)
+    }
+
+    /// An older agent would destroy a superseded disk, so that stays in place until the agent is upgraded.
+    fn may_remove(&self, evicted: &EvictedRecord) -> bool {
+        evicted.trash_item.is_none() || self.has_trash()
+    }
+
+    fn keeps_volumes(&self) -> bool {
+        self.hello.features.iter().any(|feature| feature == VOLUMES)
+    }
+
+    fn keeps_security_groups(&self) -> bool {
+        self.hello
+            .features
+            .iter()
+            .any(|feature| feature == SECURITY_GROUPS)
+    }
+
+    /// Notes which security groups matter to this node.
+    fn note_groups(&mut self, upserts: &[agent::Assignment], removed_vm_ids: &[String]) {
+        for vm in removed_vm_ids {
+            self.groups.remove(vm);
+        }
+        for vm in upserts {
+            let groups = vm.spec.iter().flat_map(|spec| {
+                let secondary = spec.secondary_nics.iter().flat_map(|nic| &nic.security_groups);
+                spec.security_groups.iter().chain(secondary)
+            });
+            self.groups.insert(vm.vm_id.clone(), groups.cloned().collect());
+        }
+    }
+
+    /// Tells what has changed of the security groups that matter to this node, or all of it.
+    async fn tell_groups(&mut self, full: bool) -> Result<(), Ended> {
+        if !self.keeps_security_groups() {
+            return Ok(());
+        }
+        let used: BTreeSet<GroupId> = self.groups.values().flatten().cloned().collect();
+        let news = self.hub.0.firewall.news(&used, &mut self.told_groups);
+        if news.is_none() && !full {
+            return Ok(());
+        }
+        let news = agent::Firewall {
+            full,
+            ..news.unwrap_or_default()
+        };
+        for part in convert::firewall_parts(news, MAX_SYNC_BYTES) {
+            self.tell(hub_message::Kind::Firewall(part)).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends the node's plan of external addresses if it has changed.
+    async fn send_edge_plan(&mut self) -> Result<(), Ended> {
+        let is_supported = self.hello.features.iter().any(|feature| feature == edge::FEATURE);
+        match self.hub.0.edge.plan(&self.node) {
+            Some(plan) if is_supported && self.edge_plan.as_ref() != Some(&plan) => {
+                self.edge_plan = Some(plan.clone());
+                self.tell(hub_message::Kind::EdgePlan(plan)).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    async fn tell_work(
+        &self,
+        work: &[VolumeRecord],
+        removed_volume_ids: Vec<String>,
+        full: bool,
+    ) -> Result<(), Ended> {
+        let work = VolumeWork {
+            tasks: work.iter().map(convert::volume_task).collect(),
+            removed_volume_ids,
+            full,
+        };
+        self.tell(hub_message::Kind::VolumeWork(work)).await
+    }
+
+    /// Work that has been given to this node, changed or taken back.
+    async fn work_changed(&self, events: &[WatchEvent]) -> Result<(), Ended> {
+        let (mut work, mut removed): (Vec<VolumeRecord>, Vec<String>) = Default::default();
+        for event in events {
+            match event {
+                WatchEvent::Put { kv, .. } => {
+                    if let Some(record) = self.hub.0.store.worked_volume(kv, &self.node).await? {
+                        work.retain(|known| known.id != record.id);
+                        work.push(record);
+                    }
+                }
+                WatchEvent::Delete { key, .. } => {
+                    if let Some(id) = keys::last::<VolumeId>(key) {
+                        work.retain(|known| known.id != id);
+                        removed.push(id.to_string());
+                    }
+                }
+            }
+        }
+        self.hub.0.store.fail_points().reach("volume.telling").await;
+        self.tell_work(&work, removed, false).await
+    }
+
+    async fn volume_worked(&self, result: &VolumeWorkResult) -> Result<(), Ended> {
+        let Ok(volume) = result.volume_id.parse::<VolumeId>() else {
+            return Err(Ended::Refused(format!(
+                "invalid volume id `{}`",
+                result.volume_id
+            )));
+        };
+        let report = convert::keeper_report(result);
+        let store = &self.hub.0.store;
+        store.fail_points().reach("volume.heard").await;
+        let known = store.volume_worked(&self.node, volume, &report, now_ms()).await?;
+        if !known {
+            self.tell_work(&[], vec![volume.to_string()], false).await?;
+        }
+        Ok(())
+    }
+
+    /// Tells of changes up to `self.revision`.
+    async fn tell_delta(
+        &self,
+        upserts: Vec<agent::Assignment>,
+        removed_vm_ids: Vec<String>,
+    ) -> Result<(), Ended> {
+        let delta = Delta {
+            revision: told(self.revision),
+            upserts,
+            removed_vm_ids,
+        };
+        self.tell(hub_message::Kind::Delta(delta)).await
+    }
+
+    async fn serve(mut self, inbound: &mut Streaming<AgentMessage>) -> Result<Never, Ended> {
+        let prefix = keys::assigned_to(&self.node);
+        let mut watcher = self.hub.0.store.client().watch(prefix, self.revision + 1);
+        let work = keys::volume_work_of(&self.node);
+        let mut work = self.hub.0.store.client().watch(work, self.work_revision + 1);
+        let mut purges = self
+            .hub
+            .0
+            .store
+            .client()
+            .watch(plasmavmc_store::trash::SYNC_SIGNAL, self.revision + 1);
+        let mut firewall = self.hub.0.firewall.subscribe();
+        // What has happened since the greeting counts, too.
+        firewall.mark_changed();
+        let mut edge = self.hub.0.edge.subscribe();
+        edge.mark_changed();
+        loop {
+            tokio::select! {
+                message = inbound.message() => {
+                    let message = message.map_err(Ended::Broken)?.ok_or(Ended::Closed)?;
+                    self.heard(message).await?;
+                }
+                update = watcher.next() => match update.map_err(Ended::Watch)? {
+                    WatchUpdate::Events { revision, events } => self.changed(revision, &events).await?,
+                    WatchUpdate::Progress { .. } => {}
+                    WatchUpdate::Compacted { .. } => return Err(Ended::Compacted),
+                },
+                update = work.next(), if self.keeps_volumes() => match update.map_err(Ended::Watch)? {
+                    WatchUpdate::Events { events, .. } => self.work_changed(&events).await?,
+                    WatchUpdate::Progress { .. } => {}
+                    WatchUpdate::Compacted { .. } => return Err(Ended::Compacted),
+                },
+                update = purges.next(), if self.has_trash() => match update.map_err(Ended::Watch)? {
+                    WatchUpdate::Events { .. } => self.tell(hub_message::Kind::SyncTrash(true)).await?,
+                    WatchUpdate::Progress { .. } => {}
+                    WatchUpdate::Compacted { .. } => return Err(Ended::Compacted),
+                },
+                Ok(()) = edge.changed() => self.send_edge_plan().await?,
+                Ok(()) = self.host_networks.changed() => self.send_host_networks().await?,
+                // It cannot end before the hub does.
+                Ok(()) = firewall.changed() => self.tell_groups(false).await?,
+            }
+        }
+    }
+
+    async fn tell(&self, kind: hub_message::Kind) -> Result<(), Ended> {
+        send(&self.to_agent, kind).await.map_err(Ended::Unreachable)
+    }
+
+    async fn register(&self, status: &agent::NodeStatus) -> Result<(), Ended> {
+        let hello = &self.hello;
+        let record = convert::node_record(status, &hello.agent_version, &hello.boot_id, &hello.features)?;
+        self.hub
+            .0
+            .store
+            .node_is_up(&self.node, &self.reporter, now_ms())
+            .await?;
+        Ok(self.hub.0.store.register_node(&self.node, &record).await?)
+    }
+
+    async fn heard(&mut self, message: AgentMessage) -> Result<(), Ended> {
+        match message.kind {
+            Some(agent_message::Kind::Inventory(inventory)) => {
+                for orphan in &inventory.orphans {
+                    tracing::warn!(node = %self.node, orphan, "the agent reported an unowned resource");
+                }
+                for seen in &inventory.vms {
+                    self.observed(seen).await?;
+                }
+                Ok(())
+            }
+            Some(agent_message::Kind::Observed(seen)) => self.observed(&seen).await,
+            Some(agent_message::Kind::VolumeResult(result)) => self.volume_worked(&result).await,
+            Some(agent_message::Kind::EdgeStatus(status)) => {
+                let record = crate::edge::status_record(&status);
+                Ok(self
+                    .hub
+                    .0
+                    .store
+                    .set_edge_status(&self.node, record.as_ref())
+                    .await?)
+            }
+            Some(agent_message::Kind::Status(status)) => {
+                self.register(&status).await?;
+                let network = status.network.unwrap_or_default();
+                Ok(self
+                    .leases
+                    .record(&self.hub.0.store, &self.node, &network)
+                    .await?)
+            }
+            Some(agent_message::Kind::ActionResult(result)) => {
+                if let Some(waiter) = lock(&self.hub.0.acts).remove(&result.action_id) {
+                    // Nobody may be waiting any more.
+                    let _ = waiter.send(result);
+                }
+                Ok(())
+            }
+            Some(agent_message::Kind::AckRevision(revision)) => {
+                tracing::trace!(node = %self.node, revision, "assignments taken over");
+                Ok(())
+            }
+            Some(agent_message::Kind::Hello(_)) => Err(Ended::Refused("duplicate hello".to_owned())),
+            // A message of a newer agent; what matters to us it also says in the old way.
+            None => Ok(()),
+        }
+    }
+
+    async fn observed(&self, seen: &agent::Observed) -> Result<(), Ended> {
+        let Ok(vm) = seen.vm_id.parse::<VmId>() else {
+            return Err(Ended::Refused(format!("invalid VM id `{}`", seen.vm_id)));
+        };
+        if let Some(passage) = &seen.passage {
+            let report = convert::migration_report(passage);
+            let store = &self.hub.0.store;
+            let concerned = store
+                .migration_reported(&self.node, vm, &report, now_ms())
+                .await?;
+            if passage.arriving {
+                // It says nothing about the VM, which is elsewhere.
+                return if concerned {
+                    Ok(())
+                } else {
+                    self.not_assigned(vm, seen).await
+                };
+            }
+        }
+        // First, so that whoever sees a rollback or clone end finds the VM free for the next request.
+        if let Some(report) = &seen.snapshots {
+            let store = &self.hub.0.store;
+            store
+                .snapshots_heard(&self.node, (vm, seen.epoch), report, now_ms())
+                .await?;
+        }
+        let record = convert::observed_record(seen, &self.reporter)?;
+        let metrics = &self.hub.0.metrics;
+        match self
+            .hub
+            .0
+            .store
+            .observe(&self.node, vm, &record, &convert::volumes_seen(seen))
+            .await?
+        {
+            Observed::Accepted => drop(metrics.observations_accepted.inc()),
+            Observed::Released => {
+                metrics.observations_accepted.inc();
+                metrics.vms_released.inc();
+                tracing::info!(%vm, node = %self.node, "VM deleted and its resources released");
+            }
+            Observed::Refused(why) => {
+                metrics.observations_refused.inc();
+                tracing::debug!(%vm, node = %self.node, %why, "report refused");
+            }
+            Observed::NotAssigned => self.not_assigned(vm, seen).await?,
+        }
+        Ok(())
+    }
+
+    /// What was taken away from this node is removed there; anything else is left to people.
+    async fn not_assigned(&self, vm: VmId, seen: &agent::Observed) -> Result<(), Ended> {
+        let store = &self.hub.0.store;
+        let evicted = store.evicted(&self.node, vm).await?;
+        let gone = seen.state() == agent::VmState::Gone;
+        match evicted {
+            Some(evicted) if !gone && !self.may_remove(&evicted) => Ok(()),
+            Some(evicted) if !gone && seen.epoch <= evicted.epoch => {
+                tracing::warn!(%vm, node = %self.node, epoch = seen.epoch, "the VM runs on another node; removing its leftovers");
+                let removal = convert::removal(vm, seen.epoch, &evicted);
+                self.tell_delta(vec![removal], Vec::new()).await
+            }
+            evicted => {
+                if evicted.is_some() {
+                    store.forget_evicted(&self.node, vm).await?;
+                }
+                self.tell_delta(Vec::new(), vec![vm.to_string()]).await
+            }
+        }
+    }
+
+    async fn changed(&mut self, revision: i64, events: &[WatchEvent]) -> Result<(), Ended> {
+        let (mut upserts, mut removed): (Vec<agent::Assignment>, Vec<String>) = Default::default();
+        for event in events {
+            match event {
+                WatchEvent::Put { kv, .. } => {
+                    if let Some(vm) = self.assignment(kv).await? {
+                        // A batch may hold several versions of one assignment; what is read now is the newest.
+                        upserts.retain(|known| known.vm_id != vm.vm_id);
+                        upserts.push(vm);
+                    }
+                }
+                WatchEvent::Delete { key, .. } => {
+                    if let Some(id) = keys::last::<VmId>(key) {
+                        let vm = id.to_string();
+                        upserts.retain(|known| known.vm_id != vm);
+                        // What has moved on is removed at once: its disks are elsewhere.
+                        let evicted = self.hub.0.store.evicted(&self.node, id).await?;
+                        match evicted.filter(|evicted| self.may_remove(evicted)) {
+                            Some(evicted) => upserts.push(convert::removal(id, evicted.epoch, &evicted)),
+                            None => removed.push(vm),
+                        }
+                    }
+                }
+            }
+        }
+        self.revision = revision;
+        self.hub.0.store.fail_points().reach("assign.telling").await;
+        self.note_groups(&upserts, &removed);
+        self.tell_groups(false).await?;
+        let mut parts = convert::in_parts(upserts, MAX_SYNC_BYTES).into_iter();
+        self.tell_delta(parts.next().unwrap_or_default(), removed).await?;
+        for upserts in parts {
+            self.tell_delta(upserts, Vec::new()).await?;
+        }
+        Ok(())
+    }
+
+    async fn assignment(&self, kv: &KeyValue) -> Result<Option<agent::Assignment>, Ended> {
+        let assign: AssignRecord = decode(kv)?.value;
+        let Some(vm) = keys::last::<VmId>(&kv.key) else {
+            return Ok(None);
+        };
+        let record = self
+            .hub
+            .0
+            .store
+            .assigned_vm(assign.project_id, vm, &self.node)
+            .await?;
+        Ok(record.map(|record| convert::assignment(&record, &self.node, &self.hub.0.config)))
+    }
+}

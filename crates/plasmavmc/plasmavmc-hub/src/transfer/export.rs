@@ -1,0 +1,170 @@
+//! Reading disks as they were at one point in time.
+
+use bytes::Bytes;
+use hearth_service::error::ApiError;
+use hearth_types::Name;
+use plasmavmc_client::agent::transfer_extent::Content;
+use plasmavmc_client::agent::{TransferCheckpoint, TransferExtent, TransferRequest};
+use plasmavmc_store::records::{VmRecord, VolumeRecord};
+
+use super::{CHUNK_BYTES, Connection, Frame, Item, ItemInfo, vm_request, volume_request};
+use crate::Hub;
+
+/// Tracks changes from this export on. All names are 1 to 64 letters, digits and hyphens.
+#[derive(Clone, Debug)]
+pub struct Checkpoint {
+    /// Checkpoints of different series, such as backup targets, do not disturb each other.
+    pub series: String,
+    /// Never used before.
+    pub name: String,
+    /// The last export that the caller has stored completely. A disk whose changes since then are unknown is exported in full.
+    pub since: Option<String>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct ExportOptions {
+    pub checkpoint: Option<Checkpoint>,
+    /// Export this item alone.
+    pub only: Option<Item>,
+}
+
+/// A range of an item. It begins at a multiple of [`CHUNK_BYTES`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Extent {
+    /// One chunk, which is short only at the end of the item.
+    Data(Bytes),
+    Zero(u64),
+    /// The same as at [`Checkpoint::since`].
+    Unchanged(u64),
+}
+
+impl Extent {
+    pub fn len(&self) -> u64 {
+        match self {
+            Self::Data(data) => data.len() as u64,
+            Self::Zero(length) | Self::Unchanged(length) => *length,
+        }
+    }
+}
+
+/// An export in progress.
+pub struct Export {
+    pub items: Vec<ItemInfo>,
+    pub running: bool,
+    /// The guest agent froze the file systems for the point in time.
+    pub frozen: bool,
+    connection: Connection,
+    /// The item and offset of the next extent.
+    position: (usize, u64),
+}
+
+impl Hub {
+    /// Begins to export a running or stopped VM.
+    pub async fn export_vm(&self, vm: &VmRecord, options: ExportOptions) -> Result<Export, ApiError> {
+        let request = TransferRequest {
+            items: options.only.iter().map(|item| item.to_wire(0)).collect(),
+            checkpoint: options.checkpoint.map(|checkpoint| TransferCheckpoint {
+                series: checkpoint.series,
+                name: checkpoint.name,
+                since: checkpoint.since.unwrap_or_default(),
+            }),
+            ..vm_request(vm)?
+        };
+        Export::open(self, &vm.placed.node, request).await
+    }
+
+    /// Begins to export a detached volume on a node that can open it.
+    pub async fn export_volume(&self, volume: &VolumeRecord, node: &Name) -> Result<Export, ApiError> {
+        Export::open(self, node, volume_request(volume)).await
+    }
+}
+
+impl Export {
+    async fn open(hub: &Hub, node: &Name, request: TransferRequest) -> Result<Self, ApiError> {
+        let (connection, ready) = Connection::open(hub, node, Frame::Export(request)).await?;
+        let items: Option<Vec<_>> = ready.items.into_iter().map(ItemInfo::from_wire).collect();
+        let items = items.filter(|items| !items.is_empty());
+        Ok(Self {
+            items: items.ok_or_else(|| connection.violation("its list of disks is invalid"))?,
+            running: ready.running,
+            frozen: ready.frozen,
+            connection,
+            position: (0, 0),
+        })
+    }
+
+    /// The size of the first item; there always is one.
+    pub fn first_size(&self) -> u64 {
+        self.items.first().map_or(0, |item| item.size_bytes)
+    }
+
+    /// The next extent, with its item's index and its offset. Extents cover each item in turn, without gaps. `None`
+    /// means that the export is complete and valid; do not call again after it.
+    pub async fn next(&mut self) -> Result<Option<(usize, u64, Extent)>, ApiError> {
+        while self
+            .items
+            .get(self.position.0)
+            .is_some_and(|item| item.size_bytes == self.position.1)
+        {
+            self.position = (self.position.0 + 1, 0);
+        }
+        let (index, offset) = self.position;
+        match (self.connection.receive().await?, self.items.get(index)) {
+            (Frame::Done(_), None) => Ok(None),
+            (Frame::Extent(wire), Some(item)) => {
+                let (extent, length) = checked(wire, self.position, item)
+                    .ok_or_else(|| self.connection.violation("an extent does not fit the disk"))?;
+                self.position.1 += length;
+                Ok(Some((index, offset, extent)))
+            }
+            _ => Err(self.connection.violation("the extents do not cover the disks")),
+        }
+    }
+}
+
+/// The extent and its length, if it is valid at `position`.
+fn checked(wire: TransferExtent, position: (usize, u64), item: &ItemInfo) -> Option<(Extent, u64)> {
+    let left = item.size_bytes - position.1;
+    let (length, extent) = match wire.content? {
+        Content::Data(data) if data.len() as u64 <= CHUNK_BYTES => {
+            (data.len() as u64, Extent::Data(data.into()))
+        }
+        Content::ZeroBytes(length) => (length, Extent::Zero(length)),
+        Content::UnchangedBytes(length) if item.incremental => (length, Extent::Unchanged(length)),
+        Content::Data(_) | Content::UnchangedBytes(_) => return None,
+    };
+    let fits = length == left || (0 < length && length < left && length.is_multiple_of(CHUNK_BYTES));
+    (fits && (wire.item as usize, wire.offset) == position).then_some((extent, length))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_aligned_contiguous_extents_inside_the_disk_are_accepted() {
+        let item = ItemInfo {
+            item: Item::Root,
+            size_bytes: 2 * CHUNK_BYTES + 512,
+            incremental: false,
+        };
+        let length = |index, offset, content| {
+            let wire = TransferExtent {
+                item: index,
+                offset,
+                content: Some(content),
+            };
+            checked(wire, (1, CHUNK_BYTES), &item).map(|(_, length)| length)
+        };
+        for good in [CHUNK_BYTES, CHUNK_BYTES + 512] {
+            assert_eq!(length(1, CHUNK_BYTES, Content::ZeroBytes(good)), Some(good));
+        }
+        for bad in [0, 512, 2 * CHUNK_BYTES, u64::MAX] {
+            assert_eq!(length(1, CHUNK_BYTES, Content::ZeroBytes(bad)), None);
+        }
+        assert_eq!(length(0, CHUNK_BYTES, Content::ZeroBytes(CHUNK_BYTES)), None);
+        assert_eq!(length(1, 0, Content::ZeroBytes(CHUNK_BYTES)), None);
+        assert_eq!(length(1, CHUNK_BYTES, Content::UnchangedBytes(CHUNK_BYTES)), None);
+        assert_eq!(length(1, CHUNK_BYTES, Content::Data(vec![1; 512])), None);
+    }
+}

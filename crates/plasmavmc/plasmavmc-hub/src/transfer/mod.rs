@@ -1,0 +1,169 @@
+//! Reads and writes the disks and state files of VMs and volumes, through the agent of their node.
+//!
+//! Entry points: [`Hub::export_vm`] and [`Hub::import_vm`], and their counterparts for a detached volume. They work on
+//! any server. Callers check permissions. A VM has one transfer at a time; starting, stopping, migrating or deleting it
+//! cancels the transfer, and so does dropping the handle. The protocol is in `proto/hearth/agent/v1/transfer.proto`.
+
+pub mod export;
+pub mod import;
+
+use std::time::Duration;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, VolumeId};
+use plasmavmc_client::agent::transfer_frame::Kind as Frame;
+use plasmavmc_client::agent::{TransferFrame, TransferItem, TransferReady, TransferRequest, transfer_item};
+use plasmavmc_store::records::{VmRecord, VolumeRecord};
+use tokio::time::timeout;
+
+use crate::{Hub, Pipe, volume_task};
+
+pub use export::{Checkpoint, Export, ExportOptions, Extent};
+pub use import::Import;
+
+/// The agent feature that transfers need.
+pub const FEATURE: &str = "disk_transfer";
+/// Exported extents begin at multiples of this, and no extent has more data.
+pub const CHUNK_BYTES: u64 = 4 << 20;
+/// How long an agent may neither send nor read. A busy agent sends heartbeats.
+const SILENCE_LIMIT: Duration = Duration::from_secs(180);
+
+/// A disk or state file of a VM.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Item {
+    /// The disk that the VM boots from, also if that is a volume.
+    Root,
+    Volume(VolumeId),
+    /// UEFI variables or TPM state, by file name.
+    State(String),
+}
+
+/// An item of an export.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ItemInfo {
+    pub item: Item,
+    pub size_bytes: u64,
+    /// It may have [`Extent::Unchanged`] extents, and has the size that it had at the earlier checkpoint.
+    pub incremental: bool,
+}
+
+impl Item {
+    fn to_wire(&self, size_bytes: u64) -> TransferItem {
+        let kind = match self {
+            Self::Root => transfer_item::Kind::Root(true),
+            Self::Volume(id) => transfer_item::Kind::VolumeId(id.to_string()),
+            Self::State(name) => transfer_item::Kind::StateFile(name.clone()),
+        };
+        TransferItem {
+            kind: Some(kind),
+            size_bytes,
+            incremental: false,
+        }
+    }
+}
+
+impl ItemInfo {
+    fn from_wire(wire: TransferItem) -> Option<Self> {
+        let item = match wire.kind? {
+            transfer_item::Kind::Root(_) => Item::Root,
+            transfer_item::Kind::VolumeId(id) => Item::Volume(id.parse().ok()?),
+            transfer_item::Kind::StateFile(name) => Item::State(name),
+        };
+        Some(Self {
+            item,
+            size_bytes: wire.size_bytes,
+            incremental: wire.incremental,
+        })
+    }
+}
+
+fn vm_request(vm: &VmRecord) -> Result<TransferRequest, ApiError> {
+    // The disks of an unfinished clone or rollback are not the VM's yet. It ends by itself, so callers may retry.
+    vm.check_disks_idle().map_err(|mut busy| {
+        busy.kind = ErrorKind::Unavailable;
+        busy
+    })?;
+    Ok(TransferRequest {
+        vm_id: vm.id.to_string(),
+        epoch: vm.placed.epoch,
+        generation: vm.generation,
+        ..TransferRequest::default()
+    })
+}
+
+fn volume_request(volume: &VolumeRecord) -> TransferRequest {
+    TransferRequest {
+        volume: volume_task(volume).volume,
+        ..TransferRequest::default()
+    }
+}
+
+/// An open transfer.
+struct Connection {
+    pipe: Pipe,
+    node: Name,
+}
+
+impl Connection {
+    /// Sends the request and waits until the agent is ready.
+    async fn open(hub: &Hub, node: &Name, request: Frame) -> Result<(Self, TransferReady), ApiError> {
+        let mut connection = Self {
+            pipe: hub.open_transfer(node).await?,
+            node: node.clone(),
+        };
+        connection.send(request).await?;
+        match connection.receive().await? {
+            Frame::Ready(ready) => Ok((connection, ready)),
+            _ => Err(connection.violation("it did not accept the request")),
+        }
+    }
+
+    async fn send(&mut self, frame: Frame) -> Result<(), ApiError> {
+        let to_agent = self.pipe.to_agent.clone();
+        let sent = to_agent.send(TransferFrame { kind: Some(frame) });
+        // An agent speaks out of turn only to fail, and its reason is better than "the stream was closed".
+        tokio::select! {
+            biased;
+            Ok(()) = sent => Ok(()),
+            received = self.receive() => Err(match received {
+                Ok(_) => self.violation("it sent a frame out of turn"),
+                Err(error) => error,
+            }),
+            () = tokio::time::sleep(SILENCE_LIMIT) => Err(self.interrupted("the agent is not reading")),
+        }
+    }
+
+    async fn receive(&mut self) -> Result<Frame, ApiError> {
+        loop {
+            let frame = match timeout(SILENCE_LIMIT, self.pipe.from_agent.message()).await {
+                Ok(Ok(Some(frame))) => frame,
+                Ok(Ok(None) | Err(_)) => return Err(self.interrupted("the connection to the agent was lost")),
+                Err(_) => return Err(self.interrupted("the agent stopped responding")),
+            };
+            match frame.kind {
+                None => {}
+                Some(Frame::Failed(failure)) if failure.temporary => {
+                    return Err(self.interrupted(&failure.message));
+                }
+                Some(Frame::Failed(failure)) => {
+                    let message = format!(
+                        "the disk transfer on node {} failed: {}",
+                        self.node, failure.message
+                    );
+                    return Err(ApiError::new(ErrorKind::FailedPrecondition, message));
+                }
+                Some(frame) => return Ok(frame),
+            }
+        }
+    }
+
+    fn interrupted(&self, why: &str) -> ApiError {
+        let message = format!("the disk transfer on node {} did not complete: {why}", self.node);
+        ApiError::new(ErrorKind::Unavailable, message).hint("try again")
+    }
+
+    fn violation(&self, what: &str) -> ApiError {
+        let cause = format!("the agent of node {} broke the protocol: {what}", self.node);
+        ApiError::internal("transferring a disk", std::io::Error::other(cause))
+    }
+}

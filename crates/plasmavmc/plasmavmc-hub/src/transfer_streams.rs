@@ -1,0 +1,198 @@
+//! Connects a disk transfer to a node's agent, directly or through the server that the agent is connected to.
+//!
+//! ```text
+//! server ──Relay(node)──> the agent's server ──open_transfer(id)──> agent
+//!                                          ^ <──────Attach(id)──────┘
+//! ```
+
+use std::net::SocketAddr;
+
+use hearth_service::client::{ChannelOptions, channel};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::tasks::Kind;
+use hearth_types::Name;
+use plasmavmc_client::agent::disk_transfer_client::DiskTransferClient;
+use plasmavmc_client::agent::disk_transfer_server::DiskTransfer;
+use plasmavmc_client::agent::transfer_frame::Kind as Frame;
+use plasmavmc_client::agent::{TransferFailure, TransferFrame, hub_message};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::service::{Answers, Service, actor_of, node_of};
+use crate::transfer::FEATURE;
+use crate::{ANSWER_TIMEOUT, Forget, Hub, MAX_MESSAGE_BYTES, lock};
+
+/// Frames waiting to be sent; each has up to 4 MiB.
+const QUEUE: usize = 2;
+
+/// Both directions of a transfer. Dropping it cancels the transfer.
+pub struct Pipe {
+    pub to_agent: mpsc::Sender<TransferFrame>,
+    pub from_agent: Streaming<TransferFrame>,
+}
+
+/// A transfer that waits for its agent.
+pub(super) struct Waiting {
+    node: Name,
+    pipe: oneshot::Sender<Pipe>,
+}
+
+fn unreachable(node: &Name, why: &str) -> ApiError {
+    let message = format!("cannot reach the agent of node {node} for a disk transfer: {why}");
+    ApiError::new(ErrorKind::Unavailable, message).hint("check `hearth node list` and try again")
+}
+
+impl Hub {
+    /// Opens a transfer to a node's agent, wherever it is connected.
+    pub async fn open_transfer(&self, node: &Name) -> Result<Pipe, ApiError> {
+        let known = self.0.store.node(node).await?;
+        if known.is_none_or(|known| !known.info.value.features.contains(FEATURE)) {
+            let message = format!("the agent of node {node} is too old to transfer disks");
+            return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+                .hint("upgrade the agent; its guests keep running"));
+        }
+        match self.elsewhere(node).await? {
+            Some(server) => self.open_relay(node, server).await,
+            None => self.open_direct(node).await,
+        }
+    }
+
+    async fn open_direct(&self, node: &Name) -> Result<Pipe, ApiError> {
+        let id = uuid::Uuid::now_v7().to_string();
+        let (pipe, attached) = oneshot::channel();
+        let node_name = node.clone();
+        lock(&self.0.transfers).insert(
+            id.clone(),
+            Waiting {
+                node: node_name,
+                pipe,
+            },
+        );
+        let _forget = Forget {
+            table: &self.0.transfers,
+            id: id.clone(),
+        };
+        self.tell(node, hub_message::Kind::OpenTransfer(id)).await?;
+        let attached = timeout(ANSWER_TIMEOUT, attached).await.ok().and_then(Result::ok);
+        attached.ok_or_else(|| unreachable(node, "it did not respond in time"))
+    }
+
+    async fn open_relay(&self, node: &Name, server: SocketAddr) -> Result<Pipe, ApiError> {
+        let options = ChannelOptions {
+            expect: Some("service/plasmavmc"),
+            ..ChannelOptions::default()
+        };
+        let channel = channel(&server.to_string(), Some(&self.0.reach.identity), &options)
+            .map_err(|error| unreachable(node, &error.to_string()))?;
+        let mut client = DiskTransferClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
+        let (to_agent, queue) = mpsc::channel(QUEUE);
+        let kind = Some(Frame::Relay(node.to_string()));
+        // The queue is empty and its receiver is held here.
+        let _ = to_agent.try_send(TransferFrame { kind });
+        let response = timeout(ANSWER_TIMEOUT, client.relay(ReceiverStream::new(queue))).await;
+        let response = response.map_err(|_| unreachable(node, "its server did not respond in time"))?;
+        let response = response.map_err(|status| unreachable(node, status.message()))?;
+        Ok(Pipe {
+            to_agent,
+            from_agent: response.into_inner(),
+        })
+    }
+}
+
+async fn first_frame(inbound: &mut Streaming<TransferFrame>) -> Result<Option<Frame>, Status> {
+    let frame = timeout(ANSWER_TIMEOUT, inbound.message()).await;
+    let frame = frame.map_err(|_| Status::deadline_exceeded("the first frame was not received"))??;
+    Ok(frame.and_then(|frame| frame.kind))
+}
+
+async fn forward(mut from: Streaming<TransferFrame>, to: mpsc::Sender<TransferFrame>) {
+    while let Ok(Some(frame)) = from.message().await {
+        if to.send(frame).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Carries frames both ways until the agent closes its stream, which it does once the other side has closed its own.
+async fn relay(hub: &Hub, node: &Name, inbound: Streaming<TransferFrame>, out: mpsc::Sender<TransferFrame>) {
+    match hub.open_direct(node).await {
+        Ok(pipe) => {
+            tokio::join!(forward(inbound, pipe.to_agent), forward(pipe.from_agent, out));
+        }
+        Err(error) => {
+            let kind = Some(Frame::Failed(TransferFailure {
+                message: error.to_string(),
+                temporary: true,
+            }));
+            // The requester may have gone away.
+            let _ = out.send(TransferFrame { kind }).await;
+        }
+    }
+}
+
+fn responses() -> (mpsc::Sender<TransferFrame>, Response<Answers<TransferFrame>>) {
+    let (out, queue) = mpsc::channel(QUEUE);
+    (out, Response::new(Box::pin(ReceiverStream::new(queue).map(Ok))))
+}
+
+#[tonic::async_trait]
+impl DiskTransfer for Service {
+    type AttachStream = Answers<TransferFrame>;
+
+    async fn attach(
+        &self,
+        request: Request<Streaming<TransferFrame>>,
+    ) -> Result<Response<Self::AttachStream>, Status> {
+        let node = node_of(&self.0, &request)?;
+        let mut from_agent = request.into_inner();
+        let Some(Frame::Attach(id)) = first_frame(&mut from_agent).await? else {
+            return Err(Status::invalid_argument("the first frame must name the transfer"));
+        };
+        let unknown = || Status::not_found("no such transfer is waiting for this node");
+        let mut transfers = lock(&self.0.0.transfers);
+        let ours = transfers.get(&id).is_some_and(|waiting| waiting.node == node);
+        let waiting = ours
+            .then(|| transfers.remove(&id))
+            .flatten()
+            .ok_or_else(unknown)?;
+        let (to_agent, response) = responses();
+        let pipe = Pipe { to_agent, from_agent };
+        waiting.pipe.send(pipe).map_err(|_| unknown())?;
+        Ok(response)
+    }
+
+    type RelayStream = Answers<TransferFrame>;
+
+    async fn relay(
+        &self,
+        request: Request<Streaming<TransferFrame>>,
+    ) -> Result<Response<Self::RelayStream>, Status> {
+        if !actor_of(&self.0, &request)?.is_service("plasmavmc") {
+            return Err(Status::permission_denied(
+                "only a PlasmaVMC server may relay a transfer",
+            ));
+        }
+        let mut inbound = request.into_inner();
+        let node = match first_frame(&mut inbound).await? {
+            Some(Frame::Relay(node)) => node.parse::<Name>().ok(),
+            _ => None,
+        };
+        let node = node.ok_or_else(|| Status::invalid_argument("the first frame must name the node"))?;
+        let (out, response) = responses();
+        let hub = self.0.clone();
+        self.0
+            .0
+            .tasks
+            .spawn("transfer relay", Kind::Background, async move {
+                tokio::select! {
+                    () = relay(&hub, &node, inbound, out) => {}
+                    () = hub.0.tasks.stopping() => {}
+                }
+                Ok(())
+            });
+        Ok(response)
+    }
+}

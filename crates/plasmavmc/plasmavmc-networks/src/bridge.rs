@@ -1,0 +1,415 @@
+//! Bridged networks. Cluster administrators manage them; a project sees those that are offered to it, without the hosts' details.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use chainfire_client::{Compare, Op, Retry};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, NameError, ProjectId};
+use iam_client::OpContext;
+use plasmavmc_client::bridges::{
+    BridgedAddresses, BridgedNetwork, BridgedNetworkConfig, BridgedNetworkCreate, BridgedNetworkNode,
+};
+use plasmavmc_core::bridge::{BridgeValueError, LanAddresses, VLAN_RANGE};
+use plasmavmc_store::bridge::{
+    BRIDGES, BridgeRecord, BridgeSettings, BridgesRecord, MAX_NETWORKS, NO_PROJECT, VmBridge, has_no_ports,
+};
+use plasmavmc_store::node::NodeSnapshot;
+use plasmavmc_store::records::{NumberRecord, VERSION, VmRecord};
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::time::{now_ms, rfc3339};
+use plasmavmc_store::{Store, Stored, encode, keys, unchanged};
+use plasmavmc_vms::App;
+use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
+use plasmavmc_vms::vm::invalid;
+
+/// Most projects, and most nodes, that a network names. All networks must fit into one record.
+const MAX_NAMED: usize = 128;
+
+fn missing(name: &str) -> ApiError {
+    ApiError::new(ErrorKind::NotFound, format!("bridged network `{name}` not found"))
+        .hint("list them with `hearth bridge list`")
+}
+
+fn busy() -> ApiError {
+    ApiError::new(
+        ErrorKind::Unavailable,
+        "too many concurrent changes to the bridged networks",
+    )
+    .hint("try again")
+}
+
+fn refused(error: BridgeValueError) -> ApiError {
+    let text = error.to_string();
+    match text.rsplit_once("; ") {
+        Some((what, hint)) => invalid(what).hint(hint),
+        None => invalid(text),
+    }
+}
+
+fn name(text: &str) -> Result<Name, ApiError> {
+    text.parse()
+        .map_err(|error: NameError| invalid(error.to_string()))
+}
+
+fn projects(app: &App, config: &BridgedNetworkConfig) -> Result<Option<BTreeSet<ProjectId>>, ApiError> {
+    if config.all_projects {
+        let both = || invalid("give either `all_projects` or `projects`");
+        return config.projects.is_empty().then_some(None).ok_or_else(both);
+    }
+    let id = |text: &String| {
+        let project = app.authorizer().project(&name(text)?);
+        let missing = || {
+            invalid(format!("project `{text}` not found")).hint("list projects with `hearth project list`")
+        };
+        project.map(|project| project.id).ok_or_else(missing)
+    };
+    config
+        .projects
+        .iter()
+        .map(id)
+        .collect::<Result<_, ApiError>>()
+        .map(Some)
+}
+
+fn addresses(app: &App, given: &BridgedAddresses) -> Result<LanAddresses, ApiError> {
+    let parsed = LanAddresses::parse(
+        &given.subnet,
+        &given.range,
+        given.gateway.as_deref(),
+        &given.dns_servers,
+    );
+    let (parsed, shared) = (parsed.map_err(refused)?, app.config().routed_network);
+    if parsed.subnet.overlaps(shared) {
+        return Err(
+            invalid(format!("{} overlaps the shared network {shared}", parsed.subnet))
+                .hint("give the subnet of the LAN"),
+        );
+    }
+    Ok(parsed)
+}
+
+fn settings(app: &App, config: &BridgedNetworkConfig) -> Result<BridgeSettings, ApiError> {
+    let ((Some(interface), None) | (None, Some(interface))) = (&config.bridge, &config.uplink) else {
+        return Err(invalid("a bridged network needs either `bridge` or `uplink`")
+            .hint("name an existing bridge such as vmbr0, or an interface to put into a new one"));
+    };
+    if let Some(vlan) = config.vlan.filter(|vlan| !VLAN_RANGE.contains(vlan)) {
+        return Err(
+            invalid(format!("invalid VLAN ID {vlan}")).hint("use 1 to 4094, or omit it for untagged frames")
+        );
+    }
+    if config.projects.len().max(config.node_interfaces.len()) > MAX_NAMED {
+        return Err(invalid(format!(
+            "a bridged network can name at most {MAX_NAMED} projects and {MAX_NAMED} nodes"
+        ))
+        .hint("offer it to all projects, or give the interface the same name on all nodes"));
+    }
+    let mut node_interfaces = BTreeMap::new();
+    for (node, interface) in &config.node_interfaces {
+        node_interfaces.insert(name(node)?, interface.parse().map_err(refused)?);
+    }
+    Ok(BridgeSettings {
+        interface: interface.parse().map_err(refused)?,
+        uplink: config.uplink.is_some(),
+        node_interfaces,
+        vlan: config.vlan,
+        projects: projects(app, config)?,
+        ports: VmBridge {
+            addresses: config
+                .addresses
+                .as_ref()
+                .map(|given| addresses(app, given))
+                .transpose()?,
+            custom_macs: config.custom_macs,
+        },
+    })
+}
+
+/// Refuses a second network on the same LAN: its VMs would count as `outside` for those of the first.
+fn check_unique(bridges: &BridgesRecord, name: &Name, new: &BridgeSettings) -> Result<(), ApiError> {
+    let mut others = bridges.networks.iter().filter(|(other, _)| *other != name);
+    match others
+        .find(|(_, other)| other.settings.interface == new.interface && other.settings.vlan == new.vlan)
+    {
+        Some((other, _)) => {
+            let message = format!(
+                "bridged network `{other}` already uses `{}` with the same VLAN",
+                new.interface
+            );
+            Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("offer that network to more projects"))
+        }
+        None => Ok(()),
+    }
+}
+
+/// What a project may know about a network.
+fn summary(name: &Name, bridge: &BridgeRecord) -> BridgedNetwork {
+    let (mut shown, ports) = (BridgedNetwork::default(), &bridge.settings.ports);
+    shown.name = name.to_string();
+    shown.created_at = rfc3339(bridge.created_at_ms);
+    shown.config.vlan = bridge.settings.vlan;
+    shown.config.custom_macs = ports.custom_macs;
+    shown.config.addresses = ports.addresses.as_ref().map(|addresses| {
+        let mut shown = BridgedAddresses::default();
+        shown.subnet = addresses.subnet.to_string();
+        shown.range = addresses.range();
+        shown.gateway = addresses.gateway.map(|gateway| gateway.to_string());
+        shown.dns_servers = addresses.dns_servers.iter().map(ToString::to_string).collect();
+        shown
+    });
+    shown
+}
+
+fn on_node(name: &Name, bridge: &BridgeRecord, node: &NodeSnapshot) -> BridgedNetworkNode {
+    let info = &node.info.value;
+    let mut reports = info.network.iter().flat_map(|network| &network.bridges);
+    let report =
+        reports.find(|report| report.name == name.as_str() && report.generation == bridge.generation);
+    let mut shown = BridgedNetworkNode::default();
+    shown.node = node.name.to_string();
+    shown.reason = if !node.alive {
+        Some("the node is down".to_owned())
+    } else if !info.is_routed() {
+        Some("its agent does not run as root".to_owned())
+    } else if info.network.is_none() {
+        Some("its agent is too old; run `hearth cluster upgrade`".to_owned())
+    } else {
+        report.and_then(|report| report.error.clone())
+    };
+    let state = match (&shown.reason, report) {
+        (Some(_), _) => "unavailable",
+        (None, Some(_)) => "ready",
+        (None, None) => "pending",
+    };
+    shown.state = state.to_owned();
+    shown
+}
+
+fn details(app: &App, name: &Name, bridge: &BridgeRecord, nodes: &[NodeSnapshot]) -> BridgedNetwork {
+    let (mut shown, settings) = (summary(name, bridge), &bridge.settings);
+    let interface = Some(settings.interface.to_string());
+    (shown.config.bridge, shown.config.uplink) = if settings.uplink {
+        (None, interface)
+    } else {
+        (interface, None)
+    };
+    shown.config.node_interfaces = (settings.node_interfaces.iter())
+        .map(|(node, interface)| (node.to_string(), interface.to_string()))
+        .collect();
+    shown.config.all_projects = settings.projects.is_none();
+    let projects = settings.projects.iter().flatten();
+    let projects = projects.filter_map(|id| app.authorizer().project_by_id(*id));
+    shown.config.projects = projects.map(|project| project.name.to_string()).collect();
+    shown.config.projects.sort();
+    shown.nodes = nodes.iter().map(|node| on_node(name, bridge, node)).collect();
+    shown
+}
+
+fn find(bridges: &BridgesRecord, name: &str) -> Result<(Name, BridgeRecord), ApiError> {
+    let found = bridges.networks.iter().find(|(known, _)| known.as_str() == name);
+    let (name, bridge) = found.ok_or_else(|| missing(name))?;
+    Ok((name.clone(), bridge.clone()))
+}
+
+/// Writes the networks if they are as they were read.
+async fn write(
+    store: &Store,
+    bridges: &Stored<BridgesRecord>,
+    mut change: WriteSet,
+) -> Result<bool, ApiError> {
+    change.guards.push(unchanged(BRIDGES, bridges.revision));
+    change.writes.push(if bridges.value.networks.is_empty() {
+        Op::delete(BRIDGES)
+    } else {
+        encode(BRIDGES, &bridges.value)?
+    });
+    Ok(store.commit("writing the bridged networks", change).await?)
+}
+
+/// Fails if a network has VMs; otherwise returns the guard that it has none.
+async fn check_unused(
+    store: &Store,
+    name: &Name,
+    bridge: &BridgeRecord,
+    refusal: &str,
+) -> Result<Compare, ApiError> {
+    match store.bridged_ports(bridge.number).await?.len() {
+        0 => Ok(has_no_ports(bridge.number)),
+        count => {
+            let message = format!("bridged network `{name}` still has {count} VMs, so {refusal}");
+            Err(
+                ApiError::new(ErrorKind::FailedPrecondition, message).hint(format!(
+                    "delete them or their NICs first; `hearth bridge show {name}` lists them"
+                )),
+            )
+        }
+    }
+}
+
+pub async fn create(
+    app: &App,
+    ctx: &OpContext,
+    request: &BridgedNetworkCreate,
+    key: &IdempotencyKey,
+) -> Result<BridgedNetwork, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.bridge.set")?;
+    let (name, settings) = (name(&request.name)?, settings(app, &request.config)?);
+    let once = Once::new(store, None, key, "create_bridged_network", request)?;
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(earlier) = once.earlier().await? {
+            return Ok(earlier);
+        }
+        let (mut bridges, nodes) = (store.bridges().await?, store.nodes().await?);
+        if let Some(known) = bridges.value.networks.get(&name) {
+            if known.settings != settings {
+                let message = format!("bridged network `{name}` already exists with other settings");
+                return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+                    .hint("change it with `hearth bridge update`"));
+            }
+            let answer = details(app, &name, known, &nodes);
+            if once
+                .keep(&answer, vec![unchanged(BRIDGES, bridges.revision)])
+                .await?
+            {
+                return Ok(answer);
+            }
+            continue;
+        }
+        check_unique(&bridges.value, &name, &settings)?;
+        store.check_all_reported().await?;
+        let number = store.free_network_number().await?;
+        let number = number.filter(|_| bridges.value.networks.len() < MAX_NETWORKS).ok_or_else(|| {
+            let message = format!("the cluster has reached its limit of {MAX_NETWORKS} bridged networks, or 65535 networks in all");
+            ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete unused networks")
+        })?;
+        let bridge = BridgeRecord {
+            number,
+            // Never that of a deleted network with the same name.
+            generation: now_ms().unsigned_abs(),
+            created_at_ms: now_ms(),
+            settings: settings.clone(),
+        };
+        let answer = details(app, &name, &bridge, &nodes);
+        bridges.value.networks.insert(name.clone(), bridge);
+        let (mut change, number) = (once.write_set(&answer)?, keys::network_number(number));
+        let owner = NumberRecord {
+            version: VERSION,
+            project_id: NO_PROJECT,
+        };
+        change.guards.push(Compare::absent(&number));
+        change.writes.push(encode(&number, &owner)?);
+        if write(store, &bridges, change).await? {
+            return Ok(answer);
+        }
+    }
+    Err(busy())
+}
+
+pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<BridgedNetwork>, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.bridge.list")?;
+    let (networks, nodes) = (store.bridges().await?.value.networks, store.nodes().await?);
+    Ok(networks
+        .iter()
+        .map(|(name, bridge)| details(app, name, bridge, &nodes))
+        .collect())
+}
+
+pub async fn list_in_project(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+) -> Result<Vec<BridgedNetwork>, ApiError> {
+    let scope = app.in_project(ctx, "vmc.bridge.list", project)?;
+    let networks = scope.store.bridges().await?.value.networks;
+    let offered = networks
+        .iter()
+        .filter(|(_, bridge)| bridge.is_offered_to(scope.project.id));
+    Ok(offered.map(|(name, bridge)| summary(name, bridge)).collect())
+}
+
+pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<BridgedNetwork, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.bridge.list")?;
+    let (name, bridge) = find(&store.bridges().await?.value, name)?;
+    let mut shown = details(app, &name, &bridge, &store.nodes().await?);
+    for port in store.bridged_ports(bridge.number).await? {
+        let vm = store.get::<VmRecord>(&keys::vm(port.project_id, port.vm)).await?;
+        shown
+            .vms
+            .extend(vm.map(|vm| format!("{}/{}", vm.value.project, vm.value.name)));
+    }
+    shown.vms.sort();
+    Ok(shown)
+}
+
+/// Whether VMs that are on the network could not stay as they are.
+fn moves_ports(old: &BridgeSettings, new: &BridgeSettings) -> bool {
+    let keeps_addresses = match (&old.ports.addresses, &new.ports.addresses) {
+        (Some(old), Some(new)) => {
+            old.subnet == new.subnet && new.contains(old.first) && new.contains(old.last)
+        }
+        (old, new) => old == new,
+    };
+    (&old.interface, old.uplink, old.vlan) != (&new.interface, new.uplink, new.vlan) || !keeps_addresses
+}
+
+pub async fn update(
+    app: &App,
+    ctx: &OpContext,
+    name: &str,
+    config: &BridgedNetworkConfig,
+    key: &IdempotencyKey,
+) -> Result<BridgedNetwork, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.bridge.set")?;
+    let settings = settings(app, config)?;
+    let once = Once::new(store, None, key, "update_bridged_network", &(name, config))?;
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(earlier) = once.earlier().await? {
+            return Ok(earlier);
+        }
+        let mut bridges = store.bridges().await?;
+        let (name, mut bridge) = find(&bridges.value, name)?;
+        check_unique(&bridges.value, &name, &settings)?;
+        let mut unused = None;
+        if moves_ports(&bridge.settings, &settings) {
+            let refusal = "its interface, VLAN and subnet cannot change, and its range can only grow";
+            unused = Some(check_unused(store, &name, &bridge, refusal).await?);
+        }
+        bridge.settings = settings.clone();
+        bridge.generation += 1;
+        let answer = details(app, &name, &bridge, &store.nodes().await?);
+        bridges.value.networks.insert(name, bridge);
+        let mut change = once.write_set(&answer)?;
+        change.guards.extend(unused);
+        if write(store, &bridges, change).await? {
+            return Ok(answer);
+        }
+    }
+    Err(busy())
+}
+
+pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
+    let store = app.in_cluster(ctx, "vmc.bridge.delete")?;
+    let once = Once::new(store, None, key, "delete_bridged_network", &name)?;
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(()) = once.earlier().await? {
+            return Ok(());
+        }
+        let mut bridges = store.bridges().await?;
+        let (name, bridge) = find(&bridges.value, name)?;
+        let mut change = once.write_set(&())?;
+        change
+            .guards
+            .push(check_unused(store, &name, &bridge, "it cannot be deleted").await?);
+        change
+            .writes
+            .push(Op::delete(keys::network_number(bridge.number)));
+        bridges.value.networks.remove(&name);
+        if write(store, &bridges, change).await? {
+            return Ok(());
+        }
+    }
+    Err(busy())
+}

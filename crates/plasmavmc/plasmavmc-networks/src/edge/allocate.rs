@@ -1,0 +1,143 @@
+//! Chooses the pool and the address of a new floating IP or load balancer.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use plasmavmc_client::edge::AddressKind;
+use plasmavmc_store::edge::{Allocation, Pool};
+use plasmavmc_store::time::now_ms;
+use plasmavmc_vms::vm::invalid;
+
+use super::project::{Project, count, precondition};
+
+/// Most floating IPs of a project.
+const MAX_FLOATING_IPS: u32 = 256;
+/// Most load balancers of a project.
+const MAX_LOAD_BALANCERS: u32 = 64;
+const LIST_HINT: &str = "list the project's pools with `hearth ip-pool list`";
+
+/// What a request says about its address.
+#[derive(Clone, Copy)]
+pub(super) struct AddressRequest<'a> {
+    pool: Option<&'a str>,
+    address: Option<IpAddr>,
+}
+
+pub(super) fn parse_address(text: &str) -> Result<IpAddr, ApiError> {
+    text.parse()
+        .map_err(|_| invalid(format!("`{text:.64}` is not an IP address")).hint("write it like 192.0.2.10"))
+}
+
+impl<'a> AddressRequest<'a> {
+    pub(super) fn new(pool: Option<&'a str>, address: Option<&str>) -> Result<Self, ApiError> {
+        let address = address.map(parse_address).transpose()?;
+        Ok(Self { pool, address })
+    }
+
+    pub(super) fn is_met_by(self, allocation: &Allocation) -> bool {
+        self.pool.is_none_or(|pool| pool == allocation.pool.as_str())
+            && self.address.is_none_or(|address| address == allocation.address)
+    }
+}
+
+impl Project {
+    /// Needs the addresses of all projects in the snapshot.
+    pub(super) fn allocate(
+        &self,
+        kind: AddressKind,
+        request: AddressRequest<'_>,
+    ) -> Result<Allocation, ApiError> {
+        self.check_quota(kind)?;
+        let (name, pool) = self.choose_pool(request)?;
+        let records = self.snapshot.projects.values();
+        let allocations = records.flat_map(|record| record.value.allocations().into_values());
+        let taken: BTreeSet<IpAddr> = allocations.map(|allocation| allocation.address).collect();
+        let address = match request.address {
+            Some(address) if !pool.contains(address) => {
+                return Err(invalid(format!("{address} is not in IP pool `{name}`")).hint(LIST_HINT));
+            }
+            Some(address) if taken.contains(&address) => {
+                let message = format!("{address} is already allocated");
+                return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+                    .hint("omit the address to get a free one"));
+            }
+            Some(address) => address,
+            None => pool
+                .ranges
+                .iter()
+                .find_map(|range| range.first_free(&taken))
+                .ok_or_else(|| {
+                    ApiError::new(
+                        ErrorKind::ResourceExhausted,
+                        format!("IP pool `{name}` has no free address"),
+                    )
+                    .hint("release an address, or ask an administrator to add a range")
+                })?,
+        };
+        Ok(Allocation {
+            address,
+            pool: name.clone(),
+            created_at_ms: now_ms(),
+        })
+    }
+
+    fn check_quota(&self, kind: AddressKind) -> Result<(), ApiError> {
+        let record = &self.record;
+        let (what, used, quota, limit) = match kind {
+            AddressKind::FloatingIp => {
+                let used = record.floating_ips.len();
+                ("floating IPs", used, record.limits.floating_ips, MAX_FLOATING_IPS)
+            }
+            AddressKind::LoadBalancer => {
+                let used = record.load_balancers.len();
+                (
+                    "load balancers",
+                    used,
+                    record.limits.load_balancers,
+                    MAX_LOAD_BALANCERS,
+                )
+            }
+        };
+        let (bound, allowed) = match quota {
+            Some(quota) if quota <= limit => ("its quota", quota),
+            _ => ("the limit", limit),
+        };
+        if count(used) < allowed {
+            return Ok(());
+        }
+        let message = format!(
+            "project `{}` has {used} {what}, and {bound} is {allowed}",
+            record.project
+        );
+        Err(ApiError::new(ErrorKind::ResourceExhausted, message)
+            .hint("delete unused ones; `hearth quota show` shows the quota"))
+    }
+
+    fn choose_pool(&self, request: AddressRequest<'_>) -> Result<(&Name, &Pool), ApiError> {
+        let project = &self.record.project;
+        let pools = self.snapshot.pools.value.pools.iter();
+        let offered: Vec<(&Name, &Pool)> = pools.filter(|(_, pool)| pool.is_offered_to(self.id)).collect();
+        let mut pools = offered.iter().copied();
+        match (request.pool, request.address, offered.as_slice()) {
+            (Some(wanted), ..) => pools.find(|(name, _)| name.as_str() == wanted).ok_or_else(|| {
+                let message = format!("IP pool `{wanted:.64}` not found in project `{project}`");
+                ApiError::new(ErrorKind::NotFound, message).hint(LIST_HINT)
+            }),
+            (None, _, []) => Err(
+                precondition(format!("no IP pool is offered to project `{project}`")).hint(
+                    "an administrator offers one with `hearth ip-pool create` or `hearth ip-pool update`",
+                ),
+            ),
+            (None, Some(address), _) => pools.find(|(_, pool)| pool.contains(address)).ok_or_else(|| {
+                invalid(format!("{address} is in no IP pool of project `{project}`")).hint(LIST_HINT)
+            }),
+            (None, None, [only]) => Ok(*only),
+            (None, None, _) => pools.find(|(_, pool)| pool.default).ok_or_else(|| {
+                invalid(format!("project `{project}` has several IP pools and no default"))
+                    .hint("name one with `--pool`; `hearth ip-pool list` lists them")
+            }),
+        }
+    }
+}

@@ -1,0 +1,276 @@
+//! Floating IPs.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use iam_client::OpContext;
+use plasmavmc_client::edge::{
+    AddressKind, FloatingIp as Wire, FloatingIpAttach, FloatingIpCreate, FloatingIpUpdate, PortForward,
+};
+use plasmavmc_store::edge::{FloatingIp, Forward};
+use plasmavmc_store::time::rfc3339;
+use plasmavmc_vms::App;
+use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::vm::invalid;
+
+use super::allocate::AddressRequest;
+use super::project::{Change, Project, check_agents, parse_name, precondition};
+
+const MAX_DESCRIPTION_CHARS: usize = 256;
+
+fn check_description(text: &str) -> Result<(), ApiError> {
+    if text.chars().count() > MAX_DESCRIPTION_CHARS || text.contains(char::is_control) {
+        return Err(
+            invalid("the description is too long or has control characters").hint(format!(
+                "use one line of at most {MAX_DESCRIPTION_CHARS} characters"
+            )),
+        );
+    }
+    Ok(())
+}
+
+impl Project {
+    /// A copy of a floating IP; [`Self::put_floating_ip`] stores it again.
+    pub(super) fn floating_ip(&self, name: &str) -> Result<(Name, FloatingIp), ApiError> {
+        let found = self
+            .record
+            .floating_ips
+            .iter()
+            .find(|(known, _)| known.as_str() == name);
+        found.map(|(name, ip)| (name.clone(), ip.clone())).ok_or_else(|| {
+            let message = format!(
+                "floating IP `{name:.64}` not found in project `{}`",
+                self.record.project
+            );
+            ApiError::new(ErrorKind::NotFound, message)
+                .hint("list floating IPs with `hearth floating-ip list`")
+        })
+    }
+
+    fn put_floating_ip(&mut self, app: &App, name: Name, ip: FloatingIp) -> Wire {
+        let shown = self.show_floating_ip(app, &name, &ip);
+        self.record.floating_ips.insert(name, ip);
+        shown
+    }
+
+    pub(super) fn show_forward(&self, forward: &Forward) -> PortForward {
+        let mut shown = PortForward::default();
+        shown.protocol = forward.protocol;
+        shown.port = forward.port;
+        shown.last_port = forward.last_port;
+        shown.vm = self.vm_name(forward.target);
+        shown.nic = forward.target.nic;
+        shown.target_port = forward.target_port;
+        shown
+    }
+
+    fn show_floating_ip(&self, app: &App, name: &Name, ip: &FloatingIp) -> Wire {
+        let address = ip.allocation.address;
+        let targets = ip
+            .attached
+            .iter()
+            .chain(ip.forwards.iter().map(|forward| &forward.target));
+        let nodes: Vec<&Name> = targets
+            .filter_map(|target| Some(&self.vms.get(&target.vm)?.node))
+            .collect();
+        // Other nodes have not yet reported that they gave it up.
+        let statuses: Vec<_> = self
+            .statuses(address)
+            .filter(|(node, _)| nodes.contains(node))
+            .collect();
+        let announcer = statuses.iter().find(|(_, status)| status.announced);
+        let mut shown = Wire::default();
+        shown.name = name.to_string();
+        shown.address = address.to_string();
+        shown.pool = ip.allocation.pool.to_string();
+        shown.dns_name = self
+            .record
+            .address_name(AddressKind::FloatingIp, name)
+            .dns_name(&app.config().domain);
+        shown.description.clone_from(&ip.description);
+        shown.vm = ip.attached.map(|target| self.vm_name(target));
+        shown.nic = ip.attached.map(|target| target.nic);
+        shown.forwards = ip
+            .forwards
+            .iter()
+            .map(|forward| self.show_forward(forward))
+            .collect();
+        shown.node = announcer.map(|(node, _)| node.to_string());
+        shown.problem = statuses.iter().find_map(|(_, status)| status.problem.clone());
+        shown.created_at = rfc3339(ip.allocation.created_at_ms);
+        shown
+    }
+
+    fn attach(&self, name: &Name, ip: &mut FloatingIp, vm: &str, nic: u8) -> Result<(), ApiError> {
+        let address = ip.allocation.address;
+        let target = self.target(vm, nic, address)?;
+        if !ip.forwards.is_empty() {
+            return Err(
+                precondition(format!("floating IP `{name}` has port forwards")).hint(format!(
+                    "delete them first; `hearth floating-ip show {name}` lists them"
+                )),
+            );
+        }
+        let rival = self.record.floating_ips.iter().find(|(other, ip)| {
+            *other != name
+                && ip.attached == Some(target)
+                && ip.allocation.address.is_ipv4() == address.is_ipv4()
+        });
+        if let Some((other, _)) = rival {
+            return Err(precondition(format!(
+                "NIC {nic} of VM `{vm}` already has floating IP `{other}`"
+            ))
+            .hint(format!(
+                "detach it with `hearth floating-ip detach {other}`, or use another NIC"
+            )));
+        }
+        ip.attached = Some(target);
+        Ok(())
+    }
+}
+
+pub async fn create(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    request: &FloatingIpCreate,
+    key: &IdempotencyKey,
+) -> Result<Wire, ApiError> {
+    let scope = app.in_project(ctx, "vmc.floatingip.create", project)?;
+    let name = parse_name(&request.name)?;
+    check_description(&request.description)?;
+    let wanted = AddressRequest::new(request.pool.as_deref(), request.address.as_deref())?;
+    if request.vm.is_some() {
+        app.in_project(ctx, "vmc.floatingip.update", project)?;
+        check_agents(scope.store).await?;
+    } else if request.nic != 0 {
+        return Err(invalid("`nic` needs `vm`").hint("name the VM to attach the floating IP to"));
+    }
+    let change = Change::new(&scope, key, "create_floating_ip", request)?.allocating();
+    let edit = |project: &mut Project| {
+        if let Some(known) = project.record.floating_ips.get(&name) {
+            let shown = project.show_floating_ip(app, &name, known);
+            let same = (&shown.vm, shown.nic.unwrap_or(0), &shown.description)
+                == (&request.vm, request.nic, &request.description);
+            if same && wanted.is_met_by(&known.allocation) {
+                return Ok(shown);
+            }
+            let message = format!("floating IP `{name}` already exists with other settings");
+            return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another name"));
+        }
+        let mut ip = FloatingIp {
+            allocation: project.allocate(AddressKind::FloatingIp, wanted)?,
+            description: request.description.clone(),
+            attached: None,
+            forwards: Vec::new(),
+        };
+        if let Some(vm) = &request.vm {
+            project.attach(&name, &mut ip, vm, request.nic)?;
+        }
+        Ok(project.put_floating_ip(app, name.clone(), ip))
+    };
+    change.commit(edit).await
+}
+
+pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<Wire>, ApiError> {
+    let project = Project::read(&app.in_project(ctx, "vmc.floatingip.list", project)?).await?;
+    let ips = project.record.floating_ips.iter();
+    Ok(ips
+        .map(|(name, ip)| project.show_floating_ip(app, name, ip))
+        .collect())
+}
+
+pub async fn get(app: &App, ctx: &OpContext, project: &str, name: &str) -> Result<Wire, ApiError> {
+    let project = Project::read(&app.in_project(ctx, "vmc.floatingip.list", project)?).await?;
+    let (name, ip) = project.floating_ip(name)?;
+    Ok(project.show_floating_ip(app, &name, &ip))
+}
+
+pub async fn update(
+    app: &App,
+    ctx: &OpContext,
+    (project, name): (&str, &str),
+    request: &FloatingIpUpdate,
+    key: &IdempotencyKey,
+) -> Result<Wire, ApiError> {
+    let scope = app.in_project(ctx, "vmc.floatingip.update", project)?;
+    request
+        .description
+        .as_deref()
+        .map(check_description)
+        .transpose()?;
+    let change = Change::new(&scope, key, "update_floating_ip", &(name, request))?;
+    let edit = |project: &mut Project| {
+        let (name, mut ip) = project.floating_ip(name)?;
+        if let Some(description) = &request.description {
+            ip.description.clone_from(description);
+        }
+        Ok(project.put_floating_ip(app, name, ip))
+    };
+    change.commit(edit).await
+}
+
+/// Attaches a floating IP, or moves it from the VM that has it.
+pub async fn attach(
+    app: &App,
+    ctx: &OpContext,
+    (project, name): (&str, &str),
+    request: &FloatingIpAttach,
+    key: &IdempotencyKey,
+) -> Result<Wire, ApiError> {
+    let scope = app.in_project(ctx, "vmc.floatingip.update", project)?;
+    check_agents(scope.store).await?;
+    let change = Change::new(&scope, key, "attach_floating_ip", &(name, request))?;
+    let edit = |project: &mut Project| {
+        let (name, mut ip) = project.floating_ip(name)?;
+        project.attach(&name, &mut ip, &request.vm, request.nic)?;
+        Ok(project.put_floating_ip(app, name, ip))
+    };
+    change.commit(edit).await
+}
+
+pub async fn detach(
+    app: &App,
+    ctx: &OpContext,
+    (project, name): (&str, &str),
+    key: &IdempotencyKey,
+) -> Result<Wire, ApiError> {
+    let scope = app.in_project(ctx, "vmc.floatingip.update", project)?;
+    let change = Change::new(&scope, key, "detach_floating_ip", &name)?;
+    let edit = |project: &mut Project| {
+        let (name, mut ip) = project.floating_ip(name)?;
+        ip.attached = None;
+        Ok(project.put_floating_ip(app, name, ip))
+    };
+    change.commit(edit).await
+}
+
+/// Releases a floating IP that leads to no VM: the address may go to another project at once.
+pub async fn delete(
+    app: &App,
+    ctx: &OpContext,
+    (project, name): (&str, &str),
+    key: &IdempotencyKey,
+) -> Result<(), ApiError> {
+    let scope = app.in_project(ctx, "vmc.floatingip.delete", project)?;
+    let change = Change::new(&scope, key, "delete_floating_ip", &name)?;
+    let edit = |project: &mut Project| {
+        let (name, ip) = project.floating_ip(name)?;
+        if let Some(target) = ip.attached {
+            let vm = project.vm_name(target);
+            return Err(
+                precondition(format!("floating IP `{name}` is attached to VM `{vm}`"))
+                    .hint(format!("detach it first with `hearth floating-ip detach {name}`")),
+            );
+        }
+        if !ip.forwards.is_empty() {
+            return Err(
+                precondition(format!("floating IP `{name}` has port forwards")).hint(format!(
+                    "delete them first; `hearth floating-ip show {name}` lists them"
+                )),
+            );
+        }
+        project.record.floating_ips.remove(&name);
+        Ok(())
+    };
+    change.commit(edit).await
+}

@@ -1,0 +1,142 @@
+//! The port forwards of floating IPs.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::OpContext;
+use plasmavmc_client::edge::{PortForward, PortForwardCreate, TransportProtocol};
+use plasmavmc_store::edge::Forward;
+use plasmavmc_vms::App;
+use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::vm::invalid;
+
+use super::project::{Change, Project, check_agents, precondition};
+
+/// Most port forwards of a project.
+const MAX_FORWARDS: usize = 1000;
+
+/// The last port and the target port.
+fn ports(request: &PortForwardCreate) -> Result<(u16, u16), ApiError> {
+    let port = request.port;
+    let (last_port, target_port) = (
+        request.last_port.unwrap_or(port),
+        request.target_port.unwrap_or(port),
+    );
+    if port == 0 || target_port == 0 {
+        return Err(invalid("port 0 cannot be forwarded").hint("use ports from 1 to 65535"));
+    }
+    if last_port < port {
+        return Err(
+            invalid(format!("the port range {port}-{last_port} ends before it starts"))
+                .hint("give the lower port first"),
+        );
+    }
+    if last_port > port && target_port != port {
+        return Err(invalid("a port range cannot have another target port")
+            .hint("omit the target port, or create one forward for each port"));
+    }
+    Ok((last_port, target_port))
+}
+
+pub async fn create(
+    app: &App,
+    ctx: &OpContext,
+    (project, name): (&str, &str),
+    request: &PortForwardCreate,
+    key: &IdempotencyKey,
+) -> Result<PortForward, ApiError> {
+    let scope = app.in_project(ctx, "vmc.portforward.create", project)?;
+    let (last_port, target_port) = ports(request)?;
+    check_agents(scope.store).await?;
+    let change = Change::new(&scope, key, "create_port_forward", &(name, request))?;
+    let edit = |project: &mut Project| {
+        let (name, mut ip) = project.floating_ip(name)?;
+        if let Some(target) = ip.attached {
+            let vm = project.vm_name(target);
+            return Err(precondition(format!(
+                "floating IP `{name}` is attached to VM `{vm}`, which gets all its ports"
+            ))
+            .hint(format!("detach it first with `hearth floating-ip detach {name}`")));
+        }
+        if ip.allocation.address.is_ipv6() {
+            return Err(precondition(format!(
+                "floating IP `{name}` is IPv6, and port forwards need IPv4"
+            ))
+            .hint("attach it to a VM instead"));
+        }
+        let new = Forward {
+            protocol: request.protocol,
+            port: request.port,
+            last_port,
+            target: project.target(&request.vm, request.nic, ip.allocation.address)?,
+            target_port,
+        };
+        if ip.forwards.contains(&new) {
+            return Ok(project.show_forward(&new));
+        }
+        let overlaps = |old: &&Forward| {
+            old.protocol == new.protocol && old.port <= last_port && new.port <= old.last_port
+        };
+        if let Some(old) = ip.forwards.iter().find(overlaps) {
+            let (port, vm) = (old.port.max(new.port), project.vm_name(old.target));
+            let message = format!(
+                "{}:{port} of floating IP `{name}` is already forwarded to VM `{vm}`",
+                old.protocol
+            );
+            return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+                .hint("choose another port, or delete that forward"));
+        }
+        let all = project.record.floating_ips.values();
+        if all.map(|ip| ip.forwards.len()).sum::<usize>() >= MAX_FORWARDS {
+            let message = format!(
+                "project `{}` has reached its limit of {MAX_FORWARDS} port forwards",
+                project.record.project
+            );
+            return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
+                .hint("delete unused ones, or forward ranges"));
+        }
+        ip.forwards.push(new);
+        ip.forwards
+            .sort_by_key(|forward| (forward.protocol, forward.port));
+        project.record.floating_ips.insert(name, ip);
+        Ok(project.show_forward(&new))
+    };
+    change.commit(edit).await
+}
+
+pub async fn list(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    name: &str,
+) -> Result<Vec<PortForward>, ApiError> {
+    let project = Project::read(&app.in_project(ctx, "vmc.portforward.list", project)?).await?;
+    let (_, ip) = project.floating_ip(name)?;
+    Ok(ip
+        .forwards
+        .iter()
+        .map(|forward| project.show_forward(forward))
+        .collect())
+}
+
+pub async fn delete(
+    app: &App,
+    ctx: &OpContext,
+    (project, name): (&str, &str),
+    (protocol, port): (TransportProtocol, u16),
+    key: &IdempotencyKey,
+) -> Result<(), ApiError> {
+    let scope = app.in_project(ctx, "vmc.portforward.delete", project)?;
+    let change = Change::new(&scope, key, "delete_port_forward", &(name, protocol, port))?;
+    let edit = |project: &mut Project| {
+        let (name, mut ip) = project.floating_ip(name)?;
+        let mut forwards = ip.forwards.iter();
+        let index = forwards.position(|forward| (forward.protocol, forward.port) == (protocol, port));
+        ip.forwards.remove(index.ok_or_else(|| {
+            let message = format!("port forward `{protocol}:{port}` not found on floating IP `{name}`");
+            ApiError::new(ErrorKind::NotFound, message)
+                .hint(format!("`hearth floating-ip show {name}` lists its forwards"))
+        })?);
+        project.record.floating_ips.insert(name, ip);
+        Ok(())
+    };
+    change.commit(edit).await
+}

@@ -1,0 +1,202 @@
+//! Load balancers.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, VmId};
+use iam_client::OpContext;
+use plasmavmc_client::edge::{
+    AddressKind, BackendHealth, LoadBalancer as Wire, LoadBalancerBackend, LoadBalancerCreate,
+    LoadBalancerUpdate,
+};
+use plasmavmc_hub::edge::VmSummary;
+use plasmavmc_store::edge::{AddressStatus, BalancerSettings, LoadBalancer};
+use plasmavmc_store::time::rfc3339;
+use plasmavmc_vms::App;
+use plasmavmc_vms::idempotency::IdempotencyKey;
+
+use super::allocate::AddressRequest;
+use super::load_balancer_settings as settings;
+use super::project::{Change, Project, check_agents, parse_name, precondition};
+
+fn backend(id: VmId, vm: &VmSummary, status: Option<&AddressStatus>) -> LoadBalancerBackend {
+    let mut shown = LoadBalancerBackend::default();
+    shown.vm = vm.name.to_string();
+    (shown.health, shown.reason) = match status.and_then(|status| status.backends.get(&id)) {
+        _ if !vm.running => (BackendHealth::Stopped, None),
+        _ if !vm.nics.contains_key(&0) => (
+            BackendHealth::Unhealthy,
+            Some("its NIC 0 is not routed".to_owned()),
+        ),
+        None => (BackendHealth::Unknown, None),
+        Some(None) => (BackendHealth::Healthy, None),
+        Some(Some(reason)) => (BackendHealth::Unhealthy, Some(reason.clone())),
+    };
+    shown
+}
+
+impl Project {
+    fn load_balancer(&self, name: &str) -> Result<(Name, LoadBalancer), ApiError> {
+        let found = self
+            .record
+            .load_balancers
+            .iter()
+            .find(|(known, _)| known.as_str() == name);
+        found
+            .map(|(name, balancer)| (name.clone(), balancer.clone()))
+            .ok_or_else(|| {
+                let message = format!(
+                    "load balancer `{name:.64}` not found in project `{}`",
+                    self.record.project
+                );
+                ApiError::new(ErrorKind::NotFound, message)
+                    .hint("list load balancers with `hearth load-balancer list`")
+            })
+    }
+
+    fn put_load_balancer(&mut self, app: &App, name: Name, balancer: LoadBalancer) -> Wire {
+        let shown = self.show_load_balancer(app, &name, &balancer);
+        self.record.load_balancers.insert(name, balancer);
+        shown
+    }
+
+    fn show_load_balancer(&self, app: &App, name: &Name, balancer: &LoadBalancer) -> Wire {
+        let (allocation, settings) = (&balancer.allocation, &balancer.settings);
+        let mut statuses = self.statuses(allocation.address);
+        let status =
+            statuses.find_map(|(node, status)| (balancer.node.as_ref() == Some(node)).then_some(status));
+        let backends = self
+            .vms
+            .iter()
+            .filter(|(_, vm)| vm.labels.matches(&settings.selector));
+        let announcer = balancer
+            .node
+            .as_ref()
+            .filter(|_| status.is_some_and(|status| status.announced));
+        let mut shown = Wire::default();
+        shown.name = name.to_string();
+        shown.address = allocation.address.to_string();
+        shown.pool = allocation.pool.to_string();
+        shown.dns_name = self
+            .record
+            .address_name(AddressKind::LoadBalancer, name)
+            .dns_name(&app.config().domain);
+        shown.selector = settings.selector.clone().into();
+        shown.listeners.clone_from(&settings.listeners);
+        shown.health_check = settings.check.clone();
+        shown.allowed_sources.clone_from(&settings.allowed_sources);
+        shown.backends = backends.map(|(id, vm)| backend(*id, vm, status)).collect();
+        shown.backends.sort_by(|one, other| one.vm.cmp(&other.vm));
+        shown.node = announcer.map(Name::to_string);
+        shown.problem = match status {
+            Some(status) => status.problem.clone(),
+            None => Some("waiting for a node with routed networking to serve it".to_owned()),
+        };
+        shown.created_at = rfc3339(allocation.created_at_ms);
+        shown
+    }
+}
+
+pub async fn create(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    request: &LoadBalancerCreate,
+    key: &IdempotencyKey,
+) -> Result<Wire, ApiError> {
+    let scope = app.in_project(ctx, "vmc.loadbalancer.create", project)?;
+    let name = parse_name(&request.name)?;
+    let wanted = AddressRequest::new(request.pool.as_deref(), request.address.as_deref())?;
+    let listeners = settings::listeners(&request.listeners)?;
+    let settings = BalancerSettings {
+        selector: settings::selector(&request.selector)?,
+        check: settings::health_check(&request.health_check, &listeners)?,
+        allowed_sources: settings::allowed_sources(&request.allowed_sources)?,
+        listeners,
+    };
+    check_agents(scope.store).await?;
+    let change = Change::new(&scope, key, "create_load_balancer", request)?.allocating();
+    let edit = |project: &mut Project| {
+        if let Some(known) = project.record.load_balancers.get(&name) {
+            if known.settings == settings && wanted.is_met_by(&known.allocation) {
+                return Ok(project.show_load_balancer(app, &name, known));
+            }
+            let message = format!("load balancer `{name}` already exists with other settings");
+            return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+                .hint("choose another name, or change it with `hearth load-balancer update`"));
+        }
+        let allocation = project.allocate(AddressKind::LoadBalancer, wanted)?;
+        if allocation.address.is_ipv6() {
+            return Err(precondition(format!(
+                "IP pool `{}` is IPv6, and load balancers need IPv4",
+                allocation.pool
+            ))
+            .hint("name an IPv4 pool with `--pool`"));
+        }
+        let balancer = LoadBalancer {
+            allocation,
+            settings: settings.clone(),
+            node: None,
+            relays: Vec::new(),
+        };
+        Ok(project.put_load_balancer(app, name.clone(), balancer))
+    };
+    change.commit(edit).await
+}
+
+pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<Wire>, ApiError> {
+    let project = Project::read(&app.in_project(ctx, "vmc.loadbalancer.list", project)?).await?;
+    let balancers = project.record.load_balancers.iter();
+    Ok(balancers
+        .map(|(name, balancer)| project.show_load_balancer(app, name, balancer))
+        .collect())
+}
+
+pub async fn get(app: &App, ctx: &OpContext, project: &str, name: &str) -> Result<Wire, ApiError> {
+    let project = Project::read(&app.in_project(ctx, "vmc.loadbalancer.list", project)?).await?;
+    let (name, balancer) = project.load_balancer(name)?;
+    Ok(project.show_load_balancer(app, &name, &balancer))
+}
+
+pub async fn update(
+    app: &App,
+    ctx: &OpContext,
+    (project, name): (&str, &str),
+    request: &LoadBalancerUpdate,
+    key: &IdempotencyKey,
+) -> Result<Wire, ApiError> {
+    let scope = app.in_project(ctx, "vmc.loadbalancer.update", project)?;
+    let change = Change::new(&scope, key, "update_load_balancer", &(name, request))?;
+    let edit = |project: &mut Project| {
+        let (name, mut balancer) = project.load_balancer(name)?;
+        let current = &mut balancer.settings;
+        if let Some(selector) = &request.selector {
+            current.selector = settings::selector(selector)?;
+        }
+        if let Some(listeners) = &request.listeners {
+            current.listeners = settings::listeners(listeners)?;
+        }
+        if let Some(check) = &request.health_check {
+            current.check = settings::health_check(check, &current.listeners)?;
+        }
+        if let Some(sources) = &request.allowed_sources {
+            current.allowed_sources = settings::allowed_sources(sources)?;
+        }
+        Ok(project.put_load_balancer(app, name, balancer))
+    };
+    change.commit(edit).await
+}
+
+pub async fn delete(
+    app: &App,
+    ctx: &OpContext,
+    (project, name): (&str, &str),
+    key: &IdempotencyKey,
+) -> Result<(), ApiError> {
+    let scope = app.in_project(ctx, "vmc.loadbalancer.delete", project)?;
+    let change = Change::new(&scope, key, "delete_load_balancer", &name)?;
+    let edit = |project: &mut Project| {
+        let (name, _) = project.load_balancer(name)?;
+        project.record.load_balancers.remove(&name);
+        Ok(())
+    };
+    change.commit(edit).await
+}

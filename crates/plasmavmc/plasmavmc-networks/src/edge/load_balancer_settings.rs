@@ -1,0 +1,122 @@
+//! Validates the settings of a load balancer and fills in their defaults.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hearth_service::error::ApiError;
+use hearth_types::Labels;
+use plasmavmc_client::edge::{
+    HealthCheckProtocol, LoadBalancerHealthCheck, LoadBalancerListener, TransportProtocol,
+};
+use plasmavmc_core::edge::is_check_path;
+use plasmavmc_core::nic::AddressRange;
+use plasmavmc_vms::vm::invalid;
+
+const MAX_LISTENERS: usize = 16;
+const MAX_ALLOWED_SOURCES: usize = 64;
+
+pub(super) fn selector(labels: &BTreeMap<String, String>) -> Result<Labels, ApiError> {
+    if labels.is_empty() {
+        return Err(invalid("the selector is empty").hint("name the backends' labels, such as `app=web`"));
+    }
+    Labels::try_from(labels.clone()).map_err(|error| invalid(format!("invalid selector: {error}")))
+}
+
+pub(super) fn listeners(given: &[LoadBalancerListener]) -> Result<Vec<LoadBalancerListener>, ApiError> {
+    if !(1..=MAX_LISTENERS).contains(&given.len()) {
+        return Err(invalid(format!(
+            "a load balancer has 1 to {MAX_LISTENERS} listeners, not {}",
+            given.len()
+        )));
+    }
+    let (mut listeners, mut seen) = (given.to_vec(), BTreeSet::new());
+    for listener in &mut listeners {
+        let (protocol, port) = (listener.protocol, listener.port);
+        if port == 0 || *listener.target_port.get_or_insert(port) == 0 {
+            return Err(invalid("a listener cannot use port 0").hint("use ports from 1 to 65535"));
+        }
+        if !seen.insert((protocol, port)) {
+            return Err(invalid(format!("the listener {protocol}:{port} is given twice")).hint("remove one"));
+        }
+    }
+    Ok(listeners)
+}
+
+pub(super) fn allowed_sources(given: &[String]) -> Result<Vec<String>, ApiError> {
+    if given.len() > MAX_ALLOWED_SOURCES {
+        return Err(invalid(format!(
+            "a load balancer has at most {MAX_ALLOWED_SOURCES} allowed sources"
+        )));
+    }
+    let source = |text: &String| match text.parse::<AddressRange>() {
+        Ok(range) => Ok(range.net().to_string()),
+        Err(_) => {
+            Err(invalid(format!("`{text:.64}` is not an IPv4 network")).hint("write it like 198.51.100.0/24"))
+        }
+    };
+    given.iter().map(source).collect()
+}
+
+/// `listeners` have their target ports.
+pub(super) fn health_check(
+    given: &LoadBalancerHealthCheck,
+    listeners: &[LoadBalancerListener],
+) -> Result<LoadBalancerHealthCheck, ApiError> {
+    let mut check = given.clone();
+    if check.protocol == HealthCheckProtocol::None {
+        let mut bare = LoadBalancerHealthCheck::default();
+        bare.protocol = HealthCheckProtocol::None;
+        if check != bare {
+            return Err(
+                invalid("the health check `none` has no settings").hint("omit them, or check by TCP or HTTP")
+            );
+        }
+        return Ok(check);
+    }
+    let first_tcp = listeners
+        .iter()
+        .find(|listener| listener.protocol == TransportProtocol::Tcp);
+    check.port = check.port.or(first_tcp.and_then(|listener| listener.target_port));
+    if check.port.is_none_or(|port| port == 0) {
+        return Err(invalid("the health check needs a TCP port of the backends")
+            .hint("name one, as in `--check tcp:8080`, or turn checks off with `--check none`"));
+    }
+    if check.protocol == HealthCheckProtocol::Http {
+        if !is_check_path(check.path.get_or_insert_with(|| "/".to_owned())) {
+            return Err(invalid("the path of the health check is invalid")
+                .hint("start it with `/`, percent-encode spaces, and use at most 256 characters"));
+        }
+    } else if check.path.is_some() {
+        return Err(invalid("only an HTTP health check has a path").hint("omit the path, or check by HTTP"));
+    }
+    for (field, value, default, maximum) in [
+        ("interval_s", &mut check.interval_s, 1, 300),
+        ("timeout_s", &mut check.timeout_s, 1, 60),
+        ("healthy_threshold", &mut check.healthy_threshold, 2, 10),
+        ("unhealthy_threshold", &mut check.unhealthy_threshold, 3, 10),
+    ] {
+        if !(1..=maximum).contains(&*value.get_or_insert(default)) {
+            return Err(invalid(format!(
+                "`{field}` of the health check must be from 1 to {maximum}"
+            )));
+        }
+    }
+    Ok(check)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The agent's `a_dead_backend_leaves_within_the_documented_time` shows that the formula is the worst case.
+    #[test]
+    fn a_dead_backend_leaves_within_five_seconds_by_default() {
+        let mut given = LoadBalancerHealthCheck::default();
+        given.port = Some(80);
+        let check = health_check(&given, &[]).unwrap();
+        let [interval_s, timeout_s, failures] =
+            [check.interval_s, check.timeout_s, check.unhealthy_threshold].map(Option::unwrap);
+        let worst_s = interval_s + interval_s.max(timeout_s) * (failures - 1) + timeout_s;
+        // The last second is for writing the rules.
+        assert!(worst_s <= 4, "{check:?}");
+    }
+}

@@ -1,0 +1,11 @@
+//! IP pools, floating IPs, port forwards and load balancers.
+
+pub mod allocate;
+pub mod floating_ip;
+pub mod forward;
+pub mod load_balancer;
+pub mod load_balancer_settings;
+pub mod overlap;
+pub mod pool;
+pub mod project;
+pub mod quota;

@@ -1,0 +1,421 @@
+//! IP pools.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use chainfire_client::Retry;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, ProjectId};
+use iam_client::OpContext;
+use plasmavmc_client::edge::{
+    AddressKind, AddressName, IpPool, IpPoolAllocation, IpPoolCreate, IpPoolUpdate,
+};
+use plasmavmc_core::edge::{PoolRange, is_interface_name};
+use plasmavmc_store::Store;
+use plasmavmc_store::edge::{Allocation, EdgeSnapshot, Pool, pools_write, project_write};
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::time::{now_ms, rfc3339};
+use plasmavmc_vms::App;
+use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
+use plasmavmc_vms::vm::invalid;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::allocate::parse_address;
+use super::overlap;
+use super::project::{busy, count, parse_name, precondition};
+
+const MAX_POOLS: usize = 64;
+const MAX_RANGES: usize = 64;
+/// Most projects that a pool names.
+const MAX_PROJECTS: usize = 128;
+
+fn ranges(app: &App, texts: &[String]) -> Result<Vec<PoolRange>, ApiError> {
+    if !(1..=MAX_RANGES).contains(&texts.len()) {
+        return Err(invalid(format!(
+            "an IP pool has 1 to {MAX_RANGES} ranges, not {}",
+            texts.len()
+        )));
+    }
+    let config = app.config();
+    let guests = [config.routed_network.to_string(), config.user_network.to_string()];
+    let guests = guests
+        .into_iter()
+        .chain(config.routed_network6.iter().map(ToString::to_string));
+    let guests: Vec<String> = guests.collect();
+    let mut ranges: Vec<PoolRange> = Vec::new();
+    for text in texts {
+        let range = text.parse::<PoolRange>().map_err(|error| {
+            invalid(error.to_string())
+                .hint("write it like 192.0.2.100-192.0.2.150, 192.0.2.64/27 or 192.0.2.7")
+        })?;
+        if range.is_reserved() {
+            return Err(invalid(format!(
+                "{range} contains loopback, link-local, multicast or reserved addresses"
+            ))
+            .hint("use unicast addresses of the nodes' network"));
+        }
+        if let Some(network) = guests
+            .iter()
+            .find(|text| text.parse().is_ok_and(|other| range.overlaps(other)))
+        {
+            return Err(invalid(format!("{range} overlaps the guests' range {network}"))
+                .hint("use addresses of the nodes' network"));
+        }
+        if let Some(other) = ranges.iter().find(|other| other.overlaps(range)) {
+            return Err(invalid(format!("the ranges {other} and {range} overlap")).hint("merge them"));
+        }
+        if ranges.iter().any(|other| other.is_ipv4() != range.is_ipv4()) {
+            return Err(invalid("an IP pool cannot mix IPv4 and IPv6").hint("create one pool for each"));
+        }
+        ranges.push(range);
+    }
+    ranges.sort_unstable();
+    Ok(ranges)
+}
+
+/// A project that the pool already names may have been deleted since.
+fn projects(app: &App, names: &[String], pool: &Pool) -> Result<BTreeMap<ProjectId, Name>, ApiError> {
+    if names.len() > MAX_PROJECTS {
+        return Err(
+            invalid(format!("an IP pool names at most {MAX_PROJECTS} projects"))
+                .hint("offer it to all projects, and limit them by quota"),
+        );
+    }
+    let project = |text: &String| {
+        let name = parse_name(text)?;
+        let known = pool
+            .projects
+            .iter()
+            .find_map(|(id, known)| (*known == name).then_some(*id));
+        let id = app
+            .authorizer()
+            .project(&name)
+            .map(|project| project.id)
+            .or(known);
+        let id = id.ok_or_else(|| {
+            ApiError::new(ErrorKind::NotFound, format!("project `{name}` not found"))
+                .hint("list projects with `hearth project list`")
+        })?;
+        Ok::<_, ApiError>((id, name))
+    };
+    names.iter().map(project).collect()
+}
+
+fn interface(text: &str) -> Result<Option<String>, ApiError> {
+    if !text.is_empty() && !is_interface_name(text) {
+        return Err(
+            invalid(format!("`{text:.64}` is not an interface name")).hint("use a name from `ip link`")
+        );
+    }
+    Ok(Some(text.to_owned()).filter(|text| !text.is_empty()))
+}
+
+impl EdgeSnapshot {
+    fn pool(&self, name: &str) -> Result<(Name, Pool), ApiError> {
+        let found = self
+            .pools
+            .value
+            .pools
+            .iter()
+            .find(|(known, _)| known.as_str() == name);
+        found
+            .map(|(name, pool)| (name.clone(), pool.clone()))
+            .ok_or_else(|| {
+                ApiError::new(ErrorKind::NotFound, format!("IP pool `{name:.64}` not found"))
+                    .hint("list pools with `hearth ip-pool list --all`")
+            })
+    }
+
+    /// The ranges of all pools.
+    fn ranges(&self) -> BTreeSet<PoolRange> {
+        let pools = self.pools.value.pools.values();
+        pools.flat_map(|pool| &pool.ranges).copied().collect()
+    }
+
+    /// The allocations from a pool, ordered by address.
+    fn allocated(&self, pool: &Name) -> Vec<(ProjectId, AddressName, &Allocation)> {
+        let mut all = Vec::new();
+        for (project, record) in &self.projects {
+            let own = record
+                .value
+                .allocations()
+                .into_iter()
+                .filter(|(_, allocation)| allocation.pool == *pool);
+            all.extend(own.map(|(name, allocation)| (*project, name, allocation)));
+        }
+        all.sort_by_key(|(_, _, allocation)| allocation.address);
+        all
+    }
+
+    fn show_pool(&self, name: &Name, pool: &Pool) -> IpPool {
+        let allocation = |(_, holder, allocation): (ProjectId, AddressName, &Allocation)| {
+            let kind = match holder.kind {
+                AddressKind::FloatingIp => "floating_ip",
+                AddressKind::LoadBalancer => "load_balancer",
+            };
+            let mut shown = IpPoolAllocation::default();
+            shown.address = allocation.address.to_string();
+            shown.project = holder.project.into();
+            shown.kind = kind.into();
+            shown.name = holder.name.into();
+            shown
+        };
+        let mut shown = IpPool::default();
+        shown.name = name.to_string();
+        shown.ranges = pool.ranges.iter().map(PoolRange::to_string).collect();
+        shown.projects = pool.projects.values().map(Name::to_string).collect();
+        shown.projects.sort();
+        shown.all_projects = pool.all_projects;
+        shown.default = pool.default;
+        shown.interface.clone_from(&pool.interface);
+        shown.size = pool
+            .ranges
+            .iter()
+            .fold(0, |size: u32, range| size.saturating_add(range.size()));
+        shown.allocations = self.allocated(name).into_iter().map(allocation).collect();
+        shown.allocated = count(shown.allocations.len());
+        shown.created_at = rfc3339(pool.created_at_ms);
+        shown
+    }
+
+    fn put_pool(&mut self, name: &Name, pool: Pool) -> Result<IpPool, ApiError> {
+        if let Some((_, holder, allocation)) = self
+            .allocated(name)
+            .into_iter()
+            .find(|(_, _, allocation)| !pool.contains(allocation.address))
+        {
+            let (address, project) = (allocation.address, holder.project);
+            return Err(precondition(format!(
+                "the ranges omit {address}, which project `{project}` has allocated"
+            ))
+            .hint(format!(
+                "keep it in a range, or release it with `hearth ip-pool release {name} {address}`"
+            )));
+        }
+        for (other_name, other) in self
+            .pools
+            .value
+            .pools
+            .iter_mut()
+            .filter(|(other, _)| *other != name)
+        {
+            if let Some(range) = other
+                .ranges
+                .iter()
+                .find(|range| pool.ranges.iter().any(|own| own.overlaps(**range)))
+            {
+                let message = format!("the ranges overlap {range} of IP pool `{other_name}`");
+                return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose other addresses"));
+            }
+            other.default &= !pool.default;
+        }
+        let shown = self.show_pool(name, &pool);
+        self.pools.value.pools.insert(name.clone(), pool);
+        Ok(shown)
+    }
+}
+
+/// Applies `edit` to the pools and commits them with the further writes that it returns, again after a conflict.
+async fn commit<T>(
+    app: &App,
+    store: &Store,
+    once: Once<'_>,
+    edit: impl Fn(&mut EdgeSnapshot) -> Result<(T, WriteSet), ApiError> + Send + Sync,
+) -> Result<T, ApiError>
+where
+    T: Serialize + DeserializeOwned + Send + Sync,
+{
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        let mut snapshot = store.edge(None).await?;
+        if let Some(earlier) = once.earlier().await? {
+            return Ok(earlier);
+        }
+        let before = snapshot.ranges();
+        let (response, mut further) = edit(&mut snapshot)?;
+        let added: Vec<PoolRange> = snapshot.ranges().difference(&before).copied().collect();
+        further
+            .guards
+            .extend(overlap::check_ranges(app, store, &added).await?);
+        let write = once
+            .write_set(&response)?
+            .and(pools_write(&snapshot.pools)?)
+            .and(further);
+        if store.write_edge(write).await? {
+            return Ok(response);
+        }
+    }
+    Err(busy())
+}
+
+pub async fn create(
+    app: &App,
+    ctx: &OpContext,
+    request: &IpPoolCreate,
+    key: &IdempotencyKey,
+) -> Result<IpPool, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.ippool.set")?;
+    let name = parse_name(&request.name)?;
+    let pool = Pool {
+        ranges: ranges(app, &request.ranges)?,
+        projects: projects(app, &request.projects, &Pool::default())?,
+        all_projects: request.all_projects,
+        default: request.default,
+        interface: interface(request.interface.as_deref().unwrap_or_default())?,
+        created_at_ms: now_ms(),
+    };
+    let edit = |snapshot: &mut EdgeSnapshot| {
+        let (pools, mut pool) = (&snapshot.pools.value.pools, pool.clone());
+        if let Some(known) = pools.get(&name) {
+            pool.created_at_ms = known.created_at_ms;
+            if *known != pool {
+                let message = format!("IP pool `{name}` already exists with other settings");
+                return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+                    .hint("choose another name, or change it with `hearth ip-pool update`"));
+            }
+        } else if pools.len() >= MAX_POOLS {
+            let message = format!("the cluster has reached its limit of {MAX_POOLS} IP pools");
+            return Err(
+                ApiError::new(ErrorKind::ResourceExhausted, message).hint("add ranges to a pool instead")
+            );
+        }
+        Ok((snapshot.put_pool(&name, pool)?, WriteSet::default()))
+    };
+    commit(
+        app,
+        store,
+        Once::new(store, None, key, "create_ip_pool", request)?,
+        edit,
+    )
+    .await
+}
+
+pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<IpPool>, ApiError> {
+    let snapshot = app.in_cluster(ctx, "vmc.ippool.list")?.edge(None).await?;
+    let show = |(name, pool): (&Name, &Pool)| {
+        let mut shown = snapshot.show_pool(name, pool);
+        shown.allocations.clear();
+        shown
+    };
+    Ok(snapshot.pools.value.pools.iter().map(show).collect())
+}
+
+/// The pools that a project may allocate from, without anything about other projects.
+pub async fn list_offered(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<IpPool>, ApiError> {
+    let scope = app.in_project(ctx, "vmc.ippool.list", project)?;
+    let snapshot = scope.store.edge(None).await?;
+    let show = |(name, pool): (&Name, &Pool)| {
+        let mut shown = snapshot.show_pool(name, pool);
+        shown.allocations.clear();
+        shown.projects.clear();
+        shown
+    };
+    let pools = snapshot.pools.value.pools.iter();
+    Ok(pools
+        .filter(|(_, pool)| pool.is_offered_to(scope.project.id))
+        .map(show)
+        .collect())
+}
+
+pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<IpPool, ApiError> {
+    let snapshot = app.in_cluster(ctx, "vmc.ippool.list")?.edge(None).await?;
+    let (name, pool) = snapshot.pool(name)?;
+    Ok(snapshot.show_pool(&name, &pool))
+}
+
+pub async fn update(
+    app: &App,
+    ctx: &OpContext,
+    name: &str,
+    request: &IpPoolUpdate,
+    key: &IdempotencyKey,
+) -> Result<IpPool, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.ippool.set")?;
+    let edit = |snapshot: &mut EdgeSnapshot| {
+        let (name, mut pool) = snapshot.pool(name)?;
+        if let Some(texts) = &request.ranges {
+            pool.ranges = ranges(app, texts)?;
+        }
+        if let Some(names) = &request.projects {
+            pool.projects = projects(app, names, &pool)?;
+        }
+        if let Some(text) = &request.interface {
+            pool.interface = interface(text)?;
+        }
+        pool.all_projects = request.all_projects.unwrap_or(pool.all_projects);
+        pool.default = request.default.unwrap_or(pool.default);
+        Ok((snapshot.put_pool(&name, pool)?, WriteSet::default()))
+    };
+    commit(
+        app,
+        store,
+        Once::new(store, None, key, "update_ip_pool", &(name, request))?,
+        edit,
+    )
+    .await
+}
+
+pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
+    let store = app.in_cluster(ctx, "vmc.ippool.delete")?;
+    let edit = |snapshot: &mut EdgeSnapshot| {
+        let (name, _) = snapshot.pool(name)?;
+        let allocated = snapshot.allocated(&name).len();
+        if allocated > 0 {
+            return Err(precondition(format!(
+                "IP pool `{name}` still has {allocated} allocated addresses"
+            ))
+            .hint(format!(
+                "release them first; `hearth ip-pool show {name}` lists them"
+            )));
+        }
+        snapshot.pools.value.pools.remove(&name);
+        Ok(((), WriteSet::default()))
+    };
+    commit(
+        app,
+        store,
+        Once::new(store, None, key, "delete_ip_pool", &name)?,
+        edit,
+    )
+    .await
+}
+
+/// Deletes what holds an address, also in a project that no longer exists.
+pub async fn release(
+    app: &App,
+    ctx: &OpContext,
+    (name, address): (&str, &str),
+    key: &IdempotencyKey,
+) -> Result<(), ApiError> {
+    let store = app.in_cluster(ctx, "vmc.ippool.delete")?;
+    let edit = |snapshot: &mut EdgeSnapshot| {
+        let (name, _) = snapshot.pool(name)?;
+        let address = parse_address(address)?;
+        let missing = || {
+            ApiError::new(
+                ErrorKind::NotFound,
+                format!("address `{address}` not found among those allocated from `{name}`"),
+            )
+            .hint(format!("`hearth ip-pool show {name}` lists them"))
+        };
+        let found = snapshot
+            .allocated(&name)
+            .into_iter()
+            .find(|(_, _, allocation)| allocation.address == address);
+        let (project, holder, _) = found.ok_or_else(missing)?;
+        let before = snapshot.projects.get(&project).ok_or_else(missing)?;
+        let mut after = before.value.clone();
+        match holder.kind {
+            AddressKind::FloatingIp => drop(after.floating_ips.remove(&holder.name)),
+            AddressKind::LoadBalancer => drop(after.load_balancers.remove(&holder.name)),
+        }
+        Ok(((), project_write(project, before, &after)?))
+    };
+    commit(
+        app,
+        store,
+        Once::new(store, None, key, "release_ip_pool_address", &(name, address))?,
+        edit,
+    )
+    .await
+}

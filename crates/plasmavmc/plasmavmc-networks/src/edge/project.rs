@@ -1,0 +1,190 @@
+//! Reads and changes the external addresses of a project.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use chainfire_client::Retry;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, NameError, ProjectId, VmId};
+use plasmavmc_client::edge::FEATURE;
+use plasmavmc_core::NetworkMode;
+use plasmavmc_hub::edge::VmSummary;
+use plasmavmc_store::edge::{AddressStatus, EdgeRecord, EdgeSnapshot, Target, pools_write, project_write};
+use plasmavmc_store::{Store, Stored};
+use plasmavmc_vms::Scope;
+use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
+use plasmavmc_vms::vm::invalid;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// A project's external addresses, without references to VMs and NICs that are gone.
+pub(super) struct Project {
+    pub(super) id: ProjectId,
+    pub(super) record: EdgeRecord,
+    pub(super) vms: BTreeMap<VmId, VmSummary>,
+    pub(super) snapshot: EdgeSnapshot,
+}
+
+/// A change, as its idempotency key identifies it.
+pub(super) struct Change<'a> {
+    scope: &'a Scope<'a>,
+    once: Once<'a>,
+    allocates: bool,
+}
+
+pub(super) fn parse_name(text: &str) -> Result<Name, ApiError> {
+    text.parse()
+        .map_err(|error: NameError| invalid(error.to_string()))
+}
+
+pub(super) fn busy() -> ApiError {
+    ApiError::new(
+        ErrorKind::Unavailable,
+        "too many concurrent changes to external addresses",
+    )
+    .hint("try again")
+}
+
+pub(super) fn precondition(message: String) -> ApiError {
+    ApiError::new(ErrorKind::FailedPrecondition, message)
+}
+
+pub(super) fn count(number: usize) -> u32 {
+    u32::try_from(number).unwrap_or(u32::MAX)
+}
+
+/// Fails while a VM could move to a node whose agent would not serve its external addresses.
+pub(super) async fn check_agents(store: &Store) -> Result<(), ApiError> {
+    let nodes = store.nodes().await?;
+    let outdated = nodes.iter().find(|node| {
+        node.info.value.network_mode == NetworkMode::Routed && !node.info.value.features.contains(FEATURE)
+    });
+    outdated.map_or(Ok(()), |node| {
+        Err(precondition(format!(
+            "the agent of node {} does not support external addresses",
+            node.name
+        ))
+        .hint("upgrade or remove that node"))
+    })
+}
+
+impl Project {
+    pub(super) async fn read(scope: &Scope<'_>) -> Result<Self, ApiError> {
+        Self::from_snapshot(scope, scope.store.edge(Some(scope.project.id)).await?).await
+    }
+
+    async fn from_snapshot(scope: &Scope<'_>, mut snapshot: EdgeSnapshot) -> Result<Self, ApiError> {
+        let id = scope.project.id;
+        let stored = snapshot.projects.entry(id).or_insert_with(|| Stored {
+            value: EdgeRecord::new(scope.project.name.clone()),
+            revision: 0,
+        });
+        let mut record = stored.value.clone();
+        // Read after the record, so a VM that it names and that is missing here has been deleted.
+        let (_, vms) = scope.store.vms_of(id).await?;
+        let vms: BTreeMap<VmId, VmSummary> = vms
+            .iter()
+            .filter_map(|vm| Some((vm.id, VmSummary::of(vm)?)))
+            .collect();
+        let exists = |target: Target| vms.get(&target.vm).is_some_and(|vm| vm.has(target));
+        for ip in record.floating_ips.values_mut() {
+            ip.attached = ip.attached.filter(|target| exists(*target));
+            ip.forwards.retain(|forward| exists(forward.target));
+        }
+        Ok(Self {
+            id,
+            record,
+            vms,
+            snapshot,
+        })
+    }
+
+    pub(super) fn vm_name(&self, target: Target) -> String {
+        let vm = self.vms.get(&target.vm);
+        vm.map(|vm| vm.name.to_string()).unwrap_or_default()
+    }
+
+    /// The NIC that `address` is to lead to.
+    pub(super) fn target(&self, vm: &str, nic: u8, address: IpAddr) -> Result<Target, ApiError> {
+        let found = self.vms.iter().find(|(_, summary)| summary.name.as_str() == vm);
+        let (id, summary) = found.ok_or_else(|| {
+            let message = format!("VM `{vm:.64}` not found in project `{}`", self.record.project);
+            ApiError::new(ErrorKind::NotFound, message).hint("list VMs with `hearth vm list`")
+        })?;
+        let routed = summary.nics.get(&nic).ok_or_else(|| {
+            precondition(format!("VM `{vm}` has no routed NIC {nic}")).hint(
+                "choose a NIC in the shared network or a private one, on a node whose agent runs as root",
+            )
+        })?;
+        if address.is_ipv6() && !routed.has_ipv6 {
+            return Err(
+                precondition(format!("NIC {nic} of VM `{vm}` has no IPv6 address"))
+                    .hint("use a NIC in a dual-stack network, or an IPv4 floating IP"),
+            );
+        }
+        Ok(Target {
+            vm: *id,
+            nic,
+            serial: routed.serial,
+        })
+    }
+
+    /// What live nodes report of an address.
+    pub(super) fn statuses(&self, address: IpAddr) -> impl Iterator<Item = (&Name, &AddressStatus)> {
+        let statuses = self.snapshot.statuses.iter();
+        statuses.filter_map(move |(node, status)| Some((node, status.addresses.get(&address)?)))
+    }
+}
+
+impl<'a> Change<'a> {
+    pub(super) fn new(
+        scope: &'a Scope<'a>,
+        key: &IdempotencyKey,
+        call: &'static str,
+        request: &impl Serialize,
+    ) -> Result<Self, ApiError> {
+        Ok(Self {
+            scope,
+            once: Once::new(scope.store, Some(scope.project.id), key, call, request)?,
+            allocates: false,
+        })
+    }
+
+    /// The change may allocate an address, so it sees those of all projects and excludes other allocations.
+    pub(super) const fn allocating(mut self) -> Self {
+        self.allocates = true;
+        self
+    }
+
+    /// Applies `edit` to the current state and commits the result, again after a conflict.
+    pub(super) async fn commit<T>(
+        self,
+        edit: impl Fn(&mut Project) -> Result<T, ApiError> + Send + Sync,
+    ) -> Result<T, ApiError>
+    where
+        T: Serialize + DeserializeOwned + Send + Sync,
+    {
+        let (store, id) = (self.scope.store, self.scope.project.id);
+        let mut retry = Retry::new();
+        while retry.attempt().await.is_ok() {
+            // Read first: if an earlier attempt has committed by now, its response is found below.
+            let snapshot = store.edge((!self.allocates).then_some(id)).await?;
+            if let Some(earlier) = self.once.earlier().await? {
+                return Ok(earlier);
+            }
+            let mut project = Project::from_snapshot(self.scope, snapshot).await?;
+            let response = edit(&mut project)?;
+            let mut write = self.once.write_set(&response)?;
+            if let Some(before) = project.snapshot.projects.get(&id) {
+                write = write.and(project_write(id, before, &project.record)?);
+            }
+            if self.allocates {
+                write = write.and(pools_write(&project.snapshot.pools)?);
+            }
+            if store.write_edge(write).await? {
+                return Ok(response);
+            }
+        }
+        Err(busy())
+    }
+}

@@ -1,0 +1,51 @@
+//! The quota of external addresses.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use iam_client::OpContext;
+use plasmavmc_client::edge::{NetworkQuota, NetworkQuotaLimits};
+use plasmavmc_store::edge::EdgeRecord;
+use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::{App, Scope};
+
+use super::project::{Change, Project, count};
+
+fn show(record: &EdgeRecord) -> NetworkQuota {
+    let mut quota = NetworkQuota::default();
+    quota.limits = record.limits;
+    quota.floating_ips_used = count(record.floating_ips.len());
+    quota.load_balancers_used = count(record.load_balancers.len());
+    quota
+}
+
+pub async fn get(app: &App, ctx: &OpContext, project: &str) -> Result<NetworkQuota, ApiError> {
+    let scope = app.in_project(ctx, "vmc.quota.get", project)?;
+    let snapshot = scope.store.edge(Some(scope.project.id)).await?;
+    let record = snapshot.projects.get(&scope.project.id);
+    Ok(record.map(|record| show(&record.value)).unwrap_or_default())
+}
+
+pub async fn set(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    limits: NetworkQuotaLimits,
+    key: &IdempotencyKey,
+) -> Result<NetworkQuota, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.quota.set")?;
+    let found = project
+        .parse::<Name>()
+        .ok()
+        .and_then(|name| app.authorizer().project(&name));
+    let project = found.ok_or_else(|| {
+        ApiError::new(ErrorKind::NotFound, format!("project `{project:.64}` not found"))
+            .hint("list projects with `hearth project list`")
+    })?;
+    let scope = Scope { store, project };
+    let change = Change::new(&scope, key, "set_network_quota", &limits)?;
+    let edit = |project: &mut Project| {
+        project.record.limits = limits;
+        Ok(show(&project.record))
+    };
+    change.commit(edit).await
+}

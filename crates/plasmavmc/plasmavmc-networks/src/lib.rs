@@ -1,0 +1,22 @@
+//! Requests on private and bridged networks, security groups and external addresses.
+//!
+//! It does not know HTTP routes, or how a node implements a network.
+//!
+//! Entry points: one module per resource.
+//!
+//! Invariants: a network or security group that a VM uses cannot be deleted.
+
+#![allow(
+    missing_docs,
+    missing_debug_implementations,
+    reason = "internal to plasmavmc-server"
+)]
+
+pub mod bridge;
+pub mod edge;
+pub mod network;
+pub mod network_ipv6;
+pub mod network_update;
+pub mod overlay;
+pub mod security;
+pub mod trace;

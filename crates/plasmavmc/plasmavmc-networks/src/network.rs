@@ -1,0 +1,234 @@
+//! Networks of a project's own.
+
+use chainfire_client::Retry;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use iam_client::OpContext;
+use plasmavmc_client::networks::{NetworkConfig, NetworkDetails as Wire};
+use plasmavmc_core::Network;
+use plasmavmc_store::network::Number;
+use plasmavmc_store::records::{NetworkOptions, NetworkRecord, VmNetwork};
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::{keys, unchanged};
+use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
+use plasmavmc_vms::nic::lookup::no_network;
+use plasmavmc_vms::vm::invalid;
+use plasmavmc_vms::{App, Scope, nic, wire};
+
+use crate::edge::overlap;
+use crate::{network_ipv6, network_update};
+
+/// Most networks of a project.
+const MAX_NETWORKS: usize = 16;
+/// Networks that nobody can use as their own: loopback, link-local, multicast and what is above it.
+const RESERVED: [&str; 4] = ["127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/8", "240.0.0.0/8"];
+
+pub(super) fn busy(project: &Name) -> ApiError {
+    let message = format!("too many concurrent changes to the networks of project `{project}`");
+    ApiError::new(ErrorKind::Unavailable, message).hint("try again")
+}
+
+fn subnet(app: &App, text: &str) -> Result<Network, ApiError> {
+    let wrong = || {
+        invalid(format!("`{text}` is not a valid subnet"))
+            .hint("use an IPv4 subnet from /16 to /29, such as 10.0.0.0/24")
+    };
+    let subnet: Network = text.parse().map_err(|_| wrong())?;
+    if !(16..=29).contains(&subnet.prefix_length()) {
+        return Err(wrong());
+    }
+    check_unreserved(app, subnet)?;
+    Ok(subnet)
+}
+
+pub(super) fn check_unreserved(app: &App, subnet: Network) -> Result<(), ApiError> {
+    let config = app.config();
+    let taken = RESERVED.iter().filter_map(|text| text.parse().ok());
+    let taken: Vec<Network> = taken
+        .chain([config.routed_network, config.user_network])
+        .collect();
+    match taken.iter().find(|taken| taken.overlaps(subnet)) {
+        Some(taken) => Err(invalid(format!("{subnet} overlaps the reserved range {taken}"))
+            .hint("choose another subnet; it may overlap the networks of other projects")),
+        None => Ok(()),
+    }
+}
+
+pub async fn create(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    request: &NetworkConfig,
+    key: &IdempotencyKey,
+) -> Result<Wire, ApiError> {
+    let scope = app.in_project(ctx, "vmc.network.create", project)?;
+    let name: Name = request
+        .name
+        .parse()
+        .map_err(|error: hearth_types::NameError| invalid(error.to_string()))?;
+    let subnet = subnet(app, &request.subnet)?;
+    let requested6 = request.ipv6_subnet.as_deref();
+    let mut options = NetworkOptions {
+        ipv6: network_ipv6::subnet(app, requested6)?,
+        bridge: None,
+        mtu: nic::draft::mtu(request.mtu.unwrap_or(0))?,
+        secondary_ranges: network_update::secondary_ranges(app, subnet, &request.secondary_ranges)?,
+    };
+    let once = Once::new(
+        scope.store,
+        Some(scope.project.id),
+        key,
+        "create_network",
+        request,
+    )?;
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(earlier) = once.earlier().await? {
+            return Ok(earlier);
+        }
+        let mut networks = scope.store.networks(scope.project.id).await?;
+        let known = &networks.value.networks;
+        options.ipv6 = network_ipv6::or_existing(options.ipv6, requested6, known.get(&name));
+        if let Some(known) = known.get(&name) {
+            // One that is there already as it is asked for is as good as a new one.
+            if known.subnet == subnet && known.options == options {
+                let answer = wire::network(&name, known, Vec::new());
+                let guard = unchanged(&keys::networks(scope.project.id), networks.revision);
+                if once.keep(&answer, vec![guard]).await? {
+                    return Ok(answer);
+                }
+                continue;
+            }
+            let other = if known.subnet == subnet {
+                " and other options"
+            } else {
+                ""
+            };
+            let message = format!(
+                "network `{name}` already exists with subnet {}{other}",
+                known.subnet
+            );
+            return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another name"));
+        }
+        if let Some((other, known)) = known.iter().find(|(_, known)| known.subnet.overlaps(subnet)) {
+            let message = format!("{subnet} overlaps network `{other}` ({})", known.subnet);
+            return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another subnet"));
+        }
+        network_ipv6::check_free(options.ipv6, known)?;
+        if known.len() >= MAX_NETWORKS {
+            let message = format!(
+                "project `{}` has reached its limit of {MAX_NETWORKS} networks",
+                scope.project.name
+            );
+            return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete unused networks"));
+        }
+        scope.store.check_all_reported().await?;
+        let number = scope.store.free_network_number().await?.ok_or_else(|| {
+            ApiError::new(
+                ErrorKind::ResourceExhausted,
+                "the cluster has reached its limit of 65535 networks",
+            )
+            .hint("delete unused networks")
+        })?;
+        let record = NetworkRecord {
+            number,
+            subnet,
+            created_at_ms: now_ms(),
+            options: options.clone(),
+        };
+        let answer = wire::network(&name, &record, Vec::new());
+        let mut write_set = once.write_set(&answer)?;
+        write_set
+            .guards
+            .push(overlap::check_network(scope.store, &record).await?);
+        networks.value.networks.insert(name.clone(), record);
+        if scope
+            .store
+            .write_networks(scope.project.id, &networks, Number::Take(number), write_set)
+            .await?
+        {
+            return Ok(answer);
+        }
+    }
+    Err(busy(&scope.project.name))
+}
+
+pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<Wire>, ApiError> {
+    let scope = app.in_project(ctx, "vmc.network.list", project)?;
+    let networks = scope.store.networks(scope.project.id).await?.value.networks;
+    let items = networks
+        .iter()
+        .map(|(name, network)| wire::network(name, network, Vec::new()));
+    Ok(items.collect())
+}
+
+pub async fn get(app: &App, ctx: &OpContext, project: &str, network: &str) -> Result<Wire, ApiError> {
+    let scope = app.in_project(ctx, "vmc.network.list", project)?;
+    let networks = scope.store.networks(scope.project.id).await?.value.networks;
+    let found = networks.iter().find(|(name, _)| name.as_str() == network);
+    let (name, found) = found.ok_or_else(|| no_network(network, &scope.project.name))?;
+    let (_, vms) = scope.store.vms_of(scope.project.id).await?;
+    let inside = vms.iter().filter(|vm| vm.is_in_network(found.number));
+    Ok(wire::network(
+        name,
+        found,
+        inside.map(|vm| vm.name.to_string()).collect(),
+    ))
+}
+
+/// Deletes a network that no VM is in.
+pub async fn delete(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    network: &str,
+    key: &IdempotencyKey,
+) -> Result<(), ApiError> {
+    let scope = app.in_project(ctx, "vmc.network.delete", project)?;
+    let once = Once::new(
+        scope.store,
+        Some(scope.project.id),
+        key,
+        "delete_network",
+        &network,
+    )?;
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(()) = once.earlier().await? {
+            return Ok(());
+        }
+        let mut networks = scope.store.networks(scope.project.id).await?;
+        let missing = || no_network(network, &scope.project.name);
+        let name: Name = network.parse().map_err(|_| missing())?;
+        let record = networks.value.networks.remove(&name).ok_or_else(missing)?;
+        let (quota_revision, vms) = scope.store.vms_of(scope.project.id).await?;
+        let inside = vms.iter().filter(|vm| vm.is_in_network(record.number)).count();
+        if inside > 0 {
+            let message = format!("network `{network}` still has {inside} VMs");
+            return Err(
+                ApiError::new(ErrorKind::FailedPrecondition, message).hint(format!(
+                    "delete them or their NICs first; `hearth network show {network}` lists them"
+                )),
+            );
+        }
+        let mut write_set = once.write_set(&())?;
+        // Whatever makes a VM writes the quota.
+        write_set
+            .guards
+            .push(unchanged(&keys::quota(scope.project.id), quota_revision));
+        if scope
+            .store
+            .write_networks(
+                scope.project.id,
+                &networks,
+                Number::Free(record.number),
+                write_set,
+            )
+            .await?
+        {
+            return Ok(());
+        }
+    }
+    Err(busy(&scope.project.name))
+}

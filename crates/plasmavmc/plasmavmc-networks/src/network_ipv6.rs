@@ -1,0 +1,67 @@
+//! The IPv6 subnet of a new private network.
+
+use std::collections::BTreeMap;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use plasmavmc_core::Subnet6;
+use plasmavmc_core::trace::FOREIGN_METADATA;
+use plasmavmc_store::records::NetworkRecord;
+use plasmavmc_vms::App;
+use plasmavmc_vms::vm::invalid;
+
+/// Asks for a random subnet.
+const AUTO: &str = "auto";
+
+/// The subnet that a request asks for. Only unique local ones are accepted: every node takes the gateway's address, which
+/// would hide the real owner of a global one.
+pub(super) fn subnet(app: &App, requested: Option<&str>) -> Result<Option<Subnet6>, ApiError> {
+    let subnet = match requested {
+        None => return Ok(None),
+        Some(AUTO) => Subnet6::unique_local(rand::random()),
+        Some(text) => {
+            let parsed = text
+                .parse::<Subnet6>()
+                .ok()
+                .filter(|subnet| subnet.is_unique_local());
+            parsed.ok_or_else(|| {
+                invalid(format!("`{text}` is not a valid IPv6 subnet"))
+                    .hint("use a /64 within fd00::/8, such as fd20:1:2:3::/64, or `auto`")
+            })?
+        }
+    };
+    let is_metadata = FOREIGN_METADATA.iter().any(|address| subnet.contains(*address));
+    if is_metadata || app.config().routed_network6 == Some(subnet) {
+        return Err(invalid(format!("{subnet} is reserved")).hint("choose another IPv6 subnet, or `auto`"));
+    }
+    Ok(Some(subnet))
+}
+
+/// The subnet to compare with an existing network's: `auto` is satisfied by any.
+pub(super) fn or_existing(
+    subnet: Option<Subnet6>,
+    requested: Option<&str>,
+    existing: Option<&NetworkRecord>,
+) -> Option<Subnet6> {
+    let existing = existing.and_then(|network| network.options.ipv6);
+    existing.filter(|_| requested == Some(AUTO)).or(subnet)
+}
+
+/// Refuses a subnet that another network of the project has.
+pub(super) fn check_free(
+    subnet: Option<Subnet6>,
+    networks: &BTreeMap<Name, NetworkRecord>,
+) -> Result<(), ApiError> {
+    let Some(subnet) = subnet else { return Ok(()) };
+    match networks
+        .iter()
+        .find(|(_, network)| network.options.ipv6 == Some(subnet))
+    {
+        Some((name, _)) => Err(ApiError::new(
+            ErrorKind::AlreadyExists,
+            format!("network `{name}` already has {subnet}"),
+        )
+        .hint("choose another IPv6 subnet, or `auto`")),
+        None => Ok(()),
+    }
+}

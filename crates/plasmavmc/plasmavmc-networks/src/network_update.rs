@@ -1,0 +1,155 @@
+//! The options of a private network, and changing them.
+//!
+//! Each VM's record has a copy, which is how its node learns them. The network is written first and the VMs one by one, so a
+//! request that was cut off is completed by repeating it.
+
+use chainfire_client::Retry;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, VmId};
+use iam_client::OpContext;
+use plasmavmc_client::networks::{NetworkDetails, NetworkUpdate};
+use plasmavmc_core::nic::MAX_SECONDARY_RANGES;
+use plasmavmc_core::{Desired, Network};
+use plasmavmc_store::port::Port;
+use plasmavmc_store::power::DesiredState;
+use plasmavmc_store::records::{NetworkRecord, VmRecord};
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::{keys, unchanged};
+use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
+use plasmavmc_vms::nic::lookup::no_network;
+use plasmavmc_vms::vm::invalid;
+use plasmavmc_vms::{App, Scope, nic, wire};
+
+use crate::network::{busy, check_unreserved};
+
+/// Validates the secondary ranges of a network with this subnet.
+pub(super) fn secondary_ranges(
+    app: &App,
+    subnet: Network,
+    texts: &[String],
+) -> Result<Vec<Network>, ApiError> {
+    if texts.len() > MAX_SECONDARY_RANGES {
+        return Err(invalid(format!(
+            "a network can have at most {MAX_SECONDARY_RANGES} secondary ranges"
+        ))
+        .hint("use fewer and wider ranges"));
+    }
+    let mut ranges: Vec<Network> = Vec::new();
+    for text in texts {
+        let range: Network = text.parse().map_err(|_| {
+            invalid(format!("`{text:.60}` is not a valid secondary range"))
+                .hint("use an IPv4 range from /8 to /30, such as 10.244.0.0/16")
+        })?;
+        check_unreserved(app, range)?;
+        if let Some(other) = ranges.iter().chain([&subnet]).find(|other| other.overlaps(range)) {
+            return Err(invalid(format!(
+                "the secondary range {range} overlaps {other} of the same network"
+            ))
+            .hint("choose another range"));
+        }
+        ranges.push(range);
+    }
+    Ok(ranges)
+}
+
+pub async fn update(
+    app: &App,
+    ctx: &OpContext,
+    (project, network): (&str, &str),
+    request: &NetworkUpdate,
+    key: &IdempotencyKey,
+) -> Result<NetworkDetails, ApiError> {
+    let scope = app.in_project(ctx, "vmc.network.update", project)?;
+    let once = Once::new(
+        scope.store,
+        Some(scope.project.id),
+        key,
+        "update_network",
+        &(network, request),
+    )?;
+    let not_found = || no_network(network, &scope.project.name);
+    let name: Name = network.parse().map_err(|_| not_found())?;
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(earlier) = once.earlier().await? {
+            return Ok(earlier);
+        }
+        let mut networks = scope.store.networks(scope.project.id).await?;
+        let record = networks.value.networks.get_mut(&name).ok_or_else(not_found)?;
+        if let Some(mtu) = request.mtu {
+            record.options.mtu = nic::draft::mtu(mtu)?;
+        }
+        if let Some(ranges) = &request.secondary_ranges {
+            record.options.secondary_ranges = secondary_ranges(app, record.subnet, ranges)?;
+        }
+        let record = record.clone();
+        let (quota_revision, mut vms) = scope.store.vms_of(scope.project.id).await?;
+        vms.retain(|vm| vm.desired != Desired::Deleted && port_in(vm, &name, &record).is_some());
+        for vm in &vms {
+            check_vm(app, &scope, vm, port_in(vm, &name, &record)).await?;
+        }
+        let guard = unchanged(&keys::quota(scope.project.id), quota_revision);
+        if !scope
+            .store
+            .update_networks(scope.project.id, &networks, guard)
+            .await?
+        {
+            continue;
+        }
+        for vm in &vms {
+            refresh(&scope, vm.id, &name).await?;
+        }
+        let answer = wire::network(&name, &record, vms.iter().map(|vm| vm.name.to_string()).collect());
+        if once.keep(&answer, Vec::new()).await? {
+            return Ok(answer);
+        }
+    }
+    Err(busy(&scope.project.name))
+}
+
+/// The VM's port in a network, with the network's present options.
+fn port_in(vm: &VmRecord, name: &Name, network: &NetworkRecord) -> Option<Port> {
+    let mut ports = vm.ports().into_iter();
+    let mut port = ports.find(|port| port.network_number() == Some(network.number))?;
+    port.network = Some(network.of_vm(name));
+    Some(port)
+}
+
+async fn check_vm(app: &App, scope: &Scope<'_>, vm: &VmRecord, port: Option<Port>) -> Result<(), ApiError> {
+    let Some(port) = port else { return Ok(()) };
+    nic::draft::check_addresses(app, &port).map_err(|_| {
+        let message = format!(
+            "VM `{}` has allowed addresses in a range that would be removed",
+            vm.name
+        );
+        ApiError::new(ErrorKind::FailedPrecondition, message).hint("remove them with `hearth vm nic update`")
+    })?;
+    nic::check_node(scope, vm, &port).await
+}
+
+/// Copies the network's options into one VM's record.
+async fn refresh(scope: &Scope<'_>, vm: VmId, name: &Name) -> Result<(), ApiError> {
+    let project = scope.project.id;
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        let networks = scope.store.networks(project).await?;
+        let stored = scope.store.get::<VmRecord>(&keys::vm(project, vm)).await?;
+        let (Some(network), Some(stored)) = (networks.value.networks.get(name), stored) else {
+            return Ok(());
+        };
+        let port = port_in(&stored.value, name, network);
+        let Some(port) = port.filter(|port| !stored.value.ports().contains(port)) else {
+            return Ok(());
+        };
+        let mut after = DesiredState::now(&stored.value).of(&stored.value);
+        after.set_port(port);
+        let write_set = WriteSet {
+            guards: vec![unchanged(&keys::networks(project), networks.revision)],
+            writes: Vec::new(),
+        };
+        if scope.store.change_desired(&stored, &after, write_set).await? {
+            return Ok(());
+        }
+    }
+    Err(busy(&scope.project.name))
+}

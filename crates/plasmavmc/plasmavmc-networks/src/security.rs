@@ -1,0 +1,378 @@
+//! Security groups: what may begin a conversation with a VM, and what a VM may begin.
+
+use std::collections::BTreeSet;
+
+use chainfire_client::Retry;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use iam_client::OpContext;
+use plasmavmc_client::settings::VmDetails;
+use plasmavmc_client::types::{
+    SecurityGroup, SecurityGroupCreate, SecurityGroupList, SecurityRule as Wire, SecurityRulesChange,
+    VmSecurityGroups,
+};
+use plasmavmc_core::{
+    DEFAULT_GROUP, Desired, Direction, InvalidRule, MAX_RULES, NetworkMode, Peer, SecurityRule, Traffic,
+    free_egress, is_reserved,
+};
+use plasmavmc_store::Stored;
+use plasmavmc_store::power::DesiredState;
+use plasmavmc_store::records::{SecurityGroupRecord, VERSION, VmRecord};
+use plasmavmc_store::security::SECURITY_GROUPS;
+use plasmavmc_store::time::now_ms;
+use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
+use plasmavmc_vms::nic::lookup::{check_groups, group_names, no_group};
+use plasmavmc_vms::vm::{find as find_vm, invalid};
+use plasmavmc_vms::{App, Scope, wire};
+
+/// Most security groups of a project.
+const MAX_GROUPS: usize = 1000;
+
+fn busy(group: &str) -> ApiError {
+    let message = format!("too many concurrent changes to security group `{group}`");
+    ApiError::new(ErrorKind::Unavailable, message).hint("try again")
+}
+
+async fn find(scope: &Scope<'_>, group: &str) -> Result<Stored<SecurityGroupRecord>, ApiError> {
+    let missing = || no_group(group, &scope.project.name);
+    let name: Name = group.parse().map_err(|_| missing())?;
+    let found = scope.store.security_group(scope.project.id, &name).await?;
+    found.ok_or_else(missing)
+}
+
+fn read(rules: &[Wire]) -> Result<BTreeSet<SecurityRule>, ApiError> {
+    let mut all = BTreeSet::new();
+    let mut read = |rule: &Wire| -> Result<(), InvalidRule> {
+        let (direction, peer): (_, Peer) = (rule.direction.parse()?, rule.peer.parse()?);
+        all.extend(
+            Traffic::parse_list(&rule.traffic)?
+                .into_iter()
+                .map(|traffic| SecurityRule {
+                    direction,
+                    traffic,
+                    peer: peer.clone(),
+                }),
+        );
+        Ok(())
+    };
+    for rule in rules {
+        read(rule).map_err(|error| {
+            let text = error.to_string();
+            match text.split_once("; ") {
+                Some((what, hint)) => invalid(what).hint(hint),
+                None => invalid(text),
+            }
+        })?;
+    }
+    if let Some(rule) = all.iter().find(|rule| rule.mixes_families()) {
+        let message = format!("`{}` never matches packets of {}", rule.traffic, rule.peer);
+        return Err(invalid(message).hint("use `icmp` with IPv4 networks and `icmpv6` with IPv6 networks"));
+    }
+    Ok(all)
+}
+
+/// Refuses rules that name groups that are not there; their own group may still be to come.
+async fn peers_present(
+    scope: &Scope<'_>,
+    own: &Name,
+    rules: &BTreeSet<SecurityRule>,
+) -> Result<(), ApiError> {
+    let peers = rules.iter().filter_map(|rule| match &rule.peer {
+        Peer::Group(name) if name != own => Some(name.clone()),
+        _ => None,
+    });
+    check_groups(scope, &peers.collect()).await
+}
+
+fn not_too_many(rules: &BTreeSet<SecurityRule>) -> Result<(), ApiError> {
+    if rules.len() <= MAX_RULES {
+        return Ok(());
+    }
+    let message = format!("too many rules for one security group: {}", rules.len());
+    Err(invalid(message).hint(format!("use at most {MAX_RULES}, or split them over two groups")))
+}
+
+pub async fn create(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    request: &SecurityGroupCreate,
+    key: &IdempotencyKey,
+) -> Result<SecurityGroup, ApiError> {
+    let scope = app.in_project(ctx, "vmc.securitygroup.create", project)?;
+    let name: Name = request
+        .name
+        .parse()
+        .map_err(|error: hearth_types::NameError| invalid(error.to_string()))?;
+    if is_reserved(&name) {
+        return Err(
+            invalid(format!("`{name}` is a reserved word in security group rules"))
+                .hint("choose another name"),
+        );
+    }
+    let once = Once::new(
+        scope.store,
+        Some(scope.project.id),
+        key,
+        "create_security_group",
+        request,
+    )?;
+    if let Some(earlier) = once.earlier().await? {
+        return Ok(earlier);
+    }
+    let mut rules = read(&request.rules)?;
+    peers_present(&scope, &name, &rules).await?;
+    if !request.closed_egress && rules.iter().all(|rule| rule.direction == Direction::Ingress) {
+        rules.insert(free_egress());
+    }
+    not_too_many(&rules)?;
+    if scope.store.security_groups(scope.project.id).await?.len() >= MAX_GROUPS {
+        let message = format!(
+            "project `{}` has reached its limit of {MAX_GROUPS} security groups",
+            scope.project.name
+        );
+        return Err(
+            ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete unused security groups")
+        );
+    }
+    let group = Stored {
+        value: SecurityGroupRecord {
+            version: VERSION,
+            name: name.clone(),
+            rules,
+            created_at_ms: now_ms(),
+        },
+        revision: 0,
+    };
+    let answer = wire::security_group(&group.value, Vec::new());
+    let write_set = once.write_set(&answer)?;
+    if name.as_str() != DEFAULT_GROUP
+        && scope
+            .store
+            .write_security_group(scope.project.id, &group, write_set)
+            .await?
+    {
+        return Ok(answer);
+    }
+    if let Some(earlier) = once.earlier().await? {
+        return Ok(earlier);
+    }
+    // One that is there already as it is asked for is as good as a new one.
+    let existing = find(&scope, name.as_str()).await?;
+    if existing.value.rules == group.value.rules {
+        let answer = wire::security_group(&existing.value, Vec::new());
+        return if once.keep(&answer, Vec::new()).await? {
+            Ok(answer)
+        } else {
+            Ok(once.earlier().await?.unwrap_or(answer))
+        };
+    }
+    let message = format!(
+        "project `{}` already has a security group `{name}` with different rules",
+        scope.project.name
+    );
+    Err(ApiError::new(ErrorKind::AlreadyExists, message).hint(format!(
+        "choose another name, or add rules with `hearth security-group allow {name}`"
+    )))
+}
+
+pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<SecurityGroupList, ApiError> {
+    let scope = app.in_project(ctx, "vmc.securitygroup.list", project)?;
+    let groups = scope.store.security_groups(scope.project.id).await?;
+    let items = groups
+        .iter()
+        .map(|group| wire::security_group(group, Vec::new()))
+        .collect();
+    Ok(SecurityGroupList { items })
+}
+
+/// Whether a VM is in a group.
+fn is_in(vm: &VmRecord, group: &Name) -> bool {
+    vm.ports().iter().any(|port| {
+        let default = port.security_groups.is_empty() && group.as_str() == DEFAULT_GROUP;
+        default || port.security_groups.contains(group)
+    })
+}
+
+fn members(vms: &[VmRecord], group: &Name) -> Vec<String> {
+    let members = vms.iter().filter(|vm| is_in(vm, group));
+    members
+        .filter(|vm| vm.placed.network_mode == NetworkMode::Routed)
+        .map(|vm| vm.name.to_string())
+        .collect()
+}
+
+pub async fn get(app: &App, ctx: &OpContext, project: &str, group: &str) -> Result<SecurityGroup, ApiError> {
+    let scope = app.in_project(ctx, "vmc.securitygroup.list", project)?;
+    let group = find(&scope, group).await?.value;
+    let (_, vms) = scope.store.vms_of(scope.project.id).await?;
+    Ok(wire::security_group(&group, members(&vms, &group.name)))
+}
+
+/// Adds rules and takes others away. Nodes follow at once: conversations that are not allowed any more end, others go on.
+pub async fn change_rules(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    group: &str,
+    change: &SecurityRulesChange,
+    key: &IdempotencyKey,
+) -> Result<SecurityGroup, ApiError> {
+    let scope = app.in_project(ctx, "vmc.securitygroup.update", project)?;
+    let once = Once::new(
+        scope.store,
+        Some(scope.project.id),
+        key,
+        "change_security_rules",
+        &(group, change),
+    )?;
+    let (add, remove) = (read(&change.add)?, read(&change.remove)?);
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(earlier) = once.earlier().await? {
+            return Ok(earlier);
+        }
+        let mut found = find(&scope, group).await?;
+        peers_present(&scope, &found.value.name, &add).await?;
+        found.value.rules.retain(|rule| !remove.contains(rule));
+        found.value.rules.extend(add.iter().cloned());
+        not_too_many(&found.value.rules)?;
+        if found.value.created_at_ms == 0 {
+            found.value.created_at_ms = now_ms();
+        }
+        let answer = wire::security_group(&found.value, Vec::new());
+        let write_set = once.write_set(&answer)?;
+        if scope
+            .store
+            .write_security_group(scope.project.id, &found, write_set)
+            .await?
+        {
+            return Ok(answer);
+        }
+    }
+    Err(busy(group))
+}
+
+/// Deletes a group that no VM is in and no other group's rule names.
+pub async fn delete(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    group: &str,
+    key: &IdempotencyKey,
+) -> Result<(), ApiError> {
+    let scope = app.in_project(ctx, "vmc.securitygroup.delete", project)?;
+    let once = Once::new(
+        scope.store,
+        Some(scope.project.id),
+        key,
+        "delete_security_group",
+        &group,
+    )?;
+    let precondition =
+        |message: String, hint: String| Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint(hint));
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(()) = once.earlier().await? {
+            return Ok(());
+        }
+        let found = find(&scope, group).await?;
+        if group == DEFAULT_GROUP {
+            return precondition(
+                "the default security group cannot be deleted".to_owned(),
+                "remove its rules with `hearth security-group revoke default`".to_owned(),
+            );
+        }
+        let (quota_revision, vms) = scope.store.vms_of(scope.project.id).await?;
+        let inside = vms.iter().filter(|vm| is_in(vm, &found.value.name)).count();
+        if inside > 0 {
+            return precondition(
+                format!("security group `{group}` still has {inside} VMs"),
+                format!(
+                    "list them with `hearth security-group show {group}` and move them to other groups with `hearth vm secure`"
+                ),
+            );
+        }
+        let peer = Peer::Group(found.value.name.clone());
+        let others = scope.store.security_groups(scope.project.id).await?;
+        let naming = others
+            .iter()
+            .find(|other| other.name != found.value.name && other.rules.iter().any(|rule| rule.peer == peer));
+        if let Some(naming) = naming {
+            return precondition(
+                format!("a rule of security group `{}` refers to `{group}`", naming.name),
+                format!(
+                    "remove that rule first with `hearth security-group revoke {}`",
+                    naming.name
+                ),
+            );
+        }
+        let write_set = once.write_set(&())?;
+        if scope
+            .store
+            .delete_security_group(scope.project.id, &found, quota_revision, write_set)
+            .await?
+        {
+            return Ok(());
+        }
+    }
+    Err(busy(group))
+}
+
+/// Puts a VM into other groups, while it runs.
+pub async fn set_groups(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    vm: &str,
+    request: &VmSecurityGroups,
+    key: &IdempotencyKey,
+) -> Result<VmDetails, ApiError> {
+    let scope = app.in_project(ctx, "vmc.vm.update", project)?;
+    let once = Once::new(
+        scope.store,
+        Some(scope.project.id),
+        key,
+        "set_vm_security_groups",
+        &(vm, request),
+    )?;
+    let groups = group_names(&request.groups)?;
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(earlier) = once.earlier().await? {
+            return Ok(earlier);
+        }
+        let before = find_vm(&scope, vm).await?;
+        let record = &before.record.value;
+        if record.desired == Desired::Deleted {
+            let message = format!("VM `{vm}` is being deleted");
+            return Err(ApiError::new(ErrorKind::FailedPrecondition, message));
+        }
+        check_groups(&scope, &groups).await?;
+        let node = scope.store.node(&record.placed.node).await?;
+        let keeps = node.is_some_and(|node| node.info.value.features.contains(SECURITY_GROUPS));
+        if !groups.is_empty() && !keeps {
+            let message = format!(
+                "node {} of VM `{vm}` does not support security groups",
+                record.placed.node
+            );
+            return Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint(
+                "they need a routed network and an agent at least as new as this server; `hearth node list` shows both",
+            ));
+        }
+        let mut after = before.clone();
+        after.record.value = DesiredState::now(record).of(record);
+        after.record.value.security_groups.clone_from(&groups);
+        let answer = wire::vm(&after, &app.config().domain);
+        let write_set = once.write_set(&answer)?;
+        if scope
+            .store
+            .regroup_vm(&before.record, &after.record.value, write_set)
+            .await?
+        {
+            return Ok(answer);
+        }
+    }
+    let message = format!("too many concurrent changes to VM `{vm}`");
+    Err(ApiError::new(ErrorKind::Unavailable, message).hint("try again"))
+}

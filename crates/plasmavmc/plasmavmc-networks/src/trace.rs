@@ -1,0 +1,246 @@
+//! Packet traces. Only the caller's project is read.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::OpContext;
+use plasmavmc_client::edge::TransportProtocol;
+use plasmavmc_client::trace::{Trace, TraceRequest, TraceStep};
+use plasmavmc_client::types::SecurityRule;
+use plasmavmc_core::trace::{self, Endpoint, External, Forward, Packet, Segment, Step, Topology};
+use plasmavmc_core::{DEFAULT_GROUP, NetworkMode, Phase, Traffic};
+use plasmavmc_hub::config::PlasmaConfig;
+use plasmavmc_store::Stored;
+use plasmavmc_store::edge::{EdgeRecord, Target};
+use plasmavmc_store::port::Port;
+use plasmavmc_store::vm::VmView;
+use plasmavmc_vms::vm::invalid;
+use plasmavmc_vms::{App, Scope};
+
+/// The longest end or traffic that is read.
+const MAX_TEXT: usize = 100;
+/// Documentation addresses (RFC 5737, RFC 3849) that stand for the end `outside`.
+const OUTSIDE: (Ipv4Addr, Ipv6Addr) = (
+    Ipv4Addr::new(203, 0, 113, 254),
+    Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0xffff, 0, 0, 0, 0xfe),
+);
+
+/// What a trace calls a NIC.
+fn port_name(view: &VmView, index: u8) -> String {
+    match index {
+        0 => view.record.value.name.to_string(),
+        index => format!("{}/{index}", view.record.value.name),
+    }
+}
+
+/// Whether Hearth's own routes and rules decide the fate of a NIC's packets.
+fn is_routed(view: &VmView, port: &Port) -> bool {
+    view.record.value.placed.network_mode == NetworkMode::Routed && port.bridge().is_none()
+}
+
+fn port(view: &VmView, port: &Port, config: &PlasmaConfig) -> trace::Port {
+    let private = port.network.as_ref();
+    let mut groups = Vec::from_iter(port.security_groups.iter().cloned());
+    if groups.is_empty() {
+        groups.extend(DEFAULT_GROUP.parse::<hearth_types::Name>());
+    }
+    trace::Port {
+        name: port_name(view, port.index),
+        segment: private.map_or(Segment::Shared, |network| Segment::Private(network.name.clone())),
+        subnet: private.map_or(config.routed_network, |network| network.subnet),
+        secondary_ranges: private
+            .map(|network| network.options.secondary_ranges.clone())
+            .unwrap_or_default(),
+        address: port.address,
+        ipv6: port.options.ipv6,
+        allowed: port
+            .options
+            .allowed
+            .iter()
+            .map(|allowed| allowed.range.net().into())
+            .collect(),
+        groups,
+        running: view
+            .observed
+            .as_ref()
+            .is_some_and(|seen| seen.value.phase == Phase::Running),
+    }
+}
+
+/// The project's floating IPs and load balancers.
+fn external(record: &EdgeRecord, views: &[VmView]) -> Vec<External> {
+    let forward = |target: Target, traffic, target_port| {
+        let view = views.iter().find(|view| view.record.value.id == target.vm)?;
+        let nic = view.record.value.port(target.nic)?;
+        (nic.options.serial == target.serial).then(|| Forward {
+            traffic,
+            target: port_name(view, nic.index),
+            target_port,
+        })
+    };
+    let floating = record.floating_ips.iter().map(|(name, ip)| {
+        let attached = ip.attached.and_then(|target| forward(target, Traffic::Any, 0));
+        let ports = ip.forwards.iter().filter_map(|ports| {
+            let traffic = match ports.protocol {
+                TransportProtocol::Tcp => Traffic::Tcp(ports.port, ports.last_port),
+                TransportProtocol::Udp => Traffic::Udp(ports.port, ports.last_port),
+            };
+            forward(ports.target, traffic, ports.target_port)
+        });
+        External {
+            name: name.clone(),
+            address: ip.allocation.address,
+            forwards: Some(attached.into_iter().chain(ports).collect()),
+        }
+    });
+    let balancers = record.load_balancers.iter().map(|(name, balancer)| External {
+        name: name.clone(),
+        address: balancer.allocation.address,
+        forwards: None,
+    });
+    floating.chain(balancers).collect()
+}
+
+async fn topology(scope: &Scope<'_>, views: &[VmView], config: &PlasmaConfig) -> Result<Topology, ApiError> {
+    let mut ports = Vec::new();
+    for view in views {
+        let all = view.record.value.ports();
+        ports.extend(
+            all.iter()
+                .filter(|nic| is_routed(view, nic))
+                .map(|nic| port(view, nic, config)),
+        );
+    }
+    let edge = scope.store.edge(Some(scope.project.id)).await?;
+    let groups = scope.store.security_groups(scope.project.id).await?.into_iter();
+    Ok(Topology {
+        shared: config.routed_network,
+        shared6: config.routed_network6,
+        ports,
+        external: edge
+            .projects
+            .values()
+            .flat_map(|project| external(&project.value, views))
+            .collect(),
+        groups: groups
+            .map(|group| (group.name, Vec::from_iter(group.rules)))
+            .collect(),
+        resolver_port: config.resolver.port(),
+    })
+}
+
+/// What `text` may mean: one address, one NIC, or each NIC of a VM.
+fn candidates<'a>(
+    text: &str,
+    topology: &'a Topology,
+    views: &[VmView],
+    ipv6: bool,
+) -> Result<Vec<Endpoint<'a>>, ApiError> {
+    if let Ok(address) = text.parse() {
+        return Ok(vec![Endpoint::Address(address)]);
+    }
+    let (name, index) = text
+        .split_once('/')
+        .map_or((text, None), |(name, index)| (name, Some(index)));
+    let Some(view) = views.iter().find(|view| view.record.value.name.as_str() == name) else {
+        if text == "outside" {
+            return Ok(vec![Endpoint::Address(if ipv6 {
+                OUTSIDE.1.into()
+            } else {
+                OUTSIDE.0.into()
+            })]);
+        }
+        return Err(ApiError::new(
+            ErrorKind::NotFound,
+            format!("VM `{name}` not found in this project"),
+        )
+        .hint("name a VM from `hearth vm list`, a NIC as VM/INDEX, a single IP address, or `outside`"));
+    };
+    let mut nics = view.record.value.ports();
+    nics.retain(|nic| index.is_none_or(|index| index == nic.index.to_string()));
+    if nics.is_empty() {
+        return Err(
+            ApiError::new(ErrorKind::NotFound, format!("NIC `{text}` not found"))
+                .hint(format!("list the VM's NICs with `hearth vm nic list {name}`")),
+        );
+    }
+    let names: Vec<String> = nics.iter().map(|nic| port_name(view, nic.index)).collect();
+    let ports = topology.ports.iter().filter(|port| names.contains(&port.name));
+    let ports: Vec<_> = ports.map(Endpoint::Port).collect();
+    if ports.is_empty() {
+        return Err(ApiError::new(
+            ErrorKind::FailedPrecondition,
+            format!("`{text}` is not in a routed network"),
+        )
+        .hint("traces cover the shared and the private networks, but not bridged or user-mode networks"));
+    }
+    Ok(ports)
+}
+
+fn wire_step(step: Step) -> TraceStep {
+    let (group, rule) = step.rule.unzip();
+    TraceStep {
+        stage: step.stage.as_str().to_owned(),
+        verdict: step.verdict.as_str().to_owned(),
+        detail: step.detail,
+        security_group: group.map(|group| group.to_string()),
+        rule: rule.map(|rule| SecurityRule {
+            direction: rule.direction.as_str().to_owned(),
+            traffic: rule.traffic.to_string(),
+            peer: rule.peer.to_string(),
+        }),
+    }
+}
+
+/// An error whose text is `what; what to do`.
+fn refused(error: &impl std::error::Error) -> ApiError {
+    let text = error.to_string();
+    match text.rsplit_once("; ") {
+        Some((what, hint)) => invalid(what).hint(hint),
+        None => invalid(text),
+    }
+}
+
+pub async fn trace(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    request: &TraceRequest,
+) -> Result<Trace, ApiError> {
+    let scope = app.in_project(ctx, "vmc.network.trace", project)?;
+    if [&request.from, &request.to, &request.traffic]
+        .iter()
+        .any(|text| text.len() > MAX_TEXT)
+    {
+        return Err(invalid(format!(
+            "`from`, `to` and `traffic` can be at most {MAX_TEXT} bytes long"
+        )));
+    }
+    let traffic: Traffic = request.traffic.parse().map_err(|error| refused(&error))?;
+    let (_, vms) = scope.store.vms_of(scope.project.id).await?;
+    let vms = vms.into_iter().map(|value| Stored { value, revision: 0 });
+    let views = scope.store.with_observations(vms.collect()).await?;
+    let topology = topology(&scope, &views, app.config()).await?;
+    let names_ipv6 = |text: &str| text.parse::<IpAddr>().is_ok_and(|address| address.is_ipv6());
+    let ipv6 =
+        request.ipv6 || traffic == Traffic::ICMPV6 || names_ipv6(&request.from) || names_ipv6(&request.to);
+    let senders = candidates(&request.from, &topology, &views, ipv6)?;
+    let receivers = candidates(&request.to, &topology, &views, ipv6)?;
+    let (from, to) = trace::choose(&senders, &receivers).ok_or_else(|| invalid("the trace has no ends"))?;
+    let traced = trace::trace(
+        &topology,
+        &Packet {
+            from,
+            to,
+            traffic,
+            ipv6,
+        },
+    )
+    .map_err(|error| refused(&error))?;
+    Ok(Trace {
+        verdict: traced.verdict().as_str().to_owned(),
+        source: traced.source.map(|address| address.to_string()),
+        destination: traced.destination.map(|address| address.to_string()),
+        steps: traced.steps.into_iter().map(wire_step).collect(),
+    })
+}

@@ -1,0 +1,181 @@
+//! What the server reports to the monitor. The field names are read by monitors of other releases.
+
+use axum::extract::State;
+use axum::routing::get;
+use axum::{Json, Router};
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::OpContext;
+use plasmavmc_backups::Backups;
+use plasmavmc_core::backup::Cron;
+use plasmavmc_core::{Desired, Phase, StorageClass};
+use plasmavmc_store::node::NodeSnapshot;
+use plasmavmc_store::records::{ObservedRecord, VmRecord, VolumeRecord};
+use plasmavmc_store::{Store, Stored, keys};
+use serde_json::{Value, json};
+
+pub(crate) fn router(app: Backups) -> Router {
+    Router::new()
+        .route("/internal/health", get(report))
+        .with_state(app)
+}
+
+async fn report(ctx: OpContext, State(app): State<Backups>) -> Result<Json<Value>, ApiError> {
+    if ctx.actor().workload().is_none() {
+        return Err(ApiError::new(
+            ErrorKind::PermissionDenied,
+            "this route requires the monitor's certificate",
+        ));
+    }
+    let store = if ctx.actor().is_service("monitor") || ctx.actor().is_service("kindling") {
+        app.store()
+    } else {
+        app.in_cluster(&ctx, "cluster.health.get")?
+    };
+    let nodes = store.nodes().await?;
+    let disconnected = nodes
+        .iter()
+        .filter(|node| !node.alive && node.info.value.schedulable);
+    let disconnected: Vec<_> = disconnected.map(|node| &node.name).collect();
+    let orphans = store.orphan_vms().await?.len()
+        + store.orphan_volumes().await?.len()
+        + plasmavmc_vms::trash::orphaned(&app, store).await?.len();
+    let (failed_vms, missing_disks) = failed_vms(store).await?;
+    let records = store.list_all::<VolumeRecord>(keys::VOLUMES).await?;
+    Ok(Json(json!({
+        "disconnected_nodes": disconnected,
+        "missing_images": missing_images(&app, store).await?,
+        "volumes": volumes(&records, false),
+        "rbd_volumes": volumes(&records, true),
+        "failed_vms": failed_vms,
+        "missing_disks": missing_disks,
+        "waiting_vms": waiting_vms(store, &nodes).await?,
+        "superseded_disks": superseded_disks(&app, store).await?,
+        "backups": backups(&app, store).await?,
+        "backup_targets": plasmavmc_backups::health::targets(&app).await?,
+        "orphans": orphans,
+    })))
+}
+
+async fn missing_images(app: &Backups, store: &Store) -> Result<Vec<String>, ApiError> {
+    let images = store.images().await?.into_iter().map(|image| image.value);
+    let missing = images.filter(|image| !image.deleting && !app.images().path(&image.sha256).exists());
+    let names = missing.map(|image| {
+        let name = image
+            .dotted_name
+            .map_or_else(|| image.name.to_string(), |name| name.to_string());
+        match image.project.and_then(|id| app.authorizer().project_by_id(id)) {
+            Some(project) => format!("{}/{name}", project.name),
+            None => name,
+        }
+    });
+    Ok(names.collect())
+}
+
+fn volumes(records: &[Stored<VolumeRecord>], rbd: bool) -> Vec<Value> {
+    let created = records.iter().map(|stored| &stored.value).filter(|record| {
+        let volume = &record.volume;
+        volume.made && !volume.deleting && (volume.class == StorageClass::Rbd) == rbd
+    });
+    let facts = created.map(|record| {
+        let node = record
+            .volume
+            .node
+            .as_ref()
+            .filter(|_| record.volume.class == StorageClass::Local);
+        json!({ "id": record.id, "name": format!("{}/{}", record.project, record.name), "node": node })
+    });
+    facts.collect()
+}
+
+fn vm_fact(vm: &VmRecord, reason: &str) -> Value {
+    json!({ "name": format!("{}/{}", vm.project, vm.name), "node": vm.placed.node, "reason": reason })
+}
+
+/// The VMs that should run but have failed, and the missing disks of all VMs.
+async fn failed_vms(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError> {
+    // Observations are much smaller than VM records, and usually all are healthy.
+    let is_healthy = |seen: &ObservedRecord| {
+        seen.phase != Phase::Failed && seen.disks.iter().all(|disks| disks.missing.is_empty())
+    };
+    let (mut failed, mut missing) = (Vec::new(), Vec::new());
+    if store
+        .list_all(keys::OBSERVED)
+        .await?
+        .iter()
+        .all(|seen| is_healthy(&seen.value))
+    {
+        return Ok((failed, missing));
+    }
+    for view in store.with_observations(store.list_all(keys::VMS).await?).await? {
+        let vm = &view.record.value;
+        if vm.desired != Desired::Deleted {
+            missing.extend(view.missing_disks().iter().map(|why| vm_fact(vm, why)));
+        }
+        if view.phase() == Phase::Failed && vm.desired == Desired::Running && view.missing_disks().is_empty()
+        {
+            failed.push(vm_fact(vm, view.seen().map_or("", |seen| &seen.reason)));
+        }
+    }
+    Ok((failed, missing))
+}
+
+async fn waiting_vms(store: &Store, nodes: &[NodeSnapshot]) -> Result<Vec<Value>, ApiError> {
+    let mut facts = Vec::new();
+    for node in nodes.iter().filter(|node| !node.alive) {
+        let planned = store.is_shut_down(&node.name).await?;
+        for view in store.movable_on(&node.name).await? {
+            let vm = &view.record.value;
+            facts.extend(
+                vm.waits_for_node(planned)
+                    .filter(|_| vm.desired == Desired::Running)
+                    .map(|why| vm_fact(vm, why)),
+            );
+        }
+    }
+    Ok(facts)
+}
+
+async fn superseded_disks(app: &Backups, store: &Store) -> Result<Vec<Value>, ApiError> {
+    let items = plasmavmc_vms::trash::superseded(store).await?;
+    let facts = items.iter().filter_map(|Stored { value: item, .. }| {
+        let (project, vm) = (
+            app.authorizer().project_by_id(item.project_id)?,
+            item.vm.as_ref()?,
+        );
+        Some(json!({ "id": item.id, "name": format!("{}/{}", project.name, vm.name), "node": item.node() }))
+    });
+    Ok(facts.collect())
+}
+
+async fn backups(app: &Backups, store: &Store) -> Result<Vec<Value>, ApiError> {
+    // A drill runs no schedule.
+    if app.hub().identity().is_drill() {
+        return Ok(Vec::new());
+    }
+    let schedules = store
+        .backup_schedules(None)
+        .await?
+        .into_iter()
+        .map(|stored| stored.value);
+    let facts = schedules
+        .filter(|schedule| schedule.enabled)
+        .filter_map(|schedule| {
+            let project = app.authorizer().project_by_id(schedule.project_id)?;
+            let next = schedule
+                .cron
+                .parse::<Cron>()
+                .ok()?
+                .next_after(schedule.handled_at_ms);
+            let active = schedule.run.as_ref().filter(|run| !run.finished);
+            Some(json!({
+                "name": format!("{}/{}", project.name, schedule.name),
+                "due_ms": active.map(|run| run.started_at_ms).or(next),
+                "following_ms": next,
+                "running": active.is_some(),
+                "error": schedule.run.as_ref().and_then(|run| run.errors.first()),
+            }))
+        });
+    let of_vms: Vec<Value> = facts.collect();
+    let of_cluster = plasmavmc_backups::cluster::load(store).await?.value.health();
+    Ok(of_cluster.into_iter().chain(of_vms).collect())
+}

@@ -1,0 +1,192 @@
+//! Which files of a VM have been created. Its node is told, and treats them as missing rather than new if it lacks them.
+
+use std::collections::BTreeSet;
+
+use chainfire_client::Retry;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use plasmavmc_client::agent::{DiskReport, Holdings};
+use plasmavmc_client::trash::ROOT_FILE;
+use plasmavmc_core::{Desired, Phase, TrashSource};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::power::assignment_of;
+use crate::records::{ObservedRecord, VmRecord};
+use crate::requests::WriteSet;
+use crate::vm::VmView;
+use crate::{Store, StoreError, Stored, encode, keys, unchanged};
+
+/// Most files, and most messages, that are taken from a report.
+const MAX_REPORTED: usize = 16;
+
+/// What the control plane knows of a VM's directory on its node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DiskState {
+    /// The root disk and firmware state files. `None` in a record that an older server wrote.
+    pub files: Option<BTreeSet<String>>,
+    /// While the VM is being deleted: the trash item that gets it. `None`: its data is destroyed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trash_item: Option<Uuid>,
+    /// Its last restore from the trash.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restore: Option<Box<TrashSource>>,
+}
+
+impl DiskState {
+    /// Of a VM that has no files yet.
+    pub fn new() -> Self {
+        Self {
+            files: Some(BTreeSet::new()),
+            ..Self::default()
+        }
+    }
+
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+
+    fn has_root(&self) -> bool {
+        self.files.as_ref().is_some_and(|files| files.contains(ROOT_FILE))
+    }
+}
+
+/// See `DiskReport` in the agent protocol.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DisksSeen {
+    files: BTreeSet<String>,
+    pub missing: Vec<String>,
+}
+
+impl From<&DiskReport> for DisksSeen {
+    fn from(report: &DiskReport) -> Self {
+        Self {
+            files: report.files.iter().take(MAX_REPORTED).cloned().collect(),
+            missing: report.missing.iter().take(MAX_REPORTED).cloned().collect(),
+        }
+    }
+}
+
+impl VmView {
+    /// What its node last reported as missing.
+    pub fn missing_disks(&self) -> &[String] {
+        self.seen()
+            .and_then(|seen| seen.disks.as_ref())
+            .map_or(&[], |disks| &disks.missing)
+    }
+
+    pub fn check_disks_present(&self) -> Result<(), ApiError> {
+        let Some(missing) = self.missing_disks().first() else {
+            return Ok(());
+        };
+        let message = format!("VM `{}` lacks a disk: {missing}", self.record.value.name);
+        Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+            .hint("`hearth status` lists all missing disks"))
+    }
+}
+
+/// Writes a VM and sends it to its node, if it is as it was read.
+pub fn rewriting(before: &Stored<VmRecord>, after: &VmRecord) -> Result<WriteSet, StoreError> {
+    let key = keys::vm(after.project_id, after.id);
+    Ok(WriteSet {
+        guards: vec![unchanged(&key, before.revision)],
+        writes: vec![
+            encode(&key, after)?,
+            encode(&keys::assign(&after.placed.node, after.id), &assignment_of(after))?,
+        ],
+    })
+}
+
+impl Store {
+    /// Records the files of a report, before the report itself. True if the record must be read again.
+    pub(super) async fn settle_disks(
+        &self,
+        vm: &Stored<VmRecord>,
+        seen: &ObservedRecord,
+    ) -> Result<bool, StoreError> {
+        let Some(seen) = seen
+            .disks
+            .as_ref()
+            .filter(|_| vm.value.desired != Desired::Deleted)
+        else {
+            return Ok(false);
+        };
+        let (known, mut files) = (&vm.value.disks, seen.files.clone());
+        files.extend(known.has_root().then(|| ROOT_FILE.to_owned()));
+        if known.files.as_ref() == Some(&files) {
+            return Ok(false);
+        }
+        let mut after = vm.value.clone();
+        after.disks.files = Some(files);
+        self.commit("recording a VM's disks", rewriting(vm, &after)?)
+            .await?;
+        Ok(true)
+    }
+
+    /// Completes the records of VMs whose disks an older release has created. Runs before the node gets its assignments.
+    pub async fn infer_disks(&self, node: &Name, held: &Holdings) -> Result<(), StoreError> {
+        const DOING: &str = "recording the disks of an older VM";
+        'vms: for vm in self.assignments(node).await?.vms {
+            let is_known = (vm.disks.has_root() || vm.boot_volume().is_some())
+                && vm.volumes.iter().all(|volume| volume.exists);
+            if is_known || vm.placed.node != *node {
+                continue;
+            }
+            let (id, mut retry) = (vm.id.to_string(), Retry::new());
+            let is_journaled = held.vms.iter().any(|held| held.vm_id == id);
+            while retry.attempt().await.is_ok() {
+                let Some(view) = self.vm(vm.project_id, vm.id).await? else {
+                    continue 'vms;
+                };
+                let mut after = view.record.value.clone();
+                if self.had_root_disk(&view, is_journaled).await? {
+                    after
+                        .disks
+                        .files
+                        .get_or_insert_default()
+                        .insert(ROOT_FILE.to_owned());
+                }
+                for volume in &mut after.volumes {
+                    volume.exists |= self
+                        .volume(vm.project_id, volume.id)
+                        .await?
+                        .is_some_and(|stored| stored.value.volume.made);
+                }
+                if after == view.record.value || self.commit(DOING, rewriting(&view.record, &after)?).await? {
+                    continue 'vms;
+                }
+            }
+            return Err(StoreError::Contended { doing: DOING });
+        }
+        Ok(())
+    }
+
+    async fn had_root_disk(&self, view: &VmView, is_journaled: bool) -> Result<bool, StoreError> {
+        let vm = &view.record.value;
+        if vm.boot_volume().is_some() || vm.snapshots.clone_source.is_some() {
+            return Ok(false);
+        }
+        let Some(seen) = view.seen() else {
+            // A cluster restore drops the reports.
+            return Ok(view.observed.is_none() && vm.disks.files.is_none() && self.has_run(vm).await?);
+        };
+        if let Some(disks) = &seen.disks {
+            return Ok(disks.files.contains(ROOT_FILE));
+        }
+        // A restart on this node may not have created the disk yet.
+        let is_reimaging = vm.ha
+            && matches!(seen.phase, Phase::Preparing | Phase::Starting | Phase::Failed)
+            && is_journaled
+            && vm.placed.epoch > 1;
+        // Snapshots, clones and restores create a disk without a start. The first two leave a required node feature. A restore
+        // leaves only a later generation, so that counts if the node has forgotten the VM, or if it has nothing else to boot from.
+        let is_layered = vm.wishes.features.contains(crate::snapshot::SNAPSHOTS);
+        let was_filled = !vm.snapshots.entries.is_empty()
+            || ((is_layered || !is_journaled || (vm.image.is_none() && vm.cdroms.is_empty()))
+                && vm.hold.is_none()
+                && vm.generation > 1
+                && seen.phase == Phase::Stopped);
+        Ok(seen.meter.is_some() || was_filled || (!is_reimaging && self.has_run(vm).await?))
+    }
+}

@@ -1,0 +1,336 @@
+//! IP pools, floating IPs and load balancers in the store.
+//!
+//! All pools are one record, and so are all external addresses of a project. An allocation rewrites the record of the pools,
+//! so no two allocations, and no allocation and change of a pool, can pass each other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use chainfire_client::{Op, Txn};
+use hearth_types::{Labels, Name, ProjectId, VmId};
+use plasmavmc_client::edge::{
+    AddressKind, AddressName, LoadBalancerHealthCheck, LoadBalancerListener, NetworkQuotaLimits,
+    TransportProtocol, published_value,
+};
+use plasmavmc_core::edge::PoolRange;
+use serde::{Deserialize, Serialize};
+
+use crate::records::{Record, VERSION};
+use crate::requests::WriteSet;
+use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, unchanged};
+
+pub const EDGE: &str = "/plasmavmc/v1/edge/";
+pub const POOLS: &str = "/plasmavmc/v1/edge/pools";
+pub const PROJECTS: &str = "/plasmavmc/v1/edge/projects/";
+pub const STATUSES: &str = "/plasmavmc/v1/edge/nodes/";
+
+fn project_key(project: ProjectId) -> String {
+    format!("{PROJECTS}{project}")
+}
+
+pub fn status_key(node: &Name) -> String {
+    format!("{STATUSES}{node}")
+}
+
+/// All IP pools.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PoolsRecord {
+    version: u32,
+    pub pools: BTreeMap<Name, Pool>,
+}
+
+impl Default for PoolsRecord {
+    fn default() -> Self {
+        Self {
+            version: VERSION,
+            pools: BTreeMap::new(),
+        }
+    }
+}
+
+impl Record for PoolsRecord {
+    fn version(&self) -> u32 {
+        self.version
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pool {
+    /// Sorted, and all of one IP version.
+    pub ranges: Vec<PoolRange>,
+    pub projects: BTreeMap<ProjectId, Name>,
+    pub all_projects: bool,
+    pub default: bool,
+    pub interface: Option<String>,
+    pub created_at_ms: i64,
+}
+
+impl Pool {
+    pub fn contains(&self, address: IpAddr) -> bool {
+        self.ranges.iter().any(|range| range.contains(address))
+    }
+
+    pub fn is_offered_to(&self, project: ProjectId) -> bool {
+        self.all_projects || self.projects.contains_key(&project)
+    }
+}
+
+/// The external addresses of a project.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EdgeRecord {
+    version: u32,
+    pub project: Name,
+    pub limits: NetworkQuotaLimits,
+    pub floating_ips: BTreeMap<Name, FloatingIp>,
+    pub load_balancers: BTreeMap<Name, LoadBalancer>,
+}
+
+impl Record for EdgeRecord {
+    fn version(&self) -> u32 {
+        self.version
+    }
+}
+
+/// An allocated address.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Allocation {
+    pub address: IpAddr,
+    pub pool: Name,
+    pub created_at_ms: i64,
+}
+
+/// A NIC of a VM. It may have been deleted since; then it counts as absent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Target {
+    pub vm: VmId,
+    pub nic: u8,
+    pub serial: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FloatingIp {
+    pub allocation: Allocation,
+    pub description: String,
+    pub attached: Option<Target>,
+    /// Sorted by protocol and port; empty while it is attached.
+    pub forwards: Vec<Forward>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Forward {
+    pub protocol: TransportProtocol,
+    pub port: u16,
+    pub last_port: u16,
+    pub target: Target,
+    pub target_port: u16,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LoadBalancer {
+    pub allocation: Allocation,
+    pub settings: BalancerSettings,
+    /// The node that runs it. Written by the reconciler, like `relays`.
+    pub node: Option<Name>,
+    pub relays: Vec<Relay>,
+}
+
+/// What the user chooses of a load balancer, with the defaults filled in.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BalancerSettings {
+    pub selector: Labels,
+    pub listeners: Vec<LoadBalancerListener>,
+    pub check: LoadBalancerHealthCheck,
+    pub allowed_sources: Vec<String>,
+}
+
+/// A protocol and a port of the backends.
+pub type Service = (TransportProtocol, u16);
+
+impl BalancerSettings {
+    /// What each listener leads to.
+    pub fn listener_services(&self) -> impl Iterator<Item = Service> {
+        let listeners = self.listeners.iter();
+        listeners.map(|listener| (listener.protocol, listener.target_port.unwrap_or(listener.port)))
+    }
+
+    pub fn check_service(&self) -> Option<Service> {
+        self.check.port.map(|port| (TransportProtocol::Tcp, port))
+    }
+}
+
+/// The port of a backend's node through which the load balancer reaches one of its services. Unique in the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Relay {
+    pub vm: VmId,
+    pub service: Service,
+    pub port: u16,
+}
+
+impl EdgeRecord {
+    pub fn new(project: Name) -> Self {
+        Self {
+            version: VERSION,
+            project,
+            limits: NetworkQuotaLimits::default(),
+            floating_ips: BTreeMap::new(),
+            load_balancers: BTreeMap::new(),
+        }
+    }
+
+    pub fn address_name(&self, kind: AddressKind, name: &Name) -> AddressName {
+        AddressName {
+            project: self.project.clone(),
+            kind,
+            name: name.clone(),
+        }
+    }
+
+    /// Its addresses, by what holds them.
+    pub fn allocations(&self) -> BTreeMap<AddressName, &Allocation> {
+        let floating = self.floating_ips.iter();
+        let floating = floating.map(|(name, ip)| (AddressKind::FloatingIp, name, &ip.allocation));
+        let balancers = self.load_balancers.iter();
+        let balancers =
+            balancers.map(|(name, balancer)| (AddressKind::LoadBalancer, name, &balancer.allocation));
+        floating
+            .chain(balancers)
+            .map(|(kind, name, allocation)| (self.address_name(kind, name), allocation))
+            .collect()
+    }
+}
+
+/// What a node last reported. It exists while the node has something to do for external addresses.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StatusRecord {
+    pub version: u32,
+    /// `None`: the cluster has one machine.
+    pub node_address: Option<IpAddr>,
+    pub addresses: BTreeMap<IpAddr, AddressStatus>,
+}
+
+impl Record for StatusRecord {
+    fn version(&self) -> u32 {
+        self.version
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AddressStatus {
+    pub announced: bool,
+    pub problem: Option<String>,
+    /// The backends that were checked; for an unhealthy one, why.
+    pub backends: BTreeMap<VmId, Option<String>>,
+}
+
+/// Pools, addresses and reports at one revision.
+#[derive(Debug)]
+pub struct EdgeSnapshot {
+    pub pools: Stored<PoolsRecord>,
+    pub projects: BTreeMap<ProjectId, Stored<EdgeRecord>>,
+    /// Of the nodes that are alive.
+    pub statuses: BTreeMap<Name, StatusRecord>,
+}
+
+/// Writes the pools if they are as they were read.
+pub fn pools_write(pools: &Stored<PoolsRecord>) -> Result<WriteSet, StoreError> {
+    let write = if pools.value.pools.is_empty() {
+        Op::delete(POOLS)
+    } else {
+        encode(POOLS, &pools.value)?
+    };
+    Ok(WriteSet {
+        guards: vec![unchanged(POOLS, pools.revision)],
+        writes: vec![write],
+    })
+}
+
+/// Replaces a project's record if it is still `before`, and publishes or withdraws the DNS records that differ.
+pub fn project_write(
+    project: ProjectId,
+    before: &Stored<EdgeRecord>,
+    after: &EdgeRecord,
+) -> Result<WriteSet, StoreError> {
+    let key = project_key(project);
+    let (old, new) = (before.value.allocations(), after.allocations());
+    let mut writes = vec![
+        if new.is_empty() && after.limits == NetworkQuotaLimits::default() {
+            Op::delete(&key)
+        } else {
+            encode(&key, after)?
+        },
+    ];
+    let released = old.keys().filter(|name| !new.contains_key(name));
+    writes.extend(released.map(|name| Op::delete(name.key())));
+    let allocated = new.iter().filter(|(name, _)| !old.contains_key(name));
+    writes
+        .extend(allocated.map(|(name, allocation)| Op::put(name.key(), published_value(allocation.address))));
+    Ok(WriteSet {
+        guards: vec![unchanged(&key, before.revision)],
+        writes,
+    })
+}
+
+impl Store {
+    /// Reads the pools, the nodes' reports, and the addresses of one project or of all.
+    pub async fn edge(&self, project: Option<ProjectId>) -> Result<EdgeSnapshot, StoreError> {
+        let reads = [
+            Op::get(POOLS),
+            project.map_or_else(|| Op::list(PROJECTS), |project| Op::get(project_key(project))),
+            Op::list(STATUSES),
+            Op::list_keys(keys::SESSIONS),
+        ];
+        let outcome = self
+            .txn("reading external addresses", Txn::new().then(reads))
+            .await?;
+        let pools = outcome.get(0).map(decode).transpose()?;
+        let mut snapshot = EdgeSnapshot {
+            pools: pools.unwrap_or_else(|| Stored {
+                value: PoolsRecord::default(),
+                revision: 0,
+            }),
+            projects: BTreeMap::new(),
+            statuses: BTreeMap::new(),
+        };
+        for kv in pairs(&outcome, 1) {
+            if let Some(project) = keys::last(&kv.key) {
+                snapshot.projects.insert(project, decode(kv)?);
+            }
+        }
+        let alive: BTreeSet<Name> = pairs(&outcome, 3)
+            .iter()
+            .filter_map(|kv| keys::last(&kv.key))
+            .collect();
+        for kv in pairs(&outcome, 2) {
+            if let Some(node) = keys::last::<Name>(&kv.key).filter(|node| alive.contains(node)) {
+                snapshot.statuses.insert(node, decode(kv)?.value);
+            }
+        }
+        Ok(snapshot)
+    }
+
+    /// Commits a change; false when one of its guards fails.
+    pub async fn write_edge(&self, change: WriteSet) -> Result<bool, StoreError> {
+        let txn = Txn::new().when(change.guards).then(change.writes);
+        Ok(self.txn("writing external addresses", txn).await?.succeeded)
+    }
+
+    /// Replaces a node's report, unless it is the same.
+    pub async fn set_edge_status(
+        &self,
+        node: &Name,
+        status: Option<&StatusRecord>,
+    ) -> Result<(), StoreError> {
+        let key = status_key(node);
+        let known = self.get::<StatusRecord>(&key).await?;
+        if known.as_ref().map(|known| &known.value) == status {
+            return Ok(());
+        }
+        let write = match status {
+            Some(status) => encode(&key, status)?,
+            None => Op::delete(&key),
+        };
+        self.txn("writing a node's external addresses", Txn::new().then([write]))
+            .await
+            .map(drop)
+    }
+}

@@ -1,0 +1,182 @@
+//! What a guest knows itself and its disks by. It follows from the ids of its VM and volumes, unless a restore has inherited it.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use hearth_service::error::ApiError;
+use hearth_types::{Name, VmId, VolumeId};
+use plasmavmc_client::agent::VmSpec;
+use plasmavmc_client::settings::VmConfig;
+use plasmavmc_core::Desired;
+use plasmavmc_core::nic::MacAddress;
+use serde::{Deserialize, Serialize};
+
+use crate::port::Port;
+use crate::records::{VmRecord, VmVolume};
+use crate::{Store, keys};
+
+/// The agent shows a guest an inherited UUID and inherited serial numbers.
+pub const FEATURE: &str = "guest_identity";
+
+/// A disk's serial number has room for the last 20 characters of an id.
+const SERIAL_SKIPS: usize = 16;
+
+/// What a restored VM shows its guest of the VM that it replaces.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Inherited {
+    /// The SMBIOS UUID, which also begins the instance id.
+    pub uuid: Option<VmId>,
+    /// The serial number of the boot disk.
+    pub root_serial: Option<String>,
+}
+
+impl Inherited {
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+impl From<&VmSpec> for Inherited {
+    fn from(spec: &VmSpec) -> Self {
+        Self {
+            uuid: spec.guest_uuid.as_ref().and_then(|uuid| uuid.parse().ok()),
+            root_serial: spec.root_serial.clone(),
+        }
+    }
+}
+
+/// The serial number of a volume.
+pub fn serial(id: VolumeId, inherited: Option<&str>) -> String {
+    inherited.map_or_else(
+        || id.to_string().chars().skip(SERIAL_SKIPS).collect(),
+        str::to_owned,
+    )
+}
+
+/// A guest's identity in a backup or snapshot. It must open in every later build.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    pub uuid: VmId,
+    /// The instance id is `UUID-REVISION`, or the UUID alone at 0.
+    pub revision: u32,
+    pub root_serial: Option<String>,
+    /// The serial numbers of the other volumes, by name.
+    pub serials: BTreeMap<Name, String>,
+    pub nics: Vec<SavedNic>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedNic {
+    pub index: u8,
+    pub network: Option<Name>,
+    /// `None` if the LAN assigns it. The IPv6 address follows from it.
+    pub address: Option<Ipv4Addr>,
+    pub mac: MacAddress,
+}
+
+impl SavedNic {
+    pub fn is_in_network_of(&self, port: &Port) -> bool {
+        self.network.as_ref() == port.network.as_ref().map(|network| &network.name)
+    }
+
+    /// Whether `port` takes this NIC's place.
+    pub fn matches(&self, port: &Port) -> bool {
+        match (self.index, port.index) {
+            (0, 0) => true,
+            (0, _) | (_, 0) => false,
+            _ => self.is_in_network_of(port),
+        }
+    }
+}
+
+impl Identity {
+    /// An identity of which only the UUID is known.
+    pub const fn of_uuid(uuid: VmId) -> Self {
+        Self {
+            uuid,
+            revision: 0,
+            root_serial: None,
+            serials: BTreeMap::new(),
+            nics: Vec::new(),
+        }
+    }
+}
+
+impl VmVolume {
+    pub fn guest_serial(&self) -> String {
+        serial(self.id, self.serial.as_deref())
+    }
+}
+
+impl VmRecord {
+    pub fn guest_uuid(&self) -> VmId {
+        self.inherited.uuid.unwrap_or(self.id)
+    }
+
+    pub fn identity(&self) -> Identity {
+        let volumes = self.volumes.iter().filter(|volume| !volume.boot);
+        let nics = self.ports().into_iter().map(|port| SavedNic {
+            index: port.index,
+            address: port
+                .bridge()
+                .is_none_or(|bridge| bridge.addresses.is_some())
+                .then_some(port.address),
+            mac: port.mac(),
+            network: port.network.map(|network| network.name),
+        });
+        Identity {
+            uuid: self.guest_uuid(),
+            revision: self.updates.guest_data_revision,
+            root_serial: self
+                .boot_volume()
+                .map(VmVolume::guest_serial)
+                .or_else(|| self.inherited.root_serial.clone()),
+            serials: volumes
+                .map(|volume| (volume.name.clone(), volume.guest_serial()))
+                .collect(),
+            nics: nics.collect(),
+        }
+    }
+
+    /// Its identity when it had `config`, for a backup or snapshot that an older build took. After a change of keys or user
+    /// data, that is the first instance id: cloud-init remembers every id that it has run for.
+    pub fn identity_with(&self, config: &VmConfig) -> Identity {
+        let mut identity = self.identity();
+        if (&self.ssh_keys, &self.user_data) != (&config.ssh_keys, &config.user_data) {
+            identity.revision = 0;
+        }
+        identity
+    }
+
+    /// Takes over the parts of an identity that need no other record.
+    pub fn inherit(&mut self, identity: &Identity) {
+        self.updates.guest_data_revision = identity.revision;
+        self.inherited = Inherited {
+            uuid: Some(identity.uuid).filter(|uuid| *uuid != self.id),
+            root_serial: identity
+                .root_serial
+                .clone()
+                .filter(|_| self.boot_volume().is_none()),
+        };
+    }
+
+    /// Whether one of its disks has this serial number.
+    pub fn has_serial(&self, serial: &str) -> bool {
+        self.inherited.root_serial.as_deref() == Some(serial)
+            || self.volumes.iter().any(|volume| volume.guest_serial() == serial)
+    }
+
+    /// Whether its node needs [`FEATURE`].
+    pub fn has_inherited_identity(&self) -> bool {
+        !self.inherited.is_empty() || self.volumes.iter().any(|volume| volume.serial.is_some())
+    }
+}
+
+/// Whether a VM of any project has this UUID: the original, or an earlier restore of it.
+pub async fn is_in_use(store: &Store, uuid: VmId) -> Result<bool, ApiError> {
+    let vms = store.list_all::<VmRecord>(keys::VMS).await?;
+    Ok(vms
+        .iter()
+        .map(|vm| &vm.value)
+        .any(|vm| vm.guest_uuid() == uuid && vm.desired != Desired::Deleted))
+}

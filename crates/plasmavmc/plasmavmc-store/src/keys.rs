@@ -1,0 +1,221 @@
+//! Where things are kept in Chainfire. Private to this service, but for the published names.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use hearth_types::{ImageId, Name, ProjectId, VmId, VolumeId};
+use plasmavmc_core::nic::MacAddress;
+use uuid::Uuid;
+
+pub const VMS: &str = "/plasmavmc/v1/vms/";
+pub const OBSERVED: &str = "/plasmavmc/v1/observed/";
+pub const ASSIGN: &str = "/plasmavmc/v1/assign/";
+pub const NODES: &str = "/plasmavmc/v1/nodes/";
+pub const MAINTENANCE: &str = "/plasmavmc/v1/maintenance/";
+pub const SESSIONS: &str = "/plasmavmc/v1/sessions/";
+pub const ADDRESSES: &str = "/plasmavmc/v1/addresses/";
+/// Chosen MAC addresses, by network number.
+pub const MACS: &str = "/plasmavmc/v1/macs/";
+pub const VM_NAMES: &str = "/plasmavmc/v1/vmnames/";
+pub const IDEMPOTENCY: &str = "/plasmavmc/v1/idempotency/";
+pub const REQUESTS: &str = "/plasmavmc/v1/requests/";
+pub const OPERATIONS: &str = "/plasmavmc/v1/operations/";
+/// What VMs have taken, those too that are gone.
+pub const USAGE: &str = "/plasmavmc/v1/usage/";
+/// What has changed last in a project.
+pub const CHANGES: &str = "/plasmavmc/v1/changes/";
+pub const IMAGES: &str = "/plasmavmc/v1/images/";
+pub const IMAGE_NAMES: &str = "/plasmavmc/v1/imagenames/";
+/// Private images have keys of their own: servers that predate them treat everything under [`IMAGES`] as public.
+pub const PROJECT_IMAGES: &str = "/plasmavmc/v1/images-by-project/";
+pub const PROJECT_IMAGE_NAMES: &str = "/plasmavmc/v1/imagenames-by-project/";
+/// Covers [`IMAGES`] and [`PROJECT_IMAGES`], so that one read or watch sees an image that moves between them.
+pub const ALL_IMAGES: &str = "/plasmavmc/v1/images";
+pub const QUOTAS: &str = "/plasmavmc/v1/quotas/";
+pub const GROUPS: &str = "/plasmavmc/v1/groups/";
+pub const NETWORKS: &str = "/plasmavmc/v1/networks/";
+/// Numbers of networks that are taken.
+pub const NETWORK_NUMBERS: &str = "/plasmavmc/v1/networknumbers/";
+/// Addresses that are taken in projects' networks, by the networks' numbers.
+pub const NETWORK_ADDRESSES: &str = "/plasmavmc/v1/networkaddresses/";
+pub const SECURITY_GROUPS: &str = "/plasmavmc/v1/securitygroups/";
+pub const EVICTED: &str = "/plasmavmc/v1/evicted/";
+pub const VOLUMES: &str = "/plasmavmc/v1/volumes/";
+pub const VOLUME_NAMES: &str = "/plasmavmc/v1/volumenames/";
+/// What nodes are to do about volumes that no VM has.
+pub const VOLUME_WORK: &str = "/plasmavmc/v1/volumework/";
+/// Servers that run, each under its lease.
+pub const SERVERS: &str = "/plasmavmc/v1/servers/";
+/// Held by the replica that runs the background reconciler.
+pub const LEADER: &str = "/plasmavmc/v1/leader";
+
+pub fn vm(project: ProjectId, vm: VmId) -> String {
+    format!("{VMS}{project}/{vm}")
+}
+
+pub fn vms_of(project: ProjectId) -> String {
+    format!("{VMS}{project}/")
+}
+
+pub fn observed(vm: VmId) -> String {
+    format!("{OBSERVED}{vm}")
+}
+
+pub fn assign(node: &Name, vm: VmId) -> String {
+    format!("{ASSIGN}{node}/{vm}")
+}
+
+pub fn evicted(node: &Name, vm: VmId) -> String {
+    format!("{EVICTED}{node}/{vm}")
+}
+
+pub fn evicted_from(node: &Name) -> String {
+    format!("{EVICTED}{node}/")
+}
+
+pub fn assigned_to(node: &Name) -> String {
+    format!("{ASSIGN}{node}/")
+}
+
+pub fn node_info(node: &Name) -> String {
+    format!("{NODES}{node}/info")
+}
+
+pub fn maintenance(node: &Name) -> String {
+    format!("{MAINTENANCE}{node}")
+}
+
+pub fn node_alloc(node: &Name) -> String {
+    format!("{NODES}{node}/alloc")
+}
+
+/// The server that a node's agent connected to last, in a cluster of several machines.
+pub fn hub(node: &Name) -> String {
+    format!("/plasmavmc/v1/hubs/{node}")
+}
+
+pub fn server(address: SocketAddr) -> String {
+    format!("{SERVERS}{address}")
+}
+
+pub fn session(node: &Name) -> String {
+    format!("{SESSIONS}{node}")
+}
+
+/// The claims of addresses in a project's network, or in those that all projects share.
+pub fn addresses_of(network: Option<u16>) -> String {
+    match network {
+        Some(number) => format!("{NETWORK_ADDRESSES}{number}/"),
+        None => ADDRESSES.to_owned(),
+    }
+}
+
+pub fn address(network: Option<u16>, address: Ipv4Addr) -> String {
+    format!("{}{address}", addresses_of(network))
+}
+
+pub fn mac(network: Option<u16>, mac: MacAddress) -> String {
+    format!("{MACS}{}/{mac}", network.unwrap_or(0))
+}
+
+pub fn vm_name(project: ProjectId, name: &Name) -> String {
+    format!("{VM_NAMES}{project}/{name}")
+}
+
+pub fn idempotency(project: ProjectId, key: &str) -> String {
+    format!("{IDEMPOTENCY}{project}/{key}")
+}
+
+/// The record of a request under an idempotency key, in a project or for the whole cluster.
+pub fn request(project: Option<ProjectId>, key: &str) -> String {
+    match project {
+        Some(project) => format!("{REQUESTS}{project}/{key}"),
+        None => format!("{REQUESTS}cluster/{key}"),
+    }
+}
+
+pub fn operation(project: ProjectId, id: Uuid) -> String {
+    format!("{OPERATIONS}{project}/{id}")
+}
+
+pub fn operations_of(project: ProjectId) -> String {
+    format!("{OPERATIONS}{project}/")
+}
+
+pub fn changes(project: ProjectId) -> String {
+    format!("{CHANGES}{project}")
+}
+
+pub fn usage_of(project: ProjectId) -> String {
+    format!("{USAGE}{project}/")
+}
+
+pub fn usage(project: ProjectId, vm: VmId) -> String {
+    format!("{USAGE}{project}/{vm}")
+}
+
+pub fn quota(project: ProjectId) -> String {
+    format!("{QUOTAS}{project}")
+}
+
+pub fn groups_of(project: ProjectId) -> String {
+    format!("{GROUPS}{project}/")
+}
+
+pub fn group(project: ProjectId, name: &Name) -> String {
+    format!("{GROUPS}{project}/{name}")
+}
+
+pub fn networks(project: ProjectId) -> String {
+    format!("{NETWORKS}{project}")
+}
+
+pub fn network_number(number: u16) -> String {
+    format!("{NETWORK_NUMBERS}{number}")
+}
+
+pub fn security_groups_of(project: ProjectId) -> String {
+    format!("{SECURITY_GROUPS}{project}/")
+}
+
+pub fn security_group(project: ProjectId, name: &Name) -> String {
+    format!("{SECURITY_GROUPS}{project}/{name}")
+}
+
+pub fn image(project: Option<ProjectId>, image: ImageId) -> String {
+    match project {
+        Some(project) => format!("{PROJECT_IMAGES}{project}/{image}"),
+        None => format!("{IMAGES}{image}"),
+    }
+}
+
+pub fn image_name(project: Option<ProjectId>, name: &Name) -> String {
+    match project {
+        Some(project) => format!("{PROJECT_IMAGE_NAMES}{project}/{name}"),
+        None => format!("{IMAGE_NAMES}{name}"),
+    }
+}
+
+pub fn volume(project: ProjectId, volume: VolumeId) -> String {
+    format!("{VOLUMES}{project}/{volume}")
+}
+
+pub fn volumes_of(project: ProjectId) -> String {
+    format!("{VOLUMES}{project}/")
+}
+
+pub fn volume_name(project: ProjectId, name: &Name) -> String {
+    format!("{VOLUME_NAMES}{project}/{name}")
+}
+
+pub fn volume_work(node: &str, volume: VolumeId) -> String {
+    format!("{VOLUME_WORK}{node}/{volume}")
+}
+
+pub fn volume_work_of(node: &Name) -> String {
+    format!("{VOLUME_WORK}{node}/")
+}
+
+/// The last part of a key, if it reads as a `T`.
+pub fn last<T: std::str::FromStr>(key: &[u8]) -> Option<T> {
+    std::str::from_utf8(key).ok()?.rsplit('/').next()?.parse().ok()
+}

@@ -1,0 +1,304 @@
+//! PlasmaVMC's data in Chainfire: keys, records, and the transactions that change them.
+//!
+//! It does not know HTTP, permissions or agents' connections.
+//!
+//! Entry points: [`Store`], [`keys`], [`records`].
+//!
+//! Invariants: each change is one transaction, guarded by the revisions that it was decided on. When a transaction's outcome is
+//! unknown, the caller reads again.
+
+#![allow(
+    missing_docs,
+    missing_debug_implementations,
+    reason = "internal to plasmavmc-server"
+)]
+
+pub mod backups;
+pub mod bridge;
+pub mod changes;
+pub mod disks;
+pub mod edge;
+pub mod failover;
+pub mod hold;
+pub mod hubs;
+pub mod identity;
+pub mod image;
+pub mod keys;
+pub mod maintenance;
+pub mod migration;
+pub mod network;
+pub mod node;
+pub mod observe;
+pub mod operation;
+pub mod overlay;
+pub mod port;
+pub mod port_claims;
+pub mod power;
+pub mod project_locks;
+pub mod quota;
+pub mod reads;
+pub mod records;
+pub mod recovery;
+pub mod requests;
+pub mod security;
+pub mod shutdown;
+pub mod snapshot;
+pub mod sweep;
+pub mod time;
+pub mod trash;
+pub mod update;
+pub mod usage;
+pub mod vm;
+pub mod vm_batch;
+pub mod vm_config;
+pub mod volume;
+pub mod volume_sweep;
+pub mod watch;
+
+use std::sync::Arc;
+
+use chainfire_client::{Client, Compare, KeyValue, Op, OpOutcome, Table, TableError, Txn, TxnOutcome};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::fail_points::FailPoints;
+use hearth_service::format::{Format, VersionError};
+use hearth_service::tasks::Tasks;
+use hearth_types::{ProjectId, VmId};
+use records::{NEWEST_VERSION, Record, VERSION};
+
+use crate::project_locks::ProjectLocks;
+use crate::requests::WriteSet;
+
+const FORMAT: Format = Format::new("the PlasmaVMC record", NEWEST_VERSION);
+
+/// Why the store could not do it.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum StoreError {
+    #[error("{doing}")]
+    Chainfire {
+        doing: &'static str,
+        #[source]
+        source: chainfire_client::Error,
+    },
+    #[error("the record at `{key}` cannot be read: {why}")]
+    Damaged { key: String, why: String },
+    #[error(transparent)]
+    Version(#[from] VersionError),
+    #[error("{doing} failed after too many conflicting changes")]
+    Contended { doing: &'static str },
+}
+
+impl From<StoreError> for ApiError {
+    fn from(error: StoreError) -> Self {
+        match &error {
+            StoreError::Chainfire { source, .. } => match source.kind() {
+                kind @ (ErrorKind::Unavailable | ErrorKind::DeadlineExceeded) => Self::new(
+                    kind,
+                    "Chainfire is unavailable, so the request may or may not have taken effect",
+                )
+                .hint("retry it with the same idempotency key; `hearth status` shows the cluster's health")
+                .source(error),
+                kind @ ErrorKind::ResourceExhausted => {
+                    Self::new(kind, format!("Chainfire is rejecting writes: {source}"))
+                        .hint("if its disk is full, add space to Chainfire's data directories, then retry")
+                        .source(error)
+                }
+                _ => Self::internal("accessing Chainfire", error),
+            },
+            StoreError::Damaged { .. } => {
+                Self::new(ErrorKind::DataLoss, "a stored record is corrupt").source(error)
+            }
+            StoreError::Version(_) => Self::new(ErrorKind::FailedPrecondition, error.to_string()),
+            StoreError::Contended { .. } => Self::new(ErrorKind::Unavailable, "too many concurrent changes")
+                .hint("try again")
+                .source(error),
+        }
+    }
+}
+
+/// Marks an error with what was being done.
+pub fn while_doing(doing: &'static str) -> impl FnOnce(chainfire_client::Error) -> StoreError {
+    move |source| StoreError::Chainfire { doing, source }
+}
+
+fn table_error(doing: &'static str) -> impl FnOnce(TableError) -> StoreError {
+    move |error| match error {
+        TableError::Chainfire(source) => StoreError::Chainfire { doing, source },
+        TableError::Invalid { key, source } => StoreError::Damaged {
+            key,
+            why: source.to_string(),
+        },
+        TableError::Version(error) => error.into(),
+        TableError::Contended(_) => StoreError::Contended { doing },
+    }
+}
+
+/// A record with the revision that guards its change. 0: it does not exist.
+#[derive(Clone, Debug)]
+pub struct Stored<T> {
+    pub value: T,
+    pub revision: i64,
+}
+
+impl<T> From<chainfire_client::Stored<T>> for Stored<T> {
+    fn from(stored: chainfire_client::Stored<T>) -> Self {
+        Self {
+            value: stored.value,
+            revision: stored.revision,
+        }
+    }
+}
+
+/// The store. Clones share the connection.
+#[derive(Clone, Debug)]
+pub struct Store {
+    client: Client,
+    reads: Arc<reads::Reads>,
+    freeing: Arc<ProjectLocks>,
+    fail_points: FailPoints,
+}
+
+impl Store {
+    pub fn new(client: Client, fail_points: FailPoints, tasks: Tasks) -> Self {
+        Self {
+            reads: Arc::new(reads::Reads::new(client.clone(), tasks)),
+            client,
+            freeing: Arc::new(ProjectLocks::new()),
+            fail_points,
+        }
+    }
+
+    pub const fn fail_points(&self) -> &FailPoints {
+        &self.fail_points
+    }
+
+    pub const fn client(&self) -> &Client {
+        &self.client
+    }
+
+    fn table<T>(&self, prefix: &str) -> Table<T> {
+        Table::new(&self.client, prefix).versioned(FORMAT, "version")
+    }
+
+    pub async fn get<T: Record>(&self, key: &str) -> Result<Option<Stored<T>>, StoreError> {
+        let found = self.reads.get(key).await;
+        let found = found.map_err(while_doing("reading a record"))?;
+        found.as_ref().map(decode).transpose()
+    }
+
+    /// Records below a prefix after a position, at most `limit`, and whether there are more.
+    async fn page<T: Record>(
+        &self,
+        doing: &'static str,
+        prefix: &str,
+        after: Option<&str>,
+        limit: u32,
+    ) -> Result<(Vec<Stored<T>>, bool), StoreError> {
+        let (records, more) = self
+            .table(prefix)
+            .page(after, limit)
+            .await
+            .map_err(table_error(doing))?;
+        Ok((records.into_iter().map(Stored::from).collect(), more))
+    }
+
+    pub async fn txn(&self, doing: &'static str, txn: Txn) -> Result<TxnOutcome, StoreError> {
+        self.txn_about(doing, txn, None).await
+    }
+
+    /// The same, and it is news of a VM whose own record it leaves alone.
+    async fn txn_about(
+        &self,
+        doing: &'static str,
+        txn: Txn,
+        vm: Option<(ProjectId, VmId)>,
+    ) -> Result<TxnOutcome, StoreError> {
+        let txn = changes::noted(txn, vm)?;
+        self.client.txn(txn).await.map_err(while_doing(doing))
+    }
+}
+
+/// Reads a record.
+pub fn decode<T: Record>(kv: &KeyValue) -> Result<Stored<T>, StoreError> {
+    let damaged = |why: String| StoreError::Damaged {
+        key: kv.key_text().into_owned(),
+        why,
+    };
+    FORMAT.check_json(kv.key_text(), "version", &kv.value)?;
+    let value: T = serde_json::from_slice(&kv.value).map_err(|error| damaged(error.to_string()))?;
+    Ok(Stored {
+        value,
+        revision: kv.mod_revision,
+    })
+}
+
+/// Writes a record.
+pub fn encode<T: Record>(key: &str, value: &T) -> Result<Op, StoreError> {
+    let version = value.version();
+    assert!(version <= NEWEST_VERSION, "a build reads what it writes");
+    let bytes = if version > VERSION {
+        serde_json::to_value(value).map(|fields| with_version(fields, version))
+    } else {
+        serde_json::to_vec(value)
+    };
+    let bytes = bytes.map_err(|error| StoreError::Damaged {
+        key: key.to_owned(),
+        why: error.to_string(),
+    })?;
+    Ok(Op::put(key, bytes))
+}
+
+fn with_version(mut fields: serde_json::Value, version: u32) -> Vec<u8> {
+    if let Some(fields) = fields.as_object_mut() {
+        fields.insert("version".to_owned(), version.into());
+    }
+    fields.to_string().into_bytes()
+}
+
+/// The guard that a key is as it was read; revision 0: it does not exist.
+pub fn unchanged(key: &str, revision: i64) -> Compare {
+    Compare::mod_revision(key).equal(revision)
+}
+
+/// The pairs read by operation number `index`.
+pub fn pairs(outcome: &TxnOutcome, index: usize) -> &[KeyValue] {
+    match outcome.responses.get(index) {
+        Some(OpOutcome::Get { kvs }) => kvs,
+        _ => &[],
+    }
+}
+
+impl Store {
+    pub async fn list_all<T: Record>(&self, prefix: &str) -> Result<Vec<Stored<T>>, StoreError> {
+        let listing = self.client().list(prefix).await;
+        let listing = listing.map_err(while_doing("listing records"))?;
+        listing.kvs.iter().map(decode).collect()
+    }
+
+    /// Writes a change if its guards hold; false when they do not.
+    pub async fn commit(&self, doing: &'static str, change: WriteSet) -> Result<bool, StoreError> {
+        let txn = Txn::new().when(change.guards).then(change.writes);
+        Ok(self.txn(doing, txn).await?.succeeded)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_newer_format_is_refused() {
+        let kv = KeyValue {
+            key: "/k".into(),
+            value: r#"{"version":99}"#.into(),
+            create_revision: 1,
+            mod_revision: 1,
+            version: 1,
+            lease: 0,
+        };
+        let error = ApiError::from(decode::<records::VmRecord>(&kv).unwrap_err());
+        assert!(
+            error.to_string().contains("`/k` has format version 99"),
+            "{error}"
+        );
+    }
+}

@@ -1,0 +1,57 @@
+//! The VMs that return to a node after its maintenance.
+
+use std::collections::BTreeMap;
+
+use chainfire_client::{Compare, Op, Txn};
+use hearth_types::{Name, ProjectId, VmId};
+use serde::{Deserialize, Serialize};
+
+use crate::records::Record;
+use crate::requests::WriteSet;
+use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, unchanged};
+
+/// Exists from the start of a node's maintenance until its VMs are back.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MaintenanceRecord {
+    pub version: u32,
+    pub returning: bool,
+    pub vms: BTreeMap<VmId, ProjectId>,
+}
+
+impl Record for MaintenanceRecord {
+    fn version(&self) -> u32 {
+        self.version
+    }
+}
+
+/// Replaces or deletes a node's record if it is still at `revision`.
+pub fn replacing(
+    node: &Name,
+    revision: i64,
+    record: Option<&MaintenanceRecord>,
+) -> Result<WriteSet, StoreError> {
+    let key = keys::maintenance(node);
+    let write = record.map(|record| encode(&key, record)).transpose()?;
+    Ok(WriteSet {
+        guards: vec![unchanged(&key, revision)],
+        writes: vec![write.unwrap_or_else(|| Op::delete(key))],
+    })
+}
+
+impl Store {
+    /// The nodes that are in maintenance or returning from it.
+    pub async fn maintenances(&self) -> Result<Vec<(Name, Stored<MaintenanceRecord>)>, StoreError> {
+        let txn = Txn::new().then([Op::list(keys::MAINTENANCE)]);
+        let outcome = self.txn("listing nodes in maintenance", txn).await?;
+        let named = pairs(&outcome, 0)
+            .iter()
+            .filter_map(|kv| Some((keys::last(&kv.key)?, kv)));
+        named.map(|(node, kv)| Ok((node, decode(kv)?))).collect()
+    }
+
+    /// Applies [`replacing`] as the leader. It has no effect if the record or the leader has changed.
+    pub async fn advance_maintenance(&self, change: WriteSet, leader: Compare) -> Result<(), StoreError> {
+        let txn = Txn::new().when([leader]).when(change.guards).then(change.writes);
+        self.txn("ending a node's maintenance", txn).await.map(drop)
+    }
+}

@@ -1,0 +1,354 @@
+//! Migrations in the store. Each step is one transaction over the VM's revision: the VM has one place at every moment, and a
+//! claim on both nodes for as long as it may come to be on either.
+//!
+//! While it is under way a VM counts in its groups for the node that it goes to.
+
+use chainfire_client::{Compare, Op, Retry, Txn};
+use hearth_types::{Name, VmId};
+use plasmavmc_client::guard;
+use plasmavmc_core::{PassageReport, PassageVerdict, Side, judge_passage};
+
+use crate::node::NodeSnapshot;
+use crate::operation::replacing;
+use crate::quota::Basis;
+use crate::records::{AllocRecord, AssignRecord, EvictedRecord, MigrationRecord, VERSION, VmRecord};
+use crate::requests::WriteSet;
+use crate::vm::alloc_op;
+use crate::{Store, StoreError, Stored, encode, keys, power, unchanged};
+
+/// All that a migration was decided on.
+#[derive(Debug)]
+pub struct Departure<'a> {
+    pub vm: &'a Stored<VmRecord>,
+    /// The VM with its migration.
+    pub after: &'a VmRecord,
+    pub to: &'a NodeSnapshot,
+    /// The node's claims with this VM's in them.
+    pub alloc: &'a AllocRecord,
+    /// The groups as they were read.
+    pub basis: &'a Basis,
+    pub write_set: WriteSet,
+}
+
+/// The node can take the VM now: its agent is there, and its guard, where the guest must not live without one.
+fn is_there(node: &Name, vm: &VmRecord) -> Vec<Compare> {
+    let guard = vm.ha.then(|| Compare::exists(guard::lease_key(node.as_str())));
+    std::iter::once(Compare::exists(keys::session(node)))
+        .chain(guard)
+        .collect()
+}
+
+pub fn evicted(vm: &VmRecord, epoch: u64) -> EvictedRecord {
+    EvictedRecord {
+        version: VERSION,
+        epoch,
+        hypervisor: vm.hypervisor.clone(),
+        migrated: true,
+        trash_item: None,
+    }
+}
+
+/// The members of the VM's groups with its place changed.
+pub fn regrouped(vm: &VmRecord, basis: &Basis, node: &Name) -> Result<WriteSet, StoreError> {
+    let mut write_set = WriteSet::default();
+    for (name, group) in &basis.groups {
+        let key = keys::group(vm.project_id, name);
+        let revision = group.as_ref().map_or(0, |group| group.revision);
+        write_set.guards.push(unchanged(&key, revision));
+        if let Some(group) = group {
+            let mut group = group.value.clone();
+            group.members.insert(vm.id, node.clone());
+            write_set.writes.push(encode(&key, &group)?);
+        }
+    }
+    Ok(write_set)
+}
+
+impl Store {
+    /// Begins a migration: the target has a claim and an assignment from now on. False when anything has changed.
+    pub async fn begin_migration(&self, departure: Departure<'_>) -> Result<bool, StoreError> {
+        let (vm, to) = (departure.after, &departure.to.name);
+        let Some(moving) = &vm.migration else {
+            return Ok(false);
+        };
+        let (vm_key, alloc_key) = (keys::vm(vm.project_id, vm.id), keys::node_alloc(to));
+        let groups = regrouped(vm, departure.basis, to)?;
+        let txn = Txn::new()
+            .when(is_there(to, vm))
+            .when([
+                unchanged(&vm_key, departure.vm.revision),
+                unchanged(&keys::node_info(to), departure.to.info.revision),
+                unchanged(&alloc_key, departure.to.alloc.revision),
+            ])
+            .when(groups.guards)
+            .when(departure.write_set.guards)
+            .then([
+                encode(&vm_key, vm)?,
+                encode(&alloc_key, departure.alloc)?,
+                encode(&keys::assign(to, vm.id), &arriving(vm, moving))?,
+                // What is left of it there from an earlier time gives way to a higher epoch.
+                Op::delete(keys::evicted(to, vm.id)),
+            ])
+            .then(groups.writes)
+            .then(departure.write_set.writes);
+        self.fail_points().reach("migrate.decided").await;
+        let outcome = self.txn("beginning a migration", txn).await?;
+        self.fail_points().reach("migrate.begun").await;
+        Ok(outcome.succeeded)
+    }
+
+    /// Takes over what a node says of a migration of one of its VMs. False: the node has nothing to do with the VM.
+    pub async fn migration_reported(
+        &self,
+        node: &Name,
+        vm: VmId,
+        report: &PassageReport,
+        now_ms: i64,
+    ) -> Result<bool, StoreError> {
+        let mut retry = Retry::new();
+        while retry.attempt().await.is_ok() {
+            let Some(assign) = self.get::<AssignRecord>(&keys::assign(node, vm)).await? else {
+                return Ok(false);
+            };
+            let Some(view) = self.vm(assign.value.project_id, vm).await? else {
+                return Ok(false);
+            };
+            let Some(side) = view.record.value.side_of(node) else {
+                return Ok(false);
+            };
+            let Some(moving) = view.record.value.migration.clone() else {
+                return Ok(true);
+            };
+            let done = match judge_passage(&moving.way, side, report) {
+                PassageVerdict::Same if side == Side::Source && report.epoch == moving.way.epoch => {
+                    self.tell_progress(&view.record.value, &moving, report, now_ms)
+                        .await?
+                }
+                PassageVerdict::Same => true,
+                PassageVerdict::Reachable(address) => {
+                    self.open_the_way(&view.record, address, now_ms).await?
+                }
+                PassageVerdict::Moved => self.complete_migration(&view.record, report, now_ms).await?,
+                PassageVerdict::GivenUp(why) => {
+                    self.give_up_migration(&view.record, &why, None, now_ms).await?
+                }
+            };
+            if done {
+                return Ok(true);
+            }
+        }
+        Err(StoreError::Contended {
+            doing: "taking over the report of a migration",
+        })
+    }
+
+    /// What goes into a transaction about the migration's operation.
+    async fn operation_of(
+        &self,
+        vm: &VmRecord,
+        moving: &MigrationRecord,
+        change: impl FnOnce(&mut crate::operation::OperationRecord),
+    ) -> Result<WriteSet, StoreError> {
+        match self.operation(vm.project_id, moving.operation).await? {
+            Some(open) if open.value.is_open() => {
+                let mut next = open.value.clone();
+                change(&mut next);
+                replacing(&open, &next)
+            }
+            _ => Ok(WriteSet::default()),
+        }
+    }
+
+    async fn tell_progress(
+        &self,
+        vm: &VmRecord,
+        moving: &MigrationRecord,
+        report: &PassageReport,
+        now_ms: i64,
+    ) -> Result<bool, StoreError> {
+        if report.sent_bytes == 0 {
+            return Ok(true);
+        }
+        let (sent, left) = (report.sent_bytes >> 20, report.left_bytes >> 20);
+        let operation = self.operation_of(vm, moving, |operation| {
+            operation.step("sending", now_ms);
+            operation.detail = Some(format!("{sent} MiB sent, {left} MiB remaining"));
+        });
+        let operation = operation.await?;
+        let txn = Txn::new().when(operation.guards).then(operation.writes);
+        // Whoever was faster knows more.
+        self.txn("noting how far a migration is", txn).await?;
+        Ok(true)
+    }
+
+    /// The target listens: the source is told.
+    async fn open_the_way(
+        &self,
+        vm: &Stored<VmRecord>,
+        address: String,
+        now_ms: i64,
+    ) -> Result<bool, StoreError> {
+        let mut after = vm.value.clone();
+        let Some(moving) = &mut after.migration else {
+            return Ok(true);
+        };
+        moving.way.address = Some(address);
+        let moving = moving.clone();
+        let operation = self.operation_of(&after, &moving, |operation| {
+            operation.state = plasmavmc_core::OperationState::Running;
+            operation.step("the target waits", now_ms);
+        });
+        let operation = operation.await?;
+        let key = keys::vm(after.project_id, after.id);
+        let source = keys::assign(&after.placed.node, after.id);
+        let txn = Txn::new()
+            .when([unchanged(&key, vm.revision)])
+            .when(operation.guards)
+            .then([
+                encode(&key, &after)?,
+                encode(&source, &power::assignment_of(&after))?,
+            ])
+            .then(operation.writes);
+        self.fail_points().reach("migrate.reachable").await;
+        Ok(self.txn("opening the way of a VM", txn).await?.succeeded)
+    }
+
+    /// Gives the VM to the target, with its volumes, in the migration's epoch. From here on the source has nothing of it.
+    async fn complete_migration(
+        &self,
+        vm: &Stored<VmRecord>,
+        report: &PassageReport,
+        now_ms: i64,
+    ) -> Result<bool, StoreError> {
+        let before = &vm.value;
+        let Some(moving) = before.migration.clone() else {
+            return Ok(true);
+        };
+        let (from, to) = (&before.placed.node, &moving.to);
+        let able = Txn::new().when(is_there(to, before));
+        if !self.txn("looking whether a node is there", able).await?.succeeded {
+            let why = format!("node {to} became unreachable");
+            return self.give_up_migration(vm, &why, None, now_ms).await;
+        }
+        let mut after = before.clone();
+        after.placed.node = to.clone();
+        after.placed.epoch = moving.way.epoch;
+        after.migration = None;
+        let Some(volumes) = self.volumes_moved(&mut after).await? else {
+            let why = "one of its volumes cannot leave its node";
+            return self.give_up_migration(vm, why, None, now_ms).await;
+        };
+        let last = before.operation.is_some_and(|last| last.id == moving.operation);
+        let operation = self.operation_of(before, &moving, |operation| {
+            if let Some(aim) = &mut operation.passage {
+                aim.stood_ms = report.stood_ms;
+            }
+            operation.step("handed over", now_ms);
+            if !last {
+                // The reports that follow are about what was asked for since.
+                *operation = operation.clone().end(None, now_ms);
+            }
+        });
+        let operation = operation.await?;
+        let alloc_key = keys::node_alloc(from);
+        let alloc = self.get::<AllocRecord>(&alloc_key).await?;
+        let vm_key = keys::vm(before.project_id, before.id);
+        let mut writes = vec![
+            encode(&vm_key, &after)?,
+            Op::delete(keys::assign(from, before.id)),
+            encode(&keys::assign(to, before.id), &power::assignment_of(&after))?,
+            encode(
+                &keys::evicted(from, before.id),
+                &evicted(before, before.placed.epoch),
+            )?,
+        ];
+        let alloc_revision = alloc.as_ref().map_or(0, |alloc| alloc.revision);
+        if let Some(mut alloc) = alloc {
+            alloc.value.alloc.release(before.id);
+            writes.push(alloc_op(&alloc_key, &alloc.value)?);
+        }
+        let txn = Txn::new()
+            .when(is_there(to, before))
+            .when([
+                unchanged(&vm_key, vm.revision),
+                unchanged(&alloc_key, alloc_revision),
+            ])
+            .when(volumes.guards)
+            .when(operation.guards)
+            .then(writes)
+            .then(volumes.writes)
+            .then(operation.writes);
+        self.fail_points().reach("migrate.handed").await;
+        let outcome = self
+            .txn("giving a VM to the node that it has come to", txn)
+            .await?;
+        self.fail_points().reach("migrate.moved").await;
+        if outcome.succeeded {
+            tracing::info!(vm = %before.id, %from, %to, epoch = moving.way.epoch, "VM migrated");
+        }
+        Ok(outcome.succeeded)
+    }
+
+    /// Ends a migration: the VM is where it was, and the target has nothing of it. True when there is none any more.
+    pub async fn give_up_migration(
+        &self,
+        vm: &Stored<VmRecord>,
+        why: &str,
+        leader: Option<Compare>,
+        now_ms: i64,
+    ) -> Result<bool, StoreError> {
+        let before = &vm.value;
+        let Some(moving) = before.migration.clone() else {
+            return Ok(true);
+        };
+        let (from, to) = (&before.placed.node, &moving.to);
+        let mut after = before.clone();
+        after.migration = None;
+        after.spent_epoch = moving.way.epoch;
+        let basis = self.basis(before.project_id, &before.groups).await?;
+        let groups = regrouped(before, &basis, from)?;
+        let operation = self.operation_of(before, &moving, |operation| {
+            *operation = operation.clone().end(Some(why.to_owned()), now_ms);
+        });
+        let operation = operation.await?;
+        let alloc_key = keys::node_alloc(to);
+        let alloc = self.get::<AllocRecord>(&alloc_key).await?;
+        let vm_key = keys::vm(before.project_id, before.id);
+        let mut writes = vec![
+            encode(&vm_key, &after)?,
+            encode(&keys::assign(from, before.id), &power::assignment_of(&after))?,
+            Op::delete(keys::assign(to, before.id)),
+            encode(&keys::evicted(to, before.id), &evicted(before, moving.way.epoch))?,
+        ];
+        let alloc_revision = alloc.as_ref().map_or(0, |alloc| alloc.revision);
+        if let Some(mut alloc) = alloc {
+            alloc.value.alloc.release(before.id);
+            writes.push(alloc_op(&alloc_key, &alloc.value)?);
+        }
+        let txn = Txn::new()
+            .when([
+                unchanged(&vm_key, vm.revision),
+                unchanged(&alloc_key, alloc_revision),
+            ])
+            .when(groups.guards)
+            .when(operation.guards)
+            .when(leader)
+            .then(writes)
+            .then(groups.writes)
+            .then(operation.writes);
+        self.fail_points().reach("migrate.giving_up").await;
+        let outcome = self.txn("giving up a migration", txn).await?;
+        if outcome.succeeded {
+            tracing::warn!(vm = %before.id, %from, %to, why, "migration aborted; the VM stays on its node");
+        }
+        Ok(outcome.succeeded)
+    }
+}
+
+/// What the target is told.
+fn arriving(vm: &VmRecord, moving: &MigrationRecord) -> AssignRecord {
+    AssignRecord {
+        epoch: moving.way.epoch,
+        ..power::assignment_of(vm)
+    }
+}

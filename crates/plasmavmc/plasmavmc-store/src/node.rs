@@ -1,0 +1,241 @@
+//! Nodes in the store.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use chainfire_client::{KeyValue, Op, Retry, Txn};
+use hearth_types::Name;
+use plasmavmc_core::{Hypervisor, NodeView, StorageClass};
+
+use crate::records::{AllocRecord, NodeRecord, VERSION};
+use crate::requests::WriteSet;
+use crate::vm::READ_BATCH;
+use crate::volume_sweep::VOLUMES;
+use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, unchanged};
+
+/// A node at one revision.
+#[derive(Clone, Debug)]
+pub struct NodeSnapshot {
+    pub name: Name,
+    pub alive: bool,
+    pub info: Stored<NodeRecord>,
+    pub alloc: Stored<AllocRecord>,
+}
+
+impl NodeSnapshot {
+    /// As the scheduler sees it.
+    pub fn view(&self) -> NodeView {
+        NodeView {
+            name: self.name.to_string(),
+            alive: self.alive,
+            schedulable: self.info.value.schedulable,
+            capacity: self.info.value.capacity,
+            claimed: self.alloc.value.alloc.total(),
+            cells: self.info.value.cells.clone(),
+            claimed_in_cells: self.alloc.value.alloc.in_cells(),
+            labels: self.info.value.all_labels(),
+            network_mode: self.info.value.network_mode,
+            architecture: self.info.value.architecture.clone(),
+            hypervisors: if self.info.value.hypervisors.is_empty() {
+                BTreeSet::from([Hypervisor::KVM])
+            } else {
+                self.info.value.hypervisors.clone()
+            },
+            features: self.features(),
+            images: self.info.value.images.clone(),
+            host: self.info.value.host.clone().map(std::sync::Arc::new),
+        }
+    }
+}
+
+impl NodeSnapshot {
+    /// What it can do beside running guests: its agent's features, its accelerator, `volumes:CLASS` and `bridge:NETWORK`.
+    fn features(&self) -> BTreeSet<String> {
+        let info = &self.info.value;
+        let keeps = info.features.contains(VOLUMES);
+        let classes = info.storage_classes.iter().filter(|_| keeps);
+        let bridges = info.network.iter().flat_map(|network| &network.bridges);
+        let bridges = bridges.filter(|bridge| bridge.error.is_none());
+        classes
+            .map(|class| volume_feature(*class))
+            .chain(info.features.iter().cloned())
+            .chain(bridges.map(|bridge| crate::bridge::feature(&bridge.name)))
+            .chain([info.accelerator.clone()])
+            .collect()
+    }
+}
+
+/// What an agent says that it can do, if it starts VMs from volumes.
+pub const BOOT_VOLUMES: &str = "boot_volumes";
+
+/// What an agent says that it can do, if running guests go from it to another one and come to it.
+pub const MIGRATION: &str = "migration";
+/// It takes a guest's own disk along.
+pub const DISK_MIRROR: &str = "disk_mirror";
+/// It gives emulated guests a little more memory where QEMU needs that to migrate them, and receives such guests.
+pub const PADDED_MEMORY: &str = "padded_memory";
+/// It starts a VM from another image.
+pub const RESCUE: &str = "rescue";
+/// Without it every guest is restarted on failure.
+pub const RESTART_POLICY: &str = "restart_policy";
+/// It shows screens and makes backups.
+pub const TUNNELS: &str = "tunnels";
+
+/// What a node must be able to do for a VM with volumes of a class.
+pub fn volume_feature(class: StorageClass) -> String {
+    format!("{VOLUMES}:{}", class.as_str())
+}
+
+impl Store {
+    /// All nodes at one revision, by name.
+    pub async fn nodes(&self) -> Result<Vec<NodeSnapshot>, StoreError> {
+        let reads = [Op::list(keys::NODES), Op::list(keys::SESSIONS)];
+        let outcome = self.txn("reading nodes", Txn::new().then(reads)).await?;
+        let alive: BTreeSet<Name> = pairs(&outcome, 1)
+            .iter()
+            .filter_map(|kv| keys::last(&kv.key))
+            .collect();
+        let below = pairs(&outcome, 0);
+        let mut nodes = Vec::new();
+        for kv in below {
+            let Some(name) = name_of(&kv.key, "/info") else {
+                continue;
+            };
+            let alloc_key = keys::node_alloc(&name);
+            // Pairs are in the order of their keys.
+            let at = below.binary_search_by(|kv| kv.key.as_ref().cmp(alloc_key.as_bytes()));
+            let alloc = at.ok().and_then(|at| below.get(at)).map(decode).transpose()?;
+            nodes.push(NodeSnapshot {
+                alive: alive.contains(&name),
+                info: decode(kv)?,
+                alloc: alloc.unwrap_or(Stored {
+                    value: no_claims(),
+                    revision: 0,
+                }),
+                name,
+            });
+        }
+        Ok(nodes)
+    }
+
+    /// The keys of all nodes and sessions with the revisions of their last change, at one revision.
+    pub async fn node_revisions(&self) -> Result<(i64, BTreeMap<Vec<u8>, i64>), StoreError> {
+        let reads = [Op::list_keys(keys::NODES), Op::list_keys(keys::SESSIONS)];
+        let outcome = self
+            .txn("reading the nodes' revisions", Txn::new().then(reads))
+            .await?;
+        let both = pairs(&outcome, 0).iter().chain(pairs(&outcome, 1));
+        let revisions = both.map(|kv| (kv.key.to_vec(), kv.mod_revision)).collect();
+        Ok((outcome.revision, revisions))
+    }
+
+    /// The pairs of those of the keys that exist.
+    pub async fn read_keys(&self, keys: &[Vec<u8>]) -> Result<Vec<KeyValue>, StoreError> {
+        let mut found = Vec::with_capacity(keys.len());
+        for batch in keys.chunks(READ_BATCH) {
+            let txn = Txn::new().then(batch.iter().map(Op::get));
+            let outcome = self.txn("reading nodes", txn).await?;
+            found.extend((0..batch.len()).filter_map(|index| outcome.get(index).cloned()));
+        }
+        Ok(found)
+    }
+
+    /// One node.
+    pub async fn node(&self, name: &Name) -> Result<Option<NodeSnapshot>, StoreError> {
+        let reads = [
+            Op::get(keys::node_info(name)),
+            Op::get(keys::node_alloc(name)),
+            Op::get(keys::session(name)),
+        ];
+        let outcome = self.txn("reading a node", Txn::new().then(reads)).await?;
+        let Some(info) = outcome.get(0) else {
+            return Ok(None);
+        };
+        let alloc = outcome.get(1).map(decode).transpose()?;
+        Ok(Some(NodeSnapshot {
+            name: name.clone(),
+            alive: outcome.get(2).is_some(),
+            info: decode(info)?,
+            alloc: alloc.unwrap_or(Stored {
+                value: no_claims(),
+                revision: 0,
+            }),
+        }))
+    }
+
+    /// Writes what people have set of a node, if it is as it was read; false when it is not.
+    pub async fn change_node(
+        &self,
+        node: &NodeSnapshot,
+        wanted: &NodeRecord,
+        write_set: WriteSet,
+    ) -> Result<bool, StoreError> {
+        let key = keys::node_info(&node.name);
+        let txn = Txn::new()
+            .when([unchanged(&key, node.info.revision)])
+            .when(write_set.guards)
+            .then([encode(&key, wanted)?])
+            .then(write_set.writes);
+        Ok(self.txn("changing a node", txn).await?.succeeded)
+    }
+
+    /// Forgets a node without claims, if it is as it was read and has no session; false when it is not so.
+    pub async fn delete_node(&self, node: &NodeSnapshot, write_set: WriteSet) -> Result<bool, StoreError> {
+        let (info, alloc) = (keys::node_info(&node.name), keys::node_alloc(&node.name));
+        let txn = Txn::new()
+            .when([
+                unchanged(&info, node.info.revision),
+                unchanged(&alloc, node.alloc.revision),
+                unchanged(&keys::session(&node.name), 0),
+            ])
+            .when(write_set.guards)
+            .then([info, alloc, keys::hub(&node.name)].map(Op::delete))
+            .then([Op::delete(crate::edge::status_key(&node.name))])
+            .then(write_set.writes);
+        Ok(self.txn("deleting a node", txn).await?.succeeded)
+    }
+
+    /// Keeps what an agent says about its node, if that is news. What people have set stays.
+    pub async fn register_node(&self, name: &Name, says: &NodeRecord) -> Result<(), StoreError> {
+        let key = keys::node_info(name);
+        let mut retry = Retry::new();
+        while retry.attempt().await.is_ok() {
+            let known = self.get::<NodeRecord>(&key).await?;
+            let mut wanted = says.clone();
+            if let Some(known) = &known {
+                wanted.schedulable = known.value.schedulable;
+                wanted.draining = known.value.draining;
+                wanted.own_labels = known.value.own_labels.clone();
+            }
+            if known.as_ref().is_some_and(|known| known.value == wanted) {
+                return Ok(());
+            }
+            let revision = known.map_or(0, |known| known.revision);
+            let txn = Txn::new()
+                .when([unchanged(&key, revision)])
+                .then([encode(&key, &wanted)?]);
+            if self.txn("registering a node", txn).await?.succeeded {
+                return Ok(());
+            }
+        }
+        Err(StoreError::Contended {
+            doing: "registering a node",
+        })
+    }
+}
+
+pub fn no_claims() -> AllocRecord {
+    AllocRecord {
+        version: VERSION,
+        ..AllocRecord::default()
+    }
+}
+
+/// `NAME` of `/plasmavmc/v1/nodes/NAME` + `suffix`.
+pub fn name_of(key: &[u8], suffix: &str) -> Option<Name> {
+    std::str::from_utf8(key)
+        .ok()?
+        .strip_prefix(keys::NODES)?
+        .strip_suffix(suffix)?
+        .parse()
+        .ok()
+}

@@ -1,0 +1,393 @@
+//! Operations in the store. Each is written in the transaction of the request that began it, and advanced in the
+//! transactions that change what it waits for; the reconciler looks after those that nothing of the kind has reached.
+
+use chainfire_client::wire::etcdserverpb::RangeRequest;
+use chainfire_client::{Compare, KeyValue, Txn, prefix_end};
+use hearth_types::{Name, ProjectId, VmId, VolumeId};
+use plasmavmc_core::{
+    Desired, Goal, OperationKind, OperationState, Phase, Progress, Sight, Volume, VolumeGoal, progress,
+    volume_progress,
+};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::records::{ObservedRecord, Record, VmRecord};
+use crate::requests::WriteSet;
+use crate::{Store, StoreError, Stored, decode, encode, keys, unchanged, while_doing};
+
+/// Steps of one operation that are kept; a VM that goes to and fro has its last ones.
+const MAX_STEPS: usize = 32;
+/// Younger operations are left to the observations that they wait for. (There are no more open ones than VMs.)
+const SETTLE_AFTER_MS: i64 = 3000;
+/// Operations read at once.
+const PAGE: i64 = 500;
+
+/// A VM's last operation, as the VM's record names it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OperationRef {
+    pub id: Uuid,
+    pub kind: OperationKind,
+}
+
+/// An operation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OperationRecord {
+    pub version: u32,
+    pub id: Uuid,
+    pub kind: OperationKind,
+    /// What users see instead of `kind`, for kinds that older servers could not read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shown_as: Option<String>,
+    pub project_id: ProjectId,
+    pub vm: VmId,
+    pub vm_name: Name,
+    /// Who asked for it.
+    pub who: String,
+    pub goal: Goal,
+    /// The volume that it is about. Then `vm` is the VM that it is attached to or detached from, or none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume: Option<VolumeTarget>,
+    /// The VM is to be on another node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub passage: Option<MigrationGoal>,
+    /// How far it is, or what it has come to, for people.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub detail: Option<String>,
+    pub state: OperationState,
+    pub steps: Vec<StepRecord>,
+    /// Why it has failed, or what is in its way.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+    pub created_at_ms: i64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ended_at_ms: Option<i64>,
+}
+
+/// What has to be so of a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeTarget {
+    pub id: VolumeId,
+    pub name: Name,
+    pub goal: VolumeGoal,
+}
+
+/// Where a VM is to be.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MigrationGoal {
+    pub from: Name,
+    pub to: Name,
+    /// The VM's epoch there.
+    pub epoch: u64,
+    /// How long the guest had stood still when it was sent.
+    #[serde(default)]
+    pub stood_ms: u64,
+}
+
+/// What was seen on the way, and when.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StepRecord {
+    pub name: String,
+    pub at_ms: i64,
+}
+
+impl Record for OperationRecord {
+    fn version(&self) -> u32 {
+        self.version
+    }
+}
+
+impl OperationRecord {
+    /// Sets the kind that users see.
+    pub fn shown_as(mut self, name: &str) -> Self {
+        self.shown_as = Some(name.to_owned());
+        self
+    }
+
+    /// The kind that users see.
+    pub fn kind_name(&self) -> &str {
+        self.shown_as.as_deref().unwrap_or(self.kind.as_str())
+    }
+
+    /// True until it has ended.
+    pub const fn is_open(&self) -> bool {
+        !self.state.is_over()
+    }
+
+    pub fn step(&mut self, name: &str, now_ms: i64) {
+        if self.steps.last().is_some_and(|last| last.name == name) {
+            return;
+        }
+        if self.steps.len() >= MAX_STEPS {
+            self.steps.remove(1);
+        }
+        self.steps.push(StepRecord {
+            name: name.to_owned(),
+            at_ms: now_ms,
+        });
+    }
+
+    /// Ends it.
+    pub fn end(mut self, failed: Option<String>, now_ms: i64) -> Self {
+        self.state = match failed {
+            None => OperationState::Done,
+            Some(_) => OperationState::Failed,
+        };
+        self.step(if failed.is_none() { "done" } else { "failed" }, now_ms);
+        self.error = failed;
+        self.ended_at_ms = Some(now_ms);
+        self
+    }
+
+    /// As it stands after an observation of its VM in the VM's current epoch.
+    pub fn after(&self, seen: &ObservedRecord, now_ms: i64) -> Self {
+        if self.passage.as_ref().is_some_and(|aim| seen.epoch < aim.epoch) {
+            // It is still where it was: what it does there is another matter.
+            return self.clone();
+        }
+        let sight = Sight {
+            generation: seen.generation,
+            phase: seen.phase,
+            paused: seen.paused,
+            resets: seen.resets,
+            reason: &seen.reason,
+        };
+        let mut next = self.clone();
+        match progress(&self.goal, &sight) {
+            Progress::Pending => {}
+            Progress::Running(phase, trouble) => {
+                next.state = OperationState::Running;
+                next.step(word(phase), now_ms);
+                next.error = trouble;
+            }
+            Progress::Done => {
+                if let Some(aim) = &self.passage {
+                    next.detail = Some(aim.arrived(self.goal.desired, seen.stood_ms));
+                }
+                next = next.end(None, now_ms);
+            }
+            Progress::Failed(why) => next = next.end(Some(why), now_ms),
+        }
+        next
+    }
+
+    /// As it stands after a change of its volume.
+    pub fn after_volume(&self, volume: &Volume, now_ms: i64) -> Self {
+        let Some(aim) = &self.volume else {
+            return self.clone();
+        };
+        let mut next = self.clone();
+        match volume_progress(aim.goal, volume) {
+            Ok(None) => next = next.end(None, now_ms),
+            Err(why) => next = next.end(Some(why), now_ms),
+            Ok(Some(why)) if why.is_empty() => next.error = None,
+            Ok(Some(why)) => {
+                next.state = OperationState::Running;
+                next.step("trouble", now_ms);
+                next.error = Some(why);
+            }
+        }
+        next
+    }
+}
+
+impl MigrationGoal {
+    /// What it has come to, once the guest goes on; `stood_ms`: how long it had stood still there.
+    fn arrived(&self, desired: Desired, stood_ms: u64) -> String {
+        if desired == Desired::Stopped {
+            return format!("moved from {} to {}", self.from, self.to);
+        }
+        let all_ms = self.stood_ms + stood_ms;
+        format!(
+            "migrated from {} to {} with {all_ms} ms of downtime",
+            self.from, self.to
+        )
+    }
+}
+
+const fn word(phase: Phase) -> &'static str {
+    match phase {
+        Phase::Scheduled => "scheduled",
+        Phase::Preparing => "preparing",
+        Phase::Starting => "starting",
+        Phase::Running => "running",
+        Phase::Stopping => "stopping",
+        Phase::Stopped => "stopped",
+        Phase::Failed => "trouble",
+        Phase::Gone => "gone",
+    }
+}
+
+impl Store {
+    /// One operation.
+    pub async fn operation(
+        &self,
+        project: ProjectId,
+        id: Uuid,
+    ) -> Result<Option<Stored<OperationRecord>>, StoreError> {
+        self.get(&keys::operation(project, id)).await
+    }
+
+    /// A VM's operation, if it has not ended.
+    pub async fn open_operation(&self, vm: &VmRecord) -> Result<Option<Stored<OperationRecord>>, StoreError> {
+        let Some(last) = vm.operation else {
+            return Ok(None);
+        };
+        let found = self.operation(vm.project_id, last.id).await?;
+        Ok(found.filter(|operation| operation.value.is_open()))
+    }
+
+    /// What goes into the transaction of an observation about the VM's operation.
+    pub async fn advancing(
+        &self,
+        vm: &VmRecord,
+        seen: &ObservedRecord,
+        now_ms: i64,
+    ) -> Result<WriteSet, StoreError> {
+        let Some(open) = self.open_operation(vm).await? else {
+            return Ok(WriteSet::default());
+        };
+        replacing(&open, &open.value.after(seen, now_ms))
+    }
+
+    /// What goes into the transaction that frees a VM.
+    pub async fn completing(&self, vm: &VmRecord, now_ms: i64) -> Result<WriteSet, StoreError> {
+        let Some(open) = self.open_operation(vm).await? else {
+            return Ok(WriteSet::default());
+        };
+        replacing(&open, &open.value.clone().end(None, now_ms))
+    }
+
+    /// Operations of a project after a position, oldest first, and the position to go on from when there are more.
+    pub async fn operations_page(
+        &self,
+        prefix: &str,
+        after: Option<&str>,
+        limit: u32,
+    ) -> Result<(Vec<Stored<OperationRecord>>, Option<Uuid>), StoreError> {
+        let (records, more) = self
+            .page::<OperationRecord>("listing operations", prefix, after, limit)
+            .await?;
+        let next = records.last().filter(|_| more).map(|last| last.value.id);
+        Ok((records, next))
+    }
+
+    /// Brings every open operation to where it stands: those whose VM has moved on without them, and those that take
+    /// longer than `limit_ms`. How many were changed. Idempotent; can be cut anywhere.
+    pub async fn settle_operations(
+        &self,
+        leader: &Compare,
+        now_ms: i64,
+        limit_ms: i64,
+    ) -> Result<u64, StoreError> {
+        let mut start = keys::OPERATIONS.as_bytes().to_vec();
+        let mut settled = 0;
+        loop {
+            let range = RangeRequest {
+                key: start.clone().into(),
+                range_end: prefix_end(keys::OPERATIONS.as_bytes()),
+                limit: PAGE,
+                ..Default::default()
+            };
+            let page = self
+                .client()
+                .range(range)
+                .await
+                .map_err(while_doing("reading operations"))?;
+            for kv in page.kvs {
+                let kv = KeyValue::from(kv);
+                start = [&kv.key[..], &[0]].concat();
+                let operation = decode::<OperationRecord>(&kv)?;
+                if operation.value.is_open() && now_ms - operation.value.created_at_ms >= SETTLE_AFTER_MS {
+                    settled += u64::from(self.settle(&operation, leader, now_ms, limit_ms).await?);
+                }
+            }
+            if !page.more {
+                return Ok(settled);
+            }
+        }
+    }
+
+    async fn settle(
+        &self,
+        open: &Stored<OperationRecord>,
+        leader: &Compare,
+        now_ms: i64,
+        limit_ms: i64,
+    ) -> Result<bool, StoreError> {
+        let operation = &open.value;
+        if operation.kind.is_backup_job() {
+            return Ok(false);
+        }
+        if operation.volume.is_some() {
+            return self.settle_volume(open, leader, now_ms, limit_ms).await;
+        }
+        let view = self.vm(operation.project_id, operation.vm).await?;
+        let next = match &view {
+            None if operation.goal.desired == Desired::Deleted => operation.clone().end(None, now_ms),
+            None => operation
+                .clone()
+                .end(Some("the VM no longer exists".to_owned()), now_ms),
+            Some(view) => {
+                let vm = &view.record.value;
+                if vm
+                    .migration
+                    .as_ref()
+                    .is_some_and(|moving| moving.operation == operation.id)
+                {
+                    // It ends with the migration.
+                    return Ok(false);
+                }
+                let seen = view.observed.as_ref().map(|seen| &seen.value);
+                let seen = seen.filter(|seen| seen.epoch == vm.placed.epoch);
+                let next = seen.map_or_else(|| operation.clone(), |seen| operation.after(seen, now_ms));
+                let other = vm.operation.is_none_or(|last| last.id != operation.id);
+                if next.is_open() && other && vm.generation > operation.goal.generation {
+                    next.end(Some("superseded by a later request".to_owned()), now_ms)
+                } else if next.is_open() && now_ms - operation.created_at_ms >= limit_ms {
+                    let why = next.error.clone().unwrap_or_else(|| {
+                        if view.node_alive {
+                            "no progress".to_owned()
+                        } else {
+                            format!("node {} is unreachable", vm.placed.node)
+                        }
+                    });
+                    let minutes = limit_ms / 60_000;
+                    let text = format!("timed out after {minutes} minutes ({why}); still retrying");
+                    next.end(Some(text), now_ms)
+                } else {
+                    next
+                }
+            }
+        };
+        if next == *operation {
+            return Ok(false);
+        }
+        let write_set = replacing(open, &next)?;
+        let txn = Txn::new()
+            .when(write_set.guards)
+            .when([leader.clone()])
+            .then(write_set.writes);
+        Ok(self.txn("settling an operation", txn).await?.succeeded)
+    }
+}
+
+/// One that is written in the transaction of its request.
+pub fn beginning(operation: &OperationRecord) -> Result<WriteSet, StoreError> {
+    let key = keys::operation(operation.project_id, operation.id);
+    Ok(WriteSet {
+        guards: Vec::new(),
+        writes: vec![encode(&key, operation)?],
+    })
+}
+
+/// One that is written in the place of what was read.
+pub fn replacing(before: &Stored<OperationRecord>, after: &OperationRecord) -> Result<WriteSet, StoreError> {
+    if before.value == *after {
+        return Ok(WriteSet::default());
+    }
+    let key = keys::operation(after.project_id, after.id);
+    Ok(WriteSet {
+        guards: vec![unchanged(&key, before.revision)],
+        writes: vec![encode(&key, after)?],
+    })
+}

@@ -1,0 +1,219 @@
+//! The ports of a VM: one for each NIC.
+//!
+//! NIC 0 keeps its network, address and security groups in the VM record's own fields, where every build finds them.
+//! [`VmRecord::ports`] and [`VmRecord::set_port`] hide that difference.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use hearth_types::Name;
+use plasmavmc_client::nics::{self, NicCreate};
+use plasmavmc_core::nic::{AllowedAddress, MacAddress};
+use serde::{Deserialize, Serialize};
+
+use crate::bridge::{self, VmBridge};
+use crate::network::NETWORKS;
+use crate::records::{VmNetwork, VmRecord};
+use crate::security::SECURITY_GROUPS;
+
+/// One NIC of a VM and its attachment to a network.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Port {
+    pub index: u8,
+    /// `None`: the shared network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<VmNetwork>,
+    /// Unspecified if Hearth assigns none; then no address is claimed.
+    pub address: Ipv4Addr,
+    /// Empty: the project's default group.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub security_groups: BTreeSet<Name>,
+    #[serde(default)]
+    pub options: PortOptions,
+}
+
+/// What a port has besides its network, address and security groups.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PortOptions {
+    /// The VM's generation in which the NIC was added. It tells apart NICs that had the same index.
+    pub serial: u64,
+    /// `None`: derived from the address.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mac: Option<MacAddress>,
+    /// The user chose the address, so a restore from a backup tries to keep it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub fixed_address: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ipv6: Option<Ipv6Addr>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub allowed: Vec<AllowedAddress>,
+    /// `None`: that of the network.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mtu: Option<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ingress_bits_per_second: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub egress_bits_per_second: Option<u64>,
+}
+
+/// What a VM's record has about its NICs beyond the first release's fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Nics {
+    pub primary: PortOptions,
+    /// Ordered by index.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub secondary: Vec<Port>,
+    /// Ports as they were before a change or removal. Their addresses stay claimed until the node has applied it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub retired: Vec<Port>,
+}
+
+impl Nics {
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+impl Port {
+    pub fn mac(&self) -> MacAddress {
+        let derived = MacAddress::derived(self.address);
+        self.options.mac.unwrap_or(derived)
+    }
+
+    /// The number of its private network.
+    pub fn network_number(&self) -> Option<u16> {
+        self.network.as_ref().map(|network| network.number)
+    }
+
+    /// Its network, if that is a bridged one.
+    pub fn bridge(&self) -> Option<&VmBridge> {
+        self.network.as_ref()?.options.bridge.as_ref()
+    }
+
+    /// The network in which its DNS records are visible; 0 for everywhere.
+    pub fn dns_network(&self) -> u16 {
+        let private = self.network_number().filter(|_| self.bridge().is_none());
+        private.unwrap_or(0)
+    }
+
+    /// Sets its IPv6 address from its IPv4 address and its network. `shared` is the IPv6 subnet of the shared network.
+    pub fn derive_ipv6(&mut self, shared: Option<plasmavmc_core::Subnet6>) {
+        let subnet = self
+            .network
+            .as_ref()
+            .map_or(shared, |network| network.options.ipv6);
+        self.options.ipv6 = subnet.map(|subnet| subnet.address_for(self.address));
+    }
+
+    /// The addresses that its DNS records have.
+    pub fn addresses(&self) -> Vec<IpAddr> {
+        let ipv4 = Some(self.address).filter(|address| !address.is_unspecified());
+        let ipv4 = ipv4.map(IpAddr::V4).into_iter();
+        ipv4.chain(self.options.ipv6.map(IpAddr::V6)).collect()
+    }
+
+    /// Its allowed single addresses.
+    pub fn virtual_ips(&self) -> impl Iterator<Item = Ipv4Addr> {
+        self.options
+            .allowed
+            .iter()
+            .filter_map(|allowed| allowed.range.single())
+    }
+
+    /// The request that creates a NIC like this one, less its network and security groups. `None` if that is a plain NIC 0.
+    pub fn options_request(&self) -> Option<NicCreate> {
+        let (options, mut request) = (&self.options, NicCreate::default());
+        request.address = options.fixed_address.then_some(self.address);
+        request.mac = options.mac.map(String::from);
+        request.allowed_addresses = (options.allowed.iter())
+            .map(|allowed| {
+                nics::AllowedAddress::new(allowed.range.to_string(), allowed.mac.map(String::from))
+            })
+            .collect();
+        request.mtu = options.mtu;
+        request.ingress_bits_per_second = options.ingress_bits_per_second;
+        request.egress_bits_per_second = options.egress_bits_per_second;
+        if self.index == 0 && request == NicCreate::default() {
+            return None;
+        }
+        request.index = Some(self.index);
+        Some(request)
+    }
+
+    /// The features that a node needs for it.
+    pub fn features(&self) -> BTreeSet<String> {
+        let network = self.network.as_ref().map(|network| &network.options);
+        let has_options =
+            network.is_some_and(|options| options.mtu.is_some() || !options.secondary_ranges.is_empty());
+        let needs = [
+            (!self.security_groups.is_empty(), SECURITY_GROUPS),
+            (self.network.is_some(), NETWORKS),
+            (self.options.ipv6.is_some(), "ipv6"),
+            (has_options || self.options_request().is_some(), nics::FEATURE),
+        ];
+        let needed = needs.into_iter().filter(|(needed, _)| *needed);
+        let bridged = self.network.as_ref().filter(|_| self.bridge().is_some());
+        let bridged = bridged.map(|network| bridge::feature(network.name.as_str()));
+        needed
+            .map(|(_, feature)| feature.to_owned())
+            .chain(bridged)
+            .collect()
+    }
+}
+
+impl VmRecord {
+    /// NIC 0.
+    pub fn primary_port(&self) -> Port {
+        Port {
+            index: 0,
+            network: self.network.clone(),
+            address: self.placed.address,
+            security_groups: self.security_groups.clone(),
+            options: self.nics.primary.clone(),
+        }
+    }
+
+    /// All NICs, ordered by index.
+    pub fn ports(&self) -> Vec<Port> {
+        let secondary = self.nics.secondary.iter().cloned();
+        std::iter::once(self.primary_port()).chain(secondary).collect()
+    }
+
+    pub fn port(&self, index: u8) -> Option<Port> {
+        self.ports().into_iter().find(|port| port.index == index)
+    }
+
+    /// Whether it has, or still claims, an address in a private network.
+    pub fn is_in_network(&self, number: u16) -> bool {
+        let mut others = self.nics.secondary.iter().chain(&self.nics.retired);
+        self.network_number() == Some(number) || others.any(|port| port.network_number() == Some(number))
+    }
+
+    /// The `nics` of the request that creates a VM like this one.
+    pub fn nic_requests(&self) -> Vec<NicCreate> {
+        let secondary = self.nics.secondary.iter().filter_map(|port| {
+            let mut request = port.options_request()?;
+            request.network = port.network.as_ref().map(|network| network.name.to_string());
+            request.security_groups = port.security_groups.iter().map(ToString::to_string).collect();
+            Some(request)
+        });
+        let primary = self.primary_port().options_request();
+        primary.into_iter().chain(secondary).collect()
+    }
+
+    /// Adds a port, or replaces the one with its index.
+    pub fn set_port(&mut self, port: Port) {
+        if port.index == 0 {
+            self.network = port.network;
+            self.placed.address = port.address;
+            self.security_groups = port.security_groups;
+            self.nics.primary = port.options;
+        } else {
+            self.nics.secondary.retain(|other| other.index != port.index);
+            self.nics.secondary.push(port);
+            self.nics.secondary.sort_by_key(|port| port.index);
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Reads of single keys. Under load they queue, and those that wait are sent together as one transaction.
+//!
+//! A read joins only a transaction that has not been sent yet, so it stays linearizable. Tasks of their own send the queue: a
+//! caller may be cancelled, or not be polled for a while.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use chainfire_client::{Client, Error, KeyValue, Op, Txn};
+use hearth_service::tasks::{Kind, Tasks};
+use tokio::sync::{Semaphore, oneshot};
+
+use crate::vm::READ_BATCH;
+
+/// Reads in flight beyond which further ones queue.
+const MAX_SINGLE: usize = 2;
+/// Transactions in flight.
+const MAX_SENDERS: usize = 2;
+
+type Outcome = Result<Option<KeyValue>, Error>;
+
+#[derive(Debug, Default)]
+struct Queue {
+    reads: VecDeque<(String, oneshot::Sender<Outcome>)>,
+    senders: usize,
+}
+
+#[derive(Debug)]
+pub(super) struct Reads {
+    client: Client,
+    tasks: Tasks,
+    single: Semaphore,
+    queue: Mutex<Queue>,
+}
+
+impl Reads {
+    pub(super) fn new(client: Client, tasks: Tasks) -> Self {
+        Self {
+            client,
+            tasks,
+            single: Semaphore::new(MAX_SINGLE),
+            queue: Mutex::default(),
+        }
+    }
+
+    fn queue(&self) -> MutexGuard<'_, Queue> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) async fn get(self: &Arc<Self>, key: &str) -> Outcome {
+        let slot = self.single.try_acquire();
+        if slot.is_err()
+            && let Ok(outcome) = self.enqueue(key).await
+        {
+            return outcome;
+        }
+        self.client.get(key).await
+    }
+
+    fn enqueue(self: &Arc<Self>, key: &str) -> oneshot::Receiver<Outcome> {
+        let (outcome, arrived) = oneshot::channel();
+        let mut queue = self.queue();
+        queue.reads.push_back((key.to_owned(), outcome));
+        if queue.senders < MAX_SENDERS {
+            queue.senders += 1;
+            let reads = Arc::clone(self);
+            self.tasks.spawn("batched reads", Kind::Background, async move {
+                reads.send_all().await;
+                Ok(())
+            });
+        }
+        arrived
+    }
+
+    async fn send_all(&self) {
+        loop {
+            let batch: Vec<_> = {
+                let mut queue = self.queue();
+                if queue.reads.is_empty() {
+                    queue.senders -= 1;
+                    return;
+                }
+                let count = queue.reads.len().min(READ_BATCH);
+                queue.reads.drain(..count).collect()
+            };
+            let txn = Txn::new().then(batch.iter().map(|(key, _)| Op::get(key)));
+            match self.client.txn(txn).await {
+                Ok(found) => {
+                    for (index, (_, outcome)) in batch.into_iter().enumerate() {
+                        let _cancelled = outcome.send(Ok(found.get(index).cloned()));
+                    }
+                }
+                // The queue fails too; otherwise a read would wait for the deadlines of all batches before it.
+                Err(error) => {
+                    for (_, outcome) in batch.into_iter().chain(self.queue().reads.drain(..)) {
+                        let _cancelled = outcome.send(Err(error.clone()));
+                    }
+                }
+            }
+        }
+    }
+}

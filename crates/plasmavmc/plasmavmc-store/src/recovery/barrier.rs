@@ -1,0 +1,127 @@
+//! Holds back addresses and network numbers until every node has reported since the last restore.
+//!
+//! A restore is recognised by Chainfire's cluster id. The state of an older release does not have that id, so it may or may not
+//! come from a backup; then only the nodes that have a session are waited for, and an upgrade is not held up by a dead node.
+
+use std::collections::BTreeSet;
+
+use chainfire_client::wire::etcdserverpb::RangeRequest;
+use chainfire_client::{KeyValue, Retry};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use serde::{Deserialize, Serialize};
+
+use crate::records::{Record, VERSION};
+use crate::requests::WriteSet;
+use crate::{Store, StoreError, decode, encode, unchanged, while_doing};
+
+const KEY: &str = "/plasmavmc/v1/cluster/info";
+
+/// The Chainfire cluster that the records belong to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterRecord {
+    version: u32,
+    chainfire: u64,
+    /// The records may come from a backup.
+    pub restored: bool,
+    /// Nodes that have not connected since.
+    unheard: BTreeSet<Name>,
+}
+
+impl Record for ClusterRecord {
+    fn version(&self) -> u32 {
+        self.version
+    }
+}
+
+impl Store {
+    /// The record for the current Chainfire cluster, written if this is the first look since a restore. `heard` has just connected.
+    pub async fn cluster(&self, heard: Option<&Name>) -> Result<ClusterRecord, StoreError> {
+        const DOING: &str = "looking for a restore";
+        let mut retry = Retry::new();
+        while retry.attempt().await.is_ok() {
+            let request = RangeRequest {
+                key: KEY.into(),
+                ..RangeRequest::default()
+            };
+            let reply = self.client().range(request).await.map_err(while_doing(DOING))?;
+            let chainfire = reply.header.map_or(0, |header| header.cluster_id);
+            let stored = reply.kvs.into_iter().next().map(KeyValue::from);
+            let stored = stored.as_ref().map(decode::<ClusterRecord>).transpose()?;
+            let mut record = match &stored {
+                Some(stored) if stored.value.chainfire == chainfire => stored.value.clone(),
+                _ => {
+                    let nodes = self.nodes().await?;
+                    let unheard = nodes.iter().filter(|node| stored.is_some() || node.alive);
+                    ClusterRecord {
+                        version: VERSION,
+                        chainfire,
+                        restored: stored.is_some() || !nodes.is_empty(),
+                        unheard: unheard.map(|node| node.name.clone()).collect(),
+                    }
+                }
+            };
+            record.unheard.retain(|node| Some(node) != heard);
+            if stored.as_ref().is_some_and(|stored| stored.value == record) {
+                return Ok(record);
+            }
+            let change = WriteSet {
+                guards: vec![unchanged(KEY, stored.map_or(0, |stored| stored.revision))],
+                writes: vec![encode(KEY, &record)?],
+            };
+            if self.commit(DOING, change).await? {
+                return Ok(record);
+            }
+        }
+        Err(StoreError::Contended { doing: DOING })
+    }
+
+    /// Nodes that may hold VMs which nobody knows of. An administrator gives up on one by cordoning or deleting it.
+    pub async fn awaited_nodes(&self) -> Result<Vec<Name>, StoreError> {
+        let mut awaited = Vec::new();
+        for name in self.cluster(None).await?.unheard {
+            if self
+                .node(&name)
+                .await?
+                .is_some_and(|node| node.info.value.schedulable)
+            {
+                awaited.push(name);
+            }
+        }
+        Ok(awaited)
+    }
+
+    /// Fails while an address or a network number that looks free may be in use on a node.
+    pub async fn check_all_reported(&self) -> Result<(), ApiError> {
+        if self.awaited_nodes().await?.is_empty() {
+            return Ok(());
+        }
+        let message =
+            "some nodes have not reported since the cluster was restored, so free addresses are unknown";
+        Err(ApiError::new(ErrorKind::Unavailable, message).hint(
+            "try again later; an administrator can list the nodes with `hearth orphan list` and start them, \
+             or skip one with `hearth node cordon NODE`",
+        ))
+    }
+
+    /// A network number that nothing uses. After a restore it is random: a node that is newer than the backup cannot be waited for.
+    pub async fn free_network_number(&self) -> Result<Option<u16>, StoreError> {
+        let restored = self.cluster(None).await?.restored;
+        let first = if restored {
+            rand::random_range(1..=u16::MAX)
+        } else {
+            1
+        };
+        let mut taken = self.network_numbers().await?;
+        let orphans = self.orphan_vms().await?;
+        taken.extend(
+            orphans
+                .iter()
+                .flat_map(|orphan| orphan.value.vm.ports())
+                .filter_map(|port| port.network_number()),
+        );
+        Ok((first..=u16::MAX)
+            .chain(1..first)
+            .find(|number| !taken.contains(number)))
+    }
+}

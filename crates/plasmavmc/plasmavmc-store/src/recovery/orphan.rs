@@ -1,0 +1,279 @@
+//! Records of orphans. Each holds the capacity, and a VM also the address, of what its node reported.
+
+use std::collections::BTreeSet;
+
+use chainfire_client::{Compare, Op};
+use hearth_types::{Name, VmId, VolumeId};
+use plasmavmc_client::types::{Orphan, OrphanKind};
+use plasmavmc_core::{Alloc, StorageClass};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::spec::created_at_ms;
+use crate::bridge::NO_PROJECT;
+use crate::node::no_claims;
+use crate::port_claims::Claims;
+use crate::records::{AllocRecord, ClaimRecord, NumberRecord, Record, VERSION, VmRecord};
+use crate::requests::WriteSet;
+use crate::security::claim_address;
+use crate::time::rfc3339;
+use crate::vm::alloc_op;
+use crate::{Store, StoreError, Stored, encode, keys, unchanged};
+
+const VMS: &str = "/plasmavmc/v1/orphans/vms/";
+const VOLUMES: &str = "/plasmavmc/v1/orphans/volumes/";
+
+pub(super) fn vm_key(id: VmId) -> String {
+    format!("{VMS}{id}")
+}
+
+pub(super) fn volume_key(id: VolumeId) -> String {
+    format!("{VOLUMES}{id}")
+}
+
+/// A VM that a node has and no project does.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OrphanVm {
+    pub(super) version: u32,
+    /// As far as its node knows it.
+    pub vm: VmRecord,
+    /// Its address or its network's number is somebody else's: it holds no claim on the address, and its node stops it.
+    pub(super) conflict: bool,
+}
+
+/// A volume that a node has and no project does.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OrphanVolume {
+    pub(super) version: u32,
+    pub id: VolumeId,
+    pub class: StorageClass,
+    /// Where a local one is; who reported a shared one.
+    pub node: Name,
+    pub size_bytes: u64,
+    pub(super) epoch: u64,
+}
+
+impl Record for OrphanVm {
+    fn version(&self) -> u32 {
+        if self.vm.nics.is_default() {
+            self.version
+        } else {
+            self.vm.required_version()
+        }
+    }
+}
+
+impl Record for OrphanVolume {
+    fn version(&self) -> u32 {
+        self.version
+    }
+}
+
+impl OrphanVm {
+    pub fn has_volume(&self, id: VolumeId) -> bool {
+        self.vm.volumes.iter().any(|volume| volume.id == id)
+    }
+
+    /// For the API. `project` is the present name of its former project, if that exists.
+    pub fn wire(&self, project: Option<Name>) -> Orphan {
+        let vm = &self.vm;
+        Orphan {
+            id: vm.id.to_string(),
+            kind: OrphanKind::Vm,
+            name: Some(vm.name.clone()),
+            project_exists: project.is_some(),
+            project: project.or_else(|| Some(vm.project.clone())),
+            node: vm.placed.node.clone(),
+            address: Some(vm.placed.address),
+            vcpus: vm.resources.vcpus,
+            memory_bytes: vm.resources.memory_bytes,
+            disk_bytes: vm.resources.disk_bytes,
+            attached_to: None,
+            conflict: self.conflict,
+            created_at: rfc3339(vm.created_at_ms),
+        }
+    }
+}
+
+impl crate::trash::TrashRecord {
+    pub fn as_orphan(&self) -> Option<Orphan> {
+        let orphan = OrphanVm {
+            version: VERSION,
+            vm: self.vm.as_deref()?.clone(),
+            conflict: false,
+        };
+        Some(Orphan {
+            id: self.id.to_string(),
+            ..orphan.wire(None)
+        })
+    }
+}
+
+impl OrphanVolume {
+    pub fn wire(&self, attached_to: Option<VmId>) -> Orphan {
+        Orphan {
+            id: self.id.to_string(),
+            kind: OrphanKind::Volume,
+            name: None,
+            project: None,
+            project_exists: false,
+            node: self.node.clone(),
+            address: None,
+            vcpus: 0,
+            memory_bytes: 0,
+            disk_bytes: self.size_bytes,
+            attached_to: attached_to.map(|vm| vm.to_string()),
+            conflict: false,
+            created_at: rfc3339(created_at_ms(self.id.as_uuid())),
+        }
+    }
+}
+
+/// An orphan of either kind.
+pub enum Found {
+    Vm(Box<Stored<OrphanVm>>),
+    Volume(Stored<OrphanVolume>),
+    /// The superseded disk of a deleted project.
+    Superseded(Stored<crate::trash::TrashRecord>),
+}
+
+impl Store {
+    pub async fn orphan_vms(&self) -> Result<Vec<Stored<OrphanVm>>, StoreError> {
+        self.list_all(VMS).await
+    }
+
+    pub async fn orphan_volumes(&self) -> Result<Vec<Stored<OrphanVolume>>, StoreError> {
+        self.list_all(VOLUMES).await
+    }
+
+    pub async fn orphan(&self, id: Uuid) -> Result<Option<Found>, StoreError> {
+        if let Some(vm) = self.get(&vm_key(VmId::from_uuid(id))).await? {
+            return Ok(Some(Found::Vm(Box::new(vm))));
+        }
+        let volume = self.get(&volume_key(VolumeId::from_uuid(id))).await?;
+        Ok(volume.map(Found::Volume))
+    }
+
+    /// Changes the claims on a node, if they are as they are read now.
+    pub async fn claiming(
+        &self,
+        node: &Name,
+        change: impl FnOnce(&mut Alloc),
+    ) -> Result<WriteSet, StoreError> {
+        let key = keys::node_alloc(node);
+        let stored = self.get::<AllocRecord>(&key).await?;
+        let (mut record, revision) =
+            stored.map_or_else(|| (no_claims(), 0), |stored| (stored.value, stored.revision));
+        change(&mut record.alloc);
+        Ok(WriteSet {
+            guards: vec![unchanged(&key, revision)],
+            writes: vec![alloc_op(&key, &record)?],
+        })
+    }
+
+    /// The change that records an orphaned VM with its claims, and whether it is in conflict. `revision` is that of its record so far.
+    pub(super) async fn recording_vm(
+        &self,
+        vm: &VmRecord,
+        revision: i64,
+    ) -> Result<(WriteSet, bool), StoreError> {
+        let address_key = keys::address(vm.network_number(), vm.placed.address);
+        let holder = self.get::<ClaimRecord>(&address_key).await?;
+        let mut conflict = holder.as_ref().is_some_and(|holder| holder.value.vm != vm.id);
+        let mut change = self
+            .claiming(&vm.placed.node, |alloc| alloc.restore(vm.id, vm.resources))
+            .await?;
+        for port in vm.ports() {
+            let Some(number) = port.network_number() else {
+                continue;
+            };
+            let project = port.bridge().map_or(vm.project_id, |_| NO_PROJECT);
+            let key = keys::network_number(number);
+            let owner = self.get::<NumberRecord>(&key).await?;
+            conflict |= owner
+                .as_ref()
+                .is_some_and(|owner| owner.value.project_id != project);
+            change
+                .guards
+                .push(unchanged(&key, owner.map_or(0, |owner| owner.revision)));
+        }
+        match self
+            .claim_changes(vm.id, &Claims::new(), &vm.further_claims())
+            .await?
+        {
+            Ok(claims) if !conflict => change = change.and(claims),
+            _ => conflict = true,
+        }
+        let orphan = OrphanVm {
+            version: VERSION,
+            vm: vm.clone(),
+            conflict,
+        };
+        change.guards.extend([
+            unchanged(&vm_key(vm.id), revision),
+            unchanged(&address_key, holder.as_ref().map_or(0, |holder| holder.revision)),
+        ]);
+        change.writes.push(encode(&vm_key(vm.id), &orphan)?);
+        if !conflict {
+            change.writes.extend(claim_address(vm)?);
+        } else if holder.is_some_and(|holder| holder.value.vm == vm.id) {
+            change.writes.push(Op::delete(&address_key));
+        }
+        Ok((change, conflict))
+    }
+
+    /// The change that records an orphaned volume with its claim.
+    pub(super) async fn recording_volume(
+        &self,
+        volume: &OrphanVolume,
+        revision: i64,
+    ) -> Result<WriteSet, StoreError> {
+        let key = volume_key(volume.id);
+        let record = WriteSet {
+            guards: vec![unchanged(&key, revision)],
+            writes: vec![encode(&key, volume)?],
+        };
+        if volume.class.is_shared() {
+            return Ok(record);
+        }
+        let claim = |alloc: &mut Alloc| alloc.restore_volume(volume.id, volume.size_bytes);
+        Ok(record.and(self.claiming(&volume.node, claim).await?))
+    }
+
+    /// Forgets the orphans of a node that it no longer has; the sweep frees their claims.
+    pub(super) async fn forget_vanished(&self, node: &Name, held: &BTreeSet<&str>) -> Result<(), StoreError> {
+        let vms = self.orphan_vms().await?.into_iter().filter(|orphan| {
+            let vm = &orphan.value.vm;
+            vm.placed.node == *node && !held.contains(vm.id.to_string().as_str())
+        });
+        // A shared volume that one node does not see may only be unmounted there.
+        let volumes = self.orphan_volumes().await?.into_iter().filter(|orphan| {
+            let volume = &orphan.value;
+            let here = volume.class == StorageClass::Local && volume.node == *node;
+            here && !held.contains(volume.id.to_string().as_str())
+        });
+        let vms = vms.map(|orphan| (vm_key(orphan.value.vm.id), orphan.revision));
+        let volumes = volumes.map(|orphan| (volume_key(orphan.value.id), orphan.revision));
+        for (key, revision) in vms.chain(volumes).collect::<Vec<_>>() {
+            self.commit("forgetting an orphan", forgetting(&key, revision))
+                .await?;
+        }
+        Ok(())
+    }
+}
+
+/// Deletes the record of an orphan, if it is as it was read.
+pub(super) fn forgetting(key: &str, revision: i64) -> WriteSet {
+    WriteSet {
+        guards: vec![unchanged(key, revision)],
+        writes: vec![Op::delete(key)],
+    }
+}
+
+/// Writes a record that must not exist yet.
+pub(super) fn creating<T: Record>(key: &str, record: &T) -> Result<WriteSet, StoreError> {
+    Ok(WriteSet {
+        guards: vec![Compare::absent(key)],
+        writes: vec![encode(key, record)?],
+    })
+}

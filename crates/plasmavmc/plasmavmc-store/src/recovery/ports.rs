@@ -1,0 +1,164 @@
+//! The NICs of a VM that only its node knows: rebuilt from its assignment, and fitted to the project that adopts it.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+use hearth_types::Name;
+use plasmavmc_client::agent::Nic;
+use plasmavmc_core::DEFAULT_GROUP;
+use plasmavmc_core::nic::{AllowedAddress, MacAddress};
+
+use crate::port::{Port, PortOptions};
+use crate::port_claims::{Claims, claims_of};
+use crate::records::{NetworkOptions, VmNetwork, VmRecord};
+use crate::requests::WriteSet;
+use crate::security::present;
+use crate::{Store, StoreError, keys, unchanged};
+
+/// The inverse of `hub::ports::nic`. `groups` are the ids of its security groups.
+pub(super) fn port(nic: &Nic, groups: &[String]) -> Option<Port> {
+    let (address, mac): (Ipv4Addr, MacAddress) = (nic.address.parse().ok()?, nic.mac.parse().ok()?);
+    let names = || groups.iter().filter_map(|group| Some(group.split_once('/')?.1));
+    let only_default = names().all(|name| name == DEFAULT_GROUP);
+    let named = names().filter(|_| !only_default).map(|name| name.parse().ok());
+    let allowed = nic.allowed_addresses.iter().map(|allowed| {
+        Some(AllowedAddress {
+            range: allowed.range.parse().ok()?,
+            mac: allowed.mac.parse().ok(),
+        })
+    });
+    Some(Port {
+        index: nic.index.try_into().ok()?,
+        network: match nic.network {
+            0 => None,
+            _ => Some(network(nic, address)?),
+        },
+        address,
+        security_groups: named.collect::<Option<_>>()?,
+        options: PortOptions {
+            serial: nic.serial,
+            mac: Some(mac).filter(|mac| !mac.is_reserved()),
+            fixed_address: false,
+            ipv6: nic.ipv6_address.parse().ok(),
+            allowed: allowed.collect::<Option<_>>()?,
+            mtu: mtu(nic.mtu),
+            ingress_bits_per_second: Some(nic.ingress_bits_per_second).filter(|rate| *rate > 0),
+            egress_bits_per_second: Some(nic.egress_bits_per_second).filter(|rate| *rate > 0),
+        },
+    })
+}
+
+fn mtu(mtu: u32) -> Option<u16> {
+    u16::try_from(mtu).ok().filter(|mtu| *mtu > 0)
+}
+
+fn network(nic: &Nic, address: Ipv4Addr) -> Option<VmNetwork> {
+    let mask = u32::MAX.checked_shl(32_u32.checked_sub(nic.prefix_length)?)?;
+    let base = Ipv4Addr::from_bits(address.to_bits() & mask);
+    let ranges = nic.secondary_ranges.iter().map(|range| range.parse().ok());
+    Some(VmNetwork {
+        name: match nic.bridged_network.as_str() {
+            "" => format!("network-{}", nic.network).parse().ok()?,
+            name => name.parse().ok()?,
+        },
+        number: nic.network.try_into().ok()?,
+        subnet: format!("{base}/{}", nic.prefix_length).parse().ok()?,
+        options: NetworkOptions {
+            ipv6: nic.ipv6_address.parse().ok().map(plasmavmc_core::Subnet6::of),
+            mtu: mtu(nic.network_mtu),
+            bridge: (!nic.bridged_network.is_empty()).then(Default::default),
+            secondary_ranges: ranges.collect::<Option<_>>()?,
+        },
+    })
+}
+
+impl Store {
+    /// Removes the secondary NICs, MAC address and allowed addresses that an adopted VM cannot keep, with a note for each, and
+    /// claims the rest. NIC 0 has its network and address already. `held` is the VM as its node has it.
+    pub(super) async fn adopt_ports(
+        &self,
+        held: &VmRecord,
+        vm: &mut VmRecord,
+        notes: &mut Vec<String>,
+    ) -> Result<WriteSet, StoreError> {
+        let project = vm.project_id;
+        let networks = self.networks(project).await?;
+        let same_place =
+            (vm.network_number(), vm.placed.address) == (held.network_number(), held.placed.address);
+        // A bridged port needs its MAC address wherever its network is now.
+        let is_bridged = vm.primary_port().bridge().is_some();
+        if !((same_place || is_bridged) && self.is_free(vm, &vm.primary_port()).await?) {
+            let primary = &mut vm.nics.primary;
+            if primary.mac.take().is_some() | !std::mem::take(&mut primary.allowed).is_empty() {
+                notes.push("NIC 0 lost its chosen MAC address and its allowed addresses".to_owned());
+                vm.boot_generation = vm.generation;
+            }
+            vm.nics.primary.mac = is_bridged.then(|| MacAddress::bridged(rand::random()));
+        }
+        let mut groups: BTreeSet<Name> = BTreeSet::new();
+        for mut port in std::mem::take(&mut vm.nics.secondary) {
+            let known = self
+                .network_of(project, &port)
+                .await?
+                .filter(|known| Some(known.number) == port.network_number());
+            let mut fits = (known.as_ref().map(|network| network.subnet)
+                == port.network.as_ref().map(|network| network.subnet)
+                || (known.is_some() && port.bridge().is_some()))
+                && port.network_number() != vm.network_number()
+                && self.is_free(vm, &port).await?;
+            for name in &port.security_groups {
+                fits &= self.security_group(project, name).await?.is_some();
+            }
+            if fits {
+                port.network = known;
+                groups.extend(port.security_groups.iter().cloned());
+                vm.nics.secondary.push(port);
+            } else {
+                notes.push(format!(
+                    "NIC {} ({}) was removed, because its network, security groups or addresses are not available",
+                    port.index, port.address
+                ));
+            }
+        }
+        let kept = vm.further_claims();
+        let mut given_up = held.further_claims();
+        given_up.retain(|key, _| !kept.contains_key(key));
+        let mut write_set = self.claim_updates(vm.id, &given_up, &kept).await?;
+        write_set
+            .guards
+            .push(unchanged(&keys::networks(project), networks.revision));
+        write_set.guards.extend(present(project, &groups));
+        Ok(write_set)
+    }
+
+    /// A port's network as the project has it now: by its number, or else by its name.
+    pub(super) async fn network_of(
+        &self,
+        project: hearth_types::ProjectId,
+        port: &Port,
+    ) -> Result<Option<VmNetwork>, StoreError> {
+        let Some(held) = &port.network else {
+            return Ok(None);
+        };
+        if port.bridge().is_some() {
+            let bridges = self.bridges().await?.value.networks;
+            return Ok(bridges
+                .get(&held.name)
+                .filter(|bridge| bridge.is_offered_to(project))
+                .map(|bridge| bridge.of_vm(&held.name)));
+        }
+        let networks = self.networks(project).await?.value.networks;
+        let known = networks
+            .iter()
+            .find(|(_, network)| (network.number, network.subnet) == (held.number, held.subnet));
+        Ok(known
+            .or_else(|| networks.get_key_value(&held.name))
+            .map(|(name, network)| network.of_vm(name)))
+    }
+
+    /// Whether no other VM has any of a port's claims.
+    pub(super) async fn is_free(&self, vm: &VmRecord, port: &Port) -> Result<bool, StoreError> {
+        let claims = claims_of(vm.project_id, vm.id, std::slice::from_ref(port));
+        Ok(self.claim_changes(vm.id, &Claims::new(), &claims).await?.is_ok())
+    }
+}

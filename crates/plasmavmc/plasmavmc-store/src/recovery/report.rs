@@ -1,0 +1,184 @@
+//! Compares what a node holds with the records.
+
+use std::collections::BTreeMap;
+
+use chainfire_client::{Compare, Retry};
+use hearth_types::{Name, VmId, VolumeId};
+use plasmavmc_client::agent::{Assignment, HeldVolume, Holdings, HoldingsReply};
+use plasmavmc_client::trash::TrashReason;
+
+use super::orphan::{OrphanVm, OrphanVolume, creating, vm_key, volume_key};
+use super::spec::vm_record;
+use crate::migration::evicted;
+use crate::records::{EvictedRecord, VERSION, VmRecord, VolumeRecord};
+use crate::{Store, StoreError, keys};
+
+const DOING: &str = "recording what a node holds";
+
+impl Store {
+    /// Records the node's orphans and brings records that are behind it up to date. Writes nothing in a cluster that agrees with
+    /// its nodes.
+    pub async fn take_holdings(&self, node: &Name, held: &Holdings) -> Result<HoldingsReply, StoreError> {
+        let ids = held.vms.iter().map(|vm| vm.vm_id.as_str());
+        let ids = ids.chain(held.volumes.iter().map(|volume| volume.volume_id.as_str()));
+        self.forget_vanished(node, &ids.collect()).await?;
+        let mut reply = HoldingsReply::default();
+        // VMs first: one that has moved takes its volumes along.
+        self.take_vms(node, held, &mut reply).await?;
+        self.take_volumes(node, held, &mut reply).await?;
+        self.infer_disks(node, held).await?;
+        Ok(reply)
+    }
+
+    async fn take_vms(
+        &self,
+        node: &Name,
+        held: &Holdings,
+        reply: &mut HoldingsReply,
+    ) -> Result<(), StoreError> {
+        let vms = held.vms.iter().filter(|vm| !vm.delete && vm.migrate_in.is_none());
+        let vms: Vec<(VmId, &Assignment)> = vms.filter_map(|vm| Some((vm.vm_id.parse().ok()?, vm))).collect();
+        // Orphans before records: an adoption in between then shows in both, and never in neither.
+        let orphans = self.orphan_vms().await?.into_iter();
+        let orphans: BTreeMap<_, _> = orphans
+            .map(|orphan| (orphan.value.vm.id, orphan.revision))
+            .collect();
+        let assigned = self.assignments(node).await?.vms.into_iter();
+        let mut records: BTreeMap<VmId, VmRecord> = assigned.map(|vm| (vm.id, vm)).collect();
+        if vms.iter().any(|(id, _)| !records.contains_key(id)) {
+            let all = self.list_all::<VmRecord>(keys::VMS).await?.into_iter();
+            records = all.map(|vm| (vm.value.id, vm.value)).collect();
+        }
+        for (id, vm) in vms {
+            if let Some(record) = records.get(&id) {
+                self.catch_up_vm(node, record, vm).await?;
+                if record.side_of(node).is_none() && vm.epoch < record.placed.epoch {
+                    self.supersede(node, record, vm.epoch).await?;
+                }
+            } else if self
+                .evicted(node, id)
+                .await?
+                .is_some_and(|evicted| vm.epoch <= evicted.epoch)
+            {
+                // The session has it removed.
+            } else if !held.confirmed.contains(&vm.vm_id) {
+                reply.unconfirmed.push(vm.vm_id.clone());
+            } else if let Some(record) = vm_record(vm, node) {
+                let revision = orphans.get(&id).copied().unwrap_or(0);
+                if self.record_vm(&record, revision).await? {
+                    reply.stop.push(vm.vm_id.clone());
+                }
+            } else {
+                tracing::error!(%node, vm = %id, "the node has an unknown VM whose assignment cannot be read");
+            }
+        }
+        Ok(())
+    }
+
+    /// Has a node move its old copy of a VM to the trash. Its directory was not mounted when the VM was evicted.
+    async fn supersede(&self, node: &Name, vm: &VmRecord, epoch: u64) -> Result<(), StoreError> {
+        let items = self
+            .trash(Some(vm.project_id))
+            .await?
+            .into_iter()
+            .map(|item| item.value);
+        let mut items = items.filter(|item| item.reason == TrashReason::Superseded);
+        let item = items.find(|item| {
+            item.vm
+                .as_ref()
+                .is_some_and(|old| (old.id, old.placed.epoch) == (vm.id, epoch))
+        });
+        let eviction = EvictedRecord {
+            migrated: false,
+            trash_item: Some(item.map_or_else(uuid::Uuid::now_v7, |item| item.id)),
+            ..evicted(vm, epoch)
+        };
+        let mut change = creating(&keys::evicted(node, vm.id), &eviction)?;
+        change.guards.push(Compare::absent(keys::assign(node, vm.id)));
+        self.commit(DOING, change).await.map(drop)
+    }
+
+    /// True when the VM is in conflict.
+    async fn record_vm(&self, vm: &VmRecord, revision: i64) -> Result<bool, StoreError> {
+        let mut retry = Retry::new();
+        while retry.attempt().await.is_ok() {
+            let known = self.get::<OrphanVm>(&vm_key(vm.id)).await?;
+            // Adopted or deleted meanwhile; or this node has the remains of a VM that another node has in a later epoch.
+            if known.as_ref().map_or(0, |known| known.revision) != revision
+                || known.is_some_and(|known| known.value.vm.placed.epoch > vm.placed.epoch)
+            {
+                return Ok(false);
+            }
+            let (change, conflict) = self.recording_vm(vm, revision).await?;
+            if self.commit(DOING, change).await? {
+                tracing::warn!(vm = %vm.id, node = %vm.placed.node, conflict, "a VM belongs to no project");
+                return Ok(conflict);
+            }
+        }
+        Err(StoreError::Contended { doing: DOING })
+    }
+
+    async fn take_volumes(
+        &self,
+        node: &Name,
+        held: &Holdings,
+        reply: &mut HoldingsReply,
+    ) -> Result<(), StoreError> {
+        if held.volumes.is_empty() {
+            return Ok(());
+        }
+        let orphans = self.orphan_volumes().await?.into_iter();
+        let orphans: BTreeMap<_, _> = orphans.map(|orphan| (orphan.value.id, orphan.revision)).collect();
+        let records = self.list_all::<VolumeRecord>(keys::VOLUMES).await?.into_iter();
+        let records: BTreeMap<_, _> = records.map(|volume| (volume.value.id, volume.value)).collect();
+        for volume in &held.volumes {
+            let Ok(id) = volume.volume_id.parse::<VolumeId>() else {
+                continue;
+            };
+            if let Some(record) = records.get(&id) {
+                self.catch_up_volume(record, volume).await?;
+            } else if held.confirmed.contains(&volume.volume_id) {
+                let revision = orphans.get(&id).copied().unwrap_or(0);
+                self.record_volume(node, id, volume, revision).await?;
+            } else {
+                reply.unconfirmed.push(volume.volume_id.clone());
+            }
+        }
+        Ok(())
+    }
+
+    async fn record_volume(
+        &self,
+        node: &Name,
+        id: VolumeId,
+        held: &HeldVolume,
+        revision: i64,
+    ) -> Result<(), StoreError> {
+        let Ok(class) = held.class.parse() else {
+            return Ok(());
+        };
+        let volume = OrphanVolume {
+            version: VERSION,
+            id,
+            class,
+            node: node.clone(),
+            size_bytes: held.size_bytes,
+            epoch: held.epoch,
+        };
+        let mut retry = Retry::new();
+        while retry.attempt().await.is_ok() {
+            let known = self.get::<OrphanVolume>(&volume_key(id)).await?;
+            if known.map_or(0, |known| known.revision) != revision {
+                return Ok(());
+            }
+            if self
+                .commit(DOING, self.recording_volume(&volume, revision).await?)
+                .await?
+            {
+                tracing::warn!(volume = %id, %node, "a volume belongs to no project");
+                return Ok(());
+            }
+        }
+        Err(StoreError::Contended { doing: DOING })
+    }
+}

@@ -1,0 +1,187 @@
+//! Rebuilds the record of a VM from the assignment in its node's journal: the inverse of `hub::convert::assignment`.
+
+use hearth_types::{Labels, Name, ProjectId};
+use plasmavmc_client::agent::{Assignment, ImageRef, Power, Restart, Volume};
+use plasmavmc_client::types::{ImageFormat, RestartPolicy};
+use plasmavmc_core::{Desired, Hypervisor, NetworkMode, Resources};
+use uuid::Uuid;
+
+use super::ports;
+use crate::disks::DiskState;
+use crate::port::Nics;
+use crate::records::{ImageUse, Placed, VERSION, VmRecord, VmVolume, Wishes};
+use crate::snapshot::Snapshots;
+use crate::update::UpdateState;
+
+/// Stands in for the project of an orphan whose project is not known, and of orphans that are being deleted.
+pub(super) const NO_PROJECT: ProjectId = ProjectId::from_uuid(Uuid::nil());
+
+/// When an id was made, in milliseconds since 1970; 0 if it does not say.
+pub fn created_at_ms(id: &Uuid) -> i64 {
+    let (seconds, nanos) = id.get_timestamp().map_or((0, 0), |time| time.to_unix());
+    i64::try_from(seconds * 1000 + u64::from(nanos / 1_000_000)).unwrap_or(0)
+}
+
+/// A name for something whose name is lost: its kind and the random end of its id.
+#[expect(
+    clippy::expect_used,
+    reason = "the kinds are lowercase words, and the rest is hexadecimal"
+)]
+pub(super) fn default_name(kind: &'static str, id: &Uuid) -> Name {
+    let name = format!("{kind}-{:08x}", id.as_u128() & u128::from(u32::MAX));
+    name.parse()
+        .expect("a word, a hyphen and hexadecimal digits are a name")
+}
+
+/// `None` when the assignment is not one that a server has written.
+pub(super) fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
+    let spec = held.spec.as_ref()?;
+    let nic = spec.nic.as_ref()?;
+    let id: hearth_types::VmId = held.vm_id.parse().ok()?;
+    let primary = ports::port(nic, &spec.security_groups)?;
+    let secondary = (spec.secondary_nics.iter()).map(|nic| ports::port(nic, &nic.security_groups));
+    // Groups are named `PROJECT_ID/NAME`, which is the only place where a node has the project's id.
+    let mut groups = spec
+        .security_groups
+        .iter()
+        .filter_map(|group| group.split_once('/'));
+    let project_id = groups.find_map(|(project, _)| project.parse().ok());
+    let boot = spec.boot_volume.iter().map(|held| volume(held, true));
+    let others = spec.volumes.iter().map(|held| volume(held, false));
+    Some(VmRecord {
+        version: VERSION,
+        id,
+        project_id: project_id.unwrap_or(NO_PROJECT),
+        project: spec.project.parse().ok()?,
+        name: spec.name.parse().ok()?,
+        image: match &spec.image {
+            None => None,
+            Some(base) => Some(image(base)?),
+        },
+        resources: Resources {
+            vcpus: spec.vcpus,
+            memory_bytes: spec.memory_bytes,
+            disk_bytes: spec.disk_bytes,
+        },
+        labels: Labels::default(),
+        ssh_keys: spec.ssh_keys.clone(),
+        user_data: spec.user_data.clone(),
+        hypervisor: match spec.hypervisor.as_str() {
+            "" => Hypervisor::KVM,
+            name => name.parse().ok()?,
+        },
+        desired: match held.power() {
+            Power::On => Desired::Running,
+            Power::Unspecified | Power::Off | Power::OffForced => Desired::Stopped,
+        },
+        forced: held.power() == Power::OffForced,
+        stop_timeout_s: held.graceful_stop_timeout_s,
+        generation: held.generation,
+        paused: held.paused,
+        pinned_machine_type: spec.pinned_machine_type.clone(),
+        inherited: spec.into(),
+        resets: held.resets,
+        power_generation: power_generation(held),
+        placed: Placed {
+            node: node.clone(),
+            epoch: held.epoch,
+            network_mode: if nic.gateway.is_empty() {
+                NetworkMode::User
+            } else {
+                NetworkMode::Routed
+            },
+            address: primary.address,
+        },
+        created_at_ms: created_at_ms(id.as_uuid()),
+        idempotency_key: None,
+        operation: None,
+        wishes: Wishes::default(),
+        groups: Default::default(),
+        network: primary.network,
+        security_groups: primary.security_groups,
+        nics: Nics {
+            primary: primary.options,
+            secondary: secondary.collect::<Option<_>>()?,
+            retired: Vec::new(),
+        },
+        ha: spec.movable,
+        restart: match spec.restart() {
+            Restart::OnFailure => RestartPolicy::OnFailure,
+            Restart::Always => RestartPolicy::Always,
+            Restart::Never => RestartPolicy::Never,
+        },
+        rescue: match &spec.rescue {
+            None => None,
+            Some(rescue) => Some(image(rescue)?),
+        },
+        cdroms: (spec.cdroms.iter())
+            .map(|(drive, cd)| Some((u8::try_from(*drive).ok()?, image(cd)?)))
+            .collect::<Option<_>>()?,
+        boot_generation: held.boot_generation,
+        volumes: boot.chain(others).collect::<Option<_>>()?,
+        migration: None,
+        spent_epoch: spent_epoch(held),
+        snapshots: Snapshots::default().recovered(held.snapshots.as_ref()),
+        hold: None,
+        disks: DiskState {
+            files: held
+                .disks
+                .as_ref()
+                .map(|plan| plan.files.iter().cloned().collect()),
+            ..DiskState::default()
+        },
+        updates: UpdateState {
+            guest_data_revision: spec.guest_data_revision,
+            ..UpdateState::default()
+        },
+        settings: spec.settings().ok()?,
+    })
+}
+
+pub(super) const fn power_generation(held: &Assignment) -> u64 {
+    match held.power_generation {
+        0 => held.generation,
+        generation => generation,
+    }
+}
+
+/// A migration that was under way is given up, and its epoch is never used again.
+pub(super) fn spent_epoch(held: &Assignment) -> u64 {
+    let under_way = held.migrate_out.as_ref().map_or(0, |out| out.epoch);
+    held.spent_epoch.max(under_way)
+}
+
+fn image(image: &ImageRef) -> Option<ImageUse> {
+    let id: hearth_types::ImageId = image.id.parse().ok()?;
+    let formats = [ImageFormat::Qcow2, ImageFormat::Raw];
+    Some(ImageUse {
+        id,
+        name: default_name("image", id.as_uuid()),
+        sha256: image.sha256.clone(),
+        size_bytes: image.size_bytes,
+        dotted_name: None,
+        format: formats
+            .into_iter()
+            .find(|format| format.as_str() == image.format)?,
+    })
+}
+
+fn volume(held: &Volume, boot: bool) -> Option<VmVolume> {
+    let id: hearth_types::VolumeId = held.volume_id.parse().ok()?;
+    Some(VmVolume {
+        id,
+        name: default_name("volume", id.as_uuid()),
+        epoch: held.epoch,
+        serial: held.serial.clone(),
+        since: 0,
+        class: held.class.parse().ok()?,
+        size_bytes: held.size_bytes,
+        image: None,
+        source: None,
+        exists: held.exists,
+        restore: None,
+        leaving: false,
+        boot,
+        own: false,
+    })
+}

@@ -1,0 +1,141 @@
+//! Planned shutdowns of nodes. HA does not reimage the VMs of a node that has such a mark.
+//!
+//! When a whole cluster is shut down, its last nodes find no quorum to announce that. So a node that stops also marks the others,
+//! and each of those loses its mark by staying connected.
+
+use std::collections::BTreeMap;
+
+use chainfire_client::{Op, Retry};
+use hearth_types::Name;
+use serde::{Deserialize, Serialize};
+
+use crate::records::{Record, VERSION};
+use crate::requests::WriteSet;
+use crate::{Store, StoreError, encode, unchanged};
+
+const KEY: &str = "/plasmavmc/v1/cluster/shutdowns";
+/// A cluster that still has a quorum this long after a node has stopped can record further shutdowns.
+const BYSTANDER_MS: i64 = 30_000;
+/// A node that reports before this has not rebooted meanwhile. Agents report every 10 s.
+const STAYED_UP_MS: i64 = BYSTANDER_MS + 12_000;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Mark {
+    /// By this run of the node's agent.
+    Announced {
+        incarnation: String,
+    },
+    Bystander {
+        at_ms: i64,
+    },
+}
+
+type Marks = BTreeMap<Name, Mark>;
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Shutdowns {
+    version: u32,
+    nodes: Marks,
+}
+
+impl Record for Shutdowns {
+    fn version(&self) -> u32 {
+        self.version
+    }
+}
+
+impl Store {
+    pub async fn is_shut_down(&self, node: &Name) -> Result<bool, StoreError> {
+        Ok(self
+            .get::<Shutdowns>(KEY)
+            .await?
+            .is_some_and(|stored| stored.value.nodes.contains_key(node)))
+    }
+
+    pub async fn announce_shutdown(
+        &self,
+        node: &Name,
+        incarnation: &str,
+        whole_node: bool,
+        now_ms: i64,
+    ) -> Result<(), StoreError> {
+        let nodes = self.nodes().await?;
+        self.change_marks(&|marks| {
+            marks.retain(|name, _| nodes.iter().any(|known| known.name == *name));
+            for other in nodes.iter().filter(|other| whole_node && other.alive) {
+                if !matches!(marks.get(&other.name), Some(Mark::Announced { .. })) {
+                    marks.insert(other.name.clone(), Mark::Bystander { at_ms: now_ms });
+                }
+            }
+            marks.insert(
+                node.clone(),
+                Mark::Announced {
+                    incarnation: incarnation.to_owned(),
+                },
+            );
+        })
+        .await
+    }
+
+    /// Removes the mark of a node whose agent is connected, unless its shutdown may still follow.
+    pub async fn node_is_up(&self, node: &Name, agent: &str, now_ms: i64) -> Result<(), StoreError> {
+        self.change_marks(&|marks| {
+            let is_over = marks.get(node).is_some_and(|mark| match mark {
+                Mark::Announced { incarnation } => incarnation != agent,
+                Mark::Bystander { at_ms } => {
+                    now_ms - at_ms > BYSTANDER_MS
+                        || marks.values().all(|mark| matches!(mark, Mark::Bystander { .. }))
+                }
+            });
+            if is_over
+                && let Some(Mark::Bystander { at_ms }) = marks.remove(node)
+                && (BYSTANDER_MS..STAYED_UP_MS).contains(&(now_ms - at_ms))
+            {
+                // The cluster has stayed up, so a node that fell silent meanwhile has failed.
+                marks.retain(|_, mark| *mark != Mark::Bystander { at_ms });
+            }
+        })
+        .await
+    }
+
+    async fn change_marks(&self, change: &(dyn Fn(&mut Marks) + Sync)) -> Result<(), StoreError> {
+        const DOING: &str = "recording a planned shutdown";
+        let mut retry = Retry::new();
+        while retry.attempt().await.is_ok() {
+            let stored = self.get::<Shutdowns>(KEY).await?;
+            let (before, revision) = stored
+                .map(|stored| (stored.value.nodes, stored.revision))
+                .unwrap_or_default();
+            let mut nodes = before.clone();
+            change(&mut nodes);
+            if nodes == before {
+                return Ok(());
+            }
+            let write = if nodes.is_empty() {
+                Op::delete(KEY)
+            } else {
+                encode(
+                    KEY,
+                    &Shutdowns {
+                        version: VERSION,
+                        nodes,
+                    },
+                )?
+            };
+            if self
+                .commit(
+                    DOING,
+                    WriteSet {
+                        guards: vec![unchanged(KEY, revision)],
+                        writes: vec![write],
+                    },
+                )
+                .await?
+            {
+                return Ok(());
+            }
+        }
+        Err(StoreError::Contended { doing: DOING })
+    }
+}

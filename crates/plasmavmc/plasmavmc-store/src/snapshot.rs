@@ -1,0 +1,310 @@
+//! Snapshots in the store: a short entry in the VM's record, which its node is told, and a record with the settings.
+//!
+//! ```text
+//!   Creating ──taken──> Ready <──found / not found──> Lost
+//!      └──failed, or deleted──> Deleting <──deleted──┘ ──reclaimed──> (gone)
+//! ```
+
+use std::collections::BTreeMap;
+
+use chainfire_client::{Op, Retry};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, ProjectId, VmId, VolumeId};
+use plasmavmc_client::agent::{SnapshotReport, SnapshotStatus};
+use plasmavmc_client::settings::VmConfig;
+use plasmavmc_client::snapshots::VmSnapshotState as State;
+use plasmavmc_core::Desired;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::operation::replacing;
+use crate::power::DesiredState;
+use crate::quota::quota_op;
+use crate::records::{AssignRecord, Record, VmRecord};
+use crate::requests::WriteSet;
+use crate::{Store, StoreError, encode, keys, unchanged};
+
+/// The agent can snapshot, roll back and clone.
+pub const SNAPSHOTS: &str = "snapshots";
+const PREFIX: &str = "/plasmavmc/v1/snapshots/";
+/// Longest error text of a node that is kept.
+const MAX_REASON_CHARS: usize = 1000;
+
+/// The snapshots of a VM, and the work on its disks that its node has not finished.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshots {
+    /// Oldest first.
+    pub entries: Vec<SnapshotEntry>,
+    pub rollback: Option<Rollback>,
+    /// This VM is a clone whose disks do not exist yet.
+    pub clone_source: Option<CloneSource>,
+    /// The clones of this VM whose disks do not exist yet.
+    pub clones: Vec<VmId>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotEntry {
+    pub id: Uuid,
+    pub name: Name,
+    pub state: State,
+    pub reason: Option<String>,
+    pub consistent: bool,
+    /// Besides the boot disk.
+    pub volumes: Vec<VolumeId>,
+    pub size_bytes: u64,
+    /// The open operation that creates or deletes it.
+    pub operation: Option<Uuid>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rollback {
+    pub operation: Uuid,
+    pub snapshot: Uuid,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CloneSource {
+    pub vm: VmId,
+    pub snapshot: Option<Uuid>,
+    /// The clone's volumes and their sources, besides the boot disk.
+    pub volumes: BTreeMap<VolumeId, VolumeId>,
+}
+
+/// What only the control plane needs of a snapshot. Missing for one that was recovered from its node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotRecord {
+    pub version: u32,
+    pub id: Uuid,
+    pub description: String,
+    pub config: VmConfig,
+    /// Absent in the snapshots of older builds.
+    pub identity: Option<crate::identity::Identity>,
+}
+
+impl Record for SnapshotRecord {
+    fn version(&self) -> u32 {
+        if self.config.nics.is_empty() {
+            self.version
+        } else {
+            crate::records::NEWEST_VERSION
+        }
+    }
+}
+
+pub fn keys_of(project: ProjectId, vm: VmId) -> String {
+    format!("{PREFIX}{project}/{vm}/")
+}
+
+pub fn key(vm: &VmRecord, snapshot: Uuid) -> String {
+    format!("{}{snapshot}", keys_of(vm.project_id, vm.id))
+}
+
+impl Snapshots {
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// What counts against the project's volume storage.
+    pub fn size_bytes(&self) -> u64 {
+        self.entries.iter().map(|entry| entry.size_bytes).sum()
+    }
+
+    /// Work that needs the disks as and where they are; completes "the VM is ...".
+    pub fn busy(&self) -> Option<&'static str> {
+        let creating = self.entries.iter().any(|entry| entry.state == State::Creating);
+        let reasons = [
+            (self.clone_source.is_some(), "still being created as a clone"),
+            (self.rollback.is_some(), "being rolled back"),
+            (creating, "taking a snapshot"),
+            (!self.clones.is_empty(), "being cloned"),
+        ];
+        reasons
+            .into_iter()
+            .find_map(|(busy, reason)| busy.then_some(reason))
+    }
+
+    /// Takes over a node's report. Returns the operations that end by it, each with its error.
+    fn hear(&mut self, report: &SnapshotReport) -> Vec<(Uuid, Option<String>)> {
+        let mut ended = Vec::new();
+        let text = |error: &str| (!error.is_empty()).then(|| error.chars().take(MAX_REASON_CHARS).collect());
+        self.entries.retain_mut(|entry| {
+            let id = entry.id.to_string();
+            let Some(seen) = report.snapshots.iter().find(|seen| seen.id == id) else {
+                return true;
+            };
+            let error: Option<String> = text(&seen.error);
+            let mut end = |error| ended.extend(entry.operation.take().map(|operation| (operation, error)));
+            match (entry.state, seen.status()) {
+                (State::Creating, SnapshotStatus::Ready) => {
+                    end(None);
+                    (entry.state, entry.consistent) = (State::Ready, seen.consistent);
+                }
+                (State::Creating, SnapshotStatus::Failed) => {
+                    end(Some(error.unwrap_or_default()));
+                    entry.state = State::Deleting;
+                }
+                (State::Ready, SnapshotStatus::Failed) => (entry.state, entry.reason) = (State::Lost, error),
+                (State::Lost, SnapshotStatus::Ready) => (entry.state, entry.reason) = (State::Ready, None),
+                (State::Deleting, SnapshotStatus::Pending) => entry.reason = error,
+                (State::Deleting, SnapshotStatus::Deleted) => {
+                    end(None);
+                    return false;
+                }
+                _ => {}
+            }
+            true
+        });
+        if let Some(rollback) = self
+            .rollback
+            .take_if(|rollback| rollback.operation.to_string() == report.rollback_id)
+        {
+            // Otherwise its operation ends when the VM runs again.
+            ended.extend(text(&report.rollback_error).map(|error| (rollback.operation, Some(error))));
+        }
+        ended
+    }
+}
+
+impl VmRecord {
+    /// Refuses while a snapshot, rollback or clone is in progress.
+    pub fn check_disks_idle(&self) -> Result<(), ApiError> {
+        self.snapshots
+            .busy()
+            .map_or(Ok(()), |busy| Err(self.busy_error(busy)))
+    }
+
+    /// Refuses to take away what a clone is about to be made from.
+    pub fn check_not_being_cloned(&self) -> Result<(), ApiError> {
+        if self.snapshots.clones.is_empty() {
+            Ok(())
+        } else {
+            Err(self.busy_error("being cloned"))
+        }
+    }
+
+    fn busy_error(&self, busy: &str) -> ApiError {
+        ApiError::new(
+            ErrorKind::FailedPrecondition,
+            format!("VM `{}` is {busy}", self.name),
+        )
+        .hint("try again when that has finished; `hearth op list` shows its progress")
+    }
+
+    /// Refuses to detach a volume that a snapshot needs.
+    pub fn check_detachable(&self, volume: VolumeId) -> Result<(), ApiError> {
+        self.check_disks_idle()?;
+        let holders = self
+            .snapshots
+            .entries
+            .iter()
+            .filter(|entry| entry.volumes.contains(&volume));
+        let names: Vec<String> = holders.map(|entry| format!("`{}`", entry.name)).collect();
+        if names.is_empty() {
+            return Ok(());
+        }
+        let message = format!(
+            "the volume is part of snapshots of VM `{}`: {}",
+            self.name,
+            names.join(", ")
+        );
+        Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+            .hint("delete them with `hearth vm snapshot delete`, or copy the volume"))
+    }
+}
+
+impl Store {
+    pub async fn snapshot(&self, vm: &VmRecord, id: Uuid) -> Result<Option<SnapshotRecord>, StoreError> {
+        Ok(self.get(&key(vm, id)).await?.map(|stored| stored.value))
+    }
+
+    /// Takes over what a VM's node says of its snapshots, in one transaction with the quota and the operations.
+    pub async fn snapshots_heard(
+        &self,
+        node: &Name,
+        (vm, epoch): (VmId, u64),
+        report: &SnapshotReport,
+        now_ms: i64,
+    ) -> Result<(), StoreError> {
+        let mut retry = Retry::new();
+        while retry.attempt().await.is_ok() {
+            let Some(assign) = self.get::<AssignRecord>(&keys::assign(node, vm)).await? else {
+                return Ok(());
+            };
+            let project = assign.value.project_id;
+            let before = self.get::<VmRecord>(&keys::vm(project, vm)).await?;
+            let current = |vm: &VmRecord| vm.placed.node == *node && vm.placed.epoch == epoch;
+            let Some(before) = before.filter(|before| current(&before.value)) else {
+                return Ok(());
+            };
+            let (old, mut write_set) = (&before.value, WriteSet::default());
+            let mut after = DesiredState::now(old).of(old);
+            for (id, error) in after.snapshots.hear(report) {
+                if let Some(open) = self
+                    .operation(project, id)
+                    .await?
+                    .filter(|open| open.value.is_open())
+                {
+                    write_set = write_set.and(replacing(&open, &open.value.clone().end(error, now_ms))?);
+                }
+            }
+            let over = report.cloned || old.desired == Desired::Deleted;
+            if let Some(source) = after.snapshots.clone_source.take_if(|_| over) {
+                write_set = write_set.and(self.clone_ended(project, source.vm, vm).await?);
+            }
+            if after.snapshots == old.snapshots {
+                return Ok(());
+            }
+            write_set = write_set.and(self.snapshots_freed(old, &after).await?);
+            self.fail_points().reach("snapshot.heard").await;
+            if self.change_desired(&before, &after, write_set).await? {
+                return Ok(());
+            }
+        }
+        Err(StoreError::Contended {
+            doing: "accepting a report on snapshots",
+        })
+    }
+
+    async fn clone_ended(
+        &self,
+        project: ProjectId,
+        source: VmId,
+        clone: VmId,
+    ) -> Result<WriteSet, StoreError> {
+        let key = keys::vm(project, source);
+        let Some(mut source) = self.get::<VmRecord>(&key).await? else {
+            return Ok(WriteSet::default());
+        };
+        source.value.snapshots.clones.retain(|id| *id != clone);
+        Ok(WriteSet {
+            guards: vec![unchanged(&key, source.revision)],
+            writes: vec![encode(&key, &source.value)?],
+        })
+    }
+
+    /// Deletes the records of the snapshots that `after` no longer has, and returns their share of the quota.
+    async fn snapshots_freed(&self, before: &VmRecord, after: &VmRecord) -> Result<WriteSet, StoreError> {
+        let remains = |id| after.snapshots.entries.iter().any(|entry| entry.id == id);
+        let gone: Vec<_> = before
+            .snapshots
+            .entries
+            .iter()
+            .filter(|entry| !remains(entry.id))
+            .collect();
+        if gone.is_empty() {
+            return Ok(WriteSet::default());
+        }
+        let mut quota = self.basis(before.project_id, []).await?.quota;
+        let used = &mut quota.value.used.volume_bytes;
+        *used = used.saturating_sub(gone.iter().map(|entry| entry.size_bytes).sum());
+        let mut writes: Vec<Op> = gone
+            .iter()
+            .map(|entry| Op::delete(key(before, entry.id)))
+            .collect();
+        writes.push(quota_op(before.project_id, &quota.value)?);
+        Ok(WriteSet {
+            guards: vec![unchanged(&keys::quota(before.project_id), quota.revision)],
+            writes,
+        })
+    }
+}

@@ -1,0 +1,358 @@
+//! Records of the trash. An item has the records of a VM or volumes as they were, and names the entries that hold their data.
+//! It claims no name, address, capacity or quota.
+//!
+//! ```text
+//!   deletion, HA restart, or a node's report ──> Kept ──purged, expired, or space was short──> Purging ──> gone
+//!                                                 └──restored──> Restoring ──its entries have left the trash──> gone
+//! ```
+//!
+//! A restore is an adoption: see `plasmavmc_vms::adopt::from_trash`.
+
+pub mod sync;
+
+use chainfire_client::{Compare, Op};
+use hearth_types::{Name, ProjectId};
+use plasmavmc_client::trash::{EntryName, FEATURE, TrashItem, TrashReason};
+use plasmavmc_client::types::OrphanKind;
+use plasmavmc_core::StorageClass;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::records::{Record, VERSION, VmRecord, VolumeRecord};
+use crate::requests::WriteSet;
+use crate::time::{now_ms, rfc3339};
+use crate::{Store, StoreError, Stored, encode, keys, snapshot, unchanged};
+
+const PREFIX: &str = "/plasmavmc/v1/trash/";
+/// Written to make the nodes sync their trash. Every session watches it.
+pub const SYNC_SIGNAL: &str = "/plasmavmc/v1/cluster/trashsync";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum State {
+    Kept,
+    Restoring { at_ms: i64 },
+    Purging,
+}
+
+/// One entry of an item.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Part {
+    /// The id of the VM or volume.
+    disk: Uuid,
+    class: StorageClass,
+    /// `None` on shared storage.
+    node: Option<Name>,
+    used_bytes: u64,
+    /// Whether the last report had it; `None` until one has.
+    #[serde(default)]
+    listed: Option<bool>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrashRecord {
+    version: u32,
+    pub id: Uuid,
+    pub project_id: ProjectId,
+    pub reason: TrashReason,
+    pub state: State,
+    created_at_ms: i64,
+    pub vm: Option<Box<VmRecord>>,
+    pub volumes: Vec<VolumeRecord>,
+    parts: Vec<Part>,
+}
+
+impl Record for TrashRecord {
+    fn version(&self) -> u32 {
+        self.version
+    }
+}
+
+fn key(project: ProjectId, id: Uuid) -> String {
+    format!("{PREFIX}{project}/{id}")
+}
+
+impl TrashRecord {
+    fn new(id: Uuid, project_id: ProjectId, reason: TrashReason) -> Self {
+        Self {
+            version: VERSION,
+            id,
+            project_id,
+            reason,
+            state: State::Kept,
+            created_at_ms: now_ms(),
+            vm: None,
+            volumes: Vec::new(),
+            parts: Vec::new(),
+        }
+    }
+
+    /// The item for what a restart on another node leaves behind, if anything.
+    pub fn superseding(vm: &VmRecord) -> Option<Self> {
+        let mut item = Self::new(Uuid::now_v7(), vm.project_id, TrashReason::Superseded);
+        item.add_vm(vm, &vm.placed.node);
+        (vm.boot_volume().is_none() || vm.has_firmware_state()).then_some(item)
+    }
+
+    fn add_vm(&mut self, vm: &VmRecord, node: &Name) {
+        self.parts.push(Part {
+            disk: *vm.id.as_uuid(),
+            class: StorageClass::Local,
+            node: Some(node.clone()),
+            used_bytes: 0,
+            listed: None,
+        });
+        self.vm.insert(Box::new(vm.clone())).placed.node = node.clone();
+    }
+
+    fn add_volume(&mut self, record: &VolumeRecord) {
+        let node = record.volume.node.as_ref().and_then(|node| node.parse().ok());
+        self.parts.push(Part {
+            disk: *record.id.as_uuid(),
+            class: record.volume.class,
+            node,
+            used_bytes: 0,
+            listed: None,
+        });
+        self.volumes.push(record.clone());
+    }
+
+    pub fn put(&self) -> Result<Op, StoreError> {
+        encode(&key(self.project_id, self.id), self)
+    }
+
+    /// The name of the entry that has the data of a VM or volume.
+    pub fn entry(&self, disk: &Uuid) -> String {
+        EntryName {
+            item: self.id,
+            disk: disk.to_string(),
+            reason: Some(self.reason),
+        }
+        .to_string()
+    }
+
+    /// An entry that its node does not find. That of a deletion may not have been reported yet, or never had any data.
+    pub fn missing_entry(&self) -> Option<String> {
+        let missing = self
+            .parts
+            .iter()
+            .find(|part| !part.listed.unwrap_or(self.reason == TrashReason::Deleted));
+        missing.map(|part| self.entry(&part.disk))
+    }
+
+    /// The node of its local entries.
+    pub fn node(&self) -> Option<&Name> {
+        self.parts.iter().find_map(|part| part.node.as_ref())
+    }
+
+    fn expires_at_ms(&self, retention_ms: i64) -> Option<i64> {
+        (self.reason != TrashReason::Superseded).then(|| self.created_at_ms.saturating_add(retention_ms))
+    }
+
+    fn has_expired(&self, retention_ms: i64) -> bool {
+        self.state == State::Kept
+            && self
+                .expires_at_ms(retention_ms)
+                .is_some_and(|at_ms| at_ms <= now_ms())
+    }
+
+    /// `None` unless it can be restored.
+    pub fn wire(&self, retention_ms: i64) -> Option<TrashItem> {
+        let (kind, name, id) = match &self.vm {
+            Some(vm) => (OrphanKind::Vm, &vm.name, vm.id.as_uuid()),
+            None => self
+                .volumes
+                .first()
+                .map(|first| (OrphanKind::Volume, &first.name, first.id.as_uuid()))?,
+        };
+        let sizes = self.volumes.iter().map(|record| record.volume.size_bytes);
+        (self.state == State::Kept).then(|| TrashItem {
+            id: self.id.to_string(),
+            kind,
+            name: name.clone(),
+            resource_id: id.to_string(),
+            reason: self.reason,
+            node: self.node().cloned(),
+            volumes: self
+                .volumes
+                .iter()
+                .map(|volume| volume.name.to_string())
+                .collect(),
+            snapshots: self
+                .vm
+                .iter()
+                .flat_map(|vm| &vm.snapshots.entries)
+                .map(|entry| entry.name.to_string())
+                .collect(),
+            size_bytes: sizes
+                .chain(self.vm.as_ref().map(|vm| vm.resources.disk_bytes))
+                .sum(),
+            used_bytes: self
+                .parts
+                .iter()
+                .fold(0, |sum, part| part.used_bytes.saturating_add(sum)),
+            created_at: rfc3339(self.created_at_ms),
+            expires_at: self.expires_at_ms(retention_ms).map(rfc3339),
+        })
+    }
+}
+
+impl Store {
+    /// The items of a project or of all, oldest first within a project.
+    pub async fn trash(&self, project: Option<ProjectId>) -> Result<Vec<Stored<TrashRecord>>, StoreError> {
+        self.list_all(&project.map_or_else(|| PREFIX.to_owned(), |project| format!("{PREFIX}{project}/")))
+            .await
+    }
+
+    pub async fn trash_item(
+        &self,
+        project: ProjectId,
+        id: Uuid,
+    ) -> Result<Option<Stored<TrashRecord>>, StoreError> {
+        self.get(&key(project, id)).await
+    }
+
+    async fn has_trash(&self, node: &Name) -> Result<bool, StoreError> {
+        Ok(self
+            .node(node)
+            .await?
+            .is_some_and(|node| node.info.value.features.contains(FEATURE)))
+    }
+
+    /// The write that records a deleted VM with its own root volume, unless its data was destroyed.
+    pub async fn trashing_vm(&self, vm: &VmRecord) -> Result<Option<Op>, StoreError> {
+        let Some(id) = vm.disks.trash_item else {
+            return Ok(None);
+        };
+        if !self.has_trash(&vm.placed.node).await? {
+            return Ok(None);
+        }
+        let mut item = TrashRecord::new(id, vm.project_id, TrashReason::Deleted);
+        item.add_vm(vm, &vm.placed.node);
+        for own in vm.volumes.iter().filter(|volume| volume.own) {
+            if let Some(stored) = self.volume(vm.project_id, own.id).await? {
+                item.add_volume(&stored.value);
+            }
+        }
+        item.put().map(Some)
+    }
+
+    /// The change that records a deleted volume, unless its data was destroyed.
+    pub async fn trashing_volume(&self, record: &VolumeRecord) -> Result<WriteSet, StoreError> {
+        let (volume, mut change) = (&record.volume, WriteSet::default());
+        let id = volume.trash_item.as_ref().and_then(|id| id.parse().ok());
+        let Some((id, node)) = id.zip(volume.keeper().and_then(|node| node.parse::<Name>().ok())) else {
+            return Ok(change);
+        };
+        if !self.has_trash(&node).await? {
+            return Ok(change);
+        }
+        change.writes.push(Op::put(SYNC_SIGNAL, ""));
+        // A VM's own root volume is part of that VM's item.
+        if volume.made && self.trash_item(record.project_id, id).await?.is_none() {
+            let mut item = TrashRecord::new(id, record.project_id, TrashReason::Deleted);
+            item.add_volume(record);
+            change.writes.push(item.put()?);
+        }
+        Ok(change)
+    }
+
+    /// Whether every disk of an item has left its former place.
+    pub async fn is_in_trash(&self, item: &TrashRecord) -> Result<bool, StoreError> {
+        if let Some(vm) = &item.vm
+            && self
+                .evicted(&vm.placed.node, vm.id)
+                .await?
+                .is_some_and(|evicted| evicted.trash_item == Some(item.id))
+        {
+            return Ok(false);
+        }
+        for volume in &item.volumes {
+            if self
+                .volume(item.project_id, volume.id)
+                .await?
+                .is_some_and(|now| now.value.volume.trash_item == Some(item.id.to_string()))
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// The deleted VM of an item, unless it exists again. Its snapshots end with the item.
+    async fn ended_vm<'a>(&self, item: &'a TrashRecord) -> Result<Option<&'a VmRecord>, StoreError> {
+        let Some(vm) = item.vm.as_deref().filter(|_| item.reason == TrashReason::Deleted) else {
+            return Ok(None);
+        };
+        Ok(self
+            .get::<VmRecord>(&keys::vm(vm.project_id, vm.id))
+            .await?
+            .is_none()
+            .then_some(vm))
+    }
+
+    /// Writes an item if it is as it was read. One without entries is deleted.
+    pub async fn changing_trash(
+        &self,
+        before: &Stored<TrashRecord>,
+        after: &TrashRecord,
+    ) -> Result<WriteSet, StoreError> {
+        let key = key(after.project_id, after.id);
+        let mut change = WriteSet {
+            guards: vec![unchanged(&key, before.revision)],
+            writes: vec![if after.parts.is_empty() {
+                Op::delete(&key)
+            } else {
+                after.put()?
+            }],
+        };
+        if after.state == State::Purging && before.value.state != State::Purging {
+            change.writes.push(Op::put(SYNC_SIGNAL, ""));
+            if let Some(vm) = self.ended_vm(after).await? {
+                change
+                    .guards
+                    .push(Compare::absent(keys::vm(vm.project_id, vm.id)));
+                change
+                    .writes
+                    .push(Op::delete_prefix(snapshot::keys_of(vm.project_id, vm.id)));
+            }
+        }
+        Ok(change)
+    }
+
+    pub async fn setting_trash_state(
+        &self,
+        item: &Stored<TrashRecord>,
+        state: State,
+    ) -> Result<WriteSet, StoreError> {
+        self.changing_trash(
+            item,
+            &TrashRecord {
+                state,
+                ..item.value.clone()
+            },
+        )
+        .await
+    }
+
+    /// Purges the expired items, and stops waiting for nodes that were removed.
+    pub async fn expire_trash(&self, retention_ms: i64, leader: &Compare) -> Result<(), StoreError> {
+        for before in self.trash(None).await? {
+            let mut after = before.value.clone();
+            if after.has_expired(retention_ms) {
+                after.state = State::Purging;
+            }
+            if let Some(node) = before.value.node().filter(|_| after.state != State::Kept)
+                && self.node(node).await?.is_none()
+            {
+                after.parts.retain(|part| part.node.is_none());
+            }
+            if after != before.value {
+                let mut change = self.changing_trash(&before, &after).await?;
+                change.guards.push(leader.clone());
+                self.commit("expiring the trash", change).await?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,244 @@
+//! Compares a node's trash with the records.
+//!
+//! An entry that a node does not list may only be unmounted, so its item stays. A node reports explicitly what it has purged.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use chainfire_client::Retry;
+use hearth_types::Name;
+use plasmavmc_client::agent::{Purge, TrashReport};
+use plasmavmc_client::trash::{EntryName, TrashReason};
+use plasmavmc_core::{StorageClass, TrashSource};
+use uuid::Uuid;
+
+use super::{Part, State, TrashRecord};
+use crate::records::{VmRecord, VolumeRecord};
+use crate::recovery::spec::created_at_ms;
+use crate::time::now_ms;
+use crate::{Store, StoreError, Stored, keys};
+
+const DOING: &str = "recording a node's trash";
+/// An item that no node has restored after this long is offered again.
+const RESTORE_LIMIT_MS: i64 = 3_600_000;
+
+struct Listing<'a> {
+    node: &'a Name,
+    class: StorageClass,
+    /// Reason and used bytes, by item and disk.
+    entries: BTreeMap<(Uuid, Uuid), (Option<TrashReason>, u64)>,
+    purged: &'a [String],
+    retention_ms: i64,
+}
+
+impl Listing<'_> {
+    fn covers(&self, part: &Part) -> bool {
+        part.class == self.class && part.node.as_ref().is_none_or(|node| node == self.node)
+    }
+
+    fn applied_to(&self, item: &TrashRecord) -> TrashRecord {
+        let mut after = item.clone();
+        after.parts.retain_mut(
+            |part| match (item.state, self.entries.get(&(item.id, part.disk))) {
+                _ if !self.covers(part) => true,
+                (State::Purging, _) => !self.purged.contains(&item.entry(&part.disk)),
+                (State::Restoring { at_ms }, Some((Some(_), _))) => {
+                    if now_ms() - at_ms > RESTORE_LIMIT_MS {
+                        (after.state, after.created_at_ms) = (State::Kept, now_ms());
+                    }
+                    true
+                }
+                (State::Restoring { .. }, _) => false,
+                (State::Kept, Some((reason, used_bytes))) => {
+                    (part.used_bytes, part.listed) = (*used_bytes, Some(true));
+                    if reason.is_none() {
+                        after.state = State::Purging;
+                    }
+                    true
+                }
+                (State::Kept, None) => {
+                    part.listed = part.listed.and(Some(false));
+                    true
+                }
+            },
+        );
+        if after.has_expired(self.retention_ms) {
+            after.state = State::Purging;
+        }
+        after
+    }
+}
+
+impl Store {
+    /// Records a node's report, and returns what it is to purge.
+    pub async fn sync_trash(
+        &self,
+        node: &Name,
+        class: StorageClass,
+        report: &TrashReport,
+        retention_ms: i64,
+    ) -> Result<Vec<Purge>, StoreError> {
+        let entries = report.entries.iter().filter_map(|entry| {
+            let name = EntryName::parse(&entry.name)?;
+            Some((
+                (name.item, name.disk.parse().ok()?),
+                (name.reason, entry.used_bytes),
+            ))
+        });
+        let listing = Listing {
+            node,
+            class,
+            entries: entries.collect(),
+            purged: &report.purged,
+            retention_ms,
+        };
+        let mut retry = Retry::new();
+        while retry.attempt().await.is_ok() {
+            let stored: BTreeMap<_, _> = self
+                .trash(None)
+                .await?
+                .into_iter()
+                .map(|item| (item.value.id, item))
+                .collect();
+            let mut items: BTreeMap<_, _> = stored
+                .iter()
+                .map(|(id, item)| (*id, item.value.clone()))
+                .collect();
+            let (mut purges, mut is_written) = (self.add_unknown(&listing, &mut items).await?, true);
+            for (id, value) in items {
+                let after = listing.applied_to(&value);
+                let before = stored.get(&id).cloned().unwrap_or(Stored { value, revision: 0 });
+                if before.revision == 0 || after != before.value {
+                    is_written &= self
+                        .commit(DOING, self.changing_trash(&before, &after).await?)
+                        .await?;
+                }
+                purges.extend(self.purge_orders(&listing, &after).await?);
+            }
+            if is_written {
+                return Ok(purges);
+            }
+        }
+        Err(StoreError::Contended { doing: DOING })
+    }
+
+    async fn purge_orders(
+        &self,
+        listing: &Listing<'_>,
+        item: &TrashRecord,
+    ) -> Result<Vec<Purge>, StoreError> {
+        let mut orders = Vec::new();
+        for part in item
+            .parts
+            .iter()
+            .filter(|part| item.state == State::Purging && listing.covers(part))
+        {
+            if !listing.entries.contains_key(&(item.id, part.disk)) && !self.is_in_trash(item).await? {
+                continue;
+            }
+            let mut order = Purge {
+                entry: item.entry(&part.disk),
+                ..Purge::default()
+            };
+            if let Some(vm) = self
+                .ended_vm(item)
+                .await?
+                .filter(|vm| *vm.id.as_uuid() == part.disk && !vm.snapshots.entries.is_empty())
+            {
+                order.snapshot_ids = vm
+                    .snapshots
+                    .entries
+                    .iter()
+                    .map(|entry| entry.id.to_string())
+                    .collect();
+                order.volumes = vm
+                    .volumes
+                    .iter()
+                    .map(|volume| (volume.id.to_string(), volume.class.as_str().to_owned()))
+                    .collect();
+            }
+            orders.push(order);
+        }
+        Ok(orders)
+    }
+
+    /// Gives entries without a record to the owner of their VM or volume. They were overwritten, or are newer than a restored
+    /// backup. Returns the orders for those that have no owner and have expired.
+    async fn add_unknown(
+        &self,
+        listing: &Listing<'_>,
+        items: &mut BTreeMap<Uuid, TrashRecord>,
+    ) -> Result<Vec<Purge>, StoreError> {
+        let known: BTreeSet<_> = items
+            .values()
+            .flat_map(|item| item.parts.iter().map(|part| (item.id, part.disk)))
+            .collect();
+        let unknown: Vec<_> = listing
+            .entries
+            .iter()
+            .filter(|(key, _)| !known.contains(key))
+            .collect();
+        let mut purges = Vec::new();
+        if unknown.is_empty() {
+            return Ok(purges);
+        }
+        let mut vms: Vec<VmRecord> = self
+            .list_all(keys::VMS)
+            .await?
+            .into_iter()
+            .map(|vm| vm.value)
+            .collect();
+        let mut volumes: Vec<VolumeRecord> = self
+            .list_all(keys::VOLUMES)
+            .await?
+            .into_iter()
+            .map(|volume| volume.value)
+            .collect();
+        vms.extend(items.values().filter_map(|item| item.vm.as_deref().cloned()));
+        volumes.extend(items.values().flat_map(|item| item.volumes.clone()));
+        let restores = vms
+            .iter()
+            .map(|vm| &vm.disks.restore)
+            .chain(volumes.iter().map(|record| &record.volume.restore));
+        let restores: Vec<&TrashSource> = restores.filter_map(Option::as_deref).collect();
+        for (&(id, disk), &(reason, _)) in unknown {
+            let entry = EntryName {
+                item: id,
+                disk: disk.to_string(),
+                reason,
+            }
+            .to_string();
+            let vm = vms.iter().find(|vm| *vm.id.as_uuid() == disk);
+            let volume = volumes.iter().find(|record| *record.id.as_uuid() == disk);
+            // The end of a deletion writes its own record.
+            let is_deleting = vm.is_some_and(|vm| vm.disks.trash_item == Some(id))
+                || volume.is_some_and(|record| record.volume.trash_item == Some(id.to_string()));
+            if is_deleting || restores.iter().any(|source| source.entry == entry) {
+                continue;
+            }
+            let project = vm
+                .map(|vm| vm.project_id)
+                .or_else(|| volume.map(|record| record.project_id));
+            if let Some((project, reason)) = project.zip(reason) {
+                let item = items
+                    .entry(id)
+                    .or_insert_with(|| TrashRecord::new(id, project, reason));
+                match (vm, volume) {
+                    _ if item.project_id != project => {}
+                    (Some(vm), _) => item.add_vm(vm, listing.node),
+                    (None, volume) => volume.into_iter().for_each(|volume| item.add_volume(volume)),
+                }
+            } else if reason == Some(TrashReason::Superseded) {
+                tracing::warn!(node = %listing.node, entry, "the trash has the superseded disk of an unknown VM");
+            } else if now_ms() - created_at_ms(&id) > listing.retention_ms
+                && !self.trash(None).await?.iter().any(|item| item.value.id == id)
+            {
+                // The second read catches a deletion that has ended since the first.
+                purges.push(Purge {
+                    entry,
+                    ..Purge::default()
+                });
+            }
+        }
+        Ok(purges)
+    }
+}

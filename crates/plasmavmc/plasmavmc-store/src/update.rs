@@ -1,0 +1,270 @@
+//! Changes to a VM that take effect later than they are requested.
+//!
+//! A VM is charged for growth at once, and for what it gives up until its node reports that the guest no longer has it.
+//! Likewise, a VM that was made highly available is not restarted elsewhere until its node reports that the guard covers it.
+
+use chainfire_client::{Compare, Op, Txn};
+use plasmavmc_client::names::{DEFAULT_TTL_S, PublishedName, PublishedNic};
+use plasmavmc_client::settings::VmSettings;
+use plasmavmc_core::{Desired, Phase, Resources};
+use serde::{Deserialize, Serialize};
+
+use crate::node::NodeSnapshot;
+use crate::quota::quota_op;
+use crate::records::{ClaimRecord, ObservedRecord, QuotaRecord, VERSION, VmRecord};
+use crate::requests::WriteSet;
+use crate::vm::{VmView, alloc_op};
+use crate::{Store, StoreError, Stored, encode, keys, unchanged};
+
+/// The agent applies changes to a VM and reports what the guest runs with.
+pub const VM_UPDATE: &str = "vm_update";
+
+/// What earlier changes have left in a VM's record.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UpdateState {
+    /// What the VM is charged for, while that is more than its `resources`.
+    pub held: Option<Resources>,
+    /// `ha` was turned on, and the node has not confirmed it yet.
+    pub ha_unconfirmed: bool,
+    /// How often the SSH keys or the user data were changed. It is part of cloud-init's instance id.
+    pub guest_data_revision: u32,
+}
+
+impl UpdateState {
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// What a running guest has; see `RunningConfig` in the agent protocol.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunningRecord {
+    pub resources: Resources,
+    pub settings_json: String,
+    pub name: String,
+    pub guest_data_revision: u32,
+    pub movable: bool,
+    pub hotplug: bool,
+    pub error: String,
+}
+
+impl From<&plasmavmc_client::agent::RunningConfig> for RunningRecord {
+    fn from(running: &plasmavmc_client::agent::RunningConfig) -> Self {
+        Self {
+            resources: Resources {
+                vcpus: running.vcpus,
+                memory_bytes: running.memory_bytes,
+                disk_bytes: running.disk_bytes,
+            },
+            settings_json: running.settings_json.clone(),
+            name: running.name.clone(),
+            guest_data_revision: running.guest_data_revision,
+            movable: running.movable,
+            hotplug: running.hotplug,
+            error: running.error.clone(),
+        }
+    }
+}
+
+impl VmRecord {
+    /// What the VM takes of its node and of the quota.
+    pub fn claim(&self) -> Resources {
+        self.updates.held.unwrap_or(self.resources)
+    }
+
+    /// Keeps the VM charged for the vCPUs and memory of `in_use`.
+    pub fn keep_charged(&mut self, in_use: Resources) {
+        let claim = self.resources.each_max(Resources {
+            disk_bytes: 0,
+            ..in_use
+        });
+        self.updates.held = (claim != self.resources).then_some(claim);
+    }
+
+    /// Whether the VM may be restarted on another node once its node is fenced.
+    pub const fn is_movable(&self) -> bool {
+        self.ha && !self.updates.ha_unconfirmed
+    }
+
+    /// The record without what `seen` shows to be applied, if there is any such thing.
+    fn after_report(&self, seen: &ObservedRecord) -> Option<Self> {
+        let waits = self.updates.held.is_some() || self.updates.ha_unconfirmed;
+        if !waits || seen.generation < self.generation {
+            return None;
+        }
+        // In other phases the agent may not know yet whether there is a guest.
+        let (in_use, guarded) = match &seen.running {
+            Some(running) => (running.resources, running.movable),
+            None if seen.phase == Phase::Stopped => (Resources::default(), true),
+            None => return None,
+        };
+        let mut after = self.clone();
+        // A report never raises a claim: that would pass the quota by.
+        after.keep_charged(in_use.saturating_sub(in_use.saturating_sub(self.claim())));
+        after.updates.ha_unconfirmed &= !guarded;
+        (after != *self).then_some(after)
+    }
+
+    /// Its DNS record.
+    pub(super) fn published_name(&self) -> PublishedName {
+        PublishedName {
+            project: self.project.clone(),
+            name: self.name.clone(),
+            vm: self.id,
+            addresses: self.primary_port().addresses(),
+            ttl_s: DEFAULT_TTL_S,
+            network: self.primary_port().dns_network(),
+        }
+    }
+}
+
+/// Writes the VM's DNS records.
+pub(super) fn publish(vm: &VmRecord) -> Result<Op, StoreError> {
+    let name = vm.published_name();
+    // A bridged NIC has no address until the LAN's DHCP server assigns one.
+    if name.addresses.is_empty() {
+        return Ok(Op::delete(name.key()));
+    }
+    let nics: Vec<PublishedNic> = (vm.nics.secondary.iter())
+        .map(|port| PublishedNic::new(port.dns_network(), port.addresses()))
+        .filter(|nic| nic.network != name.network && !nic.addresses.is_empty())
+        .collect();
+    let value = name.value_with(&nics).map_err(|error| StoreError::Damaged {
+        key: name.key(),
+        why: error.to_string(),
+    })?;
+    Ok(Op::put(name.key(), value))
+}
+
+impl VmView {
+    /// The last report in the current epoch.
+    pub fn seen(&self) -> Option<&ObservedRecord> {
+        let seen = self.observed.as_ref().map(|seen| &seen.value);
+        seen.filter(|seen| seen.epoch == self.record.value.placed.epoch)
+    }
+
+    /// What the guest runs with, if there is one and its agent says so.
+    pub fn running(&self) -> Option<&RunningRecord> {
+        self.seen()?.running.as_ref()
+    }
+
+    /// The settings in effect: those that the guest was started with, or else the desired ones.
+    pub fn effective_settings(&self) -> VmSettings {
+        let running = self
+            .running()
+            .and_then(|running| VmSettings::from_wire(&running.settings_json).ok());
+        running.unwrap_or_else(|| self.record.value.settings.clone())
+    }
+
+    /// Whether the node has reported, since the last request to start or stop the VM, that no guest runs.
+    pub fn is_off(&self) -> bool {
+        let vm = &self.record.value;
+        let generation = if vm.power_generation == 0 {
+            vm.generation
+        } else {
+            vm.power_generation
+        };
+        self.seen()
+            .is_some_and(|seen| seen.phase == Phase::Stopped && seen.generation >= generation)
+    }
+
+    /// Whether no guest runs and none will start without a further request.
+    pub fn stays_off(&self) -> bool {
+        self.is_off() && self.record.value.desired == Desired::Stopped
+    }
+}
+
+/// The quota and the nodes that a VM is charged to, as they were read.
+#[derive(Debug)]
+pub struct Charges {
+    pub quota: Stored<QuotaRecord>,
+    pub nodes: Vec<NodeSnapshot>,
+}
+
+impl Charges {
+    /// Writes them, if nobody else has meanwhile.
+    pub fn write_set(&self, vm: &VmRecord) -> Result<WriteSet, StoreError> {
+        let mut write_set = WriteSet {
+            guards: vec![unchanged(&keys::quota(vm.project_id), self.quota.revision)],
+            writes: vec![quota_op(vm.project_id, &self.quota.value)?],
+        };
+        for node in &self.nodes {
+            let key = keys::node_alloc(&node.name);
+            write_set.guards.push(unchanged(&key, node.alloc.revision));
+            write_set.writes.push(alloc_op(&key, &node.alloc.value)?);
+        }
+        Ok(write_set)
+    }
+}
+
+impl Store {
+    pub async fn charges(&self, vm: &VmRecord) -> Result<Charges, StoreError> {
+        let mut nodes = Vec::new();
+        for name in crate::sweep::places(vm) {
+            nodes.extend(self.node(name).await?);
+        }
+        let quota = self.basis(vm.project_id, &[]).await?.quota;
+        Ok(Charges { quota, nodes })
+    }
+
+    /// Frees what a report shows to be given up, and confirms high availability. True if the record must be read again.
+    pub(super) async fn settle_update(
+        &self,
+        vm: &Stored<VmRecord>,
+        seen: &ObservedRecord,
+    ) -> Result<bool, StoreError> {
+        let before = &vm.value;
+        let Some(after) = before.after_report(seen) else {
+            return Ok(false);
+        };
+        let mut charges = self.charges(before).await?;
+        let used = &mut charges.quota.value.used;
+        *used = used.resized(before.claim(), after.claim());
+        for node in &mut charges.nodes {
+            node.alloc.value.alloc.resize(before.id, after.claim());
+        }
+        let usage = self.metered_change(before, &after, seen.accepted_at_ms).await?;
+        let write_set = charges.write_set(before)?.and(usage);
+        let key = keys::vm(before.project_id, before.id);
+        let txn = Txn::new()
+            .when([unchanged(&key, vm.revision)])
+            .when(write_set.guards)
+            .then([encode(&key, &after)?])
+            .then(write_set.writes);
+        self.fail_points().reach("update.applied").await;
+        self.txn("completing a change of a VM", txn).await?;
+        Ok(true)
+    }
+}
+
+/// Moves a VM's name claim and its DNS record.
+pub fn renaming(before: &VmView, after: &VmRecord) -> Result<WriteSet, StoreError> {
+    let old = &before.record.value;
+    let key = keys::vm_name(after.project_id, &after.name);
+    let claim = ClaimRecord {
+        version: VERSION,
+        project_id: after.project_id,
+        vm: after.id,
+        request_sha256: None,
+        security_groups: Default::default(),
+        holders: Default::default(),
+        ipv6: None,
+    };
+    let mut writes = vec![
+        Op::delete(keys::vm_name(old.project_id, &old.name)),
+        encode(&key, &claim)?,
+        Op::delete(old.published_name().key()),
+    ];
+    if before.phase() == Phase::Running {
+        writes.push(publish(after)?);
+    }
+    let observed = before.observed.as_ref().map_or(0, |seen| seen.revision);
+    Ok(WriteSet {
+        guards: vec![
+            Compare::absent(&key),
+            unchanged(&keys::observed(old.id), observed),
+        ],
+        writes,
+    })
+}

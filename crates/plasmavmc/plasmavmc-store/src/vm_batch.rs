@@ -1,0 +1,99 @@
+//! Creates several VMs of one project in one transaction.
+
+use std::collections::BTreeMap;
+
+use chainfire_client::{KeyValue, Op, Txn};
+use hearth_types::{Name, ProjectId};
+use plasmavmc_core::Usage;
+
+use crate::node::NodeSnapshot;
+use crate::quota::Basis;
+use crate::records::VmRecord;
+use crate::requests::WriteSet;
+use crate::vm::{basis_guards, basis_writes, node_claim, node_keys, own_keys};
+use crate::{Store, StoreError, keys};
+
+/// Comparisons, writes or reads that one VM adds to a transaction at most, besides its security groups and its [`WriteSet`].
+pub const OPS_PER_VM: usize = 7;
+/// Operations that the VMs may take together. etcd allows 128; the quota and the record of changes need two.
+pub const MAX_OPS: usize = 126;
+
+/// One VM of a batch.
+#[derive(Debug)]
+pub struct NewVm<'a> {
+    pub vm: &'a VmRecord,
+    /// Where the record of its request will be, if it has an idempotency key.
+    pub request: Option<&'a str>,
+    pub write_set: WriteSet,
+}
+
+/// The keys that must be free for a VM: its name, its address and its request's.
+pub fn exclusive_keys(vm: &VmRecord, request: Option<&str>) -> Vec<String> {
+    let address = Some(vm.placed.address).filter(|address| !address.is_unspecified());
+    let address = address.map(|address| keys::address(vm.network_number(), address));
+    let name = keys::vm_name(vm.project_id, &vm.name);
+    [Some(name), address, request.map(str::to_owned)]
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+/// What became of a batch.
+#[derive(Debug)]
+pub enum BatchOutcome {
+    /// All VMs exist; the revision of the transaction, 0 where that is not known.
+    Created(i64),
+    /// Nothing was written. Of the VMs' [`exclusive_keys`] and their nodes' keys, these exist and these do not.
+    Conflict {
+        present: Vec<KeyValue>,
+        absent: Vec<String>,
+        revision: i64,
+    },
+}
+
+impl Store {
+    /// Creates all VMs or none. The claims of `nodes` and `used` include them.
+    pub async fn create_vms(
+        &self,
+        project: ProjectId,
+        vms: Vec<NewVm<'_>>,
+        nodes: &BTreeMap<Name, NodeSnapshot>,
+        (basis, used): (&Basis, Usage),
+    ) -> Result<BatchOutcome, StoreError> {
+        let Some(first) = vms.first().map(|new| new.vm) else {
+            return Ok(BatchOutcome::Created(0));
+        };
+        let mut change = WriteSet {
+            guards: basis_guards(project, basis),
+            writes: basis_writes(project, basis, used, |_| {})?,
+        };
+        let mut reads = Vec::new();
+        for node in nodes.values() {
+            change = change.and(node_claim(node, &node.alloc.value)?);
+            reads.extend(node_keys(&node.name));
+        }
+        for new in vms {
+            change = change.and(own_keys(new.vm)?).and(new.write_set);
+            reads.extend(exclusive_keys(new.vm, new.request));
+        }
+        let txn = Txn::new().when(change.guards).then(change.writes);
+        let txn = txn.otherwise(reads.iter().map(Op::get));
+        let outcome = match self.commit_creation(txn, first).await? {
+            None => return Ok(BatchOutcome::Created(0)),
+            Some(outcome) if outcome.succeeded => return Ok(BatchOutcome::Created(outcome.revision)),
+            Some(outcome) => outcome,
+        };
+        let (mut present, mut absent) = (Vec::new(), Vec::new());
+        for (index, key) in reads.into_iter().enumerate() {
+            match outcome.get(index) {
+                Some(kv) => present.push(kv.clone()),
+                None => absent.push(key),
+            }
+        }
+        Ok(BatchOutcome::Conflict {
+            present,
+            absent,
+            revision: outcome.revision,
+        })
+    }
+}

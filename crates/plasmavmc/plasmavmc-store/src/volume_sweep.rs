@@ -1,0 +1,247 @@
+//! What the background reconciler does about volumes: those that nobody works on get a keeper, those whose keeper is
+//! lost another one, and what belongs to no volume goes.
+//!
+//! A shared volume's keeper may be replaced without proof that it is off: its epoch is lower then, and the note beside
+//! the file keeps it away; while it still holds the file's lock, the new one waits.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use chainfire_client::{Compare, KeyValue, Op, Txn};
+use hearth_types::{Name, VolumeId};
+use plasmavmc_core::StorageClass;
+
+use crate::node::NodeSnapshot;
+use crate::records::{AllocRecord, ClaimRecord, VolumeRecord};
+use crate::recovery::orphan::OrphanVolume;
+use crate::requests::WriteSet;
+use crate::vm::alloc_op;
+use crate::volume::{VolumeChange, work_of};
+use crate::{Store, StoreError, Stored, decode, encode, keys, unchanged, while_doing};
+
+/// What an agent says that it can do, if it keeps volumes.
+pub const VOLUMES: &str = "volumes";
+
+/// Names and work, read before the volumes.
+#[derive(Debug, Default)]
+pub struct VolumeSnapshot {
+    names: Vec<(KeyValue, VolumeId)>,
+    work: BTreeMap<String, (KeyValue, VolumeId)>,
+    orphans: Vec<Stored<OrphanVolume>>,
+    pub volumes: Vec<Stored<VolumeRecord>>,
+}
+
+/// What an agent says that it can do, if it copies volumes.
+pub const COPIES: &str = "volume_copies";
+
+/// True when a node can work on volumes of a class now.
+pub fn can_keep(node: &NodeSnapshot, class: StorageClass) -> bool {
+    let info = &node.info.value;
+    node.alive && info.features.contains(VOLUMES) && info.storage_classes.contains(&class)
+}
+
+/// The node that is to work on a volume: its own, or for a shared one any that can, always the same of the same nodes.
+pub fn keeper_for(record: &VolumeRecord, nodes: &[NodeSnapshot]) -> Option<String> {
+    if let Some(own) = &record.volume.node {
+        return Some(own.clone());
+    }
+    let able: Vec<&NodeSnapshot> = nodes
+        .iter()
+        .filter(|node| can_keep(node, record.volume.class))
+        .collect();
+    // Of an id made by time, the last bits differ most.
+    let number = record.id.as_uuid().as_u128();
+    let at = usize::try_from(number % u128::try_from(able.len().max(1)).unwrap_or(1)).unwrap_or(0);
+    able.get(at).map(|node| node.name.to_string())
+}
+
+impl Store {
+    /// Names and work first, volumes last.
+    pub async fn volume_picture(&self) -> Result<VolumeSnapshot, StoreError> {
+        let list = async |prefix: &str| {
+            let listing = self.client().list(prefix).await;
+            listing
+                .map(|listing| listing.kvs)
+                .map_err(while_doing("reading volumes for a sweep"))
+        };
+        let mut picture = VolumeSnapshot::default();
+        for kv in list(keys::VOLUME_NAMES).await? {
+            let id = VolumeId::from_uuid(*decode::<ClaimRecord>(&kv)?.value.vm.as_uuid());
+            picture.names.push((kv, id));
+        }
+        for kv in list(keys::VOLUME_WORK).await? {
+            if let Some(id) = keys::last(&kv.key) {
+                picture.work.insert(kv.key_text().into_owned(), (kv, id));
+            }
+        }
+        picture.orphans = self.orphan_volumes().await?;
+        for kv in list(keys::VOLUMES).await? {
+            picture.volumes.push(decode(&kv)?);
+        }
+        Ok(picture)
+    }
+
+    /// Makes everything about volumes agree; how many records were deleted, and how much work was given out.
+    pub async fn sweep_volumes(
+        &self,
+        picture: &VolumeSnapshot,
+        leader: &Compare,
+    ) -> Result<(u64, u64), StoreError> {
+        let (mut leftovers, mut given) = (0, 0);
+        let known: BTreeMap<VolumeId, &VolumeRecord> = picture
+            .volumes
+            .iter()
+            .map(|stored| (stored.value.id, &stored.value))
+            .collect();
+        for (kv, id) in picture.names.iter().chain(picture.work.values()) {
+            let is_work = kv.key.starts_with(keys::VOLUME_WORK.as_bytes());
+            let belongs = known.get(id).is_some_and(|record| {
+                let keeper = record.volume.keeper();
+                !is_work || keeper.is_some_and(|node| kv.key == keys::volume_work(node, *id).as_bytes())
+            });
+            if !belongs {
+                let guards = [unchanged(&kv.key_text(), kv.mod_revision), leader.clone()];
+                let txn = Txn::new().when(guards).then([Op::delete(&kv.key)]);
+                leftovers += u64::from(self.txn("deleting a leftover", txn).await?.succeeded);
+            }
+        }
+        let mut nodes = None;
+        for stored in &picture.volumes {
+            if !(stored.value.volume.needs_keeper() || stored.value.volume.keeper().is_some()) {
+                continue;
+            }
+            let nodes = match &mut nodes {
+                Some(nodes) => nodes,
+                none => none.insert(self.nodes().await?),
+            };
+            given += u64::from(self.keep_volume(stored, picture, nodes, leader).await?);
+        }
+        Ok((leftovers, given))
+    }
+
+    async fn keep_volume(
+        &self,
+        stored: &Stored<VolumeRecord>,
+        picture: &VolumeSnapshot,
+        nodes: &[NodeSnapshot],
+        leader: &Compare,
+    ) -> Result<bool, StoreError> {
+        let record = &stored.value;
+        let lost = record.volume.keeper().is_some_and(|keeper| {
+            let keeper = nodes.iter().find(|node| node.name.as_str() == keeper);
+            record.volume.class.is_shared() && keeper.is_none_or(|node| !can_keep(node, record.volume.class))
+        });
+        // Of a copy that is not made, only who has its source can be the keeper.
+        let follows = match record
+            .source
+            .as_ref()
+            .filter(|_| !record.volume.made && !record.volume.deleting)
+        {
+            Some(source) => {
+                let source = picture.volumes.iter().find(|other| other.value.id == source.id);
+                source.and_then(|source| source.value.volume.holder_node())
+            }
+            None => None,
+        };
+        let astray = follows.is_some_and(|node| record.volume.keeper() != Some(node));
+        if record.volume.needs_keeper() || lost || (astray && record.volume.node.is_none()) {
+            let follows = follows
+                .filter(|_| record.volume.node.is_none())
+                .map(str::to_owned);
+            let Some(node) = follows.or_else(|| keeper_for(record, nodes)) else {
+                return Ok(false);
+            };
+            if record.volume.keeper() == Some(&node) {
+                return Ok(false);
+            }
+            let after = VolumeRecord {
+                volume: record.volume.keep(&node),
+                ..record.clone()
+            };
+            let change = VolumeChange {
+                before: Some(stored),
+                after: Some(&after),
+                vm: None,
+                quota: None,
+                alloc: None,
+                write_set: WriteSet {
+                    guards: vec![leader.clone()],
+                    writes: Vec::new(),
+                },
+            };
+            return self.change_volume(change).await;
+        }
+        let Some(node) = record.volume.keeper() else {
+            return Ok(false);
+        };
+        let key = keys::volume_work(node, record.id);
+        if picture.work.contains_key(&key) {
+            return Ok(false);
+        }
+        let guards = [
+            unchanged(&keys::volume(record.project_id, record.id), stored.revision),
+            Compare::absent(&key),
+            leader.clone(),
+        ];
+        let txn = Txn::new().when(guards).then([encode(&key, &work_of(record))?]);
+        Ok(self.txn("giving out work on a volume", txn).await?.succeeded)
+    }
+
+    /// Makes the claims of volumes on a node those that there are; how many were wrong.
+    pub async fn trim_volume_claims(
+        &self,
+        key: &str,
+        alloc: &Stored<AllocRecord>,
+        picture: &VolumeSnapshot,
+        leader: &Compare,
+    ) -> Result<u64, StoreError> {
+        let volumes = &picture.volumes;
+        let orphans = picture.orphans.iter().map(|orphan| &orphan.value);
+        let orphans = orphans
+            .filter(|orphan| orphan.class == StorageClass::Local && keys::node_alloc(&orphan.node) == key);
+        let here = |record: &&VolumeRecord| {
+            let node = record
+                .volume
+                .node
+                .as_deref()
+                .and_then(|node| node.parse::<Name>().ok());
+            node.is_some_and(|node| keys::node_alloc(&node) == key)
+        };
+        let records = volumes.iter().map(|stored| &stored.value).filter(here);
+        let wanted: BTreeSet<(VolumeId, u64)> = records
+            .map(|record| (record.id, record.volume.size_bytes))
+            .chain(orphans.map(|orphan| (orphan.id, orphan.size_bytes)))
+            .collect();
+        let there: BTreeSet<(VolumeId, u64)> = alloc.value.alloc.volumes().collect();
+        if wanted == there {
+            return Ok(0);
+        }
+        let mut mended = alloc.value.clone();
+        for (id, _) in there.difference(&wanted) {
+            mended.alloc.release_volume(*id);
+        }
+        for (id, bytes) in &wanted {
+            mended.alloc.restore_volume(*id, *bytes);
+        }
+        // Whoever creates a volume writes its claim and its record at once: the picture may be of just before.
+        let guards = wanted.iter().map(|(id, _)| *id).collect::<BTreeSet<_>>();
+        let mut compares: Vec<Compare> = volumes
+            .iter()
+            .filter(|stored| guards.contains(&stored.value.id))
+            .map(|stored| {
+                unchanged(
+                    &keys::volume(stored.value.project_id, stored.value.id),
+                    stored.revision,
+                )
+            })
+            .take(MAX_COMPARES)
+            .collect();
+        compares.extend([unchanged(key, alloc.revision), leader.clone()]);
+        let txn = Txn::new().when(compares).then([alloc_op(key, &mended)?]);
+        Ok(u64::from(
+            self.txn("mending claims of volumes", txn).await?.succeeded,
+        ))
+    }
+}
+
+/// A transaction has at most 128 of them.
+const MAX_COMPARES: usize = 100;

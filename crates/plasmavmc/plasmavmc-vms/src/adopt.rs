@@ -1,0 +1,539 @@
+//! Turns orphans into ordinary records, each in one transaction.
+//!
+//! An orphan keeps its id, epoch and claims, so its node sees an ordinary change and a running guest is not restarted. One that is
+//! deleted becomes a record of no project that is marked for deletion; from there it goes the way of every deleted VM or volume,
+//! also when its node is down.
+
+pub mod from_trash;
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+use chainfire_client::Op;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, ProjectId};
+use plasmavmc_core::{Desired, Holder, Network, NetworkMode, OverQuota, Volume};
+use plasmavmc_hub::config::PlasmaConfig;
+use plasmavmc_hub::images::ImageFiles;
+use plasmavmc_store::bridge::BRIDGES;
+use plasmavmc_store::power::assignment_of;
+use plasmavmc_store::quota::{Basis, quota_op};
+use plasmavmc_store::records::{
+    ClaimRecord, ImageRecord, ImageUse, NetworkRecord, NumberRecord, QuotaRecord, SecurityGroupRecord,
+    VERSION, VmNetwork, VmRecord, VmVolume, VolumeRecord,
+};
+use plasmavmc_store::recovery::orphan::{OrphanVm, OrphanVolume, creating, forgetting, vm_key, volume_key};
+use plasmavmc_store::recovery::spec::{NO_PROJECT, created_at_ms, default_name};
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::security::{address_claim, claim_address};
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::volume::Born;
+use plasmavmc_store::{Store, Stored, encode, keys, unchanged};
+
+/// An adoption being put together.
+pub struct Plan<'a> {
+    pub store: &'a Store,
+    pub project_id: ProjectId,
+    pub project: Name,
+    basis: Basis,
+    /// The quota with what has been adopted so far.
+    pub quota: QuotaRecord,
+    pub change: WriteSet,
+    pub notes: Vec<String>,
+}
+
+pub fn over_quota(over: &OverQuota) -> ApiError {
+    ApiError::new(ErrorKind::ResourceExhausted, over.to_string())
+        .hint("delete unused resources, or raise the quota with `hearth quota set`")
+}
+
+pub fn refused(message: String, hint: &str) -> ApiError {
+    ApiError::new(ErrorKind::FailedPrecondition, message).hint(hint.to_owned())
+}
+
+impl<'a> Plan<'a> {
+    pub async fn new(store: &'a Store, project_id: ProjectId, project: Name) -> Result<Self, ApiError> {
+        let basis = store.basis(project_id, &BTreeSet::new()).await?;
+        Ok(Self {
+            store,
+            project_id,
+            project,
+            quota: basis.quota.value.clone(),
+            basis,
+            change: WriteSet::default(),
+            notes: Vec::new(),
+        })
+    }
+
+    /// A plan for orphans that are to be deleted.
+    pub async fn for_deletion(store: &'a Store) -> Result<Self, ApiError> {
+        Self::new(store, NO_PROJECT, default_name("orphans", NO_PROJECT.as_uuid())).await
+    }
+
+    /// The transaction, and what people should know about it.
+    pub fn finish(mut self) -> Result<(WriteSet, Vec<String>), ApiError> {
+        let guard = unchanged(&keys::quota(self.project_id), self.basis.quota.revision);
+        self.change.guards.push(guard);
+        self.change.writes.push(quota_op(self.project_id, &self.quota)?);
+        Ok((self.change, self.notes))
+    }
+
+    pub fn add(&mut self, more: WriteSet) {
+        self.change = std::mem::take(&mut self.change).and(more);
+    }
+
+    pub fn name_taken(&self, kind: &str, name: &Name) -> ApiError {
+        let message = format!("project `{}` already has a {kind} named `{name}`", self.project);
+        ApiError::new(ErrorKind::AlreadyExists, message).hint("give it another name with `--name`")
+    }
+
+    /// Adopts a volume that is attached to nothing; returns its name.
+    pub async fn adopt_volume(
+        &mut self,
+        orphan: &Stored<OrphanVolume>,
+        name: Option<Name>,
+    ) -> Result<Name, ApiError> {
+        let mut record = self.volume_record(&orphan.value);
+        record.name = name.unwrap_or(record.name);
+        self.create_volume(orphan, &record).await?;
+        Ok(record.name)
+    }
+
+    pub async fn delete_volume(&mut self, orphan: &Stored<OrphanVolume>) -> Result<(), ApiError> {
+        let mut record = self.volume_record(&orphan.value);
+        record.volume.deleting = true;
+        record.volume = record.volume.keep(orphan.value.node.as_str());
+        self.create_volume(orphan, &record).await
+    }
+
+    fn volume_record(&self, orphan: &OrphanVolume) -> VolumeRecord {
+        let volume = Volume {
+            epoch: orphan.epoch,
+            holder: Holder::Nobody,
+            made: true,
+            seen_bytes: orphan.size_bytes,
+            ..Volume::new(orphan.class, orphan.node.as_str(), orphan.size_bytes)
+        };
+        VolumeRecord {
+            version: VERSION,
+            id: orphan.id,
+            project_id: self.project_id,
+            project: self.project.clone(),
+            name: default_name("volume", orphan.id.as_uuid()),
+            volume,
+            image: None,
+            source: None,
+            created_at_ms: created_at_ms(orphan.id.as_uuid()),
+            operation: None,
+        }
+    }
+
+    async fn create_volume(
+        &mut self,
+        orphan: &Stored<OrphanVolume>,
+        record: &VolumeRecord,
+    ) -> Result<(), ApiError> {
+        self.add(forgetting(&volume_key(record.id), orphan.revision));
+        self.add_volume(record).await
+    }
+
+    pub async fn add_volume(&mut self, record: &VolumeRecord) -> Result<(), ApiError> {
+        if self
+            .store
+            .volume_by_name(self.project_id, &record.name)
+            .await?
+            .is_some()
+        {
+            return Err(self.name_taken("volume", &record.name));
+        }
+        let used = self
+            .quota
+            .limits
+            .admit_volume(self.quota.used, 1, record.volume.size_bytes);
+        self.quota.used = used.map_err(|over| over_quota(&over))?;
+        let born = Born {
+            before: None,
+            after: record,
+        };
+        self.add(born.write_set()?);
+        Ok(())
+    }
+
+    /// Adopts a VM with its volumes; returns its name.
+    pub async fn adopt_vm(
+        &mut self,
+        orphan: &Stored<OrphanVm>,
+        name: Option<Name>,
+        config: &PlasmaConfig,
+        files: &ImageFiles,
+    ) -> Result<Name, ApiError> {
+        let mut vm = self.vm_record(&orphan.value);
+        vm.name = name.unwrap_or(vm.name);
+        self.admit_vm(&vm).await?;
+        if orphan.value.conflict {
+            (vm.desired, vm.forced, vm.power_generation) = (Desired::Stopped, true, vm.generation);
+        }
+        self.recover_image(&mut vm, files).await?;
+        self.join_network(&mut vm, orphan.value.conflict).await?;
+        self.join_security_groups(&vm).await?;
+        self.claim_address(&mut vm, config).await?;
+        let ports = self
+            .store
+            .adopt_ports(&orphan.value.vm, &mut vm, &mut self.notes)
+            .await?;
+        self.add(ports);
+        for held in std::mem::take(&mut vm.volumes) {
+            let attached = self.attach(&vm, &held).await?;
+            vm.volumes.extend(attached);
+        }
+        self.create_vm(orphan, &vm).await?;
+        Ok(vm.name)
+    }
+
+    /// Claims the VM's name and quota.
+    pub async fn admit_vm(&mut self, vm: &VmRecord) -> Result<(), ApiError> {
+        if self.store.vm_by_name(self.project_id, &vm.name).await?.is_some() {
+            return Err(self.name_taken("VM", &vm.name));
+        }
+        let used = self.quota.limits.admit(self.quota.used, vm.resources);
+        self.quota.used = used.map_err(|over| over_quota(&over))?;
+        let claim = ClaimRecord {
+            security_groups: BTreeSet::new(),
+            ipv6: None,
+            ..address_claim(vm)
+        };
+        self.add(creating(&keys::vm_name(self.project_id, &vm.name), &claim)?);
+        Ok(())
+    }
+
+    /// Its volumes stay, as those of every deleted VM do.
+    pub async fn delete_vm(&mut self, orphan: &Stored<OrphanVm>) -> Result<(), ApiError> {
+        let mut vm = self.vm_record(&orphan.value);
+        (vm.desired, vm.ha, vm.power_generation) = (Desired::Deleted, false, vm.generation);
+        vm.volumes.clear();
+        vm.security_groups.clear();
+        if orphan.value.conflict {
+            // Its release must not free the other VM's address.
+            vm.placed.address = Ipv4Addr::UNSPECIFIED;
+        }
+        self.quota.used = self.quota.used.with(vm.resources);
+        self.create_vm(orphan, &vm).await
+    }
+
+    fn vm_record(&self, orphan: &OrphanVm) -> VmRecord {
+        VmRecord {
+            project_id: self.project_id,
+            project: self.project.clone(),
+            generation: orphan.vm.generation + 1,
+            ..orphan.vm.clone()
+        }
+    }
+
+    async fn create_vm(&mut self, orphan: &Stored<OrphanVm>, vm: &VmRecord) -> Result<(), ApiError> {
+        let claim = self
+            .store
+            .claiming(&vm.placed.node, |alloc| alloc.restore(vm.id, vm.resources));
+        self.add(claim.await?);
+        self.add(forgetting(&vm_key(vm.id), orphan.revision));
+        self.add_vm(vm)
+    }
+
+    pub fn add_vm(&mut self, vm: &VmRecord) -> Result<(), ApiError> {
+        self.add(creating(&keys::vm(vm.project_id, vm.id), vm)?);
+        let assign = encode(&keys::assign(&vm.placed.node, vm.id), &assignment_of(vm))?;
+        self.change.writes.push(assign);
+        Ok(())
+    }
+
+    /// Registers an image that is newer than the backup as a private image of the project, so that every server keeps a copy again.
+    async fn recover_image(&mut self, vm: &mut VmRecord, files: &ImageFiles) -> Result<(), ApiError> {
+        let Some(image) = vm.image.clone() else {
+            return Ok(());
+        };
+        let images = self.store.images().await?;
+        if let Some(known) = images.iter().find(|known| known.value.id == image.id) {
+            vm.image = Some(ImageUse::from(&known.value));
+            return Ok(());
+        }
+        let project = Some(self.project_id);
+        let name_is_free = self.store.image_by_name(project, &image.name).await?.is_none();
+        // A boot volume is a copy, which needs no image. Otherwise the node's cache has the file for as long as the VM is there.
+        if vm.boot_volume().is_some() || !name_is_free || !files.path(&image.sha256).exists() {
+            return Ok(());
+        }
+        let record = ImageRecord {
+            version: VERSION,
+            id: image.id,
+            name: image.name.clone(),
+            format: image.format,
+            sha256: image.sha256.clone(),
+            size_bytes: image.size_bytes,
+            // An upper bound: the VM's disk is at least as large as its image.
+            virtual_size_bytes: vm.resources.disk_bytes,
+            created_at_ms: created_at_ms(image.id.as_uuid()),
+            deleting: false,
+            project,
+            dotted_name: None,
+            source: None,
+            warnings: Vec::new(),
+            kind: Default::default(),
+            defaults: Default::default(),
+        };
+        self.add(WriteSet {
+            guards: vec![unchanged(&keys::image_name(project, &record.name), 0)],
+            writes: record.writes()?.into(),
+        });
+        self.notes
+            .push(format!("registered its image as `{}`", record.name));
+        Ok(())
+    }
+
+    /// Finds the VM's private network in the project, or creates it there.
+    pub async fn join_network(&mut self, vm: &mut VmRecord, conflict: bool) -> Result<(), ApiError> {
+        let Some(held) = vm.network.clone() else {
+            return Ok(());
+        };
+        if held.options.bridge.is_some() {
+            return self.join_bridge(vm, &held).await;
+        }
+        let key = keys::networks(self.project_id);
+        let mut networks = self.store.networks(self.project_id).await?;
+        self.change.guards.push(unchanged(&key, networks.revision));
+        let known = &mut networks.value.networks;
+        if let Some((name, network)) = known
+            .iter()
+            .find(|(_, network)| network.subnet.overlaps(held.subnet))
+        {
+            if network.subnet != held.subnet {
+                let message = format!(
+                    "its network {} overlaps network `{name}` of project `{}`",
+                    held.subnet, self.project
+                );
+                return Err(refused(
+                    message,
+                    "delete that network, or adopt it into another project",
+                ));
+            }
+            vm.network = Some(network.of_vm(name));
+        } else {
+            let taken = self.store.network_numbers().await?.contains(&held.number);
+            let number = if taken || conflict || self.shares_network_with_strangers(vm).await? {
+                self.store.check_all_reported().await?;
+                let free = self.store.free_network_number().await?;
+                free.ok_or_else(|| refused("no network number is free".to_owned(), "delete a network"))?
+            } else {
+                held.number
+            };
+            let record = NetworkRecord {
+                number,
+                subnet: held.subnet,
+                created_at_ms: now_ms(),
+                options: held.options.clone(),
+            };
+            if known.insert(held.name.clone(), record).is_some() {
+                let message = format!(
+                    "project `{}` has a different network named `{}`",
+                    self.project, held.name
+                );
+                return Err(refused(
+                    message,
+                    "delete that network, or adopt it into another project",
+                ));
+            }
+            let claim = NumberRecord {
+                version: VERSION,
+                project_id: self.project_id,
+            };
+            self.add(creating(&keys::network_number(number), &claim)?);
+            self.change.writes.push(encode(&key, &networks.value)?);
+            self.notes
+                .push(format!("created the network `{}` ({})", held.name, held.subnet));
+            vm.network = Some(VmNetwork {
+                number,
+                ..held.clone()
+            });
+        }
+        if vm.network_number() != Some(held.number) {
+            if !conflict {
+                self.change
+                    .writes
+                    .push(Op::delete(keys::address(Some(held.number), vm.placed.address)));
+            }
+            self.restart(vm, "it has joined another network");
+        }
+        Ok(())
+    }
+
+    /// Finds the VM's bridged network, which only an administrator can create.
+    async fn join_bridge(&mut self, vm: &mut VmRecord, held: &VmNetwork) -> Result<(), ApiError> {
+        let bridges = self.store.bridges().await?;
+        self.change.guards.push(unchanged(BRIDGES, bridges.revision));
+        let bridge = bridges.value.networks.get(&held.name);
+        let bridge = bridge
+            .filter(|bridge| bridge.is_offered_to(self.project_id))
+            .ok_or_else(|| {
+                let message = format!(
+                    "its bridged network `{}` is not offered to project `{}`",
+                    held.name, self.project
+                );
+                refused(
+                    message,
+                    "offer it with `hearth bridge create` or `hearth bridge update`",
+                )
+            })?;
+        if bridge.number != held.number {
+            let key = keys::address(Some(held.number), vm.placed.address);
+            let holder = self.store.get::<ClaimRecord>(&key).await?;
+            let own = holder.filter(|holder| holder.value.vm == vm.id);
+            self.change.writes.extend(own.map(|_| Op::delete(key)));
+            self.restart(vm, "its bridged network was created anew");
+        }
+        vm.network = Some(bridge.of_vm(&held.name));
+        Ok(())
+    }
+
+    /// Whether the VM's network has other orphans that are not of the project that adopts it.
+    async fn shares_network_with_strangers(&self, vm: &VmRecord) -> Result<bool, ApiError> {
+        let orphans = self.store.orphan_vms().await?;
+        let mut others = orphans.iter().map(|orphan| &orphan.value.vm);
+        Ok(others.any(|other| {
+            other.id != vm.id
+                && vm
+                    .network_number()
+                    .is_some_and(|number| other.is_in_network(number))
+                && other.project_id != vm.project_id
+        }))
+    }
+
+    /// A network card is set up when the guest starts.
+    fn restart(&mut self, vm: &mut VmRecord, why: &str) {
+        if vm.desired == Desired::Running && vm.boot_generation != vm.generation {
+            self.notes.push(format!("it is restarted because {why}"));
+        }
+        vm.boot_generation = vm.generation;
+    }
+
+    /// Groups whose rules are lost come back without any: the VM must not end up more open than it was.
+    pub async fn join_security_groups(&mut self, vm: &VmRecord) -> Result<(), ApiError> {
+        for name in &vm.security_groups {
+            let key = keys::security_group(self.project_id, name);
+            if let Some(group) = self.store.security_group(self.project_id, name).await? {
+                self.change.guards.push(unchanged(&key, group.revision));
+                continue;
+            }
+            let group = SecurityGroupRecord {
+                version: VERSION,
+                name: name.clone(),
+                rules: BTreeSet::new(),
+                created_at_ms: now_ms(),
+            };
+            self.add(creating(&key, &group)?);
+            self.notes.push(format!(
+                "created the security group `{name}` without rules; add them again"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Keeps the VM's address unless another VM has it.
+    pub async fn claim_address(&mut self, vm: &mut VmRecord, config: &PlasmaConfig) -> Result<(), ApiError> {
+        let number = vm.network_number();
+        let holder = self
+            .store
+            .get::<ClaimRecord>(&keys::address(number, vm.placed.address))
+            .await?;
+        let mut revision = holder.as_ref().map_or(0, |holder| holder.revision);
+        if holder.is_some_and(|holder| holder.value.vm != vm.id) {
+            self.store.check_all_reported().await?;
+            let subnet = subnet_of(vm, config);
+            let taken = self.store.taken_addresses(number).await?;
+            let free = match vm.primary_port().bridge().map(|bridge| &bridge.addresses) {
+                None => subnet.choose(&taken, rand::random()),
+                Some(Some(range)) => range.choose(&taken, rand::random()),
+                Some(None) => Some(Ipv4Addr::UNSPECIFIED),
+            };
+            let full = || {
+                refused(
+                    format!("its address and all others in {subnet} are in use"),
+                    "delete a VM in that network",
+                )
+            };
+            let (old, new) = (vm.placed.address, free.ok_or_else(full)?);
+            self.notes.push(format!(
+                "its address {old} is used by another VM; its new address is {new}"
+            ));
+            (vm.placed.address, revision) = (new, 0);
+            self.restart(vm, "its address has changed");
+        }
+        let mut port = vm.primary_port();
+        port.derive_ipv6(port.options.ipv6.map(plasmavmc_core::Subnet6::of));
+        vm.set_port(port);
+        let key = keys::address(number, vm.placed.address);
+        self.change.guards.push(unchanged(&key, revision));
+        self.change.writes.extend(claim_address(vm)?);
+        Ok(())
+    }
+
+    /// Gives the VM a volume that its node has attached: an orphan too, or a free volume of the project. `None`: it is detached.
+    pub async fn attach(&mut self, vm: &VmRecord, held: &VmVolume) -> Result<Option<VmVolume>, ApiError> {
+        let attached = |mut record: VolumeRecord| {
+            // The node has it open in this epoch; a later one is above any that another node can have used.
+            record.volume.epoch = held
+                .epoch
+                .max(record.volume.epoch + u64::from(record.volume.epoch > held.epoch));
+            record.volume.holder = Holder::Vm {
+                vm: vm.id,
+                node: vm.placed.node.to_string(),
+                leaving: false,
+                plugged: false,
+            };
+            record.image = record.image.or_else(|| vm.image.clone().filter(|_| held.boot));
+            record
+        };
+        let known = self.store.volume(self.project_id, held.id).await?;
+        let free =
+            known.filter(|known| known.value.volume.holder == Holder::Nobody && !known.value.volume.deleting);
+        let record = if let Some(orphan) = self.store.get::<OrphanVolume>(&volume_key(held.id)).await? {
+            let record = attached(self.volume_record(&orphan.value));
+            self.create_volume(&orphan, &record).await?;
+            self.notes
+                .push(format!("adopted its volume as `{}`", record.name));
+            record
+        } else if let Some(free) = free {
+            let record = attached(free.value.clone());
+            let born = Born {
+                before: Some(&free),
+                after: &record,
+            };
+            self.add(born.write_set()?);
+            record
+        } else if held.boot {
+            let message = format!(
+                "it boots from volume {}, which is not a free volume of project `{}`",
+                held.id, self.project
+            );
+            return Err(refused(
+                message,
+                "adopt it into the volume's project, after deleting any VM that has the volume there",
+            ));
+        } else {
+            self.notes.push(format!(
+                "volume {} is not a free volume of the project, and is detached",
+                held.id
+            ));
+            return Ok(None);
+        };
+        Ok(Some(VmVolume {
+            boot: held.boot,
+            ..record.of_vm(vm.generation, false)
+        }))
+    }
+}
+
+fn subnet_of(vm: &VmRecord, config: &PlasmaConfig) -> Network {
+    match (&vm.network, vm.placed.network_mode) {
+        (Some(network), _) => network.subnet,
+        (None, NetworkMode::Routed) => config.routed_network,
+        (None, NetworkMode::User) => config.user_network,
+    }
+}

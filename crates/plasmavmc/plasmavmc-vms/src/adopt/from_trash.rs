@@ -1,0 +1,542 @@
+//! Restores a trash item in one transaction: as an adoption, or into the VM and volumes that it came from.
+//!
+//! The records name the trash entries, and the node moves those into place before it uses the disks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use chainfire_client::Op;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, VmId, VolumeId};
+use plasmavmc_client::snapshots::VmSnapshotState;
+use plasmavmc_core::nic::MacAddress;
+use plasmavmc_core::{
+    Desired, GroupRule, Holder, NetworkMode, Resources, StorageClass, Subnet6, TrashSource,
+};
+use plasmavmc_hub::config::PlasmaConfig;
+use plasmavmc_store::disks::rewriting;
+use plasmavmc_store::migration::regrouped;
+use plasmavmc_store::power::DesiredState;
+use plasmavmc_store::records::{ImageUse, VmRecord, VmVolume, VolumeRecord};
+use plasmavmc_store::recovery::spec::default_name;
+use plasmavmc_store::snapshot::Snapshots;
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::trash::TrashRecord;
+use plasmavmc_store::volume::Born;
+use plasmavmc_store::volume_sweep::keeper_for;
+use plasmavmc_store::{Stored, keys, unchanged};
+use uuid::Uuid;
+
+use super::{Plan, over_quota, refused};
+use crate::settings::check_unprotected;
+
+fn source(item: &TrashRecord, disk: &Uuid, replaced: Uuid) -> Box<TrashSource> {
+    Box::new(TrashSource {
+        entry: item.entry(disk),
+        replaced_item: replaced.to_string(),
+    })
+}
+
+fn empty_item() -> ApiError {
+    ApiError::new(
+        ErrorKind::DataLoss,
+        "the trash item has neither a VM nor a volume",
+    )
+}
+
+/// Snapshots leave with the disks that are swapped out. An item's files have those that are older than it; its RBD images may
+/// have none.
+fn check_snapshots_survive(item: &TrashRecord, vm: &VmRecord) -> Result<(), ApiError> {
+    let boot = vm.boot_volume().map(|volume| volume.id);
+    let lost = vm.snapshots.entries.iter().find(|snapshot| {
+        let mut swapped = item
+            .volumes
+            .iter()
+            .filter(|record| Some(record.id) == boot || snapshot.volumes.contains(&record.id));
+        let is_newer = snapshot.id > item.id;
+        (is_newer && item.vm.as_ref().is_some_and(|old| old.id == vm.id))
+            || swapped.any(|record| is_newer || record.volume.class == StorageClass::Rbd)
+    });
+    lost.map_or(Ok(()), |snapshot| {
+        Err(refused(
+            format!("VM `{}` would lose its snapshot `{}`", vm.name, snapshot.name),
+            "delete the snapshot first, or restore a copy with `--name`",
+        ))
+    })
+}
+
+impl Plan<'_> {
+    /// Recreates an item's VM and volumes, and returns the id and name of the first. Each keeps its id unless that is in use.
+    pub async fn restore(
+        &mut self,
+        item: &TrashRecord,
+        mut name: Option<Name>,
+        config: &PlasmaConfig,
+    ) -> Result<(Uuid, Name), ApiError> {
+        let mut vm = match &item.vm {
+            Some(old) => Some(self.stopped_vm(item, old, name.take()).await?),
+            None => None,
+        };
+        let (mut volumes, mut first) = (
+            BTreeMap::new(),
+            vm.as_ref().map(|vm| (*vm.id.as_uuid(), vm.name.clone())),
+        );
+        for old in &item.volumes {
+            let mut record = self.free_volume(item, old).await?;
+            record.name = name.take().unwrap_or(record.name);
+            if first.is_some()
+                && self
+                    .store
+                    .volume_by_name(self.project_id, &record.name)
+                    .await?
+                    .is_some()
+            {
+                record.name = default_name("volume", record.id.as_uuid());
+                self.notes
+                    .push(format!("restored the volume `{}` as `{}`", old.name, record.name));
+            }
+            first.get_or_insert_with(|| (*record.id.as_uuid(), record.name.clone()));
+            match vm
+                .as_ref()
+                .filter(|vm| vm.volumes.iter().any(|held| held.id == old.id))
+            {
+                Some(vm) => {
+                    record.volume.holder = Holder::Vm {
+                        vm: vm.id,
+                        node: vm.placed.node.to_string(),
+                        leaving: false,
+                        plugged: false,
+                    }
+                }
+                None => self.give_to_node(&mut record).await?,
+            }
+            self.add_volume(&record).await?;
+            volumes.insert(old.id, record);
+        }
+        if let Some(vm) = &mut vm {
+            self.reattach(vm, &volumes, item.id).await?;
+            let is_same = item
+                .vm
+                .as_ref()
+                .is_some_and(|old| old.guest_uuid() == vm.guest_uuid());
+            Box::pin(self.reconnect(vm, is_same, config)).await?;
+            self.rejoin_groups(vm).await?;
+            self.check_images(vm).await?;
+            self.change
+                .writes
+                .push(Op::delete(keys::evicted(&vm.placed.node, vm.id)));
+            self.add_vm(vm)?;
+        }
+        if let Some(node) = item.node() {
+            self.claim_capacity(node, vm.as_deref(), &volumes, config).await?;
+        }
+        first.ok_or_else(empty_item)
+    }
+
+    async fn stopped_vm(
+        &mut self,
+        item: &TrashRecord,
+        old: &VmRecord,
+        name: Option<Name>,
+    ) -> Result<Box<VmRecord>, ApiError> {
+        let mut vm = Box::new(DesiredState::power(old, Desired::Stopped, false).of(old));
+        let exists = self.store.vm(old.project_id, old.id).await?.is_some();
+        if exists && name.is_none() && old.project_id == self.project_id {
+            let message = format!("VM `{}` still exists", old.name);
+            return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+                .hint("put the disks back into it with `--overwrite`, or restore a copy with `--name`"));
+        }
+        if exists
+            || old.project_id != self.project_id
+            || self.store.orphan(*old.id.as_uuid()).await?.is_some()
+        {
+            (vm.id, vm.inherited.uuid, vm.created_at_ms) = (VmId::from_uuid(Uuid::now_v7()), None, now_ms());
+            if !std::mem::take(&mut vm.user_data).is_empty() {
+                self.notes.push(
+                    "the copy has no user data, which cloud-init would run again on the restored disks"
+                        .to_owned(),
+                );
+            }
+        }
+        if plasmavmc_store::identity::is_in_use(self.store, vm.guest_uuid()).await? {
+            self.notes
+                .push("a VM that was restored from its backup has the same UUID and instance id".to_owned());
+        }
+        (vm.project_id, vm.project, vm.name) = (
+            self.project_id,
+            self.project.clone(),
+            name.unwrap_or_else(|| old.name.clone()),
+        );
+        (vm.operation, vm.idempotency_key, vm.migration, vm.hold, vm.rescue) = (None, None, None, None, None);
+        (vm.updates.held, vm.disks.trash_item) = (None, None);
+        vm.disks.restore = Some(source(item, old.id.as_uuid(), Uuid::now_v7()));
+        vm.nics.retired.clear();
+        vm.snapshots = Snapshots {
+            entries: old.snapshots.entries.clone(),
+            ..Snapshots::default()
+        };
+        for entry in &mut vm.snapshots.entries {
+            entry.operation = None;
+            if entry.state == VmSnapshotState::Creating {
+                entry.state = VmSnapshotState::Deleting;
+            }
+        }
+        self.admit_vm(&vm).await?;
+        if !vm.snapshots.is_empty() {
+            let used = self
+                .quota
+                .limits
+                .admit_volume(self.quota.used, 0, vm.snapshots.size_bytes());
+            self.quota.used = used.map_err(|over| over_quota(&over))?;
+        }
+        let usage = self.store.metered_again(&mut vm, now_ms()).await?;
+        self.add(usage);
+        Ok(vm)
+    }
+
+    async fn free_volume(&self, item: &TrashRecord, old: &VolumeRecord) -> Result<VolumeRecord, ApiError> {
+        let mut record = VolumeRecord {
+            project_id: self.project_id,
+            project: self.project.clone(),
+            operation: None,
+            volume: old.volume.freed(),
+            ..old.clone()
+        };
+        let volume = &mut record.volume;
+        (volume.deleting, volume.trash_item) = (false, None);
+        volume.restore = Some(source(item, old.id.as_uuid(), Uuid::now_v7()));
+        // A VM's own volume is deleted in a later epoch than the recorded one.
+        volume.epoch += 2;
+        volume.generation += 1;
+        if self.store.volume(old.project_id, old.id).await?.is_some()
+            || self.store.orphan(*old.id.as_uuid()).await?.is_some()
+        {
+            // The copy of a VM must find its disks, and a lone copy may be attached beside its original.
+            volume.serial = item
+                .vm
+                .is_some()
+                .then(|| plasmavmc_store::identity::serial(old.id, old.volume.serial.as_deref()));
+            record.id = VolumeId::from_uuid(Uuid::now_v7());
+        }
+        Ok(record)
+    }
+
+    /// Has a node restore a detached volume.
+    async fn give_to_node(&self, record: &mut VolumeRecord) -> Result<(), ApiError> {
+        let mut nodes = self.store.nodes().await?;
+        nodes.retain(|node| {
+            node.info
+                .value
+                .features
+                .contains(plasmavmc_client::trash::FEATURE)
+        });
+        let no_node = || {
+            refused(
+                format!("no reachable node has `{}` storage", record.volume.class.as_str()),
+                "check `hearth node list`",
+            )
+        };
+        let node = keeper_for(record, &nodes).ok_or_else(no_node)?;
+        record.volume = record.volume.keep(&node);
+        Ok(())
+    }
+
+    /// Attaches the restored volumes, by their former ids, and those that outlived the VM and are free.
+    async fn reattach(
+        &mut self,
+        vm: &mut VmRecord,
+        restored: &BTreeMap<VolumeId, VolumeRecord>,
+        item: Uuid,
+    ) -> Result<(), ApiError> {
+        let mut ids = BTreeMap::new();
+        for held in std::mem::take(&mut vm.volumes) {
+            let known = self.store.volume(self.project_id, held.id).await?;
+            // Another VM removes the snapshots that it finds on a file volume. These ids are ordered by time.
+            let was_reused = !restored.contains_key(&held.id)
+                && held.class != StorageClass::Rbd
+                && known
+                    .as_ref()
+                    .is_some_and(|known| known.value.operation.is_some_and(|last| last.id > item));
+            let is_free = known.is_some_and(|known| {
+                known.value.volume.holder == Holder::Nobody && !known.value.volume.deleting
+            });
+            let attached = match restored.get(&held.id) {
+                Some(record) => Some(VmVolume {
+                    boot: held.boot,
+                    own: held.own,
+                    ..record.of_vm(vm.generation, false)
+                }),
+                None if held.leaving => None,
+                None if is_free => self.attach(vm, &held).await?,
+                None if held.boot => {
+                    let message = format!("its boot volume `{}` is deleted or in use", held.name);
+                    return Err(refused(
+                        message,
+                        "restore or free that volume first, or use `--overwrite` if the VM still exists",
+                    ));
+                }
+                None => {
+                    self.notes.push(format!("the volume `{}` is deleted or in use, so the VM and its snapshots no longer include it", held.name));
+                    None
+                }
+            };
+            if !was_reused {
+                ids.extend(attached.as_ref().map(|volume| (held.id, volume.id)));
+            } else if attached.is_some()
+                && vm
+                    .snapshots
+                    .entries
+                    .iter()
+                    .any(|entry| entry.volumes.contains(&held.id))
+            {
+                self.notes.push(format!(
+                    "the volume `{}` was used meanwhile, so the snapshots no longer include it",
+                    held.name
+                ));
+            }
+            vm.volumes.extend(attached);
+        }
+        for entry in &mut vm.snapshots.entries {
+            entry.volumes = entry
+                .volumes
+                .iter()
+                .filter_map(|id| ids.get(id).copied())
+                .collect();
+        }
+        Ok(())
+    }
+
+    /// Each NIC keeps its addresses where they are free.
+    async fn reconnect(
+        &mut self,
+        vm: &mut VmRecord,
+        is_same_guest: bool,
+        config: &PlasmaConfig,
+    ) -> Result<(), ApiError> {
+        let former = vm.ports();
+        self.store.check_all_reported().await?;
+        self.join_network(vm, true).await?;
+        self.join_security_groups(vm).await?;
+        self.claim_address(vm, config).await?;
+        for mut port in vm.nics.secondary.clone() {
+            let subnet = port
+                .network
+                .as_ref()
+                .map_or(config.routed_network, |network| network.subnet);
+            let known = self
+                .store
+                .network_of(self.project_id, &port)
+                .await?
+                .filter(|known| known.subnet == subnet);
+            port.network = known.or(port.network);
+            let taken = self.store.taken_addresses(port.network_number()).await?;
+            let free = match port.bridge().map(|bridge| &bridge.addresses) {
+                None => subnet.choose(&taken, rand::random()),
+                Some(Some(range)) => range.choose(&taken, rand::random()),
+                Some(None) => Some(Ipv4Addr::UNSPECIFIED),
+            };
+            if let Some(free) = free.filter(|_| taken.contains(&port.address)) {
+                self.notes.push(format!(
+                    "the address {} of NIC {} is in use; its new address is {free}",
+                    port.address, port.index
+                ));
+                port.address = free;
+                port.derive_ipv6(port.options.ipv6.map(Subnet6::of));
+            }
+            if !self.store.is_free(vm, &port).await? {
+                self.notes.push(format!(
+                    "NIC {} lost its chosen MAC address and its allowed addresses",
+                    port.index
+                ));
+                port.options.mac = port.bridge().map(|_| MacAddress::bridged(rand::random()));
+                port.options.allowed.clear();
+            }
+            vm.set_port(port);
+        }
+        // The guest finds a NIC by its MAC address, so that stays even if the address that it was derived from cannot.
+        for (former, mut port) in former.iter().zip(vm.ports()) {
+            if is_same_guest
+                && vm.placed.network_mode == NetworkMode::Routed
+                && port.bridge().is_none()
+                && port.mac() != former.mac()
+            {
+                port.options.mac = Some(former.mac());
+                if self.store.is_free(vm, &port).await? {
+                    vm.set_port(port);
+                }
+            }
+        }
+        let ports = self.store.adopt_ports(&vm.clone(), vm, &mut self.notes).await?;
+        self.add(ports);
+        Ok(())
+    }
+
+    async fn rejoin_groups(&mut self, vm: &mut VmRecord) -> Result<(), ApiError> {
+        let mut basis = self.store.basis(self.project_id, &vm.groups).await?;
+        for (name, group) in &basis.groups {
+            let fits = group.as_ref().is_some_and(|Stored { value: group, .. }| {
+                !group.strict
+                    || group
+                        .members
+                        .values()
+                        .all(|node| (*node == vm.placed.node) == (group.rule == GroupRule::Together))
+            });
+            if !fits {
+                vm.groups.remove(name);
+                self.notes.push(format!(
+                    "it left the placement group `{name}`, which is deleted or excludes its node"
+                ));
+            }
+        }
+        basis = self.store.basis(self.project_id, &vm.groups).await?;
+        self.add(regrouped(vm, &basis, &vm.placed.node)?);
+        Ok(())
+    }
+
+    async fn check_images(&mut self, vm: &mut VmRecord) -> Result<(), ApiError> {
+        let images = self.store.images().await?;
+        let mut used = BTreeSet::new();
+        let mut exists = |image: &ImageUse| {
+            let found = images
+                .iter()
+                .find(|known| known.value.id == image.id && !known.value.deleting);
+            used.extend(found.map(|known| (known.value.key(), known.revision)));
+            found.is_some()
+        };
+        vm.cdroms.retain(|_, image| exists(image));
+        if vm.image.as_ref().is_some_and(|image| !exists(image)) && vm.boot_volume().is_none() {
+            vm.ha = false;
+            self.notes.push(format!("its image `{}` was deleted, so it cannot leave its node until the same file is imported again", vm.image_name()));
+        }
+        self.change
+            .guards
+            .extend(used.iter().map(|(key, revision)| unchanged(key, *revision)));
+        Ok(())
+    }
+
+    async fn claim_capacity(
+        &mut self,
+        node: &Name,
+        vm: Option<&VmRecord>,
+        volumes: &BTreeMap<VolumeId, VolumeRecord>,
+        config: &PlasmaConfig,
+    ) -> Result<(), ApiError> {
+        let Some(found) = self.store.node(node).await? else {
+            return Ok(());
+        };
+        let (room, mut fits) = (config.policy().room(found.info.value.capacity), false);
+        let claims = self
+            .store
+            .claiming(node, |alloc| {
+                let limit: Resources = room.each_max(alloc.total());
+                vm.into_iter().for_each(|vm| alloc.restore(vm.id, vm.claim()));
+                for record in volumes.values().filter(|record| !record.volume.class.is_shared()) {
+                    alloc.restore_volume(record.id, record.volume.size_bytes);
+                }
+                fits = alloc.total().fits_in(limit);
+            })
+            .await?;
+        if !fits {
+            let message = format!("node {node}, which has the data, lacks the capacity for it");
+            return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
+                .hint("migrate or delete another VM of that node"));
+        }
+        self.add(claims);
+        Ok(())
+    }
+
+    /// Swaps an item's disks with the present ones of its VM and volumes, and returns the id and name of the first.
+    pub async fn overwrite(&mut self, item: &TrashRecord) -> Result<(Uuid, Name), ApiError> {
+        let (replaced, mut first) = (Uuid::now_v7(), None);
+        let mut vms = BTreeMap::new();
+        if let Some(old) = &item.vm {
+            let (before, mut vm) = self.overwritable_vm(old.id).await?;
+            let (name, node) = (vm.name.clone(), &old.placed.node);
+            if vm.placed.node != *node {
+                return Err(refused(
+                    format!("the data is on node {node}, and VM `{name}` is not"),
+                    &format!("move it with `hearth vm migrate {name} --to {node}`"),
+                ));
+            }
+            vm.disks.restore = Some(source(item, old.id.as_uuid(), replaced));
+            // Another instance id would make cloud-init run again.
+            (vm.inherited, vm.updates.guest_data_revision) =
+                (old.inherited.clone(), old.updates.guest_data_revision);
+            first = Some((*vm.id.as_uuid(), name));
+            vms.insert(vm.id, (before, vm));
+        }
+        for old in &item.volumes {
+            let before = self
+                .store
+                .volume(self.project_id, old.id)
+                .await?
+                .filter(|now| !now.value.volume.deleting);
+            let before = before.ok_or_else(|| {
+                refused(
+                    format!("the volume `{}` no longer exists", old.name),
+                    "restore without `--overwrite`",
+                )
+            })?;
+            let mut record = before.value.clone();
+            record.volume.restore = Some(source(item, old.id.as_uuid(), replaced));
+            match record.volume.holder {
+                Holder::Vm {
+                    vm: id,
+                    leaving: false,
+                    ..
+                } => {
+                    let (_, vm) = vms.entry(id).or_insert(self.overwritable_vm(id).await?);
+                    for held in vm.volumes.iter_mut().filter(|held| held.id == record.id) {
+                        held.restore.clone_from(&record.volume.restore);
+                    }
+                }
+                Holder::Nobody => self.give_to_node(&mut record).await?,
+                _ => {
+                    return Err(refused(
+                        format!("the volume `{}` is busy", record.name),
+                        "try again when its operation has finished",
+                    ));
+                }
+            }
+            self.add(
+                Born {
+                    before: Some(&before),
+                    after: &record,
+                }
+                .write_set()?,
+            );
+            first.get_or_insert((*record.id.as_uuid(), record.name));
+        }
+        for (before, vm) in vms.values() {
+            check_snapshots_survive(item, vm)?;
+            self.add(rewriting(before, vm)?);
+        }
+        first.ok_or_else(empty_item)
+    }
+
+    /// A VM and its next generation.
+    async fn overwritable_vm(&self, id: VmId) -> Result<(Stored<VmRecord>, VmRecord), ApiError> {
+        let view = self.store.vm(self.project_id, id).await?;
+        let view = view.ok_or_else(|| {
+            refused(
+                "the VM no longer exists".to_owned(),
+                "restore without `--overwrite`",
+            )
+        })?;
+        let vm = &view.record.value;
+        check_unprotected(vm)?;
+        vm.check_not_held()?;
+        vm.check_disks_idle()?;
+        if !view.stays_off()
+            || vm.migration.is_some()
+            || view.seen().is_none_or(|seen| seen.generation < vm.generation)
+        {
+            return Err(refused(
+                format!("VM `{}` is not stopped, or has a change in progress", vm.name),
+                &format!("run `hearth vm stop {} --wait` and try again", vm.name),
+            ));
+        }
+        let next = DesiredState::now(vm).of(vm);
+        Ok((view.record, next))
+    }
+}

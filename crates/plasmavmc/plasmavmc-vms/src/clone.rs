@@ -1,0 +1,279 @@
+//! Linked clones: one transaction creates the VM and its volumes on the source's node, and marks the source as being cloned.
+
+use std::collections::BTreeMap;
+
+use chainfire_client::Retry;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, VmId};
+use iam_client::OpContext;
+use plasmavmc_client::settings::VmDetails;
+use plasmavmc_client::snapshots::VmClone;
+use plasmavmc_core::{OperationKind, Pick, StorageClass, Volume};
+use plasmavmc_store::operation::beginning;
+use plasmavmc_store::records::{Placed, VERSION, VmRecord, VmVolume, VolumeRecord};
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::snapshot::{CloneSource, SNAPSHOTS};
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::vm::{Created, Creation, VmView};
+use plasmavmc_store::volume::Born;
+use plasmavmc_store::{Stored, encode, keys, unchanged};
+
+use crate::create::{name_taken, new_record, raw_request, refused};
+use crate::explain::placement_of;
+use crate::idempotency::{IdempotencyKey, Once};
+use crate::vm::{find, invalid};
+use crate::volume::new_id;
+use crate::{App, Scope, nic, operation, snapshot, wire};
+
+pub async fn create(
+    app: &App,
+    ctx: &OpContext,
+    (project, vm): (&str, &str),
+    request: &VmClone,
+    key: &IdempotencyKey,
+) -> Result<VmDetails, ApiError> {
+    let scope = app.in_project(ctx, "vmc.vm.create", project)?;
+    let once = Once::new(
+        scope.store,
+        Some(scope.project.id),
+        key,
+        "clone_vm",
+        &(vm, request),
+    )?;
+    let turn = app.project_locks().take(scope.project.id).await;
+    let _turn = turn.map_err(|error| ApiError::internal("placing a VM", error))?;
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(earlier) = once.earlier().await? {
+            return Ok(earlier);
+        }
+        let attempt = async {
+            let source = find(&scope, vm).await?;
+            let (clone, volumes) = describe(app, &scope, &source, request).await?;
+            if !volumes.is_empty() {
+                app.in_project(ctx, "vmc.volume.create", project)?;
+            }
+            place(app, ctx, &scope, &once, &source.record, (clone, volumes)).await
+        };
+        match Box::pin(attempt).await {
+            Ok(Some(answer)) => return Ok(answer),
+            Ok(None) => {}
+            // The same request may just have taken the name or the last of the quota.
+            Err(error) => return once.earlier().await?.ok_or(error),
+        }
+    }
+    Err(ApiError::new(ErrorKind::Unavailable, "too many VMs are being placed at once").hint("try again"))
+}
+
+/// The records of the clone, still with its source's address, and of its volumes.
+async fn describe(
+    app: &App,
+    scope: &Scope<'_>,
+    view: &VmView,
+    request: &VmClone,
+) -> Result<(VmRecord, Vec<VolumeRecord>), ApiError> {
+    let source = &view.record.value;
+    let entry = request
+        .snapshot
+        .as_deref()
+        .map(|name| snapshot::ready(source, name))
+        .transpose()?;
+    snapshot::check_capable(scope, view).await?;
+    view.check_disks_present()?;
+    if source.snapshots.clone_source.is_some() || source.snapshots.rollback.is_some() {
+        source.check_disks_idle()?;
+    }
+    let record = match entry {
+        Some(entry) => scope.store.snapshot(source, entry.id).await?,
+        None => None,
+    };
+    let mut config = record.map_or_else(|| source.config(), |record| record.config);
+    config.name.clone_from(&request.name);
+    config.start = request.start;
+    config.ha = source.ha;
+    config.restart = Some(source.restart);
+    config.settings.deletion_protection = false;
+    // It starts on its source's node, which anti-affinity would forbid.
+    config.groups.clear();
+    // Stored keys and user data are not checked again, because older servers accepted more.
+    let mut raw = raw_request(&config, 0);
+    (raw.ssh_keys, raw.user_data) = Default::default();
+    let valid = plasmavmc_core::validate(&raw, &app.config().limits()).map_err(|error| refused(&error))?;
+    let placed = Placed {
+        epoch: 1,
+        ..source.placed.clone()
+    };
+    let id = VmId::from_uuid(uuid::Uuid::now_v7());
+    let mut clone = new_record(scope, id, &config, &valid, source.image.as_ref(), placed);
+    clone.ssh_keys.clone_from(&config.ssh_keys);
+    clone.user_data.clone_from(&config.user_data);
+    clone.resources.disk_bytes = source.resources.disk_bytes;
+    clone.wishes.clone_from(&source.wishes);
+    clone.wishes.features.insert(SNAPSHOTS.to_owned());
+    if let Some(holder) = scope.store.vm_by_name(source.project_id, &clone.name).await? {
+        return Err(name_taken(&clone.name, &source.project, holder.record.value.id));
+    }
+    let included = |volume: &&VmVolume| {
+        volume.boot || entry.map_or(!volume.leaving, |entry| entry.volumes.contains(&volume.id))
+    };
+    let (mut volumes, mut sources) = (Vec::new(), BTreeMap::new());
+    for original in source.volumes.iter().filter(included) {
+        let volume = cloned_volume(scope, &clone, original).await?;
+        let mut attached = volume.of_vm(clone.generation, false);
+        // Never made from the image: an empty disk would hide that the clone failed.
+        (attached.boot, attached.own, attached.image) = (original.boot, original.boot, None);
+        clone.volumes.push(attached);
+        sources.extend((!original.boot).then_some((volume.id, original.id)));
+        volumes.push(volume);
+    }
+    clone.snapshots.clone_source = Some(CloneSource {
+        vm: source.id,
+        snapshot: entry.map(|entry| entry.id),
+        volumes: sources,
+    });
+    Ok((clone, volumes))
+}
+
+async fn cloned_volume(
+    scope: &Scope<'_>,
+    clone: &VmRecord,
+    original: &VmVolume,
+) -> Result<VolumeRecord, ApiError> {
+    let name = if original.boot {
+        clone.name.to_string()
+    } else {
+        format!("{}-{}", clone.name, original.name)
+    };
+    let name: Name = name.parse().map_err(|error| {
+        invalid(format!("the clone's volume would be named `{name}`: {error}"))
+            .hint("give the clone a shorter name")
+    })?;
+    if scope
+        .store
+        .volume_by_name(clone.project_id, &name)
+        .await?
+        .is_some()
+    {
+        let message = format!(
+            "project `{}` already has a volume `{name}`, and the clone's volume needs that name",
+            clone.project
+        );
+        return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+            .hint("choose another name, or delete that volume first"));
+    }
+    let node = clone.placed.node.as_str();
+    Ok(VolumeRecord {
+        version: VERSION,
+        id: new_id(),
+        project_id: clone.project_id,
+        project: clone.project.clone(),
+        name,
+        volume: Volume {
+            class: original.class,
+            node: (original.class == StorageClass::Local).then(|| node.to_owned()),
+            ..Volume::born_with(clone.id, node, original.size_bytes)
+        },
+        image: None,
+        source: None,
+        created_at_ms: now_ms(),
+        operation: None,
+    })
+}
+
+/// Claims quota, room and an address, and writes the clone. `None`: something has changed, decide again.
+async fn place(
+    app: &App,
+    ctx: &OpContext,
+    scope: &Scope<'_>,
+    once: &Once<'_>,
+    source: &Stored<VmRecord>,
+    (mut clone, volumes): (VmRecord, Vec<VolumeRecord>),
+) -> Result<Option<VmDetails>, ApiError> {
+    let store = scope.store;
+    store.check_all_reported().await?;
+    let nics = nic::copy::for_clone(app, scope, &source.value).await?;
+    let basis = store.basis(clone.project_id, []).await?;
+    let quota = &basis.quota.value;
+    let used = volumes
+        .iter()
+        .fold(quota.limits.admit(quota.used, clone.resources), |used, record| {
+            used.and_then(|used| quota.limits.admit_volume(used, 1, record.volume.size_bytes))
+        });
+    let exhausted = |why: String| ApiError::new(ErrorKind::ResourceExhausted, why);
+    let used = used.map_err(|over| {
+        exhausted(over.to_string())
+            .hint("delete unused resources or ask for a higher quota; see `hearth quota show`")
+    })?;
+    let no_room = |why: String| {
+        exhausted(format!(
+            "a clone starts on node {}, with its source: {why}",
+            source.value.placed.node
+        ))
+        .hint("make room there, or move the source with `hearth vm migrate`")
+    };
+    let mut wanted = placement_of(&clone);
+    wanted.features.extend(nics.features());
+    wanted.node = Some(clone.placed.node.to_string());
+    app.nodes().refresh(store).await?;
+    let (decision, node) = app
+        .nodes()
+        .decide(&wanted, Pick::Best, rand::random())
+        .map_err(|none| no_room(none.to_string()))?;
+    let mut alloc = node.alloc.value.clone();
+    let room = app.config().policy().room(node.info.value.capacity);
+    let mut local = volumes
+        .iter()
+        .filter(|record| record.volume.class == StorageClass::Local);
+    if alloc
+        .alloc
+        .claim(clone.id, clone.resources, decision.room)
+        .is_err()
+        || !local.all(|record| {
+            alloc
+                .alloc
+                .claim_volume(record.id, record.volume.size_bytes, room)
+        })
+    {
+        return Err(no_room("it does not have enough free disk space".to_owned()));
+    }
+    let nics = nics.give(app, scope, &mut clone).await?;
+
+    let mut marked = source.value.clone();
+    marked.snapshots.clones.push(clone.id);
+    let source_key = keys::vm(marked.project_id, marked.id);
+    let mut write_set = WriteSet {
+        guards: vec![unchanged(&source_key, source.revision)],
+        writes: vec![encode(&source_key, &marked)?],
+    };
+    for after in &volumes {
+        write_set = write_set.and(Born { before: None, after }.write_set()?);
+    }
+    let begun = operation::begin(ctx, OperationKind::Create, &mut clone, now_ms()).shown_as("clone");
+    let view = VmView::unseen(Stored {
+        value: clone,
+        revision: 0,
+    });
+    let answer = wire::vm(&view, &app.config().domain);
+    let write_set = write_set.and(once.write_set(&answer)?).and(beginning(&begun)?);
+    let creation = Creation {
+        vm: &view.record.value,
+        node: &node,
+        alloc: &alloc,
+        basis: &basis,
+        used,
+        request: once.at(),
+        write_set: &write_set.and(nics),
+    };
+    let Created::Done(revision) = store.create_vm(&creation).await? else {
+        return Ok(None);
+    };
+    app.nodes().learn_claims(
+        &node.name,
+        Stored {
+            value: alloc,
+            revision,
+        },
+    );
+    app.metrics().vms_created.inc();
+    Ok(Some(answer))
+}

@@ -1,0 +1,154 @@
+//! Why a VM goes where it goes, or nowhere.
+
+use hearth_service::error::ApiError;
+use hearth_types::{Name, VmId};
+use iam_client::OpContext;
+use plasmavmc_client::settings::VmConfig;
+use plasmavmc_client::types::{Explanation, NodeExplanation, WeightShown};
+use plasmavmc_core::{NodeVerdict, OverQuota, Placement, StorageClass, Verdict};
+use plasmavmc_store::node::{BOOT_VOLUMES, volume_feature};
+use plasmavmc_store::port::Port;
+use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::update::VM_UPDATE;
+use plasmavmc_store::vm_config::{EMPTY_DISK, required_features};
+
+use crate::create::{validated, wishes};
+use crate::media::Media;
+use crate::nic::draft::Draft;
+use crate::root::Root;
+use crate::vm::find;
+use crate::{App, Scope, failover};
+
+/// What would become of a creation now. Nothing is changed.
+pub async fn creation(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    request: &VmConfig,
+) -> Result<Explanation, ApiError> {
+    let scope = app.in_project(ctx, "vmc.vm.create", project)?;
+    let request = &crate::platform::resolved(app, scope.store, request).await?;
+    let root = Root::find(&scope, request).await?;
+    let valid = validated(app, request, &root)?;
+    let basis = scope.store.basis(scope.project.id, &valid.groups).await?;
+    let nics = Draft::of_vm(app, &scope, request).await?;
+    let wanted = root.placement(wishes(&scope, request, &valid, root.image.as_ref(), &basis)?);
+    let mut wanted = Media::find(app, &scope, request, &valid).await?.placement(wanted);
+    wanted.features.extend(nics.features());
+    let quota = basis.quota.value;
+    let over = quota.limits.admit(quota.used, valid.resources).err();
+    explain(app, &scope, &wanted, over.as_ref(), None).await
+}
+
+/// What would become of a VM if it were placed now, and what speaks for and against each node.
+pub async fn vm(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<Explanation, ApiError> {
+    let scope = app.in_project(ctx, "vmc.vm.create", project)?;
+    let record = find(&scope, vm).await?.record.value;
+    let mut basis = scope.store.basis(scope.project.id, &record.groups).await?;
+    for (_, group) in &mut basis.groups {
+        if let Some(group) = group {
+            group.value.members.remove(&record.id);
+        }
+    }
+    let groups = basis
+        .groups
+        .iter()
+        .filter_map(|(_, group)| Some(group.as_ref()?.value.seen()));
+    let wanted = Placement {
+        groups: groups.collect(),
+        ..placement_of(&record)
+    };
+    let here = Some((&record.placed.node, record.id));
+    let mut explanation = explain(app, &scope, &wanted, None, here).await?;
+    let guards = scope.store.guards().await?;
+    let planned = scope.store.is_shut_down(&record.placed.node).await?;
+    explanation.restart_elsewhere = Some(failover::explained(
+        &record,
+        guards.get(&record.placed.node),
+        planned,
+    ));
+    Ok(explanation)
+}
+
+pub fn placement_of(record: &VmRecord) -> Placement {
+    let wishes = &record.wishes;
+    Placement {
+        resources: record.claim(),
+        one_cell: wishes.one_cell,
+        node_selector: wishes.node_selector.clone(),
+        network_mode: wishes.network_mode,
+        hypervisor: record.hypervisor.clone(),
+        architecture: wishes.architecture.clone(),
+        features: record
+            .volumes
+            .iter()
+            .map(|volume| volume_feature(volume.class))
+            .chain(record.boot_volume().map(|_| BOOT_VOLUMES.to_owned()))
+            .chain(record.ports().iter().flat_map(Port::features))
+            .chain(
+                record
+                    .rescue
+                    .as_ref()
+                    .map(|_| plasmavmc_store::node::RESCUE.to_owned()),
+            )
+            .chain((record.image.is_none() && record.boot_volume().is_none()).then(|| EMPTY_DISK.to_owned()))
+            .chain(required_features(&record.settings))
+            .chain((record.updates.guest_data_revision > 0).then(|| VM_UPDATE.to_owned()))
+            .chain(
+                record
+                    .has_inherited_identity()
+                    .then(|| plasmavmc_store::identity::FEATURE.to_owned()),
+            )
+            .chain(wishes.features.iter().cloned())
+            .collect(),
+        image: record.image.as_ref().map(|image| image.sha256.clone()),
+        // Where its local volumes are, it is, too.
+        node: record
+            .volumes
+            .iter()
+            .any(|volume| volume.class == StorageClass::Local)
+            .then(|| record.placed.node.to_string()),
+        groups: Vec::new(),
+        platform: crate::platform::to_boot(record),
+    }
+}
+
+async fn explain(
+    app: &App,
+    scope: &Scope<'_>,
+    wanted: &Placement,
+    over: Option<&OverQuota>,
+    here: Option<(&Name, VmId)>,
+) -> Result<Explanation, ApiError> {
+    app.nodes().refresh(scope.store).await?;
+    let verdicts = app.nodes().explain(wanted, here);
+    let fits = |verdict: &NodeVerdict| matches!(verdict.verdict, Verdict::Fits(_));
+    Ok(Explanation {
+        restart_elsewhere: None,
+        placeable: over.is_none() && verdicts.iter().any(fits),
+        quota: over.map(ToString::to_string),
+        nodes: verdicts
+            .iter()
+            .map(|verdict| shown(verdict, here.map(|(node, _)| node)))
+            .collect(),
+    })
+}
+
+fn shown(verdict: &NodeVerdict, here: Option<&Name>) -> NodeExplanation {
+    let (reasons, weight) = match &verdict.verdict {
+        Verdict::Rejected(reasons) => (reasons.iter().map(ToString::to_string).collect(), None),
+        Verdict::Fits(weight) => (Vec::new(), Some(weight)),
+    };
+    NodeExplanation {
+        node: verdict.node.clone(),
+        fits: weight.is_some(),
+        current: here.is_some_and(|here| here.as_str() == verdict.node),
+        reasons,
+        weight: weight.map(|weight| WeightShown {
+            total: weight.total(),
+            room: weight.room,
+            groups: weight.groups,
+            image: weight.image,
+        }),
+    }
+}

@@ -1,0 +1,258 @@
+//! The take-over: on the replica that holds the election, it looks at the nodes' guards, fences a node that is proved to
+//! be out of the way, and starts its guests elsewhere, if that is their policy.
+//!
+//! The rule is `plasmavmc_core::fence`; here is its clock, and the store. Nothing is remembered from one term to the
+//! next: whoever has not seen an absence himself knows nothing about it.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use chainfire_client::Leadership;
+use hearth_service::clock::next_tick;
+use hearth_service::tasks::chain;
+use hearth_types::Name;
+use plasmavmc_core::fence::{Look, Standing, TIMES, TakeOver, may_restart_elsewhere};
+use plasmavmc_core::{Pick, Placement};
+use plasmavmc_hub::node_cache::NodeCache;
+use plasmavmc_store::disks::rewriting;
+use plasmavmc_store::failover::{GuardView, Move, candidate};
+use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::vm::VmView;
+use plasmavmc_store::watch::Changes;
+use plasmavmc_store::{Store, StoreError, Stored};
+
+use crate::explain::placement_of;
+
+/// Well below the gap after which everything is counted anew.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// How often the guests of a node without a lease are looked through.
+const GUESTS_EVERY: Duration = Duration::from_secs(2);
+/// Nodes that are tried for one guest before the next look.
+const ATTEMPTS: u32 = 8;
+/// Time for a guard to note its new lease locally. An assignment counts only after that.
+const LEASE_SETTLE: Duration = Duration::from_secs(1);
+
+/// Looks as long as the term lasts.
+pub async fn run(store: &Store, nodes: &NodeCache, leadership: &Leadership) {
+    let mut watch = Watch {
+        store,
+        nodes,
+        leadership,
+        begin: Instant::now(),
+        seen: BTreeMap::new(),
+        looked: BTreeMap::new(),
+        leases: BTreeMap::new(),
+    };
+    let mut node_changes = nodes.subscribe();
+    let mut lease_changes = Changes::new(store.client(), plasmavmc_client::guard::LEASES);
+    loop {
+        node_changes.mark_unchanged();
+        let is_settled = watch.look().await.unwrap_or_else(|error| {
+            tracing::warn!(error = %chain(&error), "cannot read the nodes' guard records");
+            false
+        });
+        // Fencing needs an unbroken series of reads, so they stop only while no other node could take a guest.
+        if is_settled && nodes.count() == 1 {
+            tokio::select! {
+                Ok(()) = node_changes.changed() => {}
+                () = lease_changes.wait() => {}
+            }
+        } else {
+            lease_changes.suspend();
+        }
+        next_tick(LOOK_EVERY).await;
+    }
+}
+
+struct Watch<'a> {
+    store: &'a Store,
+    nodes: &'a NodeCache,
+    leadership: &'a Leadership,
+    begin: Instant,
+    seen: BTreeMap<Name, TakeOver>,
+    /// When a node's guests were last looked through.
+    looked: BTreeMap<Name, Instant>,
+    /// The revision of each guard's record, and since when its VMs wait to be assigned again.
+    leases: BTreeMap<Name, (i64, Option<Instant>)>,
+}
+
+impl Watch<'_> {
+    fn clock_ms(&self) -> u64 {
+        u64::try_from(self.begin.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Returns whether every guard holds its lease and no VM waits to be assigned again.
+    async fn look(&mut self) -> Result<bool, StoreError> {
+        let asked_ms = self.clock_ms();
+        let guards = match self.store.guards().await {
+            Ok(guards) => guards,
+            Err(error) => {
+                self.seen.values_mut().for_each(TakeOver::missed);
+                return Err(error);
+            }
+        };
+        let now_ms = self.clock_ms();
+        let mut lost = Vec::new();
+        for (node, guard) in guards.clone() {
+            let look = Look {
+                asked_ms,
+                now_ms,
+                // An agent that answers is not lost, whatever has become of its guard.
+                lease: guard.lease || guard.session,
+                record: guard.record,
+            };
+            let seen = self
+                .seen
+                .entry(node.clone())
+                .or_insert_with(|| TakeOver::new(TIMES));
+            match seen.look(&look) {
+                standing @ (Standing::MayFence { .. } | Standing::Fenced { .. }) => {
+                    lost.push((node, standing))
+                }
+                Standing::Held | Standing::Gone { .. } | Standing::Unguarded => {
+                    self.looked.remove(&node);
+                }
+            }
+        }
+        for (node, standing) in lost {
+            let due = self
+                .looked
+                .get(&node)
+                .is_none_or(|at| at.elapsed() >= GUESTS_EVERY);
+            if due {
+                self.looked.insert(node.clone(), Instant::now());
+                self.take_over(&node, standing).await?;
+            }
+        }
+        self.assign_to_returned(&guards).await?;
+        Ok(
+            guards.values().all(|guard| guard.lease)
+                && self.leases.values().all(|(_, since)| since.is_none()),
+        )
+    }
+
+    /// A node that has lost its lease starts an HA guest only when that is assigned to it again.
+    async fn assign_to_returned(&mut self, guards: &BTreeMap<Name, GuardView>) -> Result<(), StoreError> {
+        for (node, guard) in guards {
+            let Some(record) = guard.record else { continue };
+            let (revision, since) = self.leases.entry(node.clone()).or_insert((record.revision, None));
+            if *revision != record.revision {
+                (*revision, *since) = (record.revision, Some(Instant::now()));
+            }
+            if guard.lease && !record.fenced && since.is_some_and(|since| since.elapsed() >= LEASE_SETTLE) {
+                for VmView { record: vm, .. } in self.store.movable_on(node).await? {
+                    self.store
+                        .commit("assigning a VM again", rewriting(&vm, &vm.value)?)
+                        .await?;
+                }
+                // Only now, so that a store error leads to another attempt.
+                *since = None;
+            }
+        }
+        Ok(())
+    }
+
+    async fn take_over(&mut self, node: &Name, standing: Standing) -> Result<(), StoreError> {
+        let mut guests = self.store.movable_on(node).await?;
+        let planned = self.store.is_shut_down(node).await?;
+        guests.retain(|guest| guest.record.value.waits_for_node(planned).is_none());
+        if guests.is_empty() {
+            return Ok(());
+        }
+        let leader = self.leadership.guard();
+        if let Standing::MayFence { revision } = standing {
+            if self.store.fence(node, revision, now_ms(), &leader).await? {
+                tracing::warn!(%node, guests = guests.len(), "node lost and fenced; restarting its highly available VMs elsewhere");
+            }
+            // The next look sees the fence, and goes on from it.
+            self.looked.remove(node);
+            return Ok(());
+        }
+        for guest in guests {
+            let vm = &guest.record;
+            match may_restart_elsewhere(&candidate(&vm.value), standing) {
+                Ok(fence) => self.restart(vm, fence).await?,
+                Err(why) => tracing::debug!(vm = %vm.value.id, %node, %why, "not restarted elsewhere"),
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds a node, and gives the guest to it.
+    async fn restart(&self, vm: &Stored<VmRecord>, fence: i64) -> Result<(), StoreError> {
+        let record = &vm.value;
+        if record.migration.is_some() {
+            // Its node is fenced: it does not get over any more. The next look finds it free to go.
+            let why = format!("node {} is lost", record.placed.node);
+            let guard = Some(self.leadership.guard());
+            self.store.give_up_migration(vm, &why, guard, now_ms()).await?;
+            return Ok(());
+        }
+        let wanted = wanted(record);
+        self.nodes.refresh(self.store).await?;
+        for _ in 0..ATTEMPTS {
+            let (decision, to) = match self.nodes.decide(&wanted, Pick::Near, rand::random()) {
+                Ok(found) => found,
+                Err(none) => {
+                    tracing::warn!(vm = %record.id, why = %none, "no other node can take a VM of the lost node");
+                    return Ok(());
+                }
+            };
+            let mut alloc = to.alloc.value.clone();
+            if alloc
+                .alloc
+                .claim(record.id, record.claim(), decision.room)
+                .is_err()
+            {
+                continue;
+            }
+            let moved = Move {
+                vm,
+                fence,
+                to: &to,
+                alloc: &alloc,
+                leader: &self.leadership.guard(),
+            };
+            if self.store.move_vm(&moved).await? {
+                tracing::warn!(vm = %record.id, from = %record.placed.node, to = %to.name,
+                    epoch = record.next_epoch(), "restarted elsewhere");
+                return Ok(());
+            }
+            self.nodes.refresh(self.store).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Its address stays, so it needs a node that has the same kind of network.
+fn wanted(record: &VmRecord) -> Placement {
+    Placement {
+        network_mode: Some(record.placed.network_mode),
+        ..placement_of(record)
+    }
+}
+
+/// What stands in the way of a restart elsewhere, for people. None: it has no such policy.
+pub fn explained(record: &VmRecord, guard: Option<&GuardView>, planned_shutdown: bool) -> String {
+    if let Some(why) = record.waits_for_node(planned_shutdown).filter(|_| record.ha) {
+        return format!("it waits for its node: {why}");
+    }
+    let standing = match guard {
+        None => Standing::Unguarded,
+        Some(guard) if guard.lease || guard.session => Standing::Held,
+        Some(GuardView { record: None, .. }) => Standing::Unguarded,
+        Some(GuardView {
+            record: Some(seen), ..
+        }) if seen.fenced => Standing::Fenced {
+            revision: seen.revision,
+        },
+        Some(_) => Standing::Gone {
+            left_ms: TIMES.margin_ms,
+        },
+    };
+    match may_restart_elsewhere(&candidate(record), standing) {
+        Ok(_) => "its node is fenced; it will restart on the first node that can take it".to_owned(),
+        Err(why) => format!("not now: {why}"),
+    }
+}

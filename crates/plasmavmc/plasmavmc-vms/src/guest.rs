@@ -1,0 +1,165 @@
+//! Commands and files in a guest, through its guest agent.
+
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use hearth_service::error::ApiError;
+use iam_client::OpContext;
+use plasmavmc_client::agent::guest_call::Request;
+use plasmavmc_client::agent::{
+    ExecPoll, ExecReport, ExecStart, FileRead, FileWrite, GuestReply, exec_report,
+};
+use plasmavmc_client::guest::{
+    DEFAULT_EXEC_TIMEOUT_S, Exec, ExecCreate, ExecState, FILE_CHUNK_BYTES, GuestInfo, MAX_EXEC_TIMEOUT_S,
+    MAX_STDIN_BYTES,
+};
+use plasmavmc_hub::NodeCalls;
+use plasmavmc_store::records::VmRecord;
+
+use crate::App;
+use crate::vm::{invalid, running};
+
+const MAX_ARGUMENTS: usize = 1024;
+const MAX_PATH_BYTES: usize = 4096;
+const MAX_WAIT_S: u32 = 20;
+/// Below the 30 seconds that clients wait.
+const START_TIMEOUT: Duration = Duration::from_secs(24);
+const POLL_TIMEOUT: Duration = Duration::from_secs(160);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub async fn info(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<GuestInfo, ApiError> {
+    let scope = app.in_project(ctx, "vmc.vm.get", project)?;
+    app.hub()
+        .guest_info(&running(&scope, vm).await?.record.value)
+        .await
+}
+
+/// A running VM in which the caller may run commands and access files.
+pub struct Guest {
+    vm: VmRecord,
+    node: NodeCalls,
+}
+
+impl Guest {
+    pub async fn open(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<Self, ApiError> {
+        let scope = app.in_project(ctx, "vmc.vm.exec", project)?;
+        let vm = running(&scope, vm).await?.record.value;
+        let node = app.hub().calls_to(&vm.placed.node).await?;
+        Ok(Self { vm, node })
+    }
+
+    async fn call(&self, request: Request, limit: Duration) -> Result<GuestReply, ApiError> {
+        self.node.call(Some(&self.vm), request, limit).await
+    }
+
+    pub async fn start(&self, ctx: &OpContext, exec: ExecCreate) -> Result<Exec, ApiError> {
+        let reply = self
+            .call(Request::ExecStart(exec_start(exec)?), START_TIMEOUT)
+            .await?;
+        let exec = wire(reply.exec.unwrap_or_default());
+        // Not the command line, which may hold secrets.
+        tracing::info!(vm = %self.vm.id, by = %ctx.actor().name(), exec.pid, "command started in a guest");
+        Ok(exec)
+    }
+
+    pub async fn poll(&self, pid: u32, wait_s: u32, kill: bool) -> Result<Exec, ApiError> {
+        if wait_s > MAX_WAIT_S {
+            return Err(invalid(format!("`wait_s` must be at most {MAX_WAIT_S}")));
+        }
+        let wait_ms = wait_s * 1000;
+        let reply = self.call(Request::ExecPoll(ExecPoll { pid, wait_ms, kill }), POLL_TIMEOUT);
+        Ok(wire(reply.await?.exec.unwrap_or_default()))
+    }
+
+    /// Reads one chunk. A short one is the last.
+    pub async fn read(&self, path: &str, offset: u64) -> Result<Vec<u8>, ApiError> {
+        let read = FileRead {
+            path: checked_path(path)?,
+            offset,
+            length: FILE_CHUNK_BYTES as u32,
+        };
+        Ok(self.call(Request::FileRead(read), CHUNK_TIMEOUT).await?.data)
+    }
+
+    /// Writes one chunk. The first one truncates the file, or creates it with `mode`.
+    pub async fn write(&self, path: &str, offset: u64, data: Vec<u8>, mode: u32) -> Result<(), ApiError> {
+        let write = FileWrite {
+            path: checked_path(path)?,
+            offset,
+            data,
+            mode,
+        };
+        self.call(Request::FileWrite(write), CHUNK_TIMEOUT)
+            .await
+            .map(drop)
+    }
+}
+
+fn checked_path(path: &str) -> Result<String, ApiError> {
+    let on_windows =
+        matches!(path.as_bytes(), [drive, b':', b'/' | b'\\', ..] if drive.is_ascii_alphabetic());
+    if !(path.starts_with('/') || on_windows) || path.len() > MAX_PATH_BYTES || path.contains('\0') {
+        let message = format!(
+            "the path in the guest must be absolute, without NUL, and at most {MAX_PATH_BYTES} bytes"
+        );
+        return Err(invalid(message).hint("for example /etc/hosts or C:\\Temp\\notes.txt"));
+    }
+    Ok(path.to_owned())
+}
+
+fn exec_start(exec: ExecCreate) -> Result<ExecStart, ApiError> {
+    if exec.command.first().is_none_or(String::is_empty) || exec.command.len() > MAX_ARGUMENTS {
+        return Err(invalid(format!(
+            "`command` must name a program and have at most {MAX_ARGUMENTS} words"
+        )));
+    }
+    if exec.env.keys().any(|name| name.is_empty() || name.contains('=')) {
+        return Err(invalid(
+            "the name of an environment variable must not be empty or contain `=`",
+        ));
+    }
+    let env: Vec<String> = exec
+        .env
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
+    if exec.command.iter().chain(&env).any(|word| word.contains('\0')) {
+        return Err(invalid(
+            "arguments and environment variables must not contain NUL",
+        ));
+    }
+    let stdin = BASE64.decode(&exec.stdin_base64);
+    let stdin = stdin.map_err(|error| invalid(format!("`stdin_base64` is not Base64: {error}")))?;
+    if stdin.len() > MAX_STDIN_BYTES {
+        let message = format!("standard input is limited to {} KiB", MAX_STDIN_BYTES >> 10);
+        return Err(invalid(message).hint("copy larger data with `hearth vm cp`"));
+    }
+    let timeout_s = exec.timeout_s.unwrap_or(DEFAULT_EXEC_TIMEOUT_S);
+    if !(1..=MAX_EXEC_TIMEOUT_S).contains(&timeout_s) {
+        return Err(invalid(format!(
+            "the timeout must be 1 to {MAX_EXEC_TIMEOUT_S} seconds"
+        )));
+    }
+    Ok(ExecStart {
+        command: exec.command,
+        env,
+        stdin,
+        timeout_s,
+    })
+}
+
+fn wire(report: ExecReport) -> Exec {
+    let mut exec = Exec::default();
+    exec.pid = report.pid;
+    exec.state = match report.state() {
+        exec_report::State::Running => ExecState::Running,
+        exec_report::State::Exited => ExecState::Exited,
+        exec_report::State::TimedOut => ExecState::TimedOut,
+        exec_report::State::Killed => ExecState::Killed,
+    };
+    (exec.exit_code, exec.signal, exec.truncated) = (report.exit_code, report.signal, report.truncated);
+    exec.stdout_base64 = BASE64.encode(report.stdout);
+    exec.stderr_base64 = BASE64.encode(report.stderr);
+    exec
+}

@@ -1,0 +1,190 @@
+//! A VM's firmware and devices: their defaults at creation, and their validation.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::OpContext;
+use plasmavmc_client::hardware::{
+    BootDevice, DiskBus, Firmware, GuestOs, ImageDefaults, MAX_CDROM_DRIVES, NicModel,
+};
+use plasmavmc_client::settings::{VmConfig, VmSettings};
+use plasmavmc_core::{Hypervisor, VmRequest};
+
+use crate::vm::invalid;
+use crate::{App, image};
+
+/// Enough for the installers of the common Linux distributions.
+const INSTALLER_MEMORY_BYTES: u64 = 2 << 30;
+/// OVMF does not start with less.
+const MIN_UEFI_MEMORY_BYTES: u64 = 128 << 20;
+
+/// What Windows 11 requires, and devices that its installer has drivers for.
+fn windows_preset() -> ImageDefaults {
+    let mut preset = ImageDefaults::default();
+    preset.vcpus = Some(2);
+    preset.memory_bytes = Some(4 << 30);
+    preset.settings.firmware = Some(Firmware::Uefi);
+    preset.settings.secure_boot = Some(true);
+    preset.settings.tpm = Some(true);
+    preset.settings.disk_bus = Some(DiskBus::Sata);
+    preset.settings.nic_model = Some(NicModel::E1000);
+    preset
+}
+
+/// Completes a user's request from its image, then from the preset of its operating system.
+///
+/// Clones and restored VMs do not pass here: they keep the hardware that their system was installed on.
+pub async fn with_defaults(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    request: VmConfig,
+) -> Result<VmConfig, ApiError> {
+    let scope = app.in_project(ctx, "vmc.vm.create", project)?;
+    let mut of_image = ImageDefaults::default();
+    let mut boots = Some(request.image.as_str()).filter(|image| !image.is_empty());
+    if let Some(name) = &request.boot_volume {
+        // A missing volume or image is reported by the creation.
+        let volume = match crate::volume::find(&scope, name).await {
+            Err(error) if error.kind == ErrorKind::NotFound => None,
+            found => Some(found?),
+        };
+        if let Some(origin) = volume.and_then(|volume| volume.value.image)
+            && let Some(image) = image::resolve(&scope, origin.name.as_str()).await?
+            && image.value.id == origin.id
+        {
+            of_image.settings = image.value.defaults.settings;
+        }
+    } else {
+        boots = boots.or(request.cdroms.first().map(String::as_str));
+    }
+    if let Some(name) = boots
+        && let Some(image) = image::resolve(&scope, name).await?
+    {
+        of_image = image.value.defaults;
+    }
+    let request = completed(request, &of_image);
+    if request.data_disks.is_some() {
+        // They can be detached, and then outlive the VM.
+        app.in_project(ctx, "vmc.volume.create", project)?;
+    }
+    Ok(request)
+}
+
+fn completed(mut request: VmConfig, of_image: &ImageDefaults) -> VmConfig {
+    // The other hypervisors boot a kernel directly, whatever firmware the disk was made for.
+    let has_firmware = ["", Hypervisor::KVM.as_str()].contains(&request.hypervisor.as_str());
+    if has_firmware {
+        request.settings.inherit_hardware(&of_image.settings);
+        request
+            .data_disks
+            .get_or_insert_with(|| of_image.data_disks.clone());
+    }
+    request.data_disks.take_if(|disks| disks.is_empty());
+    let windows = request.settings.os == Some(GuestOs::Windows);
+    let mut preset = ImageDefaults::default();
+    if windows {
+        preset = windows_preset();
+    } else if !request.cdroms.is_empty() {
+        preset.memory_bytes = Some(INSTALLER_MEMORY_BYTES);
+    }
+    request.settings.inherit_hardware(&preset.settings);
+    if windows || !request.cdroms.is_empty() {
+        // Drives cannot be hot-plugged, and an installer may ask for a CD with drivers.
+        request.settings.cdrom_drives.get_or_insert(MAX_CDROM_DRIVES);
+    }
+    if std::mem::take(&mut request.default_vcpus) {
+        request.vcpus = of_image.vcpus.or(preset.vcpus).unwrap_or(request.vcpus);
+    }
+    if std::mem::take(&mut request.default_memory) {
+        let memory_bytes = of_image.memory_bytes.or(preset.memory_bytes);
+        request.memory_bytes = memory_bytes.unwrap_or(request.memory_bytes);
+    }
+    request
+}
+
+pub fn validate(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError> {
+    if settings.has_custom_hardware() && vm.hypervisor != Hypervisor::KVM {
+        let message = format!(
+            "a VM on {} cannot have UEFI, a TPM, CD-ROM drives, a boot order, SATA, e1000 or Windows",
+            vm.hypervisor.as_str()
+        );
+        return Err(invalid(message).hint("use the hypervisor `kvm`, or omit those settings"));
+    }
+    if settings.has_secure_boot() && settings.firmware == Some(Firmware::Bios) {
+        return Err(invalid("Secure Boot needs the firmware `uefi`, not `bios`")
+            .hint("give `--firmware uefi` or `--secure-boot=false`"));
+    }
+    if settings.has_uefi() && vm.resources.memory_bytes < MIN_UEFI_MEMORY_BYTES {
+        let message = format!(
+            "a VM with UEFI needs at least {} MiB of memory",
+            MIN_UEFI_MEMORY_BYTES >> 20
+        );
+        return Err(invalid(message).hint("give it more with `--memory`"));
+    }
+    let drives = settings.cdrom_drives.unwrap_or(0);
+    if drives > MAX_CDROM_DRIVES {
+        return Err(invalid(format!(
+            "a VM has at most {MAX_CDROM_DRIVES} CD-ROM drives, not {drives}"
+        )));
+    }
+    match settings.boot_order[..] {
+        [BootDevice::Cdrom] if drives == 0 => Err(invalid(
+            "the boot order is `cdrom`, but the VM has no CD-ROM drive",
+        )
+        .hint("add `disk` to the boot order, or give the VM a CD")),
+        [] | [_] => Ok(()),
+        [first, second] if first != second => Ok(()),
+        _ => Err(invalid("the boot order names a device twice").hint("give for example `disk,cdrom`")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn complete(mut request: Value, image: Value) -> Value {
+        request["name"] = "a".into();
+        let mut config: VmConfig = serde_json::from_value(request.clone()).unwrap();
+        config.default_vcpus = request.get("vcpus").is_none();
+        config.default_memory = request.get("memory_bytes").is_none();
+        let config = completed(config, &serde_json::from_value(image).unwrap());
+        json!([config.vcpus, config.memory_bytes >> 20, config.settings])
+    }
+
+    #[test]
+    fn the_request_wins_over_the_image_and_the_image_over_the_preset() {
+        assert_eq!(complete(json!({}), json!({})), json!([1, 256, {}]));
+        let appliance = json!({ "vcpus": 4, "memory_bytes": 1 << 30, "settings": { "firmware": "uefi", "secure_boot": true } });
+        assert_eq!(
+            complete(json!({ "vcpus": 1 }), appliance.clone()),
+            json!([1, 1024, { "firmware": "uefi", "secure_boot": true }])
+        );
+        assert_eq!(
+            complete(json!({ "settings": { "firmware": "bios" } }), appliance.clone()),
+            json!([4, 1024, { "firmware": "bios" }])
+        );
+        assert_eq!(
+            complete(json!({ "hypervisor": "firecracker" }), appliance),
+            json!([4, 1024, {}])
+        );
+        let devices = |mut settings: Value| {
+            for (name, value) in [("os", "windows"), ("disk_bus", "sata"), ("nic_model", "e1000")] {
+                settings[name] = value.into();
+            }
+            settings["cdrom_drives"] = 2.into();
+            json!([2, 4096, settings])
+        };
+        assert_eq!(
+            complete(json!({ "settings": { "os": "windows" } }), json!({})),
+            devices(json!({ "firmware": "uefi", "secure_boot": true, "tpm": true }))
+        );
+        assert_eq!(
+            complete(
+                json!({}),
+                json!({ "settings": { "os": "windows", "firmware": "bios", "tpm": false } })
+            ),
+            devices(json!({ "firmware": "bios", "tpm": false }))
+        );
+    }
+}

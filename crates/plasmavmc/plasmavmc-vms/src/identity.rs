@@ -1,0 +1,142 @@
+//! Gives a restored or rolled-back VM the identity that its disks were saved with.
+
+use std::net::Ipv4Addr;
+
+use hearth_service::error::ApiError;
+use hearth_types::VmId;
+use plasmavmc_core::nic::MacAddress;
+use plasmavmc_core::{Desired, NetworkMode};
+use plasmavmc_store::identity::{Identity, SavedNic, serial};
+use plasmavmc_store::port::Port;
+use plasmavmc_store::port_claims::{Claims, claims_of};
+use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::vm::VmView;
+use plasmavmc_store::{Store, encode, keys, unchanged};
+
+use crate::nic::draft::check_addresses;
+use crate::{App, Scope};
+
+/// Changes `after`, the next record of an existing VM. Returns what must be written with it.
+pub async fn restore(
+    app: &App,
+    scope: &Scope<'_>,
+    before: &VmView,
+    after: &mut VmRecord,
+    identity: &Identity,
+) -> Result<WriteSet, ApiError> {
+    let old = &before.record.value;
+    after.inherit(identity);
+    let mut nics = identity.nics.clone();
+    // Only secondary NICs can be replaced while the node has them.
+    nics.retain(|nic| nic.index > 0 || before.stays_off());
+    restore_nics(app, scope, after, &nics).await?;
+    for (was, mut port) in old.ports().into_iter().zip(after.ports()) {
+        if port != was && !before.stays_off() {
+            port.options.serial = after.generation;
+            after.set_port(port);
+            after.nics.retired.push(was);
+        }
+    }
+    let claims = scope
+        .store
+        .claim_updates(old.id, &old.port_claims(), &after.port_claims())
+        .await?;
+    Ok(claims.and(restore_serials(scope.store, after, identity).await?))
+}
+
+/// Gives the VM's volumes their serial numbers. Returns the changes of their records.
+pub async fn restore_serials(
+    store: &Store,
+    vm: &mut VmRecord,
+    identity: &Identity,
+) -> Result<WriteSet, ApiError> {
+    let mut write_set = WriteSet::default();
+    let before = vm.clone();
+    for volume in &mut vm.volumes {
+        let saved = if volume.boot {
+            identity.root_serial.as_ref()
+        } else {
+            identity.serials.get(&volume.name)
+        };
+        if let Some(saved) = saved.filter(|saved| !before.has_serial(saved))
+            && let Some(mut stored) = store.volume(vm.project_id, volume.id).await?
+        {
+            volume.serial = (*saved != serial(volume.id, None)).then(|| saved.clone());
+            stored.value.volume.serial.clone_from(&volume.serial);
+            let key = keys::volume(vm.project_id, volume.id);
+            write_set.guards.push(unchanged(&key, stored.revision));
+            write_set.writes.push(encode(&key, &stored.value)?);
+        }
+    }
+    Ok(write_set)
+}
+
+/// Gives the VM's ports those saved addresses and MAC addresses that are free. The caller claims them.
+pub async fn restore_nics(
+    app: &App,
+    scope: &Scope<'_>,
+    vm: &mut VmRecord,
+    saved: &[SavedNic],
+) -> Result<(), ApiError> {
+    let mode = vm.placed.network_mode;
+    for mut port in vm.ports() {
+        let Some(saved) = saved.iter().find(|saved| saved.matches(&port)) else {
+            continue;
+        };
+        let address = saved.address.filter(|address| *address != port.address);
+        if let Some(next) = address.and_then(|address| with_address(app, &port, mode, address))
+            && is_free(scope, vm, &next).await?
+        {
+            port = next;
+        }
+        if port.mac() != saved.mac
+            && let Some(next) = with_mac(app, &port, mode, saved.mac)
+            && is_free(scope, vm, &next).await?
+        {
+            port = next;
+        }
+        vm.set_port(port);
+    }
+    Ok(())
+}
+
+fn with_address(app: &App, port: &Port, mode: NetworkMode, address: Ipv4Addr) -> Option<Port> {
+    let mut next = Port {
+        address,
+        ..port.clone()
+    };
+    if mode == NetworkMode::User {
+        return app
+            .config()
+            .user_network
+            .is_guest_address(address)
+            .then_some(next);
+    }
+    // It must be an address that the user could have chosen.
+    next.options.fixed_address = true;
+    check_addresses(app, &next).ok()?;
+    next.options.fixed_address = port.options.fixed_address;
+    if port.options.ipv6.is_some() {
+        next.derive_ipv6(app.config().routed_network6);
+    }
+    Some(next)
+}
+
+/// A guest finds its NIC by the MAC address, so that stays even where the address that it was generated from cannot. Each
+/// routed NIC is alone on its link.
+fn with_mac(app: &App, port: &Port, mode: NetworkMode, mac: MacAddress) -> Option<Port> {
+    let mut next = port.clone();
+    next.options.mac = Some(mac).filter(|mac| *mac != MacAddress::derived(port.address));
+    let is_possible = mode == NetworkMode::Routed && (port.bridge().is_none() || !mac.is_reserved());
+    (is_possible && check_addresses(app, &next).is_ok()).then_some(next)
+}
+
+async fn is_free(scope: &Scope<'_>, vm: &VmRecord, port: &Port) -> Result<bool, ApiError> {
+    let claims = claims_of(vm.project_id, vm.id, std::slice::from_ref(port));
+    Ok(scope
+        .store
+        .claim_changes(vm.id, &Claims::new(), &claims)
+        .await?
+        .is_ok())
+}

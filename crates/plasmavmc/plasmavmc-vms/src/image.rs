@@ -1,0 +1,278 @@
+//! Images: who sees which, publishing, deletion.
+//!
+//! An image is public or belongs to one project. A name means the project's own image first, then the public one.
+
+use chainfire_client::Retry;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, ProjectId};
+use iam_client::OpContext;
+use plasmavmc_client::images::{ImageName, ImageSource, ProjectImage, ProjectImageList};
+use plasmavmc_client::types::{Image, ImageList};
+use plasmavmc_hub::image_replication::drop_bytes;
+use plasmavmc_hub::images::ImageFiles;
+use plasmavmc_store::records::ImageRecord;
+use plasmavmc_store::{Store, Stored, unchanged};
+
+use crate::idempotency::{IdempotencyKey, Once};
+use crate::{App, Scope, wire};
+
+fn no_image(name: &str) -> ApiError {
+    ApiError::new(ErrorKind::NotFound, format!("image `{name}` not found"))
+        .hint("list images with `hearth image list`")
+}
+
+fn contended(name: &str) -> ApiError {
+    let message = format!("too many concurrent changes to image `{name}`");
+    ApiError::new(ErrorKind::Unavailable, message).hint("try again")
+}
+
+pub fn project_image(record: &ImageRecord) -> ProjectImage {
+    ProjectImage {
+        name: record
+            .dotted_name
+            .clone()
+            .unwrap_or_else(|| record.name.clone().into()),
+        public: record.project.is_none(),
+        source: record.source.clone().map(|source| ImageSource {
+            formats: source.formats,
+            sha256: source.sha256,
+        }),
+        warnings: record.warnings.clone(),
+        kind: record.kind,
+        defaults: record.defaults.clone(),
+        ..wire::image(record).into()
+    }
+}
+
+/// The project, for a caller with `action` there or with `cluster_action` on the root. The latter keeps custom roles
+/// working that were written to manage images before projects had any.
+pub fn project_scope<'a>(
+    app: &'a App,
+    ctx: &OpContext,
+    project: &str,
+    action: &'static str,
+    cluster_action: &'static str,
+) -> Result<Scope<'a>, ApiError> {
+    app.in_project(ctx, action, project).or_else(|denied| {
+        let found = project
+            .parse()
+            .ok()
+            .and_then(|name| app.authorizer().project(&name));
+        match (found, app.in_cluster(ctx, cluster_action)) {
+            (Some(project), Ok(store)) => Ok(Scope { store, project }),
+            _ => Err(denied),
+        }
+    })
+}
+
+/// The image of that name in a project, or with `None` among the public ones.
+async fn find(
+    store: &Store,
+    project: Option<ProjectId>,
+    name: &str,
+) -> Result<Option<Stored<ImageRecord>>, ApiError> {
+    match name.parse::<ImageName>() {
+        Ok(name) => Ok(store.image_by_name(project, name.label()).await?),
+        Err(_) => Ok(None),
+    }
+}
+
+/// The image that a name means in a project. Everything that uses an image finds it here.
+pub async fn resolve(scope: &Scope<'_>, name: &str) -> Result<Option<Stored<ImageRecord>>, ApiError> {
+    match find(scope.store, Some(scope.project.id), name).await? {
+        Some(own) => Ok(Some(own)),
+        None => find(scope.store, None, name).await,
+    }
+}
+
+async fn visible<T>(
+    store: &Store,
+    project: Option<ProjectId>,
+    view: fn(&ImageRecord) -> T,
+) -> Result<Vec<T>, ApiError> {
+    let images = store.images().await?;
+    let shown =
+        |image: &&ImageRecord| !image.deleting && (image.project.is_none() || image.project == project);
+    Ok(images
+        .iter()
+        .map(|image| &image.value)
+        .filter(shown)
+        .map(view)
+        .collect())
+}
+
+pub async fn list(app: &App, ctx: &OpContext) -> Result<ImageList, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.image.list")?;
+    let items = visible(store, None, wire::image).await?;
+    Ok(ImageList { items })
+}
+
+pub async fn list_in_project(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+) -> Result<ProjectImageList, ApiError> {
+    let scope = project_scope(app, ctx, project, "vmc.projectimage.list", "vmc.image.import")?;
+    let items = visible(scope.store, Some(scope.project.id), project_image).await?;
+    Ok(ProjectImageList { items })
+}
+
+pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<Image, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.image.list")?;
+    let image = find(store, None, name).await?.ok_or_else(|| no_image(name))?;
+    Ok(wire::image(&image.value))
+}
+
+pub async fn get_in_project(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    name: &str,
+) -> Result<ProjectImage, ApiError> {
+    let scope = project_scope(app, ctx, project, "vmc.projectimage.list", "vmc.image.import")?;
+    let image = resolve(&scope, name).await?.ok_or_else(|| no_image(name))?;
+    Ok(project_image(&image.value))
+}
+
+/// Publishes a project's image, or moves a public one into the project. VMs and volumes made from it are not affected.
+pub async fn set_public(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    name: &str,
+    public: bool,
+    key: &IdempotencyKey,
+) -> Result<ProjectImage, ApiError> {
+    let own = Some(app.in_project(ctx, "vmc.projectimage.list", project)?.project.id);
+    let store = app.in_cluster(ctx, "vmc.image.publish")?;
+    let (from, to, call) = if public {
+        (own, None, "publish_image")
+    } else {
+        (None, own, "unpublish_image")
+    };
+    let once = Once::new(store, own, key, call, &name)?;
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(earlier) = once.earlier().await? {
+            return Ok(earlier);
+        }
+        let source = find(store, from, name)
+            .await?
+            .filter(|image| !image.value.deleting);
+        match (source, find(store, to, name).await?) {
+            (None, None) => return Err(no_image(name)),
+            (None, Some(done)) => {
+                let answer = project_image(&done.value);
+                if once
+                    .keep(&answer, vec![unchanged(&done.value.key(), done.revision)])
+                    .await?
+                {
+                    return Ok(answer);
+                }
+            }
+            // It moved between the two reads.
+            (Some(image), Some(other)) if image.value.id == other.value.id => {}
+            (Some(_), Some(_)) => {
+                let message =
+                    format!("image `{name}` exists both as a public image and in project `{project}`");
+                return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+                    .hint("delete one of them, or import the file under another name"));
+            }
+            (Some(image), None) => {
+                // Servers that predate private images drop their copy when the public record goes.
+                if !public && !app.images().path(&image.value.sha256).exists() {
+                    let message = format!("this server has no copy of image `{name}` yet");
+                    return Err(ApiError::new(ErrorKind::Unavailable, message).hint("try again in a moment"));
+                }
+                let moved = ImageRecord {
+                    project: to,
+                    ..image.value.clone()
+                };
+                let answer = project_image(&moved);
+                if store.move_image(&image, &moved, once.write_set(&answer)?).await? {
+                    tracing::info!(image = name, project, public, "image visibility changed");
+                    return Ok(answer);
+                }
+            }
+        }
+    }
+    Err(contended(name))
+}
+
+pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
+    let store = app.in_cluster(ctx, "vmc.image.delete")?;
+    delete_from(app, store, None, name, key).await
+}
+
+pub async fn delete_in_project(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    name: &str,
+    key: &IdempotencyKey,
+) -> Result<(), ApiError> {
+    let scope = project_scope(app, ctx, project, "vmc.projectimage.delete", "vmc.image.delete")?;
+    delete_from(app, scope.store, Some(scope.project.id), name, key).await
+}
+
+/// Deletes an image that no VM was made from. It is marked first, so that no VM can be made from it during the search
+/// for its users.
+async fn delete_from(
+    app: &App,
+    store: &Store,
+    project: Option<ProjectId>,
+    name: &str,
+    key: &IdempotencyKey,
+) -> Result<(), ApiError> {
+    let once = Once::new(store, project, key, "delete_image", &name)?;
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(()) = once.earlier().await? {
+            return Ok(());
+        }
+        let image = find(store, project, name).await?.ok_or_else(|| no_image(name))?;
+        let Some(marked) = store.mark_image(&image, true).await? else {
+            continue;
+        };
+        if let Some(in_use) = in_use(store, &marked.value, name).await? {
+            store.mark_image(&marked, false).await?;
+            return Err(in_use);
+        }
+        let _changing = app.images().changing.lock().await;
+        if store.remove_image(&marked, once.write_set(&())?).await? {
+            return drop_bytes(app.images(), store, &marked.value.sha256).await;
+        }
+    }
+    Err(contended(name))
+}
+
+/// The error that keeps an image from being deleted, if something uses it.
+async fn in_use(store: &Store, image: &ImageRecord, name: &str) -> Result<Option<ApiError>, ApiError> {
+    // An image that was public once may have users in other projects, whose names its owner must not learn.
+    let describe = |kind: &str, user: &Name, project: &Name, id: ProjectId| match image.project {
+        Some(owner) if owner != id => format!("a {kind} of another project"),
+        _ => format!("{kind} `{user}` of project `{project}`"),
+    };
+    let refusal =
+        |message: String, hint: &str| Some(ApiError::new(ErrorKind::FailedPrecondition, message).hint(hint));
+    if let Some(vm) = store.user_of_image(image.id).await? {
+        let user = describe("VM", &vm.name, &vm.project, vm.project_id);
+        let in_drive = vm.cdroms.values().any(|cd| cd.id == image.id);
+        return Ok(refusal(
+            format!("image `{name}` is in use by {user}"),
+            if in_drive {
+                "eject it with `hearth vm cdrom eject`"
+            } else {
+                "delete that VM first"
+            },
+        ));
+    }
+    if let Some(volume) = store.volume_of_image(image.id).await? {
+        let user = describe("volume", &volume.name, &volume.project, volume.project_id);
+        return Ok(refusal(
+            format!("{user} is being created from image `{name}`"),
+            "try again when it has been created",
+        ));
+    }
+    crate::image_contents::part_of_appliance(store, image).await
+}

@@ -1,0 +1,122 @@
+//! What an import found in an image, as its record holds it: its kind, the defaults of its VMs, and an appliance's data disks.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::ImageId;
+use plasmavmc_client::hardware::{DataDisk, Firmware, GuestOs, ImageDefaults, ImageKind};
+use plasmavmc_client::images::ImageName;
+use plasmavmc_client::settings::VmSettings;
+use plasmavmc_hub::images::{Inspected, InspectedDisk};
+use plasmavmc_image::{Kind, Requirements};
+use plasmavmc_store::Store;
+use plasmavmc_store::records::ImageRecord;
+
+use crate::media::data_disk_name;
+use crate::vm::invalid;
+
+fn defaults(needs: &Requirements) -> ImageDefaults {
+    let mut defaults = ImageDefaults::default();
+    defaults.vcpus = needs.vcpus;
+    defaults.memory_bytes = needs.memory_bytes.map(|bytes| bytes.next_multiple_of(1 << 20));
+    let settings = &mut defaults.settings;
+    // An installed Windows keeps what it was installed with, and not what the preset gives to a new one.
+    let stated = |on: bool| (on || needs.windows).then_some(on);
+    settings.firmware = stated(needs.uefi).map(|uefi| if uefi { Firmware::Uefi } else { Firmware::Bios });
+    settings.secure_boot = stated(needs.secure_boot);
+    settings.tpm = stated(needs.tpm);
+    settings.os = needs.windows.then_some(GuestOs::Windows);
+    defaults
+}
+
+/// The defaults of an image of a VM's root disk: the firmware and devices that its system was installed on.
+pub fn defaults_of_vm(settings: &VmSettings) -> ImageDefaults {
+    let mut of_vm = defaults(&Requirements {
+        uefi: settings.has_uefi(),
+        secure_boot: settings.has_secure_boot(),
+        tpm: settings.tpm == Some(true),
+        windows: settings.os == Some(GuestOs::Windows),
+        ..Requirements::default()
+    });
+    of_vm.settings.inherit_hardware(settings);
+    of_vm
+}
+
+/// Completes the record of a new image. Returns those of its data disks, which are images of their own.
+pub fn describe(record: &mut ImageRecord, inspected: &Inspected) -> Result<Vec<ImageRecord>, ApiError> {
+    record.kind = match inspected.kind {
+        Kind::Disk => ImageKind::Disk,
+        Kind::Iso => ImageKind::Iso,
+        Kind::HybridIso => ImageKind::HybridIso,
+    };
+    let mut of_vms = defaults(&inspected.requirements);
+    let owner = record
+        .dotted_name
+        .clone()
+        .unwrap_or_else(|| record.name.clone().into());
+    let mut images = Vec::new();
+    for (index, InspectedDisk { file, size_bytes }) in inspected.data_disks.iter().enumerate() {
+        let name = data_disk_name(owner.as_str(), index);
+        of_vms
+            .data_disks
+            .push(DataDisk::new(file.as_ref().map(|_| name.clone()), *size_bytes));
+        let Some(file) = file else { continue };
+        let name: ImageName = name.parse().map_err(|_| {
+            invalid(format!(
+                "the appliance's data disk would be named `{name}`, which is too long"
+            ))
+            .hint("choose a shorter name with --name")
+        })?;
+        images.push(ImageRecord {
+            id: ImageId::from_uuid(uuid::Uuid::now_v7()),
+            name: name.label().clone(),
+            format: file.format,
+            sha256: file.sha256.clone(),
+            size_bytes: file.size_bytes,
+            virtual_size_bytes: *size_bytes,
+            dotted_name: name.as_str().contains('.').then_some(name),
+            warnings: Vec::new(),
+            kind: ImageKind::Disk,
+            ..record.clone()
+        });
+    }
+    if record.defaults.is_empty() {
+        record.defaults = of_vms;
+    }
+    Ok(images)
+}
+
+/// The error for a data disk whose name another image has, if there is one.
+pub async fn name_conflict(store: &Store, data_disks: &[ImageRecord]) -> Result<Option<ApiError>, ApiError> {
+    for disk in data_disks {
+        if store.image_by_name(disk.project, &disk.name).await?.is_some() {
+            let message = format!(
+                "the appliance's data disk needs the name `{}`, but an image has it",
+                disk.name
+            );
+            let hint = "choose another name, or delete that image first";
+            return Ok(Some(ApiError::new(ErrorKind::AlreadyExists, message).hint(hint)));
+        }
+    }
+    Ok(None)
+}
+
+/// The error that keeps a data disk from being deleted before its appliance.
+pub async fn part_of_appliance(store: &Store, image: &ImageRecord) -> Result<Option<ApiError>, ApiError> {
+    let is_this = |disk: &DataDisk| {
+        disk.image
+            .as_ref()
+            .is_some_and(|name| name.replace('.', "-") == image.name.as_str())
+    };
+    let images = store.images().await?;
+    let mut siblings = images
+        .iter()
+        .map(|other| &other.value)
+        .filter(|other| other.project == image.project);
+    let appliance = siblings.find(|other| other.defaults.data_disks.iter().any(is_this));
+    Ok(appliance.map(|appliance| {
+        let message = format!(
+            "image `{}` is a data disk of image `{}`",
+            image.name, appliance.name
+        );
+        ApiError::new(ErrorKind::FailedPrecondition, message).hint("delete that image first")
+    }))
+}

@@ -1,0 +1,82 @@
+//! Making an image of a VM's root disk.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::OpContext;
+use plasmavmc_client::contents::ImageCreate;
+use plasmavmc_client::images::{ImageName, ProjectImage};
+use plasmavmc_client::types::ImageFormat;
+use plasmavmc_hub::images::{ImageFiles, Incoming, blocking};
+use plasmavmc_hub::transfer::{Export, ExportOptions, Extent, Item};
+use plasmavmc_image::Qcow2Writer;
+
+use crate::App;
+use crate::idempotency::{IdempotencyKey, Once};
+use crate::image::project_image;
+use crate::image_import::{new_record, refused, register};
+use crate::vm::{find, invalid};
+
+/// Copies the disk, then records the image. Nothing is left of a request that is interrupted.
+pub async fn create(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    request: &ImageCreate,
+    key: &IdempotencyKey,
+) -> Result<ProjectImage, ApiError> {
+    let scope = app.in_project(ctx, "vmc.projectimage.import", project)?;
+    // Whoever can use the image can read the disk.
+    app.in_project(ctx, "vmc.vm.backup", project)?;
+    let (store, project) = (scope.store, Some(scope.project.id));
+    let name: ImageName = request
+        .name
+        .parse()
+        .map_err(|error| invalid(format!("{error}")))?;
+    let once = Once::new(store, project, key, "create_image", request)?;
+    if let Some(earlier) = once.earlier().await? {
+        return Ok(earlier);
+    }
+    if store.image_by_name(project, name.label()).await?.is_some() {
+        let message = format!("an image named `{name}` already exists");
+        return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+            .hint("choose another name, or delete that image first"));
+    }
+    let vm = find(&scope, &request.vm).await?.record.value;
+    vm.check_not_held()?;
+    let options = ExportOptions {
+        only: Some(Item::Root),
+        ..ExportOptions::default()
+    };
+    let export = app.hub().export_vm(&vm, options).await?;
+    let unclean = export.running && !export.frozen;
+    let file = write_qcow2(app.images(), export).await?;
+    let sha256 = file.sha256.clone();
+    let inspected = app.images().inspect(file, Some(ImageFormat::Qcow2)).await;
+    let mut inspected = inspected.map_err(refused)?;
+    inspected.warnings.extend(unclean.then(|| {
+        format!(
+            "it was made while VM `{}` was running, so its file systems are as after a power failure",
+            vm.name
+        )
+    }));
+    let mut record = new_record(&name, project, &sha256, &inspected);
+    record.defaults = crate::image_contents::defaults_of_vm(&vm.settings);
+    register(app, store, &once, (&name, record), inspected, project_image).await
+}
+
+async fn write_qcow2(files: &ImageFiles, mut export: Export) -> Result<Incoming, ApiError> {
+    let (mut incoming, file) = files.begin().map_err(|error| refused(error.into()))?;
+    let writer = Qcow2Writer::new(file, export.first_size());
+    let mut writer = writer.map_err(|error| refused(error.into()))?;
+    while let Some((_, offset, extent)) = export.next().await? {
+        if let Extent::Data(data) = extent {
+            let written = blocking(move || writer.write(offset, &data).map(|()| writer));
+            writer = written.await.map_err(refused)?;
+            files.check_size(writer.file_bytes()).map_err(refused)?;
+        }
+    }
+    let finished = blocking(move || {
+        writer.finish()?;
+        incoming.measure().map(|()| incoming)
+    });
+    finished.await.map_err(refused)
+}

@@ -1,0 +1,161 @@
+//! Importing an image that the server downloads, for clients that cannot do so themselves, such as browsers.
+//!
+//! The server can reach addresses that tenants must not. So a project's members may download only catalog images from
+//! their publishers, and any other URL needs `vmc.image.import` on the cluster.
+
+use std::time::Duration;
+
+use futures::StreamExt;
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::OpContext;
+use plasmavmc_client::checksum::{self, Algorithm, Checksum};
+use plasmavmc_client::image_catalog::{self, CatalogImageList, ImageDownload};
+use plasmavmc_client::images::{ImageName, ProjectImage};
+use plasmavmc_hub::images::{Incoming, MAX_SILENCE};
+use sha2::{Digest, Sha512};
+
+use crate::App;
+use crate::idempotency::{IdempotencyKey, Once};
+use crate::image::{project_image, project_scope};
+use crate::image_import::{new_record, refused, register};
+use crate::vm::invalid;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+
+pub fn catalog(app: &App, ctx: &OpContext) -> Result<CatalogImageList, ApiError> {
+    app.in_cluster(ctx, "vmc.image.list")?;
+    let items = image_catalog::images(None);
+    Ok(CatalogImageList { items })
+}
+
+pub async fn download(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    request: &ImageDownload,
+    key: &IdempotencyKey,
+) -> Result<ProjectImage, ApiError> {
+    let scope = project_scope(app, ctx, project, "vmc.projectimage.import", "vmc.image.import")?;
+    let checksum_is_url = request.checksum.as_deref().is_some_and(is_url);
+    if request.url.is_some() || request.mirror.is_some() || checksum_is_url {
+        app.in_cluster(ctx, "vmc.image.import")?;
+    }
+    let name = request
+        .name
+        .parse::<ImageName>()
+        .map_err(|error| invalid(error.to_string()))?;
+    let (url, checksum) = locate(request)?;
+    let project = Some(scope.project.id);
+    let once = Once::new(scope.store, project, key, "download_image", request)?;
+    if let Some(earlier) = once.earlier().await? {
+        return Ok(earlier);
+    }
+    let checksum = match checksum {
+        Some(value) => Some(resolve(&value, &checksum::url_file_name(&url)).await?),
+        None => None,
+    };
+    let received = receive(app, &url, checksum).await?;
+    let sha256 = received.sha256.clone();
+    let inspected = app.images().inspect(received, None).await.map_err(refused)?;
+    let record = new_record(&name, project, &sha256, &inspected);
+    register(app, scope.store, &once, (&name, record), inspected, project_image).await
+}
+
+fn is_url(text: &str) -> bool {
+    let text = text.trim();
+    text.starts_with("https://") || text.starts_with("http://")
+}
+
+/// The file's URL, and its checksum or that of a checksum file.
+fn locate(request: &ImageDownload) -> Result<(String, Option<String>), ApiError> {
+    let checksum = request.checksum.clone();
+    let (url, checksum) = match (&request.url, &request.catalog, &request.mirror) {
+        (Some(url), None, None) => (url.clone(), checksum),
+        (None, Some(name), mirror) => {
+            let image = image_catalog::find(name, mirror.as_deref()).ok_or_else(|| {
+                invalid(format!("the catalog has no image `{name}`"))
+                    .hint("list its images with `hearth image catalog`")
+            })?;
+            (image.url, checksum.or(Some(image.checksum_url)))
+        }
+        _ => {
+            return Err(invalid(
+                "specify either `url`, or `catalog` with an optional `mirror`",
+            ));
+        }
+    };
+    if url.starts_with("https://") || (url.starts_with("http://") && checksum.is_some()) {
+        return Ok((url, checksum));
+    }
+    Err(invalid(format!("`{url}` cannot be downloaded securely"))
+        .hint("use an https:// URL, or http:// together with a checksum"))
+}
+
+async fn resolve(value: &str, file_name: &str) -> Result<Checksum, ApiError> {
+    let value = value.trim();
+    let unusable = |why| invalid(format!("the checksum `{}` {why}", value.escape_debug()));
+    if !is_url(value) {
+        return checksum::select(value, None, file_name).map_err(unusable);
+    }
+    let mut response = get(value, value.starts_with("https://")).await?;
+    let mut bytes = Vec::new();
+    while let Some(chunk) = response.chunk().await.map_err(|error| failed(value, &error))? {
+        bytes.extend_from_slice(&chunk);
+        if bytes.len() > checksum::MAX_FILE_BYTES {
+            return Err(unusable("is larger than 1 MiB".to_owned()));
+        }
+    }
+    checksum::select(&checksum::decode(&bytes), None, file_name).map_err(unusable)
+}
+
+async fn receive(app: &App, url: &str, checksum: Option<Checksum>) -> Result<Incoming, ApiError> {
+    let response = get(url, checksum.is_none()).await?;
+    let algorithm = checksum.as_ref().map(|checksum| checksum.algorithm);
+    let mut sha512 = (algorithm == Some(Algorithm::Sha512)).then(Sha512::new);
+    let body = response.bytes_stream().inspect(|chunk| {
+        if let (Some(hash), Ok(chunk)) = (&mut sha512, chunk) {
+            hash.update(chunk);
+        }
+    });
+    let received = app.images().receive_unverified(body).await.map_err(refused)?;
+    let actual = sha512.map_or_else(|| received.sha256.clone(), |hash| hex::encode(hash.finalize()));
+    match checksum {
+        Some(Checksum { algorithm, digest }) if digest != actual => {
+            let message = format!("the file's {algorithm} is {actual}, not {digest}");
+            Err(invalid(message).hint("a checksum applies to the file as downloaded, before unpacking"))
+        }
+        _ => Ok(received),
+    }
+}
+
+/// `https_only` also applies to redirects.
+async fn get(url: &str, https_only: bool) -> Result<reqwest::Response, ApiError> {
+    // This fails only if a provider is installed already.
+    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+    let client = reqwest::Client::builder()
+        .https_only(https_only)
+        .connect_timeout(CONNECT_TIMEOUT)
+        .read_timeout(MAX_SILENCE)
+        .build()
+        .map_err(|error| failed(url, &error))?;
+    let response = client.get(url).send().await;
+    let response = response.map_err(|error| failed(url, &error))?;
+    let status = response.status();
+    if status.is_success() {
+        return Ok(response);
+    }
+    let message = format!("cannot download `{url}`: its server returned `{status}`");
+    Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("check the URL"))
+}
+
+fn failed(url: &str, error: &reqwest::Error) -> ApiError {
+    let mut cause: &dyn std::error::Error = error;
+    while let Some(source) = cause.source() {
+        cause = source;
+    }
+    ApiError::new(
+        ErrorKind::FailedPrecondition,
+        format!("cannot download `{url}`: {cause}"),
+    )
+    .hint("if the cluster has no internet access, download the file yourself and upload it")
+}

@@ -1,0 +1,295 @@
+//! Importing an upload as an image, public or of a project.
+
+use axum::body::{Body, BodyDataStream};
+use futures::StreamExt;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{ImageId, ProjectId};
+use iam_client::OpContext;
+use plasmavmc_client::images::{ImageName, ProjectImage};
+use plasmavmc_client::types::{Image, ImageFormat};
+use plasmavmc_hub::image_replication::drop_bytes;
+use plasmavmc_hub::images::{ImageError, Inspected, is_sha256};
+use plasmavmc_image::ImportError;
+use plasmavmc_store::records::{ImageRecord, ImageSourceRecord, VERSION};
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::{Store, keys, unchanged};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use utoipa::IntoParams;
+
+use crate::idempotency::{IdempotencyKey, Once};
+use crate::image::{project_image, project_scope};
+use crate::vm::invalid;
+use crate::{App, image_contents, wire};
+
+/// How much of a refused upload is read on, so that a client that is still sending gets to see the answer.
+const MAX_DRAIN_BYTES: u64 = 64 << 20;
+const MAX_DRAIN: std::time::Duration = std::time::Duration::from_secs(5);
+
+/// The parameters of an upload. Unlike the Rust client, a browser may omit the digest.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct UploadQuery {
+    /// Expected format; by default it is detected from the content. `qcow2` rejects any other disk format; `raw` also
+    /// accepts unrecognized data.
+    #[param(inline)]
+    format: Option<ImageFormat>,
+    /// SHA-256 of the uploaded bytes, 64 hexadecimal digits; an upload that does not match is refused.
+    sha256: Option<String>,
+}
+
+/// A request to import its body under a name. The same bytes under the same name again are no error; other bytes are.
+pub struct Upload {
+    name: String,
+    query: UploadQuery,
+    key: IdempotencyKey,
+    body: BodyDataStream,
+}
+
+pub fn refused(error: ImageError) -> ApiError {
+    let (kind, hint) = match &error {
+        ImageError::TooLarge { .. } => (
+            ErrorKind::InvalidArgument,
+            "shrink it, for example with `qemu-img convert -c`, or raise max_image_bytes",
+        ),
+        ImageError::Checksum { .. } => (
+            ErrorKind::InvalidArgument,
+            "check the file and the checksum, then import it again",
+        ),
+        ImageError::Broken { .. } => (ErrorKind::InvalidArgument, "import it again"),
+        ImageError::Content(content) => match content {
+            ImportError::MissingProgram { .. } => (ErrorKind::FailedPrecondition, content.hint()),
+            ImportError::TimedOut { .. } => (ErrorKind::ResourceExhausted, content.hint()),
+            _ => (ErrorKind::InvalidArgument, content.hint()),
+        },
+        ImageError::Disk(source) => {
+            if matches!(
+                source.kind(),
+                std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded
+            ) {
+                let message = "the disk for images is full";
+                return ApiError::new(ErrorKind::ResourceExhausted, message)
+                    .hint("delete images that are not needed, or add space to the server's data directory")
+                    .source(error);
+            }
+            return ApiError::internal("storing the image", error);
+        }
+    };
+    ApiError::new(kind, error.to_string()).hint(hint).source(error)
+}
+
+pub async fn public(app: &App, ctx: &OpContext, mut upload: Upload) -> Result<Image, ApiError> {
+    let outcome = match app.in_cluster(ctx, "vmc.image.import") {
+        Ok(store) => upload.import(app, store, None, wire::image).await,
+        Err(denied) => Err(denied),
+    };
+    drain(upload.body).await;
+    outcome
+}
+
+pub async fn private(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    mut upload: Upload,
+) -> Result<ProjectImage, ApiError> {
+    let outcome = match project_scope(app, ctx, project, "vmc.projectimage.import", "vmc.image.import") {
+        Ok(scope) => {
+            upload
+                .import(app, scope.store, Some(scope.project.id), project_image)
+                .await
+        }
+        Err(denied) => Err(denied),
+    };
+    drain(upload.body).await;
+    outcome
+}
+
+impl Upload {
+    pub fn new(name: String, query: UploadQuery, key: IdempotencyKey, body: Body) -> Self {
+        let body = body.into_data_stream();
+        Self {
+            name,
+            query,
+            key,
+            body,
+        }
+    }
+
+    /// `view` makes the response, which is also what a repetition under the same idempotency key gets.
+    async fn import<T: Serialize + DeserializeOwned>(
+        &mut self,
+        app: &App,
+        store: &Store,
+        project: Option<ProjectId>,
+        view: fn(&ImageRecord) -> T,
+    ) -> Result<T, ApiError> {
+        let name = self
+            .name
+            .parse::<ImageName>()
+            .map_err(|error| invalid(error.to_string()))?;
+        let files = app.images();
+        // The digest identifies the request, so without one the body is read before a retry can be recognized.
+        let (sha256, received) = if let Some(sha256) = &self.query.sha256 {
+            (sha256.to_ascii_lowercase(), None)
+        } else {
+            let received = files.receive_unverified(&mut self.body).await.map_err(refused)?;
+            (received.sha256.clone(), Some(received))
+        };
+        if !is_sha256(&sha256) {
+            return Err(invalid(format!("`{sha256}` is not a SHA-256 digest"))
+                .hint("pass 64 hexadecimal digits, as printed by `sha256sum FILE`"));
+        }
+        let what = (&name, self.query.format, &sha256);
+        let once = Once::new(store, project, &self.key, "import_image", &what)?;
+        if let Some(earlier) = once.earlier().await? {
+            return Ok(earlier);
+        }
+        let received = match received {
+            Some(received) => received,
+            None => files.receive(&mut self.body, &sha256).await.map_err(refused)?,
+        };
+        let inspected = files
+            .inspect(received, self.query.format)
+            .await
+            .map_err(refused)?;
+        let record = new_record(&name, project, &sha256, &inspected);
+        register(app, store, &once, (&name, record), inspected, view).await
+    }
+}
+
+/// Reads on in a body that was not needed, because the request was refused or repeated.
+pub async fn drain(mut body: BodyDataStream) {
+    let mut drained = 0;
+    let drain = async {
+        while let Some(Ok(chunk)) = body.next().await {
+            drained += chunk.len() as u64;
+            if drained > MAX_DRAIN_BYTES {
+                break;
+            }
+        }
+    };
+    // The response is the same whether or not the sender finishes.
+    let _ = tokio::time::timeout(MAX_DRAIN, drain).await;
+}
+
+/// Stores an image's file and creates its record.
+pub async fn register<T: Serialize + DeserializeOwned>(
+    app: &App,
+    store: &Store,
+    once: &Once<'_>,
+    (name, mut record): (&ImageName, ImageRecord),
+    inspected: Inspected,
+    view: fn(&ImageRecord) -> T,
+) -> Result<T, ApiError> {
+    let (files, project) = (app.images(), record.project);
+    let data_disks = image_contents::describe(&mut record, &inspected)?;
+    let _changing = files.changing.lock().await;
+    check_project_limit(app, store, &record, &data_disks).await?;
+    files
+        .keep_all(inspected)
+        .await
+        .map_err(|error| refused(error.into()))?;
+    let answer = view(&record);
+    let mut write_set = once.write_set(&answer)?;
+    for disk in &data_disks {
+        write_set
+            .guards
+            .push(unchanged(&keys::image_name(project, &disk.name), 0));
+        write_set.writes.extend(disk.writes()?);
+    }
+    if store.create_image(&record, write_set).await? {
+        tracing::info!(image = %name, ?project, sha256 = record.sha256, bytes = record.size_bytes, "image imported");
+        return Ok(answer);
+    }
+    for image in data_disks.iter().chain([&record]) {
+        drop_bytes(files, store, &image.sha256).await?;
+    }
+    if let Some(earlier) = once.earlier().await? {
+        return Ok(earlier);
+    }
+    let existing = store.image_by_name(project, name.label()).await?;
+    if existing.is_none()
+        && let Some(conflict) = image_contents::name_conflict(store, &data_disks).await?
+    {
+        return Err(conflict);
+    }
+    if let Some(existing) = existing.filter(|existing| is_repetition(&existing.value, &record)) {
+        let answer = view(&existing.value);
+        // If it has changed in this moment, the response was true just before.
+        once.keep(&answer, vec![unchanged(&existing.value.key(), existing.revision)])
+            .await?;
+        return Ok(answer);
+    }
+    let message = format!("a different image named `{name}` already exists");
+    Err(ApiError::new(ErrorKind::AlreadyExists, message)
+        .hint("choose another name, or delete that image first"))
+}
+
+pub fn new_record(
+    name: &ImageName,
+    project: Option<ProjectId>,
+    upload_sha256: &str,
+    inspected: &Inspected,
+) -> ImageRecord {
+    let source = (inspected.file.sha256 != upload_sha256).then(|| ImageSourceRecord {
+        formats: inspected.layers.iter().map(ToString::to_string).collect(),
+        sha256: upload_sha256.to_owned(),
+    });
+    ImageRecord {
+        version: VERSION,
+        id: ImageId::from_uuid(uuid::Uuid::now_v7()),
+        name: name.label().clone(),
+        format: inspected.format,
+        sha256: inspected.file.sha256.clone(),
+        size_bytes: inspected.file.size_bytes,
+        virtual_size_bytes: inspected.virtual_size_bytes,
+        created_at_ms: now_ms(),
+        deleting: false,
+        project,
+        dotted_name: name.as_str().contains('.').then(|| name.clone()),
+        source,
+        warnings: inspected.warnings.clone(),
+        kind: Default::default(),
+        defaults: Default::default(),
+    }
+}
+
+/// The uploads are compared too, because another version of `qemu-img` may convert them to other bytes.
+fn is_repetition(existing: &ImageRecord, new: &ImageRecord) -> bool {
+    let same_file = existing.sha256 == new.sha256 && existing.format == new.format;
+    let same_upload = new.source.is_some() && existing.source == new.source;
+    !existing.deleting && (same_file || same_upload)
+}
+
+/// Keeps one project from filling every server's disk. Imports that finish at once on different servers can overshoot.
+async fn check_project_limit(
+    app: &App,
+    store: &Store,
+    new: &ImageRecord,
+    data_disks: &[ImageRecord],
+) -> Result<(), ApiError> {
+    if new.project.is_none() {
+        return Ok(());
+    }
+    let images = store.images().await?;
+    let own = || {
+        images
+            .iter()
+            .map(|image| &image.value)
+            .filter(|image| image.project == new.project)
+    };
+    let (used, max) = (
+        own().map(|image| image.size_bytes).sum::<u64>(),
+        app.config().max_project_image_bytes,
+    );
+    let added: u64 = data_disks.iter().chain([new]).map(|image| image.size_bytes).sum();
+    // Under a name that is taken nothing is added.
+    if used + added <= max || own().any(|image| image.name == new.name) {
+        return Ok(());
+    }
+    let message =
+        format!("the project's images use {used} bytes, and {added} more would exceed the limit of {max}");
+    Err(ApiError::new(ErrorKind::ResourceExhausted, message)
+        .hint("delete unused images or ask an administrator to raise max_project_image_bytes"))
+}

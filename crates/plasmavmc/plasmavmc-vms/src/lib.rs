@@ -1,0 +1,203 @@
+//! Requests and background work on VMs, volumes, images and nodes.
+//!
+//! It does not know HTTP routes or backup repositories.
+//!
+//! Entry points: [`App`], and one module per resource.
+//!
+//! Invariants: a request reaches the store through a permission check ([`App::in_project`], [`App::in_cluster`]).
+
+#![allow(
+    missing_docs,
+    missing_debug_implementations,
+    reason = "internal to plasmavmc-server"
+)]
+
+pub mod adopt;
+pub mod cdrom;
+pub mod clone;
+pub mod create;
+pub mod create_batch;
+pub mod drain;
+pub mod event;
+pub mod explain;
+pub mod failover;
+pub mod group;
+pub mod guest;
+pub mod hardware;
+pub mod idempotency;
+pub mod identity;
+pub mod image;
+pub mod image_contents;
+pub mod image_create;
+pub mod image_download;
+pub mod image_import;
+pub mod maintenance;
+pub mod media;
+pub mod metrics;
+pub mod migrate;
+pub mod nic;
+pub mod node;
+pub mod operation;
+pub mod orphan;
+pub mod pending;
+pub mod platform;
+pub mod power_actions;
+pub mod quota;
+pub mod reconcile;
+pub mod resize;
+pub mod root;
+pub mod settings;
+pub mod snapshot;
+pub mod trash;
+pub mod trim;
+pub mod update;
+pub mod usage;
+pub mod vm;
+pub mod volume;
+pub mod volume_contents;
+pub mod volume_create;
+pub mod wire;
+
+use std::sync::Arc;
+
+use axum::extract::FromRef;
+use hearth_service::SyncArc;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::tasks::Tasks;
+use hearth_types::Name;
+use iam_client::{Authorizer, OpContext, ProjectRef, ResourceRef};
+use plasmavmc_hub::Hub;
+use plasmavmc_hub::config::PlasmaConfig;
+use plasmavmc_hub::images::ImageFiles;
+use plasmavmc_hub::metrics::Metrics;
+use plasmavmc_hub::node_cache::NodeCache;
+use plasmavmc_store::Store;
+use plasmavmc_store::project_locks::ProjectLocks;
+use tokio::sync::Semaphore;
+
+/// The server's parts. Clones share them.
+#[derive(Clone)]
+pub struct App(SyncArc<Inner>);
+
+struct Inner {
+    store: Store,
+    authorizer: Authorizer,
+    images: ImageFiles,
+    hub: Hub,
+    config: PlasmaConfig,
+    metrics: Metrics,
+    tasks: Tasks,
+    nodes: NodeCache,
+    project_locks: ProjectLocks,
+    creations: create_batch::Queues,
+    followers: Arc<Semaphore>,
+}
+
+/// A project that the caller may act in as asked, with the store.
+pub struct Scope<'a> {
+    pub store: &'a Store,
+    pub project: ProjectRef,
+}
+
+impl FromRef<App> for Authorizer {
+    fn from_ref(app: &App) -> Self {
+        app.0.authorizer.clone()
+    }
+}
+
+impl App {
+    pub fn new(
+        store: Store,
+        authorizer: Authorizer,
+        images: ImageFiles,
+        hub: Hub,
+        nodes: NodeCache,
+        config: PlasmaConfig,
+        tasks: Tasks,
+    ) -> Self {
+        let metrics = hub.metrics().clone();
+        Self(SyncArc::new(Inner {
+            store,
+            authorizer,
+            images,
+            hub,
+            config,
+            metrics,
+            tasks,
+            nodes,
+            project_locks: ProjectLocks::new(),
+            creations: create_batch::Queues::default(),
+            followers: Arc::new(Semaphore::new(event::MAX_FOLLOWERS)),
+        }))
+    }
+
+    /// The store, for something in a project. A project that is not there and one that the caller may not see give
+    /// the same answer.
+    pub fn in_project(
+        &self,
+        ctx: &OpContext,
+        action: &'static str,
+        project: &str,
+    ) -> Result<Scope<'_>, ApiError> {
+        let name: Name = project.parse().map_err(|_| {
+            ApiError::new(
+                ErrorKind::NotFound,
+                format!("there is no project `{project}` that you can access"),
+            )
+            .hint("list your projects with `hearth project list`")
+        })?;
+        let (project, _) = self.0.authorizer.check_project(ctx.actor(), action, &name)?;
+        Ok(Scope {
+            store: &self.0.store,
+            project,
+        })
+    }
+
+    /// The store, for something of the whole cluster.
+    pub fn in_cluster(&self, ctx: &OpContext, action: &'static str) -> Result<&Store, ApiError> {
+        ctx.check(action, &ResourceRef::Root)?;
+        Ok(&self.0.store)
+    }
+
+    /// The store without a permission check, for background work.
+    pub fn store(&self) -> &Store {
+        &self.0.store
+    }
+
+    pub fn images(&self) -> &ImageFiles {
+        &self.0.images
+    }
+
+    pub fn hub(&self) -> &Hub {
+        &self.0.hub
+    }
+
+    pub fn config(&self) -> &PlasmaConfig {
+        &self.0.config
+    }
+
+    pub fn metrics(&self) -> &Metrics {
+        &self.0.metrics
+    }
+
+    pub fn tasks(&self) -> &Tasks {
+        &self.0.tasks
+    }
+
+    pub fn project_locks(&self) -> &ProjectLocks {
+        &self.0.project_locks
+    }
+
+    /// One of them is held by each stream of events.
+    pub fn followers(&self) -> &Arc<Semaphore> {
+        &self.0.followers
+    }
+
+    pub fn nodes(&self) -> &NodeCache {
+        &self.0.nodes
+    }
+
+    pub fn authorizer(&self) -> &Authorizer {
+        &self.0.authorizer
+    }
+}

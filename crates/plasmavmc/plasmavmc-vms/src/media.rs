@@ -1,0 +1,201 @@
+//! The CDs and data disks that a VM is created with.
+
+use std::collections::BTreeMap;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use plasmavmc_client::hardware::{DataDisk, MAX_DATA_DISKS};
+use plasmavmc_client::settings::VmConfig;
+use plasmavmc_core::{
+    Alloc, Hypervisor, OverQuota, Placement, Resources, StorageClass, Usage, VmRequest, Volume,
+    check_volume_size,
+};
+use plasmavmc_store::node::volume_feature;
+use plasmavmc_store::quota::Basis;
+use plasmavmc_store::records::{ImageRecord, ImageUse, VERSION, VmRecord, VolumeRecord};
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::volume::Born;
+use plasmavmc_store::{Stored, unchanged};
+
+use crate::cdrom::usable_iso;
+use crate::create::usable_image;
+use crate::vm::invalid;
+use crate::volume::{new_id, refused};
+use crate::{App, Scope};
+
+/// The name of a data disk's volume or image. The root disk counts as the first.
+pub fn data_disk_name(owner: &str, index: usize) -> String {
+    format!("{owner}-disk{}", index + 2)
+}
+
+/// CDs and data disks, as they were read.
+#[derive(Debug)]
+pub struct Media {
+    cdroms: BTreeMap<u8, ImageUse>,
+    disks: Vec<Disk>,
+    class: StorageClass,
+    /// The images must stay as they are.
+    guard: WriteSet,
+}
+
+#[derive(Debug)]
+struct Disk {
+    name: Name,
+    image: Option<ImageUse>,
+    size_bytes: u64,
+}
+
+impl Media {
+    pub async fn find(
+        app: &App,
+        scope: &Scope<'_>,
+        request: &VmConfig,
+        valid: &VmRequest,
+    ) -> Result<Self, ApiError> {
+        let class = match request.volume_class.as_deref() {
+            Some(class) => class.parse().map_err(|why| refused(&why))?,
+            None if request.ha => StorageClass::Shared,
+            None => StorageClass::Local,
+        };
+        let mut media = Self {
+            cdroms: BTreeMap::new(),
+            disks: Vec::new(),
+            class,
+            guard: WriteSet::default(),
+        };
+        let drives = request.settings.cdrom_drives.unwrap_or(0);
+        if request.cdroms.len() > drives.into() {
+            let message = format!(
+                "{} CDs do not fit into {drives} CD-ROM drives",
+                request.cdroms.len()
+            );
+            return Err(invalid(message).hint("insert the others later with `hearth vm cdrom insert`"));
+        }
+        for (name, drive) in request.cdroms.iter().zip(1..) {
+            let image = media.guarded(&usable_iso(app, scope, name).await?);
+            media.cdroms.insert(drive, image);
+        }
+        let disks = request.data_disks.as_deref().unwrap_or_default();
+        if disks.len() > MAX_DATA_DISKS || (!disks.is_empty() && valid.hypervisor != Hypervisor::KVM) {
+            return Err(invalid(format!(
+                "a VM is created with at most {MAX_DATA_DISKS} data disks, and only on the hypervisor `kvm`"
+            )));
+        }
+        for (index, disk) in disks.iter().enumerate() {
+            media
+                .add_disk(scope, &data_disk_name(valid.name.as_str(), index), disk)
+                .await?;
+        }
+        Ok(media)
+    }
+
+    fn guarded(&mut self, image: &Stored<ImageRecord>) -> ImageUse {
+        self.guard
+            .guards
+            .push(unchanged(&image.value.key(), image.revision));
+        ImageUse::from(&image.value)
+    }
+
+    async fn add_disk(&mut self, scope: &Scope<'_>, name: &str, disk: &DataDisk) -> Result<(), ApiError> {
+        let name: Name = name.parse().map_err(|_| {
+            invalid(format!(
+                "the VM's data disk would be named `{name}`, which is too long"
+            ))
+            .hint("choose a shorter name for the VM")
+        })?;
+        if scope
+            .store
+            .volume_by_name(scope.project.id, &name)
+            .await?
+            .is_some()
+        {
+            let message =
+                format!("the VM's data disk needs the name `{name}`, but a volume of that name exists");
+            return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+                .hint("choose another name for the VM, or delete that volume first"));
+        }
+        let (mut image, mut size_bytes) = (None, disk.size_bytes);
+        if let Some(source) = &disk.image {
+            let source = usable_image(scope, source)
+                .await
+                .map_err(|error| match error.kind {
+                    ErrorKind::InvalidArgument => error.hint(
+                        "it is a data disk of this VM; an appliance's images must all be published together",
+                    ),
+                    _ => error,
+                })?;
+            size_bytes = size_bytes.max(source.value.virtual_size_bytes);
+            image = Some(self.guarded(&source));
+        }
+        let size_bytes = size_bytes.checked_next_multiple_of(1 << 20).unwrap_or(size_bytes);
+        check_volume_size(size_bytes).map_err(|why| refused(&why))?;
+        self.disks.push(Disk {
+            name,
+            image,
+            size_bytes,
+        });
+        Ok(())
+    }
+
+    /// What is used of the quota with the data disks.
+    pub fn admit(&self, basis: &Basis, used: Usage) -> Result<Usage, OverQuota> {
+        let limits = &basis.quota.value.limits;
+        self.disks
+            .iter()
+            .try_fold(used, |used, disk| limits.admit_volume(used, 1, disk.size_bytes))
+    }
+
+    /// What is asked of the scheduler with them.
+    pub fn placement(&self, mut wanted: Placement) -> Placement {
+        for disk in &self.disks {
+            wanted.features.insert(volume_feature(self.class));
+            if self.class == StorageClass::Local {
+                wanted.resources.disk_bytes += disk.size_bytes;
+            }
+        }
+        wanted
+    }
+
+    /// Gives them to the VM and claims their space; what goes into the transaction that creates it. `None` when the node has
+    /// no room.
+    pub fn give(
+        &self,
+        vm: &mut VmRecord,
+        alloc: &mut Alloc,
+        room: Resources,
+    ) -> Result<Option<WriteSet>, ApiError> {
+        vm.cdroms.clone_from(&self.cdroms);
+        let mut write_set = self.guard.clone();
+        for disk in &self.disks {
+            let node = vm.placed.node.as_str();
+            let record = VolumeRecord {
+                version: VERSION,
+                id: new_id(),
+                project_id: vm.project_id,
+                project: vm.project.clone(),
+                name: disk.name.clone(),
+                volume: Volume {
+                    holder: Volume::born_with(vm.id, node, disk.size_bytes).holder,
+                    ..Volume::new(self.class, node, disk.size_bytes)
+                },
+                image: disk.image.clone(),
+                source: None,
+                created_at_ms: now_ms(),
+                operation: None,
+            };
+            if self.class == StorageClass::Local && !alloc.claim_volume(record.id, disk.size_bytes, room) {
+                return Ok(None);
+            }
+            let mut attached = record.of_vm(vm.generation, false);
+            attached.own = true;
+            vm.volumes.push(attached);
+            let born = Born {
+                before: None,
+                after: &record,
+            };
+            write_set = write_set.and(born.write_set()?);
+        }
+        Ok(Some(write_set))
+    }
+}

@@ -1,0 +1,129 @@
+//! The usage of VMs and nodes. Each node's agent measures it and keeps its history; the server stores none of it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::StreamExt;
+use hearth_service::error::ApiError;
+use hearth_types::Name;
+use iam_client::OpContext;
+use plasmavmc_client::agent::guest_call::Request;
+use plasmavmc_client::agent::{CountersRequest, HistoryRequest};
+use plasmavmc_client::metrics::{Exposition, MAX_HISTORY_S, MetricHistory};
+use plasmavmc_store::records::VmRecord;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+
+use crate::vm::{self, invalid};
+use crate::{App, node};
+
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Well below Prometheus's default scrape timeout of 10 seconds.
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(3);
+const CONCURRENT_NODES: usize = 64;
+const PAGE: u32 = 500;
+
+pub async fn of_vm(
+    app: &App,
+    ctx: &OpContext,
+    (project, vm): (&str, &str),
+    since_s: u64,
+) -> Result<MetricHistory, ApiError> {
+    let scope = app.in_project(ctx, "vmc.vm.get", project)?;
+    let vm = vm::find(&scope, vm).await?.record.value;
+    history(app, &vm.placed.node, Some(&vm), since_s).await
+}
+
+pub async fn of_node(
+    app: &App,
+    ctx: &OpContext,
+    name: &str,
+    since_s: u64,
+) -> Result<MetricHistory, ApiError> {
+    let found = node::find(app.in_cluster(ctx, "vmc.node.list")?, name).await?;
+    history(app, &found.name, None, since_s).await
+}
+
+async fn history(
+    app: &App,
+    node: &Name,
+    vm: Option<&VmRecord>,
+    since_s: u64,
+) -> Result<MetricHistory, ApiError> {
+    if !(1..=MAX_HISTORY_S).contains(&since_s) {
+        return Err(invalid("the history goes back between 1 second and 30 days"));
+    }
+    let calls = app.hub().calls_to(node).await?;
+    let reply = calls.call(vm, Request::History(HistoryRequest { since_s }), HISTORY_TIMEOUT);
+    Ok(reply.await?.history.unwrap_or_default().into())
+}
+
+/// The current usage of a project's VMs, as OpenMetrics text.
+pub async fn scrape_project(app: &App, ctx: &OpContext, project: &str) -> Result<String, ApiError> {
+    let scope = app.in_project(ctx, "vmc.vm.list", project)?;
+    let mut by_node: BTreeMap<Name, Vec<String>> = BTreeMap::new();
+    let mut after = None;
+    loop {
+        let (vms, next) = scope
+            .store
+            .vms_page(scope.project.id, after.as_deref(), PAGE)
+            .await?;
+        for vm in vms.into_iter().map(|view| view.record.value) {
+            by_node.entry(vm.placed.node).or_default().push(vm.id.to_string());
+        }
+        after = next.map(|last| last.to_string());
+        if after.is_none() {
+            return scrape(app, by_node).await;
+        }
+    }
+}
+
+/// The current usage of all nodes, or of one, and of their VMs, as OpenMetrics text.
+pub async fn scrape_cluster(app: &App, ctx: &OpContext, only: Option<&str>) -> Result<String, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.node.list")?;
+    let nodes = match only {
+        Some(name) => vec![node::find(store, name).await?],
+        None => store.nodes().await?,
+    };
+    scrape(
+        app,
+        nodes.into_iter().map(|node| (node.name, Vec::new())).collect(),
+    )
+    .await
+}
+
+/// Asks each node for these VMs, or for everything if there are none. A node that fails only lacks its samples.
+async fn scrape(app: &App, wanted: BTreeMap<Name, Vec<String>>) -> Result<String, ApiError> {
+    let requests = wanted.into_iter().map(|(node, vm_ids)| {
+        let hub = app.hub().clone();
+        async move {
+            let request = Request::Counters(CountersRequest { vm_ids });
+            let reply = async {
+                hub.calls_to(&node)
+                    .await?
+                    .call(None, request, SCRAPE_TIMEOUT)
+                    .await
+            }
+            .await;
+            (node, reply)
+        }
+    });
+    let mut replies = futures::stream::iter(Vec::from_iter(requests)).buffer_unordered(CONCURRENT_NODES);
+    let (mut exposition, up) = (
+        Exposition::default(),
+        Family::<Vec<(String, String)>, Gauge>::default(),
+    );
+    while let Some((node, reply)) = replies.next().await {
+        let labels = vec![("node".to_owned(), node.to_string())];
+        up.get_or_create(&labels).set(reply.is_ok().into());
+        exposition.add(node.as_str(), reply.unwrap_or_default().counters);
+    }
+    let mut registry = Registry::default();
+    registry.register("hearth_node_up", "Whether the node reported its metrics", up);
+    registry.register_collector(Box::new(exposition));
+    let mut text = String::new();
+    prometheus_client::encoding::text::encode(&mut text, &registry)
+        .map_err(|error| ApiError::internal("encoding metrics", error))?;
+    Ok(text)
+}

@@ -1,0 +1,89 @@
+//! The NICs of a VM that is made from another: a clone, or a restore from a backup.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::VmId;
+use plasmavmc_client::nics::NicCreate;
+use plasmavmc_client::settings::VmConfig;
+use plasmavmc_store::port_claims::{Claims, claims_of};
+use plasmavmc_store::records::VmRecord;
+
+use super::draft::{self, Draft};
+use crate::{App, Scope};
+
+/// The same NICs in the same networks, but with new addresses and MAC addresses, and without allowed addresses.
+pub async fn for_clone(app: &App, scope: &Scope<'_>, source: &VmRecord) -> Result<Draft, ApiError> {
+    let mut config = source.config();
+    config.nics = config.nics.iter().map(without_identity).collect();
+    Draft::of_vm(app, scope, &config).await
+}
+
+fn without_identity(nic: &NicCreate) -> NicCreate {
+    let mut bare = nic.clone();
+    (bare.address, bare.mac, bare.allowed_addresses) = (None, None, Vec::new());
+    bare
+}
+
+/// Removes from a backup's NICs what a new VM cannot have here, with a warning for each.
+pub async fn fit_restored(
+    app: &App,
+    scope: &Scope<'_>,
+    config: &mut VmConfig,
+    warnings: &mut Vec<String>,
+) -> Result<(), ApiError> {
+    for saved in std::mem::take(&mut config.nics) {
+        let index = saved.index.unwrap_or(1);
+        let network = if index == 0 {
+            &config.vm.network
+        } else {
+            &saved.network
+        };
+        let mut kept = without_identity(&saved);
+        kept.network.clone_from(network);
+        let obstacle = if index > 0 && kept.network == config.vm.network {
+            Some("NIC 0 is in its network now".to_owned())
+        } else {
+            obstacle_to(app, scope, &kept).await?
+        };
+        if let Some(why) = obstacle {
+            warnings.push(format!(
+                "NIC {index} is not restored: {why}; add it with `hearth vm nic add`"
+            ));
+            continue;
+        }
+        for part in ["address", "MAC address", "allowed addresses"] {
+            let mut next = kept.clone();
+            match part {
+                "address" => next.address = saved.address,
+                "MAC address" => next.mac.clone_from(&saved.mac),
+                _ => next.allowed_addresses.clone_from(&saved.allowed_addresses),
+            }
+            match obstacle_to(app, scope, &next).await? {
+                None => kept = next,
+                Some(why) => warnings.push(format!("NIC {index} does not keep its {part}: {why}")),
+            }
+        }
+        kept.network.clone_from(&saved.network);
+        config.nics.push(kept);
+    }
+    Ok(())
+}
+
+/// Why a new VM cannot have this NIC.
+async fn obstacle_to(app: &App, scope: &Scope<'_>, nic: &NicCreate) -> Result<Option<String>, ApiError> {
+    let checked = async {
+        let (mut draft, vm) = (Draft::default(), VmId::from_uuid(uuid::Uuid::nil()));
+        draft.add(app, scope, 0, nic).await?;
+        draft::check_ranges_free(scope, vm, &draft.ports).await?;
+        let claims = claims_of(scope.project.id, vm, &draft.ports);
+        draft::claim(scope, vm, &Claims::new(), &claims).await
+    };
+    match checked.await {
+        Ok(_) => Ok(None),
+        Err(error) => match error.kind {
+            ErrorKind::NotFound | ErrorKind::AlreadyExists | ErrorKind::InvalidArgument => {
+                Ok(Some(error.message))
+            }
+            _ => Err(error),
+        },
+    }
+}

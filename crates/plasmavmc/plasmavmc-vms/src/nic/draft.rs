@@ -1,0 +1,407 @@
+//! From a request to ports: validation, networks, addresses and claims. Creation, cloning, restores and hot-plug all use it.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, VmId};
+use plasmavmc_client::nics::{self, NicCreate};
+use plasmavmc_client::settings::VmConfig;
+use plasmavmc_core::nic::{
+    AddressRange, AllowedAddress, MAX_ALLOWED_ADDRESSES, MAX_NICS, MAX_PLUGGED_DEVICES, MTU_RANGE,
+    MacAddress, NicValueError, RATE_RANGE,
+};
+use plasmavmc_core::{Hypervisor, Network, NetworkMode};
+use plasmavmc_store::identity::SavedNic;
+use plasmavmc_store::keys;
+use plasmavmc_store::port::{Port, PortOptions};
+use plasmavmc_store::port_claims::{Claims, Taken};
+use plasmavmc_store::records::{ClaimRecord, VmRecord};
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::security::present;
+
+use super::{bridged, lookup};
+use crate::create::choose_address;
+use crate::vm::invalid;
+use crate::{App, Scope, identity};
+
+/// Random addresses that are tried before the list of those taken is read.
+const BLIND_ADDRESSES: usize = 4;
+
+/// Validated ports, of which only those with a chosen address have one yet.
+#[derive(Debug, Default)]
+pub struct Draft {
+    pub ports: Vec<Port>,
+    /// The NICs of the VM that a new one is restored from.
+    pub saved: Vec<SavedNic>,
+    /// That their networks stay as they are.
+    guards: WriteSet,
+}
+
+fn value<T: std::str::FromStr<Err = NicValueError>>(text: &str) -> Result<T, ApiError> {
+    text.parse().map_err(|error: NicValueError| {
+        let text = error.to_string();
+        match text.rsplit_once("; ") {
+            Some((what, hint)) => invalid(what).hint(hint),
+            None => invalid(text),
+        }
+    })
+}
+
+/// `None` for 0.
+pub fn mtu(mtu: u16) -> Result<Option<u16>, ApiError> {
+    if mtu > 0 && !MTU_RANGE.contains(&mtu) {
+        let (least, most) = MTU_RANGE.into_inner();
+        return Err(invalid(format!("invalid MTU {mtu}")).hint(format!("use {least} to {most}")));
+    }
+    Ok((mtu > 0).then_some(mtu))
+}
+
+/// `None` for 0.
+pub(super) fn rate(bits_per_second: u64) -> Result<Option<u64>, ApiError> {
+    if bits_per_second > 0 && !RATE_RANGE.contains(&bits_per_second) {
+        return Err(
+            invalid(format!("invalid rate limit of {bits_per_second} bits per second"))
+                .hint("use 64 kbit/s to 100 Gbit/s, or 0 for no limit"),
+        );
+    }
+    Ok((bits_per_second > 0).then_some(bits_per_second))
+}
+
+fn too_many_allowed() -> ApiError {
+    invalid(format!(
+        "a VM can have at most {MAX_ALLOWED_ADDRESSES} allowed addresses"
+    ))
+    .hint("use a range instead of single addresses")
+}
+
+pub(super) fn allowed(requested: &[nics::AllowedAddress]) -> Result<Vec<AllowedAddress>, ApiError> {
+    if requested.len() > MAX_ALLOWED_ADDRESSES {
+        return Err(too_many_allowed());
+    }
+    let mut all = BTreeSet::new();
+    for entry in requested {
+        all.insert(AllowedAddress {
+            range: value(&entry.address)?,
+            mac: entry.mac.as_deref().map(value).transpose()?,
+        });
+    }
+    Ok(all.into_iter().collect())
+}
+
+fn options(request: &NicCreate) -> Result<PortOptions, ApiError> {
+    let mac: Option<MacAddress> = request.mac.as_deref().map(value).transpose()?;
+    if let Some(mac) = mac.filter(|mac| mac.is_reserved()) {
+        return Err(
+            invalid(format!("{mac} is in the range of generated MAC addresses"))
+                .hint("use another prefix than 52:54, or 52:54:00"),
+        );
+    }
+    Ok(PortOptions {
+        mac,
+        fixed_address: request.address.is_some(),
+        allowed: allowed(&request.allowed_addresses)?,
+        mtu: mtu(request.mtu.unwrap_or(0))?,
+        ingress_bits_per_second: rate(request.ingress_bits_per_second.unwrap_or(0))?,
+        egress_bits_per_second: rate(request.egress_bits_per_second.unwrap_or(0))?,
+        ..PortOptions::default()
+    })
+}
+
+/// The index that a new NIC gets, given those in use.
+pub(super) fn free_index(requested: Option<u8>, used: &BTreeSet<u8>) -> Result<u8, ApiError> {
+    match requested {
+        Some(index) if index >= MAX_NICS => {
+            Err(invalid(format!("invalid NIC index {index}")).hint(format!("use 0 to {}", MAX_NICS - 1)))
+        }
+        Some(index) if used.contains(&index) => Err(ApiError::new(
+            ErrorKind::AlreadyExists,
+            format!("the VM already has a NIC {index}"),
+        )
+        .hint("choose another index, or omit it")),
+        Some(index) => Ok(index),
+        None => (1..MAX_NICS).find(|index| !used.contains(index)).ok_or_else(|| {
+            invalid(format!("a VM can have at most {MAX_NICS} NICs")).hint("remove one first")
+        }),
+    }
+}
+
+/// Every NIC of a new VM with its index, NIC 0 first.
+fn numbered(config: &VmConfig) -> Result<Vec<(u8, NicCreate)>, ApiError> {
+    let mut used = BTreeSet::new();
+    for index in config.nics.iter().filter_map(|nic| nic.index) {
+        let free = free_index(Some(index), &used);
+        used.insert(free.map_err(|error| ApiError {
+            kind: ErrorKind::InvalidArgument,
+            ..error
+        })?);
+    }
+    let given = config.nics.iter().find(|nic| nic.index == Some(0));
+    let mut primary = given.cloned().unwrap_or_default();
+    if (primary.network.is_some() && config.network.is_some())
+        || !(primary.security_groups.is_empty() || config.security_groups.is_empty())
+    {
+        return Err(
+            invalid("the network or the security groups of NIC 0 are given twice")
+                .hint("give them either for the VM or for the NIC with index 0"),
+        );
+    }
+    primary.network = primary.network.or_else(|| config.network.clone());
+    primary
+        .security_groups
+        .extend(config.security_groups.iter().cloned());
+    let mut all = vec![(0, primary)];
+    for nic in config.nics.iter().filter(|nic| nic.index != Some(0)) {
+        let index = nic.index.map_or_else(|| free_index(None, &used), Ok)?;
+        used.insert(index);
+        all.push((index, nic.clone()));
+    }
+    Ok(all)
+}
+
+impl Draft {
+    /// The ports of a new VM.
+    pub async fn of_vm(app: &App, scope: &Scope<'_>, config: &VmConfig) -> Result<Self, ApiError> {
+        let mut draft = Self::default();
+        for (index, request) in numbered(config)? {
+            draft.add(app, scope, index, &request).await?;
+        }
+        check_together(&draft.ports)?;
+        Ok(draft)
+    }
+
+    /// Adds one port.
+    pub(super) async fn add(
+        &mut self,
+        app: &App,
+        scope: &Scope<'_>,
+        index: u8,
+        request: &NicCreate,
+    ) -> Result<(), ApiError> {
+        let (options, security_groups) = (options(request)?, lookup::group_names(&request.security_groups)?);
+        lookup::check_groups(scope, &security_groups).await?;
+        let (network, stays) = lookup::network(scope, request.network.as_deref()).await?.unzip();
+        self.guards
+            .guards
+            .extend(stays.into_iter().flat_map(|stays| stays.guards));
+        let mut port = Port {
+            index,
+            network,
+            address: request.address.unwrap_or(Ipv4Addr::UNSPECIFIED),
+            security_groups,
+            options,
+        };
+        // Placement must know that it is dual-stack; `assign` sets the final address.
+        port.derive_ipv6(app.config().routed_network6);
+        check_addresses(app, &port)?;
+        self.ports.push(port);
+        Ok(())
+    }
+
+    /// The features that a node needs for these ports.
+    pub fn features(&self) -> BTreeSet<String> {
+        self.ports.iter().flat_map(Port::features).collect()
+    }
+
+    /// Gives each port an address and puts it into `vm`. Returns the guards of their networks.
+    pub(super) async fn assign(
+        self,
+        app: &App,
+        scope: &Scope<'_>,
+        vm: &mut VmRecord,
+    ) -> Result<WriteSet, ApiError> {
+        for mut port in self.ports {
+            if let Some(bridge) = port.bridge().cloned() {
+                bridged::assign(scope, &mut port, &bridge).await?;
+            } else if port.address.is_unspecified() {
+                port.address = free_address(app, scope, &port, vm.placed.network_mode).await?;
+            }
+            let is_routed = vm.placed.network_mode == NetworkMode::Routed;
+            port.derive_ipv6(app.config().routed_network6.filter(|_| is_routed));
+            vm.set_port(port);
+        }
+        identity::restore_nics(app, scope, vm, &self.saved).await?;
+        Ok(self.guards)
+    }
+
+    /// Gives a new VM its ports. Returns what goes into its transaction, which itself claims the address of NIC 0.
+    pub async fn give(self, app: &App, scope: &Scope<'_>, vm: &mut VmRecord) -> Result<WriteSet, ApiError> {
+        let write_set = self.assign(app, scope, vm).await?;
+        check_ranges_free(scope, vm.id, &vm.ports()).await?;
+        if vm.nics.primary.fixed_address {
+            claim(scope, vm.id, &Claims::new(), &vm.port_claims()).await?;
+        }
+        let mut write_set = write_set.and(claim(scope, vm.id, &Claims::new(), &vm.further_claims()).await?);
+        let groups: BTreeSet<Name> = (vm.nics.secondary.iter())
+            .flat_map(|port| port.security_groups.difference(&vm.security_groups).cloned())
+            .collect();
+        write_set.guards.extend(present(vm.project_id, &groups));
+        Ok(write_set)
+    }
+}
+
+/// A free address in the port's network.
+async fn free_address(
+    app: &App,
+    scope: &Scope<'_>,
+    port: &Port,
+    mode: NetworkMode,
+) -> Result<Ipv4Addr, ApiError> {
+    let (number, subnet) = (
+        port.network_number(),
+        port.network.as_ref().map(|network| network.subnet),
+    );
+    let mut taken: BTreeSet<Ipv4Addr> = port.virtual_ips().collect();
+    for _ in 0..BLIND_ADDRESSES {
+        let address = choose_address(app, subnet, mode, &taken)?;
+        if scope
+            .store
+            .get::<ClaimRecord>(&keys::address(number, address))
+            .await?
+            .is_none()
+        {
+            return Ok(address);
+        }
+        taken.insert(address);
+    }
+    taken.extend(scope.store.taken_addresses(number).await?);
+    choose_address(app, subnet, mode, &taken)
+}
+
+/// Takes and releases claims. The error does not say who has an address: that may be another tenant.
+pub(super) async fn claim(
+    scope: &Scope<'_>,
+    vm: VmId,
+    before: &Claims,
+    after: &Claims,
+) -> Result<WriteSet, ApiError> {
+    let changes = scope.store.claim_changes(vm, before, after).await?;
+    changes.map_err(|Taken(what)| {
+        ApiError::new(
+            ErrorKind::AlreadyExists,
+            format!("{what} is already in use in that network"),
+        )
+        .hint("choose another; VMs can share only an allowed address, and only within one project")
+    })
+}
+
+/// Checks a port's chosen and allowed addresses against its network.
+pub fn check_addresses(app: &App, port: &Port) -> Result<(), ApiError> {
+    if let Some(bridge) = port.bridge() {
+        return bridged::check(port, bridge);
+    }
+    let private = port.network.as_ref();
+    let subnet: Network = private.map_or(app.config().routed_network, |network| network.subnet);
+    if port.options.fixed_address && !subnet.is_guest_address(port.address) {
+        return Err(invalid(format!(
+            "a NIC in {subnet} cannot have the address {}",
+            port.address
+        ))
+        .hint("choose one in that subnet, other than its first two and its last"));
+    }
+    let ranges = private.map_or(&[][..], |network| &network.options.secondary_ranges);
+    for range in port.options.allowed.iter().map(|allowed| allowed.range) {
+        if range.single() == Some(port.address) {
+            return Err(invalid(format!("{range} is the NIC's own address"))
+                .hint("omit it from the allowed addresses"));
+        }
+        let in_subnet = range
+            .single()
+            .is_some_and(|address| subnet.is_guest_address(address));
+        if in_subnet || ranges.iter().any(|secondary| range.is_within(*secondary)) {
+            continue;
+        }
+        let hint = match private {
+            Some(network) => format!(
+                "allow a single guest address of {subnet}, or first add a range outside it with \
+                 `hearth network update {} --secondary-range CIDR`",
+                network.name
+            ),
+            None => format!(
+                "the shared network takes only single guest addresses of {subnet}; ranges need a private network"
+            ),
+        };
+        return Err(invalid(format!(
+            "the allowed address {range} does not fit the NIC's network"
+        ))
+        .hint(hint));
+    }
+    Ok(())
+}
+
+/// Checks the ports of one VM against each other.
+pub(super) fn check_together(ports: &[Port]) -> Result<(), ApiError> {
+    if ports.iter().map(|port| port.options.allowed.len()).sum::<usize>() > MAX_ALLOWED_ADDRESSES {
+        return Err(too_many_allowed());
+    }
+    for (at, port) in ports.iter().enumerate() {
+        for other in ports.iter().take(at) {
+            let both = format!("NICs {} and {}", other.index, port.index);
+            if other.network_number() == port.network_number() {
+                return Err(invalid(format!("{both} would be in the same network"))
+                    .hint("give each NIC another network; for more addresses, use allowed addresses"));
+            }
+            if port.options.mac.is_some() && other.options.mac == port.options.mac {
+                return Err(
+                    invalid(format!("{both} would have the same MAC address")).hint("change one of them")
+                );
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the machine has a place for each NIC and volume.
+pub fn check_devices(vm: &VmRecord, more_volumes: usize) -> Result<(), ApiError> {
+    let nics = vm.nics.secondary.len();
+    if nics > 0 && vm.hypervisor != Hypervisor::KVM {
+        return Err(invalid(format!(
+            "a VM on {} can have only one NIC",
+            vm.hypervisor.as_str()
+        ))
+        .hint("use the hypervisor `kvm`"));
+    }
+    let volumes = vm.volumes.iter().filter(|volume| !volume.boot).count() + more_volumes;
+    if nics + volumes > MAX_PLUGGED_DEVICES {
+        let message =
+            format!("a VM can have at most {MAX_PLUGGED_DEVICES} volumes and secondary NICs together");
+        return Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("remove one first"));
+    }
+    Ok(())
+}
+
+/// Refuses ranges that overlap the allowed addresses of another VM. The caller's transaction must guard the project's quota.
+pub(super) async fn check_ranges_free(scope: &Scope<'_>, vm: VmId, ports: &[Port]) -> Result<(), ApiError> {
+    let ranges = |port: &Port| -> Vec<AddressRange> {
+        port.options.allowed.iter().map(|allowed| allowed.range).collect()
+    };
+    let private: Vec<&Port> = (ports.iter())
+        .filter(|port| port.network.is_some() && !port.options.allowed.is_empty())
+        .collect();
+    if private.is_empty() {
+        return Ok(());
+    }
+    let (_, vms) = scope.store.vms_of(scope.project.id).await?;
+    for other in vms.iter().filter(|other| other.id != vm) {
+        for theirs in other.ports().iter().chain(&other.nics.retired) {
+            let ours = private
+                .iter()
+                .filter(|port| port.network_number() == theirs.network_number());
+            for range in ours.flat_map(|port| ranges(port)) {
+                let is_shared = |held: &AddressRange| range.single().is_some() && *held == range;
+                if let Some(held) = ranges(theirs)
+                    .iter()
+                    .find(|held| held.overlaps(range) && !is_shared(held))
+                {
+                    let message = format!(
+                        "{range} overlaps {held}, which is allowed for VM `{}`",
+                        other.name
+                    );
+                    return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+                        .hint("a range is routed to one NIC; remove it there first"));
+                }
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,267 @@
+//! Listing, adding, changing and removing the NICs of a VM. Its node follows the record, also while the guest runs.
+
+pub mod bridged;
+pub mod copy;
+pub mod draft;
+pub mod lookup;
+
+use std::collections::BTreeSet;
+
+use chainfire_client::Retry;
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::OpContext;
+use plasmavmc_client::nics::{FEATURE, Nic, NicCreate, NicList, NicUpdate};
+use plasmavmc_client::settings::VmDetails;
+use plasmavmc_core::Desired;
+use plasmavmc_store::port::Port;
+use plasmavmc_store::power::DesiredState;
+use plasmavmc_store::quota::quota_op;
+use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::security::present;
+use plasmavmc_store::vm::VmView;
+use plasmavmc_store::{keys, unchanged};
+use serde::Serialize;
+
+use self::draft::Draft;
+use crate::idempotency::{IdempotencyKey, Once};
+use crate::vm::{find, invalid};
+use crate::{App, Scope, update, wire};
+
+/// Most retired ports of a VM, and most claims with theirs: one transaction must be able to release them all.
+const MAX_RETIRED: usize = 16;
+const MAX_CLAIMS: usize = 48;
+
+/// A change to a VM's NICs. An index is as the path has it.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub enum Change<'a> {
+    Add(&'a NicCreate),
+    Update(&'a str, &'a NicUpdate),
+    Remove(&'a str),
+}
+
+fn find_port(vm: &VmRecord, index: &str) -> Result<Port, ApiError> {
+    index
+        .parse()
+        .ok()
+        .and_then(|index| vm.port(index))
+        .ok_or_else(|| {
+            let (name, index) = (&vm.name, index.escape_debug().to_string());
+            ApiError::new(
+                ErrorKind::NotFound,
+                format!("VM `{name}` has no NIC `{index:.20}`"),
+            )
+            .hint(format!("list its NICs with `hearth vm nic list {name}`"))
+        })
+}
+
+pub async fn list(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<NicList, ApiError> {
+    let scope = app.in_project(ctx, "vmc.vm.get", project)?;
+    let vm = find(&scope, vm).await?.record.value;
+    let items = vm.ports().iter().map(|port| wire::nic(&vm, port)).collect();
+    Ok(NicList { items })
+}
+
+pub async fn get(
+    app: &App,
+    ctx: &OpContext,
+    (project, vm, index): (&str, &str, &str),
+) -> Result<Nic, ApiError> {
+    let scope = app.in_project(ctx, "vmc.vm.get", project)?;
+    let vm = find(&scope, vm).await?.record.value;
+    Ok(wire::nic(&vm, &find_port(&vm, index)?))
+}
+
+pub async fn change(
+    app: &App,
+    ctx: &OpContext,
+    (project, vm): (&str, &str),
+    change: Change<'_>,
+    key: &IdempotencyKey,
+) -> Result<VmDetails, ApiError> {
+    let scope = app.in_project(ctx, "vmc.vm.update", project)?;
+    let once = Once::new(
+        scope.store,
+        Some(scope.project.id),
+        key,
+        "change_nic",
+        &(vm, change),
+    )?;
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(earlier) = once.earlier().await? {
+            return Ok(earlier);
+        }
+        let before = find(&scope, vm).await?;
+        let mut after = before.clone();
+        let write_set = match Box::pin(decide(app, &scope, &before, change)).await {
+            Ok((record, write_set)) => {
+                after.record.value = record;
+                write_set
+            }
+            // The same request may just have taken the index or the address.
+            Err(error) => return once.earlier().await?.ok_or(error),
+        };
+        let write_set = write_set.and(update::track(ctx, &scope, &before, &mut after.record.value).await?);
+        let answer = wire::vm(&after, &app.config().domain);
+        let write_set = write_set.and(once.write_set(&answer)?);
+        if scope
+            .store
+            .change_desired(&before.record, &after.record.value, write_set)
+            .await?
+        {
+            return Ok(answer);
+        }
+    }
+    let message = format!("too many concurrent changes to VM `{vm}`");
+    Err(ApiError::new(ErrorKind::Unavailable, message).hint("try again"))
+}
+
+/// The VM's next record, and what is written with it.
+async fn decide(
+    app: &App,
+    scope: &Scope<'_>,
+    before: &VmView,
+    change: Change<'_>,
+) -> Result<(VmRecord, WriteSet), ApiError> {
+    let old = &before.record.value;
+    check_changeable(old)?;
+    // Whoever checks that a group, network or range is unused guards the quota, so it is read first and written again.
+    let quota = scope.store.basis(old.project_id, []).await?.quota;
+    let mut write_set = WriteSet {
+        guards: vec![unchanged(&keys::quota(old.project_id), quota.revision)],
+        writes: vec![quota_op(old.project_id, &quota.value)?],
+    };
+    let mut after = DesiredState::now(old).of(old);
+    let (index, replaced) = match change {
+        Change::Add(request) => {
+            let used = old.ports().iter().map(|port| port.index).collect();
+            let (index, mut draft) = (draft::free_index(request.index, &used)?, Draft::default());
+            draft.add(app, scope, index, request).await?;
+            draft
+                .ports
+                .iter_mut()
+                .for_each(|port| port.options.serial = after.generation);
+            scope.store.check_all_reported().await?;
+            write_set = write_set.and(draft.assign(app, scope, &mut after).await?);
+            (index, None)
+        }
+        Change::Update(index, request) => {
+            let port = find_port(old, index)?;
+            after.set_port(updated(app, scope, port.clone(), request).await?);
+            (port.index, Some(port))
+        }
+        Change::Remove(index) => {
+            let port = find_port(old, index)?;
+            if port.index == 0 {
+                return Err(invalid("NIC 0 cannot be removed")
+                    .hint("to cut it off, give it a security group without rules"));
+            }
+            after.nics.secondary.retain(|other| other.index != port.index);
+            (port.index, Some(port))
+        }
+    };
+    draft::check_together(&after.ports())?;
+    draft::check_devices(&after, 0)?;
+    if let Some(port) = after.port(index) {
+        check_node(scope, &after, &port).await?;
+        write_set
+            .guards
+            .extend(present(old.project_id, &port.security_groups));
+        draft::check_ranges_free(scope, old.id, &[port]).await?;
+    }
+    if before.stays_off() {
+        after.nics.retired.clear();
+    } else {
+        retire(&mut after, replaced)?;
+    }
+    let claims = draft::claim(scope, old.id, &old.port_claims(), &after.port_claims()).await?;
+    Ok((after, write_set.and(claims)))
+}
+
+async fn updated(
+    app: &App,
+    scope: &Scope<'_>,
+    mut port: Port,
+    request: &NicUpdate,
+) -> Result<Port, ApiError> {
+    if let Some(groups) = &request.security_groups {
+        port.security_groups = lookup::group_names(groups)?;
+    }
+    lookup::check_groups(scope, &port.security_groups).await?;
+    if let Some(mtu) = request.mtu {
+        port.options.mtu = draft::mtu(mtu)?;
+    }
+    if let Some(rate) = request.ingress_bits_per_second {
+        port.options.ingress_bits_per_second = draft::rate(rate)?;
+    }
+    if let Some(rate) = request.egress_bits_per_second {
+        port.options.egress_bits_per_second = draft::rate(rate)?;
+    }
+    if let Some(allowed) = &request.allowed_addresses {
+        port.options.allowed = draft::allowed(allowed)?;
+        draft::check_addresses(app, &port)?;
+        scope.store.check_all_reported().await?;
+    }
+    Ok(port)
+}
+
+/// Keeps what a port had before the change claimed, if the VM gives up any of it.
+fn retire(vm: &mut VmRecord, old: Option<Port>) -> Result<(), ApiError> {
+    let keeps_all = |old: &Port| {
+        let now = vm.port(old.index);
+        now.is_some_and(|now| {
+            old.options
+                .allowed
+                .iter()
+                .all(|allowed| now.options.allowed.contains(allowed))
+        })
+    };
+    let retired = old.filter(|old| !keeps_all(old));
+    vm.nics.retired.extend(retired);
+    if vm.nics.retired.len() > MAX_RETIRED || vm.port_claims().len() > MAX_CLAIMS {
+        let message = format!(
+            "node {} has not applied the earlier changes to the NICs of VM `{}`",
+            vm.placed.node, vm.name
+        );
+        return Err(precondition(message).hint("wait for the node, or stop the VM"));
+    }
+    Ok(())
+}
+
+fn precondition(message: String) -> ApiError {
+    ApiError::new(ErrorKind::FailedPrecondition, message)
+}
+
+fn check_changeable(vm: &VmRecord) -> Result<(), ApiError> {
+    if vm.desired == Desired::Deleted {
+        return Err(precondition(format!("VM `{}` is being deleted", vm.name)));
+    }
+    if let Some(moving) = &vm.migration {
+        return Err(
+            precondition(format!("VM `{}` is migrating to node {}", vm.name, moving.to))
+                .hint("try again when the migration has finished"),
+        );
+    }
+    vm.check_not_held()?;
+    Ok(())
+}
+
+/// Refuses a port that the VM's node would ignore.
+pub async fn check_node(scope: &Scope<'_>, vm: &VmRecord, port: &Port) -> Result<(), ApiError> {
+    let needed: BTreeSet<String> = port.features();
+    for name in std::iter::once(&vm.placed.node).chain(vm.migration.as_ref().map(|moving| &moving.to)) {
+        let node = scope.store.node(name).await?;
+        let features = node.map(|node| node.view().features).unwrap_or_default();
+        if let Some(missing) = needed.iter().find(|feature| !features.contains(*feature)) {
+            let hint = if missing == FEATURE {
+                "it needs routed networking and an agent as new as this server; `hearth node list` shows both"
+            } else {
+                "move the VM to a node that has it with `hearth vm migrate`"
+            };
+            let message = format!("node {name} of VM `{}` lacks the feature `{missing}`", vm.name);
+            return Err(precondition(message).hint(hint));
+        }
+    }
+    Ok(())
+}

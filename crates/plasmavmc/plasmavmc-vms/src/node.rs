@@ -1,0 +1,151 @@
+//! Nodes.
+
+use std::collections::BTreeMap;
+
+use chainfire_client::Retry;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Labels, Name};
+use iam_client::OpContext;
+use plasmavmc_client::types::{Node, NodeList, NodeUpdate, NodeVm, NodeVmList};
+use plasmavmc_store::node::NodeSnapshot;
+use plasmavmc_store::{Store, keys, unchanged};
+
+use crate::idempotency::{IdempotencyKey, Once};
+use crate::migrate::Migrator;
+use crate::vm::invalid;
+use crate::{App, wire};
+
+pub async fn list(app: &App, ctx: &OpContext) -> Result<NodeList, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.node.list")?;
+    Ok(NodeList {
+        items: store.nodes().await?.iter().map(wire::node).collect(),
+    })
+}
+
+pub async fn get(app: &App, ctx: &OpContext, node: &str) -> Result<Node, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.node.list")?;
+    Ok(wire::node(&find(store, node).await?))
+}
+
+/// Cordons a node or lifts that, and sets labels over those that its agent says.
+pub async fn update(
+    app: &App,
+    ctx: &OpContext,
+    node: &str,
+    change: &NodeUpdate,
+    key: &IdempotencyKey,
+) -> Result<Node, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.node.update")?;
+    let once = Once::new(store, None, key, "update_node", &(node, change))?;
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(earlier) = once.earlier().await? {
+            return Ok(earlier);
+        }
+        let mut found = find(store, node).await?;
+        let mut wanted = found.info.value.clone();
+        wanted.schedulable = change.schedulable.unwrap_or(wanted.schedulable);
+        wanted.draining = change.draining.unwrap_or(wanted.draining);
+        if wanted.draining && change.draining.is_some() {
+            wanted.schedulable = false;
+        } else if wanted.schedulable {
+            // What comes must not be sent away again.
+            wanted.draining = false;
+        }
+        let mut labels: BTreeMap<String, String> = wanted.own_labels.clone().into();
+        for (key, value) in &change.labels {
+            let key = key.to_ascii_lowercase();
+            match value {
+                Some(value) => drop(labels.insert(key, value.clone())),
+                None => drop(labels.remove(&key)),
+            }
+        }
+        wanted.own_labels = Labels::try_from(labels).map_err(|error| invalid(error.to_string()))?;
+        let before = found.clone();
+        found.info.value = wanted;
+        let answer = wire::node(&found);
+        let done = if found.info.value == before.info.value {
+            let guard = unchanged(&keys::node_info(&found.name), before.info.revision);
+            once.keep(&answer, vec![guard]).await?
+        } else {
+            let write_set = once.write_set(&answer)?;
+            store.change_node(&before, &found.info.value, write_set).await?
+        };
+        if done {
+            let now = &found.info.value;
+            tracing::info!(%node, now.schedulable, now.draining, "node updated");
+            return Ok(answer);
+        }
+    }
+    Err(contended(node))
+}
+
+/// Forgets a node that is down and empty, with its cordon and labels: an agent of that name is a new node then.
+pub async fn delete(app: &App, ctx: &OpContext, node: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
+    let store = app.in_cluster(ctx, "vmc.node.update")?;
+    let once = Once::new(store, None, key, "delete_node", &node)?;
+    let refused = |why: &str| ApiError::new(ErrorKind::FailedPrecondition, format!("node `{node}` {why}"));
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(()) = once.earlier().await? {
+            return Ok(());
+        }
+        let found = find(store, node).await?;
+        let claims = &found.alloc.value.alloc;
+        if claims.vms().next().is_some() || claims.volumes().next().is_some() {
+            return Err(refused("still has VMs or volumes")
+                .hint("delete them, or join a node under the same name to take them over"));
+        }
+        if found.alive {
+            return Err(refused("is up").hint("stop its agent first"));
+        }
+        if store.delete_node(&found, once.write_set(&())?).await? {
+            tracing::info!(%node, "node deleted");
+            return Ok(());
+        }
+    }
+    Err(contended(node))
+}
+
+pub fn contended(node: &str) -> ApiError {
+    let message = format!("too many concurrent changes to node `{node}`");
+    ApiError::new(ErrorKind::Unavailable, message).hint("try again")
+}
+
+/// The VMs of a node, and why those stay that cannot leave it.
+pub async fn vms(app: &App, ctx: &OpContext, node: &str) -> Result<NodeVmList, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.node.list")?;
+    let source = find(store, node).await?;
+    let mover = Migrator {
+        store,
+        nodes: app.nodes(),
+        who: ctx.actor().name(),
+    };
+    app.nodes().refresh(store).await?;
+    let mut items = Vec::new();
+    for view in store.vms_on(&source.name).await? {
+        let vm = wire::vm(&view, &app.config().domain).vm;
+        let stays = match &vm.moving_to {
+            Some(_) => None,
+            None => mover.obstacle(&view, &source).await?,
+        };
+        items.push(NodeVm {
+            project: vm.project,
+            name: vm.name,
+            id: vm.id,
+            state: vm.state,
+            moving_to: vm.moving_to,
+            stays,
+        });
+    }
+    Ok(NodeVmList { items })
+}
+
+pub async fn find(store: &Store, node: &str) -> Result<NodeSnapshot, ApiError> {
+    let missing = || {
+        ApiError::new(ErrorKind::NotFound, format!("node `{node}` not found"))
+            .hint("list nodes with `hearth node list`")
+    };
+    let name: Name = node.parse().map_err(|_| missing())?;
+    store.node(&name).await?.ok_or_else(missing)
+}

@@ -1,0 +1,61 @@
+//! The differences between what a VM should have and what its guest runs with.
+
+use std::collections::BTreeSet;
+
+use plasmavmc_client::settings::{LIVE_SETTINGS, PendingChange};
+use plasmavmc_store::vm::VmView;
+use serde_json::{Map, Value};
+
+pub fn changes(view: &VmView) -> Vec<PendingChange> {
+    let Some(running) = view.running() else {
+        return Vec::new();
+    };
+    let vm = &view.record.value;
+    let (current, desired) = (running.resources, vm.resources);
+    let mut pending = Vec::new();
+    let mut compare = |field: &str, current: Value, desired: Value| {
+        if current != desired {
+            pending.push(PendingChange::new(field.to_owned(), current, desired));
+        }
+    };
+    compare("vcpus", current.vcpus.into(), desired.vcpus.into());
+    compare(
+        "memory_bytes",
+        current.memory_bytes.into(),
+        desired.memory_bytes.into(),
+    );
+    if current.disk_bytes < desired.disk_bytes {
+        compare("disk_bytes", current.disk_bytes.into(), desired.disk_bytes.into());
+    }
+    compare("name", running.name.as_str().into(), vm.name.as_str().into());
+    // Keys and user data are never returned, so only their revision is shown.
+    let revision = vm.updates.guest_data_revision;
+    compare("guest_data", running.guest_data_revision.into(), revision.into());
+    compare("ha", vm.is_movable().into(), vm.ha.into());
+    let (mut current, mut desired) = (view.effective_settings().to_map(), vm.settings.to_map());
+    for name in LIVE_SETTINGS {
+        current.remove(*name);
+        desired.remove(*name);
+    }
+    compare_objects("settings", &current, &desired, &mut compare);
+    pending
+}
+
+fn compare_objects(
+    path: &str,
+    current: &Map<String, Value>,
+    desired: &Map<String, Value>,
+    compare: &mut dyn FnMut(&str, Value, Value),
+) {
+    let empty = Map::new();
+    for name in current.keys().chain(desired.keys()).collect::<BTreeSet<_>>() {
+        let path = format!("{path}.{name}");
+        let [old, new] = [current, desired].map(|fields| fields.get(name).cloned().unwrap_or_default());
+        if old.is_object() || new.is_object() {
+            let [old, new] = [&old, &new].map(|value| value.as_object().unwrap_or(&empty));
+            compare_objects(&path, old, new, compare);
+        } else {
+            compare(&path, old, new);
+        }
+    }
+}

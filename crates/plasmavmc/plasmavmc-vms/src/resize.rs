@@ -1,0 +1,111 @@
+//! Validates a VM's room for growth. Charges a VM's new size to its project's quota and to its node.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use plasmavmc_client::settings::VmSettings;
+use plasmavmc_core::{Hypervisor, Limits, OverQuota, VmRequest};
+use plasmavmc_store::records::{VmRecord, VolumeRecord};
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::update::Charges;
+use plasmavmc_store::{encode, keys, unchanged};
+
+use crate::vm::invalid;
+use crate::{App, Scope, volume};
+
+/// With the address space that QEMU reserves beside it, this fits its default of 40 address bits.
+const MAX_HOTPLUG_MEMORY_BYTES: u64 = 512 << 30;
+
+/// Checks the limits of hot-plug. One that is below the VM's size is valid, and leaves no room.
+pub fn validate_limits(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError> {
+    let (vcpus, memory) = (settings.max_vcpus, settings.max_memory_bytes);
+    if (vcpus.is_some() || memory.is_some()) && vm.hypervisor != Hypervisor::KVM {
+        let message = format!("{} cannot hot-plug CPUs or memory", vm.hypervisor.as_str());
+        return Err(invalid(message).hint("omit the limits, or use the hypervisor `kvm`"));
+    }
+    let most = Limits::default().max_vcpus;
+    if let Some(vcpus) = vcpus.filter(|vcpus| !(1..=most).contains(vcpus)) {
+        return Err(
+            invalid(format!("invalid hot-plug limit of {vcpus} CPUs")).hint(format!("use 1 to {most}"))
+        );
+    }
+    if let Some(bytes) =
+        memory.filter(|bytes| *bytes > MAX_HOTPLUG_MEMORY_BYTES || !bytes.is_multiple_of(1 << 20))
+    {
+        return Err(
+            invalid(format!("invalid hot-plug limit of {bytes} bytes of memory"))
+                .hint("use a whole number of MiB, at most 512 GiB"),
+        );
+    }
+    Ok(())
+}
+
+/// What goes into the transaction that replaces `before` with `after`.
+pub async fn charge(
+    app: &App,
+    scope: &Scope<'_>,
+    before: &VmRecord,
+    after: &VmRecord,
+) -> Result<WriteSet, ApiError> {
+    if before.claim() == after.claim() && before.boot_volume() == after.boot_volume() {
+        return Ok(WriteSet::default());
+    }
+    let mut charges = scope.store.charges(before).await?;
+    let quota = &mut charges.quota.value;
+    let used = quota
+        .limits
+        .admit_resize(quota.used, before.claim(), after.claim());
+    quota.used = used.map_err(|over| over_quota(&over))?;
+    for node in &mut charges.nodes {
+        let (info, alloc) = (&node.info.value, &mut node.alloc.value.alloc);
+        let earlier = alloc.clone();
+        alloc.resize(before.id, after.claim());
+        if let Some(what) = app
+            .config()
+            .policy()
+            .shortage((info.capacity, &info.cells), &earlier, alloc)
+        {
+            let message = format!("node {} does not have enough free {what}", node.name);
+            return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint(
+                "request less, or first move the VM with `hearth vm migrate`; `hearth node list` shows free capacity",
+            ));
+        }
+    }
+    let volume = grow_root_volume(scope, after, &mut charges).await?;
+    Ok(charges.write_set(before)?.and(volume))
+}
+
+/// Brings the record of a root volume to the size that the VM's record has for it. Such a volume is never local to a node.
+async fn grow_root_volume(
+    scope: &Scope<'_>,
+    vm: &VmRecord,
+    charges: &mut Charges,
+) -> Result<WriteSet, ApiError> {
+    let Some(root) = vm.boot_volume() else {
+        return Ok(WriteSet::default());
+    };
+    let stored = scope.store.volume(vm.project_id, root.id).await?;
+    let Some(stored) = stored.filter(|stored| stored.value.volume.size_bytes < root.size_bytes) else {
+        return Ok(WriteSet::default());
+    };
+    let before = &stored.value.volume;
+    let after = VolumeRecord {
+        volume: before
+            .resize(root.size_bytes)
+            .map_err(|why| volume::refused(&why))?,
+        ..stored.value.clone()
+    };
+    let quota = &mut charges.quota.value;
+    let used = quota
+        .limits
+        .admit_volume(quota.used, 0, root.size_bytes - before.size_bytes);
+    quota.used = used.map_err(|over| over_quota(&over))?;
+    let key = keys::volume(vm.project_id, root.id);
+    Ok(WriteSet {
+        guards: vec![unchanged(&key, stored.revision)],
+        writes: vec![encode(&key, &after)?],
+    })
+}
+
+fn over_quota(over: &OverQuota) -> ApiError {
+    ApiError::new(ErrorKind::ResourceExhausted, over.to_string())
+        .hint("request less, delete unused resources or ask for a higher quota; see `hearth quota show`")
+}

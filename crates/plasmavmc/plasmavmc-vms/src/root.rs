@@ -1,0 +1,249 @@
+//! What a new VM boots from: a disk on its node or a shared volume of its own, either made from an image or empty; or an
+//! existing volume.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use plasmavmc_client::types::VmCreate;
+use plasmavmc_core::{
+    Hypervisor, OverQuota, Placement, Resources, StorageClass, Usage, VmRequest, Volume, VolumeRefused,
+    check_volume_size,
+};
+use plasmavmc_store::node::{BOOT_VOLUMES, volume_feature};
+use plasmavmc_store::quota::Basis;
+use plasmavmc_store::records::{ImageUse, VERSION, VmRecord, VolumeRecord};
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::vm_config::EMPTY_DISK;
+use plasmavmc_store::volume::Born;
+use plasmavmc_store::{Stored, unchanged};
+
+use crate::Scope;
+use crate::cdrom::usable_disk;
+use crate::vm::invalid;
+use crate::volume::{find, new_id, refused};
+
+/// What a VM is to boot from, as it was read.
+#[derive(Debug)]
+pub struct Root {
+    /// `None`: the disk begins empty.
+    pub image: Option<ImageUse>,
+    /// The least that the disk has.
+    pub least_bytes: u64,
+    /// The image must stay as it is.
+    guard: WriteSet,
+    kind: Kind,
+}
+
+#[derive(Debug)]
+enum Kind {
+    /// An overlay on its node.
+    Overlay,
+    /// A shared volume of its own.
+    Own(StorageClass),
+    /// A volume that is there.
+    Volume(Box<Stored<VolumeRecord>>),
+}
+
+impl Root {
+    pub async fn find(scope: &Scope<'_>, request: &VmCreate) -> Result<Self, ApiError> {
+        if let Some(name) = &request.boot_volume {
+            return Self::of_volume(scope, request, name).await;
+        }
+        let kind = match request.volume_class.as_deref() {
+            None => Kind::Overlay,
+            Some("shared") => Kind::Own(StorageClass::Shared),
+            Some("rbd") => Kind::Own(StorageClass::Rbd),
+            Some(other) => {
+                return Err(invalid(format!("invalid root disk class `{other}`"))
+                    .hint("use `shared` or `rbd`, or omit the class for a disk on the VM's node"));
+            }
+        };
+        if request.image.is_empty() {
+            return Self::empty(request, kind);
+        }
+        let image = usable_disk(scope, &request.image).await?;
+        Ok(Self {
+            least_bytes: image.value.virtual_size_bytes,
+            guard: WriteSet {
+                guards: vec![unchanged(&image.value.key(), image.revision)],
+                writes: Vec::new(),
+            },
+            image: Some(ImageUse::from(&image.value)),
+            kind,
+        })
+    }
+
+    fn empty(request: &VmCreate, kind: Kind) -> Result<Self, ApiError> {
+        if request.disk_bytes == 0 {
+            return Err(
+                invalid("a VM needs an image, a boot volume, or the size of an empty root disk")
+                    .hint("name an image from `hearth image list`, or give a size such as `--disk 20GiB`"),
+            );
+        }
+        if request.disk_bytes < 1 << 20 || !request.disk_bytes.is_multiple_of(512) {
+            let message = format!("an empty root disk cannot have {} bytes", request.disk_bytes);
+            return Err(invalid(message).hint("give at least 1 MiB, in a multiple of 512 bytes"));
+        }
+        Ok(Self {
+            image: None,
+            least_bytes: 0,
+            guard: WriteSet::default(),
+            kind,
+        })
+    }
+
+    async fn of_volume(scope: &Scope<'_>, request: &VmCreate, name: &str) -> Result<Self, ApiError> {
+        if !request.image.is_empty() || request.volume_class.is_some() || request.disk_bytes != 0 {
+            return Err(invalid(
+                "a boot volume cannot be combined with an image, a volume class or a disk size",
+            )
+            .hint("omit either those or the boot volume"));
+        }
+        let volume = find(scope, name).await?;
+        let image = volume.value.image.clone();
+        if request.ha && volume.value.volume.class == StorageClass::Local {
+            return Err(refused(&VolumeRefused::HoldsTheVm));
+        }
+        Ok(Self {
+            least_bytes: volume.value.volume.size_bytes,
+            guard: WriteSet::default(),
+            image,
+            kind: Kind::Volume(Box::new(volume)),
+        })
+    }
+
+    fn class(&self) -> Option<StorageClass> {
+        match &self.kind {
+            Kind::Overlay => None,
+            Kind::Own(class) => Some(*class),
+            Kind::Volume(volume) => Some(volume.value.volume.class),
+        }
+    }
+
+    /// What is asked of the scheduler with it.
+    pub fn placement(&self, mut wanted: Placement) -> Placement {
+        if let Some(class) = self.class() {
+            wanted.resources.disk_bytes = 0;
+            wanted
+                .features
+                .extend([volume_feature(class), BOOT_VOLUMES.to_owned()]);
+        }
+        if self.image.is_none() && self.class().is_none() {
+            wanted.features.insert(EMPTY_DISK.to_owned());
+        }
+        if let Kind::Volume(volume) = &self.kind {
+            wanted.node.clone_from(&volume.value.volume.node);
+        }
+        wanted
+    }
+
+    /// What the VM takes of its node and of the quota beside volumes.
+    pub fn resources(&self, asked: Resources) -> Resources {
+        match self.class() {
+            None => asked,
+            Some(_) => Resources {
+                disk_bytes: 0,
+                ..asked
+            },
+        }
+    }
+
+    /// What is used of the quota with its volume, if that is a new one.
+    pub fn admit(&self, basis: &Basis, used: Usage, disk_bytes: u64) -> Result<Usage, OverQuota> {
+        match &self.kind {
+            Kind::Own(_) => basis
+                .quota
+                .value
+                .limits
+                .admit_volume(used, 1, whole_mib(disk_bytes)),
+            Kind::Overlay | Kind::Volume(_) => Ok(used),
+        }
+    }
+
+    /// Gives the VM its volume; what goes into the transaction that creates the VM.
+    pub fn give(&self, vm: &mut VmRecord, disk_bytes: u64) -> Result<WriteSet, ApiError> {
+        let node = vm.placed.node.as_str();
+        let (before, volume) = match &self.kind {
+            Kind::Overlay => return Ok(self.guard.clone()),
+            Kind::Own(class) => {
+                let volume = Volume::born_with(vm.id, node, whole_mib(disk_bytes));
+                (
+                    None,
+                    Volume {
+                        class: *class,
+                        ..volume
+                    },
+                )
+            }
+            Kind::Volume(volume) => {
+                let attached = volume
+                    .value
+                    .volume
+                    .attach(vm.id, node)
+                    .map_err(|why| refused(&why))?;
+                (Some(volume.as_ref()), attached)
+            }
+        };
+        let after = match before {
+            Some(before) => VolumeRecord {
+                volume,
+                ..before.value.clone()
+            },
+            None => VolumeRecord {
+                version: VERSION,
+                id: new_id(),
+                project_id: vm.project_id,
+                project: vm.project.clone(),
+                name: vm.name.clone(),
+                volume,
+                image: self.image.clone(),
+                source: None,
+                created_at_ms: now_ms(),
+                operation: None,
+            },
+        };
+        let mut own = after.of_vm(vm.generation, false);
+        (own.boot, own.own) = (true, before.is_none());
+        vm.volumes.push(own);
+        let born = Born {
+            before,
+            after: &after,
+        };
+        Ok(self.guard.clone().and(born.write_set()?))
+    }
+
+    /// Refuses what a volume cannot be for, and what stands in the way of a new one.
+    pub async fn look(&self, scope: &Scope<'_>, valid: &VmRequest) -> Result<(), ApiError> {
+        let vm = &valid.name;
+        if self.class().is_some() && valid.hypervisor != Hypervisor::KVM {
+            let text = format!("a VM on {} cannot boot from a volume", valid.hypervisor.as_str());
+            return Err(invalid(text).hint("use the hypervisor `kvm`, or omit the boot volume"));
+        }
+        if matches!(self.kind, Kind::Own(_)) {
+            check_volume_size(whole_mib(valid.resources.disk_bytes)).map_err(|why| refused(&why))?;
+        }
+        if matches!(self.kind, Kind::Own(_))
+            && let Some(holder) = scope.store.volume_by_name(scope.project.id, vm).await?
+        {
+            if holder.value.volume.deleting {
+                let message = format!(
+                    "the VM's root volume would be named `{vm}`, but a volume of that name is still being deleted"
+                );
+                return Err(
+                    ApiError::new(ErrorKind::FailedPrecondition, message).hint("try again in a few seconds")
+                );
+            }
+            let message = format!(
+                "project `{}` already has a volume `{vm}` ({}), and the VM's root volume needs that name",
+                scope.project.name, holder.value.id
+            );
+            return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+                .hint("choose another name, or delete that volume first"));
+        }
+        Ok(())
+    }
+}
+
+/// Volumes have whole MiB.
+const fn whole_mib(bytes: u64) -> u64 {
+    bytes.div_ceil(1 << 20) << 20
+}

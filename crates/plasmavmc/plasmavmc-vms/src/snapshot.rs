@@ -1,0 +1,450 @@
+//! Snapshots of a VM: create, read, roll back, delete. Each request is one transaction; the VM's node does the rest.
+
+use chainfire_client::Retry;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use iam_client::OpContext;
+use plasmavmc_client::settings::VmDetails;
+use plasmavmc_client::snapshots::{VmSnapshot, VmSnapshotCreate, VmSnapshotState as State};
+use plasmavmc_core::{Desired, Hypervisor, OperationKind};
+use plasmavmc_store::operation::{OperationRecord, beginning, replacing};
+use plasmavmc_store::power::DesiredState;
+use plasmavmc_store::quota::quota_op;
+use plasmavmc_store::records::{VERSION, VmRecord};
+use plasmavmc_store::recovery::spec::created_at_ms;
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::snapshot::{self, Rollback, SNAPSHOTS, SnapshotEntry, SnapshotRecord};
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::vm::VmView;
+use plasmavmc_store::{encode, keys, unchanged};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use uuid::Uuid;
+
+use crate::idempotency::{IdempotencyKey, Once};
+use crate::vm::{find, invalid};
+use crate::{App, Scope, identity, operation, update, wire};
+
+/// Most snapshots of one VM. Each adds a layer that reads may have to pass.
+const MAX_SNAPSHOTS: usize = 32;
+const MAX_DESCRIPTION_CHARS: usize = 1024;
+
+/// A VM's next record, what is written with it, and the response.
+type Change<T> = (VmRecord, WriteSet, T);
+
+fn refused(message: String, hint: impl Into<String>) -> ApiError {
+    ApiError::new(ErrorKind::FailedPrecondition, message).hint(hint)
+}
+
+/// Commits the change that was decided on `before`. `None`: decide again.
+async fn commit<T: Serialize + DeserializeOwned>(
+    scope: &Scope<'_>,
+    once: &Once<'_>,
+    before: &VmView,
+    decided: Result<Change<T>, ApiError>,
+) -> Result<Option<T>, ApiError> {
+    // First, because the same request may be what stands in the way.
+    if let Some(earlier) = once.earlier().await? {
+        return Ok(Some(earlier));
+    }
+    let (after, write_set, answer) = decided?;
+    let write_set = write_set.and(once.write_set(&answer)?);
+    let written = scope
+        .store
+        .change_desired(&before.record, &after, write_set)
+        .await?;
+    Ok(written.then_some(answer))
+}
+
+fn contended(vm: &str) -> ApiError {
+    ApiError::new(
+        ErrorKind::Unavailable,
+        format!("too many concurrent changes to VM `{vm}`"),
+    )
+    .hint("try again")
+}
+
+fn entry<'a>(vm: &'a VmRecord, name: &str) -> Result<&'a SnapshotEntry, ApiError> {
+    let found = vm
+        .snapshots
+        .entries
+        .iter()
+        .find(|entry| entry.name.as_str() == name);
+    found.ok_or_else(|| {
+        ApiError::new(
+            ErrorKind::NotFound,
+            format!("VM `{}` has no snapshot `{name}`", vm.name),
+        )
+        .hint(format!(
+            "list its snapshots with `hearth vm snapshot list {}`",
+            vm.name
+        ))
+    })
+}
+
+/// A snapshot that can be rolled back to or cloned.
+pub fn ready<'a>(vm: &'a VmRecord, name: &str) -> Result<&'a SnapshotEntry, ApiError> {
+    let entry = entry(vm, name)?;
+    if entry.state == State::Ready {
+        return Ok(entry);
+    }
+    let hint = format!("see `hearth vm snapshot show {} {name}`", vm.name);
+    Err(refused(
+        format!("snapshot `{name}` is not ready: its state is `{}`", entry.state),
+        hint,
+    ))
+}
+
+fn check_settled(vm: &VmRecord) -> Result<(), ApiError> {
+    vm.check_not_held()?;
+    if vm.desired == Desired::Deleted {
+        return Err(refused(
+            format!("VM `{}` is being deleted", vm.name),
+            "its snapshots are deleted with it",
+        ));
+    }
+    if vm.migration.is_some() {
+        return Err(refused(
+            format!("VM `{}` is migrating", vm.name),
+            "try again when the migration has finished",
+        ));
+    }
+    Ok(())
+}
+
+/// Refuses a VM whose node cannot work on its disks now.
+pub async fn check_capable(scope: &Scope<'_>, view: &VmView) -> Result<(), ApiError> {
+    let vm = &view.record.value;
+    check_settled(vm)?;
+    if vm.hypervisor != Hypervisor::KVM {
+        let message = format!("{} does not support snapshots and clones", vm.hypervisor.as_str());
+        return Err(refused(message, "use the hypervisor `kvm`"));
+    }
+    let name = &vm.placed.node;
+    if !view.node_alive {
+        return Err(ApiError::new(
+            ErrorKind::Unavailable,
+            format!("node {name} of VM `{}` is unreachable", vm.name),
+        )
+        .hint("check `hearth node list` and try again when the node is ready"));
+    }
+    let node = scope.store.node(name).await?;
+    if !node.is_some_and(|node| node.info.value.features.contains(SNAPSHOTS)) {
+        let message = format!("the agent of node {name} is too old for snapshots and clones");
+        return Err(refused(message, "upgrade the agent; its guests keep running"));
+    }
+    Ok(())
+}
+
+fn shown(vm: &VmRecord, entry: &SnapshotEntry, record: Option<&SnapshotRecord>) -> VmSnapshot {
+    let volumes = vm
+        .volumes
+        .iter()
+        .filter(|volume| entry.volumes.contains(&volume.id));
+    let mut shown = VmSnapshot::default();
+    shown.id = entry.id.to_string();
+    shown.name = entry.name.to_string();
+    shown.vm = vm.name.to_string();
+    shown.description = record
+        .map(|record| record.description.clone())
+        .unwrap_or_default();
+    shown.state = entry.state;
+    shown.state_reason.clone_from(&entry.reason);
+    shown.consistent = entry.consistent;
+    shown.volumes = volumes.map(|volume| volume.name.to_string()).collect();
+    shown.size_bytes = entry.size_bytes;
+    shown.vcpus = record.map(|record| record.config.vcpus);
+    shown.memory_bytes = record.map(|record| record.config.memory_bytes);
+    shown.created_at = wire::rfc3339(created_at_ms(&entry.id));
+    shown.operation = entry.operation.map(|id| id.to_string());
+    shown
+}
+
+/// An operation beside the VM's own, which neither supersedes nor is superseded. It ends by the node's report on the
+/// snapshot, so its goal is one that no observation of the VM reaches.
+fn side_operation(ctx: &OpContext, vm: &VmRecord, kind: &'static str) -> OperationRecord {
+    let mut begun = operation::begin(ctx, OperationKind::Create, &mut vm.clone(), now_ms()).shown_as(kind);
+    begun.goal.generation = u64::MAX;
+    begun
+}
+
+pub async fn list(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<Vec<VmSnapshot>, ApiError> {
+    let scope = app.in_project(ctx, "vmc.snapshot.list", project)?;
+    let vm = find(&scope, vm).await?.record.value;
+    let mut all = Vec::new();
+    for entry in &vm.snapshots.entries {
+        all.push(shown(
+            &vm,
+            entry,
+            scope.store.snapshot(&vm, entry.id).await?.as_ref(),
+        ));
+    }
+    Ok(all)
+}
+
+pub async fn get(
+    app: &App,
+    ctx: &OpContext,
+    (project, vm, name): (&str, &str, &str),
+) -> Result<VmSnapshot, ApiError> {
+    let scope = app.in_project(ctx, "vmc.snapshot.list", project)?;
+    let vm = find(&scope, vm).await?.record.value;
+    let entry = entry(&vm, name)?;
+    Ok(shown(
+        &vm,
+        entry,
+        scope.store.snapshot(&vm, entry.id).await?.as_ref(),
+    ))
+}
+
+pub async fn create(
+    app: &App,
+    ctx: &OpContext,
+    (project, vm): (&str, &str),
+    request: &VmSnapshotCreate,
+    key: &IdempotencyKey,
+) -> Result<VmSnapshot, ApiError> {
+    let scope = app.in_project(ctx, "vmc.snapshot.create", project)?;
+    let once = Once::new(
+        scope.store,
+        Some(scope.project.id),
+        key,
+        "create_vm_snapshot",
+        &(vm, request),
+    )?;
+    let name: Name = request
+        .name
+        .parse()
+        .map_err(|error| invalid(format!("invalid snapshot name: {error}")))?;
+    if request.description.chars().count() > MAX_DESCRIPTION_CHARS {
+        return Err(invalid(format!(
+            "the description has more than {MAX_DESCRIPTION_CHARS} characters"
+        ))
+        .hint("shorten it"));
+    }
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        let before = find(&scope, vm).await?;
+        let decided = decide_create(ctx, &scope, &before, &name, &request.description).await;
+        if let Some(answer) = commit(&scope, &once, &before, decided).await? {
+            return Ok(answer);
+        }
+    }
+    Err(contended(vm))
+}
+
+async fn decide_create(
+    ctx: &OpContext,
+    scope: &Scope<'_>,
+    before: &VmView,
+    name: &Name,
+    description: &str,
+) -> Result<Change<VmSnapshot>, ApiError> {
+    let old = &before.record.value;
+    if entry(old, name.as_str()).is_ok() {
+        let message = format!("VM `{}` already has a snapshot `{name}`", old.name);
+        return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+            .hint("choose another name, or delete that snapshot first"));
+    }
+    if old.snapshots.entries.len() >= MAX_SNAPSHOTS {
+        let message = format!(
+            "VM `{}` has reached its limit of {MAX_SNAPSHOTS} snapshots",
+            old.name
+        );
+        return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
+            .hint("delete one with `hearth vm snapshot delete`"));
+    }
+    check_capable(scope, before).await?;
+    before.check_disks_present()?;
+    old.check_disks_idle()?;
+    let volumes = || old.volumes.iter().filter(|volume| !volume.leaving);
+    let size_bytes = old.resources.disk_bytes + volumes().map(|volume| volume.size_bytes).sum::<u64>();
+    let mut quota = scope.store.basis(old.project_id, []).await?.quota;
+    quota.value.used = quota.value.limits.admit_volume(quota.value.used, 0, size_bytes).map_err(|over| {
+        ApiError::new(ErrorKind::ResourceExhausted, over.to_string())
+            .hint("a snapshot counts as volume storage with the size of its disks; delete snapshots or ask for a higher quota")
+    })?;
+    let begun = side_operation(ctx, old, "create_snapshot");
+    let entry = SnapshotEntry {
+        id: Uuid::now_v7(),
+        name: name.clone(),
+        state: State::Creating,
+        reason: None,
+        consistent: false,
+        volumes: volumes()
+            .filter(|volume| !volume.boot)
+            .map(|volume| volume.id)
+            .collect(),
+        size_bytes,
+        operation: Some(begun.id),
+    };
+    let record = SnapshotRecord {
+        version: VERSION,
+        id: entry.id,
+        description: description.to_owned(),
+        config: old.config(),
+        identity: Some(old.identity()),
+    };
+    let write_set = WriteSet {
+        guards: vec![unchanged(&keys::quota(old.project_id), quota.revision)],
+        writes: vec![
+            quota_op(old.project_id, &quota.value)?,
+            encode(&snapshot::key(old, entry.id), &record)?,
+        ],
+    };
+    let answer = shown(old, &entry, Some(&record));
+    let mut after = DesiredState::now(old).of(old);
+    after.snapshots.entries.push(entry);
+    after.wishes.features.insert(SNAPSHOTS.to_owned());
+    Ok((after, write_set.and(beginning(&begun)?), answer))
+}
+
+pub async fn delete(
+    app: &App,
+    ctx: &OpContext,
+    (project, vm, name): (&str, &str, &str),
+    key: &IdempotencyKey,
+) -> Result<VmSnapshot, ApiError> {
+    let scope = app.in_project(ctx, "vmc.snapshot.delete", project)?;
+    let once = Once::new(
+        scope.store,
+        Some(scope.project.id),
+        key,
+        "delete_vm_snapshot",
+        &(vm, name),
+    )?;
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        let before = find(&scope, vm).await?;
+        let decided = decide_delete(ctx, &scope, &before.record.value, name).await;
+        if let Some(answer) = commit(&scope, &once, &before, decided).await? {
+            return Ok(answer);
+        }
+    }
+    Err(contended(vm))
+}
+
+async fn decide_delete(
+    ctx: &OpContext,
+    scope: &Scope<'_>,
+    old: &VmRecord,
+    name: &str,
+) -> Result<Change<VmSnapshot>, ApiError> {
+    let mut entry = entry(old, name)?.clone();
+    check_settled(old)?;
+    old.check_not_being_cloned()?;
+    if old
+        .snapshots
+        .rollback
+        .is_some_and(|rollback| rollback.snapshot == entry.id)
+    {
+        old.check_disks_idle()?;
+    }
+    let record = scope.store.snapshot(old, entry.id).await?;
+    let open = match entry.operation {
+        Some(id) => scope
+            .store
+            .operation(old.project_id, id)
+            .await?
+            .filter(|open| open.value.is_open()),
+        None => None,
+    };
+    if entry.state == State::Deleting && open.is_some() {
+        return Ok((
+            old.clone(),
+            WriteSet::default(),
+            shown(old, &entry, record.as_ref()),
+        ));
+    }
+    let begun = side_operation(ctx, old, "delete_snapshot");
+    let mut write_set = beginning(&begun)?;
+    if let Some(open) = open {
+        let ended = open
+            .value
+            .clone()
+            .end(Some(operation::superseded(&begun)), now_ms());
+        write_set = write_set.and(replacing(&open, &ended)?);
+    }
+    (entry.state, entry.reason, entry.operation) = (State::Deleting, None, Some(begun.id));
+    let mut after = DesiredState::now(old).of(old);
+    for known in after
+        .snapshots
+        .entries
+        .iter_mut()
+        .filter(|known| known.id == entry.id)
+    {
+        known.clone_from(&entry);
+    }
+    Ok((after, write_set, shown(old, &entry, record.as_ref())))
+}
+
+pub async fn roll_back(
+    app: &App,
+    ctx: &OpContext,
+    (project, vm, name): (&str, &str, &str),
+    key: &IdempotencyKey,
+) -> Result<VmDetails, ApiError> {
+    let scope = app.in_project(ctx, "vmc.snapshot.rollback", project)?;
+    let once = Once::new(
+        scope.store,
+        Some(scope.project.id),
+        key,
+        "roll_back_vm",
+        &(vm, name),
+    )?;
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        let before = find(&scope, vm).await?;
+        let decided = decide_rollback(app, ctx, &scope, &before, name).await;
+        if let Some(answer) = commit(&scope, &once, &before, decided).await? {
+            return Ok(answer);
+        }
+    }
+    Err(contended(vm))
+}
+
+async fn decide_rollback(
+    app: &App,
+    ctx: &OpContext,
+    scope: &Scope<'_>,
+    before: &VmView,
+    name: &str,
+) -> Result<Change<VmDetails>, ApiError> {
+    let old = &before.record.value;
+    let snapshot = ready(old, name)?.id;
+    check_capable(scope, before).await?;
+    // A rollback that is stuck can be replaced by another.
+    let mut others = old.clone();
+    others.snapshots.rollback = None;
+    others.check_disks_idle()?;
+    let (mut config, saved) = scope
+        .store
+        .snapshot(old, snapshot)
+        .await?
+        .map_or_else(|| (old.config(), None), |record| (record.config, record.identity));
+    let saved = saved.unwrap_or_else(|| old.identity_with(&config));
+    // Disks never shrink.
+    config.disk_bytes = old.resources.disk_bytes;
+    let mut after = before.clone();
+    let (mut record, write_set) = update::reconfigure(app, scope, before, &config).await?;
+    let mut write_set =
+        write_set.and(Box::pin(identity::restore(app, scope, before, &mut record, &saved)).await?);
+    after.record.value = record;
+    let (vm, now) = (&mut after.record.value, now_ms());
+    vm.boot_generation = vm.generation;
+    vm.paused = false;
+    let mut begun = operation::begin(ctx, OperationKind::Start, vm, now).shown_as("rollback");
+    if before.is_off() {
+        begun.goal.desired = Desired::Stopped;
+    }
+    vm.snapshots.rollback = Some(Rollback {
+        operation: begun.id,
+        snapshot,
+    });
+    if let Some(open) = scope.store.open_operation(old).await? {
+        let ended = open.value.clone().end(Some(operation::superseded(&begun)), now);
+        write_set = write_set.and(replacing(&open, &ended)?);
+    }
+    let answer = wire::vm(&after, &app.config().domain);
+    Ok((after.record.value, write_set.and(beginning(&begun)?), answer))
+}

@@ -1,0 +1,298 @@
+//! A project's trash. Each request needs the permission that it would need for the VM or volumes themselves.
+
+use std::time::Duration;
+
+use chainfire_client::Retry;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use iam_client::OpContext;
+use plasmavmc_client::trash::{FEATURE, TrashItem, TrashReason, TrashRestore};
+use plasmavmc_client::types::{Adoption, OrphanKind};
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::trash::{State, TrashRecord};
+use plasmavmc_store::{Store, StoreError, Stored};
+use tokio::time::{Instant, sleep};
+
+use crate::adopt::Plan;
+use crate::idempotency::{IdempotencyKey, Once};
+use crate::vm::invalid;
+use crate::{App, Scope};
+
+/// The actions for a VM and for a volume.
+type Actions = [&'static str; 2];
+const LIST: Actions = ["vmc.vm.list", "vmc.volume.list"];
+const CREATE: Actions = ["vmc.vm.create", "vmc.volume.create"];
+const DELETE: Actions = ["vmc.vm.delete", "vmc.volume.delete"];
+const OVERWRITE: Actions = ["vmc.vm.update", "vmc.volume.upload"];
+
+/// How long a restore waits for the last disks of a deletion to reach the trash.
+const ARRIVAL_LIMIT: Duration = Duration::from_secs(10);
+const ARRIVAL_POLL: Duration = Duration::from_millis(100);
+
+struct Access<'a> {
+    app: &'a App,
+    ctx: &'a OpContext,
+    scope: Scope<'a>,
+}
+
+impl<'a> Access<'a> {
+    /// For a caller who has either action.
+    fn new(
+        app: &'a App,
+        ctx: &'a OpContext,
+        project: &str,
+        [of_vm, of_volume]: Actions,
+    ) -> Result<Self, ApiError> {
+        let scope = app
+            .in_project(ctx, of_vm, project)
+            .or_else(|denied| app.in_project(ctx, of_volume, project).map_err(|_| denied))?;
+        Ok(Self { app, ctx, scope })
+    }
+
+    fn require(&self, is_needed: bool, action: &'static str) -> Result<(), ApiError> {
+        if is_needed {
+            self.app
+                .in_project(self.ctx, action, self.scope.project.name.as_str())?;
+        }
+        Ok(())
+    }
+
+    /// A VM's own root volume counts as a part of the VM.
+    fn check(&self, item: &TrashRecord, [of_vm, of_volume]: Actions) -> Result<(), ApiError> {
+        let is_own = |id| {
+            item.vm
+                .iter()
+                .flat_map(|vm| &vm.volumes)
+                .any(|held| held.id == id && held.own)
+        };
+        self.require(item.vm.is_some(), of_vm)?;
+        self.require(!item.volumes.iter().all(|volume| is_own(volume.id)), of_volume)
+    }
+
+    async fn find(&self, id: &str, actions: Actions) -> Result<Stored<TrashRecord>, ApiError> {
+        let found = self
+            .scope
+            .store
+            .trash_item(self.scope.project.id, id.parse().map_err(|_| not_found(id))?)
+            .await?;
+        let item = found
+            .filter(|item| item.value.state == State::Kept)
+            .ok_or_else(|| not_found(id))?;
+        self.check(&item.value, actions).map(|()| item)
+    }
+
+    /// A restore reattaches volumes, and recreates a deleted network or security group.
+    async fn check_side_effects(&self, item: &TrashRecord) -> Result<(), ApiError> {
+        let Some(vm) = &item.vm else { return Ok(()) };
+        let (store, project) = (self.scope.store, self.scope.project.id);
+        self.require(vm.volumes.iter().any(|volume| !volume.own), "vmc.volume.attach")?;
+        if let Some(held) = vm
+            .network
+            .as_ref()
+            .filter(|network| network.options.bridge.is_none())
+        {
+            let networks = store.networks(project).await?.value.networks;
+            self.require(
+                networks.values().all(|network| network.subnet != held.subnet),
+                "vmc.network.create",
+            )?;
+        }
+        for group in &vm.security_groups {
+            self.require(
+                store.security_group(project, group).await?.is_none(),
+                "vmc.securitygroup.create",
+            )?;
+        }
+        Ok(())
+    }
+}
+
+fn not_found(id: &str) -> ApiError {
+    ApiError::new(ErrorKind::NotFound, format!("trash item `{id}` not found"))
+        .hint("list the trash with `hearth trash list`")
+}
+
+/// The refusal of `purge` for something that is on its way into the trash.
+pub fn already_deleting(name: &Name) -> ApiError {
+    ApiError::new(
+        ErrorKind::FailedPrecondition,
+        format!("`{name}` is already being moved to the trash"),
+    )
+    .hint("destroy it with `hearth trash purge` when that has finished")
+}
+
+pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<TrashItem>, ApiError> {
+    let access = Access::new(app, ctx, project, LIST)?;
+    let items = access.scope.store.trash(Some(access.scope.project.id)).await?;
+    let visible = items
+        .iter()
+        .filter(|item| access.check(&item.value, LIST).is_ok());
+    Ok(visible
+        .filter_map(|item| item.value.wire(app.config().trash_retention_ms()))
+        .collect())
+}
+
+pub async fn get(app: &App, ctx: &OpContext, project: &str, id: &str) -> Result<TrashItem, ApiError> {
+    let item = Access::new(app, ctx, project, LIST)?.find(id, LIST).await?;
+    item.value
+        .wire(app.config().trash_retention_ms())
+        .ok_or_else(|| not_found(id))
+}
+
+pub async fn purge(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    id: &str,
+    key: &IdempotencyKey,
+) -> Result<(), ApiError> {
+    const DOING: &str = "purging a trash item";
+    let access = Access::new(app, ctx, project, DELETE)?;
+    let store = access.scope.store;
+    let once = Once::new(store, Some(access.scope.project.id), key, "purge_trash_item", &id)?;
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(()) = once.earlier().await? {
+            return Ok(());
+        }
+        let change = store
+            .setting_trash_state(&access.find(id, DELETE).await?, State::Purging)
+            .await?;
+        if store.commit(DOING, change.and(once.write_set(&())?)).await? {
+            tracing::info!(item = id, by = ctx.actor().name(), "trash item purged");
+            return Ok(());
+        }
+    }
+    Err(StoreError::Contended { doing: DOING }.into())
+}
+
+pub async fn restore(
+    app: &App,
+    ctx: &OpContext,
+    (project, id): (&str, &str),
+    request: &TrashRestore,
+    key: &IdempotencyKey,
+) -> Result<Adoption, ApiError> {
+    const DOING: &str = "restoring a trash item";
+    let access = Access::new(app, ctx, project, CREATE)?;
+    let Scope { store, project } = &access.scope;
+    let name = request
+        .name
+        .as_deref()
+        .map(str::parse::<Name>)
+        .transpose()
+        .map_err(|error| invalid(error.to_string()))?;
+    if request.overwrite && name.is_some() {
+        return Err(invalid("what is overwritten keeps its name").hint("omit `name` or `overwrite`"));
+    }
+    let once = Once::new(store, Some(project.id), key, "restore_trash_item", &(id, request))?;
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(earlier) = once.earlier().await? {
+            return Ok(earlier);
+        }
+        let stored = access.find(id, CREATE).await?;
+        let item = reachable(store, &stored.value).await?;
+        access.check(&item, CREATE)?;
+        let mut plan = Plan::new(store, project.id, project.name.clone()).await?;
+        let (restored, name) = if request.overwrite {
+            access.check(&item, OVERWRITE)?;
+            access.require(item.vm.is_some(), "vmc.vm.delete")?;
+            Box::pin(plan.overwrite(&item)).await?
+        } else {
+            access.check_side_effects(&item).await?;
+            Box::pin(plan.restore(&item, name.clone(), app.config())).await?
+        };
+        let (change, notes) = plan.finish()?;
+        let kind = if item.vm.is_some() {
+            OrphanKind::Vm
+        } else {
+            OrphanKind::Volume
+        };
+        let answer = Adoption {
+            id: restored.to_string(),
+            kind,
+            project: project.name.clone(),
+            name,
+            notes,
+        };
+        let taken = store
+            .setting_trash_state(&stored, State::Restoring { at_ms: now_ms() })
+            .await?;
+        if store
+            .commit(DOING, change.and(taken).and(once.write_set(&answer)?))
+            .await?
+        {
+            tracing::info!(item = id, by = ctx.actor().name(), "trash item restored");
+            return Ok(answer);
+        }
+    }
+    Err(StoreError::Contended { doing: DOING }.into())
+}
+
+/// What can be restored of an item now. Of one whose node was removed, that is its shared volumes.
+pub async fn reachable(store: &Store, item: &TrashRecord) -> Result<TrashRecord, ApiError> {
+    let mut item = item.clone();
+    if let Some(name) = item.node().cloned() {
+        let refused = |why: &str, hint: &'static str| {
+            ApiError::new(
+                ErrorKind::FailedPrecondition,
+                format!("node {name}, which has the data, {why}"),
+            )
+            .hint(hint)
+        };
+        match store.node(&name).await? {
+            Some(node) if !node.alive => {
+                return Err(refused(
+                    "is unreachable",
+                    "try again when `hearth node list` shows it as ready",
+                ));
+            }
+            Some(node) if !node.info.value.features.contains(FEATURE) => {
+                return Err(refused("has an older agent", "upgrade it"));
+            }
+            Some(_) => {}
+            None => {
+                item.vm = None;
+                item.volumes.retain(|record| record.volume.class.is_shared());
+                if item.volumes.is_empty() {
+                    return Err(refused(
+                        "was removed",
+                        "join it again with its data directory, or purge the item",
+                    ));
+                }
+            }
+        }
+    }
+    let deadline = Instant::now() + ARRIVAL_LIMIT;
+    while !store.is_in_trash(&item).await? {
+        if Instant::now() >= deadline {
+            return Err(ApiError::new(
+                ErrorKind::Unavailable,
+                "its disks are still being moved to the trash",
+            )
+            .hint("try again"));
+        }
+        sleep(ARRIVAL_POLL).await;
+    }
+    if let Some(entry) = item.missing_entry() {
+        let message = format!("its node does not find the trash entry `{entry}`");
+        return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+            .hint("check that its file system is mounted and try again; if it is lost, purge the item"));
+    }
+    Ok(item)
+}
+
+/// The superseded disks of all projects.
+pub async fn superseded(store: &Store) -> Result<Vec<Stored<TrashRecord>>, ApiError> {
+    let mut items = store.trash(None).await?;
+    items.retain(|item| item.value.reason == TrashReason::Superseded && item.value.state == State::Kept);
+    Ok(items)
+}
+
+/// Superseded disks never expire, so they become orphans when their project is deleted.
+pub async fn orphaned(app: &App, store: &Store) -> Result<Vec<Stored<TrashRecord>>, ApiError> {
+    let mut items = superseded(store).await?;
+    items.retain(|item| app.authorizer().project_by_id(item.value.project_id).is_none());
+    Ok(items)
+}

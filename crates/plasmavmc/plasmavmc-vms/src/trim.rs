@@ -1,0 +1,113 @@
+//! Operations are settled, and records that have been kept long enough go: now and then, on the replica that holds the
+//! election.
+
+use std::time::{Duration, Instant};
+
+use chainfire_client::Compare;
+use hearth_service::tasks::chain;
+use plasmavmc_hub::config::PlasmaConfig;
+use plasmavmc_hub::metrics::Metrics;
+use plasmavmc_store::operation::OperationRecord;
+use plasmavmc_store::requests::{RequestRecord, Retention};
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::usage::UsageRecord;
+use plasmavmc_store::{Store, StoreError, keys};
+
+/// Longest time between two looks.
+const PERIOD: Duration = Duration::from_secs(60);
+/// Requests remembered; of more the oldest go before their time.
+const MAX_REQUESTS: usize = 20_000;
+/// Operations remembered after their end; of more the oldest go before their time.
+const MAX_OPERATIONS: usize = 10_000;
+/// What VMs have taken is remembered for so long after their end: a year, and time to write the last bill.
+const USAGE_S: u64 = 400 * 24 * 3600;
+/// Accounts of VMs that are gone; of more the oldest go before their time.
+const MAX_USAGE: usize = 100_000;
+/// Accounts are many and seldom due: they are looked at in one trim of so many.
+const USAGE_ROUNDS: u32 = 60;
+/// A request is remembered for so long in any case: nobody repeats one later by himself.
+const SURE_S: u64 = 900;
+
+/// What is kept for how long, and when it was looked at last.
+#[derive(Clone, Debug)]
+pub struct Trimmer {
+    requests: Retention,
+    operations: Retention,
+    limit_ms: i64,
+    trash_ms: i64,
+    period: Duration,
+    last: Option<Instant>,
+    rounds: u32,
+}
+
+fn ms(seconds: u64) -> i64 {
+    i64::try_from(seconds.saturating_mul(1000)).unwrap_or(i64::MAX)
+}
+
+fn keep(seconds: u64, at_most: usize) -> Retention {
+    Retention {
+        for_ms: ms(seconds),
+        at_most,
+        at_least_ms: ms(SURE_S.min(seconds)),
+    }
+}
+
+impl Trimmer {
+    pub fn new(config: &PlasmaConfig) -> Self {
+        Self {
+            requests: keep(config.request_memory_s, MAX_REQUESTS),
+            operations: keep(config.operation_memory_s, MAX_OPERATIONS),
+            limit_ms: ms(config.operation_limit_s),
+            trash_ms: config.trash_retention_ms(),
+            period: PERIOD.min(Duration::from_secs(
+                config.request_memory_s.min(config.operation_memory_s) / 2,
+            )),
+            last: None,
+            rounds: 0,
+        }
+    }
+
+    /// Settles operations; trims, unless that was done a short time ago.
+    pub async fn run(&mut self, store: &Store, leader: &Compare, metrics: &Metrics) {
+        match store.settle_operations(leader, now_ms(), self.limit_ms).await {
+            Ok(settled) => drop(metrics.operations_settled.inc_by(settled)),
+            Err(error) => tracing::warn!(error = %chain(&error), "cannot update operations"),
+        }
+        if let Err(error) = store.expire_trash(self.trash_ms, leader).await {
+            tracing::warn!(error = %chain(&error), "cannot expire the trash");
+        }
+        if self.last.is_some_and(|last| last.elapsed() < self.period) {
+            return;
+        }
+        self.last = Some(Instant::now());
+        match self.trim(store, leader).await {
+            Ok(trimmed) => drop(metrics.records_trimmed.inc_by(trimmed)),
+            Err(error) => tracing::warn!(error = %chain(&error), "cannot delete expired records"),
+        }
+    }
+
+    async fn trim(&mut self, store: &Store, leader: &Compare) -> Result<u64, StoreError> {
+        let at = |request: &RequestRecord| Some(request.at_ms);
+        let requests = store
+            .trim(keys::REQUESTS, at, self.requests, now_ms(), leader)
+            .await?;
+        let ended = |operation: &OperationRecord| operation.ended_at_ms;
+        let operations = store
+            .trim(keys::OPERATIONS, ended, self.operations, now_ms(), leader)
+            .await?;
+        self.rounds = self.rounds.wrapping_add(1);
+        if self.rounds % USAGE_ROUNDS != 1 {
+            return Ok(requests + operations);
+        }
+        let usage = store
+            .trim(
+                keys::USAGE,
+                |usage: &UsageRecord| usage.gone_at_ms,
+                keep(USAGE_S, MAX_USAGE),
+                now_ms(),
+                leader,
+            )
+            .await?;
+        Ok(requests + operations + usage)
+    }
+}

@@ -1,0 +1,353 @@
+//! Changing a VM: validation, then one transaction with its name, quota, node allocation and operation.
+
+use std::collections::BTreeMap;
+
+use chainfire_client::Retry;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Labels;
+use iam_client::OpContext;
+use plasmavmc_client::settings::{VmConfig, VmDetails, VmSettings};
+use plasmavmc_client::types::RestartPolicy;
+use plasmavmc_client::update::VmUpdate;
+use plasmavmc_core::{Desired, MAX_VOLUME_BYTES, OperationKind, StorageClass, VmRequest, VolumeRefused};
+use plasmavmc_store::node::RESTART_POLICY;
+use plasmavmc_store::operation::{beginning, replacing};
+use plasmavmc_store::power::DesiredState;
+use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::update::{VM_UPDATE, renaming};
+use plasmavmc_store::vm::VmView;
+use plasmavmc_store::vm_config::required_features;
+
+use crate::create::{check_restart_policy, name_taken, raw_request, refused};
+use crate::idempotency::{IdempotencyKey, Once};
+use crate::vm::{find, invalid};
+use crate::{App, Scope, operation, resize, settings, volume, wire};
+
+const MIB: u64 = 1 << 20;
+
+pub async fn update(
+    app: &App,
+    ctx: &OpContext,
+    (project, vm): (&str, &str),
+    request: &VmUpdate,
+    key: &IdempotencyKey,
+) -> Result<VmDetails, ApiError> {
+    let scope = app.in_project(ctx, "vmc.vm.update", project)?;
+    let once = Once::new(
+        scope.store,
+        Some(scope.project.id),
+        key,
+        "update_vm",
+        &(vm, request),
+    )?;
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(earlier) = once.earlier().await? {
+            return Ok(earlier);
+        }
+        let (before, record, write_set) = match decide(app, &scope, vm, request).await {
+            Ok(decided) => decided,
+            // The same request may just have taken the name or the last of the quota.
+            Err(error) => return once.earlier().await?.ok_or(error),
+        };
+        let mut after = before.clone();
+        after.record.value = record;
+        let write_set = write_set.and(track(ctx, &scope, &before, &mut after.record.value).await?);
+        let answer = wire::vm(&after, &app.config().domain);
+        let write_set = write_set.and(once.write_set(&answer)?);
+        if scope
+            .store
+            .change_desired(&before.record, &after.record.value, write_set)
+            .await?
+        {
+            return Ok(answer);
+        }
+    }
+    let message = format!("too many concurrent changes to VM `{vm}`");
+    Err(ApiError::new(ErrorKind::Unavailable, message).hint("try again"))
+}
+
+/// The VM as it was read, its new record, and what is written with that.
+async fn decide(
+    app: &App,
+    scope: &Scope<'_>,
+    vm: &str,
+    request: &VmUpdate,
+) -> Result<(VmView, VmRecord, WriteSet), ApiError> {
+    let before = find(scope, vm).await?;
+    let old = &before.record.value;
+    let mut after = old.clone();
+    after.restart = request.restart.unwrap_or(old.restart);
+    after.ha = request.ha.unwrap_or(old.ha);
+    after.labels = changed_labels(&old.labels, &request.labels)?;
+    after.settings = old.settings.patched(&request.settings).map_err(|error| {
+        invalid(format!("invalid `settings`: {:.500}", error.to_string()))
+            .hint("`GET /openapi.json` describes the API")
+    })?;
+    crate::platform::resolve(scope.store, &mut after.settings).await?;
+    let valid = validated(app, &after, request)?;
+    after.name = valid.name;
+    after.resources.vcpus = valid.resources.vcpus;
+    after.resources.memory_bytes = valid.resources.memory_bytes;
+    if request.ssh_keys.is_some() {
+        after.ssh_keys = valid.ssh_keys;
+    }
+    if request.user_data.is_some() {
+        after.user_data = valid.user_data;
+    }
+    if let Some(disk_bytes) = request.disk_bytes {
+        grow_root_disk(app, &mut after, disk_bytes)?;
+        if (after.resources.disk_bytes, &after.volumes) != (old.resources.disk_bytes, &old.volumes) {
+            before.check_disks_present()?;
+        }
+    }
+    if concerns_node(old, &after) {
+        old.check_not_held()?;
+    }
+    let (after, write_set) = prepare(app, scope, &before, after).await?;
+    Ok((before, after, write_set))
+}
+
+/// Gives a VM the size, guest data, restart policy and settings of `config`, as when its disks are replaced with earlier ones.
+/// The root disk never shrinks. The size of a boot volume, the name, labels, network, high availability and deletion protection stay.
+///
+/// Returns the next generation of the record and what must be written with it.
+pub async fn reconfigure(
+    app: &App,
+    scope: &Scope<'_>,
+    before: &VmView,
+    config: &VmConfig,
+) -> Result<(VmRecord, WriteSet), ApiError> {
+    let old = &before.record.value;
+    let mut after = old.clone();
+    after.resources.vcpus = config.vcpus;
+    after.resources.memory_bytes = config.memory_bytes;
+    if old.boot_volume().is_none() {
+        after.resources.disk_bytes = config.disk_bytes.max(old.resources.disk_bytes);
+    }
+    after.ssh_keys.clone_from(&config.ssh_keys);
+    after.user_data.clone_from(&config.user_data);
+    // An HA VM cannot take the policy `never`.
+    let restart = config
+        .restart
+        .filter(|restart| !old.ha || *restart != RestartPolicy::Never);
+    after.restart = restart.unwrap_or(old.restart);
+    after.settings = config.settings.clone();
+    after.settings.deletion_protection = old.settings.deletion_protection;
+    validated(app, &after, &VmUpdate::default())?;
+    prepare(app, scope, before, after).await
+}
+
+/// Checks `vm` with the changes of `request` as a new VM would be checked. Stored keys and user data are not checked again,
+/// because older servers accepted more.
+pub fn validated(app: &App, vm: &VmRecord, request: &VmUpdate) -> Result<VmRequest, ApiError> {
+    let mut raw = raw_request(&vm.config(), 0);
+    raw.name = request.name.clone().unwrap_or(raw.name);
+    raw.vcpus = request.vcpus.unwrap_or(raw.vcpus);
+    raw.memory_bytes = request.memory_bytes.unwrap_or(raw.memory_bytes);
+    raw.ssh_keys = request.ssh_keys.clone().unwrap_or_default();
+    raw.user_data = request.user_data.clone().unwrap_or_default();
+    raw.features.clear();
+    let valid = plasmavmc_core::validate(&raw, &app.config().limits()).map_err(|error| refused(&error))?;
+    check_restart_policy(vm.ha, vm.restart)?;
+    settings::validate(&vm.settings, &valid)?;
+    Ok(valid)
+}
+
+fn changed_labels(labels: &Labels, changes: &BTreeMap<String, Option<String>>) -> Result<Labels, ApiError> {
+    let mut all = BTreeMap::from(labels.clone());
+    for (key, value) in changes {
+        match value {
+            Some(value) => all.insert(key.clone(), value.clone()),
+            None => all.remove(key),
+        };
+    }
+    Labels::try_from(all).map_err(|error| invalid(error.to_string()))
+}
+
+fn grow_root_disk(app: &App, vm: &mut VmRecord, disk_bytes: u64) -> Result<(), ApiError> {
+    let name = &vm.name;
+    let max = match vm.boot_volume() {
+        Some(_) => MAX_VOLUME_BYTES,
+        None => app.config().limits().max_disk_bytes,
+    };
+    let size = match vm.volumes.iter_mut().find(|volume| volume.boot) {
+        Some(volume) if !volume.own && volume.size_bytes != disk_bytes => {
+            let volume = &volume.name;
+            return Err(invalid(format!("VM `{name}` boots from the volume `{volume}`"))
+                .hint("resize that with `hearth volume resize`"));
+        }
+        Some(volume) => &mut volume.size_bytes,
+        None => &mut vm.resources.disk_bytes,
+    };
+    if disk_bytes == *size {
+        return Ok(());
+    }
+    if disk_bytes < *size {
+        let message = format!(
+            "a root disk cannot shrink, and this one has {} MiB",
+            size.div_ceil(MIB)
+        );
+        return Err(invalid(message).hint("give the new total size, not the increase"));
+    }
+    if disk_bytes > max || !disk_bytes.is_multiple_of(MIB) {
+        return Err(invalid(format!("invalid disk size of {disk_bytes} bytes"))
+            .hint(format!("use a whole number of MiB, at most {} GiB", max >> 30)));
+    }
+    *size = disk_bytes;
+    Ok(())
+}
+
+/// Checks a changed record against the VM's state, node and project, and completes it.
+pub async fn prepare(
+    app: &App,
+    scope: &Scope<'_>,
+    before: &VmView,
+    mut after: VmRecord,
+) -> Result<(VmRecord, WriteSet), ApiError> {
+    let old = &before.record.value;
+    if old.desired == Desired::Deleted {
+        return Err(precondition(format!("VM `{}` is being deleted", old.name)));
+    }
+    let drives = after.settings.cdrom_drives.unwrap_or(0);
+    after.cdroms.retain(|drive, _| *drive <= drives);
+    if after == *old {
+        return Ok((DesiredState::now(old).of(old), WriteSet::default()));
+    }
+    if let Some(moving) = old.migration.as_ref().filter(|_| concerns_node(old, &after)) {
+        return Err(
+            precondition(format!("VM `{}` is migrating to node {}", old.name, moving.to))
+                .hint("try again when the migration has finished"),
+        );
+    }
+    check_node(scope, old, &after).await?;
+    if (&after.ssh_keys, &after.user_data) != (&old.ssh_keys, &old.user_data) {
+        after.updates.guest_data_revision += 1;
+    }
+    if after.ha != old.ha {
+        after.updates.ha_unconfirmed = after.ha && !before.stays_off();
+    }
+    if after.restart == RestartPolicy::default() {
+        after.wishes.features.remove(RESTART_POLICY);
+    } else {
+        after.wishes.features.insert(RESTART_POLICY.to_owned());
+    }
+    after.keep_charged(if before.stays_off() {
+        after.resources
+    } else {
+        old.claim()
+    });
+    let mut write_set = resize::charge(app, scope, old, &after).await?;
+    write_set = write_set.and(scope.store.metered_change(old, &after, now_ms()).await?);
+    if after.name != old.name {
+        if let Some(holder) = scope.store.vm_by_name(old.project_id, &after.name).await? {
+            return Err(name_taken(&after.name, &old.project, holder.record.value.id));
+        }
+        write_set = write_set.and(renaming(before, &after)?);
+    }
+    Ok((DesiredState::now(&after).of(&after), write_set))
+}
+
+fn precondition(message: String) -> ApiError {
+    ApiError::new(ErrorKind::FailedPrecondition, message)
+}
+
+/// Whether more has changed than what only the control plane uses.
+fn concerns_node(before: &VmRecord, after: &VmRecord) -> bool {
+    let for_node = |vm: &VmRecord| {
+        let mut settings: VmSettings = vm.settings.clone();
+        settings.deletion_protection = false;
+        let guest_data = (vm.name.clone(), vm.ssh_keys.clone(), vm.user_data.clone());
+        (
+            settings,
+            guest_data,
+            vm.resources,
+            vm.volumes.clone(),
+            vm.ha,
+            vm.restart,
+        )
+    };
+    for_node(before) != for_node(after) || before.cdroms != after.cdroms || before.ports() != after.ports()
+}
+
+/// Refuses what the VM's node would ignore or fail at.
+async fn check_node(scope: &Scope<'_>, before: &VmRecord, after: &VmRecord) -> Result<(), ApiError> {
+    if !concerns_node(before, after) {
+        return Ok(());
+    }
+    let name = &before.placed.node;
+    let node = scope.store.node(name).await?;
+    let features = node.as_ref().map(|node| node.view().features).unwrap_or_default();
+    if !features.contains(VM_UPDATE) {
+        return Err(
+            precondition(format!("the agent of node {name} is too old to change a VM"))
+                .hint("upgrade the agent; its guests keep running"),
+        );
+    }
+    if let Some(node) = &node {
+        crate::platform::check_change(before, after, node)?;
+    }
+    let (had, needs) = (
+        required_features(&before.settings),
+        required_features(&after.settings),
+    );
+    if let Some(missing) = needs
+        .difference(&had)
+        .find(|feature| !features.contains(*feature))
+    {
+        return Err(precondition(format!(
+            "node {name} lacks the feature `{missing}`, which these settings need"
+        ))
+        .hint("move the VM to a node that has it with `hearth vm migrate`"));
+    }
+    if after.ha && !before.ha {
+        if after
+            .volumes
+            .iter()
+            .any(|volume| volume.class == StorageClass::Local)
+        {
+            return Err(volume::refused(&VolumeRefused::HoldsTheVm));
+        }
+        if !scope
+            .store
+            .guards()
+            .await?
+            .get(name)
+            .is_some_and(|guard| guard.lease)
+        {
+            return Err(precondition(format!(
+                "node {name} has no running guard, which highly available VMs require"
+            ))
+            .hint("see docs/guides/fencing.md"));
+        }
+    }
+    Ok(())
+}
+
+/// Begins the operation that ends when the node has taken the change over. One that is open already is extended instead, so
+/// that whoever waits for a start is not failed by a new label.
+pub async fn track(
+    ctx: &OpContext,
+    scope: &Scope<'_>,
+    before: &VmView,
+    after: &mut VmRecord,
+) -> Result<WriteSet, ApiError> {
+    let old = &before.record.value;
+    let waits = concerns_node(old, after);
+    if let Some(open) = scope.store.open_operation(old).await? {
+        let mut extended = open.value.clone();
+        if waits {
+            extended.goal.generation = after.generation;
+        }
+        return Ok(replacing(&open, &extended)?);
+    }
+    let now = now_ms();
+    let mut begun = operation::begin(ctx, OperationKind::Start, after, now).shown_as("update");
+    if before.is_off() {
+        // A guest that has shut itself down stays off.
+        begun.goal.desired = Desired::Stopped;
+    }
+    Ok(beginning(&if waits { begun } else { begun.end(None, now) })?)
+}

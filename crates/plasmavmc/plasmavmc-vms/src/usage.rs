@@ -1,0 +1,30 @@
+//! What a project's VMs have taken.
+
+use hearth_api::Pagination;
+use hearth_service::error::ApiError;
+use hearth_types::PageToken;
+use iam_client::OpContext;
+use plasmavmc_client::types::VmUsageList;
+use plasmavmc_store::time::now_ms;
+
+use crate::vm::DEFAULT_PAGE;
+use crate::{App, wire};
+
+pub async fn list(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    page: &Pagination,
+) -> Result<VmUsageList, ApiError> {
+    let scope = app.in_project(ctx, "vmc.vm.list", project)?;
+    let (after, size) = (page.after(), page.limit.unwrap_or(DEFAULT_PAGE));
+    let (found, next) = scope.store.usage_page(scope.project.id, after, size).await?;
+    let now_ms = now_ms();
+    Ok(VmUsageList {
+        items: found
+            .iter()
+            .flat_map(|one| wire::usage(&one.value, now_ms))
+            .collect(),
+        next_page_token: next.and_then(|last| PageToken::after(&last.to_string()).ok()),
+    })
+}

@@ -1,0 +1,88 @@
+//! Uploading into and downloading from a volume.
+
+pub mod body;
+pub mod download;
+pub mod upload;
+
+use std::time::Duration;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use plasmavmc_core::{Holder, VolumeRefused};
+use plasmavmc_store::records::{VmRecord, VolumeRecord};
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::volume::VolumeChange;
+use plasmavmc_store::volume_sweep::keeper_for;
+use tokio::time::{Instant, sleep};
+
+use crate::Scope;
+use crate::volume::{find, no_keeper, refused};
+
+pub use download::download;
+pub use upload::upload;
+
+/// How long a transfer waits for a volume that is being created, resized or detached.
+const BUSY_LIMIT: Duration = Duration::from_secs(20);
+const BUSY_POLL: Duration = Duration::from_millis(100);
+
+/// Who opens a volume for a transfer.
+pub enum Opener {
+    Vm(Box<VmRecord>),
+    Node(Name),
+}
+
+/// Finds the VM that a volume is attached to, or else gives a node a new epoch in which to open it.
+pub async fn open(scope: &Scope<'_>, name: &str) -> Result<(VolumeRecord, Opener), ApiError> {
+    let deadline = Instant::now() + BUSY_LIMIT;
+    loop {
+        if let Some(opened) = try_open(scope, name).await? {
+            return Ok(opened);
+        }
+        if Instant::now() >= deadline {
+            let message = format!("volume `{name}` is being created, resized or detached");
+            return Err(
+                ApiError::new(ErrorKind::FailedPrecondition, message).hint(format!(
+                    "try again when `hearth volume show {name}` shows that this has finished"
+                )),
+            );
+        }
+        sleep(BUSY_POLL).await;
+    }
+}
+
+async fn try_open(scope: &Scope<'_>, name: &str) -> Result<Option<(VolumeRecord, Opener)>, ApiError> {
+    let before = find(scope, name).await?;
+    let mut record = before.value.clone();
+    match record.volume.holder {
+        _ if record.volume.deleting => Err(refused(&VolumeRefused::Deleting)),
+        Holder::Vm {
+            vm, leaving: false, ..
+        } => {
+            let Some(view) = scope.store.vm(scope.project.id, vm).await? else {
+                return Ok(None);
+            };
+            view.record.value.check_not_held()?;
+            Ok(Some((record, Opener::Vm(Box::new(view.record.value)))))
+        }
+        Holder::Nobody if !record.volume.needs_keeper() => {
+            let node = keeper_for(&record, &scope.store.nodes().await?).and_then(|node| node.parse().ok());
+            let node = node.ok_or_else(|| no_keeper(record.volume.class))?;
+            // Two nodes may never open a volume in the same epoch.
+            record.volume.epoch += 1;
+            let change = VolumeChange {
+                before: Some(&before),
+                after: Some(&record),
+                vm: None,
+                quota: None,
+                alloc: None,
+                write_set: WriteSet::default(),
+            };
+            Ok(scope
+                .store
+                .change_volume(change)
+                .await?
+                .then_some((record, Opener::Node(node))))
+        }
+        _ => Ok(None),
+    }
+}

@@ -1,0 +1,240 @@
+//! Replacing a volume's contents by an upload.
+//!
+//! A raw disk streams straight to the node. Anything else is stored on this server first, and unpacked and converted as
+//! an image would be.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use axum::body::BodyDataStream;
+use bytes::Bytes;
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::OpContext;
+use plasmavmc_client::contents::VolumeUploadQuery;
+use plasmavmc_client::sparse::is_zero;
+use plasmavmc_client::types::Volume;
+use plasmavmc_core::{Desired, VolumeRefused};
+use plasmavmc_hub::images::{ImageError, Incoming, blocking, is_sha256};
+use plasmavmc_hub::transfer::{Import, Item};
+use plasmavmc_image::{ImportError, MappedDisk};
+use plasmavmc_store::records::{VmRecord, VolumeRecord};
+
+use super::body::{BLOCK_BYTES, Blocks};
+use super::{Opener, open};
+use crate::idempotency::{IdempotencyKey, Once};
+use crate::image_import::refused as image_refused;
+use crate::vm::invalid;
+use crate::volume::{find, refused, shown};
+use crate::{App, Scope};
+
+struct Upload<'a> {
+    app: &'a App,
+    scope: &'a Scope<'a>,
+    volume: VolumeRecord,
+    blocks: Blocks<'a>,
+}
+
+/// The volume changes only if the whole upload is valid.
+pub async fn upload(
+    app: &App,
+    ctx: &OpContext,
+    (project, name): (&str, &str),
+    query: &VolumeUploadQuery,
+    key: &IdempotencyKey,
+    body: &mut BodyDataStream,
+) -> Result<Volume, ApiError> {
+    let scope = app.in_project(ctx, "vmc.volume.upload", project)?;
+    let sha256 = query.sha256.as_deref().map(str::to_ascii_lowercase);
+    if sha256.as_deref().is_some_and(|sha256| !is_sha256(sha256)) {
+        return Err(invalid("`sha256` is not a SHA-256 digest")
+            .hint("pass 64 hexadecimal digits, as printed by `sha256sum FILE`"));
+    }
+    let once = Once::new(
+        scope.store,
+        Some(scope.project.id),
+        key,
+        "upload_volume",
+        &(name, query),
+    )?;
+    if let Some(earlier) = once.earlier().await? {
+        return Ok(earlier);
+    }
+    let volume = find(&scope, name).await?.value;
+    if volume.volume.frozen {
+        return Err(refused(&VolumeRefused::Frozen));
+    }
+    // Checked again later, but a long upload should not be in vain.
+    if let Some(vm) = volume.volume.vm()
+        && let Some(vm) = scope.store.vm(scope.project.id, vm).await?
+    {
+        check_stopped(&volume, &vm.record.value)?;
+    }
+    let upload = Upload {
+        app,
+        scope: &scope,
+        volume,
+        blocks: Blocks::new(body, query.sparse, sha256),
+    };
+    let volume = Box::pin(upload.run(query.raw)).await?;
+    tracing::info!(volume = %volume.id, "volume contents uploaded");
+    let answer = shown(&scope, &volume).await?;
+    once.keep(&answer, Vec::new()).await?;
+    Ok(answer)
+}
+
+fn check_stopped(volume: &VolumeRecord, vm: &VmRecord) -> Result<(), ApiError> {
+    if vm.desired == Desired::Stopped {
+        return Ok(());
+    }
+    let message = format!(
+        "volume `{}` is attached to VM `{}`, which is not stopped",
+        volume.name, vm.name
+    );
+    Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("stop the VM or detach the volume first"))
+}
+
+fn io_failed(error: std::io::Error) -> ApiError {
+    image_refused(error.into())
+}
+
+impl Upload<'_> {
+    async fn run(mut self, raw: bool) -> Result<VolumeRecord, ApiError> {
+        let first = self.blocks.next().await?;
+        if self.blocks.size_bytes() == 0 {
+            return Err(invalid("the upload is empty").hint("check the file; the volume is unchanged"));
+        }
+        let converted = match &first {
+            Some((0, head)) if !raw => self.convert(head.clone()).await?,
+            _ => None,
+        };
+        if converted.is_none() {
+            self.check_fits(self.blocks.size_bytes())?;
+        }
+        let (volume, mut import) = self.begin_import().await?;
+        match converted {
+            Some((_files, disk)) => send_mapped(&mut import, disk).await?,
+            None => self.send_raw(&mut import, first, raw).await?,
+        }
+        let now = find(self.scope, volume.name.as_str()).await?.value;
+        if now.id != volume.id
+            || now.volume.holder_node() != volume.volume.holder_node()
+            || now.volume.vm() != volume.volume.vm()
+        {
+            return Err(self.changed());
+        }
+        import.commit().await?;
+        Ok(now)
+    }
+
+    fn changed(&self) -> ApiError {
+        let message = format!(
+            "volume `{}` was attached, detached or deleted during the upload",
+            self.volume.name
+        );
+        ApiError::new(ErrorKind::Conflict, message).hint("its contents are unchanged; upload the file again")
+    }
+
+    fn check_fits(&self, bytes: u64) -> Result<(), ApiError> {
+        let (name, size_bytes) = (&self.volume.name, self.volume.volume.size_bytes);
+        if bytes <= size_bytes {
+            return Ok(());
+        }
+        let message =
+            format!("the upload needs at least {bytes} bytes, but volume `{name}` has {size_bytes}");
+        let size = bytes.div_ceil(1 << 20);
+        Err(invalid(message).hint(format!(
+            "grow the volume first: `hearth volume resize {name} {size}MiB`"
+        )))
+    }
+
+    async fn begin_import(&mut self) -> Result<(VolumeRecord, Import), ApiError> {
+        let (volume, opener) = open(self.scope, self.volume.name.as_str()).await?;
+        if volume.id != self.volume.id {
+            return Err(self.changed());
+        }
+        let import = match opener {
+            Opener::Node(node) => self.app.hub().import_volume(&volume, &node).await?,
+            Opener::Vm(vm) => {
+                check_stopped(&volume, &vm)?;
+                let items = [(Item::Volume(volume.id), volume.volume.size_bytes)];
+                self.app.hub().import_vm(&vm, &items).await?
+            }
+        };
+        Ok((volume, import))
+    }
+
+    async fn send_raw(
+        &mut self,
+        import: &mut Import,
+        mut next: Option<(u64, Bytes)>,
+        raw: bool,
+    ) -> Result<(), ApiError> {
+        while let Some((offset, block)) = next {
+            self.check_fits(self.blocks.size_bytes())?;
+            import.write(0, offset, block).await?;
+            next = self.blocks.next().await?;
+        }
+        if !raw && plasmavmc_image::ends_with_vhd_footer(self.blocks.tail()) {
+            return Err(
+                invalid("the upload is a fixed VHD, which cannot be uploaded as it is")
+                    .hint("convert it with `qemu-img convert -f vpc -O raw OLD NEW`, or pack it with gzip"),
+            );
+        }
+        self.check_fits(self.blocks.size_bytes())
+    }
+
+    /// Receives and converts an upload that begins with `head`, unless that is a raw disk.
+    async fn convert(&mut self, head: Bytes) -> Result<Option<(Incoming, MappedDisk)>, ApiError> {
+        let files = self.app.images();
+        let (incoming, file) = files.begin().map_err(io_failed)?;
+        let file = Arc::new(file);
+        write_at(&file, 0, head).await?;
+        file.set_len(self.blocks.size_bytes().min(BLOCK_BYTES))
+            .map_err(io_failed)?;
+        if !plasmavmc_image::needs_conversion(&file).map_err(|error| image_refused(error.into()))? {
+            return Ok(None);
+        }
+        loop {
+            let next = self.blocks.next().await?;
+            files
+                .check_size(self.blocks.size_bytes())
+                .map_err(image_refused)?;
+            let Some((offset, block)) = next else { break };
+            write_at(&file, offset, block).await?;
+        }
+        file.set_len(self.blocks.size_bytes()).map_err(io_failed)?;
+        let mapped = files.map_disk(incoming, self.volume.volume.size_bytes).await;
+        if let Err(ImageError::Content(ImportError::DiskTooLarge { size, .. })) = &mapped {
+            self.check_fits(*size)?;
+        }
+        mapped.map(Some).map_err(image_refused)
+    }
+}
+
+async fn write_at(file: &Arc<File>, offset: u64, block: Bytes) -> Result<(), ApiError> {
+    let file = file.clone();
+    blocking(move || file.write_all_at(&block, offset))
+        .await
+        .map_err(image_refused)
+}
+
+async fn send_mapped(import: &mut Import, disk: MappedDisk) -> Result<(), ApiError> {
+    let file = Arc::new(File::open(&disk.path).map_err(io_failed)?);
+    for extent in disk.extents {
+        for done in (0..extent.length.div_ceil(BLOCK_BYTES)).map(|block| block * BLOCK_BYTES) {
+            let file = file.clone();
+            let read = blocking(move || {
+                let length = usize::try_from(BLOCK_BYTES.min(extent.length - done));
+                let mut block = vec![0; length.map_err(std::io::Error::other)?];
+                file.read_exact_at(&mut block, extent.offset + done)
+                    .map(|()| block)
+            });
+            let block = read.await.map_err(image_refused)?;
+            if !is_zero(&block) {
+                import.write(0, extent.start + done, block.into()).await?;
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,356 @@
+//! Records as the REST interface shows them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hearth_types::{ImageId, Name, VmId};
+use plasmavmc_client::hardware::Cdrom;
+use plasmavmc_client::networks::NetworkDetails;
+use plasmavmc_client::nics::{AllowedAddress, Nic};
+use plasmavmc_client::settings::VmDetails;
+use plasmavmc_client::types::{
+    Group, GroupMember, GroupRule, Image, MonthUsage, Network, Node, NodeState, Operation,
+    OperationState as Progress, OperationStep, Power, SecurityGroup, SecurityRule, Vm, VmState, VmUsage,
+    Volume, VolumeState,
+};
+use plasmavmc_core::{
+    DEFAULT_GROUP, Desired, Holder, NetworkMode, OperationState, Phase, Resources, Shown, Taken, shown_state,
+};
+use plasmavmc_store::node::NodeSnapshot;
+use plasmavmc_store::operation::OperationRecord;
+use plasmavmc_store::port::Port;
+use plasmavmc_store::records::{
+    GroupRecord, ImageRecord, ImageUse, NetworkRecord, ObservedRecord, SecurityGroupRecord, VmRecord,
+    VolumeRecord,
+};
+use plasmavmc_store::time::rfc3339;
+use plasmavmc_store::usage::UsageRecord;
+use plasmavmc_store::vm::VmView;
+
+/// The `image_id` of a VM without an image; the field is required.
+const NO_IMAGE: ImageId = ImageId::from_uuid(uuid::Uuid::nil());
+
+pub fn vm(view: &VmView, domain: &str) -> VmDetails {
+    let mut details = VmDetails::from(basic_vm(view, domain));
+    details.settings = view.record.value.settings.clone();
+    let cdroms = view.record.value.cdroms.iter();
+    details.cdroms = cdroms
+        .map(|(drive, image)| Cdrom::new(*drive, image.display_name()))
+        .collect();
+    let record = &view.record.value;
+    details.nics = record.ports().iter().map(|port| nic(record, port)).collect();
+    details.platform = crate::platform::of_vm(view);
+    details.pending = crate::pending::changes(view);
+    details.warnings.extend(record.ha_warning());
+    if let Some(running) = view.running().filter(|running| !running.error.is_empty()) {
+        let reason = || {
+            format!(
+                "a change could not be applied while the guest runs: {}",
+                running.error
+            )
+        };
+        details.vm.state_reason.get_or_insert_with(reason);
+    }
+    details
+}
+
+pub fn nic(vm: &VmRecord, port: &Port) -> Nic {
+    let mut nic = Nic::default();
+    nic.index = port.index;
+    nic.network = port.network.as_ref().map(|network| network.name.to_string());
+    nic.mac = port.mac().to_string();
+    nic.address = Some(port.address).filter(|address| !address.is_unspecified());
+    nic.ipv6_address = port.options.ipv6;
+    nic.security_groups = security_groups(vm, &port.security_groups);
+    nic.allowed_addresses = (port.options.allowed.iter())
+        .map(|allowed| AllowedAddress::new(allowed.range.to_string(), allowed.mac.map(String::from)))
+        .collect();
+    nic.mtu = port.options.mtu;
+    nic.ingress_bits_per_second = port.options.ingress_bits_per_second;
+    nic.egress_bits_per_second = port.options.egress_bits_per_second;
+    nic
+}
+
+fn basic_vm(view: &VmView, domain: &str) -> Vm {
+    let record = &view.record.value;
+    let seen = view
+        .observed
+        .as_ref()
+        .map(|observed| &observed.value)
+        .filter(|seen| seen.epoch == record.placed.epoch);
+    let phase = seen.map_or(Phase::Scheduled, |seen| seen.phase);
+    let shown = shown_state(record.desired, phase, view.node_alive);
+    Vm {
+        id: record.id,
+        name: record.name.clone(),
+        project: record.project.clone(),
+        project_id: record.project_id,
+        image: record.image_name(),
+        image_id: record.image.as_ref().map_or(NO_IMAGE, |image| image.id),
+        vcpus: record.resources.vcpus,
+        memory_bytes: record.resources.memory_bytes,
+        disk_bytes: record
+            .boot_volume()
+            .map_or(record.resources.disk_bytes, |volume| volume.size_bytes),
+        labels: record.labels.clone(),
+        groups: record.groups.iter().map(ToString::to_string).collect(),
+        network: record.network.as_ref().map(|network| network.name.to_string()),
+        security_groups: security_groups(record, &record.security_groups),
+        ha: record.ha,
+        restart: record.restart,
+        hypervisor: record.hypervisor.as_str().to_owned(),
+        rescue_image: record.rescue.as_ref().map(ImageUse::display_name),
+        boot_volume: record.boot_volume().map(|volume| volume.name.to_string()),
+        volumes: record
+            .volumes
+            .iter()
+            .map(|volume| volume.name.to_string())
+            .collect(),
+        desired_power: if record.desired == Desired::Running {
+            Power::On
+        } else {
+            Power::Off
+        },
+        desired_paused: record.paused && record.desired == Desired::Running,
+        paused: shown == Shown::Phase(Phase::Running) && seen.is_some_and(|seen| seen.paused),
+        state: state_of(shown),
+        state_reason: reason(shown, seen, record.placed.node.as_str(), view.node_alive),
+        node: Some(record.placed.node.to_string()),
+        moving_to: record.migration.as_ref().map(|moving| moving.to.to_string()),
+        address: (!record.placed.address.is_unspecified()).then(|| record.placed.address.into()),
+        dns_name: format!("{}.{}.{domain}", record.name, record.project),
+        accelerator: seen
+            .map(|seen| seen.accelerator.clone())
+            .filter(|text| !text.is_empty()),
+        operation: record.operation.map(|last| last.id.to_string()),
+        epoch: record.placed.epoch,
+        generation: record.generation,
+        observed_generation: seen.map_or(0, |seen| seen.generation),
+        created_at: rfc3339(record.created_at_ms),
+        started_at: seen
+            .filter(|seen| seen.started_at_ms > 0)
+            .map(|seen| rfc3339(seen.started_at_ms)),
+    }
+}
+
+/// Those that a VM is in. On a user network there are none that count.
+fn security_groups(record: &VmRecord, groups: &BTreeSet<Name>) -> Vec<String> {
+    if record.placed.network_mode == NetworkMode::User {
+        Vec::new()
+    } else if groups.is_empty() {
+        vec![DEFAULT_GROUP.to_owned()]
+    } else {
+        groups.iter().map(ToString::to_string).collect()
+    }
+}
+
+const fn state_of(shown: Shown) -> VmState {
+    match shown {
+        Shown::Deleting => VmState::Deleting,
+        Shown::Lost => VmState::Failed,
+        Shown::Unknown => VmState::Unknown,
+        Shown::Phase(phase) => match phase {
+            Phase::Scheduled => VmState::Scheduled,
+            Phase::Preparing => VmState::Preparing,
+            Phase::Starting => VmState::Starting,
+            Phase::Running => VmState::Running,
+            Phase::Stopping => VmState::Stopping,
+            Phase::Stopped => VmState::Stopped,
+            Phase::Failed | Phase::Gone => VmState::Failed,
+        },
+    }
+}
+
+fn reason(shown: Shown, seen: Option<&ObservedRecord>, node: &str, alive: bool) -> Option<String> {
+    match shown {
+        Shown::Unknown => Some(format!(
+            "node {node} is unreachable; the guest may still be running"
+        )),
+        Shown::Lost => Some(format!("the VM no longer exists on node {node}; delete it")),
+        Shown::Deleting if !alive => Some(format!("waiting for node {node}, which is unreachable")),
+        Shown::Deleting | Shown::Phase(_) => seen
+            .map(|seen| seen.reason.clone())
+            .filter(|reason| !reason.is_empty()),
+    }
+}
+
+pub fn operation(record: &OperationRecord, project: &Name) -> Operation {
+    Operation {
+        id: record.id.to_string(),
+        kind: record.kind_name().to_owned(),
+        project: project.clone(),
+        vm: record.vm_name.clone(),
+        vm_id: record.vm,
+        volume: record.volume.as_ref().map(|aim| aim.name.clone()),
+        who: record.who.clone(),
+        state: match record.state {
+            OperationState::Pending => Progress::Pending,
+            OperationState::Running => Progress::Running,
+            OperationState::Done => Progress::Done,
+            OperationState::Failed => Progress::Failed,
+        },
+        steps: record
+            .steps
+            .iter()
+            .map(|step| OperationStep {
+                name: step.name.clone(),
+                at: rfc3339(step.at_ms),
+            })
+            .collect(),
+        error: record.error.clone(),
+        detail: record.detail.clone(),
+        created_at: rfc3339(record.created_at_ms),
+        ended_at: record.ended_at_ms.map(rfc3339),
+    }
+}
+
+/// One entry for each size that the VM has had.
+pub fn usage(record: &UsageRecord, now_ms: i64) -> Vec<VmUsage> {
+    let months = match record.gone_at_ms {
+        Some(_) => record.account.months.clone(),
+        None => record.account.months_at(now_ms),
+    };
+    let month = |(month, taken): (String, Taken)| MonthUsage {
+        month,
+        here_s: taken.here_ms / 1000,
+        on_s: taken.on_ms / 1000,
+        cpu_s: taken.cpu_ms / 1000,
+        received_bytes: taken.received_bytes,
+        sent_bytes: taken.sent_bytes,
+    };
+    let entry = |(resources, months): (Resources, BTreeMap<String, Taken>)| VmUsage {
+        id: record.vm,
+        name: record.name.clone(),
+        vcpus: resources.vcpus,
+        memory_bytes: resources.memory_bytes,
+        disk_bytes: resources.disk_bytes,
+        gone_at: record.gone_at_ms.map(rfc3339),
+        months: months.into_iter().map(month).collect(),
+    };
+    let earlier = record.earlier.iter().cloned();
+    earlier.chain([(record.resources, months)]).map(entry).collect()
+}
+
+pub fn volume(record: &VolumeRecord, vms: &BTreeMap<VmId, Name>) -> Volume {
+    let volume = &record.volume;
+    let state = match &volume.holder {
+        _ if volume.deleting => VolumeState::Deleting,
+        Holder::Vm { leaving: true, .. } => VolumeState::Detaching,
+        Holder::Vm { plugged: true, .. } => VolumeState::Attached,
+        Holder::Vm { .. } => VolumeState::Attaching,
+        Holder::Nobody | Holder::Keeper { .. } if !volume.made => VolumeState::Creating,
+        Holder::Keeper { .. } => VolumeState::Resizing,
+        Holder::Nobody => VolumeState::Available,
+    };
+    Volume {
+        id: record.id,
+        name: record.name.clone(),
+        project: record.project.clone(),
+        project_id: record.project_id,
+        class: volume.class.as_str().to_owned(),
+        size_bytes: volume.size_bytes,
+        seen_bytes: volume.seen_bytes,
+        state,
+        state_reason: volume.trouble.clone(),
+        node: volume.node.clone(),
+        vm: volume
+            .vm()
+            .map(|vm| vms.get(&vm).map_or_else(|| vm.to_string(), ToString::to_string)),
+        image: record.image.as_ref().map(ImageUse::display_name),
+        source: record.source.as_ref().map(|source| source.name.to_string()),
+        snapshot: volume.frozen,
+        serial: plasmavmc_store::identity::serial(record.id, volume.serial.as_deref()),
+        epoch: volume.epoch,
+        operation: record.operation.map(|last| last.id.to_string()),
+        created_at: rfc3339(record.created_at_ms),
+    }
+}
+
+pub fn image(record: &ImageRecord) -> Image {
+    Image {
+        id: record.id,
+        name: record.name.clone(),
+        format: record.format,
+        sha256: record.sha256.clone(),
+        size_bytes: record.size_bytes,
+        virtual_size_bytes: record.virtual_size_bytes,
+        created_at: rfc3339(record.created_at_ms),
+    }
+}
+
+pub fn group(group: &GroupRecord, members: Vec<GroupMember>) -> Group {
+    Group {
+        name: group.name.clone(),
+        rule: match group.rule {
+            plasmavmc_core::GroupRule::Apart => GroupRule::Apart,
+            plasmavmc_core::GroupRule::Together => GroupRule::Together,
+        },
+        strict: group.strict,
+        vms: u32::try_from(group.members.len()).unwrap_or(u32::MAX),
+        members,
+        created_at: rfc3339(group.created_at_ms),
+    }
+}
+
+pub fn network(name: &Name, network: &NetworkRecord, vms: Vec<String>) -> NetworkDetails {
+    let mut details = NetworkDetails::from(Network {
+        name: name.clone(),
+        subnet: network.subnet.to_string(),
+        gateway: network.subnet.gateway().to_string(),
+        vms,
+        created_at: rfc3339(network.created_at_ms),
+    });
+    details.mtu = network.options.mtu;
+    details.ipv6_subnet = network.options.ipv6.map(String::from);
+    details.ipv6_gateway = network.options.ipv6.map(|subnet| subnet.gateway().to_string());
+    details.secondary_ranges = network
+        .options
+        .secondary_ranges
+        .iter()
+        .map(ToString::to_string)
+        .collect();
+    details
+}
+
+pub fn security_group(group: &SecurityGroupRecord, vms: Vec<String>) -> SecurityGroup {
+    let rules = group.rules.iter().map(|rule| SecurityRule {
+        direction: rule.direction.as_str().to_owned(),
+        traffic: rule.traffic.to_string(),
+        peer: rule.peer.to_string(),
+    });
+    SecurityGroup {
+        name: group.name.clone(),
+        rules: rules.collect(),
+        vms,
+        created_at: (group.created_at_ms > 0).then(|| rfc3339(group.created_at_ms)),
+    }
+}
+
+pub fn node(node: &NodeSnapshot) -> Node {
+    let info = &node.info.value;
+    let claimed = node.alloc.value.alloc.total();
+    Node {
+        name: node.name.to_string(),
+        state: if node.alive {
+            NodeState::Ready
+        } else {
+            NodeState::Down
+        },
+        schedulable: info.schedulable,
+        draining: info.draining,
+        vcpus: info.capacity.vcpus,
+        memory_bytes: info.capacity.memory_bytes,
+        disk_bytes: info.capacity.disk_bytes,
+        vcpus_claimed: claimed.vcpus,
+        memory_bytes_claimed: claimed.memory_bytes,
+        disk_bytes_claimed: claimed.disk_bytes,
+        vms: u32::try_from(node.alloc.value.alloc.len()).unwrap_or(u32::MAX),
+        network_mode: info.network_mode.as_str().to_owned(),
+        accelerator: info.accelerator.clone(),
+        accelerator_reason: info.accelerator_reason.clone(),
+        agent_version: info.agent_version.clone(),
+        labels: info.all_labels(),
+        architecture: info.architecture.clone(),
+        hypervisors: info.hypervisors.iter().map(|h| h.as_str().to_owned()).collect(),
+        numa_cells: u32::try_from(info.cells.len().max(1)).unwrap_or(u32::MAX),
+    }
+}
