@@ -1,0 +1,87 @@
+//! Cancelling an operation: a job, or a migration.
+
+use chainfire_client::Retry;
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::{OpContext, ResourceRef};
+use plasmavmc_client::types::Operation;
+use plasmavmc_store::Store;
+use plasmavmc_store::jobs::{CLUSTER, Task, stopping};
+use plasmavmc_store::operation::OperationRecord;
+use plasmavmc_store::time::now_ms;
+
+use super::{contended, precondition};
+use crate::{App, drain, operation_list, wire};
+
+/// Returns the operation as it was. It fails once its work has stopped. Without a project, it is one of the cluster.
+pub async fn cancel(
+    app: &App,
+    ctx: &OpContext,
+    project: Option<&str>,
+    id: &str,
+) -> Result<Operation, ApiError> {
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        let (scope, operation) = operation_list::find(app, ctx, project, id).await?;
+        if try_cancel(scope.store, ctx, &operation).await? {
+            return Ok(wire::operation(&operation, &scope.project.name));
+        }
+    }
+    Err(contended())
+}
+
+/// As [`cancel`], but only a job is found.
+pub async fn cancel_job(app: &App, ctx: &OpContext, project: &str, id: &str) -> Result<Operation, ApiError> {
+    let (scope, operation) = operation_list::find(app, ctx, Some(project), id).await?;
+    if scope.store.job_of(&operation).await?.is_none() {
+        let message = format!("operation `{id}` not found among the unfinished jobs");
+        return Err(ApiError::new(ErrorKind::NotFound, message).hint("list operations with `hearth op list`"));
+    }
+    cancel(app, ctx, Some(project), id).await
+}
+
+async fn try_cancel(store: &Store, ctx: &OpContext, operation: &OperationRecord) -> Result<bool, ApiError> {
+    let (id, project) = (operation.id, operation.project_id);
+    let resource = if project == CLUSTER {
+        ResourceRef::Root
+    } else {
+        ResourceRef::Project(project)
+    };
+    let reason = format!("cancelled by {}", ctx.actor().name());
+    if let Some(job) = store.job_of(operation).await? {
+        ctx.check(job.value.kind_and_permission().1, &resource)?;
+        if let Some((why, hint)) = job.value.uncancellable() {
+            return Err(precondition(why).hint(hint));
+        }
+        let mut change = stopping(&job, Err(reason))?;
+        if let (Task::Drain { node }, None) = (&job.value.task, &job.value.outcome) {
+            change = change.and(drain::stop(store, node).await?);
+        }
+        return Ok(store.commit("cancelling a job", change).await?);
+    }
+    if !operation.is_open() {
+        return Err(precondition(format!("operation {id} has already ended"))
+            .hint("`hearth op show` shows its result"));
+    }
+    let vm = store.vm(project, operation.vm).await?.map(|view| view.record);
+    let Some(vm) = vm.filter(|vm| {
+        vm.value
+            .migration
+            .as_ref()
+            .is_some_and(|migration| migration.operation == id)
+    }) else {
+        let message = format!(
+            "this `{}` cannot be cancelled, because it was already sent to the node",
+            operation.kind_name()
+        );
+        return Err(
+            precondition(message).hint("wait for it to finish, or request the state that you want instead")
+        );
+    };
+    if operation.who == drain::ACTOR {
+        ctx.check("vmc.node.update", &ResourceRef::Root)?;
+    } else {
+        ctx.check("vmc.vm.start", &resource)?;
+    }
+    let reason = format!("{reason}; the VM stays on node {}", vm.value.placed.node);
+    Ok(store.give_up_migration(&vm, &reason, None, now_ms()).await?)
+}

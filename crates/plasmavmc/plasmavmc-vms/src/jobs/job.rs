@@ -1,0 +1,192 @@
+//! A job as its executor sees it: its progress, its guards and its end.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use chainfire_client::{Compare, Op};
+use hearth_service::error::ApiError;
+use iam_client::ProjectRef;
+use plasmavmc_core::{Desired, OperationState};
+use plasmavmc_store::jobs::{JobRecord, Outcome};
+use plasmavmc_store::operation::{OperationRecord, beginning, replacing};
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::vm::VmView;
+use plasmavmc_store::{Store, Stored, encode, unchanged};
+
+use super::{contended, precondition, size_text};
+use crate::{App, Scope};
+
+const PROGRESS_PERIOD_MS: u64 = 2000;
+
+/// A job's result, and the changes that take effect together with it.
+pub type Success = (String, WriteSet);
+
+#[derive(Clone)]
+pub struct Job {
+    pub app: App,
+    /// Holds while this server is the one that runs the job.
+    pub leader: Compare,
+    /// As it was when the attempt began.
+    pub record: JobRecord,
+    reported_at_ms: Arc<AtomicI64>,
+}
+
+impl Job {
+    pub(super) fn new(app: &App, leader: Compare, record: JobRecord) -> Self {
+        Self {
+            app: app.clone(),
+            leader,
+            record,
+            reported_at_ms: Arc::default(),
+        }
+    }
+
+    pub fn store(&self) -> &Store {
+        self.app.store()
+    }
+
+    pub fn scope(&self) -> Scope<'_> {
+        let project = ProjectRef {
+            id: self.record.project_id,
+            name: self.record.project.clone(),
+            organisation: self.record.organisation,
+        };
+        Scope {
+            store: self.store(),
+            project,
+        }
+    }
+
+    /// The job's VM, if it exists.
+    pub async fn find_vm(&self) -> Result<Option<VmView>, ApiError> {
+        let Some(vm) = self.record.vm else { return Ok(None) };
+        Ok(self.store().vm(self.record.project_id, vm).await?)
+    }
+
+    /// The job's VM; an error if it is being deleted.
+    pub async fn vm(&self) -> Result<VmView, ApiError> {
+        let view = self.find_vm().await?;
+        view.filter(|view| view.record.value.desired != Desired::Deleted)
+            .ok_or_else(|| precondition("the VM was deleted"))
+    }
+
+    async fn records(&self) -> Result<(Stored<JobRecord>, Stored<OperationRecord>), ApiError> {
+        let (store, record, key) = (self.store(), &self.record, self.record.key());
+        let (job, operation) =
+            tokio::try_join!(store.get(&key), store.operation(record.project_id, record.id))?;
+        // An older server may have ended and expired it.
+        let operation = operation.unwrap_or_else(|| Stored {
+            value: record.operation(&record.project),
+            revision: 0,
+        });
+        Ok((
+            job.ok_or_else(|| precondition("the job has already ended"))?,
+            operation,
+        ))
+    }
+
+    /// Guards that let a transaction pass only while this server runs the job and nobody has cancelled it.
+    pub async fn guards(&self) -> Result<Vec<Compare>, ApiError> {
+        self.guards_at(&self.records().await?.0)
+    }
+
+    fn guards_at(&self, job: &Stored<JobRecord>) -> Result<Vec<Compare>, ApiError> {
+        match &job.value.outcome {
+            Some(Ok(outcome) | Err(outcome)) => Err(precondition(outcome)),
+            None => Ok(vec![
+                self.leader.clone(),
+                unchanged(&job.value.key(), job.revision),
+            ]),
+        }
+    }
+
+    /// Changes the job and its operation together with `extra`, unless the job has an outcome by now. Returns the new record.
+    #[hearth_service::boxed]
+    pub async fn update(&self, extra: WriteSet, change: &Update<'_>) -> Result<JobRecord, ApiError> {
+        let (before, operation) = self.records().await?;
+        let (mut job, mut next) = (before.value.clone(), operation.value.clone());
+        if !next.is_open() {
+            // An older server has given up on an operation that it does not know.
+            (next.state, next.error, next.ended_at_ms) = (OperationState::Pending, None, None);
+        }
+        change(&mut job, &mut next);
+        let mut all = extra.and(replacing(&operation, &next)?);
+        all.guards.extend(self.guards_at(&before)?);
+        // An unchanged record is not written, because each write wakes the runner.
+        if job != before.value {
+            all.writes.push(encode(&job.key(), &job)?);
+        }
+        if !all.writes.is_empty() && !self.store().commit("updating a job", all).await? {
+            // A cancellation is reported as such.
+            return self.guards().await.and_then(|_| Err(contended()));
+        }
+        Ok(job)
+    }
+
+    pub(super) async fn report_obstacle(&self, obstacle: &str) -> Result<(), ApiError> {
+        let detail = Some(format!("waiting for {obstacle}"));
+        self.update(WriteSet::default(), &|_, operation| {
+            operation.detail.clone_from(&detail)
+        })
+        .await
+        .map(drop)
+    }
+
+    pub async fn step(&self, name: &str, detail: Option<String>) -> Result<(), ApiError> {
+        let change = |_: &mut JobRecord, operation: &mut OperationRecord| {
+            operation.state = OperationState::Running;
+            operation.step(name, now_ms());
+            operation.detail.clone_from(&detail);
+        };
+        self.update(WriteSet::default(), &change).await.map(drop)
+    }
+
+    /// Reports a copy's progress now and then; `total_bytes` is 0 if unknown. A failure to do so does not interrupt the copy.
+    pub async fn progress(&self, step: &str, done_bytes: u64, total_bytes: u64) {
+        if now_ms().abs_diff(self.reported_at_ms.load(Ordering::Relaxed)) >= PROGRESS_PERIOD_MS {
+            let detail = match done_bytes.saturating_mul(100).checked_div(total_bytes) {
+                Some(percent) => format!("{percent}% of {}", size_text(total_bytes)),
+                None => size_text(done_bytes),
+            };
+            let _ = self.step(step, Some(detail)).await;
+            self.reported_at_ms.store(now_ms(), Ordering::Relaxed);
+        }
+    }
+
+    /// Comes before the step that makes the result visible. Fails if the job was cancelled.
+    pub async fn begin_commit(&self) -> Result<(), ApiError> {
+        self.store().fail_points().reach("job.copied").await;
+        self.update(WriteSet::default(), &|job, _| job.committing = true)
+            .await?;
+        self.store().fail_points().reach("job.committing").await;
+        Ok(())
+    }
+
+    /// Deletes the job's record and ends its operation, together with `extra`.
+    pub(super) async fn finish(&self, outcome: Outcome, extra: WriteSet) -> Result<(), ApiError> {
+        let (Stored { value: job, .. }, operation) = self.records().await?;
+        let mut ended = operation.value.end(outcome.clone().err(), now_ms());
+        ended.detail = outcome
+            .clone()
+            .ok()
+            .or_else(|| job.data_after_failure().map(str::to_owned));
+        let mut change = extra.and(beginning(&ended)?);
+        change
+            .guards
+            .extend([self.leader.clone(), Compare::exists(job.key())]);
+        change
+            .writes
+            .extend([Op::delete(job.key()), Op::delete(job.owner_key())]);
+        if !self.store().commit("ending a job", change).await? {
+            return Err(contended());
+        }
+        match outcome {
+            Ok(result) => tracing::info!(operation = %job.id, kind = ended.kind_name(), result, "job done"),
+            Err(error) => tracing::warn!(operation = %job.id, kind = ended.kind_name(), error, "job failed"),
+        }
+        Ok(())
+    }
+}
+
+type Update<'a> = dyn Fn(&mut JobRecord, &mut OperationRecord) + Sync + 'a;

@@ -1,0 +1,133 @@
+//! Jobs: all long work that the control plane does itself, and requests that wait for their turn.
+//!
+//! ```text
+//!   queued --> running --result, error or cancellation--> outcome set --clean-up--> record deleted, operation ended
+//!                ^  |
+//!                '--' a transient error, or the leader died: started again
+//! ```
+//!
+//! Every step can be repeated, and reads from the job's record how far an earlier attempt came. A [`Transfer`] is carried out by
+//! its HTTP request, and fails when that ends.
+
+pub mod cancel;
+mod job;
+pub mod runner;
+mod start;
+mod transfer;
+
+use chainfire_client::{WatchEvent, WatchOptions, WatchUpdate};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::OrganisationId;
+use iam_client::ProjectRef;
+use plasmavmc_store::jobs::{CLUSTER, JobRecord, Task};
+use plasmavmc_store::records::VERSION;
+use plasmavmc_store::{Store, decode, while_doing};
+use uuid::Uuid;
+
+pub use self::job::{Job, Success};
+pub use self::transfer::Transfer;
+
+/// Unfinished backup jobs that a project may have, and likewise image jobs.
+pub const MAX_JOBS: usize = 100;
+
+/// Stands for the whole cluster where a job or an operation has a project.
+#[expect(clippy::expect_used, reason = "the name is a constant")]
+pub fn cluster() -> ProjectRef {
+    ProjectRef {
+        id: CLUSTER,
+        name: "cluster".parse().expect("it is a valid name"),
+        organisation: OrganisationId::from_uuid(Uuid::nil()),
+    }
+}
+
+/// A job without a VM or volumes.
+pub fn new_job(project: &ProjectRef, who: &str, task: Task) -> JobRecord {
+    JobRecord {
+        version: VERSION,
+        id: Uuid::now_v7(),
+        project_id: project.id,
+        project: project.name.clone(),
+        organisation: project.organisation,
+        who: who.to_owned(),
+        vm: None,
+        volumes: Vec::new(),
+        target: None,
+        namespace: String::new(),
+        backup: String::new(),
+        task,
+        attempts: 0,
+        committing: false,
+        outcome: None,
+        error: None,
+    }
+}
+
+/// Follows a job from `revision` on until its record is deleted or passes `until`. Returns the job's error, if it has one.
+pub async fn wait(
+    store: &Store,
+    job: &JobRecord,
+    revision: i64,
+    until: fn(&JobRecord) -> bool,
+) -> Result<(), ApiError> {
+    let mut watcher = store
+        .client()
+        .watch_with(WatchOptions::key(job.key()).from_revision(revision + 1));
+    let mut job = job.clone();
+    'watch: while !until(&job) {
+        match watcher.next().await.map_err(while_doing("waiting for a job"))? {
+            WatchUpdate::Events { events, .. } => {
+                for event in events {
+                    let WatchEvent::Put { kv, .. } = event else {
+                        break 'watch;
+                    };
+                    job = decode(&kv)?.value;
+                }
+            }
+            WatchUpdate::Progress { .. } => {}
+            WatchUpdate::Compacted { .. } => {
+                let now = store
+                    .client()
+                    .list(job.key())
+                    .await
+                    .map_err(while_doing("reading a job"))?;
+                let Some(kv) = now.kvs.first() else { break };
+                job = decode(kv)?.value;
+                watcher = store
+                    .client()
+                    .watch_with(WatchOptions::key(job.key()).from_revision(now.revision + 1));
+            }
+        }
+    }
+    match (job.error, job.outcome) {
+        (Some((kind, message, hint)), _) => Err(ApiError {
+            hint,
+            ..ApiError::new(kind, message)
+        }),
+        (None, Some(Err(why))) => Err(precondition(why)),
+        (None, _) => Ok(()),
+    }
+}
+
+pub fn precondition(message: impl Into<String>) -> ApiError {
+    ApiError::new(ErrorKind::FailedPrecondition, message)
+}
+
+pub fn contended() -> ApiError {
+    ApiError::new(ErrorKind::Unavailable, "too many concurrent changes").hint("try again")
+}
+
+/// An error with its hint, as one line.
+pub fn describe(error: &ApiError) -> String {
+    match &error.hint {
+        Some(hint) => format!("{}; {hint}", error.message),
+        None => error.message.clone(),
+    }
+}
+
+pub fn size_text(bytes: u64) -> String {
+    match bytes {
+        0..0x10_0000 => format!("{} KiB", bytes.div_ceil(1 << 10)),
+        0x10_0000..0x2_8000_0000 => format!("{} MiB", bytes >> 20),
+        _ => format!("{} GiB", bytes >> 30),
+    }
+}

@@ -1,0 +1,238 @@
+//! The job runner, a task of the leader: it starts what the records ask for, and stops what was cancelled.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{BoxFuture, OptionFuture};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::tasks::{Kind, chain};
+use plasmavmc_store::background::{BackgroundTask, Lock, Next, PassResult, SAFETY_NET, Term};
+use plasmavmc_store::jobs::{BACKUP_JOBS, JOBS, JobRecord, Jobs, OWNERS, Outcome, Task};
+use plasmavmc_store::keys;
+use plasmavmc_store::requests::WriteSet;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::sleep;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use uuid::Uuid;
+
+use super::{Job, Success, describe, start, transfer};
+use crate::App;
+
+const RETRY: Duration = Duration::from_secs(2);
+const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+/// Transient errors after which a job fails. The pauses between them add up to about three minutes.
+const MAX_ERRORS: u32 = 10;
+/// Each attempt at a cluster backup copies everything again.
+const MAX_CLUSTER_BACKUP_ERRORS: u32 = 6;
+/// Backups that run at once. As many restores and verifications run beside them, so neither kind waits for the other.
+const MAX_RUNNING: usize = 3;
+
+/// Does the work of each kind of job. Both futures may be dropped at any point, and are then started again.
+pub trait Executor: Send + Sync {
+    /// `None`: the executor has deleted the job's record, and something else ends its operation.
+    fn attempt<'a>(&'a self, job: &'a Job) -> BoxFuture<'a, Result<Option<Success>, ApiError>>;
+
+    /// Removes what a job with an outcome no longer needs. Returns what is written together with its end.
+    fn clean_up<'a>(
+        &'a self,
+        job: &'a Job,
+        outcome: &'a mut Outcome,
+    ) -> BoxFuture<'a, Result<WriteSet, ApiError>>;
+}
+
+struct Runner {
+    app: App,
+    term: Term,
+    shared: Arc<Shared>,
+    running: BTreeMap<Uuid, Worker>,
+}
+
+struct Shared {
+    executor: Box<dyn Executor>,
+    backups: Semaphore,
+    restores: Semaphore,
+    worker_ended: watch::Sender<()>,
+}
+
+struct Worker {
+    is_clean_up: bool,
+    /// Dropping this stops the work.
+    stop: Option<DropGuard>,
+    ended: CancellationToken,
+}
+
+pub fn task(app: &App, term: &Term, executor: Box<dyn Executor>) -> BackgroundTask {
+    let (worker_ended, ends) = watch::channel(());
+    let shared = Shared {
+        executor,
+        backups: Semaphore::new(MAX_RUNNING),
+        restores: Semaphore::new(MAX_RUNNING),
+        worker_ended,
+    };
+    let runner = Runner {
+        app: app.clone(),
+        term: term.clone(),
+        shared: Arc::new(shared),
+        running: BTreeMap::new(),
+    };
+    BackgroundTask::new("job runner", runner, |runner| Box::pin(runner.pass()))
+        .on_keys(&[BACKUP_JOBS, JOBS, OWNERS])
+        .on_signal(ends)
+        .on_signal(term.locks.clone())
+        .every(SAFETY_NET)
+}
+
+impl Runner {
+    async fn pass(&mut self) -> PassResult {
+        // Before the records are read, so that they include all that finished work has written.
+        self.running.retain(|_, worker| !worker.ended.is_cancelled());
+        let jobs = self.app.store().jobs(None).await?;
+        let (mut next, mut failure) = (Next::Idle, None);
+        for job in &jobs.all {
+            match self.advance(&job.value, &jobs).await {
+                Ok(true) => next = Next::OnChange(keys::CHANGES, jobs.revision),
+                Ok(false) => {}
+                Err(error) => failure = Some(error),
+            }
+        }
+        failure.map_or(Ok(next), Err)
+    }
+
+    /// Returns whether the job waits for other work.
+    async fn advance(&mut self, record: &JobRecord, jobs: &Jobs) -> Result<bool, ApiError> {
+        if let Some(worker) = self.running.get_mut(&record.id) {
+            if record.outcome.is_some() && !worker.is_clean_up {
+                worker.stop = None;
+            }
+            return Ok(false);
+        }
+        let older_servers_run_it = match record.task {
+            Task::ClusterBackup { .. } | Task::ClusterRestore { .. } => record.outcome.is_none(),
+            _ => record.task.backup_kind().is_some(),
+        };
+        if jobs.owned.contains(&record.id)
+            || (older_servers_run_it && !self.term.locks.borrow().contains(&Lock::Backups))
+        {
+            return Ok(false);
+        }
+        let mut job = Job::new(&self.app, self.term.guard.clone(), record.clone());
+        if matches!(record.task, Task::Transfer(_)) {
+            job.record
+                .outcome
+                .get_or_insert_with(|| Err(transfer::INTERRUPTED.to_owned()));
+        }
+        if job.record.outcome.is_none()
+            && !record.has_started()
+            && let Some(obstacle) = start::obstacle(job.store(), record, &jobs.before(record)).await?
+        {
+            return job.report_obstacle(&obstacle).await.map(|()| true);
+        }
+        self.spawn(job);
+        Ok(false)
+    }
+
+    fn spawn(&mut self, job: Job) {
+        let (stop, ended, shared) = (
+            CancellationToken::new(),
+            CancellationToken::new(),
+            self.shared.clone(),
+        );
+        let worker = Worker {
+            is_clean_up: job.record.outcome.is_some(),
+            stop: Some(stop.clone().drop_guard()),
+            ended: ended.clone(),
+        };
+        self.running.insert(job.record.id, worker);
+        self.app.tasks().spawn("job", Kind::Background, async move {
+            let ended = ended.drop_guard();
+            stop.run_until_cancelled(shared.work(job)).await;
+            drop(ended);
+            shared.worker_ended.send_replace(());
+            Ok(())
+        });
+    }
+}
+
+impl Shared {
+    async fn work(&self, mut job: Job) {
+        let result = match job.record.outcome.clone() {
+            Some(outcome) => self.clean_up(&job, outcome).await,
+            None => self.run(&mut job).await,
+        };
+        if let Err(error) = result {
+            tracing::warn!(operation = %job.record.id, error = %chain(&error), "a job was interrupted; retrying");
+            sleep(RETRY).await;
+        }
+    }
+
+    async fn clean_up(&self, job: &Job, mut outcome: Outcome) -> Result<(), ApiError> {
+        let extra = self.executor.clean_up(job, &mut outcome).await?;
+        job.finish(outcome, extra).await
+    }
+
+    /// Runs the job until it has an outcome.
+    async fn run(&self, job: &mut Job) -> Result<(), ApiError> {
+        let (mut errors, mut attempts) = (0, job.record.attempts + 1);
+        loop {
+            let Err(error) = self.attempt(job, attempts).await else {
+                return Ok(());
+            };
+            let Some(pause) = retry_after(&job.record, error.kind, &mut errors) else {
+                if error.source.is_some() {
+                    tracing::warn!(operation = %job.record.id, error = %chain(&error), "a job's last attempt failed");
+                }
+                let fail = |job: &mut JobRecord| {
+                    job.outcome = Some(Err(describe(&error)));
+                    job.error = Some((error.kind, error.message.clone(), error.hint.clone()));
+                };
+                return job
+                    .update(WriteSet::default(), &|job, _| fail(job))
+                    .await
+                    .map(drop);
+            };
+            job.step("retrying", Some(error.message)).await?;
+            sleep(pause).await;
+            attempts = attempts.max(2);
+        }
+    }
+
+    async fn attempt(&self, job: &mut Job, attempts: u32) -> Result<(), ApiError> {
+        let slots = match job.record.task {
+            Task::Backup(_) => Some(&self.backups),
+            Task::Verify | Task::Restore(_) | Task::ClusterRestore { .. } => Some(&self.restores),
+            _ => None,
+        };
+        let _slot = OptionFuture::from(slots.map(Semaphore::acquire)).await;
+        job.record = job
+            .update(WriteSet::default(), &|job, _| job.attempts = attempts)
+            .await?;
+        if let Some((result, extra)) = self.executor.attempt(job).await? {
+            job.update(extra, &|job, _| job.outcome = Some(Ok(result.clone())))
+                .await?;
+        }
+        Ok(())
+    }
+}
+
+/// Counts an error, and returns the pause before the next attempt. `None`: the job fails.
+fn retry_after(job: &JobRecord, error: ErrorKind, errors: &mut u32) -> Option<Duration> {
+    let max_errors = match job.task {
+        Task::ClusterRestore { .. } => return Some(RETRY),
+        Task::Drain { .. } => return (error != ErrorKind::FailedPrecondition).then_some(RETRY),
+        // Waiting for a repository's lock is not an error, however long it takes.
+        Task::Backup(_) | Task::Verify | Task::Restore(_) | Task::ClusterBackup { .. }
+            if error == ErrorKind::Conflict =>
+        {
+            return Some(RETRY);
+        }
+        // A request is waiting for the response.
+        Task::CreateImage { .. } | Task::DownloadImage { .. } if job.attempts == 1 => return None,
+        Task::ClusterBackup { .. } => MAX_CLUSTER_BACKUP_ERRORS,
+        _ => MAX_ERRORS,
+    };
+    let pause = LONGEST_PAUSE.min(Duration::from_secs(1 << *errors));
+    *errors += 1;
+    (matches!(error, ErrorKind::Unavailable | ErrorKind::DeadlineExceeded) && *errors < max_errors)
+        .then_some(pause)
+}

@@ -1,0 +1,122 @@
+//! Uploads and downloads: jobs that their HTTP request carries out.
+//!
+//! The request holds a key under a lease. If that key goes before the job has ended, the runner ends the job as interrupted.
+
+use std::time::Duration;
+
+use chainfire_client::{Compare, Op};
+use futures::future::BoxFuture;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::tasks::{Kind, chain};
+use hearth_types::Name;
+use plasmavmc_core::OperationState;
+use plasmavmc_store::jobs::JobRecord;
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::while_doing;
+use tokio::time::sleep;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::{Job, contended, describe, start, wait};
+use crate::App;
+
+pub(super) const INTERRUPTED: &str = "interrupted: the client disconnected, or its server stopped";
+const LEASE_S: i64 = 15;
+const RENEWAL_PERIOD: Duration = Duration::from_secs(3);
+const QUEUE_POLL: Duration = Duration::from_millis(200);
+
+pub struct Transfer {
+    pub job: Job,
+    /// A revision at which the job had no outcome.
+    revision: i64,
+    _lease: DropGuard,
+}
+
+impl Transfer {
+    /// Queues the job, and waits for its turn.
+    #[hearth_service::boxed]
+    pub async fn begin(app: &App, record: JobRecord, subject: &Name) -> Result<Self, ApiError> {
+        let (store, (lease, held)) = (app.store(), hold_lease(app).await?);
+        let mut change = record.queue(subject)?;
+        change
+            .writes
+            .push(Op::put_with_lease(record.owner_key(), "", lease));
+        if !store.commit("registering a transfer", change).await? {
+            return Err(contended());
+        }
+        let job = Job::new(app, Compare::exists(record.owner_key()), record);
+        let revision = loop {
+            let jobs = store.jobs(Some(job.record.project_id)).await?;
+            match start::obstacle(store, &job.record, &jobs.before(&job.record)).await? {
+                Some(obstacle) => job.report_obstacle(&obstacle).await?,
+                None => break jobs.revision,
+            }
+            sleep(QUEUE_POLL).await;
+        };
+        job.update(WriteSet::default(), &|job, operation| {
+            (job.attempts, operation.state, operation.detail) = (1, OperationState::Running, None);
+        })
+        .await?;
+        Ok(Self {
+            job,
+            revision,
+            _lease: held,
+        })
+    }
+
+    /// Returns once the job was cancelled or has lost its lease.
+    #[hearth_service::boxed]
+    pub async fn cancelled(&self) -> ApiError {
+        let ended = wait(self.job.store(), &self.job.record, self.revision, |job| {
+            job.outcome.is_some()
+        })
+        .await;
+        ended.err().unwrap_or_else(|| {
+            ApiError::new(
+                ErrorKind::Unavailable,
+                "the server lost contact with Chainfire during the transfer",
+            )
+            .hint("try again")
+        })
+    }
+
+    /// Runs a part of the transfer. If that fails or the job is cancelled, the job ends.
+    pub async fn run<T>(&self, work: BoxFuture<'_, Result<T, ApiError>>) -> Result<T, ApiError> {
+        let error = tokio::select! {
+            result = work => match result {
+                Ok(value) => return Ok(value),
+                Err(error) => error,
+            },
+            error = self.cancelled() => error,
+        };
+        self.end(Err(describe(&error))).await;
+        Err(error)
+    }
+
+    #[hearth_service::boxed]
+    pub async fn end(&self, outcome: Result<String, String>) {
+        if let Err(error) = self.job.finish(outcome, WriteSet::default()).await {
+            tracing::warn!(operation = %self.job.record.id, error = %chain(&error), "cannot record the end of a transfer");
+        }
+    }
+}
+
+/// A lease that is renewed until the guard is dropped.
+async fn hold_lease(app: &App) -> Result<(i64, DropGuard), ApiError> {
+    let client = app.store().client().clone();
+    let lease = client
+        .lease_grant(LEASE_S)
+        .await
+        .map_err(while_doing("taking a lease"))?
+        .id();
+    let dropped = CancellationToken::new();
+    let guard = dropped.clone().drop_guard();
+    app.tasks().spawn("transfer lease", Kind::Background, async move {
+        // If these calls keep failing, the lease expires.
+        while dropped.run_until_cancelled(sleep(RENEWAL_PERIOD)).await.is_some() {
+            let _ = client.lease_keep_alive_once(lease).await;
+        }
+        let _ = client.lease_revoke(lease).await;
+        Ok(())
+    });
+    Ok((lease, guard))
+}
