@@ -40,7 +40,7 @@ pub mod transfer_streams;
 pub use console::carry;
 pub use convert::volume_task;
 pub use guest::NodeCalls;
-pub use transfer::Pipe;
+pub use transfer_streams::Pipe;
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -103,7 +103,7 @@ struct Inner {
     tasks: Tasks,
     sessions: Mutex<HashMap<Name, Connected>>,
     consoles: Mutex<HashMap<String, console::Waiting>>,
-    transfers: Mutex<HashMap<String, transfer::Waiting>>,
+    transfers: Mutex<HashMap<String, transfer_streams::Waiting>>,
     guest_calls: Mutex<HashMap<String, guest::Waiting>>,
     acts: Mutex<HashMap<String, oneshot::Sender<ActionResult>>>,
 }
