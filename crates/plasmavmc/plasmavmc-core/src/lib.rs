@@ -12,6 +12,7 @@
 
 mod account;
 mod address;
+pub mod admission;
 mod alloc;
 pub mod backup;
 pub mod bridge;

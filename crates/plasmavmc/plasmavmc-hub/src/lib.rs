@@ -33,7 +33,6 @@ pub mod platform;
 pub mod ports;
 pub mod service;
 pub mod session;
-pub mod snapshots;
 pub mod transfer;
 pub mod transfer_streams;
 

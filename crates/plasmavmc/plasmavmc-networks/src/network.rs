@@ -7,14 +7,13 @@ use iam_client::OpContext;
 use plasmavmc_client::networks::{NetworkConfig, NetworkDetails as Wire};
 use plasmavmc_core::Network;
 use plasmavmc_store::network::Number;
-use plasmavmc_store::records::{NetworkOptions, NetworkRecord, VmNetwork};
-use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::records::{NetworkOptions, NetworkRecord};
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::{keys, unchanged};
 use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
 use plasmavmc_vms::nic::lookup::no_network;
 use plasmavmc_vms::vm::invalid;
-use plasmavmc_vms::{App, Scope, nic, wire};
+use plasmavmc_vms::{App, nic, wire};
 
 use crate::edge::overlap;
 use crate::{network_ipv6, network_update};

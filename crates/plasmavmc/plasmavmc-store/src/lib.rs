@@ -43,6 +43,7 @@ pub mod requests;
 pub mod security;
 pub mod shutdown;
 pub mod snapshot;
+mod snapshot_plan;
 pub mod sweep;
 pub mod time;
 pub mod trash;

@@ -1,14 +1,14 @@
 //! A VM's snapshots in the agent protocol, and back.
 
+use crate::snapshot::{SnapshotEntry, Snapshots};
 use plasmavmc_client::agent::{CloneSource, Rollback, SnapshotGoal, SnapshotPlan, SnapshotSpec};
 use plasmavmc_client::snapshots::VmSnapshotState as State;
-use plasmavmc_store::snapshot::{SnapshotEntry, Snapshots};
 
 fn spec(entry: &SnapshotEntry) -> SnapshotSpec {
     let goal = match entry.state {
         State::Creating => SnapshotGoal::Create,
         State::Deleting => SnapshotGoal::Delete,
-        _ => SnapshotGoal::Retention,
+        _ => SnapshotGoal::Keep,
     };
     SnapshotSpec {
         id: entry.id.to_string(),
@@ -51,7 +51,7 @@ impl Snapshots {
                 name: spec.name.parse().ok()?,
                 state: match spec.goal() {
                     SnapshotGoal::Delete => State::Deleting,
-                    SnapshotGoal::Create | SnapshotGoal::Retention => State::Ready,
+                    SnapshotGoal::Create | SnapshotGoal::Keep => State::Ready,
                 },
                 reason: None,
                 consistent: self

@@ -430,7 +430,7 @@ async fn created_by_an_older_server(
     key: &IdempotencyKey,
     request: &VmConfig,
 ) -> Result<Option<VmDetails>, ApiError> {
-    let Some(key) = key.as_deref() else {
+    let Some(key) = key.0.as_deref() else {
         return Ok(None);
     };
     let Some(claim) = scope.store.idempotency(scope.project.id, key).await? else {

@@ -15,15 +15,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 
-/// The `Idempotency-Key` of a request, if it has one.
-#[derive(Clone, Debug, Default)]
-pub struct IdempotencyKey(pub Option<String>);
-
-impl IdempotencyKey {
-    pub fn as_deref(&self) -> Option<&str> {
-        self.0.as_deref()
-    }
-}
+pub use hearth_api::IdempotencyKey;
 
 /// One request.
 pub struct Once<'a> {
@@ -73,7 +65,7 @@ impl<'a> Once<'a> {
         call: &'static str,
         what: &impl Serialize,
     ) -> Result<Self, ApiError> {
-        let Some(key) = key.as_deref() else {
+        let Some(key) = key.0.as_deref() else {
             return Ok(Self { store, keyed: None });
         };
         let keyed = Keyed {

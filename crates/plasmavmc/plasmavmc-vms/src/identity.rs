@@ -3,9 +3,8 @@
 use std::net::Ipv4Addr;
 
 use hearth_service::error::ApiError;
-use hearth_types::VmId;
+use plasmavmc_core::NetworkMode;
 use plasmavmc_core::nic::MacAddress;
-use plasmavmc_core::{Desired, NetworkMode};
 use plasmavmc_store::identity::{Identity, SavedNic, serial};
 use plasmavmc_store::port::Port;
 use plasmavmc_store::port_claims::{Claims, claims_of};

@@ -9,7 +9,6 @@ use iam_client::OpContext;
 use plasmavmc_client::images::{ImageName, ImageSource, ProjectImage, ProjectImageList};
 use plasmavmc_client::types::{Image, ImageList};
 use plasmavmc_hub::image_replication::drop_bytes;
-use plasmavmc_hub::images::ImageFiles;
 use plasmavmc_store::records::ImageRecord;
 use plasmavmc_store::{Store, Stored, unchanged};
 

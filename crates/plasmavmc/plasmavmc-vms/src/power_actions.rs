@@ -101,7 +101,7 @@ pub async fn reset(
         let view = find(&scope, vm).await?;
         runs(&view, vm)?;
         // An agent of before resets were counted: it is asked, and its answer waited for.
-        app.hub().reset(&view.record.value, key.as_deref()).await?;
+        app.hub().reset(&view.record.value, key.0.as_deref()).await?;
         let answer = wire::vm(&view, &app.config().domain);
         once.keep(&answer, Vec::new()).await?;
         return Ok(answer);

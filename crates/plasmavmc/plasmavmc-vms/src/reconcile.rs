@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use chainfire_client::{Error, Leadership, WatchOptions};
+use chainfire_client::{Error, Leadership, WatchOptions, Watcher};
 use hearth_service::tasks::{Tasks, chain};
 use plasmavmc_hub::edge::{EdgeCache, placement};
 use plasmavmc_hub::metrics::Metrics;

@@ -14,7 +14,7 @@ use plasmavmc_store::records::{VERSION, VmRecord};
 use plasmavmc_store::recovery::spec::created_at_ms;
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::snapshot::{self, Rollback, SNAPSHOTS, SnapshotEntry, SnapshotRecord};
-use plasmavmc_store::time::now_ms;
+use plasmavmc_store::time::{now_ms, rfc3339};
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::{encode, keys, unchanged};
 use serde::Serialize;
@@ -155,7 +155,7 @@ fn shown(vm: &VmRecord, entry: &SnapshotEntry, record: Option<&SnapshotRecord>) 
     shown.size_bytes = entry.size_bytes;
     shown.vcpus = record.map(|record| record.config.vcpus);
     shown.memory_bytes = record.map(|record| record.config.memory_bytes);
-    shown.created_at = wire::rfc3339(created_at_ms(&entry.id));
+    shown.created_at = rfc3339(created_at_ms(&entry.id));
     shown.operation = entry.operation.map(|id| id.to_string());
     shown
 }

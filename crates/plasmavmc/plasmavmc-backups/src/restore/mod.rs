@@ -5,10 +5,10 @@
 //! keeps its disks and settings.
 
 pub mod boot_test;
-pub(super) mod clean_up;
+pub mod clean_up;
 pub mod identity;
 pub mod in_place;
-pub(super) mod job;
+pub mod job;
 pub mod new_vm;
 pub mod volumes;
 
@@ -81,7 +81,7 @@ pub async fn request(
 }
 
 /// A request to restore a backup that the caller may read.
-pub(super) struct Request<'a> {
+pub struct Request<'a> {
     app: &'a Backups,
     ctx: &'a OpContext,
     scope: &'a Scope<'a>,

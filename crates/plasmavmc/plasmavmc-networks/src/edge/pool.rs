@@ -110,109 +110,106 @@ fn interface(text: &str) -> Result<Option<String>, ApiError> {
     Ok(Some(text.to_owned()).filter(|text| !text.is_empty()))
 }
 
-impl EdgeSnapshot {
-    fn pool(&self, name: &str) -> Result<(Name, Pool), ApiError> {
-        let found = self
-            .pools
+fn find_pool(snapshot: &EdgeSnapshot, name: &str) -> Result<(Name, Pool), ApiError> {
+    let found = snapshot
+        .pools
+        .value
+        .pools
+        .iter()
+        .find(|(known, _)| known.as_str() == name);
+    found
+        .map(|(name, pool)| (name.clone(), pool.clone()))
+        .ok_or_else(|| {
+            ApiError::new(ErrorKind::NotFound, format!("IP pool `{name:.64}` not found"))
+                .hint("list pools with `hearth ip-pool list --all`")
+        })
+}
+
+/// The ranges of all pools.
+fn all_ranges(snapshot: &EdgeSnapshot) -> BTreeSet<PoolRange> {
+    let pools = snapshot.pools.value.pools.values();
+    pools.flat_map(|pool| &pool.ranges).copied().collect()
+}
+
+/// The allocations from a pool, ordered by address.
+fn allocated<'a>(snapshot: &'a EdgeSnapshot, pool: &Name) -> Vec<(ProjectId, AddressName, &'a Allocation)> {
+    let mut all = Vec::new();
+    for (project, record) in &snapshot.projects {
+        let own = record
             .value
-            .pools
-            .iter()
-            .find(|(known, _)| known.as_str() == name);
-        found
-            .map(|(name, pool)| (name.clone(), pool.clone()))
-            .ok_or_else(|| {
-                ApiError::new(ErrorKind::NotFound, format!("IP pool `{name:.64}` not found"))
-                    .hint("list pools with `hearth ip-pool list --all`")
-            })
+            .allocations()
+            .into_iter()
+            .filter(|(_, allocation)| allocation.pool == *pool);
+        all.extend(own.map(|(name, allocation)| (*project, name, allocation)));
     }
+    all.sort_by_key(|(_, _, allocation)| allocation.address);
+    all
+}
 
-    /// The ranges of all pools.
-    fn ranges(&self) -> BTreeSet<PoolRange> {
-        let pools = self.pools.value.pools.values();
-        pools.flat_map(|pool| &pool.ranges).copied().collect()
-    }
-
-    /// The allocations from a pool, ordered by address.
-    fn allocated(&self, pool: &Name) -> Vec<(ProjectId, AddressName, &Allocation)> {
-        let mut all = Vec::new();
-        for (project, record) in &self.projects {
-            let own = record
-                .value
-                .allocations()
-                .into_iter()
-                .filter(|(_, allocation)| allocation.pool == *pool);
-            all.extend(own.map(|(name, allocation)| (*project, name, allocation)));
-        }
-        all.sort_by_key(|(_, _, allocation)| allocation.address);
-        all
-    }
-
-    fn show_pool(&self, name: &Name, pool: &Pool) -> IpPool {
-        let allocation = |(_, holder, allocation): (ProjectId, AddressName, &Allocation)| {
-            let kind = match holder.kind {
-                AddressKind::FloatingIp => "floating_ip",
-                AddressKind::LoadBalancer => "load_balancer",
-            };
-            let mut shown = IpPoolAllocation::default();
-            shown.address = allocation.address.to_string();
-            shown.project = holder.project.into();
-            shown.kind = kind.into();
-            shown.name = holder.name.into();
-            shown
+fn show_pool(snapshot: &EdgeSnapshot, name: &Name, pool: &Pool) -> IpPool {
+    let allocation = |(_, holder, allocation): (ProjectId, AddressName, &Allocation)| {
+        let kind = match holder.kind {
+            AddressKind::FloatingIp => "floating_ip",
+            AddressKind::LoadBalancer => "load_balancer",
         };
-        let mut shown = IpPool::default();
-        shown.name = name.to_string();
-        shown.ranges = pool.ranges.iter().map(PoolRange::to_string).collect();
-        shown.projects = pool.projects.values().map(Name::to_string).collect();
-        shown.projects.sort();
-        shown.all_projects = pool.all_projects;
-        shown.default = pool.default;
-        shown.interface.clone_from(&pool.interface);
-        shown.size = pool
+        let mut shown = IpPoolAllocation::default();
+        shown.address = allocation.address.to_string();
+        shown.project = holder.project.into();
+        shown.kind = kind.into();
+        shown.name = holder.name.into();
+        shown
+    };
+    let mut shown = IpPool::default();
+    shown.name = name.to_string();
+    shown.ranges = pool.ranges.iter().map(PoolRange::to_string).collect();
+    shown.projects = pool.projects.values().map(Name::to_string).collect();
+    shown.projects.sort();
+    shown.all_projects = pool.all_projects;
+    shown.default = pool.default;
+    shown.interface.clone_from(&pool.interface);
+    shown.size = pool
+        .ranges
+        .iter()
+        .fold(0, |size: u32, range| size.saturating_add(range.size()));
+    shown.allocations = allocated(snapshot, name).into_iter().map(allocation).collect();
+    shown.allocated = count(shown.allocations.len());
+    shown.created_at = rfc3339(pool.created_at_ms);
+    shown
+}
+
+fn put_pool(snapshot: &mut EdgeSnapshot, name: &Name, pool: Pool) -> Result<IpPool, ApiError> {
+    if let Some((_, holder, allocation)) = allocated(snapshot, name)
+        .into_iter()
+        .find(|(_, _, allocation)| !pool.contains(allocation.address))
+    {
+        let (address, project) = (allocation.address, holder.project);
+        return Err(precondition(format!(
+            "the ranges omit {address}, which project `{project}` has allocated"
+        ))
+        .hint(format!(
+            "keep it in a range, or release it with `hearth ip-pool release {name} {address}`"
+        )));
+    }
+    for (other_name, other) in snapshot
+        .pools
+        .value
+        .pools
+        .iter_mut()
+        .filter(|(other, _)| *other != name)
+    {
+        if let Some(range) = other
             .ranges
             .iter()
-            .fold(0, |size: u32, range| size.saturating_add(range.size()));
-        shown.allocations = self.allocated(name).into_iter().map(allocation).collect();
-        shown.allocated = count(shown.allocations.len());
-        shown.created_at = rfc3339(pool.created_at_ms);
-        shown
-    }
-
-    fn put_pool(&mut self, name: &Name, pool: Pool) -> Result<IpPool, ApiError> {
-        if let Some((_, holder, allocation)) = self
-            .allocated(name)
-            .into_iter()
-            .find(|(_, _, allocation)| !pool.contains(allocation.address))
+            .find(|range| pool.ranges.iter().any(|own| own.overlaps(**range)))
         {
-            let (address, project) = (allocation.address, holder.project);
-            return Err(precondition(format!(
-                "the ranges omit {address}, which project `{project}` has allocated"
-            ))
-            .hint(format!(
-                "keep it in a range, or release it with `hearth ip-pool release {name} {address}`"
-            )));
+            let message = format!("the ranges overlap {range} of IP pool `{other_name}`");
+            return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose other addresses"));
         }
-        for (other_name, other) in self
-            .pools
-            .value
-            .pools
-            .iter_mut()
-            .filter(|(other, _)| *other != name)
-        {
-            if let Some(range) = other
-                .ranges
-                .iter()
-                .find(|range| pool.ranges.iter().any(|own| own.overlaps(**range)))
-            {
-                let message = format!("the ranges overlap {range} of IP pool `{other_name}`");
-                return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose other addresses"));
-            }
-            other.default &= !pool.default;
-        }
-        let shown = self.show_pool(name, &pool);
-        self.pools.value.pools.insert(name.clone(), pool);
-        Ok(shown)
+        other.default &= !pool.default;
     }
+    let shown = show_pool(snapshot, name, &pool);
+    snapshot.pools.value.pools.insert(name.clone(), pool);
+    Ok(shown)
 }
 
 /// Applies `edit` to the pools and commits them with the further writes that it returns, again after a conflict.
@@ -231,9 +228,9 @@ where
         if let Some(earlier) = once.earlier().await? {
             return Ok(earlier);
         }
-        let before = snapshot.ranges();
+        let before = all_ranges(&snapshot);
         let (response, mut further) = edit(&mut snapshot)?;
-        let added: Vec<PoolRange> = snapshot.ranges().difference(&before).copied().collect();
+        let added: Vec<PoolRange> = all_ranges(&snapshot).difference(&before).copied().collect();
         further
             .guards
             .extend(overlap::check_ranges(app, store, &added).await?);
@@ -279,7 +276,7 @@ pub async fn create(
                 ApiError::new(ErrorKind::ResourceExhausted, message).hint("add ranges to a pool instead")
             );
         }
-        Ok((snapshot.put_pool(&name, pool)?, WriteSet::default()))
+        Ok((put_pool(snapshot, &name, pool)?, WriteSet::default()))
     };
     commit(
         app,
@@ -293,7 +290,7 @@ pub async fn create(
 pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<IpPool>, ApiError> {
     let snapshot = app.in_cluster(ctx, "vmc.ippool.list")?.edge(None).await?;
     let show = |(name, pool): (&Name, &Pool)| {
-        let mut shown = snapshot.show_pool(name, pool);
+        let mut shown = show_pool(&snapshot, name, pool);
         shown.allocations.clear();
         shown
     };
@@ -305,7 +302,7 @@ pub async fn list_offered(app: &App, ctx: &OpContext, project: &str) -> Result<V
     let scope = app.in_project(ctx, "vmc.ippool.list", project)?;
     let snapshot = scope.store.edge(None).await?;
     let show = |(name, pool): (&Name, &Pool)| {
-        let mut shown = snapshot.show_pool(name, pool);
+        let mut shown = show_pool(&snapshot, name, pool);
         shown.allocations.clear();
         shown.projects.clear();
         shown
@@ -319,8 +316,8 @@ pub async fn list_offered(app: &App, ctx: &OpContext, project: &str) -> Result<V
 
 pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<IpPool, ApiError> {
     let snapshot = app.in_cluster(ctx, "vmc.ippool.list")?.edge(None).await?;
-    let (name, pool) = snapshot.pool(name)?;
-    Ok(snapshot.show_pool(&name, &pool))
+    let (name, pool) = find_pool(&snapshot, name)?;
+    Ok(show_pool(&snapshot, &name, &pool))
 }
 
 pub async fn update(
@@ -332,7 +329,7 @@ pub async fn update(
 ) -> Result<IpPool, ApiError> {
     let store = app.in_cluster(ctx, "vmc.ippool.set")?;
     let edit = |snapshot: &mut EdgeSnapshot| {
-        let (name, mut pool) = snapshot.pool(name)?;
+        let (name, mut pool) = find_pool(snapshot, name)?;
         if let Some(texts) = &request.ranges {
             pool.ranges = ranges(app, texts)?;
         }
@@ -344,7 +341,7 @@ pub async fn update(
         }
         pool.all_projects = request.all_projects.unwrap_or(pool.all_projects);
         pool.default = request.default.unwrap_or(pool.default);
-        Ok((snapshot.put_pool(&name, pool)?, WriteSet::default()))
+        Ok((put_pool(snapshot, &name, pool)?, WriteSet::default()))
     };
     commit(
         app,
@@ -358,8 +355,8 @@ pub async fn update(
 pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, "vmc.ippool.delete")?;
     let edit = |snapshot: &mut EdgeSnapshot| {
-        let (name, _) = snapshot.pool(name)?;
-        let allocated = snapshot.allocated(&name).len();
+        let (name, _) = find_pool(snapshot, name)?;
+        let allocated = allocated(snapshot, &name).len();
         if allocated > 0 {
             return Err(precondition(format!(
                 "IP pool `{name}` still has {allocated} allocated addresses"
@@ -389,7 +386,7 @@ pub async fn release(
 ) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, "vmc.ippool.delete")?;
     let edit = |snapshot: &mut EdgeSnapshot| {
-        let (name, _) = snapshot.pool(name)?;
+        let (name, _) = find_pool(snapshot, name)?;
         let address = parse_address(address)?;
         let missing = || {
             ApiError::new(
@@ -398,8 +395,7 @@ pub async fn release(
             )
             .hint(format!("`hearth ip-pool show {name}` lists them"))
         };
-        let found = snapshot
-            .allocated(&name)
+        let found = allocated(snapshot, &name)
             .into_iter()
             .find(|(_, _, allocation)| allocation.address == address);
         let (project, holder, _) = found.ok_or_else(missing)?;

@@ -1,20 +1,5 @@
 //! The `Idempotency-Key` header of the operations that store their response in their own transaction.
 
-use axum::extract::FromRequestParts;
-use axum::http::request::Parts;
-use hearth_api::IdempotencyKey;
-use hearth_service::error::ApiError;
-use plasmavmc_vms::idempotency::IdempotencyKey;
-
-impl<S: Send + Sync> FromRequestParts<S> for IdempotencyKey {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
-        let IdempotencyKey(key) = IdempotencyKey::from_request_parts(parts, state).await?;
-        Ok(Self(key))
-    }
-}
-
 /// Declares the header, which tells `hearth_api` to leave it to the handler.
 #[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Header)]

@@ -87,7 +87,7 @@ fn volume_after(volume: &Volume, held: &HeldVolume) -> Option<Volume> {
 }
 
 impl Store {
-    pub(super) async fn catch_up_vm(
+    pub async fn catch_up_vm(
         &self,
         node: &Name,
         record: &VmRecord,
@@ -164,11 +164,7 @@ impl Store {
     }
 
     /// The sweep corrects the quota and the node's claims for a volume that has grown.
-    pub(super) async fn catch_up_volume(
-        &self,
-        record: &VolumeRecord,
-        held: &HeldVolume,
-    ) -> Result<(), StoreError> {
+    pub async fn catch_up_volume(&self, record: &VolumeRecord, held: &HeldVolume) -> Result<(), StoreError> {
         if volume_after(&record.volume, held).is_none() {
             return Ok(());
         }

@@ -23,34 +23,34 @@ use crate::{Store, StoreError, Stored, encode, keys, unchanged};
 const VMS: &str = "/plasmavmc/v1/orphans/vms/";
 const VOLUMES: &str = "/plasmavmc/v1/orphans/volumes/";
 
-pub(super) fn vm_key(id: VmId) -> String {
+pub fn vm_key(id: VmId) -> String {
     format!("{VMS}{id}")
 }
 
-pub(super) fn volume_key(id: VolumeId) -> String {
+pub fn volume_key(id: VolumeId) -> String {
     format!("{VOLUMES}{id}")
 }
 
 /// A VM that a node has and no project does.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrphanVm {
-    pub(super) version: u32,
+    pub version: u32,
     /// As far as its node knows it.
     pub vm: VmRecord,
     /// Its address or its network's number is somebody else's: it holds no claim on the address, and its node stops it.
-    pub(super) conflict: bool,
+    pub conflict: bool,
 }
 
 /// A volume that a node has and no project does.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrphanVolume {
-    pub(super) version: u32,
+    pub version: u32,
     pub id: VolumeId,
     pub class: StorageClass,
     /// Where a local one is; who reported a shared one.
     pub node: Name,
     pub size_bytes: u64,
-    pub(super) epoch: u64,
+    pub epoch: u64,
 }
 
 impl Record for OrphanVm {
@@ -172,11 +172,7 @@ impl Store {
     }
 
     /// The change that records an orphaned VM with its claims, and whether it is in conflict. `revision` is that of its record so far.
-    pub(super) async fn recording_vm(
-        &self,
-        vm: &VmRecord,
-        revision: i64,
-    ) -> Result<(WriteSet, bool), StoreError> {
+    pub async fn recording_vm(&self, vm: &VmRecord, revision: i64) -> Result<(WriteSet, bool), StoreError> {
         let address_key = keys::address(vm.network_number(), vm.placed.address);
         let holder = self.get::<ClaimRecord>(&address_key).await?;
         let mut conflict = holder.as_ref().is_some_and(|holder| holder.value.vm != vm.id);
@@ -223,7 +219,7 @@ impl Store {
     }
 
     /// The change that records an orphaned volume with its claim.
-    pub(super) async fn recording_volume(
+    pub async fn recording_volume(
         &self,
         volume: &OrphanVolume,
         revision: i64,
@@ -241,7 +237,7 @@ impl Store {
     }
 
     /// Forgets the orphans of a node that it no longer has; the sweep frees their claims.
-    pub(super) async fn forget_vanished(&self, node: &Name, held: &BTreeSet<&str>) -> Result<(), StoreError> {
+    pub async fn forget_vanished(&self, node: &Name, held: &BTreeSet<&str>) -> Result<(), StoreError> {
         let vms = self.orphan_vms().await?.into_iter().filter(|orphan| {
             let vm = &orphan.value.vm;
             vm.placed.node == *node && !held.contains(vm.id.to_string().as_str())
@@ -263,7 +259,7 @@ impl Store {
 }
 
 /// Deletes the record of an orphan, if it is as it was read.
-pub(super) fn forgetting(key: &str, revision: i64) -> WriteSet {
+pub fn forgetting(key: &str, revision: i64) -> WriteSet {
     WriteSet {
         guards: vec![unchanged(key, revision)],
         writes: vec![Op::delete(key)],
@@ -271,7 +267,7 @@ pub(super) fn forgetting(key: &str, revision: i64) -> WriteSet {
 }
 
 /// Writes a record that must not exist yet.
-pub(super) fn creating<T: Record>(key: &str, record: &T) -> Result<WriteSet, StoreError> {
+pub fn creating<T: Record>(key: &str, record: &T) -> Result<WriteSet, StoreError> {
     Ok(WriteSet {
         guards: vec![Compare::absent(key)],
         writes: vec![encode(key, record)?],

@@ -16,7 +16,7 @@ use crate::security::present;
 use crate::{Store, StoreError, keys, unchanged};
 
 /// The inverse of `hub::ports::nic`. `groups` are the ids of its security groups.
-pub(super) fn port(nic: &Nic, groups: &[String]) -> Option<Port> {
+pub fn port(nic: &Nic, groups: &[String]) -> Option<Port> {
     let (address, mac): (Ipv4Addr, MacAddress) = (nic.address.parse().ok()?, nic.mac.parse().ok()?);
     let names = || groups.iter().filter_map(|group| Some(group.split_once('/')?.1));
     let only_default = names().all(|name| name == DEFAULT_GROUP);
@@ -75,7 +75,7 @@ fn network(nic: &Nic, address: Ipv4Addr) -> Option<VmNetwork> {
 impl Store {
     /// Removes the secondary NICs, MAC address and allowed addresses that an adopted VM cannot keep, with a note for each, and
     /// claims the rest. NIC 0 has its network and address already. `held` is the VM as its node has it.
-    pub(super) async fn adopt_ports(
+    pub async fn adopt_ports(
         &self,
         held: &VmRecord,
         vm: &mut VmRecord,
@@ -132,7 +132,7 @@ impl Store {
     }
 
     /// A port's network as the project has it now: by its number, or else by its name.
-    pub(super) async fn network_of(
+    pub async fn network_of(
         &self,
         project: hearth_types::ProjectId,
         port: &Port,
@@ -157,7 +157,7 @@ impl Store {
     }
 
     /// Whether no other VM has any of a port's claims.
-    pub(super) async fn is_free(&self, vm: &VmRecord, port: &Port) -> Result<bool, StoreError> {
+    pub async fn is_free(&self, vm: &VmRecord, port: &Port) -> Result<bool, StoreError> {
         let claims = claims_of(vm.project_id, vm.id, std::slice::from_ref(port));
         Ok(self.claim_changes(vm.id, &Claims::new(), &claims).await?.is_ok())
     }

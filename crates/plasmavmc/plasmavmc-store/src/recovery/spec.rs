@@ -14,7 +14,7 @@ use crate::snapshot::Snapshots;
 use crate::update::UpdateState;
 
 /// Stands in for the project of an orphan whose project is not known, and of orphans that are being deleted.
-pub(super) const NO_PROJECT: ProjectId = ProjectId::from_uuid(Uuid::nil());
+pub const NO_PROJECT: ProjectId = ProjectId::from_uuid(Uuid::nil());
 
 /// When an id was made, in milliseconds since 1970; 0 if it does not say.
 pub fn created_at_ms(id: &Uuid) -> i64 {
@@ -27,14 +27,14 @@ pub fn created_at_ms(id: &Uuid) -> i64 {
     clippy::expect_used,
     reason = "the kinds are lowercase words, and the rest is hexadecimal"
 )]
-pub(super) fn default_name(kind: &'static str, id: &Uuid) -> Name {
+pub fn default_name(kind: &'static str, id: &Uuid) -> Name {
     let name = format!("{kind}-{:08x}", id.as_u128() & u128::from(u32::MAX));
     name.parse()
         .expect("a word, a hyphen and hexadecimal digits are a name")
 }
 
 /// `None` when the assignment is not one that a server has written.
-pub(super) fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
+pub fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
     let spec = held.spec.as_ref()?;
     let nic = spec.nic.as_ref()?;
     let id: hearth_types::VmId = held.vm_id.parse().ok()?;
@@ -138,7 +138,7 @@ pub(super) fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
     })
 }
 
-pub(super) const fn power_generation(held: &Assignment) -> u64 {
+pub const fn power_generation(held: &Assignment) -> u64 {
     match held.power_generation {
         0 => held.generation,
         generation => generation,
@@ -146,7 +146,7 @@ pub(super) const fn power_generation(held: &Assignment) -> u64 {
 }
 
 /// A migration that was under way is given up, and its epoch is never used again.
-pub(super) fn spent_epoch(held: &Assignment) -> u64 {
+pub fn spent_epoch(held: &Assignment) -> u64 {
     let under_way = held.migrate_out.as_ref().map_or(0, |out| out.epoch);
     held.spent_epoch.max(under_way)
 }

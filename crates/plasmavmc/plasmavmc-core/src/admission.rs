@@ -1,0 +1,210 @@
+//! The admission table: what happens to a request while a VM or volume is busy. `docs/guides/vm-operations.md` prints it.
+
+use serde::{Deserialize, Serialize};
+
+/// Work on a VM or volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Activity {
+    /// Boots the guest: start, reboot, rescue, unrescue.
+    Start,
+    /// Shuts the guest down.
+    Stop,
+    /// Acts on the CPUs of a running guest: pause, resume, reset.
+    Pause,
+    /// Deletes the VM.
+    Delete,
+    /// Changes what no node uses, such as labels.
+    Metadata,
+    /// Changes settings, NICs or CDs.
+    Update,
+    /// Grows a root disk or a volume.
+    Resize,
+    /// Migrates the VM, live or stopped.
+    Migrate,
+    /// Takes a snapshot of the VM.
+    Snapshot,
+    /// Deletes a snapshot of the VM.
+    DeleteSnapshot,
+    /// Rolls back to a snapshot.
+    Rollback,
+    /// Reads the disks for a clone.
+    Clone,
+    /// Reads the disks for a backup, an image or a download.
+    Export,
+    /// Replaces a volume's contents with an upload.
+    Import,
+    /// Replaces the disks with those of a backup or a trash item.
+    Restore,
+    /// Attaches a volume.
+    Attach,
+    /// Detaches a volume.
+    Detach,
+    /// Reads a volume for a copy or a volume snapshot.
+    Copy,
+    /// Deletes a volume.
+    DeleteVolume,
+    /// Fills the disks of a new VM or volume from a clone's source or a backup.
+    Provision,
+    /// The VM is kept stopped until it has its disks.
+    Hold,
+    /// A snapshot or rollback that its node cannot finish now.
+    Stalled,
+    /// Any queued request, in addition to its own activity.
+    Queued,
+}
+
+impl Activity {
+    /// Those that a request can be.
+    pub const REQUESTS: [Self; 19] = [
+        Self::Start,
+        Self::Stop,
+        Self::Pause,
+        Self::Delete,
+        Self::Metadata,
+        Self::Update,
+        Self::Resize,
+        Self::Migrate,
+        Self::Snapshot,
+        Self::DeleteSnapshot,
+        Self::Rollback,
+        Self::Clone,
+        Self::Export,
+        Self::Import,
+        Self::Restore,
+        Self::Attach,
+        Self::Detach,
+        Self::Copy,
+        Self::DeleteVolume,
+    ];
+
+    /// Completes "the VM is ..." and "the volume is ...".
+    #[must_use]
+    pub const fn describe(self) -> &'static str {
+        match self {
+            Self::Start => "starting",
+            Self::Stop => "stopping",
+            Self::Pause => "being paused, resumed or reset",
+            Self::Delete | Self::DeleteVolume => "being deleted",
+            Self::Metadata | Self::Update => "being updated",
+            Self::Resize => "being resized",
+            Self::Migrate => "migrating",
+            Self::Snapshot => "taking a snapshot",
+            Self::DeleteSnapshot => "deleting a snapshot",
+            Self::Rollback => "being rolled back",
+            Self::Clone => "being cloned",
+            Self::Export => "being backed up or exported",
+            Self::Import => "receiving an upload",
+            Self::Restore => "being restored",
+            Self::Attach => "being attached",
+            Self::Detach => "being detached",
+            Self::Copy => "being copied",
+            Self::Provision | Self::Hold => "still receiving its disks",
+            Self::Stalled => "waiting for its node to finish a snapshot or rollback",
+            Self::Queued => "waiting for an earlier request",
+        }
+    }
+}
+
+/// What happens to a request. Against several activities, the greatest verdict applies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Verdict {
+    /// It runs now, and the current activity continues.
+    Run,
+    /// It runs now, and the current activity ends if it contradicts the request.
+    Supersede,
+    /// It is accepted, and runs when the current activity has ended.
+    Queue,
+    /// It is refused.
+    Refuse,
+}
+
+/// The verdict on `requested` while `current` is unfinished.
+#[must_use]
+pub const fn admit(current: Activity, requested: Activity) -> Verdict {
+    use Activity::*;
+    use Verdict::*;
+    match current {
+        Start | Stop | Pause => match requested {
+            Start | Stop | Pause | Delete | Rollback | Restore => Supersede,
+            Migrate => Queue,
+            _ => Run,
+        },
+        Delete => match requested {
+            Delete | Detach | Resize | Copy | DeleteVolume => Run,
+            _ => Refuse,
+        },
+        Metadata | DeleteSnapshot => Run,
+        Update | Resize | Attach | Detach => match requested {
+            Migrate => Queue,
+            _ => Run,
+        },
+        Migrate => match requested {
+            Start | Stop | Delete => Supersede,
+            Pause | Metadata => Run,
+            Update | Migrate | Snapshot | DeleteSnapshot | Rollback | Clone | Restore => Refuse,
+            _ => Queue,
+        },
+        Snapshot => match requested {
+            Snapshot | Rollback | Migrate | Restore | Detach => Refuse,
+            Delete | Resize | Import => Queue,
+            _ => Run,
+        },
+        Rollback => match requested {
+            Stop | Metadata | Update => Run,
+            Snapshot | Clone | Migrate | Restore | Detach => Refuse,
+            _ => Queue,
+        },
+        Clone => match requested {
+            Delete | Snapshot | DeleteSnapshot | Rollback | Migrate | Restore | Detach => Refuse,
+            Resize | Import => Queue,
+            _ => Run,
+        },
+        // A backup can take hours, so it does not hold up power requests; it starts over after one.
+        Export => match requested {
+            Delete | Resize | Migrate | Rollback | Export | Import | Restore | Detach | DeleteVolume
+            | Attach | Copy => Queue,
+            _ => Run,
+        },
+        Import => match requested {
+            Stop | Pause | Metadata | Update => Run,
+            _ => Queue,
+        },
+        Restore => match requested {
+            Metadata => Run,
+            _ => Queue,
+        },
+        Copy => match requested {
+            DeleteVolume => Refuse,
+            Delete | Resize | Migrate | Rollback | Import | Restore | Attach | Detach => Queue,
+            _ => Run,
+        },
+        DeleteVolume => match requested {
+            Resize | Import | Export | Restore | Attach | Copy => Refuse,
+            _ => Run,
+        },
+        Provision => match requested {
+            Delete | DeleteVolume => Supersede,
+            Snapshot | Rollback | Clone | Migrate | Restore | Detach => Refuse,
+            Export | Import | Resize | Attach | Copy => Queue,
+            _ => Run,
+        },
+        // These two may never end, so nothing waits for them.
+        Hold => match requested {
+            Stop | Delete | Metadata | Resize | Export | Copy => Run,
+            _ => Refuse,
+        },
+        Stalled => match requested {
+            Delete | Rollback => Supersede,
+            Snapshot | Clone | Migrate | Restore | Detach => Refuse,
+            _ => Run,
+        },
+        Queued => match requested {
+            Stop => Run,
+            _ => Queue,
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,68 @@
+use super::Activity::*;
+use super::{Activity, Verdict, admit};
+
+fn all() -> impl Iterator<Item = Activity> {
+    Activity::REQUESTS
+        .into_iter()
+        .chain([Provision, Hold, Stalled, Queued])
+}
+
+#[test]
+fn nothing_takes_disks_away_from_work_on_them() {
+    for current in [Snapshot, Rollback, Clone, Export, Import, Restore, Copy] {
+        for requested in [Delete, Rollback, Import, Restore, Migrate, Detach, Resize] {
+            assert!(
+                admit(current, requested) >= Verdict::Queue,
+                "{requested:?} during {current:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn nothing_reads_disks_that_are_being_replaced() {
+    for current in [Rollback, Import, Restore, Provision] {
+        for requested in [Snapshot, Clone, Export, Copy, Migrate] {
+            assert!(
+                admit(current, requested) >= Verdict::Queue,
+                "{requested:?} during {current:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_guest_can_always_be_stopped_and_a_stuck_vm_deleted() {
+    // These two stop the guest themselves.
+    for current in all().filter(|current| !matches!(current, Delete | Restore)) {
+        assert!(admit(current, Stop) < Verdict::Queue, "{current:?}");
+    }
+    for current in [Start, Stop, Migrate, Provision, Hold, Stalled] {
+        assert!(admit(current, Delete) < Verdict::Queue, "{current:?}");
+    }
+}
+
+#[test]
+fn the_guide_prints_the_table() {
+    let name = |activity| serde_json::json!(activity).as_str().unwrap().replace('_', " ");
+    let mut table =
+        "| during | these supersede it | these are queued | these are refused |\n|---|---|---|---|\n"
+            .to_owned();
+    for current in all() {
+        let cells = [Verdict::Supersede, Verdict::Queue, Verdict::Refuse].map(|verdict| {
+            let requests = Activity::REQUESTS
+                .into_iter()
+                .filter(|requested| admit(current, *requested) == verdict);
+            requests.map(name).collect::<Vec<_>>().join(", ")
+        });
+        table += &format!("| **{}** | {} |\n", name(current), cells.join(" | "));
+    }
+    let path = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../../docs/guides/vm-operations.md"
+    );
+    let guide = std::fs::read_to_string(path).unwrap();
+    let (before, rest) = guide.split_once("| during |").unwrap();
+    let (_, after) = rest.split_once("\n\n").unwrap();
+    expect_test::expect_file![path].assert_eq(&format!("{before}{table}\n{after}"));
+}
