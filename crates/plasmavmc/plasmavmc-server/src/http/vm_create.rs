@@ -22,10 +22,10 @@ pub(super) const USER_DATA_BASE64: &str = "user_data_base64";
 /// The request, with its user data in `user_data` whichever way it came.
 pub(super) struct VmCreateBody(pub(super) VmConfig);
 
-impl FromRequest<App> for VmCreateBody {
+impl FromRequest<plasmavmc_backups::Backups> for VmCreateBody {
     type Rejection = ApiError;
 
-    async fn from_request(request: Request, app: &App) -> Result<Self, ApiError> {
+    async fn from_request(request: Request, app: &plasmavmc_backups::Backups) -> Result<Self, ApiError> {
         let Json(mut fields) = Json::<Map<String, Value>>::from_request(request, app).await?;
         let encoded = fields
             .remove(USER_DATA_BASE64)
