@@ -6,23 +6,59 @@ use std::time::Duration;
 use chainfire_client::{Compare, Op};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
-use plasmavmc_store::backups::{CollectionRecord, GARBAGE, collection_key, garbage_key, target_key};
+use plasmavmc_store::background::{BackgroundTask, Lock, Next, PassResult};
+use plasmavmc_store::backups::{
+    CollectionRecord, GARBAGE, SCHEDULES, collection_key, garbage_key, target_key,
+};
+use plasmavmc_store::jobs::{BACKUP_JOBS, Task};
 use plasmavmc_store::records::VERSION;
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::{Store, encode, unchanged, while_doing};
+use plasmavmc_store::{Store, Stored, encode, unchanged, while_doing};
 
 use crate::repositories::api_error;
 use crate::{Backups, describe, targets};
 
-/// The pause after a namespace was locked or the target was unreachable.
+/// The longest pause after a namespace was locked or the target was unreachable.
 const RETRY: Duration = Duration::from_secs(10);
 
 /// Marked namespaces, with the revisions of their marks.
-pub(super) type Marks = Vec<(String, i64)>;
+type Marks = Vec<(String, i64)>;
+
+pub fn task(app: &Backups) -> BackgroundTask {
+    BackgroundTask::new("backup garbage collection", app.clone(), |app| {
+        Box::pin(collect_all(app))
+    })
+    .on_keys(&[GARBAGE, BACKUP_JOBS, SCHEDULES])
+    .max_backoff(RETRY)
+    .needs(Lock::Backups)
+}
+
+/// A collection reads the whole namespace and locks out backups, so it waits for them and for the end of a schedule's run.
+async fn collect_all(app: &Backups) -> PassResult {
+    let (store, mut collections) = (app.store(), Vec::new());
+    for (target, mut marks) in marked(store).await? {
+        for Stored { value: schedule, .. } in store.backup_schedules(None).await? {
+            if schedule.is_running() && schedule.target == target {
+                marks.retain(|(namespace, _)| *namespace != schedule.project_id.to_string());
+            }
+        }
+        for job in store.backup_jobs(None).await? {
+            if matches!(job.task, Task::Backup(_)) && job.target.as_ref() == Some(&target) {
+                marks.retain(|(namespace, _)| *namespace != job.namespace);
+            }
+        }
+        collections.push(async move { collect(app, &target, marks).await });
+    }
+    let results = futures::future::join_all(collections).await;
+    results
+        .into_iter()
+        .collect::<Result<(), _>>()
+        .map(|()| Next::Idle)
+}
 
 /// The marks of each target.
-pub(super) async fn marked(store: &Store) -> Result<BTreeMap<Name, Marks>, ApiError> {
+async fn marked(store: &Store) -> Result<BTreeMap<Name, Marks>, ApiError> {
     let listing = store
         .client()
         .list(GARBAGE)
@@ -44,7 +80,7 @@ pub(super) async fn marked(store: &Store) -> Result<BTreeMap<Name, Marks>, ApiEr
 }
 
 /// Collects the marked namespaces of a target. A mark stays if it was renewed meanwhile, or if a retry may succeed.
-pub(super) async fn collect(app: &Backups, name: &Name, marks: Marks) -> Result<(), ApiError> {
+async fn collect(app: &Backups, name: &Name, marks: Marks) -> Result<(), ApiError> {
     let store = app.store();
     let mut result = CollectionRecord {
         version: VERSION,
@@ -95,7 +131,10 @@ pub(super) async fn collect(app: &Backups, name: &Name, marks: Marks) -> Result<
         store.commit("clearing a garbage mark", change).await?;
     }
     if done.len() < total {
-        tokio::time::sleep(RETRY).await;
+        return Err(ApiError::new(
+            ErrorKind::Unavailable,
+            format!("target `{name}` is locked or unreachable"),
+        ));
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Backups that the cluster takes, stores and restores.
 //!
 //! ```text
-//!   request or schedule --> job record + operation --> runner (one elected server) --> repository
+//!   request or schedule --> job record + operation --> job runner (on the leader) ---> repository
 //!                                                        '--> transfer --> the VM's node
 //! ```
 //!
@@ -39,11 +39,12 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use axum::extract::FromRef;
-use hearth_service::error::{ApiError, ErrorKind};
-use hearth_service::tasks::Kind;
+use hearth_service::error::ApiError;
 use hearth_types::Name;
 use iam_client::Authorizer;
+use plasmavmc_store::background::{BackgroundTask, Term};
 use plasmavmc_vms::App;
+use plasmavmc_vms::jobs::{contended, describe, precondition, size_text};
 use plasmavmc_vms::vm::invalid;
 
 pub use self::repositories::Repositories;
@@ -84,47 +85,23 @@ impl FromRef<Backups> for Authorizer {
     }
 }
 
-/// Starts the background tasks of the server that others reach at `address`.
-pub fn spawn(app: &Backups, address: SocketAddr) {
+/// The background tasks of every server. Others reach this one at `address`.
+pub fn background_tasks(app: &Backups, address: SocketAddr) -> Vec<BackgroundTask> {
     app.repositories.set_address(address);
-    let server = app.clone();
-    app.tasks().spawn("backup jobs", Kind::Background, async move {
-        tokio::select! {
-            () = jobs::runner::run(&server, address) => {}
-            () = probe::answer_forever(server.store(), address) => {}
-            () = cluster::publish_spec_forever(&server) => {}
-            () = rescue::run(&server) => {}
-            () = server.tasks().stopping() => {}
-        }
-        Ok(())
-    });
+    let mut tasks = vec![probe::task(app.store(), address), cluster::node::task(app)];
+    tasks.extend((!app.repositories.is_drill()).then(|| rescue::task(app)));
+    tasks
+}
+
+pub fn leader_tasks(app: &Backups, term: &Term) -> Vec<BackgroundTask> {
+    let mut tasks = vec![cluster::job::task(app, term), cluster::restore::import::task(app)];
+    if !app.repositories.is_drill() {
+        tasks.extend([scheduler::task(app, term), garbage::task(app)]);
+    }
+    tasks
 }
 
 fn parse_name(text: &str) -> Result<Name, ApiError> {
     text.parse()
         .map_err(|error: hearth_types::NameError| invalid(error.to_string()))
-}
-
-fn precondition(message: impl Into<String>) -> ApiError {
-    ApiError::new(ErrorKind::FailedPrecondition, message)
-}
-
-fn contended() -> ApiError {
-    ApiError::new(ErrorKind::Unavailable, "too many concurrent changes").hint("try again")
-}
-
-/// An error with its hint, as one line.
-fn describe(error: &ApiError) -> String {
-    match &error.hint {
-        Some(hint) => format!("{}; {hint}", error.message),
-        None => error.message.clone(),
-    }
-}
-
-fn size_text(bytes: u64) -> String {
-    match bytes {
-        0..0x10_0000 => format!("{} KiB", bytes.div_ceil(1 << 10)),
-        0x10_0000..0x2_8000_0000 => format!("{} MiB", bytes >> 20),
-        _ => format!("{} GiB", bytes >> 30),
-    }
 }

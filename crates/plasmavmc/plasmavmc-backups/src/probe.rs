@@ -8,8 +8,9 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use chainfire_client::{Compare, Op, Txn, WatchEvent, WatchOptions, WatchUpdate};
+use chainfire_client::{Compare, Op, Txn};
 use hearth_service::error::ApiError;
+use plasmavmc_store::background::{BackgroundTask, Next, PassResult};
 use plasmavmc_store::backups::PROBES;
 use plasmavmc_store::{Store, StoreError, keys, while_doing};
 use tokio::time::{Instant, sleep};
@@ -90,30 +91,34 @@ async fn ask(
 }
 
 /// Answers the probes of all servers.
-pub(super) async fn answer_forever(store: &Store, address: SocketAddr) {
-    loop {
-        let mut watcher = store.client().watch_with(WatchOptions::prefix(PROBES));
-        while let Ok(update @ (WatchUpdate::Events { .. } | WatchUpdate::Progress { .. })) =
-            watcher.next().await
-        {
-            let WatchUpdate::Events { events, .. } = update else {
-                continue;
-            };
-            for event in events {
-                let WatchEvent::Put { kv, .. } = event else {
-                    continue;
-                };
-                if keys::last::<Uuid>(&kv.key).is_none() {
-                    continue;
-                }
-                let seen = tokio::fs::File::open(&*String::from_utf8_lossy(&kv.value)).await;
-                let error = seen.err().map(|error| error.to_string()).unwrap_or_default();
-                let answer = Op::put_with_lease(format!("{}/{address}", kv.key_text()), error, kv.lease);
-                let txn = Txn::new().when([Compare::exists(&kv.key)]).then([answer]);
-                // Without the answer, this server is reported as unchecked.
-                let _ = store.txn("answering a probe", txn).await;
-            }
+pub fn task(store: &Store, address: SocketAddr) -> BackgroundTask {
+    BackgroundTask::new(
+        "directory probes",
+        (store.clone(), address),
+        |(store, address)| Box::pin(answer(store, *address)),
+    )
+    .on_keys(&[PROBES])
+}
+
+async fn answer(store: &Store, address: SocketAddr) -> PassResult {
+    let listing = store
+        .client()
+        .list(PROBES)
+        .await
+        .map_err(while_doing("listing probes"))?;
+    for kv in listing.kvs {
+        if keys::last::<Uuid>(&kv.key).is_some() {
+            let seen = tokio::fs::File::open(&*String::from_utf8_lossy(&kv.value)).await;
+            let error = seen.err().map(|error| error.to_string()).unwrap_or_default();
+            let key = format!("{}/{address}", kv.key_text());
+            let txn = Txn::new().when([Compare::exists(&kv.key), Compare::absent(&key)]);
+            store
+                .txn(
+                    "answering a probe",
+                    txn.then([Op::put_with_lease(key, error, kv.lease)]),
+                )
+                .await?;
         }
-        sleep(Duration::from_secs(2)).await;
     }
+    Ok(Next::Idle)
 }

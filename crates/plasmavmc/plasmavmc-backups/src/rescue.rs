@@ -6,15 +6,13 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use chainfire_client::WatchOptions;
 use hearth_backup::Location;
 use hearth_service::error::ApiError;
-use hearth_service::tasks::chain;
 use hearth_service::volatile::resolve;
+use plasmavmc_store::background::{BackgroundTask, Next, PassResult};
 use plasmavmc_store::backups::{TARGETS, TargetLocation, TargetRecord, target_key};
 use plasmavmc_store::requests::WriteSet;
-use plasmavmc_store::watch::changed;
-use plasmavmc_store::{Stored, encode, unchanged, while_doing};
+use plasmavmc_store::{Stored, encode, unchanged};
 
 use crate::repositories::{api_error, blocking};
 use crate::{Backups, Repositories, contended, precondition, size_text};
@@ -27,34 +25,21 @@ pub(super) fn directory(repositories: &Repositories) -> PathBuf {
     repositories.data_dir.with_file_name("rescued")
 }
 
-/// Looks at all targets now and whenever one changes. Runs until it is dropped.
-pub(super) async fn run(app: &Backups) {
-    if app.repositories.is_drill() {
-        return std::future::pending().await;
-    }
-    loop {
-        match Box::pin(rescue_all(app)).await {
-            Ok(revision) => {
-                let options = WatchOptions::prefix(TARGETS).from_revision(revision + 1);
-                if changed(&mut app.store().client().watch_with(options)).await {
-                    continue;
-                }
-            }
-            Err(error) => {
-                tracing::warn!(error = %chain(&error), "cannot secure the backup directories; retrying")
-            }
-        }
-        tokio::time::sleep(RETRY).await;
-    }
+pub fn task(app: &Backups) -> BackgroundTask {
+    BackgroundTask::new("backup directory rescue", app.clone(), |app| {
+        Box::pin(rescue_all(app))
+    })
+    .on_keys(&[TARGETS])
+    .max_backoff(RETRY)
 }
 
-/// Returns a revision that is not newer than the targets that it has seen.
-async fn rescue_all(app: &Backups) -> Result<i64, ApiError> {
-    let listing = app.store().client().list(TARGETS).await;
-    let revision = listing.map_err(while_doing("listing backup targets"))?.revision;
+async fn rescue_all(app: &Backups) -> PassResult {
     let targets = app.store().backup_targets().await?;
     let results = futures::future::join_all(targets.into_iter().map(|target| rescue(app, target))).await;
-    results.into_iter().collect::<Result<(), _>>().map(|()| revision)
+    results
+        .into_iter()
+        .collect::<Result<(), _>>()
+        .map(|()| Next::Idle)
 }
 
 async fn rescue(app: &Backups, stored: Stored<TargetRecord>) -> Result<(), ApiError> {

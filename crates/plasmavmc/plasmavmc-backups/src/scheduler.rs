@@ -2,14 +2,18 @@
 //!
 //! Each step is one transaction on the schedule's record, so a run continues wherever its server died.
 
+use std::time::Duration;
+
 use chainfire_client::{Compare, Op};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId};
 use plasmavmc_core::Desired;
 use plasmavmc_core::backup::Cron;
+use plasmavmc_store::background::{BackgroundTask, Lock, Next, PassResult, Term};
 use plasmavmc_store::backups::{
-    BackupTask, JobRecord, Purpose, ScheduleRecord, ScheduleRun, Selection, Task,
+    BackupTask, Purpose, SCHEDULES, ScheduleRecord, ScheduleRun, Selection, TARGETS,
 };
+use plasmavmc_store::jobs::{JobRecord, Task};
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
@@ -28,13 +32,30 @@ pub(super) fn named_vm<'a>(vms: &'a [VmRecord], id: VmId, name: &Name) -> Option
         .or_else(|| vms.iter().find(|vm| vm.name == *name))
 }
 
+/// Schedules are due on full minutes.
+pub const PERIOD: Duration = Duration::from_secs(60);
+
+pub fn task(app: &Backups, term: &Term) -> BackgroundTask {
+    BackgroundTask::new(
+        "backup schedules",
+        (app.clone(), term.guard.clone()),
+        |(app, leader)| Box::pin(advance_all(app, leader)),
+    )
+    .on_keys(&[SCHEDULES, TARGETS])
+    .every(PERIOD)
+    .needs(Lock::Backups)
+}
+
+async fn advance_all(app: &Backups, leader: &Compare) -> PassResult {
+    let mut result = Ok(Next::Idle);
+    for schedule in app.store().backup_schedules(None).await? {
+        result = advance(app, leader, &schedule).await.and(result);
+    }
+    result
+}
+
 /// Takes the schedule's next step, if one is due.
-pub(super) async fn advance(
-    app: &Backups,
-    leader: &Compare,
-    stored: &Stored<ScheduleRecord>,
-    jobs: &[JobRecord],
-) -> Result<(), ApiError> {
+async fn advance(app: &Backups, leader: &Compare, stored: &Stored<ScheduleRecord>) -> Result<(), ApiError> {
     let (store, mut schedule) = (app.store(), stored.value.clone());
     let mut change = WriteSet {
         guards: vec![leader.clone(), unchanged(&schedule.key(), stored.revision)],
@@ -54,7 +75,7 @@ pub(super) async fn advance(
     match schedule.run.clone().filter(|run| !run.finished) {
         Some(run) if run.job.is_some() => return Ok(()),
         Some(mut run) => {
-            change = change.and(queue_next(&Scope { store, project }, &schedule, &mut run, jobs).await?);
+            change = change.and(queue_next(&Scope { store, project }, &schedule, &mut run).await?);
             schedule.run = Some(run);
         }
         None if crate::schedules::is_from_the_future(schedule.handled_at_ms, now_ms()) => {
@@ -86,9 +107,9 @@ async fn queue_next(
     scope: &Scope<'_>,
     schedule: &ScheduleRecord,
     run: &mut ScheduleRun,
-    jobs: &[JobRecord],
 ) -> Result<WriteSet, ApiError> {
     let (_, mut vms) = scope.store.vms_of(scope.project.id).await?;
+    let jobs = scope.store.backup_jobs(Some(scope.project.id)).await?;
     vms.retain(|vm| vm.desired != Desired::Deleted && !jobs.iter().any(|job| creates(job, vm.id)));
     let mut selected: Vec<&VmRecord> = match &schedule.selection {
         Selection::All => vms.iter().collect(),
@@ -131,6 +152,6 @@ async fn queue_next(
 
 /// Whether the VM is still being restored for the first time, or exists only for a boot test.
 fn creates(job: &JobRecord, vm: VmId) -> bool {
-    job.vm == vm
+    job.vm == Some(vm)
         && matches!(&job.task, Task::Restore(task) if !matches!(task.purpose, Purpose::InPlace { .. }))
 }

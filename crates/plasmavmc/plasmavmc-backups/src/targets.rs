@@ -507,7 +507,7 @@ async fn check_idle(store: &Store, target: &Name) -> Result<(), ApiError> {
         .backup_jobs(None)
         .await?
         .iter()
-        .find(|job| job.target == *target)
+        .find(|job| job.target.as_ref() == Some(target))
     {
         Some(job) => Err(precondition(format!(
             "operation {} of project `{}` uses target `{target}`",

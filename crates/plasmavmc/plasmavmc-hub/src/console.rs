@@ -173,13 +173,15 @@ enum End {
 }
 
 /// Carries bytes both ways until either side ends, or `revoked` says why the person may no longer use it.
+/// `sent` sees what is sent to the client. Returns why it broke off, if it did.
 pub async fn carry(
     socket: WebSocket,
     peer: ConsolePeer,
     revoked: impl Future<Output = String> + Send,
     metrics: Metrics,
     tasks: Tasks,
-) {
+    sent: &mut (dyn FnMut(&[u8]) + Send),
+) -> Option<String> {
     metrics.consoles_open.inc();
     let ConsolePeer {
         id,
@@ -209,6 +211,7 @@ pub async fn carry(
         End::Normal
     };
     let down = async {
+        sent(&first);
         if !first.is_empty() && to_person.send(Message::Binary(first)).await.is_err() {
             return End::Normal;
         }
@@ -221,6 +224,7 @@ pub async fn carry(
             if !chunk.error.is_empty() {
                 return End::Broken(chunk.error);
             }
+            sent(&chunk.data);
             if !chunk.data.is_empty() && to_person.send(Message::Binary(chunk.data.into())).await.is_err() {
                 return End::Normal;
             }
@@ -234,17 +238,18 @@ pub async fn carry(
     };
     metrics.consoles_open.dec();
     let (code, reason) = match end {
-        End::Normal => (close_code::NORMAL, String::new()),
-        End::Broken(why) => (close_code::ERROR, shorten(why)),
-        End::Revoked(why) => (close_code::POLICY, shorten(why)),
+        End::Normal => (close_code::NORMAL, None),
+        End::Broken(why) => (close_code::ERROR, Some(why)),
+        End::Revoked(why) => (close_code::POLICY, Some(why)),
     };
     // The person may be gone already.
     let _ = to_person
         .send(Message::Close(Some(CloseFrame {
             code,
-            reason: reason.into(),
+            reason: shorten(reason.clone().unwrap_or_default()).into(),
         })))
         .await;
+    reason
 }
 
 /// A close frame carries at most 123 bytes of reason (RFC 6455 section 5.5).

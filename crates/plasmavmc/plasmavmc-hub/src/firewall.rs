@@ -8,18 +8,16 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use chainfire_client::{KeyValue, ListWatchUpdate, WatchEvent};
-use hearth_service::tasks::{Tasks, chain};
+use chainfire_client::{KeyValue, Listing, WatchEvent};
+use hearth_service::tasks::chain;
 use hearth_types::{Name, ProjectId};
 use plasmavmc_client::agent;
 use plasmavmc_core::{DEFAULT_GROUP, Direction, Network, Peer, SecurityRule, Subnet6, Traffic};
+use plasmavmc_store::background::{BackgroundTask, Cache, Next, PassResult};
 use plasmavmc_store::records::{ClaimRecord, Record, SecurityGroupRecord, VmRecord};
 use plasmavmc_store::security::untouched_default;
-use plasmavmc_store::{Store, StoreError, decode, keys, while_doing};
+use plasmavmc_store::{StoreError, decode, keys};
 use tokio::sync::{Notify, watch};
-
-/// Pause before a broken watch is begun anew.
-const RETRY: Duration = Duration::from_secs(1);
 
 /// Every announcement wakes every session, so the next one waits this long for each session, and at most the second.
 const PAUSE_PER_SESSION: Duration = Duration::from_millis(2);
@@ -198,88 +196,20 @@ impl FirewallCache {
         self.changes.subscribe()
     }
 
-    /// Keeps the picture until the server stops.
-    pub async fn keep(self, store: Store, tasks: Tasks) {
-        while !tasks.is_stopping() {
-            let followed = async {
-                if let Err(error) = self.follow(&store).await {
-                    tracing::warn!(error = %chain(&error), "the security group watch failed; restarting it");
-                }
-                tokio::time::sleep(RETRY).await;
-            };
-            tokio::select! {
-                () = followed => {}
-                () = self.announce() => {}
-                () = tasks.stopping() => return,
-            }
-        }
+    /// The task that tells the sessions of changes: the first at once, a burst of them together.
+    pub fn announcer(&self) -> BackgroundTask {
+        BackgroundTask::new("firewall announcements", self.clone(), |cache| {
+            Box::pin(cache.announce())
+        })
     }
 
-    /// Tells the sessions of changes: the first at once, a burst of them together.
-    async fn announce(&self) {
-        loop {
-            self.unannounced.notified().await;
-            let change = self.lock().change;
-            self.changes.send_replace(change);
-            let sessions = u32::try_from(self.changes.receiver_count()).unwrap_or(u32::MAX);
-            tokio::time::sleep(PAUSE_PER_SESSION.saturating_mul(sessions).min(MAX_PAUSE)).await;
-        }
-    }
-
-    /// Loads everything, then watches until that breaks.
-    async fn follow(&self, store: &Store) -> Result<(), StoreError> {
-        let failed = || while_doing("watching security groups and addresses");
-        let prefixes = [keys::ADDRESSES, keys::NETWORK_ADDRESSES, keys::SECURITY_GROUPS];
-        let mut watches = prefixes.map(|prefix| store.client().list_watch(prefix));
-        let mut all = Vec::new();
-        for watch in &mut watches {
-            if let ListWatchUpdate::Snapshot(listing) = watch.next().await.map_err(failed())? {
-                all.extend(listing.kvs);
-            }
-        }
-        self.load(all.iter());
-        drop(all);
-        let [shared, private, groups] = &mut watches;
-        loop {
-            let update = tokio::select! {
-                update = shared.next() => update,
-                update = private.next() => update,
-                update = groups.next() => update,
-            };
-            match update.map_err(failed())? {
-                ListWatchUpdate::Events { events, .. } if events.is_empty() => {}
-                ListWatchUpdate::Events { events, .. } => self.events(&events),
-                // After a compaction. The cache is built from all three prefixes, so the caller starts over.
-                ListWatchUpdate::Snapshot(_) => return Ok(()),
-            }
-        }
-    }
-
-    /// Replaces the picture. Every group counts as changed, those that are gone, too.
-    fn load<'a>(&self, all: impl Iterator<Item = &'a KeyValue>) {
-        let change = {
-            let mut inner = self.lock();
-            let change = inner.change + 1;
-            *inner = Inner {
-                change,
-                ..Inner::default()
-            };
-            all.for_each(|kv| inner.put(kv));
-            change
-        };
+    async fn announce(&self) -> PassResult {
+        self.unannounced.notified().await;
+        let change = self.lock().change;
         self.changes.send_replace(change);
-    }
-
-    fn events(&self, events: &[WatchEvent]) {
-        let mut inner = self.lock();
-        inner.change += 1;
-        for event in events {
-            match event {
-                WatchEvent::Put { kv, .. } => inner.put(kv),
-                WatchEvent::Delete { key, .. } => inner.deleted(key),
-            }
-        }
-        self.unannounced.notify_one();
+        let sessions = u32::try_from(self.changes.receiver_count()).unwrap_or(u32::MAX);
+        tokio::time::sleep(PAUSE_PER_SESSION.saturating_mul(sessions).min(MAX_PAUSE)).await;
+        Ok(Next::Again)
     }
 
     /// What has changed, for VMs in the groups `used`, since `told`, which is brought up to date. `None`: nothing.
@@ -374,5 +304,43 @@ fn peer_of(group: &GroupId, rule: &SecurityRule) -> Option<GroupId> {
             Some(format!("{project}/{name}"))
         }
         _ => None,
+    }
+}
+
+impl Cache for FirewallCache {
+    fn prefixes(&self) -> &'static [&'static str] {
+        &[keys::ADDRESSES, keys::NETWORK_ADDRESSES, keys::SECURITY_GROUPS]
+    }
+
+    fn load(&mut self, listings: &[Listing]) -> Result<(), StoreError> {
+        // Every group counts as changed, also those that are gone.
+        let change = {
+            let mut inner = self.lock();
+            let change = inner.change + 1;
+            *inner = Inner {
+                change,
+                ..Inner::default()
+            };
+            listings
+                .iter()
+                .flat_map(|listing| &listing.kvs)
+                .for_each(|kv| inner.put(kv));
+            change
+        };
+        self.changes.send_replace(change);
+        Ok(())
+    }
+
+    fn apply(&mut self, events: &[WatchEvent]) -> Result<(), StoreError> {
+        let mut inner = self.lock();
+        inner.change += 1;
+        for event in events {
+            match event {
+                WatchEvent::Put { kv, .. } => inner.put(kv),
+                WatchEvent::Delete { key, .. } => inner.deleted(key),
+            }
+        }
+        self.unannounced.notify_one();
+        Ok(())
     }
 }

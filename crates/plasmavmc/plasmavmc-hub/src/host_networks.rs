@@ -2,22 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
-use chainfire_client::{KeyValue, ListWatchUpdate, WatchEvent};
-use hearth_service::tasks::{Tasks, chain};
+use chainfire_client::{KeyValue, Listing, WatchEvent};
 use hearth_types::Name;
 use plasmavmc_client::agent::{BridgedDhcp, BridgedNetwork, HostNetworks, Overlay, OverlayPeer};
 use plasmavmc_core::Network;
+use plasmavmc_store::background::Cache;
 use plasmavmc_store::bridge::{BRIDGES, BridgeRecord, BridgesRecord, HOST_NETWORKS};
 use plasmavmc_store::node::name_of;
 use plasmavmc_store::overlay::{NodeNetwork, OVERLAY, OverlayRecord};
 use plasmavmc_store::records::NodeRecord;
-use plasmavmc_store::{Store, StoreError, decode, keys, while_doing};
+use plasmavmc_store::{StoreError, decode, keys};
 use tokio::sync::watch;
-
-/// Pause before a broken watch is restarted.
-const RETRY: Duration = Duration::from_secs(1);
 
 /// The current message; `None` until the store was read.
 pub type Current = Option<Arc<HostNetworks>>;
@@ -137,57 +133,12 @@ impl HostNetworkCache {
         self.current.subscribe()
     }
 
-    /// Keeps the cache current until the server stops.
-    pub async fn run(self, store: Store, tasks: Tasks) {
-        while !tasks.is_stopping() {
-            let followed = async {
-                if let Err(error) = self.follow(&store).await {
-                    tracing::warn!(error = %chain(&error), "the watch of host networks failed; restarting it");
-                }
-                tokio::time::sleep(RETRY).await;
-            };
-            tokio::select! {
-                () = followed => {}
-                () = tasks.stopping() => return,
-            }
-        }
-    }
-
-    /// Loads everything, then watches until that breaks or the history is compacted.
-    async fn follow(&self, store: &Store) -> Result<(), StoreError> {
-        let failed = || while_doing("watching host networks");
-        let mut watches =
-            [HOST_NETWORKS, keys::NODES, keys::MACS].map(|prefix| store.client().list_watch(prefix));
-        let mut state = State::default();
-        for watch in &mut watches {
-            if let ListWatchUpdate::Snapshot(listing) = watch.next().await.map_err(failed())? {
-                for kv in &listing.kvs {
-                    state.apply(&kv.key, Some(kv))?;
-                }
-            }
-        }
-        self.publish(&state);
-        let [settings, nodes, macs] = &mut watches;
-        loop {
-            let update = tokio::select! {
-                update = settings.next() => update,
-                update = nodes.next() => update,
-                update = macs.next() => update,
-            };
-            let ListWatchUpdate::Events { events, .. } = update.map_err(failed())? else {
-                return Ok(());
-            };
-            let mut changed = false;
-            for event in &events {
-                changed |= match event {
-                    WatchEvent::Put { kv, .. } => state.apply(&kv.key, Some(kv))?,
-                    WatchEvent::Delete { key, .. } => state.apply(key, None)?,
-                };
-            }
-            if changed {
-                self.publish(&state);
-            }
-        }
+    /// What keeps the cache current.
+    pub fn updater(&self) -> Box<dyn Cache> {
+        Box::new(Updater {
+            cache: self.clone(),
+            state: State::default(),
+        })
     }
 
     fn publish(&self, state: &State) {
@@ -199,5 +150,39 @@ impl HostNetworkCache {
         }));
         self.current
             .send_if_modified(|current| std::mem::replace(current, message.clone()) != message);
+    }
+}
+
+struct Updater {
+    cache: HostNetworkCache,
+    state: State,
+}
+
+impl Cache for Updater {
+    fn prefixes(&self) -> &'static [&'static str] {
+        &[HOST_NETWORKS, keys::NODES, keys::MACS]
+    }
+
+    fn load(&mut self, listings: &[Listing]) -> Result<(), StoreError> {
+        self.state = State::default();
+        for kv in listings.iter().flat_map(|listing| &listing.kvs) {
+            self.state.apply(&kv.key, Some(kv))?;
+        }
+        self.cache.publish(&self.state);
+        Ok(())
+    }
+
+    fn apply(&mut self, events: &[WatchEvent]) -> Result<(), StoreError> {
+        let mut changed = false;
+        for event in events {
+            changed |= match event {
+                WatchEvent::Put { kv, .. } => self.state.apply(&kv.key, Some(kv))?,
+                WatchEvent::Delete { key, .. } => self.state.apply(key, None)?,
+            };
+        }
+        if changed {
+            self.cache.publish(&self.state);
+        }
+        Ok(())
     }
 }

@@ -7,18 +7,17 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use chainfire_client::WatchOptions;
 use futures::TryStreamExt;
 use hearth_service::client::{ChannelOptions, channel};
-use hearth_service::error::ApiError;
-use hearth_service::tasks::{Tasks, chain};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::tasks::Tasks;
 use hearth_service::tls::Identity;
 use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
 use plasmavmc_client::agent::{FetchImageRequest, ImageChunk};
+use plasmavmc_store::background::{BackgroundTask, Next, PassResult};
 use plasmavmc_store::records::ImageRecord;
-use plasmavmc_store::watch::changed;
 use plasmavmc_store::{Store, StoreError, keys, while_doing};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tonic::Streaming;
 
 use crate::images::{ImageError, ImageFiles};
@@ -27,9 +26,7 @@ use crate::images::{ImageError, ImageFiles};
 const LEASE_S: i64 = 60;
 /// Longest wait for another server's answer to begin.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
-/// Pause before what has failed is tried again; it doubles up to the second one.
-const RETRY: Duration = Duration::from_secs(2);
-const LONGEST_RETRY: Duration = Duration::from_secs(60);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
 enum CopyError {
@@ -76,64 +73,42 @@ impl ImageReplicator {
         Ok(None)
     }
 
-    /// Runs until the server stops.
-    pub async fn keep(self, tasks: Tasks) {
-        let present = async {
-            loop {
-                if let Err(error) = self.announce(&tasks).await {
-                    tracing::warn!(error = %chain(&error), "cannot register this server");
-                }
-                sleep(RETRY).await;
-            }
-        };
-        tokio::select! {
-            () = present => {}
-            () = self.follow() => {}
-            () = tasks.stopping() => {}
-        }
+    pub fn background_tasks(&self, tasks: &Tasks) -> [BackgroundTask; 2] {
+        [
+            BackgroundTask::new(
+                "server registration",
+                (self.clone(), tasks.clone()),
+                |(this, tasks)| Box::pin(this.announce(tasks)),
+            ),
+            BackgroundTask::new(
+                "image replication",
+                (self.clone(), BTreeSet::new()),
+                |(this, known)| Box::pin(this.settle(known)),
+            )
+            .on_keys(&[keys::ALL_IMAGES])
+            .max_backoff(MAX_BACKOFF),
+        ]
     }
 
     /// Until the lease is lost.
-    async fn announce(&self, tasks: &Tasks) -> Result<(), StoreError> {
+    async fn announce(&self, tasks: &Tasks) -> PassResult {
         let lease = self.store.client().lease_grant(LEASE_S).await;
         let lease = lease.map_err(while_doing("taking a lease"))?;
         self.store.note_server(self.address, lease.id()).await?;
         lease.keep_alive_in(tasks).lost().await;
-        Ok(())
-    }
-
-    async fn follow(&self) {
-        let (mut known, mut pause) = (BTreeSet::new(), RETRY);
-        loop {
-            let settled = match self.settle(&mut known).await {
-                Ok(settled) => settled,
-                Err(error) => {
-                    tracing::warn!(error = %chain(&error), "cannot compare the images with their records");
-                    sleep(RETRY).await;
-                    continue;
-                }
-            };
-            let options = WatchOptions::prefix(keys::ALL_IMAGES).from_revision(settled.revision + 1);
-            let mut watcher = self.store.client().watch_with(options);
-            let limit = if settled.is_whole { Duration::MAX } else { pause };
-            match timeout(limit, changed(&mut watcher)).await {
-                Ok(true) => pause = RETRY,
-                Ok(false) => sleep(RETRY).await,
-                Err(_) => pause = LONGEST_RETRY.min(2 * pause),
-            }
-        }
+        Ok(Next::Again)
     }
 
     /// Removes only what had a record in this process's time (`known`): a store that is empty by mistake costs no image.
-    async fn settle(&self, known: &mut BTreeSet<String>) -> Result<Settled, ApiError> {
-        let (images, revision) = self.store.images_at().await?;
+    async fn settle(&self, known: &mut BTreeSet<String>) -> PassResult {
+        let images = self.store.images().await?;
         let wanted: BTreeSet<String> = images.iter().map(|image| image.value.sha256.clone()).collect();
         for gone in known.difference(&wanted) {
             let _changing = self.files.changing.lock().await;
             drop_bytes(&self.files, &self.store, gone).await?;
         }
         *known = wanted;
-        let mut is_whole = true;
+        let mut result = Ok(Next::Idle);
         for image in images.iter().map(|image| &image.value) {
             if self.files.path(&image.sha256).exists() {
                 continue;
@@ -141,12 +116,12 @@ impl ImageReplicator {
             match self.copy(image).await {
                 Ok(()) => tracing::info!(image = %image.name, "image copied from another server"),
                 Err(error) => {
-                    tracing::warn!(image = %image.name, error = %chain(&error), "this server has no copy of the image");
-                    is_whole = false;
+                    let message = format!("this server has no copy of image `{}`", image.name);
+                    result = Err(ApiError::new(ErrorKind::Unavailable, message).source(error));
                 }
             }
         }
-        Ok(Settled { revision, is_whole })
+        result
     }
 
     async fn copy(&self, image: &ImageRecord) -> Result<(), CopyError> {
@@ -160,14 +135,6 @@ impl ImageReplicator {
         let kept = self.files.keep(received).await;
         Ok(kept.map_err(ImageError::from)?)
     }
-}
-
-/// What a comparison of files and records has come to.
-struct Settled {
-    /// Of the records.
-    revision: i64,
-    /// No image is missing.
-    is_whole: bool,
 }
 
 /// Removes bytes that no record speaks of. The caller holds the lock on changes.

@@ -8,19 +8,16 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
-use chainfire_client::{KeyValue, ListWatchUpdate, WatchEvent};
-use hearth_service::tasks::{Tasks, chain};
+use chainfire_client::{KeyValue, Listing, WatchEvent};
+use hearth_service::tasks::chain;
 use hearth_types::{Name, VmId};
 use plasmavmc_core::{Cluster, Decision, NoPlace, NodeVerdict, Pick, Placement, Policy, Resources};
+use plasmavmc_store::background::Cache;
 use plasmavmc_store::node::{NodeSnapshot, name_of, no_claims};
 use plasmavmc_store::records::{AllocRecord, NodeRecord, Record};
 use plasmavmc_store::{Store, StoreError, Stored, decode, keys};
 use tokio::sync::watch;
-
-/// Pause before a broken watch is begun anew.
-const RETRY: Duration = Duration::from_secs(1);
 
 /// The picture. Clones share it.
 #[derive(Clone, Debug)]
@@ -204,59 +201,6 @@ impl NodeCache {
             .count()
     }
 
-    /// Keeps the picture until the server stops.
-    pub async fn keep(self, store: Store, tasks: Tasks) {
-        while !tasks.is_stopping() {
-            let followed = async {
-                if let Err(error) = self.follow(&store).await {
-                    tracing::warn!(error = %chain(&error), "the node watch failed; restarting it");
-                }
-                tokio::time::sleep(RETRY).await;
-            };
-            tokio::select! {
-                () = followed => {}
-                () = tasks.stopping() => return,
-            }
-        }
-    }
-
-    /// Loads everything, then watches until that breaks.
-    async fn follow(&self, store: &Store) -> Result<(), StoreError> {
-        let watch = async |prefix: &str| -> Result<(), StoreError> {
-            let mut updates = store.client().list_watch(prefix);
-            loop {
-                match updates
-                    .next()
-                    .await
-                    .map_err(plasmavmc_store::while_doing("watching nodes"))?
-                {
-                    ListWatchUpdate::Snapshot(listing) => {
-                        self.learn(&listing.kvs);
-                        // Finds the keys that were deleted meanwhile.
-                        self.refresh(store).await?;
-                    }
-                    ListWatchUpdate::Events { events, .. } => self.events(&events),
-                }
-            }
-        };
-        tokio::select! {
-            ended = watch(keys::NODES) => ended,
-            ended = watch(keys::SESSIONS) => ended,
-        }
-    }
-
-    fn events(&self, events: &[WatchEvent]) {
-        let mut inner = self.lock();
-        for event in events {
-            match event {
-                WatchEvent::Put { kv, .. } => inner.put(kv),
-                WatchEvent::Delete {
-                    key, mod_revision, ..
-                } => inner.deleted(key, *mod_revision),
-            }
-        }
-    }
-
     /// Takes over what a transaction said of keys.
     pub fn learn(&self, kvs: &[KeyValue]) {
         let mut inner = self.lock();
@@ -404,5 +348,46 @@ impl NodeCache {
             cluster.upsert(node);
         }
         cluster.explain(wanted)
+    }
+}
+
+impl Cache for NodeCache {
+    fn prefixes(&self) -> &'static [&'static str] {
+        &[keys::NODES, keys::SESSIONS]
+    }
+
+    fn load(&mut self, listings: &[Listing]) -> Result<(), StoreError> {
+        let mut inner = self.lock();
+        let known: Vec<String> = inner
+            .entries
+            .keys()
+            .flat_map(|name| [keys::node_info(name), keys::node_alloc(name), keys::session(name)])
+            .collect();
+        for (prefix, listing) in self.prefixes().iter().zip(listings) {
+            listing.kvs.iter().for_each(|kv| inner.put(kv));
+            for key in known.iter().filter(|key| key.starts_with(prefix)) {
+                if listing
+                    .kvs
+                    .binary_search_by(|kv| kv.key[..].cmp(key.as_bytes()))
+                    .is_err()
+                {
+                    inner.deleted(key.as_bytes(), listing.revision);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn apply(&mut self, events: &[WatchEvent]) -> Result<(), StoreError> {
+        let mut inner = self.lock();
+        for event in events {
+            match event {
+                WatchEvent::Put { kv, .. } => inner.put(kv),
+                WatchEvent::Delete {
+                    key, mod_revision, ..
+                } => inner.deleted(key, *mod_revision),
+            }
+        }
+        Ok(())
     }
 }

@@ -14,6 +14,7 @@
 //! every change is one transaction guarded by the revisions it was decided on; any number of replicas may run; only
 //! a report of "gone" in the current epoch of a VM that is being deleted frees anything.
 
+mod background;
 mod health;
 mod http;
 mod run;

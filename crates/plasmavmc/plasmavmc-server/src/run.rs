@@ -1,13 +1,12 @@
 //! From a configuration to a running server.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use chainfire_client::Client;
 use hearth_service::fail_points::FailPoints;
 use hearth_service::health::Health;
 use hearth_service::server::{BindError, Listener, ServeOptions};
-use hearth_service::tasks::{Kind, RoleFuture, Tasks};
+use hearth_service::tasks::{RoleFuture, Tasks};
 use hearth_service::tls::{ClientAuth, Identity, TlsError};
 use iam_client::{Authorizer, AuthorizerConfig, StartError};
 use plasmavmc_backups::{Repositories, cluster};
@@ -17,8 +16,7 @@ use plasmavmc_hub::images::ImageFiles;
 use plasmavmc_hub::node_cache::NodeCache;
 use plasmavmc_hub::{Endpoints, Hub};
 use plasmavmc_store::Store;
-use plasmavmc_vms::trim::Trimmer;
-use plasmavmc_vms::{App, reconcile};
+use plasmavmc_vms::App;
 
 use crate::http;
 
@@ -56,7 +54,7 @@ pub enum RunError {
 /// What a server is made of; tests make their own.
 #[derive(Debug)]
 pub struct Parts {
-    /// Name of this process, which agents and the election see.
+    /// Name of this process, which agents see.
     pub name: String,
     /// Folder for images.
     pub data_dir: PathBuf,
@@ -142,16 +140,10 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
         identity: identity.clone(),
         address: reach.address.unwrap_or_else(|| listener.local_addr()),
     };
-    let own_address = copies.address;
-    let keeper = copies.clone().keep(tasks.clone());
-    tasks.spawn("copies of images", Kind::Background, async move {
-        keeper.await;
-        Ok(())
-    });
     let hub = Hub::new(
         store.clone(),
         authorizer.clone(),
-        copies,
+        copies.clone(),
         config.clone(),
         name.clone(),
         reach,
@@ -159,42 +151,7 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
     );
     let health = Health::new(&name);
     health.register(|registry| hub.metrics().register(registry));
-    let period = Duration::from_secs(config.sweep_s.max(1));
     let nodes = NodeCache::new(config.policy());
-    let store_and_nodes = (store.clone(), nodes.clone(), hub.edge().clone());
-    let trimmer = Trimmer::new(&config);
-    let sweeper = reconcile::run(
-        store_and_nodes,
-        name,
-        hub.metrics().clone(),
-        period,
-        trimmer,
-        tasks.clone(),
-    );
-    tasks.spawn("reconciler", Kind::Background, async move {
-        sweeper.await;
-        Ok(())
-    });
-    let keeper = nodes.clone().keep(store.clone(), tasks.clone());
-    tasks.spawn("picture of nodes", Kind::Background, async move {
-        keeper.await;
-        Ok(())
-    });
-    let keeper = hub.firewall().clone().keep(store.clone(), tasks.clone());
-    tasks.spawn("picture of security groups", Kind::Background, async move {
-        keeper.await;
-        Ok(())
-    });
-    let keeper = hub.edge().clone().keep(store.clone(), tasks.clone());
-    tasks.spawn("cache of external addresses", Kind::Background, async move {
-        keeper.await;
-        Ok(())
-    });
-    let cache = hub.host_networks().clone().run(store.clone(), tasks.clone());
-    tasks.spawn("cache of host networks", Kind::Background, async move {
-        cache.await;
-        Ok(())
-    });
     let app = App::new(
         store,
         authorizer,
@@ -205,7 +162,7 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
         tasks.clone(),
     );
     let app = plasmavmc_backups::Backups::new(app, repositories);
-    plasmavmc_backups::spawn(&app, own_address);
+    crate::background::spawn(&app, &copies);
     let others = hub.routes().merge(hearth_service::health::router(health.clone()));
     let others = others.merge(crate::health::router(app.clone()));
     let router = http::router(app, &chainfire, others);

@@ -4,27 +4,24 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use chainfire_client::{Op, Txn};
-use hearth_types::{Labels, Name, OrganisationId, ProjectId, VmId, VolumeId};
+use hearth_types::{Labels, Name, ProjectId, VmId, VolumeId};
 use plasmavmc_client::backups::BackupS3Bucket;
 use plasmavmc_core::StorageClass;
 use plasmavmc_core::backup::Retention;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::jobs::{BACKUP_JOBS, JobRecord};
 use crate::records::Record;
 use crate::{Store, StoreError, Stored};
 
-/// Covers everything that the job runner acts on.
 pub const ALL: &str = "/plasmavmc/v1/backups/";
 pub const TARGETS: &str = "/plasmavmc/v1/backups/targets/";
 pub const SCHEDULES: &str = "/plasmavmc/v1/backups/schedules/";
-pub const JOBS: &str = "/plasmavmc/v1/backups/jobs/";
 /// Empty keys `TARGET/NAMESPACE`: that namespace may hold garbage.
 pub const GARBAGE: &str = "/plasmavmc/v1/backups/garbage/";
 /// Checks of a shared directory that are in progress.
 pub const PROBES: &str = "/plasmavmc/v1/backupprobes/";
-/// The election of the job runner.
-pub const LEADER: &str = "/plasmavmc/v1/backupleader";
 
 pub fn target_key(target: &Name) -> String {
     format!("{TARGETS}{target}")
@@ -40,10 +37,6 @@ pub fn garbage_key(target: &Name, namespace: &str) -> String {
 
 pub fn schedule_key(project: ProjectId, schedule: &Name) -> String {
     format!("{SCHEDULES}{project}/{schedule}")
-}
-
-pub fn job_key(project: ProjectId, job: Uuid) -> String {
-    format!("{JOBS}{project}/{job}")
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -147,40 +140,6 @@ impl ScheduleRecord {
     }
 }
 
-/// A job that has not ended. Its operation has the same id, and outlives it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JobRecord {
-    pub version: u32,
-    pub id: Uuid,
-    pub project_id: ProjectId,
-    pub project: Name,
-    pub organisation: OrganisationId,
-    pub target: Name,
-    /// The backup's namespace in the repository: the id of the project that took it.
-    pub namespace: String,
-    pub backup: String,
-    pub vm: VmId,
-    pub task: Task,
-    /// How often it was started.
-    pub attempts: u32,
-    /// Its result or error. Once this is set, only the clean-up is left.
-    pub outcome: Option<Result<String, String>>,
-}
-
-impl JobRecord {
-    pub fn key(&self) -> String {
-        job_key(self.project_id, self.id)
-    }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Task {
-    Backup(BackupTask),
-    Verify,
-    Restore(RestoreTask),
-}
-
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupTask {
     pub description: String,
@@ -249,12 +208,6 @@ impl Record for ScheduleRecord {
     }
 }
 
-impl Record for JobRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
-
 impl Store {
     pub async fn backup_targets(&self) -> Result<Vec<Stored<TargetRecord>>, StoreError> {
         self.list_all(TARGETS).await
@@ -268,12 +221,10 @@ impl Store {
         self.list_all(&prefix(SCHEDULES, project)).await
     }
 
-    /// The jobs of one project, or of all; oldest first.
+    /// The backups, verifications and restores of VMs that have not ended, of one project or of all.
     pub async fn backup_jobs(&self, project: Option<ProjectId>) -> Result<Vec<JobRecord>, StoreError> {
-        let stored = self.list_all::<JobRecord>(&prefix(JOBS, project)).await?;
-        let mut jobs: Vec<_> = stored.into_iter().map(|job| job.value).collect();
-        jobs.sort_by_key(|job| job.id);
-        Ok(jobs)
+        let stored = self.list_all::<JobRecord>(&prefix(BACKUP_JOBS, project)).await?;
+        Ok(stored.into_iter().map(|job| job.value).collect())
     }
 
     /// Requests garbage collection of a namespace.

@@ -45,8 +45,6 @@ pub const VOLUME_NAMES: &str = "/plasmavmc/v1/volumenames/";
 pub const VOLUME_WORK: &str = "/plasmavmc/v1/volumework/";
 /// Servers that run, each under its lease.
 pub const SERVERS: &str = "/plasmavmc/v1/servers/";
-/// Held by the replica that runs the background reconciler.
-pub const LEADER: &str = "/plasmavmc/v1/leader";
 
 pub fn vm(project: ProjectId, vm: VmId) -> String {
     format!("{VMS}{project}/{vm}")

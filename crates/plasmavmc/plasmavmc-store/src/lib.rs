@@ -13,6 +13,7 @@
     reason = "internal to plasmavmc-server"
 )]
 
+pub mod background;
 pub mod backups;
 pub mod bridge;
 pub mod changes;
@@ -23,6 +24,7 @@ pub mod hold;
 pub mod hubs;
 pub mod identity;
 pub mod image;
+pub mod jobs;
 pub mod keys;
 pub mod maintenance;
 pub mod migration;
@@ -54,7 +56,6 @@ pub mod vm_batch;
 pub mod vm_config;
 pub mod volume;
 pub mod volume_sweep;
-pub mod watch;
 
 use std::sync::Arc;
 

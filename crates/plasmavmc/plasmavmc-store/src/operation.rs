@@ -1,8 +1,7 @@
 //! Operations in the store. Each is written in the transaction of the request that began it, and advanced in the
 //! transactions that change what it waits for; the reconciler looks after those that nothing of the kind has reached.
 
-use chainfire_client::wire::etcdserverpb::RangeRequest;
-use chainfire_client::{Compare, KeyValue, Txn, prefix_end};
+use chainfire_client::{Compare, Txn};
 use hearth_types::{Name, ProjectId, VmId, VolumeId};
 use plasmavmc_core::{
     Desired, Goal, OperationKind, OperationState, Phase, Progress, Sight, Volume, VolumeGoal, progress,
@@ -12,15 +11,13 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::records::{ObservedRecord, Record, VmRecord};
-use crate::requests::WriteSet;
-use crate::{Store, StoreError, Stored, decode, encode, keys, unchanged, while_doing};
+use crate::requests::{EndTimes, WriteSet};
+use crate::{Store, StoreError, Stored, encode, keys, unchanged};
 
 /// Steps of one operation that are kept; a VM that goes to and fro has its last ones.
 const MAX_STEPS: usize = 32;
 /// Younger operations are left to the observations that they wait for. (There are no more open ones than VMs.)
 const SETTLE_AFTER_MS: i64 = 3000;
-/// Operations read at once.
-const PAGE: i64 = 500;
 
 /// A VM's last operation, as the VM's record names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -275,36 +272,28 @@ impl Store {
     /// longer than `limit_ms`. How many were changed. Idempotent; can be cut anywhere.
     pub async fn settle_operations(
         &self,
+        times: &mut EndTimes,
         leader: &Compare,
         now_ms: i64,
         limit_ms: i64,
     ) -> Result<u64, StoreError> {
-        let mut start = keys::OPERATIONS.as_bytes().to_vec();
+        self.read_end_times(
+            keys::OPERATIONS,
+            |operation: &OperationRecord| operation.ended_at_ms,
+            times,
+        )
+        .await?;
         let mut settled = 0;
-        loop {
-            let range = RangeRequest {
-                key: start.clone().into(),
-                range_end: prefix_end(keys::OPERATIONS.as_bytes()),
-                limit: PAGE,
-                ..Default::default()
-            };
-            let page = self
-                .client()
-                .range(range)
-                .await
-                .map_err(while_doing("reading operations"))?;
-            for kv in page.kvs {
-                let kv = KeyValue::from(kv);
-                start = [&kv.key[..], &[0]].concat();
-                let operation = decode::<OperationRecord>(&kv)?;
-                if operation.value.is_open() && now_ms - operation.value.created_at_ms >= SETTLE_AFTER_MS {
-                    settled += u64::from(self.settle(&operation, leader, now_ms, limit_ms).await?);
-                }
-            }
-            if !page.more {
-                return Ok(settled);
+        for (key, ended_at_ms) in &times.by_key {
+            if ended_at_ms.is_none()
+                && let Some(operation) = self.get::<OperationRecord>(&String::from_utf8_lossy(key)).await?
+                && operation.value.is_open()
+                && now_ms - operation.value.created_at_ms >= SETTLE_AFTER_MS
+            {
+                settled += u64::from(self.settle(&operation, leader, now_ms, limit_ms).await?);
             }
         }
+        Ok(settled)
     }
 
     async fn settle(
@@ -315,7 +304,7 @@ impl Store {
         limit_ms: i64,
     ) -> Result<bool, StoreError> {
         let operation = &open.value;
-        if operation.kind.is_backup_job() {
+        if self.job_of(operation).await?.is_some() {
             return Ok(false);
         }
         if operation.volume.is_some() {

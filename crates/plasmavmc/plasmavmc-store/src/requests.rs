@@ -2,7 +2,7 @@
 //!
 //! A record is written in the transaction of the change itself, never altered, and trimmed by the reconciler.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use chainfire_client::wire::etcdserverpb::RangeRequest;
 use chainfire_client::{Compare, KeyValue, Op, Txn, prefix_end};
@@ -63,6 +63,13 @@ pub struct Retention {
     pub at_least_ms: i64,
 }
 
+/// When each record of a kind has ended; `None` for an open one.
+#[derive(Debug, Default)]
+pub struct EndTimes {
+    pub(crate) by_key: BTreeMap<Vec<u8>, Option<i64>>,
+    next_revision: i64,
+}
+
 impl Store {
     /// The request that a key was used for.
     pub async fn request(&self, key: &str) -> Result<Option<Stored<RequestRecord>>, StoreError> {
@@ -75,41 +82,55 @@ impl Store {
         Ok(self.txn("keeping an answer", txn).await?.succeeded)
     }
 
-    /// Deletes what has been kept long enough; how many. Idempotent; can be cut anywhere.
-    pub async fn trim<T: Record>(
+    /// Brings `times` up to date, reading only the records below `prefix` that have changed since the last call.
+    pub async fn read_end_times<T: Record>(
         &self,
         prefix: &str,
-        ended_at_ms: impl Fn(&T) -> Option<i64>,
-        keep: Retention,
-        now_ms: i64,
-        leader: &Compare,
-    ) -> Result<u64, StoreError> {
-        let mut ended: Vec<(i64, Vec<u8>)> = Vec::new();
-        let mut start = prefix.as_bytes().to_vec();
+        ended_at_ms: fn(&T) -> Option<i64>,
+        times: &mut EndTimes,
+    ) -> Result<(), StoreError> {
+        let (mut start, mut revision) = (prefix.as_bytes().to_vec(), None);
         loop {
             let range = RangeRequest {
                 key: start.clone().into(),
                 range_end: prefix_end(prefix.as_bytes()),
                 limit: PAGE,
+                min_mod_revision: times.next_revision,
                 ..Default::default()
             };
             let page = self
                 .client()
                 .range(range)
                 .await
-                .map_err(while_doing("reading what can be trimmed"))?;
+                .map_err(while_doing("reading changed records"))?;
+            revision = revision.or_else(|| page.header.map(|header| header.revision));
             for kv in page.kvs {
                 let kv = KeyValue::from(kv);
                 start = [&kv.key[..], &[0]].concat();
-                if let Some(at) = ended_at_ms(&decode(&kv)?.value) {
-                    ended.push((at, kv.key.to_vec()));
-                }
+                times
+                    .by_key
+                    .insert(kv.key.to_vec(), ended_at_ms(&decode(&kv)?.value));
             }
             if !page.more {
-                break;
+                times.next_revision = revision.map_or(0, |revision| revision + 1);
+                return Ok(());
             }
         }
-        let due = due(ended, keep, now_ms);
+    }
+
+    /// Deletes the records that have been kept long enough, and returns their number.
+    pub async fn trim(
+        &self,
+        times: &mut EndTimes,
+        keep: Keep,
+        now_ms: i64,
+        leader: &Compare,
+    ) -> Result<u64, StoreError> {
+        let ended = times
+            .by_key
+            .iter()
+            .filter_map(|(key, at)| Some(((*at)?, key.clone())));
+        let due = due(ended.collect(), keep, now_ms);
         let mut trimmed = 0;
         for batch in due.chunks(BATCH) {
             let txn = Txn::new()
@@ -118,7 +139,9 @@ impl Store {
             if !self.txn("trimming old records", txn).await?.succeeded {
                 break;
             }
-            trimmed += batch.len() as u64;
+            for key in batch {
+                trimmed += u64::from(times.by_key.remove(key).is_some());
+            }
         }
         Ok(trimmed)
     }

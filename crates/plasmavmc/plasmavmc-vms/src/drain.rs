@@ -1,25 +1,24 @@
-//! Drains nodes: on the replica that holds the election, the VMs of every node that is to be empty go to other nodes,
-//! a few at a time. After a node's maintenance they come back the same way.
-//!
-//! It keeps nothing in memory. What cannot go now is looked at again, so room that comes later is used.
+//! Drains: a job migrates the VMs of a draining node, a few at a time. After a node's maintenance, a task of the leader brings
+//! them back. A VM that cannot move now is tried again, so capacity that comes later is used.
 
 use std::time::Duration;
 
-use chainfire_client::Leadership;
+use chainfire_client::Compare;
 use hearth_service::clock::next_tick;
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_service::tasks::chain;
 use hearth_types::Name;
 use plasmavmc_core::{Desired, Phase};
-use plasmavmc_hub::node_cache::NodeCache;
+use plasmavmc_store::background::{BackgroundTask, Lock, Next, PassResult, SAFETY_NET, Term};
+use plasmavmc_store::jobs::{CLUSTER, JOBS, Task};
 use plasmavmc_store::maintenance::{MaintenanceRecord, replacing};
 use plasmavmc_store::node::NodeSnapshot;
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
-use plasmavmc_store::watch::Changes;
-use plasmavmc_store::{Store, Stored, keys};
+use plasmavmc_store::{Store, Stored, encode, keys, unchanged};
 
+use crate::App;
+use crate::jobs::{Job, cluster, new_job, precondition};
 use crate::migrate::Migrator;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -28,67 +27,126 @@ const AT_ONCE: usize = 2;
 /// Pause after a migration of a VM that has failed.
 const PAUSE_MS: i64 = 30_000;
 
-/// Drains as long as the term lasts.
-pub async fn run(store: &Store, nodes: &NodeCache, leadership: &Leadership) {
-    let mover = Migrator {
-        store,
-        nodes,
-        who: "drain",
-    };
-    let mut node_changes = nodes.subscribe();
-    let mut maintenance_changes = Changes::new(store.client(), keys::MAINTENANCE);
-    loop {
-        next_tick(LOOK_EVERY).await;
-        node_changes.mark_unchanged();
-        let draining = nodes.draining();
-        for node in &draining {
-            if let Err(error) = drain(&mover, node, leadership).await {
-                tracing::warn!(node = %node.name, error = %chain(&error), "cannot drain the node; retrying");
-            }
-        }
-        let maintenances = store.maintenances().await;
-        let is_idle = draining.is_empty() && maintenances.as_ref().is_ok_and(Vec::is_empty);
-        for (node, record) in maintenances.unwrap_or_default() {
-            if let Err(error) = end_maintenance(&mover, &node, &record, leadership).await {
-                tracing::warn!(%node, error = %chain(&error), "cannot return the node's VMs; retrying");
-            }
-        }
-        if is_idle {
-            tokio::select! {
-                Ok(()) = node_changes.changed() => {}
-                () = maintenance_changes.wait() => {}
-            }
-        } else {
-            maintenance_changes.suspend();
-        }
+/// Who requests the migrations.
+pub const ACTOR: &str = "drain";
+
+fn migrator(app: &App) -> Migrator<'_> {
+    Migrator {
+        store: app.store(),
+        nodes: app.nodes(),
+        who: ACTOR,
     }
 }
 
-async fn drain(mover: &Migrator<'_>, node: &NodeSnapshot, leadership: &Leadership) -> Result<(), ApiError> {
-    let vms = mover.store.vms_on(&node.name).await?;
-    let underway = vms
-        .iter()
-        .filter(|view| view.record.value.migration.is_some())
-        .count();
-    let mut free = AT_ONCE.saturating_sub(underway);
-    for view in vms {
-        if free == 0 {
-            break;
+pub fn task(app: &App, term: &Term) -> BackgroundTask {
+    BackgroundTask::new(
+        "node maintenance",
+        (app.clone(), term.guard.clone()),
+        |(app, leader)| Box::pin(pass(app, leader)),
+    )
+    .on_keys(&[keys::MAINTENANCE, JOBS])
+    .on_signal(app.nodes().subscribe())
+    .every(SAFETY_NET)
+    .at_most_every(LOOK_EVERY)
+    .needs(Lock::Reconciler)
+}
+
+async fn pass(app: &App, leader: &Compare) -> PassResult {
+    let store = app.store();
+    // An older server began the drain, or a VM has arrived since the node was empty.
+    for node in app.nodes().draining() {
+        let mut change = begin(store, &node.name, ACTOR).await?;
+        if !change.writes.is_empty() && !store.vms_on(&node.name).await?.is_empty() {
+            change
+                .guards
+                .push(unchanged(&keys::node_info(&node.name), node.info.revision));
+            store.commit("queueing a drain", change).await?;
         }
-        if !is_settled(mover.store, &view).await?
-            || mover.obstacle(&view, node).await?.is_some()
-            || has_just_failed(mover.store, &view).await?
-        {
-            continue;
-        }
-        free -= usize::from(
-            mover
-                .begin(&view, node, None, as_leader(leadership))
-                .await?
-                .is_some(),
-        );
     }
-    Ok(())
+    let mut result = Ok(Next::Idle);
+    for (node, record) in store.maintenances().await? {
+        let ended = end_maintenance(&migrator(app), &node, &record, leader).await;
+        result = result.and(ended).map(|()| Next::Again);
+    }
+    result
+}
+
+/// The writes that queue a node's drain, unless it has one.
+pub async fn begin(store: &Store, node: &Name, who: &str) -> Result<WriteSet, ApiError> {
+    let (task, jobs) = (
+        Task::Drain { node: node.clone() },
+        store.jobs(Some(CLUSTER)).await?,
+    );
+    if jobs
+        .records()
+        .any(|job| job.task == task && job.outcome.is_none())
+    {
+        return Ok(WriteSet::default());
+    }
+    let mut change = new_job(&cluster(), who, task).queue(node)?;
+    change.guards.extend(jobs.guards);
+    Ok(change)
+}
+
+/// The writes that stop draining a node, which stays cordoned.
+pub async fn stop(store: &Store, node: &Name) -> Result<WriteSet, ApiError> {
+    let (key, mut change) = (keys::node_info(node), WriteSet::default());
+    if let Some(NodeSnapshot { mut info, .. }) = store.node(node).await? {
+        info.value.draining = false;
+        change.guards.push(unchanged(&key, info.revision));
+        change.writes.push(encode(&key, &info.value)?);
+    }
+    Ok(change)
+}
+
+/// The job. It lasts until the node is empty.
+#[hearth_service::boxed]
+pub async fn run(job: &Job, name: &Name) -> Result<String, ApiError> {
+    let mover = migrator(&job.app);
+    loop {
+        let vms = mover.store.vms_on(name).await?;
+        if vms.is_empty() {
+            return Ok(format!("node {name} has no VMs"));
+        }
+        let node = mover
+            .store
+            .node(name)
+            .await?
+            .filter(|node| node.info.value.draining);
+        let node = node.ok_or_else(|| precondition(format!("node {name} is no longer being drained")))?;
+        let mut underway = vms
+            .iter()
+            .filter(|view| view.record.value.migration.is_some())
+            .count();
+        let mut detail = format!("VMs left: {}", vms.len());
+        for view in &vms {
+            if underway >= AT_ONCE
+                || !is_settled(mover.store, view).await?
+                || has_just_failed(mover.store, view).await?
+            {
+                continue;
+            }
+            let begun = match mover.obstacle(view, &node).await? {
+                Some(why) => Err(precondition(why)),
+                None => mover.begin(view, &node, None, as_leader(&job.leader)).await,
+            };
+            match begun {
+                Ok(begun) => underway += usize::from(begun.is_some()),
+                Err(why) => {
+                    let vm = &view.record.value;
+                    detail = format!(
+                        "VMs left: {}; {}/{} cannot move: {}",
+                        vms.len(),
+                        vm.project,
+                        vm.name,
+                        why.message
+                    );
+                }
+            }
+        }
+        job.step("migrating", Some(detail)).await?;
+        next_tick(LOOK_EVERY).await;
+    }
 }
 
 /// Migrates VMs back to a node whose maintenance is over, and forgets those that are back or cannot return.
@@ -96,7 +154,7 @@ async fn end_maintenance(
     mover: &Migrator<'_>,
     name: &Name,
     record: &Stored<MaintenanceRecord>,
-    leadership: &Leadership,
+    leader: &Compare,
 ) -> Result<(), ApiError> {
     let (store, mut left) = (mover.store, record.value.clone());
     // An uncordon during maintenance cancels the return, and so does a cordon during the return.
@@ -111,7 +169,7 @@ async fn end_maintenance(
                     break;
                 }
                 match store.vm(*project, *vm).await? {
-                    Some(view) if bring_back(mover, &view, name, leadership).await? => free -= 1,
+                    Some(view) if bring_back(mover, &view, name, leader).await? => free -= 1,
                     _ => drop(left.vms.remove(vm)),
                 }
             }
@@ -123,7 +181,7 @@ async fn end_maintenance(
             record.revision,
             Some(&left).filter(|left| !left.vms.is_empty()),
         )?;
-        store.advance_maintenance(change, leadership.guard()).await?;
+        store.advance_maintenance(change, leader.clone()).await?;
     }
     Ok(())
 }
@@ -133,7 +191,7 @@ async fn bring_back(
     mover: &Migrator<'_>,
     view: &VmView,
     home: &Name,
-    leadership: &Leadership,
+    leader: &Compare,
 ) -> Result<bool, ApiError> {
     let vm = &view.record.value;
     if vm.migration.is_some() {
@@ -147,10 +205,7 @@ async fn bring_back(
         Some(obstacle) => obstacle,
         None if has_just_failed(mover.store, view).await? => "its migration failed".to_owned(),
         None if !is_settled(mover.store, view).await? => return Ok(true),
-        None => match mover
-            .begin(view, &source, Some(home), as_leader(leadership))
-            .await
-        {
+        None => match mover.begin(view, &source, Some(home), as_leader(leader)).await {
             Err(error) if error.kind == ErrorKind::ResourceExhausted => error.message,
             begun => return begun.map(|_| true),
         },
@@ -166,8 +221,8 @@ async fn is_settled(store: &Store, view: &VmView) -> Result<bool, ApiError> {
     Ok((runs || view.is_off()) && vm.migration.is_none() && store.open_operation(vm).await?.is_none())
 }
 
-fn as_leader(leadership: &Leadership) -> impl FnOnce(&VmView) -> Result<WriteSet, ApiError> + use<> {
-    let guards = vec![leadership.guard()];
+fn as_leader(leader: &Compare) -> impl FnOnce(&VmView) -> Result<WriteSet, ApiError> + use<> {
+    let guards = vec![leader.clone()];
     |_| {
         Ok(WriteSet {
             guards,

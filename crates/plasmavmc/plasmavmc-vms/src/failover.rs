@@ -7,19 +7,17 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use chainfire_client::Leadership;
-use hearth_service::clock::next_tick;
-use hearth_service::tasks::chain;
+use chainfire_client::Compare;
 use hearth_types::Name;
 use plasmavmc_core::fence::{Look, Standing, TIMES, TakeOver, may_restart_elsewhere};
 use plasmavmc_core::{Pick, Placement};
 use plasmavmc_hub::node_cache::NodeCache;
+use plasmavmc_store::background::{BackgroundTask, Lock, Next, PassResult, SAFETY_NET, Term};
 use plasmavmc_store::disks::rewriting;
 use plasmavmc_store::failover::{GuardView, Move, candidate};
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
-use plasmavmc_store::watch::Changes;
 use plasmavmc_store::{Store, StoreError, Stored};
 
 use crate::explain::placement_of;
@@ -33,42 +31,29 @@ const ATTEMPTS: u32 = 8;
 /// Time for a guard to note its new lease locally. An assignment counts only after that.
 const LEASE_SETTLE: Duration = Duration::from_secs(1);
 
-/// Looks as long as the term lasts.
-pub async fn run(store: &Store, nodes: &NodeCache, leadership: &Leadership) {
-    let mut watch = Watch {
-        store,
-        nodes,
-        leadership,
+pub fn task(store: &Store, nodes: &NodeCache, term: &Term) -> BackgroundTask {
+    let watch = Watch {
+        store: store.clone(),
+        nodes: nodes.clone(),
+        leader: term.guard.clone(),
         begin: Instant::now(),
         seen: BTreeMap::new(),
         looked: BTreeMap::new(),
         leases: BTreeMap::new(),
     };
-    let mut node_changes = nodes.subscribe();
-    let mut lease_changes = Changes::new(store.client(), plasmavmc_client::guard::LEASES);
-    loop {
-        node_changes.mark_unchanged();
-        let is_settled = watch.look().await.unwrap_or_else(|error| {
-            tracing::warn!(error = %chain(&error), "cannot read the nodes' guard records");
-            false
-        });
-        // Fencing needs an unbroken series of reads, so they stop only while no other node could take a guest.
-        if is_settled && nodes.count() == 1 {
-            tokio::select! {
-                Ok(()) = node_changes.changed() => {}
-                () = lease_changes.wait() => {}
-            }
-        } else {
-            lease_changes.suspend();
-        }
-        next_tick(LOOK_EVERY).await;
-    }
+    BackgroundTask::new("failover", watch, |watch| Box::pin(watch.pass()))
+        .on_keys(&[plasmavmc_client::guard::LEASES])
+        .on_signal(nodes.subscribe())
+        .every(SAFETY_NET)
+        .at_most_every(LOOK_EVERY)
+        .max_backoff(LOOK_EVERY)
+        .needs(Lock::Reconciler)
 }
 
-struct Watch<'a> {
-    store: &'a Store,
-    nodes: &'a NodeCache,
-    leadership: &'a Leadership,
+struct Watch {
+    store: Store,
+    nodes: NodeCache,
+    leader: Compare,
     begin: Instant,
     seen: BTreeMap<Name, TakeOver>,
     /// When a node's guests were last looked through.
@@ -77,7 +62,13 @@ struct Watch<'a> {
     leases: BTreeMap<Name, (i64, Option<Instant>)>,
 }
 
-impl Watch<'_> {
+impl Watch {
+    async fn pass(&mut self) -> PassResult {
+        // Fencing needs an unbroken series of reads, so they stop only while no other node could take a guest.
+        let may_rest = self.look().await? && self.nodes.count() == 1;
+        Ok(if may_rest { Next::Idle } else { Next::Again })
+    }
+
     fn clock_ms(&self) -> u64 {
         u64::try_from(self.begin.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
@@ -160,7 +151,7 @@ impl Watch<'_> {
         if guests.is_empty() {
             return Ok(());
         }
-        let leader = self.leadership.guard();
+        let leader = self.leader.clone();
         if let Standing::MayFence { revision } = standing {
             if self.store.fence(node, revision, now_ms(), &leader).await? {
                 tracing::warn!(%node, guests = guests.len(), "node lost and fenced; restarting its highly available VMs elsewhere");
@@ -185,12 +176,12 @@ impl Watch<'_> {
         if record.migration.is_some() {
             // Its node is fenced: it does not get over any more. The next look finds it free to go.
             let why = format!("node {} is lost", record.placed.node);
-            let guard = Some(self.leadership.guard());
+            let guard = Some(self.leader.clone());
             self.store.give_up_migration(vm, &why, guard, now_ms()).await?;
             return Ok(());
         }
         let wanted = wanted(record);
-        self.nodes.refresh(self.store).await?;
+        self.nodes.refresh(&self.store).await?;
         for _ in 0..ATTEMPTS {
             let (decision, to) = match self.nodes.decide(&wanted, Pick::Near, rand::random()) {
                 Ok(found) => found,
@@ -212,14 +203,14 @@ impl Watch<'_> {
                 fence,
                 to: &to,
                 alloc: &alloc,
-                leader: &self.leadership.guard(),
+                leader: &self.leader,
             };
             if self.store.move_vm(&moved).await? {
                 tracing::warn!(vm = %record.id, from = %record.placed.node, to = %to.name,
                     epoch = record.next_epoch(), "restarted elsewhere");
                 return Ok(());
             }
-            self.nodes.refresh(self.store).await?;
+            self.nodes.refresh(&self.store).await?;
         }
         Ok(())
     }

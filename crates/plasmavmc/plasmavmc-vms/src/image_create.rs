@@ -3,19 +3,21 @@
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 use plasmavmc_client::contents::ImageCreate;
-use plasmavmc_client::images::{ImageName, ProjectImage};
+use plasmavmc_client::images::ProjectImage;
 use plasmavmc_client::types::ImageFormat;
-use plasmavmc_hub::images::{ImageFiles, Incoming, blocking};
+use plasmavmc_hub::images::{Incoming, blocking};
 use plasmavmc_hub::transfer::{Export, ExportOptions, Extent, Item};
 use plasmavmc_image::Qcow2Writer;
+use plasmavmc_store::jobs::Task;
 
-use crate::App;
 use crate::idempotency::{IdempotencyKey, Once};
 use crate::image::project_image;
 use crate::image_import::{new_record, refused, register};
-use crate::vm::{find, invalid};
+use crate::image_job::{self, parse_name};
+use crate::jobs::{Job, new_job};
+use crate::vm::find;
+use crate::{App, Scope};
 
-/// Copies the disk, then records the image. Nothing is left of a request that is interrupted.
 pub async fn create(
     app: &App,
     ctx: &OpContext,
@@ -27,11 +29,8 @@ pub async fn create(
     // Whoever can use the image can read the disk.
     app.in_project(ctx, "vmc.vm.backup", project)?;
     let (store, project) = (scope.store, Some(scope.project.id));
-    let name: ImageName = request
-        .name
-        .parse()
-        .map_err(|error| invalid(format!("{error}")))?;
-    let once = Once::new(store, project, key, "create_image", request)?;
+    let (name, key) = (parse_name(&request.name)?, image_job::key(key));
+    let once = once(&scope, request, &key)?;
     if let Some(earlier) = once.earlier().await? {
         return Ok(earlier);
     }
@@ -42,13 +41,44 @@ pub async fn create(
     }
     let vm = find(&scope, &request.vm).await?.record.value;
     vm.check_not_held()?;
+    let mut job = new_job(
+        &scope.project,
+        ctx.actor().name(),
+        Task::CreateImage {
+            request: request.clone(),
+            key,
+        },
+    );
+    job.vm = Some(vm.id);
+    image_job::submit(store, &once, &job, &name).await
+}
+
+fn once<'a>(scope: &Scope<'a>, request: &ImageCreate, key: &str) -> Result<Once<'a>, ApiError> {
+    Once::new(
+        scope.store,
+        Some(scope.project.id),
+        &IdempotencyKey(Some(key.to_owned())),
+        "create_image",
+        request,
+    )
+}
+
+/// The job.
+#[hearth_service::boxed]
+pub async fn run(job: &Job, request: &ImageCreate, key: &str) -> Result<String, ApiError> {
+    let (app, project) = (&job.app, Some(job.record.project_id));
+    let (name, once) = (parse_name(&request.name)?, once(&job.scope(), request, key)?);
+    if let Some(earlier) = once.earlier().await? {
+        return Ok(image_job::result(&earlier));
+    }
+    let vm = job.vm().await?.record.value;
     let options = ExportOptions {
         only: Some(Item::Root),
         ..ExportOptions::default()
     };
     let export = app.hub().export_vm(&vm, options).await?;
     let unclean = export.running && !export.frozen;
-    let file = write_qcow2(app.images(), export).await?;
+    let file = write_qcow2(job, export).await?;
     let sha256 = file.sha256.clone();
     let inspected = app.images().inspect(file, Some(ImageFormat::Qcow2)).await;
     let mut inspected = inspected.map_err(refused)?;
@@ -60,14 +90,17 @@ pub async fn create(
     }));
     let mut record = new_record(&name, project, &sha256, &inspected);
     record.defaults = crate::image_contents::defaults_of_vm(&vm.settings);
-    register(app, store, &once, (&name, record), inspected, project_image).await
+    let image = register(job, &once, (&name, record), inspected, project_image).await?;
+    Ok(image_job::result(&image))
 }
 
-async fn write_qcow2(files: &ImageFiles, mut export: Export) -> Result<Incoming, ApiError> {
+async fn write_qcow2(job: &Job, mut export: Export) -> Result<Incoming, ApiError> {
+    let files = job.app.images();
     let (mut incoming, file) = files.begin().map_err(|error| refused(error.into()))?;
     let writer = Qcow2Writer::new(file, export.first_size());
     let mut writer = writer.map_err(|error| refused(error.into()))?;
     while let Some((_, offset, extent)) = export.next().await? {
+        job.progress("copying", offset, export.first_size()).await;
         if let Extent::Data(data) = extent {
             let written = blocking(move || writer.write(offset, &data).map(|()| writer));
             writer = written.await.map_err(refused)?;

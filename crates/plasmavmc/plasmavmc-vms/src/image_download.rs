@@ -10,15 +10,18 @@ use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 use plasmavmc_client::checksum::{self, Algorithm, Checksum};
 use plasmavmc_client::image_catalog::{self, CatalogImageList, ImageDownload};
-use plasmavmc_client::images::{ImageName, ProjectImage};
+use plasmavmc_client::images::ProjectImage;
 use plasmavmc_hub::images::{Incoming, MAX_SILENCE};
+use plasmavmc_store::jobs::Task;
 use sha2::{Digest, Sha512};
 
-use crate::App;
 use crate::idempotency::{IdempotencyKey, Once};
 use crate::image::{project_image, project_scope};
-use crate::image_import::{new_record, refused, register};
+use crate::image_import::{new_record, refused, register, with_progress};
+use crate::image_job::{self, parse_name};
+use crate::jobs::{Job, cluster, new_job};
 use crate::vm::invalid;
+use crate::{App, Scope};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -40,25 +43,64 @@ pub async fn download(
     if request.url.is_some() || request.mirror.is_some() || checksum_is_url {
         app.in_cluster(ctx, "vmc.image.import")?;
     }
-    let name = request
-        .name
-        .parse::<ImageName>()
-        .map_err(|error| invalid(error.to_string()))?;
-    let (url, checksum) = locate(request)?;
-    let project = Some(scope.project.id);
-    let once = Once::new(scope.store, project, key, "download_image", request)?;
+    let (name, key) = (parse_name(&request.name)?, image_job::key(key));
+    locate(request)?;
+    let once = once(&scope, request, &key)?;
     if let Some(earlier) = once.earlier().await? {
         return Ok(earlier);
     }
+    let job = new_job(
+        &scope.project,
+        ctx.actor().name(),
+        Task::DownloadImage {
+            request: request.clone(),
+            key,
+        },
+    );
+    image_job::submit(scope.store, &once, &job, &name).await
+}
+
+/// The whole project can read a job's error, and the requester's URLs may hold credentials.
+pub fn hide_urls(request: &ImageDownload, error: &mut String) {
+    let given = [&request.checksum, &request.url, &request.mirror]
+        .into_iter()
+        .flatten();
+    for url in given.filter(|text| is_url(text)) {
+        *error = error.replace(url.trim().trim_end_matches('/'), "URL");
+    }
+}
+
+fn once<'a>(scope: &Scope<'a>, request: &ImageDownload, key: &str) -> Result<Once<'a>, ApiError> {
+    Once::new(
+        scope.store,
+        Some(scope.project.id),
+        &IdempotencyKey(Some(key.to_owned())),
+        "download_image",
+        request,
+    )
+}
+
+/// The job.
+#[hearth_service::boxed]
+pub async fn run(job: &Job, request: &ImageDownload, key: &str) -> Result<String, ApiError> {
+    let (app, project) = (&job.app, Some(job.record.project_id));
+    let (name, once) = (parse_name(&request.name)?, once(&job.scope(), request, key)?);
+    if let Some(earlier) = once.earlier().await? {
+        return Ok(image_job::result(&earlier));
+    }
+    let (url, checksum) = locate(request)?;
+    job.step("downloading", None).await?;
     let checksum = match checksum {
         Some(value) => Some(resolve(&value, &checksum::url_file_name(&url)).await?),
         None => None,
     };
-    let received = receive(app, &url, checksum).await?;
+    let received = receive(job, &url, checksum).await?;
+    job.step("converting", None).await?;
     let sha256 = received.sha256.clone();
     let inspected = app.images().inspect(received, None).await.map_err(refused)?;
     let record = new_record(&name, project, &sha256, &inspected);
-    register(app, scope.store, &once, (&name, record), inspected, project_image).await
+    let image = register(job, &once, (&name, record), inspected, project_image).await?;
+    Ok(image_job::result(&image))
 }
 
 fn is_url(text: &str) -> bool {
@@ -108,16 +150,22 @@ async fn resolve(value: &str, file_name: &str) -> Result<Checksum, ApiError> {
     checksum::select(&checksum::decode(&bytes), None, file_name).map_err(unusable)
 }
 
-async fn receive(app: &App, url: &str, checksum: Option<Checksum>) -> Result<Incoming, ApiError> {
+async fn receive(job: &Job, url: &str, checksum: Option<Checksum>) -> Result<Incoming, ApiError> {
     let response = get(url, checksum.is_none()).await?;
     let algorithm = checksum.as_ref().map(|checksum| checksum.algorithm);
     let mut sha512 = (algorithm == Some(Algorithm::Sha512)).then(Sha512::new);
+    let total_bytes = response.content_length().unwrap_or(0);
     let body = response.bytes_stream().inspect(|chunk| {
         if let (Some(hash), Ok(chunk)) = (&mut sha512, chunk) {
             hash.update(chunk);
         }
     });
-    let received = app.images().receive_unverified(body).await.map_err(refused)?;
+    let received = job
+        .app
+        .images()
+        .receive_unverified(with_progress(job, "downloading", total_bytes, body))
+        .await
+        .map_err(refused)?;
     let actual = sha512.map_or_else(|| received.sha256.clone(), |hash| hex::encode(hash.finalize()));
     match checksum {
         Some(Checksum { algorithm, digest }) if digest != actual => {

@@ -1,16 +1,20 @@
 //! Importing an upload as an image, public or of a project.
 
 use axum::body::{Body, BodyDataStream};
-use futures::StreamExt;
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use futures::{FutureExt, Stream, StreamExt};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{ImageId, ProjectId};
-use iam_client::OpContext;
+use iam_client::{OpContext, ProjectRef};
 use plasmavmc_client::images::{ImageName, ProjectImage};
 use plasmavmc_client::types::{Image, ImageFormat};
 use plasmavmc_hub::image_replication::drop_bytes;
 use plasmavmc_hub::images::{ImageError, Inspected, is_sha256};
 use plasmavmc_image::ImportError;
+use plasmavmc_store::jobs::{CLUSTER, Task, TransferKind};
 use plasmavmc_store::records::{ImageRecord, ImageSourceRecord, VERSION};
+use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::{Store, keys, unchanged};
 use serde::de::DeserializeOwned;
@@ -19,6 +23,8 @@ use utoipa::IntoParams;
 
 use crate::idempotency::{IdempotencyKey, Once};
 use crate::image::{project_image, project_scope};
+use crate::image_job::parse_name;
+use crate::jobs::{Job, Transfer, cluster, new_job};
 use crate::vm::invalid;
 use crate::{App, image_contents, wire};
 
@@ -80,7 +86,7 @@ pub fn refused(error: ImageError) -> ApiError {
 
 pub async fn public(app: &App, ctx: &OpContext, mut upload: Upload) -> Result<Image, ApiError> {
     let outcome = match app.in_cluster(ctx, "vmc.image.import") {
-        Ok(store) => upload.import(app, store, None, wire::image).await,
+        Ok(_) => upload.import(app, ctx, &cluster(), wire::image).await,
         Err(denied) => Err(denied),
     };
     drain(upload.body).await;
@@ -94,11 +100,7 @@ pub async fn private(
     mut upload: Upload,
 ) -> Result<ProjectImage, ApiError> {
     let outcome = match project_scope(app, ctx, project, "vmc.projectimage.import", "vmc.image.import") {
-        Ok(scope) => {
-            upload
-                .import(app, scope.store, Some(scope.project.id), project_image)
-                .await
-        }
+        Ok(scope) => upload.import(app, ctx, &scope.project, project_image).await,
         Err(denied) => Err(denied),
     };
     drain(upload.body).await;
@@ -117,45 +119,74 @@ impl Upload {
     }
 
     /// `view` makes the response, which is also what a repetition under the same idempotency key gets.
-    async fn import<T: Serialize + DeserializeOwned>(
+    async fn import<T: Serialize + DeserializeOwned + Send + Sync>(
         &mut self,
         app: &App,
-        store: &Store,
-        project: Option<ProjectId>,
+        ctx: &OpContext,
+        owner: &ProjectRef,
         view: fn(&ImageRecord) -> T,
     ) -> Result<T, ApiError> {
-        let name = self
-            .name
-            .parse::<ImageName>()
-            .map_err(|error| invalid(error.to_string()))?;
-        let files = app.images();
+        let (name, files, format) = (parse_name(&self.name)?, app.images(), self.query.format);
+        let project = Some(owner.id).filter(|id| *id != CLUSTER);
+        let once = |sha256: &str| {
+            Once::new(
+                app.store(),
+                project,
+                &self.key,
+                "import_image",
+                &(&name, format, sha256),
+            )
+        };
         // The digest identifies the request, so without one the body is read before a retry can be recognized.
-        let (sha256, received) = if let Some(sha256) = &self.query.sha256 {
-            (sha256.to_ascii_lowercase(), None)
-        } else {
-            let received = files.receive_unverified(&mut self.body).await.map_err(refused)?;
-            (received.sha256.clone(), Some(received))
-        };
-        if !is_sha256(&sha256) {
-            return Err(invalid(format!("`{sha256}` is not a SHA-256 digest"))
-                .hint("pass 64 hexadecimal digits, as printed by `sha256sum FILE`"));
+        let expected = self.query.sha256.as_deref().map(str::to_ascii_lowercase);
+        if let Some(sha256) = &expected {
+            if !is_sha256(sha256) {
+                return Err(invalid(format!("`{sha256}` is not a SHA-256 digest"))
+                    .hint("pass 64 hexadecimal digits, as printed by `sha256sum FILE`"));
+            }
+            if let Some(earlier) = once(sha256)?.earlier().await? {
+                return Ok(earlier);
+            }
         }
-        let what = (&name, self.query.format, &sha256);
-        let once = Once::new(store, project, &self.key, "import_image", &what)?;
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
-        let received = match received {
-            Some(received) => received,
-            None => files.receive(&mut self.body, &sha256).await.map_err(refused)?,
+        let job = new_job(
+            owner,
+            ctx.actor().name(),
+            Task::Transfer(TransferKind::UploadImage),
+        );
+        let transfer = Transfer::begin(app, job, name.label()).await?;
+        let body = with_progress(&transfer.job, "uploading", 0, &mut self.body);
+        let work = async {
+            let received = match &expected {
+                Some(sha256) => files.receive(body, sha256).await.map_err(refused)?,
+                None => files.receive_unverified(body).await.map_err(refused)?,
+            };
+            let (once, sha256) = (once(&received.sha256)?, received.sha256.clone());
+            if let Some(earlier) = once.earlier().await? {
+                return Ok(earlier);
+            }
+            transfer.job.step("converting", None).await?;
+            let inspected = files.inspect(received, format).await.map_err(refused)?;
+            let record = new_record(&name, project, &sha256, &inspected);
+            register(&transfer.job, &once, (&name, record), inspected, view).await
         };
-        let inspected = files
-            .inspect(received, self.query.format)
-            .await
-            .map_err(refused)?;
-        let record = new_record(&name, project, &sha256, &inspected);
-        register(app, store, &once, (&name, record), inspected, view).await
+        let image = transfer.run(Box::pin(work)).await?;
+        transfer.end(Ok(format!("stored image `{name}`"))).await;
+        Ok(image)
     }
+}
+
+/// Reports how much of `body` has been read.
+pub(crate) fn with_progress<'a, E: Send + 'a>(
+    job: &'a Job,
+    step: &'a str,
+    total_bytes: u64,
+    body: impl Stream<Item = Result<Bytes, E>> + Send + 'a,
+) -> BoxStream<'a, Result<Bytes, E>> {
+    let mut done_bytes = 0;
+    Box::pin(body.then(move |chunk| {
+        done_bytes += chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
+        job.progress(step, done_bytes, total_bytes).map(|()| chunk)
+    }))
 }
 
 /// Reads on in a body that was not needed, because the request was refused or repeated.
@@ -175,17 +206,18 @@ pub async fn drain(mut body: BodyDataStream) {
 
 /// Stores an image's file and creates its record.
 pub async fn register<T: Serialize + DeserializeOwned>(
-    app: &App,
-    store: &Store,
+    job: &Job,
     once: &Once<'_>,
     (name, mut record): (&ImageName, ImageRecord),
     inspected: Inspected,
     view: fn(&ImageRecord) -> T,
 ) -> Result<T, ApiError> {
+    let (app, store) = (&job.app, job.store());
     let (files, project) = (app.images(), record.project);
     let data_disks = image_contents::describe(&mut record, &inspected)?;
     let _changing = files.changing.lock().await;
     check_project_limit(app, store, &record, &data_disks).await?;
+    job.begin_commit().await?;
     files
         .keep_all(inspected)
         .await
@@ -209,6 +241,8 @@ pub async fn register<T: Serialize + DeserializeOwned>(
         return Ok(earlier);
     }
     let existing = store.image_by_name(project, name.label()).await?;
+    job.update(WriteSet::default(), &|job, _| job.committing = false)
+        .await?;
     if existing.is_none()
         && let Some(conflict) = image_contents::name_conflict(store, &data_disks).await?
     {

@@ -72,9 +72,12 @@ pub async fn set(
             None
         };
         let answer = shown(record.as_ref());
-        let write_set = once
+        let mut write_set = once
             .write_set(&answer)?
             .and(replacing(&found.name, revision, record.as_ref())?);
+        if enabled {
+            write_set = write_set.and(crate::drain::begin(store, &found.name, ctx.actor().name()).await?);
+        }
         if store.change_node(&found, &info, write_set).await? {
             tracing::info!(%node, enabled, "maintenance mode changed");
             return Ok(answer);

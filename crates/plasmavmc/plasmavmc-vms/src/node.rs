@@ -68,7 +68,10 @@ pub async fn update(
             let guard = unchanged(&keys::node_info(&found.name), before.info.revision);
             once.keep(&answer, vec![guard]).await?
         } else {
-            let write_set = once.write_set(&answer)?;
+            let mut write_set = once.write_set(&answer)?;
+            if found.info.value.draining && !before.info.value.draining {
+                write_set = write_set.and(crate::drain::begin(store, &found.name, ctx.actor().name()).await?);
+            }
             store.change_node(&before, &found.info.value, write_set).await?
         };
         if done {

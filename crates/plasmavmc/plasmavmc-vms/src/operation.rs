@@ -1,19 +1,12 @@
 //! Operations: what became of a request to a VM.
 
-use hearth_api::Pagination;
-use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::{PageToken, VmId};
+use hearth_types::VmId;
 use iam_client::OpContext;
-use plasmavmc_client::types::{Operation, OperationList};
 use plasmavmc_core::{Desired, Goal, OperationKind, OperationState, VolumeGoal};
-use plasmavmc_store::keys;
 use plasmavmc_store::operation::{OperationRecord, OperationRef, StepRecord, VolumeTarget};
 use plasmavmc_store::records::{VERSION, VmRecord, VolumeRecord};
 use plasmavmc_store::time::now_ms;
 use uuid::Uuid;
-
-use crate::vm::DEFAULT_PAGE;
-use crate::{App, wire};
 
 /// A new operation, as the last one of its VM: its goal is what is wanted of the VM now.
 pub fn begin(ctx: &OpContext, kind: OperationKind, vm: &mut VmRecord, now_ms: i64) -> OperationRecord {
@@ -104,39 +97,4 @@ pub fn superseded(by: &OperationRecord) -> String {
         by.who,
         by.id
     )
-}
-
-pub async fn get(app: &App, ctx: &OpContext, project: &str, operation: &str) -> Result<Operation, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.get", project)?;
-    let missing = || {
-        let message = format!(
-            "operation `{operation}` not found in project `{}`",
-            scope.project.name
-        );
-        ApiError::new(ErrorKind::NotFound, message).hint("list recent operations with `hearth op list`")
-    };
-    let id: Uuid = operation.parse().map_err(|_| missing())?;
-    let found = scope.store.operation(scope.project.id, id).await?;
-    let found = found.ok_or_else(missing)?;
-    Ok(wire::operation(&found.value, &scope.project.name))
-}
-
-pub async fn list(
-    app: &App,
-    ctx: &OpContext,
-    project: &str,
-    page: &Pagination,
-) -> Result<OperationList, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.list", project)?;
-    let (after, size) = (page.after(), page.limit.unwrap_or(DEFAULT_PAGE));
-    let prefix = keys::operations_of(scope.project.id);
-    let (found, next) = scope.store.operations_page(&prefix, after, size).await?;
-    let project = &scope.project.name;
-    Ok(OperationList {
-        items: found
-            .iter()
-            .map(|one| wire::operation(&one.value, project))
-            .collect(),
-        next_page_token: next.and_then(|last| PageToken::after(&last.to_string()).ok()),
-    })
 }

@@ -7,8 +7,7 @@ use chainfire_client::Compare;
 use hearth_service::tasks::chain;
 use plasmavmc_hub::config::PlasmaConfig;
 use plasmavmc_hub::metrics::Metrics;
-use plasmavmc_store::operation::OperationRecord;
-use plasmavmc_store::requests::{RequestRecord, Retention};
+use plasmavmc_store::requests::{EndTimes, RequestRecord, Retention};
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::usage::UsageRecord;
 use plasmavmc_store::{Store, StoreError, keys};
@@ -29,10 +28,11 @@ const USAGE_ROUNDS: u32 = 60;
 const SURE_S: u64 = 900;
 
 /// What is kept for how long, and when it was looked at last.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Trimmer {
     requests: Retention,
     operations: Retention,
+    operation_times: EndTimes,
     limit_ms: i64,
     trash_ms: i64,
     period: Duration,
@@ -62,6 +62,7 @@ impl Trimmer {
             period: PERIOD.min(Duration::from_secs(
                 config.request_memory_s.min(config.operation_memory_s) / 2,
             )),
+            operation_times: EndTimes::default(),
             last: None,
             rounds: 0,
         }
@@ -69,7 +70,10 @@ impl Trimmer {
 
     /// Settles operations; trims, unless that was done a short time ago.
     pub async fn run(&mut self, store: &Store, leader: &Compare, metrics: &Metrics) {
-        match store.settle_operations(leader, now_ms(), self.limit_ms).await {
+        match store
+            .settle_operations(&mut self.operation_times, leader, now_ms(), self.limit_ms)
+            .await
+        {
             Ok(settled) => drop(metrics.operations_settled.inc_by(settled)),
             Err(error) => tracing::warn!(error = %chain(&error), "cannot update operations"),
         }
@@ -87,26 +91,28 @@ impl Trimmer {
     }
 
     async fn trim(&mut self, store: &Store, leader: &Compare) -> Result<u64, StoreError> {
-        let at = |request: &RequestRecord| Some(request.at_ms);
-        let requests = store
-            .trim(keys::REQUESTS, at, self.requests, now_ms(), leader)
+        let mut times = EndTimes::default();
+        store
+            .read_end_times(
+                keys::REQUESTS,
+                |request: &RequestRecord| Some(request.at_ms),
+                &mut times,
+            )
             .await?;
-        let ended = |operation: &OperationRecord| operation.ended_at_ms;
+        let requests = store.trim(&mut times, self.requests, now_ms(), leader).await?;
         let operations = store
-            .trim(keys::OPERATIONS, ended, self.operations, now_ms(), leader)
+            .trim(&mut self.operation_times, self.operations, now_ms(), leader)
             .await?;
         self.rounds = self.rounds.wrapping_add(1);
         if self.rounds % USAGE_ROUNDS != 1 {
             return Ok(requests + operations);
         }
+        let mut times = EndTimes::default();
+        store
+            .read_end_times(keys::USAGE, |usage: &UsageRecord| usage.gone_at_ms, &mut times)
+            .await?;
         let usage = store
-            .trim(
-                keys::USAGE,
-                |usage: &UsageRecord| usage.gone_at_ms,
-                keep(USAGE_S, MAX_USAGE),
-                now_ms(),
-                leader,
-            )
+            .trim(&mut times, keep(USAGE_S, MAX_USAGE), now_ms(), leader)
             .await?;
         Ok(requests + operations + usage)
     }

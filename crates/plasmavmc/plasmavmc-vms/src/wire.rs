@@ -180,7 +180,10 @@ pub fn operation(record: &OperationRecord, project: &Name) -> Operation {
         project: project.clone(),
         vm: record.vm_name.clone(),
         vm_id: record.vm,
-        volume: record.volume.as_ref().map(|aim| aim.name.clone()),
+        volume: match record.kind_name() {
+            "upload_volume" | "download_volume" => Some(record.vm_name.clone()),
+            _ => record.volume.as_ref().map(|aim| aim.name.clone()),
+        },
         who: record.who.clone(),
         state: match record.state {
             OperationState::Pending => Progress::Pending,

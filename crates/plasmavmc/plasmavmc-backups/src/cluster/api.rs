@@ -97,7 +97,7 @@ pub async fn create(
         description: request.description,
         scheduled: false,
     };
-    start(store, Run::new(target, task)).await
+    start(store, Run::new(target, task, ctx.actor().name())).await
 }
 
 pub async fn verify(app: &Backups, ctx: &OpContext, id: &str) -> Result<ClusterBackupRun, ApiError> {
@@ -110,6 +110,7 @@ pub async fn verify(app: &Backups, ctx: &OpContext, id: &str) -> Result<ClusterB
             Task::Verify {
                 backup: id.to_owned(),
             },
+            ctx.actor().name(),
         ),
     )
     .await
@@ -118,20 +119,14 @@ pub async fn verify(app: &Backups, ctx: &OpContext, id: &str) -> Result<ClusterB
 pub async fn cancel(app: &Backups, ctx: &OpContext) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, CREATE)?;
     let reason = format!("cancelled by {}", ctx.actor().name());
-    let mut state = state::load(store).await?.value;
-    let Some(Run { id, target, .. }) = state.active().cloned() else {
-        return Err(ApiError::new(
+    let missing = || {
+        ApiError::new(
             ErrorKind::NotFound,
             "no cluster backup or verification is running",
-        ));
+        )
     };
-    store
-        .note_garbage(&target, &app.repositories.cluster_namespace().await?)
-        .await?;
     state::update(store, None, &|state| {
-        if let Some(run) = state.active().filter(|run| run.id == id) {
-            run.outcome = Some(Outcome::Failed(reason.clone()));
-        }
+        state.active().ok_or_else(missing)?.outcome = Some(Outcome::Failed(reason.clone()));
         Ok(())
     })
     .await

@@ -16,8 +16,8 @@ use plasmavmc_vms::Scope;
 use plasmavmc_vms::volume_contents::{Opener, open};
 use tokio::time::{Instant, sleep};
 
+use super::job::Attempt;
 use super::restore;
-use super::runner::Attempt;
 use crate::repositories::api_error;
 use crate::{Backups, precondition};
 

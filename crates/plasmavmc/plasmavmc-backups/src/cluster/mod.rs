@@ -1,7 +1,7 @@
 //! Backups of the whole cluster, and PlasmaVMC's part of restoring one.
 //!
 //! ```text
-//!   request or schedule --> run in the state record --> runner (the elected server)
+//!   request or schedule --> run in the state record --> job with the same id
 //!                                                         '--> Chainfire, keys, specs, databases, images, disks --> verify --> prune
 //! ```
 //!
@@ -10,12 +10,10 @@
 
 pub mod api;
 pub mod disks;
+pub mod job;
 pub mod node;
 pub mod restore;
-pub mod runner;
 pub mod state;
 pub mod take;
 
-pub(super) use node::publish_spec_forever;
-pub(super) use runner::run;
 pub use state::{load, status};

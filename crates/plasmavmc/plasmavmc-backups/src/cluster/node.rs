@@ -11,6 +11,7 @@ use hearth_node::{Layout, NodeError, Source, SpecFile};
 use hearth_service::error::ApiError;
 use hearth_service::tasks::chain;
 use plasmavmc_client::backups::cluster::format::{NODE_FILE_PREFIX, PUBLIC_CERTIFICATE_FILES};
+use plasmavmc_store::background::{BackgroundTask, Next};
 use plasmavmc_store::while_doing;
 
 use crate::repositories::api_error;
@@ -79,15 +80,17 @@ async fn publish_spec(app: &Backups) -> Result<(), ApiError> {
     Ok(())
 }
 
-pub async fn publish_spec_forever(app: &Backups) {
-    loop {
-        if node_dir(app).is_some()
-            && let Err(error) = publish_spec(app).await
-        {
-            tracing::debug!(error = %chain(&error), "cannot publish the node spec");
-        }
-        tokio::time::sleep(PUBLISH_PERIOD).await;
-    }
+pub fn task(app: &Backups) -> BackgroundTask {
+    BackgroundTask::new("node spec", app.clone(), |app| {
+        Box::pin(async {
+            if node_dir(app).is_some() {
+                publish_spec(app).await?;
+            }
+            Ok(Next::Idle)
+        })
+    })
+    .every(PUBLISH_PERIOD)
+    .max_backoff(PUBLISH_PERIOD)
 }
 
 /// The specs of the nodes that have a Chainfire member.

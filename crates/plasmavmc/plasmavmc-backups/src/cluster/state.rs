@@ -5,10 +5,12 @@ use hearth_service::error::ApiError;
 use hearth_types::Name;
 use plasmavmc_client::backups::cluster::{ClusterBackupRun, ClusterBackupSchedule, ClusterBackupStatus};
 use plasmavmc_core::backup::{Cron, Retention};
+use plasmavmc_store::jobs::{self, JobRecord};
 use plasmavmc_store::records::{Record, VERSION};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::{now_ms, rfc3339};
 use plasmavmc_store::{Store, Stored, encode, unchanged};
+use plasmavmc_vms::jobs::{cluster, new_job};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -46,6 +48,8 @@ pub(super) struct Run {
     pub(super) id: Uuid,
     pub(super) target: Name,
     pub(super) task: Task,
+    /// `None` if an older server started it.
+    pub(super) who: Option<String>,
     pub(super) step: String,
     pub(super) started_at_ms: i64,
     pub(super) attempts: u32,
@@ -80,15 +84,26 @@ impl Record for StateRecord {
 }
 
 impl Run {
-    pub(super) fn new(target: Name, task: Task) -> Self {
+    pub(super) fn new(target: Name, task: Task, who: &str) -> Self {
         Self {
             id: Uuid::now_v7(),
             target,
             task,
+            who: Some(who.to_owned()),
             step: "queued".to_owned(),
             started_at_ms: now_ms(),
             attempts: 0,
             outcome: None,
+        }
+    }
+
+    fn job(&self) -> JobRecord {
+        let task = jobs::Task::ClusterBackup {
+            verify_only: matches!(self.task, Task::Verify { .. }),
+        };
+        JobRecord {
+            id: self.id,
+            ..new_job(&cluster(), self.who.as_deref().unwrap_or("unknown"), task)
         }
     }
 
@@ -149,6 +164,19 @@ impl StateRecord {
         Ok(())
     }
 
+    /// The outcome of a run's job, once the run has ended.
+    pub(super) fn outcome_of(&self, id: Uuid) -> Option<jobs::Outcome> {
+        let run = self.runs.iter().find(|run| run.id == id)?;
+        Some(match run.outcome.clone()? {
+            Outcome::Succeeded => Ok(format!(
+                "backup {} on target `{}` is intact",
+                run.backup_id(),
+                run.target
+            )),
+            Outcome::Partial(why) | Outcome::Failed(why) => Err(why),
+        })
+    }
+
     fn schedule_met_at_ms(&self) -> i64 {
         self.schedule_met_at_ms.or(self.last_success_at_ms).unwrap_or(0)
     }
@@ -191,7 +219,7 @@ impl StateRecord {
             description: String::new(),
             scheduled: true,
         };
-        let run = Run::new(schedule.target.clone(), task);
+        let run = Run::new(schedule.target.clone(), task, "schedule");
         self.start(run)
     }
 
@@ -239,6 +267,7 @@ pub async fn load(store: &Store) -> Result<Stored<StateRecord>, ApiError> {
 }
 
 /// Applies `change` in a transaction that also checks `guard`, and returns the result. Writes only if something changes.
+/// An active run gets its job in the same transaction.
 pub(super) async fn update(
     store: &Store,
     guard: Option<&Compare>,
@@ -251,12 +280,19 @@ pub(super) async fn update(
         change(&mut after)?;
         let mut guards = vec![unchanged(KEY, before.revision)];
         guards.extend(guard.cloned());
-        let writes = vec![encode(KEY, &after)?];
-        if after == before.value
-            || store
-                .commit("updating cluster backups", WriteSet { guards, writes })
-                .await?
+        let mut all = WriteSet {
+            guards,
+            writes: Vec::new(),
+        };
+        if after != before.value {
+            all.writes.push(encode(KEY, &after)?);
+        }
+        if let Some(run) = after.active()
+            && store.get::<JobRecord>(&run.job().key()).await?.is_none()
         {
+            all = all.and(run.job().queue(&run.target)?);
+        }
+        if all.writes.is_empty() || store.commit("updating cluster backups", all).await? {
             return Ok(after);
         }
     }
@@ -327,7 +363,9 @@ mod tests {
                 description: String::new(),
                 scheduled: false,
             };
-            state.start(Run::new(target.parse().unwrap(), task)).unwrap();
+            state
+                .start(Run::new(target.parse().unwrap(), task, "root"))
+                .unwrap();
             state.finish(state.runs[0].id, Outcome::Succeeded);
             state.health().unwrap()["error"] == "no space"
         };

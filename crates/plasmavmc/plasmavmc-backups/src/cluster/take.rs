@@ -23,7 +23,7 @@ use plasmavmc_store::records::VolumeRecord;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::{keys, while_doing};
 
-use super::runner::Attempt;
+use super::job::Attempt;
 use super::{disks, node};
 use crate::precondition;
 use crate::repositories::api_error;

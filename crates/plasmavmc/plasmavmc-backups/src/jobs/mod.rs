@@ -1,15 +1,6 @@
-//! Durable jobs: backups, verifications and restores.
-//!
-//! ```text
-//!   queued --> running --result, error or cancellation--> outcome set --clean-up--> record deleted, operation ended
-//!                ^  |
-//!                '--' a transient error, or the runner died: started again
-//! ```
-//!
-//! Every step can be repeated, and reads from the job's record how far an earlier attempt came.
+//! The jobs that back up, verify and restore VMs.
 
 pub mod attempt;
-pub mod runner;
 pub mod take;
 pub mod verify;
 
@@ -19,25 +10,18 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId};
 use iam_client::OpContext;
 use plasmavmc_client::backups::{BackupCreate, BackupJob};
-use plasmavmc_client::types::Operation;
-use plasmavmc_core::{Desired, Goal, OperationKind, OperationState};
-use plasmavmc_store::backups::{
-    BackupTask, JobRecord, Purpose, RestoreTask, Stage, TargetRecord, Task, job_key, target_key,
-};
-use plasmavmc_store::operation::{OperationRecord, StepRecord, beginning};
-use plasmavmc_store::records::{VERSION, VERSION_2, VmRecord};
+use plasmavmc_core::Desired;
+use plasmavmc_store::backups::{BackupTask, TargetRecord, target_key};
+use plasmavmc_store::jobs::{JobRecord, Task};
+use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::requests::WriteSet;
-use plasmavmc_store::time::now_ms;
-use plasmavmc_store::{encode, unchanged};
+use plasmavmc_vms::Scope;
 use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
+use plasmavmc_vms::jobs::{self, MAX_JOBS};
 use plasmavmc_vms::vm::{self, invalid};
-use plasmavmc_vms::{Scope, wire};
-use uuid::Uuid;
 
 use crate::{Backups, contended, precondition, targets};
 
-/// Jobs that a project may have queued or running.
-const MAX_JOBS: usize = 100;
 const MAX_DESCRIPTION_CHARS: usize = 1024;
 
 /// A job on `backup`, or without one, a job that takes a backup with the job's id.
@@ -48,65 +32,26 @@ pub(super) fn new_job(
     vm: VmId,
     task: Task,
 ) -> JobRecord {
-    let id = Uuid::now_v7();
+    let job = jobs::new_job(&scope.project, "", task);
     JobRecord {
-        version: VERSION,
-        id,
-        project_id: scope.project.id,
-        project: scope.project.name.clone(),
-        organisation: scope.project.organisation,
-        target: target.name.clone(),
+        target: Some(target.name.clone()),
         namespace: backup.map_or_else(|| scope.project.id.to_string(), |backup| backup.namespace.clone()),
-        backup: backup.map_or_else(|| id.to_string(), |backup| backup.id.clone()),
-        vm,
-        task,
-        attempts: 0,
-        outcome: None,
+        backup: backup.map_or_else(|| job.id.to_string(), |backup| backup.id.clone()),
+        vm: Some(vm),
+        ..job
     }
 }
 
 /// The writes that queue a job and begin its operation.
-pub(super) fn queue(job: &JobRecord, who: &str, vm_name: &Name) -> Result<WriteSet, ApiError> {
-    let kind = match &job.task {
-        Task::Backup(_) => OperationKind::Backup,
-        Task::Verify
-        | Task::Restore(RestoreTask {
-            purpose: Purpose::BootTest { .. },
-            ..
-        }) => OperationKind::VerifyBackup,
-        Task::Restore(_) => OperationKind::Restore,
-    };
-    let operation = OperationRecord {
-        // Older servers do not know these kinds.
-        version: VERSION_2,
-        id: job.id,
-        kind,
-        shown_as: None,
-        project_id: job.project_id,
-        vm: job.vm,
-        vm_name: vm_name.clone(),
+pub fn queue(job: &JobRecord, who: &str, vm_name: &Name) -> Result<WriteSet, ApiError> {
+    let job = JobRecord {
         who: who.to_owned(),
-        goal: Goal {
-            desired: Desired::Stopped,
-            paused: false,
-            resets: 0,
-            generation: 0,
-        },
-        volume: None,
-        passage: None,
-        detail: None,
-        state: OperationState::Pending,
-        steps: vec![StepRecord {
-            name: "queued".to_owned(),
-            at_ms: now_ms(),
-        }],
-        error: None,
-        created_at_ms: now_ms(),
-        ended_at_ms: None,
+        ..job.clone()
     };
-    let mut change = beginning(&operation)?;
-    change.guards.push(Compare::exists(target_key(&job.target)));
-    change.writes.push(encode(&job.key(), job)?);
+    let mut change = job.queue(vm_name)?;
+    change
+        .guards
+        .extend(job.target.as_ref().map(target_key).map(Compare::exists));
     Ok(change)
 }
 
@@ -114,7 +59,8 @@ pub(super) fn queue(job: &JobRecord, who: &str, vm_name: &Name) -> Result<WriteS
 pub(super) fn accepted(job: &JobRecord, vm_name: &Name) -> BackupJob {
     let mut answer = BackupJob::default();
     (answer.id, answer.operation) = (job.backup.clone(), job.id.to_string());
-    (answer.target, answer.vm) = (job.target.to_string(), vm_name.to_string());
+    answer.target = job.target.as_ref().map(Name::to_string).unwrap_or_default();
+    answer.vm = vm_name.to_string();
     answer
 }
 
@@ -168,61 +114,6 @@ pub async fn create_backup(
             .and(queue(&job, ctx.actor().name(), &vm.name)?);
         if scope.store.commit("queueing a backup", change).await? {
             return Ok(answer);
-        }
-    }
-    Err(contended())
-}
-
-pub async fn cancel(
-    app: &Backups,
-    ctx: &OpContext,
-    project: &str,
-    operation: &str,
-) -> Result<Operation, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.get", project)?;
-    let missing = || {
-        ApiError::new(
-            ErrorKind::NotFound,
-            format!("operation `{operation}` not found among the unfinished backup jobs"),
-        )
-        .hint("list operations with `hearth op list`")
-    };
-    let id: Uuid = operation.parse().map_err(|_| missing())?;
-    let key = job_key(scope.project.id, id);
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        let mut job = scope.store.get::<JobRecord>(&key).await?.ok_or_else(missing)?;
-        let operation = scope
-            .store
-            .operation(scope.project.id, id)
-            .await?
-            .ok_or_else(missing)?
-            .value;
-        let permission = match operation.kind {
-            OperationKind::Backup => "vmc.vm.backup",
-            OperationKind::VerifyBackup => "vmc.backup.verify",
-            _ => "vmc.backup.restore",
-        };
-        app.in_project(ctx, permission, project)?;
-        if let Task::Restore(RestoreTask {
-            purpose: Purpose::InPlace { .. },
-            stage: Stage::Committing | Stage::Committed,
-            ..
-        }) = job.value.task
-        {
-            return Err(
-                precondition("the restore is already replacing the VM's disks").hint("wait for it to finish")
-            );
-        }
-        job.value
-            .outcome
-            .get_or_insert_with(|| Err(format!("cancelled by {}", ctx.actor().name())));
-        let change = WriteSet {
-            guards: vec![unchanged(&key, job.revision)],
-            writes: vec![encode(&key, &job.value)?],
-        };
-        if scope.store.commit("cancelling a job", change).await? {
-            return Ok(wire::operation(&operation, &scope.project.name));
         }
     }
     Err(contended())

@@ -19,7 +19,7 @@ use crate::repositories::api_error;
 use crate::retention::{self, Candidate};
 use crate::{cluster, contended, precondition, size_text};
 
-pub(super) async fn run(job: &mut Job, task: &BackupTask) -> Result<String, ApiError> {
+pub(super) async fn run(job: &Job, task: &BackupTask) -> Result<String, ApiError> {
     let repository = job.repository().await?;
     let backup = match repository
         .manifest(&job.record.namespace, &job.record.backup)
@@ -59,7 +59,7 @@ async fn backups_of_vm(job: &Job, repository: &Repository) -> Result<Vec<(Manife
         .into_iter()
         .filter_map(|backup| Metadata::of(&backup).ok().map(|metadata| (backup, metadata)));
     Ok(readable
-        .filter(|(_, metadata)| metadata.vm_id == job.record.vm && !metadata.is_corrupt())
+        .filter(|(_, metadata)| Some(metadata.vm_id) == job.record.vm && !metadata.is_corrupt())
         .collect())
 }
 
@@ -86,7 +86,7 @@ async fn base(
     }
 }
 
-async fn write(job: &mut Job, task: &BackupTask, repository: &Repository) -> Result<Manifest, ApiError> {
+async fn write(job: &Job, task: &BackupTask, repository: &Repository) -> Result<Manifest, ApiError> {
     job.step("preparing", None).await?;
     let mut writer = repository
         .begin(&job.record.namespace, &job.record.backup)
@@ -127,6 +127,7 @@ async fn write(job: &mut Job, task: &BackupTask, repository: &Repository) -> Res
     )
     .await?;
     job.store().fail_points().reach("backup.copied").await;
+    job.begin_commit().await?;
     writer
         .commit(serde_json::json!(metadata))
         .await
@@ -194,7 +195,7 @@ fn file_name(vm: &VmRecord, item: &Item) -> Result<String, ApiError> {
 
 /// Returns the number of data bytes that were read.
 async fn copy(
-    job: &mut Job,
+    job: &Job,
     vm: &VmRecord,
     export: &mut Export,
     writer: &mut BackupWriter,
@@ -242,7 +243,7 @@ async fn copy(
 
 /// Deletes the expired backups that the same schedule took of this VM, except those that a job is using.
 async fn prune(
-    job: &mut Job,
+    job: &Job,
     task: &BackupTask,
     repository: &Repository,
     newest: &Manifest,
@@ -279,7 +280,7 @@ async fn prune(
         }
         // The collection waits for the end of this job.
         job.store()
-            .note_garbage(&job.record.target, &job.record.namespace)
+            .note_garbage(&job.target, &job.record.namespace)
             .await?;
     }
     for backup in &expired {

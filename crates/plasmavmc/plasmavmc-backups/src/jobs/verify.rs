@@ -5,7 +5,7 @@ use hearth_backup::{Manifest, Repository};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 use plasmavmc_client::backups::{BackupJob, BackupLocator, BackupVerify};
-use plasmavmc_store::backups::Task;
+use plasmavmc_store::jobs::Task;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
 use plasmavmc_vms::vm::invalid;
@@ -75,13 +75,13 @@ pub async fn request(
     Err(contended())
 }
 
-pub(super) async fn run(job: &mut Job) -> Result<String, ApiError> {
+pub(super) async fn run(job: &Job) -> Result<String, ApiError> {
     let (repository, backup) = job.backup().await?;
     check(job, &repository, &backup).await
 }
 
 /// Fails if the backup is corrupt.
-pub async fn check(job: &mut Job, repository: &Repository, backup: &Manifest) -> Result<String, ApiError> {
+pub async fn check(job: &Job, repository: &Repository, backup: &Manifest) -> Result<String, ApiError> {
     job.step("verifying", None).await?;
     let report = repository.verify(backup).await.map_err(api_error)?;
     let (chunks, damaged) = (report.chunks, report.damaged_chunks);

@@ -69,7 +69,7 @@ impl Request<'_> {
 
 /// Boots the imported VM, and records the result in the backup.
 pub(super) async fn run(
-    job: &mut Job,
+    job: &Job,
     repository: &Repository,
     backup: &Manifest,
     timeout_s: u32,

@@ -48,7 +48,7 @@ pub async fn run(
 
 /// Releases an overwritten VM, or deletes a new one. Returns whether that is complete.
 async fn settle_vm(job: &Job, task: &RestoreTask) -> Result<bool, ApiError> {
-    let Some(view) = job.store().vm(job.record.project_id, job.record.vm).await? else {
+    let Some(view) = job.find_vm().await? else {
         return Ok(true);
     };
     let mut vm = view.record.value.clone();

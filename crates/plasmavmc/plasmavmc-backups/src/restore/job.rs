@@ -7,7 +7,8 @@ use hearth_backup::{Manifest, Repository};
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_core::{Desired, OperationKind, Phase};
 use plasmavmc_hub::transfer::Item;
-use plasmavmc_store::backups::{Purpose, RestoreTask, Stage, Task};
+use plasmavmc_store::backups::{Purpose, RestoreTask, Stage};
+use plasmavmc_store::jobs::Task;
 use plasmavmc_store::operation::beginning;
 use plasmavmc_store::power::{DesiredState, assignment_of};
 use plasmavmc_store::records::VmRecord;
@@ -16,11 +17,12 @@ use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::{Stored, encode, keys, unchanged};
 use plasmavmc_vms::identity;
+use plasmavmc_vms::jobs::Success;
 use plasmavmc_vms::operation::begin_by;
 use plasmavmc_vms::update::reconfigure;
 
 use super::{boot_test, in_place, volumes};
-use crate::jobs::attempt::{Job, Success};
+use crate::jobs::attempt::Job;
 use crate::jobs::verify;
 use crate::metadata::{Metadata, ROOT_FILE, STATE_PREFIX};
 use crate::repositories::api_error;
@@ -28,7 +30,7 @@ use crate::{precondition, size_text};
 
 pub(super) const POLL: Duration = Duration::from_millis(250);
 
-pub async fn run(job: &mut Job, task: &RestoreTask) -> Result<Success, ApiError> {
+pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
     let (repository, backup) = job.backup().await?;
     if task.stage != Stage::Committed {
         for volume in &task.volumes {
@@ -133,7 +135,7 @@ pub(super) fn replace(before: &Stored<VmRecord>, vm: &VmRecord) -> Result<WriteS
 }
 
 /// The node powers the guest off after the VM's stop timeout, so this ends while the node is reachable.
-async fn wait_until_stopped(job: &mut Job) -> Result<(), ApiError> {
+async fn wait_until_stopped(job: &Job) -> Result<(), ApiError> {
     loop {
         let view = job.vm().await?;
         if matches!(view.phase(), Phase::Stopped | Phase::Failed) {
@@ -150,17 +152,18 @@ async fn wait_until_stopped(job: &mut Job) -> Result<(), ApiError> {
     }
 }
 
-async fn set_stage(job: &mut Job, stage: Stage) -> Result<(), ApiError> {
+async fn set_stage(job: &Job, stage: Stage) -> Result<(), ApiError> {
     job.update(WriteSet::default(), &|job, _| {
         if let Task::Restore(task) = &mut job.task {
             task.stage = stage;
         }
     })
     .await
+    .map(drop)
 }
 
 async fn import(
-    job: &mut Job,
+    job: &Job,
     task: &RestoreTask,
     repository: &Repository,
     backup: &Manifest,

@@ -266,7 +266,7 @@ pub(super) async fn remove(job: &Job, planned: &RestoredVolume) -> Result<bool, 
     let (mut after, mut vm) = (before.value.clone(), None);
     match after.volume.vm() {
         // Somebody has attached it elsewhere, and so taken it over.
-        Some(holder) if holder != job.record.vm => return Ok(true),
+        Some(holder) if Some(holder) != job.record.vm => return Ok(true),
         Some(holder) => {
             let view = scope.store.vm(scope.project.id, holder).await?;
             let Some(view) = view.filter(|view| view.record.value.desired != Desired::Deleted) else {

@@ -1,21 +1,18 @@
 //! Keeps an [`EdgeState`] current by watch. Every server has one.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
-use chainfire_client::{KeyValue, ListWatchUpdate, WatchEvent};
-use hearth_service::tasks::{Tasks, chain};
+use chainfire_client::{KeyValue, Listing, WatchEvent};
+use hearth_service::tasks::chain;
 use hearth_types::{Name, ProjectId, VmId};
 use plasmavmc_client::agent::EdgePlan;
+use plasmavmc_store::background::Cache;
 use plasmavmc_store::edge::{EDGE, POOLS, PROJECTS, PoolsRecord, STATUSES};
 use plasmavmc_store::records::{Record, VmRecord};
-use plasmavmc_store::{Store, StoreError, Stored, decode, keys, while_doing};
+use plasmavmc_store::{StoreError, Stored, decode, keys};
 use tokio::sync::watch;
 
 use super::state::{EdgeState, VmSummary};
-
-/// Pause before a broken watch is restarted.
-const RETRY: Duration = Duration::from_secs(1);
 
 /// The cache. Clones share it.
 #[derive(Clone, Debug)]
@@ -104,53 +101,24 @@ impl EdgeCache {
         let is_loaded = *self.changes.borrow();
         is_loaded.then(|| self.lock().plan(node))
     }
+}
 
-    /// Keeps the cache current until the server stops.
-    pub async fn keep(self, store: Store, tasks: Tasks) {
-        while !tasks.is_stopping() {
-            let followed = async {
-                if let Err(error) = self.follow(&store).await {
-                    tracing::warn!(error = %chain(&error), "the watch of external addresses failed; restarting it");
-                }
-                tokio::time::sleep(RETRY).await;
-            };
-            tokio::select! {
-                () = followed => {}
-                () = tasks.stopping() => return,
-            }
-        }
+impl Cache for EdgeCache {
+    fn prefixes(&self) -> &'static [&'static str] {
+        &[EDGE, keys::VMS, keys::SESSIONS]
     }
 
-    /// Loads everything, then watches until that breaks.
-    async fn follow(&self, store: &Store) -> Result<(), StoreError> {
-        let failed = || while_doing("watching external addresses");
-        let mut watches = [EDGE, keys::VMS, keys::SESSIONS].map(|prefix| store.client().list_watch(prefix));
+    fn load(&mut self, listings: &[Listing]) -> Result<(), StoreError> {
         let mut loaded = EdgeState::default();
-        for watch in &mut watches {
-            if let ListWatchUpdate::Snapshot(listing) = watch.next().await.map_err(failed())? {
-                for kv in &listing.kvs {
-                    loaded.apply(&kv.key, Some(kv));
-                }
-            }
+        for kv in listings.iter().flat_map(|listing| &listing.kvs) {
+            loaded.apply(&kv.key, Some(kv));
         }
         *self.lock() = loaded;
         self.changes.send_replace(true);
-        let [edge, vms, sessions] = &mut watches;
-        loop {
-            let update = tokio::select! {
-                update = edge.next() => update,
-                update = vms.next() => update,
-                update = sessions.next() => update,
-            };
-            match update.map_err(failed())? {
-                ListWatchUpdate::Events { events, .. } => self.apply(&events),
-                // After a compaction. The cache is built from all three prefixes, so the caller starts over.
-                ListWatchUpdate::Snapshot(_) => return Ok(()),
-            }
-        }
+        Ok(())
     }
 
-    fn apply(&self, events: &[WatchEvent]) {
+    fn apply(&mut self, events: &[WatchEvent]) -> Result<(), StoreError> {
         let mut state = self.lock();
         let mut changed = false;
         for event in events {
@@ -163,5 +131,6 @@ impl EdgeCache {
         if changed {
             self.changes.send_replace(true);
         }
+        Ok(())
     }
 }

@@ -4,13 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use chainfire_client::Leadership;
-use hearth_service::clock::next_tick;
-use hearth_service::tasks::chain;
+use chainfire_client::Compare;
 use hearth_types::{Name, ProjectId};
 use plasmavmc_client::edge::FEATURE;
+use plasmavmc_store::Store;
+use plasmavmc_store::background::{BackgroundTask, Lock, Next, PassResult, Term};
 use plasmavmc_store::edge::{EdgeRecord, LoadBalancer, Relay, project_write};
-use plasmavmc_store::{Store, StoreError};
 
 use super::cache::EdgeCache;
 use super::state::EdgeState;
@@ -26,27 +25,19 @@ const PERIOD: Duration = Duration::from_secs(2);
 /// The live nodes that can run load balancers, and whether each is being drained.
 pub(super) type Candidates = BTreeMap<Name, bool>;
 
-/// Runs as long as the term lasts.
-pub async fn run(store: &Store, cache: &EdgeCache, nodes: &NodeCache, leadership: &Leadership) {
-    let mut changes = cache.subscribe();
-    loop {
-        let is_loaded = *changes.borrow_and_update();
-        if is_loaded && let Err(error) = place(store, cache, nodes, leadership).await {
-            tracing::warn!(error = %chain(&error), "cannot place load balancers; retrying");
-        }
-        tokio::select! {
-            Ok(()) = changes.changed() => {}
-            () = next_tick(PERIOD) => {}
-        }
-    }
+pub fn task(store: &Store, cache: &EdgeCache, nodes: &NodeCache, term: &Term) -> BackgroundTask {
+    let state = (store.clone(), cache.clone(), nodes.clone(), term.guard.clone());
+    BackgroundTask::new(
+        "load balancer placement",
+        state,
+        |(store, cache, nodes, leader)| Box::pin(place(store, cache, nodes, leader)),
+    )
+    .on_signal(cache.subscribe())
+    .every(PERIOD)
+    .needs(Lock::Reconciler)
 }
 
-async fn place(
-    store: &Store,
-    cache: &EdgeCache,
-    nodes: &NodeCache,
-    leadership: &Leadership,
-) -> Result<(), StoreError> {
+async fn place(store: &Store, cache: &EdgeCache, nodes: &NodeCache, leader: &Compare) -> PassResult {
     let capable = nodes.with_feature(FEATURE);
     let mut writes = Vec::new();
     {
@@ -59,11 +50,11 @@ async fn place(
         }
     }
     for mut write in writes {
-        write.guards.push(leadership.guard());
+        write.guards.push(leader.clone());
         // A record that has changed meanwhile comes back through the cache.
         store.write_edge(write).await?;
     }
-    Ok(())
+    Ok(Next::Idle)
 }
 
 /// What one pass has given out.

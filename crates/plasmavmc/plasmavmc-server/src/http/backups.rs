@@ -167,6 +167,6 @@ async fn cancel(
 ) -> Result<(StatusCode, Json<Operation>), ApiError> {
     Ok((
         StatusCode::ACCEPTED,
-        Json(jobs::cancel(&app, &ctx, &project, &operation).await?),
+        Json(plasmavmc_vms::jobs::cancel::cancel_job(&app, &ctx, &project, &operation).await?),
     ))
 }

@@ -1,10 +1,8 @@
 //! `/v1/projects/{project}/vms/{vm}/console`, `/vnc` and `/backup`: WebSockets that lead to the VM's node.
 
-use std::future::pending;
-
 use axum::extract::State;
-use axum::extract::ws::WebSocketUpgrade;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
+use axum::extract::ws::{WebSocket, WebSocketUpgrade};
 use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Redirect, Response};
 use hearth_api::{Path, Query};
@@ -13,7 +11,10 @@ use iam_client::OpContext;
 use plasmavmc_client::agent::open_console::Tunnel;
 use plasmavmc_client::agent::{Backup, Screen};
 use plasmavmc_hub::carry;
+use plasmavmc_hub::console::ConsolePeer;
+use plasmavmc_store::jobs::{Task, TransferKind};
 use plasmavmc_store::records::VmRecord;
+use plasmavmc_vms::jobs::{Transfer, new_job, size_text};
 use plasmavmc_vms::{App, vm};
 use serde::Deserialize;
 
@@ -117,7 +118,46 @@ pub(super) async fn backup(
         name: wanted.name,
         since: wanted.since,
     };
-    connect(&app, &vm, Some(Tunnel::Backup(backup)), &uri, upgrade, pending()).await
+    let upgrade = websocket(upgrade)?;
+    if let Some(redirect) = redirect(&app, &vm, &uri).await? {
+        return Ok(redirect);
+    }
+    let mut job = new_job(
+        &scope.project,
+        ctx.actor().name(),
+        Task::Transfer(TransferKind::DownloadDisk),
+    );
+    job.vm = Some(vm.id);
+    let transfer = Transfer::begin(&app, job, &vm.name).await?;
+    let peer = transfer
+        .run(Box::pin(
+            app.hub().open_console(&vm, Some(Tunnel::Backup(backup))),
+        ))
+        .await?;
+    Ok(upgrade.on_upgrade(move |socket| send_backup(transfer, socket, peer)))
+}
+
+async fn send_backup(transfer: Transfer, socket: WebSocket, peer: ConsolePeer) {
+    let (app, mut length, mut sent_bytes) = (&transfer.job.app, None, 0);
+    // The first message is the file's length.
+    let mut count = |data: &[u8]| match length {
+        None => length = data.try_into().ok().map(u64::from_be_bytes),
+        Some(_) => sent_bytes += data.len() as u64,
+    };
+    let cancelled = async { transfer.cancelled().await.message };
+    let error = carry(
+        socket,
+        peer,
+        cancelled,
+        app.metrics().clone(),
+        app.tasks().clone(),
+        &mut count,
+    )
+    .await;
+    let result = (length == Some(sent_bytes)).then(|| format!("sent {}", size_text(sent_bytes)));
+    transfer
+        .end(result.ok_or_else(|| error.unwrap_or_else(|| "the connection was closed".to_owned())))
+        .await;
 }
 
 async fn connect(
@@ -128,6 +168,18 @@ async fn connect(
     upgrade: Upgrade,
     revoked: impl Future<Output = String> + Send + 'static,
 ) -> Result<Response, ApiError> {
+    let upgrade = websocket(upgrade)?;
+    if let Some(redirect) = redirect(app, vm, uri).await? {
+        return Ok(redirect);
+    }
+    let peer = app.hub().open_console(vm, tunnel).await?;
+    let (metrics, tasks) = (app.metrics().clone(), app.tasks().clone());
+    Ok(upgrade.on_upgrade(move |socket| async move {
+        carry(socket, peer, revoked, metrics, tasks, &mut |_| {}).await;
+    }))
+}
+
+fn websocket(upgrade: Upgrade) -> Result<WebSocketUpgrade, ApiError> {
     let upgrade = upgrade.map_err(|_| {
         ApiError::new(
             ErrorKind::InvalidArgument,
@@ -137,13 +189,12 @@ async fn connect(
             "use `hearth vm console`, or a WebSocket client that sends the token in its Authorization header",
         )
     })?;
-    if let Some(server) = app.hub().elsewhere(&vm.placed.node).await? {
-        let path = uri.path_and_query().map_or("", |path| path.as_str());
-        return Ok(Redirect::temporary(&format!("https://{server}{path}")).into_response());
-    }
-    let peer = app.hub().open_console(vm, tunnel).await?;
-    let (metrics, tasks) = (app.metrics().clone(), app.tasks().clone());
-    Ok(upgrade
-        .max_message_size(MAX_MESSAGE_BYTES)
-        .on_upgrade(move |socket| carry(socket, peer, revoked, metrics, tasks)))
+    Ok(upgrade.max_message_size(MAX_MESSAGE_BYTES))
+}
+
+/// A redirect to the server that the VM's node is connected to, if that is another one.
+async fn redirect(app: &App, vm: &VmRecord, uri: &Uri) -> Result<Option<Response>, ApiError> {
+    let server = app.hub().elsewhere(&vm.placed.node).await?;
+    let path = uri.path_and_query().map_or("", |path| path.as_str());
+    Ok(server.map(|server| Redirect::temporary(&format!("https://{server}{path}")).into_response()))
 }

@@ -1,15 +1,16 @@
 //! `/v1/projects/{project}/operations`.
 
 use axum::extract::State;
+use axum::http::StatusCode;
 use hearth_api::{Json, ListQuery, PageSizeAlias, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::types::{Operation, OperationList};
-use plasmavmc_vms::{App, operation};
+use plasmavmc_vms::{App, jobs, operation_list};
 
 /// List operations
 ///
-/// Recent operations on the project's VMs and volumes, oldest first.
+/// Recent operations on the project's VMs, volumes and images, oldest first.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/operations", operation_id = "list_operations", tag = "operations",
     params(("project" = String, Path, description = "Name of the project"), Pagination, PageSizeAlias),
@@ -21,7 +22,9 @@ pub(super) async fn list(
     Path(project): Path<String>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<OperationList>, ApiError> {
-    operation::list(&app, &ctx, &project, &page).await.map(Json)
+    operation_list::list(&app, &ctx, Some(&project), &page)
+        .await
+        .map(Json)
 }
 
 /// Get operation
@@ -37,5 +40,74 @@ pub(super) async fn get(
     State(app): State<App>,
     Path((project, id)): Path<(String, String)>,
 ) -> Result<Json<Operation>, ApiError> {
-    operation::get(&app, &ctx, &project, &id).await.map(Json)
+    operation_list::get(&app, &ctx, Some(&project), &id)
+        .await
+        .map(Json)
+}
+
+/// Cancel operation
+///
+/// Stops a queued request, migration, backup, restore, image job, upload or download. The operation fails once its work has
+/// stopped. Requires the permission of the cancelled action.
+#[utoipa::path(
+    post, path = "/v1/projects/{project}/operations/{operation}/cancel", operation_id = "cancel_operation", tag = "operations",
+    params(("project" = String, Path, description = "Name of the project"), ("operation" = String, Path, description = "Identifier of the operation")),
+    responses((status = 202, body = Operation))
+)]
+pub(super) async fn cancel(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, id)): Path<(String, String)>,
+) -> Result<(StatusCode, Json<Operation>), ApiError> {
+    let operation = jobs::cancel::cancel(&app, &ctx, Some(&project), &id).await?;
+    Ok((StatusCode::ACCEPTED, Json(operation)))
+}
+
+/// List cluster operations
+///
+/// Recent drains, uploads of public images, and cluster backups and restores, oldest first.
+#[utoipa::path(
+    get, path = "/v1/operations", operation_id = "list_cluster_operations", tag = "operations",
+    params(Pagination),
+    responses((status = 200, body = OperationList))
+)]
+pub(super) async fn list_of_cluster(
+    ctx: OpContext,
+    State(app): State<App>,
+    ListQuery { page, .. }: ListQuery,
+) -> Result<Json<OperationList>, ApiError> {
+    operation_list::list(&app, &ctx, None, &page).await.map(Json)
+}
+
+/// Get cluster operation
+///
+/// Poll it until its state is `done` or `failed`.
+#[utoipa::path(
+    get, path = "/v1/operations/{operation}", operation_id = "get_cluster_operation", tag = "operations",
+    params(("operation" = String, Path, description = "Identifier of the operation")),
+    responses((status = 200, body = Operation))
+)]
+pub(super) async fn get_of_cluster(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(id): Path<String>,
+) -> Result<Json<Operation>, ApiError> {
+    operation_list::get(&app, &ctx, None, &id).await.map(Json)
+}
+
+/// Cancel cluster operation
+///
+/// Requires the permission of the cancelled action. The node of a cancelled drain stays cordoned.
+#[utoipa::path(
+    post, path = "/v1/operations/{operation}/cancel", operation_id = "cancel_cluster_operation", tag = "operations",
+    params(("operation" = String, Path, description = "Identifier of the operation")),
+    responses((status = 202, body = Operation))
+)]
+pub(super) async fn cancel_of_cluster(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(id): Path<String>,
+) -> Result<(StatusCode, Json<Operation>), ApiError> {
+    let operation = jobs::cancel::cancel(&app, &ctx, None, &id).await?;
+    Ok((StatusCode::ACCEPTED, Json(operation)))
 }

@@ -2,7 +2,7 @@
 
 use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
-use iam_client::{OpContext, ResourceRef};
+use iam_client::{ACTIONS, OpContext, ResourceRef};
 use plasmavmc_client::types::Operation;
 use plasmavmc_store::Store;
 use plasmavmc_store::jobs::{CLUSTER, Task, stopping};
@@ -48,7 +48,13 @@ async fn try_cancel(store: &Store, ctx: &OpContext, operation: &OperationRecord)
     };
     let reason = format!("cancelled by {}", ctx.actor().name());
     if let Some(job) = store.job_of(operation).await? {
-        ctx.check(job.value.kind_and_permission().1, &resource)?;
+        let permission = job.value.kind_and_permission().1;
+        let action = ACTIONS.iter().find(|action| action.name == permission);
+        let action = action.ok_or_else(|| {
+            precondition(format!("this server does not know the permission `{permission}`"))
+                .hint("upgrade it")
+        })?;
+        ctx.check(action.name, &resource)?;
         if let Some((why, hint)) = job.value.uncancellable() {
             return Err(precondition(why).hint(hint));
         }

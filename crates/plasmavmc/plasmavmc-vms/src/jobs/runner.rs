@@ -218,7 +218,7 @@ impl Shared {
 /// Counts an error, and returns the pause before the next attempt. `None`: the job fails.
 fn retry_after(job: &JobRecord, error: ErrorKind, errors: &mut u32) -> Option<Duration> {
     let max_errors = match job.task {
-        Task::ClusterRestore { .. } => return Some(RETRY),
+        Task::ClusterRestore { .. } => return (error != ErrorKind::DataLoss).then_some(RETRY),
         Task::Drain { .. } => return (error != ErrorKind::FailedPrecondition).then_some(RETRY),
         // Waiting for a repository's lock is not an error, however long it takes.
         Task::Backup(_) | Task::Verify | Task::Restore(_) | Task::ClusterBackup { .. }

@@ -2,18 +2,25 @@
 
 use axum::body::Body;
 use bytes::Bytes;
+use futures::{StreamExt, stream};
 use hearth_service::error::ApiError;
+use hearth_service::tasks::Kind;
 use iam_client::OpContext;
 use plasmavmc_client::sparse::Encoder;
 use plasmavmc_hub::transfer::{Export, ExportOptions, Extent, Item};
+use plasmavmc_store::jobs::TransferKind;
+use tokio::sync::{mpsc, oneshot};
 
-use super::{Opener, open};
+use super::{Opener, begin_transfer, open};
 use crate::App;
+use crate::jobs::{Job, precondition, size_text};
+use crate::volume::find;
 
 /// Zeros that are sent at once.
 const ZERO_BYTES: usize = 1 << 20;
 
 struct Download {
+    job: Job,
     /// `None` once it is complete.
     export: Option<Export>,
     size_bytes: u64,
@@ -30,37 +37,72 @@ pub async fn download(
     sparse: bool,
 ) -> Result<(u64, Body), ApiError> {
     let scope = app.in_project(ctx, "vmc.volume.download", project)?;
-    let export = match open(&scope, volume).await? {
-        (record, Opener::Node(node)) => app.hub().export_volume(&record, &node).await?,
-        (record, Opener::Vm(vm)) => {
-            let options = ExportOptions {
-                only: Some(Item::Volume(record.id)),
-                ..ExportOptions::default()
-            };
-            app.hub().export_vm(&vm, options).await?
+    let record = find(&scope, volume).await?.value;
+    let transfer = begin_transfer(app, ctx, &scope, &record, TransferKind::DownloadVolume).await?;
+    let opening = async {
+        match open(&scope, volume).await? {
+            (record, Opener::Node(node)) => app.hub().export_volume(&record, &node).await,
+            (record, Opener::Vm(vm)) => {
+                let options = ExportOptions {
+                    only: Some(Item::Volume(record.id)),
+                    ..ExportOptions::default()
+                };
+                app.hub().export_vm(&vm, options).await
+            }
         }
     };
+    let export = transfer.run(Box::pin(opening)).await?;
     let size_bytes = export.first_size();
     let download = Download {
+        job: transfer.job.clone(),
         export: Some(export),
         size_bytes,
         encoder: sparse.then(|| Encoder::new(size_bytes)),
         zeros: 0,
     };
-    let stream = futures::stream::try_unfold(download, |mut download| async move {
-        let next = download.next().await;
-        let next = next.inspect_err(|error| tracing::warn!(%error, "a volume download failed"))?;
-        Ok::<_, ApiError>(next.map(|bytes| (bytes, download)))
+    let ((out, mut chunks), (end, last)) = (mpsc::channel(1), oneshot::channel());
+    // In a task, so that a cancellation frees the volume even if the client has stopped reading.
+    app.tasks()
+        .spawn("volume download", Kind::Background, async move {
+            let last = transfer.run(Box::pin(download.send(out))).await;
+            if last.is_ok() {
+                transfer.end(Ok(format!("sent {}", size_text(size_bytes)))).await;
+            }
+            // The client may be gone.
+            let _ = end.send(last);
+            Ok(())
+        });
+    let last = stream::once(async {
+        last.await
+            .unwrap_or_else(|_| Err(precondition("the server is stopping")))
     });
-    Ok((size_bytes, Body::from_stream(stream)))
+    let body = stream::poll_fn(move |context| chunks.poll_recv(context))
+        .map(Ok)
+        .chain(last);
+    Ok((size_bytes, Body::from_stream(body)))
 }
 
 impl Download {
+    /// Returns the last chunk unsent, so that the job has ended when the client has everything.
+    async fn send(mut self, out: mpsc::Sender<Bytes>) -> Result<Bytes, ApiError> {
+        let mut last = None;
+        while let Some(next) = self.next().await? {
+            if let Some(chunk) = last.replace(next) {
+                out.send(chunk)
+                    .await
+                    .map_err(|_| precondition("the client disconnected"))?;
+            }
+        }
+        self.job.store().fail_points().reach("job.copied").await;
+        Ok(last.unwrap_or_default())
+    }
+
     async fn next(&mut self) -> Result<Option<Bytes>, ApiError> {
         while self.zeros == 0 {
             let Some((offset, extent)) = self.next_extent().await? else {
                 return Ok(self.encoder.take().map(Encoder::finish));
             };
+            self.job.progress("downloading", offset, self.size_bytes).await;
             match (extent, &mut self.encoder) {
                 (Extent::Data(data), Some(encoder)) => return Ok(Some(encoder.extent(offset, &data))),
                 (Extent::Data(data), None) => return Ok(Some(data)),

@@ -8,15 +8,18 @@ use std::time::Duration;
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
+use iam_client::OpContext;
 use plasmavmc_core::{Holder, VolumeRefused};
+use plasmavmc_store::jobs::{Task, TransferKind};
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::volume::VolumeChange;
 use plasmavmc_store::volume_sweep::keeper_for;
 use tokio::time::{Instant, sleep};
 
-use crate::Scope;
+use crate::jobs::{Transfer, new_job};
 use crate::volume::{find, no_keeper, refused};
+use crate::{App, Scope};
 
 pub use download::download;
 pub use upload::upload;
@@ -29,6 +32,18 @@ const BUSY_POLL: Duration = Duration::from_millis(100);
 pub enum Opener {
     Vm(Box<VmRecord>),
     Node(Name),
+}
+
+async fn begin_transfer(
+    app: &App,
+    ctx: &OpContext,
+    scope: &Scope<'_>,
+    volume: &VolumeRecord,
+    kind: TransferKind,
+) -> Result<Transfer, ApiError> {
+    let mut job = new_job(&scope.project, ctx.actor().name(), Task::Transfer(kind));
+    (job.vm, job.volumes) = (volume.volume.vm(), vec![volume.id]);
+    Transfer::begin(app, job, &volume.name).await
 }
 
 /// Finds the VM that a volume is attached to, or else gives a node a new epoch in which to open it.

@@ -18,18 +18,20 @@ use plasmavmc_core::{Desired, VolumeRefused};
 use plasmavmc_hub::images::{ImageError, Incoming, blocking, is_sha256};
 use plasmavmc_hub::transfer::{Import, Item};
 use plasmavmc_image::{ImportError, MappedDisk};
+use plasmavmc_store::jobs::TransferKind;
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
 
 use super::body::{BLOCK_BYTES, Blocks};
-use super::{Opener, open};
+use super::{Opener, begin_transfer, open};
 use crate::idempotency::{IdempotencyKey, Once};
 use crate::image_import::refused as image_refused;
+use crate::jobs::Job;
 use crate::vm::invalid;
 use crate::volume::{find, refused, shown};
 use crate::{App, Scope};
 
 struct Upload<'a> {
-    app: &'a App,
+    job: &'a Job,
     scope: &'a Scope<'a>,
     volume: VolumeRecord,
     blocks: Blocks<'a>,
@@ -70,14 +72,17 @@ pub async fn upload(
     {
         check_stopped(&volume, &vm.record.value)?;
     }
+    let transfer = begin_transfer(app, ctx, &scope, &volume, TransferKind::UploadVolume).await?;
     let upload = Upload {
-        app,
+        job: &transfer.job,
         scope: &scope,
         volume,
         blocks: Blocks::new(body, query.sparse, sha256),
     };
-    let volume = Box::pin(upload.run(query.raw)).await?;
-    tracing::info!(volume = %volume.id, "volume contents uploaded");
+    let volume = transfer.run(Box::pin(upload.run(query.raw))).await?;
+    transfer
+        .end(Ok(format!("replaced the contents of volume `{name}`")))
+        .await;
     let answer = shown(&scope, &volume).await?;
     once.keep(&answer, Vec::new()).await?;
     Ok(answer)
@@ -123,6 +128,7 @@ impl Upload<'_> {
         {
             return Err(self.changed());
         }
+        self.job.begin_commit().await?;
         import.commit().await?;
         Ok(now)
     }
@@ -154,11 +160,11 @@ impl Upload<'_> {
             return Err(self.changed());
         }
         let import = match opener {
-            Opener::Node(node) => self.app.hub().import_volume(&volume, &node).await?,
+            Opener::Node(node) => self.job.app.hub().import_volume(&volume, &node).await?,
             Opener::Vm(vm) => {
                 check_stopped(&volume, &vm)?;
                 let items = [(Item::Volume(volume.id), volume.volume.size_bytes)];
-                self.app.hub().import_vm(&vm, &items).await?
+                self.job.app.hub().import_vm(&vm, &items).await?
             }
         };
         Ok((volume, import))
@@ -172,6 +178,9 @@ impl Upload<'_> {
     ) -> Result<(), ApiError> {
         while let Some((offset, block)) = next {
             self.check_fits(self.blocks.size_bytes())?;
+            self.job
+                .progress("uploading", offset, self.volume.volume.size_bytes)
+                .await;
             import.write(0, offset, block).await?;
             next = self.blocks.next().await?;
         }
@@ -186,7 +195,7 @@ impl Upload<'_> {
 
     /// Receives and converts an upload that begins with `head`, unless that is a raw disk.
     async fn convert(&mut self, head: Bytes) -> Result<Option<(Incoming, MappedDisk)>, ApiError> {
-        let files = self.app.images();
+        let files = self.job.app.images();
         let (incoming, file) = files.begin().map_err(io_failed)?;
         let file = Arc::new(file);
         write_at(&file, 0, head).await?;
@@ -201,9 +210,11 @@ impl Upload<'_> {
                 .check_size(self.blocks.size_bytes())
                 .map_err(image_refused)?;
             let Some((offset, block)) = next else { break };
+            self.job.progress("uploading", offset, 0).await;
             write_at(&file, offset, block).await?;
         }
         file.set_len(self.blocks.size_bytes()).map_err(io_failed)?;
+        self.job.step("converting", None).await?;
         let mapped = files.map_disk(incoming, self.volume.volume.size_bytes).await;
         if let Err(ImageError::Content(ImportError::DiskTooLarge { size, .. })) = &mapped {
             self.check_fits(*size)?;

@@ -1,8 +1,7 @@
-//! Imports the pending images and disks, on the server that runs backup jobs. Whatever fails is retried until it is deleted.
+//! Imports the pending images and disks, each in a job. Whatever fails is retried until it is deleted.
 
 use std::time::Duration;
 
-use chainfire_client::Compare;
 use futures::StreamExt;
 use hearth_backup::{Manifest, Repository};
 use hearth_service::error::{ApiError, ErrorKind};
@@ -10,48 +9,88 @@ use hearth_service::tasks::chain;
 use hearth_types::{ProjectId, VmId, VolumeId};
 use plasmavmc_core::Desired;
 use plasmavmc_hub::transfer::{Import, Item};
+use plasmavmc_store::background::{BackgroundTask, Next, PassResult};
+use plasmavmc_store::jobs::{CLUSTER, Task};
 use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::requests::WriteSet;
-use plasmavmc_store::{encode, keys, unchanged};
+use plasmavmc_store::{Store, encode, keys, unchanged};
+use plasmavmc_vms::jobs::{Job, cluster, new_job};
 use plasmavmc_vms::volume_contents::Opener;
+use uuid::Uuid;
 
-use super::{ItemRecord, Work, item_key, items, needed_backup};
+use super::{ITEMS, ItemRecord, KEY, OPERATOR, RestoreRecord, Work, item_key, items};
 use crate::cluster::disks::{item_file, open_volume, state_prefix, volume_file};
 use crate::cluster::take::image_file;
 use crate::repositories::api_error;
 use crate::{Backups, contended, describe, precondition, targets};
 
-const POLL: Duration = Duration::from_secs(2);
+const PACE: Duration = Duration::from_millis(500);
 
-/// Returns when nothing is pending.
-pub async fn run(app: &Backups, leader: &Compare) {
-    loop {
-        match Box::pin(pass(app, leader)).await {
-            Ok(true) => return,
-            Ok(false) => {}
-            Err(error) => {
-                tracing::warn!(error = %chain(&error), "the cluster restore was interrupted; retrying")
-            }
-        }
-        tokio::time::sleep(POLL).await;
-    }
+/// Gives each pending item its job.
+pub fn task(app: &Backups) -> BackgroundTask {
+    BackgroundTask::new("cluster restore", app.store().clone(), |store| {
+        Box::pin(queue_jobs(store))
+    })
+    .on_keys(&[ITEMS])
+    .at_most_every(PACE)
 }
 
-/// Tries everything that is pending once. True if nothing was.
-async fn pass(app: &Backups, leader: &Compare) -> Result<bool, ApiError> {
-    let store = app.store();
-    let Some((target, backup)) = needed_backup(store).await? else {
-        return Ok(true);
-    };
+async fn queue_jobs(store: &Store) -> PassResult {
+    let (jobs, cluster) = (store.jobs(Some(CLUSTER)).await?, cluster());
     for item in items(store).await? {
+        let task = Task::ClusterRestore { item: item.id };
+        if item.pending.is_some()
+            && !jobs
+                .records()
+                .any(|job| job.task == task && job.outcome.is_none())
+        {
+            let subject = item.name.rsplit('/').next().and_then(|name| name.parse().ok());
+            let change =
+                new_job(&cluster, OPERATOR, task).queue(subject.as_ref().unwrap_or(&cluster.name))?;
+            store.commit("queueing a restore", change).await?;
+        }
+        // The images come first, because a VM may need one to start.
+        if item.pending == Some(Work::Images) && item.error.is_none() {
+            break;
+        }
+    }
+    Ok(Next::Idle)
+}
+
+/// The job of one item.
+#[hearth_service::boxed]
+pub async fn run(app: &Backups, job: &Job, id: Uuid) -> Result<String, ApiError> {
+    let store = app.store();
+    loop {
+        let (item, restore) = (
+            store.get::<ItemRecord>(&item_key(id)).await?,
+            store.get::<RestoreRecord>(KEY).await?,
+        );
+        let Some((item, restore)) = item
+            .zip(restore)
+            .map(|(item, restore)| (item.value, restore.value))
+        else {
+            return Err(ApiError::new(
+                ErrorKind::DataLoss,
+                "a later cluster restore has replaced this one",
+            ));
+        };
         let Some(work) = item.pending.clone() else {
-            continue;
+            return match item.error {
+                Some(lost) => Err(ApiError::new(
+                    ErrorKind::DataLoss,
+                    format!("not restored: {lost}"),
+                )),
+                None => Ok([vec![format!("restored {}", item.name)], item.not_restored]
+                    .concat()
+                    .join("; except ")),
+            };
         };
         let mut importer = Importer {
             app,
-            leader,
-            source: (target.as_str(), &backup),
+            job,
+            source: (restore.target.as_str(), &restore.backup),
             item,
         };
         let result = match work {
@@ -70,14 +109,14 @@ async fn pass(app: &Backups, leader: &Compare) -> Result<bool, ApiError> {
         };
         if let Err(error) = result {
             importer.report(Some(describe(&error))).await?;
+            return Err(ApiError::new(ErrorKind::Unavailable, error.message));
         }
     }
-    Ok(false)
 }
 
 struct Importer<'a> {
     app: &'a Backups,
-    leader: &'a Compare,
+    job: &'a Job,
     /// The target and the backup.
     source: (&'a str, &'a str),
     item: ItemRecord,
@@ -86,7 +125,7 @@ struct Importer<'a> {
 impl Importer<'_> {
     fn change_to(&self, item: &ItemRecord) -> Result<WriteSet, ApiError> {
         Ok(WriteSet {
-            guards: vec![self.leader.clone()],
+            guards: vec![self.job.leader.clone()],
             writes: vec![encode(&item_key(item.id), item)?],
         })
     }
@@ -108,11 +147,21 @@ impl Importer<'_> {
         self.commit(self.change_to(&self.item)?).await
     }
 
-    /// The change that ends the item.
+    async fn end_as_deleted(&self) -> Result<(), ApiError> {
+        let item = ItemRecord {
+            pending: None,
+            error: Some(format!("{} was deleted", self.item.name)),
+            ..self.item.clone()
+        };
+        self.commit(self.change_to(&item)?).await
+    }
+
+    /// The change that ends the item. Its error then says what was lost.
     fn done(&self, not_restored: impl IntoIterator<Item = String>) -> Result<WriteSet, ApiError> {
+        let not_restored = Vec::from_iter(not_restored);
         let mut item = ItemRecord {
             pending: None,
-            error: None,
+            error: not_restored.first().cloned(),
             ..self.item.clone()
         };
         item.not_restored.extend(not_restored);
@@ -153,6 +202,9 @@ impl Importer<'_> {
                 ));
                 continue;
             }
+            self.job
+                .step("restoring", Some(format!("image {}", image.name)))
+                .await?;
             let mut is_damaged = false;
             let received = match repository.read_all(&backup, &file).await {
                 Ok(contents) => {
@@ -191,10 +243,12 @@ impl Importer<'_> {
         self.report(None).await?;
         let sent = async {
             for (index, file) in files.iter().enumerate() {
+                let size_bytes = source.1.file(file).map_or(0, |file| file.size_bytes);
                 let mut chunks = source.0.read(&source.1, file).await.map_err(api_error)?;
                 while let Some(chunk) = chunks.next().await {
                     let (offset, data) = chunk.map_err(api_error)?;
                     import.write(index, offset, data).await?;
+                    self.job.progress("restoring", offset, size_bytes).await;
                 }
             }
             import.commit().await
@@ -217,7 +271,7 @@ impl Importer<'_> {
         let store = self.app.store();
         let view = store.vm(project, id).await?;
         let Some(view) = view.filter(|view| view.record.value.desired != Desired::Deleted) else {
-            return self.commit(self.done(None)?).await;
+            return self.end_as_deleted().await;
         };
         let vm = &view.record.value;
         if !view.node_alive {
@@ -260,7 +314,7 @@ impl Importer<'_> {
             .await?
             .filter(|stored| !stored.value.volume.deleting)
         else {
-            return self.commit(self.done(None)?).await;
+            return self.end_as_deleted().await;
         };
         if let Some(node) = &stored.value.volume.node
             && !store

@@ -21,7 +21,6 @@ use uuid::Uuid;
 
 use crate::{Backups, precondition};
 
-pub(super) use self::import::run;
 pub use self::prepare::prepare;
 
 const KEY: &str = "/plasmavmc/v1/clusterrestore/info";

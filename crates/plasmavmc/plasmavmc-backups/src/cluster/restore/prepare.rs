@@ -11,6 +11,7 @@ use plasmavmc_client::backups::cluster::format::{FORMAT, HANDOVER_FILE, Handover
 use plasmavmc_core::{Desired, Holder, StorageClass};
 use plasmavmc_hub::transfer::Item;
 use plasmavmc_store::hold::Hold;
+use plasmavmc_store::jobs::stopping;
 use plasmavmc_store::migration::regrouped;
 use plasmavmc_store::overlay::NodeNetwork;
 use plasmavmc_store::power::DesiredState;
@@ -155,9 +156,9 @@ impl Restore<'_> {
 
     /// Ends what was running when the backup was taken, which includes that backup itself.
     async fn end_jobs(&self) -> Result<(), ApiError> {
-        for mut job in self.store.backup_jobs(None).await? {
-            job.outcome.get_or_insert_with(|| Err(INTERRUPTED.to_owned()));
-            self.write(vec![encode(&job.key(), &job)?]).await?;
+        for job in self.store.jobs(None).await?.all {
+            self.write(stopping(&job, Err(INTERRUPTED.to_owned()))?.writes)
+                .await?;
         }
         state::update(self.store, None, &|state| {
             if let Some(run) = state.active() {

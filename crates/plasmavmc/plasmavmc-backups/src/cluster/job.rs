@@ -1,149 +1,131 @@
-//! Carries out the active run, on the server that runs backup jobs. A run whose server died is started again by the next.
-
-use std::time::Duration;
+//! The job of a cluster backup or verification. Its run in the state record decides its outcome, because older servers start,
+//! cancel and carry out runs without knowing of the job.
 
 use chainfire_client::Compare;
 use hearth_backup::{BackupError, Manifest, Repository};
-use hearth_service::clock::next_tick;
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_service::tasks::chain;
 use plasmavmc_client::backups::cluster::format::Metadata;
+use plasmavmc_store::background::{BackgroundTask, Next, PassResult, Term};
+use plasmavmc_store::jobs::{CLUSTER, stopping};
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::watch::Changes;
-use tokio::time::sleep;
+use plasmavmc_vms::jobs::Job;
 
-use super::state::{self, Outcome, Run, Task};
+use super::state::{self, Outcome, Run, StateRecord, Task};
 use super::{api, restore, take};
 use crate::repositories::api_error;
 use crate::retention::{Candidate, expired, file_names};
-use crate::{Backups, describe, precondition, targets};
+use crate::{Backups, precondition, scheduler, targets};
 
-const POLL: Duration = Duration::from_secs(1);
-const RETRY: Duration = Duration::from_secs(10);
-const MAX_ATTEMPTS: u32 = 5;
+const MAX_ATTEMPTS: u32 = 6;
 /// Bounds a message in the state record.
 const MAX_MESSAGE_CHARS: usize = 4000;
 
-/// Runs until it is dropped.
-pub async fn run(app: &Backups, leader: &Compare) {
-    let backups = async {
-        let mut changes = Changes::new(app.store().client(), state::KEY);
-        loop {
-            match Box::pin(step(app, leader, &mut changes)).await {
-                // Schedules are due on full minutes, when this returns too.
-                Ok(()) => changes.wait().await,
-                Err(error) => {
-                    tracing::warn!(error = %chain(&error), "the cluster backup was interrupted; retrying");
-                    sleep(RETRY).await;
-                }
-            }
-            next_tick(POLL).await;
-        }
-    };
-    tokio::join!(backups, Box::pin(restore::run(app, leader)));
+/// Starts scheduled runs, and stops the jobs of runs that have ended.
+pub fn task(app: &Backups, term: &Term) -> BackgroundTask {
+    BackgroundTask::new(
+        "cluster backups",
+        (app.clone(), term.guard.clone()),
+        |(app, leader)| Box::pin(advance(app, leader)),
+    )
+    .on_keys(&[state::KEY])
+    .every(scheduler::PERIOD)
 }
 
-async fn step(app: &Backups, leader: &Compare, changes: &mut Changes) -> Result<(), ApiError> {
-    let mut state = state::update(app.store(), Some(leader), &|state| {
-        if app.repositories.is_drill() {
-            Ok(())
-        } else {
-            state.advance(now_ms())
-        }
+async fn advance(app: &Backups, leader: &Compare) -> PassResult {
+    let (store, is_drill) = (app.store(), app.repositories.is_drill());
+    let state = state::update(store, Some(leader), &|state| {
+        if is_drill { Ok(()) } else { state.advance(now_ms()) }
     })
     .await?;
-    let Some(run) = state.active().cloned() else {
-        return Ok(());
-    };
-    changes.suspend();
-    let attempt = Attempt { app, leader, run };
-    attempt.update(&|run| run.attempts += 1).await?;
-    let result = tokio::select! {
-        result = Box::pin(attempt.execute()) => result,
-        () = attempt.cancelled() => return Ok(()),
-    };
-    let limited = |text: String| format!("{text:.MAX_MESSAGE_CHARS$}");
-    let outcome = match result {
-        Ok(omitted) if omitted.is_empty() => Outcome::Succeeded,
-        Ok(omitted) => Outcome::Partial(limited(format!("the backup omits {}", omitted.join("; ")))),
-        // Garbage collection holds the lock, for however long it takes.
-        Err(error) if error.kind == ErrorKind::Conflict => {
-            attempt
-                .update(&|run| run.attempts = run.attempts.saturating_sub(1))
-                .await?;
-            return Err(error);
+    for job in store.jobs(Some(CLUSTER)).await?.all {
+        if let (None, Some(outcome)) = (&job.value.outcome, state.outcome_of(job.value.id))
+            && !store.commit("stopping a job", stopping(&job, outcome)?).await?
+        {
+            return Ok(Next::Again);
         }
-        Err(error) if error.kind == ErrorKind::Unavailable && attempt.run.attempts + 1 < MAX_ATTEMPTS => {
-            attempt.step(&format!("retrying: {}", error.message)).await?;
-            return Err(error);
-        }
-        Err(error) => Outcome::Failed(limited(describe(&error))),
-    };
-    attempt.finish(outcome).await
+    }
+    Ok(Next::Idle)
+}
+
+#[hearth_service::boxed]
+pub async fn run(app: &Backups, job: &Job) -> Result<String, ApiError> {
+    let (mut state, id) = (state::load(app.store()).await?.value, job.record.id);
+    if let Some(run) = state.active().filter(|run| run.id == id).cloned() {
+        let attempt = Attempt { app, job, run };
+        let outcome = match attempt.execute().await {
+            Ok(omitted) if omitted.is_empty() => Outcome::Succeeded,
+            Ok(omitted) => Outcome::Partial(format!(
+                "the backup omits {:.MAX_MESSAGE_CHARS$}",
+                omitted.join("; ")
+            )),
+            Err(error) if error.kind == ErrorKind::Unavailable => {
+                return attempt
+                    .step(&format!("retrying: {}", error.message))
+                    .await
+                    .and(Err(error));
+            }
+            Err(error) => return Err(error),
+        };
+        state = finish(job, outcome).await?;
+    }
+    state
+        .outcome_of(id)
+        .unwrap_or_else(|| Err("its result has expired".to_owned()))
+        .map_err(precondition)
+}
+
+async fn finish(job: &Job, outcome: Outcome) -> Result<StateRecord, ApiError> {
+    state::update(job.store(), Some(&job.leader), &|state| {
+        state.finish(job.record.id, outcome.clone());
+        Ok(())
+    })
+    .await
+}
+
+#[hearth_service::boxed]
+pub async fn clean_up(
+    app: &Backups,
+    job: &Job,
+    outcome: &mut Result<String, String>,
+) -> Result<(), ApiError> {
+    let failed = |why| Outcome::Failed(format!("{why:.MAX_MESSAGE_CHARS$}"));
+    let state = finish(job, outcome.clone().map_or_else(failed, |_| Outcome::Succeeded)).await?;
+    if let Some(recorded) = state.outcome_of(job.record.id) {
+        *outcome = recorded;
+    }
+    let run = state
+        .runs
+        .iter()
+        .find(|run| run.id == job.record.id && matches!(run.task, Task::Backup { .. }));
+    if let Some(run) = run.filter(|_| outcome.is_err() || job.record.attempts > 1) {
+        app.store()
+            .note_garbage(&run.target, &app.repositories.cluster_namespace().await?)
+            .await?;
+    }
+    Ok(())
 }
 
 pub(super) struct Attempt<'a> {
     pub(super) app: &'a Backups,
-    leader: &'a Compare,
+    job: &'a Job,
     pub(super) run: Run,
 }
 
 impl Attempt<'_> {
-    async fn update(&self, change: &(dyn Fn(&mut Run) + Sync)) -> Result<(), ApiError> {
-        state::update(self.app.store(), Some(self.leader), &|state| {
-            if let Some(run) = state.active().filter(|run| run.id == self.run.id) {
-                change(run);
-            }
-            Ok(())
-        })
-        .await
-        .map(drop)
-    }
-
     pub(super) async fn step(&self, name: &str) -> Result<(), ApiError> {
-        self.update(&|run| name.clone_into(&mut run.step)).await
-    }
-
-    async fn cancelled(&self) {
-        loop {
-            sleep(POLL).await;
-            if let Ok(mut state) = state::load(self.app.store()).await
-                && state.value.active().is_none_or(|run| run.id != self.run.id)
-            {
-                return;
+        state::update(self.app.store(), Some(&self.job.leader), &|state| {
+            if let Some(run) = state.active().filter(|run| run.id == self.run.id) {
+                (run.step, run.attempts) = (name.to_owned(), self.job.record.attempts);
             }
-        }
-    }
-
-    async fn finish(&self, outcome: Outcome) -> Result<(), ApiError> {
-        let store = self.app.store();
-        let is_backup = matches!(self.run.task, Task::Backup { .. });
-        if is_backup && (self.run.attempts > 0 || matches!(outcome, Outcome::Failed(_))) {
-            store
-                .note_garbage(
-                    &self.run.target,
-                    &self.app.repositories.cluster_namespace().await?,
-                )
-                .await?;
-        }
-        let backup = self.run.backup_id();
-        match &outcome {
-            Outcome::Succeeded => tracing::info!(backup, "cluster backup run succeeded"),
-            Outcome::Partial(error) | Outcome::Failed(error) => {
-                tracing::error!(backup, error, "cluster backup run failed")
-            }
-        }
-        state::update(store, Some(self.leader), &|state| {
-            state.finish(self.run.id, outcome.clone());
             Ok(())
         })
-        .await
-        .map(drop)
+        .await?;
+        self.job.step(name, None).await
     }
 
     /// Returns what a new backup omits.
     async fn execute(&self) -> Result<Vec<String>, ApiError> {
-        if self.run.attempts >= MAX_ATTEMPTS {
+        if self.job.record.attempts > MAX_ATTEMPTS {
             return Err(precondition("the run was interrupted too often").hint("see PlasmaVMC's log"));
         }
         let repositories = &self.app.repositories;

@@ -1,0 +1,93 @@
+//! The list of all background tasks, and which code runs each kind of job.
+
+use futures::future::BoxFuture;
+use hearth_service::error::ApiError;
+use plasmavmc_backups::jobs::attempt::Job as BackupJob;
+use plasmavmc_backups::{Backups, cluster};
+use plasmavmc_hub::edge::placement;
+use plasmavmc_hub::image_replication::ImageReplicator;
+use plasmavmc_store::background::{BackgroundTask, Term};
+use plasmavmc_store::jobs::{Outcome, Task};
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_vms::jobs::runner::{self, Executor};
+use plasmavmc_vms::jobs::{Job, Success, precondition};
+use plasmavmc_vms::{drain, failover, image_create, image_download, reconcile};
+
+pub(crate) fn spawn(app: &Backups, images: &ImageReplicator) {
+    let (client, hub, leader) = (app.store().client(), app.hub(), app.clone());
+    let mut all = vec![
+        BackgroundTask::election(
+            client,
+            app.tasks(),
+            images.address,
+            Box::new(move |term| leader_tasks(&leader, term)),
+        ),
+        BackgroundTask::cache("node cache", client, Box::new(app.nodes().clone())),
+        BackgroundTask::cache("firewall cache", client, Box::new(hub.firewall().clone())),
+        BackgroundTask::cache("external address cache", client, Box::new(hub.edge().clone())),
+        BackgroundTask::cache("host network cache", client, hub.host_networks().updater()),
+        hub.firewall().announcer(),
+    ];
+    all.extend(images.background_tasks(app.tasks()));
+    all.extend(plasmavmc_backups::background_tasks(app, images.address));
+    for task in all {
+        task.spawn(client, app.tasks());
+    }
+}
+
+fn leader_tasks(app: &Backups, term: &Term) -> Vec<BackgroundTask> {
+    let mut all = vec![
+        runner::task(app, term, Box::new(Dispatch(app.clone()))),
+        reconcile::task(app, term),
+        failover::task(app.store(), app.nodes(), term),
+        drain::task(app, term),
+        placement::task(app.store(), app.hub().edge(), app.nodes(), term),
+    ];
+    all.extend(plasmavmc_backups::leader_tasks(app, term));
+    all
+}
+
+struct Dispatch(Backups);
+
+impl Executor for Dispatch {
+    fn attempt<'a>(&'a self, job: &'a Job) -> BoxFuture<'a, Result<Option<Success>, ApiError>> {
+        Box::pin(async move {
+            let result = match &job.record.task {
+                Task::Backup(_) | Task::Verify | Task::Restore(_) => {
+                    return BackupJob::new(&self.0, job)?.attempt().await.map(Some);
+                }
+                Task::CreateImage { request, key } => image_create::run(job, request, key).await?,
+                Task::DownloadImage { request, key } => image_download::run(job, request, key).await?,
+                Task::Drain { node } => drain::run(job, node).await?,
+                Task::ClusterBackup { .. } => cluster::job::run(&self.0, job).await?,
+                Task::ClusterRestore { item } => cluster::restore::import::run(&self.0, job, *item).await?,
+                Task::Request { .. } | Task::Transfer(_) => {
+                    return Err(precondition("only its request can carry this job out"));
+                }
+            };
+            Ok(Some((result, WriteSet::default())))
+        })
+    }
+
+    fn clean_up<'a>(
+        &'a self,
+        job: &'a Job,
+        outcome: &'a mut Outcome,
+    ) -> BoxFuture<'a, Result<WriteSet, ApiError>> {
+        Box::pin(async move {
+            match (&job.record.task, outcome) {
+                (Task::Backup(_) | Task::Restore(_), outcome) => {
+                    return BackupJob::new(&self.0, job)?.clean_up(outcome).await;
+                }
+                (Task::ClusterBackup { .. }, outcome) => {
+                    cluster::job::clean_up(&self.0, job, outcome).await?
+                }
+                (Task::DownloadImage { request, .. }, Err(error)) => {
+                    image_download::hide_urls(request, error)
+                }
+                _ => {}
+            }
+            Ok(WriteSet::default())
+        })
+    }
+}

@@ -1,0 +1,143 @@
+//! The election of the one server that runs the leader's tasks.
+//!
+//! Older servers hold two other elections. The leader takes their keys as [`Lock`]s, under the lease of its own key, so work that
+//! older servers also do never runs twice, and work that they do not know never waits for them.
+
+use std::net::SocketAddr;
+
+use chainfire_client::{Client, Compare, Error, Lease};
+use futures::future::join_all;
+use hearth_service::tasks::Tasks;
+use tokio::sync::watch;
+
+use super::{BackgroundTask, Next, PassResult};
+use crate::while_doing;
+
+const KEY: &str = "/plasmavmc/v1/leadership";
+/// Seconds after which a silent leader is replaced.
+const LEASE_S: i64 = 10;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lock {
+    Reconciler,
+    Backups,
+}
+
+impl Lock {
+    const fn key(self) -> &'static str {
+        match self {
+            Self::Reconciler => "/plasmavmc/v1/leader",
+            Self::Backups => "/plasmavmc/v1/backupleader",
+        }
+    }
+}
+
+/// This server's time as the leader.
+#[derive(Clone, Debug)]
+pub struct Term {
+    /// Belongs in each of the leader's transactions.
+    pub guard: Compare,
+    /// The locks that it has so far.
+    pub locks: watch::Receiver<Vec<Lock>>,
+}
+
+type LeaderTasks = Box<dyn Fn(&Term) -> Vec<BackgroundTask> + Send + Sync>;
+
+struct Candidate {
+    client: Client,
+    tasks: Tasks,
+    address: String,
+    leader_tasks: LeaderTasks,
+    /// The lease of the last campaign, which is renewed until it is revoked.
+    lease: Option<i64>,
+}
+
+impl BackgroundTask {
+    /// Campaigns as the server at `address`. Each term runs new `leader_tasks`, which are dropped when it ends.
+    pub fn election(client: &Client, tasks: &Tasks, address: SocketAddr, leader_tasks: LeaderTasks) -> Self {
+        let candidate = Candidate {
+            client: client.clone(),
+            tasks: tasks.clone(),
+            address: address.to_string(),
+            leader_tasks,
+            lease: None,
+        };
+        Self::new("election", candidate, |candidate| Box::pin(candidate.campaign()))
+    }
+}
+
+impl Candidate {
+    async fn campaign(&mut self) -> PassResult {
+        let lease = self
+            .replace_lease()
+            .await
+            .map_err(while_doing("taking a lease"))?;
+        let mut alive = lease.keep_alive_in(&self.tasks);
+        tokio::select! {
+            ended = self.lead(&lease) => ended.map_err(while_doing("leading"))?,
+            () = alive.lost() => {}
+        }
+        Ok(Next::Again)
+    }
+
+    /// A leader with this server's address is dead, because this process has its port. Nobody need wait for its lease.
+    async fn replace_lease(&mut self) -> Result<Lease, Error> {
+        let mut stale = Vec::from_iter(self.lease);
+        for key in [KEY, Lock::Backups.key()] {
+            let holder = self.client.get(key).await?;
+            stale.extend(
+                holder
+                    .filter(|holder| holder.value == self.address)
+                    .map(|holder| holder.lease),
+            );
+        }
+        for lease in stale {
+            match self.client.lease_revoke(lease).await {
+                Err(Error::LeaseNotFound) => {}
+                revoked => revoked?,
+            }
+        }
+        let lease = self.client.lease_grant(LEASE_S).await?;
+        self.lease = Some(lease.id());
+        Ok(lease)
+    }
+
+    async fn lead(&self, lease: &Lease) -> Result<(), Error> {
+        let leadership = self.client.election(KEY).campaign(lease, &self.address).await?;
+        tracing::info!(token = leadership.token(), "this server is the leader");
+        let (held, locks) = watch::channel(Vec::new());
+        let term = Term {
+            guard: leadership.guard(),
+            locks,
+        };
+        let mut running = Vec::new();
+        for task in (self.leader_tasks)(&term) {
+            let (needed, mut locks) = (task.lock, term.locks.clone());
+            running.push(async move {
+                if locks
+                    .wait_for(|held| needed.is_none_or(|lock| held.contains(&lock)))
+                    .await
+                    .is_ok()
+                {
+                    task.drive(&self.client).await;
+                }
+            });
+        }
+        tokio::select! {
+            lost = leadership.lost() => lost,
+            lost = self.hold(Lock::Reconciler, lease, &held) => lost,
+            lost = self.hold(Lock::Backups, lease, &held) => lost,
+            _ = join_all(running) => Ok(()),
+        }
+    }
+
+    async fn hold(&self, lock: Lock, lease: &Lease, held: &watch::Sender<Vec<Lock>>) -> Result<(), Error> {
+        let won = self
+            .client
+            .election(lock.key())
+            .campaign(lease, &self.address)
+            .await?;
+        held.send_modify(|held| held.push(lock));
+        won.lost().await
+    }
+}

@@ -1,0 +1,191 @@
+//! The driver of all background tasks.
+//!
+//! A task is one pass that can be repeated and dropped at any point. The driver runs it at the start and whenever one of its
+//! triggers fires, never twice at once. It logs a failed pass and repeats it with back-off.
+
+mod cache;
+mod election;
+
+use std::future::pending;
+use std::time::Duration;
+
+use chainfire_client::{Client, ListWatchUpdate};
+use futures::future::{BoxFuture, join_all};
+use futures::stream::{BoxStream, StreamExt, select_all, unfold};
+use hearth_service::clock::next_tick;
+use hearth_service::error::ApiError;
+use hearth_service::tasks::{Kind, Tasks, chain};
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+
+pub use self::cache::Cache;
+pub use self::election::{Lock, Term};
+
+/// The period of a task that must not depend on a watch alone, which can stall without an error.
+pub const SAFETY_NET: Duration = Duration::from_secs(30);
+const MIN_BACKOFF: Duration = Duration::from_millis(500);
+const DEFAULT_MAX_BACKOFF: Duration = Duration::from_secs(2);
+/// The shortest and the longest wait of [`Next::OnChange`].
+const CHANGE_WAIT: (Duration, Duration) = (Duration::from_millis(25), Duration::from_secs(2));
+
+/// When the next pass is due.
+#[derive(Clone, Copy, Debug)]
+pub enum Next {
+    /// When a trigger fires.
+    Idle,
+    /// As soon as [`BackgroundTask::at_most_every`] allows.
+    Again,
+    /// Also when keys below the prefix change after the revision.
+    OnChange(&'static str, i64),
+}
+
+pub type PassResult = Result<Next, ApiError>;
+type PassFn<S> = fn(&mut S) -> BoxFuture<'_, PassResult>;
+
+trait Pass: Send {
+    fn run(&mut self) -> BoxFuture<'_, PassResult>;
+}
+
+impl<S: Send> Pass for (S, PassFn<S>) {
+    fn run(&mut self) -> BoxFuture<'_, PassResult> {
+        (self.1)(&mut self.0)
+    }
+}
+
+#[must_use]
+pub struct BackgroundTask {
+    name: &'static str,
+    pass: Box<dyn Pass>,
+    prefixes: Vec<&'static str>,
+    signals: Vec<BoxStream<'static, ()>>,
+    period: Option<Duration>,
+    pace: Option<Duration>,
+    max_backoff: Duration,
+    lock: Option<Lock>,
+}
+
+impl BackgroundTask {
+    pub fn new<S: Send + 'static>(name: &'static str, state: S, pass: PassFn<S>) -> Self {
+        Self {
+            name,
+            pass: Box::new((state, pass)),
+            prefixes: Vec::new(),
+            signals: Vec::new(),
+            period: None,
+            pace: None,
+            max_backoff: DEFAULT_MAX_BACKOFF,
+            lock: None,
+        }
+    }
+
+    pub fn on_keys(mut self, prefixes: &[&'static str]) -> Self {
+        self.prefixes.extend(prefixes);
+        self
+    }
+
+    pub fn on_signal<T: Send + Sync + 'static>(mut self, signal: watch::Receiver<T>) -> Self {
+        let changes = unfold(signal, |mut signal| async move {
+            signal.changed().await.ok().map(|()| ((), signal))
+        });
+        self.signals.push(changes.boxed());
+        self
+    }
+
+    /// Triggers on the wall clock's multiples of `period`.
+    pub const fn every(mut self, period: Duration) -> Self {
+        self.period = Some(period);
+        self
+    }
+
+    pub const fn at_most_every(mut self, pace: Duration) -> Self {
+        self.pace = Some(pace);
+        self
+    }
+
+    pub const fn max_backoff(mut self, limit: Duration) -> Self {
+        self.max_backoff = limit;
+        self
+    }
+
+    /// Makes one of the leader's tasks wait until no older server does the same work.
+    pub const fn needs(mut self, lock: Lock) -> Self {
+        self.lock = Some(lock);
+        self
+    }
+
+    /// Runs it until the server stops.
+    pub fn spawn(self, client: &Client, tasks: &Tasks) {
+        let (client, server) = (client.clone(), tasks.clone());
+        tasks.spawn(self.name, Kind::Background, async move {
+            tokio::select! {
+                () = self.drive(&client) => {}
+                () = server.stopping() => {}
+            }
+            Ok(())
+        });
+    }
+
+    /// Never returns. Triggers are collected during a pass too, so none is lost and no events pile up.
+    async fn drive(mut self, client: &Client) {
+        let triggered = Notify::new();
+        let mut watches = Vec::new();
+        for prefix in &self.prefixes {
+            watches.push(notify_of_keys(client, prefix, &triggered));
+        }
+        let mut signals = select_all(std::mem::take(&mut self.signals));
+        let signals = async {
+            while signals.next().await.is_some() {
+                triggered.notify_one();
+            }
+        };
+        tokio::join!(join_all(watches), signals, self.repeat(client, &triggered));
+    }
+
+    async fn repeat(&mut self, client: &Client, triggered: &Notify) {
+        let mut backoff = MIN_BACKOFF;
+        loop {
+            match self.pass.run().await {
+                Ok(next) => {
+                    backoff = MIN_BACKOFF;
+                    tokio::select! {
+                        () = triggered.notified() => {}
+                        () = due(client, next, self.period) => {}
+                    }
+                    if let Some(pace) = self.pace {
+                        next_tick(pace).await;
+                    }
+                }
+                Err(error) => {
+                    tracing::warn!(task = self.name, error = %chain(&error), "a background task failed; retrying");
+                    sleep(MIN_BACKOFF).await;
+                    let _elapsed = timeout(backoff.saturating_sub(MIN_BACKOFF), triggered.notified()).await;
+                    backoff = self.max_backoff.min(2 * backoff);
+                }
+            }
+        }
+    }
+}
+
+async fn due(client: &Client, next: Next, period: Option<Duration>) {
+    match (next, period) {
+        (Next::Again, _) => {}
+        (Next::Idle, Some(period)) => next_tick(period).await,
+        (Next::Idle, None) => pending().await,
+        (Next::OnChange(prefix, revision), _) => {
+            sleep(CHANGE_WAIT.0).await;
+            let _changed = timeout(CHANGE_WAIT.1, client.watch(prefix, revision + 1).next()).await;
+        }
+    }
+}
+
+/// A new watch begins with a listing, which counts as a change, so nothing is missed while there is no watch.
+async fn notify_of_keys(client: &Client, prefix: &'static str, triggered: &Notify) {
+    let mut updates = client.list_watch(prefix);
+    loop {
+        match updates.next().await {
+            Ok(ListWatchUpdate::Events { events, .. }) if events.is_empty() => {}
+            Ok(_) => triggered.notify_one(),
+            Err(_) => sleep(MIN_BACKOFF).await,
+        }
+    }
+}

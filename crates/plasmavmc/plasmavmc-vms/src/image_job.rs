@@ -1,0 +1,61 @@
+//! What the jobs that make an image share. The job stores the image as the response to an idempotency key, and its request waits
+//! for that.
+
+use chainfire_client::Retry;
+use hearth_service::error::{ApiError, ErrorKind};
+use plasmavmc_client::images::{ImageName, ProjectImage};
+use plasmavmc_store::Store;
+use plasmavmc_store::jobs::{JobRecord, Task};
+use uuid::Uuid;
+
+use crate::idempotency::{IdempotencyKey, Once};
+use crate::jobs::{MAX_JOBS, contended, size_text, wait};
+use crate::vm::invalid;
+
+/// The client's key, or a new one.
+pub(crate) fn key(key: &IdempotencyKey) -> String {
+    key.as_deref()
+        .map_or_else(|| Uuid::now_v7().to_string(), str::to_owned)
+}
+
+pub(crate) fn parse_name(name: &str) -> Result<ImageName, ApiError> {
+    name.parse().map_err(|error| invalid(format!("{error}")))
+}
+
+pub(crate) fn result(image: &ProjectImage) -> String {
+    format!("stored image `{}` ({})", image.name, size_text(image.size_bytes))
+}
+
+/// Queues the job, or joins the one of the same request and key, and waits for its image.
+pub(crate) async fn submit(
+    store: &Store,
+    once: &Once<'_>,
+    job: &JobRecord,
+    name: &ImageName,
+) -> Result<ProjectImage, ApiError> {
+    let makes_image =
+        |job: &&JobRecord| matches!(job.task, Task::CreateImage { .. } | Task::DownloadImage { .. });
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
+        let jobs = store.jobs(Some(job.project_id)).await?;
+        let same = jobs.records().find(|other| other.task == job.task);
+        if same.is_none() {
+            if jobs.records().filter(makes_image).count() >= MAX_JOBS {
+                let message = format!(
+                    "project `{}` already has {MAX_JOBS} unfinished image jobs",
+                    job.project
+                );
+                return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
+                    .hint("wait for them; `hearth op list` shows them"));
+            }
+            let mut change = job.queue(name.label())?;
+            change.guards.extend(jobs.guards.clone());
+            if !store.commit("queueing an image job", change).await? {
+                continue;
+            }
+        }
+        wait(store, same.unwrap_or(job), jobs.revision, |_| false).await?;
+        return once.earlier().await?.ok_or_else(contended);
+    }
+    Err(contended())
+}
