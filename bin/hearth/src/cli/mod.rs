@@ -148,7 +148,7 @@ pub(crate) enum Command {
     /// Manage virtual machines
     #[command(subcommand)]
     Vm(Vm),
-    /// Inspect VM operations
+    /// Inspect and cancel operations
     #[command(subcommand, visible_alias = "operation")]
     Op(Op),
     /// Stream the project's VM events

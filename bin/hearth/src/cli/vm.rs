@@ -160,6 +160,15 @@ pub(crate) enum Op {
         /// Only those of this VM
         #[arg(long)]
         vm: Option<String>,
+        /// List those of the cluster: drains, uploads of public images, cluster backups and restores
+        #[arg(long, conflicts_with = "vm")]
+        cluster: bool,
+    },
+    /// Cancel a queued request, migration, backup, restore, image job, transfer or drain
+    Cancel {
+        id: String,
+        #[command(flatten)]
+        wait: Wait,
     },
     /// Show an operation and its steps
     Show { id: String },

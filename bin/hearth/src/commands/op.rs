@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use hearth_types::{ErrorKind, Name};
-use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::types::{Operation, OperationState};
+use plasmavmc_client::{ClientError, PlasmaClient};
 
 use super::Env;
 use crate::cli::Op as Command;
@@ -44,12 +44,26 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
     let project = env.context.project(env.global.project.as_ref())?;
     match command {
-        Command::List { vm } => {
+        Command::List { cluster: true, .. } => env.out.list(&client.cluster_operations(LIST_LIMIT).await?),
+        Command::List { vm, .. } => {
             let mut all = client.all_operations(&project, LIST_LIMIT).await?;
             all.retain(|one| vm.as_ref().is_none_or(|vm| one.vm.as_str() == vm));
             env.out.list(&all)
         }
-        Command::Show { id } => show(env, &client.get_operation(&project, &id).await?),
+        Command::Show { id } => show(env, &find(&client, &project, &id).await?.1),
+        Command::Cancel { id, wait } => {
+            let (owner, _) = find(&client, &project, &id).await?;
+            let mut operation = client.cancel_operation(owner, &id).await?;
+            let (begin, limit) = (Instant::now(), Duration::from_secs(wait.timeout));
+            while wait.wait && operation.ended_at.is_none() {
+                if begin.elapsed() >= limit {
+                    return Err(timed_out(&id, limit));
+                }
+                tokio::time::sleep(LOOK).await;
+                operation = find(&client, &project, &id).await?.1;
+            }
+            show(env, &operation)
+        }
         Command::Wait { id, timeout } => {
             let mut progress = Progress::new();
             let limit = Duration::from_secs(timeout);
@@ -57,6 +71,20 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             drop(progress);
             show(env, &ended?)
         }
+    }
+}
+
+/// An operation with its project, or else one of the cluster.
+async fn find<'a>(
+    client: &PlasmaClient,
+    project: &'a Name,
+    id: &str,
+) -> Result<(Option<&'a Name>, Operation), ClientError> {
+    match client.get_operation(project, id).await {
+        Err(error) if error.kind() == Some(ErrorKind::NotFound) => {
+            Ok((None, client.get_cluster_operation(id).await.or(Err(error))?))
+        }
+        found => Ok((Some(project), found?)),
     }
 }
 
@@ -102,12 +130,15 @@ pub(crate) async fn wait(
     let begin = Instant::now();
     let mut trouble_since = None;
     while begin.elapsed() < limit {
-        match client.get_operation(project, id).await {
+        match find(client, project, id).await.map(|(_, operation)| operation) {
             Ok(operation) if operation.state == OperationState::Done => return Ok(operation),
             Ok(operation) => {
                 let (kind, vm) = (&operation.kind, &operation.vm);
                 let what = match &operation.volume {
                     Some(volume) => format!("volume `{volume}`"),
+                    None if kind.ends_with("_image") => format!("image `{vm}`"),
+                    None if kind == "drain" => format!("node `{vm}`"),
+                    None if kind.starts_with("cluster_") => "cluster".to_owned(),
                     None => format!("VM `{vm}`"),
                 };
                 let (look, give_up) = match &operation.volume {
@@ -125,7 +156,7 @@ pub(crate) async fn wait(
                     return Err(fail(
                         ErrorKind::FailedPrecondition,
                         format!("`{kind}` of the {what} failed: {why}"),
-                        format!("`hearth op show {id}` shows the steps, {look} the current state"),
+                        format!("`hearth op show {id}` shows its steps and its result"),
                     ));
                 }
                 let step = operation.steps.last().map_or("", |step| step.name.as_str());
@@ -153,9 +184,13 @@ pub(crate) async fn wait(
         }
         tokio::time::sleep(LOOK).await;
     }
-    Err(fail(
+    Err(timed_out(id, limit))
+}
+
+fn timed_out(id: &str, limit: Duration) -> anyhow::Error {
+    fail(
         ErrorKind::DeadlineExceeded,
         format!("the operation {id} did not finish within {} s", limit.as_secs()),
         format!("it is still running; resume waiting with `hearth op wait {id}`"),
-    ))
+    )
 }

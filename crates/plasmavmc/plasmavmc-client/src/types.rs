@@ -431,12 +431,13 @@ pub struct Operation {
     /// Identifier; identifiers sort by creation time.
     pub id: String,
     /// `create`, `start`, `stop`, `delete`, `pause`, `resume`, `reset` or `migrate` for a VM; `create_volume`,
-    /// `attach_volume`, `detach_volume`, `resize_volume` or `delete_volume` for a volume.
+    /// `attach_volume`, `detach_volume`, `resize_volume` or `delete_volume` for a volume; or a job such as `backup`,
+    /// `create_image`, `upload_volume` or `drain`. More kinds may be added.
     pub kind: String,
-    /// Name of the project.
+    /// Name of the project; `cluster` for an operation of the cluster.
     #[schema(value_type = String)]
     pub project: Name,
-    /// Name of the VM, or of the volume if no VM is involved.
+    /// Name of the VM, or else of the volume, image, node or backup target that it works on.
     #[schema(value_type = String)]
     pub vm: Name,
     /// Identifier of the VM.

@@ -43,11 +43,6 @@ impl ImageRecord {
 impl Store {
     /// All images, public or not, by name; private ones before a public one of the same name.
     pub async fn images(&self) -> Result<Vec<Stored<ImageRecord>>, StoreError> {
-        Ok(self.images_at().await?.0)
-    }
-
-    /// The same, and the revision that they were read at.
-    pub async fn images_at(&self) -> Result<(Vec<Stored<ImageRecord>>, i64), StoreError> {
         let listing = self
             .client()
             .list(keys::ALL_IMAGES)
@@ -59,7 +54,7 @@ impl Store {
             .map(decode::<ImageRecord>)
             .collect::<Result<Vec<_>, StoreError>>()?;
         images.sort_by_cached_key(|image| (image.value.name.clone(), image.value.project.is_none()));
-        Ok((images, listing.revision))
+        Ok(images)
     }
 
     /// The image of that name in a project, or with `None` among the public ones.

@@ -427,6 +427,7 @@ impl Cluster {
             "/sessions/",
             "/servers/",
             "/leader",
+            "/backupleader",
             "/requests/",
             "/operations/",
             "/changes/",

@@ -62,7 +62,7 @@ impl World {
     async fn backup(&self) -> Vec<KeyValue> {
         let all = self.cluster.store.list("/plasmavmc/").await.unwrap().kvs;
         let of_servers = |kv: &KeyValue| {
-            ["/leader", "/servers/"]
+            ["/leader", "/backupleader", "/servers/"]
                 .iter()
                 .any(|part| kv.key_text().contains(part))
         };

@@ -2,7 +2,7 @@
 
 use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
-use iam_client::{ACTIONS, OpContext, ResourceRef};
+use iam_client::{OpContext, ResourceRef, Role};
 use plasmavmc_client::types::Operation;
 use plasmavmc_store::Store;
 use plasmavmc_store::jobs::{CLUSTER, Task, stopping};
@@ -49,7 +49,7 @@ async fn try_cancel(store: &Store, ctx: &OpContext, operation: &OperationRecord)
     let reason = format!("cancelled by {}", ctx.actor().name());
     if let Some(job) = store.job_of(operation).await? {
         let permission = job.value.kind_and_permission().1;
-        let action = ACTIONS.iter().find(|action| action.name == permission);
+        let action = Role::Admin.actions().find(|action| action.name == permission);
         let action = action.ok_or_else(|| {
             precondition(format!("this server does not know the permission `{permission}`"))
                 .hint("upgrade it")
