@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use plasmavmc_hypervisor::{BackupSpec, DiskId};
+use plasmavmc_hypervisor::DiskId;
 use tokio::sync::oneshot;
 
 /// A request to a VM's task, with the channel for its reply.
@@ -19,11 +19,6 @@ pub(crate) enum Command {
         source: DiskId,
         to: PathBuf,
         done: oneshot::Sender<Result<bool, String>>,
-    },
-    /// Start a backup or poll it. Replies with the file once it is complete.
-    Backup {
-        spec: BackupSpec,
-        done: oneshot::Sender<Result<Option<std::fs::File>, String>>,
     },
     /// Lend the disks to an export or import.
     Lease(crate::transfer::LeaseCommand),

@@ -42,8 +42,6 @@ pub(crate) struct Node {
     pub(crate) history: crate::usage::History,
     /// The node's certificate.
     pub(crate) identity: Option<Identity>,
-    /// Serializes backups: each needs local disk space until it has been downloaded.
-    pub(crate) backups: tokio::sync::Mutex<()>,
 }
 
 /// The components that are opened at startup.
@@ -93,7 +91,6 @@ impl Node {
             network,
             observations: Observations::new(),
             tasks,
-            backups: tokio::sync::Mutex::default(),
             guests: crate::guest::Guests::default(),
             vms: VmTable::new(journal, entries),
             blocked_merges: Default::default(),

@@ -1,11 +1,11 @@
-//! What goes the way of a serial console and is none: a guest's screen, and backups of its disks.
+//! VNC and backup streams, carried over the console channel.
 
 use std::time::Duration;
 
+use hearth_service::tasks::chain;
 use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
 use plasmavmc_client::agent::open_console::Tunnel;
 use plasmavmc_client::agent::{Backup, ConsoleChunk, OpenConsole};
-use plasmavmc_hypervisor::{BackupSpec, DiskId};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -13,17 +13,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use crate::command::Command;
 use crate::node::Node;
+use crate::transfer::export_to_file;
 
 /// Bytes in one chunk, and chunks that wait for the hub.
 const PIECE: usize = 64 << 10;
 const QUEUE: usize = 16;
 /// So long may the other side take nothing.
 const SILENCE: Duration = Duration::from_secs(120);
-/// How often a backup is looked at, and how long making it may take.
-const LOOK: Duration = Duration::from_millis(200);
-const BACKUP_LIMIT: Duration = Duration::from_secs(12 * 3600);
 
 /// The way to the hub.
 struct Out<'a>(mpsc::Sender<ConsoleChunk>, &'a str);
@@ -70,7 +67,7 @@ pub(crate) async fn serve(
         .into_inner();
     let outcome = match tunnel {
         Tunnel::Screen(_) => screen(node, &open.vm_id, &out, &mut inbound).await,
-        Tunnel::Backup(wanted) => back_up(node, &open.vm_id, wanted, &out).await,
+        Tunnel::Backup(wanted) => back_up(node, open, wanted, &out, &mut inbound).await,
     };
     if let Err(why) = outcome {
         out.send(Vec::new(), why).await?;
@@ -102,38 +99,17 @@ async fn screen(
     }
 }
 
-async fn back_up(node: &Node, vm_id: &str, wanted: &Backup, out: &Out<'_>) -> Result<(), String> {
-    let given = |text: &String| (!text.is_empty()).then(|| text.clone());
-    let spec = BackupSpec {
-        volume: given(&wanted.volume_id)
-            .map(DiskId::try_from)
-            .transpose()
-            .map_err(|e| e.to_string())?,
-        name: wanted.name.clone(),
-        since: given(&wanted.since),
+async fn back_up(
+    node: &Node,
+    open: &OpenConsole,
+    wanted: &Backup,
+    out: &Out<'_>,
+    inbound: &mut Streaming<ConsoleChunk>,
+) -> Result<(), String> {
+    let file = tokio::select! {
+        file = Box::pin(export_to_file(node, open, wanted)) => file.map_err(|error| chain(&error))?,
+        () = drain(inbound, tokio::io::sink()) => return Ok(()),
     };
-    let _turn = node
-        .backups
-        .try_lock()
-        .map_err(|_| "its node is busy with another backup; try again")?;
-    let made = async {
-        loop {
-            if let Some(file) = node
-                .vms
-                .ask(vm_id, |done| Command::Backup {
-                    spec: spec.clone(),
-                    done,
-                })
-                .await?
-            {
-                return Ok::<_, String>(file);
-            }
-            tokio::time::sleep(LOOK).await;
-        }
-    };
-    let file = timeout(BACKUP_LIMIT, made)
-        .await
-        .map_err(|_| "the backup timed out")??;
     let length = file.metadata().map_err(|e| e.to_string())?.len();
     out.send(length.to_be_bytes().into(), String::new()).await?;
     out.pour(tokio::fs::File::from_std(file)).await

@@ -711,14 +711,6 @@ impl VmTask {
                     other => drop(done.send(other)),
                 }
             }
-            Command::Backup { spec, done } => {
-                let result = match self.machine.as_mut() {
-                    Some(machine) => machine.back_up(&spec).await.map_err(|e| chain(&e)),
-                    None => Err("the VM is not running".to_owned()),
-                };
-                // The requester may have gone away.
-                let _ = done.send(result);
-            }
             Command::Lease(command) => Box::pin(self.handle_lease(command)).await,
             Command::Reset { epoch, done } => {
                 let result = match self.machine.as_mut() {

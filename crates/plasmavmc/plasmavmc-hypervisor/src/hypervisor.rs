@@ -73,17 +73,6 @@ impl RunState {
     }
 }
 
-/// A backup. Names are those of files: 1 to 200 letters, digits, `-` and `.`, never used twice.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BackupSpec {
-    /// The volume; none: the disk that the guest boots from.
-    pub volume: Option<DiskId>,
-    /// Its name.
-    pub name: String,
-    /// That of the one before. Where the changes since then are known, the file holds only these and names it as its backing file.
-    pub since: Option<String>,
-}
-
 /// What a backend can do beyond the trait, said honestly: what is false here is refused with a clear error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Capabilities {
@@ -475,23 +464,6 @@ pub trait Machine: Send + Sync + fmt::Debug {
     /// When the hypervisor refuses.
     fn close_disk_inlet(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
         Box::pin(async { Ok(()) })
-    }
-
-    /// Begins a backup of a disk as it is at this moment, or looks how far that is: the qcow2 file once it is whole, open and without a
-    /// name. Asking for another one ends it.
-    ///
-    /// # Errors
-    /// When there is no such disk, or the copy fails.
-    fn back_up<'a>(
-        &'a mut self,
-        _: &'a BackupSpec,
-    ) -> BoxFuture<'a, Result<Option<std::fs::File>, HypervisorError>> {
-        Box::pin(async {
-            Err(HypervisorError::Unsupported {
-                hypervisor: "this hypervisor",
-                what: "back up a disk".to_owned(),
-            })
-        })
     }
 }
 

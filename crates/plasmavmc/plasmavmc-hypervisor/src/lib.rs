@@ -52,8 +52,7 @@ pub use guest_probe::{AgentChannel, BootProgress, DiskCounters, GuestProbe};
 pub use hardware::{BootDevice, Firmware, Hardware, MAX_CDROMS, Medium};
 pub use host_info::{HostFeature, HostInfo, Platform, RunningPlatform};
 pub use hypervisor::{
-    Adopted, Awaiting, BackupSpec, Capabilities, Hypervisor, Inventory, Machine, MachineInfo, Passage,
-    Portrait, RunState,
+    Adopted, Awaiting, Capabilities, Hypervisor, Inventory, Machine, MachineInfo, Passage, Portrait, RunState,
 };
 pub use intent::Ended;
 pub use kvm::KvmBackend;

@@ -3,9 +3,7 @@
 use plasmavmc_hypervisor::export::{CHUNK_BYTES, Checkpoint, DiskReader, Extent};
 use plasmavmc_hypervisor::kvm::layers::{self, LayeredDisk};
 use plasmavmc_hypervisor::kvm::volume_file;
-use plasmavmc_hypervisor::{
-    Accelerator, AcceleratorKind, Adopted, BackupSpec, DiskId, Hypervisor, KvmBackend, Machine, VolumeDisk,
-};
+use plasmavmc_hypervisor::{Accelerator, AcceleratorKind, Adopted, DiskId, KvmBackend, Machine, VolumeDisk};
 
 use crate::qemu_volumes::spec;
 use crate::shell::Shell;
@@ -40,6 +38,7 @@ async fn write(shell: &mut Shell, chunk: u64, letter: char) {
 async fn export(machine: &mut dyn Machine, volume: &DiskId, name: &str, since: &str) -> DiskReader {
     let disks = [None, Some(volume.clone())];
     let checkpoint = Checkpoint {
+        granularity_bytes: CHUNK_BYTES,
         series: "target".to_owned(),
         name: name.to_owned(),
         since: Some(since.to_owned()),
@@ -96,14 +95,16 @@ async fn exports_are_of_one_point_in_time_and_incremental_only_when_that_is_safe
         active: disk.path.clone(),
     }];
     shell.machine.layers().unwrap().freeze(&layered).await.unwrap();
-    let to_file = BackupSpec {
-        volume: Some(id.clone()),
+    let to_file = Checkpoint {
+        series: "file".to_owned(),
         name: "file".to_owned(),
         since: None,
+        granularity_bytes: 64 << 10,
     };
-    while shell.machine.back_up(&to_file).await.unwrap().is_none() {
-        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-    }
+    let (disks, live) = ([Some(id.clone())], shell.machine.export().unwrap());
+    live.prepare(&disks).await.unwrap();
+    live.start(&disks, Some(&to_file)).await.unwrap();
+    live.finish(true).await.unwrap();
     write(&mut shell, 4, 'e').await;
     crate::qemu_merges::merge_all(&mut *shell.machine, &layered[0]).await;
     let mut reader = export(&mut *shell.machine, &id, "second", "first").await;

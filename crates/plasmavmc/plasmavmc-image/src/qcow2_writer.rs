@@ -1,4 +1,4 @@
-//! Writes a self-contained qcow2 file (version 3) from front to back, leaving out clusters of zeros.
+//! Writes a qcow2 file (version 3) from front to back, leaving out clusters of zeros.
 //!
 //! ```text
 //! header | data clusters, each L2 table after its data | L1 table | refcount blocks | refcount table
@@ -22,6 +22,10 @@ const ENTRIES: u64 = CLUSTER / 8;
 const REFCOUNTS: u64 = CLUSTER / 2;
 /// Marks a cluster whose refcount is exactly one.
 const COPIED: u64 = 1 << 63;
+/// Marks a cluster that reads as zeros, whatever the backing file has.
+const ZERO: u64 = 1;
+/// Where the name of the backing file is: after the header and its extensions.
+const BACKING_AT: u64 = 128;
 /// Bounds the L1 table, which is kept in memory.
 const MAX_SIZE: u64 = 64 << 40;
 
@@ -37,6 +41,8 @@ pub struct Qcow2Writer {
     /// The entries for all L2 tables before the current one.
     l1: Vec<u64>,
     l2: Vec<u64>,
+    /// Empty: there is no backing file.
+    backing: String,
 }
 
 fn invalid(message: String) -> io::Error {
@@ -63,7 +69,14 @@ impl Qcow2Writer {
             next_offset: 0,
             l1: Vec::new(),
             l2: Vec::new(),
+            backing: String::new(),
         })
+    }
+
+    /// Leaves all that is not written to a qcow2 backing file, whose name has at most 1023 bytes.
+    #[must_use]
+    pub fn backed_by(self, backing: String) -> Self {
+        Self { backing, ..self }
     }
 
     /// The length of the file so far.
@@ -77,7 +90,24 @@ impl Qcow2Writer {
     /// # Errors
     /// If the range is misaligned, out of order or outside the disk, or the file cannot be written.
     pub fn write(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let end = offset.saturating_add(data.len() as u64);
+        self.advance(offset, data.len() as u64)?;
+        for (index, cluster) in (offset / CLUSTER..).zip(data.chunks(CLUSTER_LEN)) {
+            self.put(index, Some(cluster).filter(|cluster| !is_zero(cluster)))?;
+        }
+        Ok(())
+    }
+
+    /// Writes `length` zeros.
+    ///
+    /// # Errors
+    /// As [`Self::write`].
+    pub fn write_zeros(&mut self, offset: u64, length: u64) -> io::Result<()> {
+        self.advance(offset, length)?;
+        (offset / CLUSTER..self.next_offset.div_ceil(CLUSTER)).try_for_each(|index| self.put(index, None))
+    }
+
+    fn advance(&mut self, offset: u64, length: u64) -> io::Result<()> {
+        let end = offset.saturating_add(length);
         if !offset.is_multiple_of(CLUSTER) || offset < self.next_offset || end > self.size_bytes {
             return Err(invalid(format!(
                 "bytes {offset} to {end} are misaligned, out of order or outside the disk of {} bytes",
@@ -85,16 +115,22 @@ impl Qcow2Writer {
             )));
         }
         self.next_offset = end;
-        for (index, cluster) in (offset / CLUSTER..).zip(data.chunks(CLUSTER_LEN)) {
-            if is_zero(cluster) {
-                continue;
-            }
-            self.close_tables_before(index / ENTRIES)?;
-            let at = self.append(cluster)?;
-            let missing = index % ENTRIES - self.l2.len() as u64;
-            self.l2.extend((0..missing).map(|_| 0));
-            self.l2.push(at | COPIED);
+        Ok(())
+    }
+
+    /// Maps a cluster; `None` is one of zeros.
+    fn put(&mut self, index: u64, cluster: Option<&[u8]>) -> io::Result<()> {
+        if cluster.is_none() && self.backing.is_empty() {
+            return Ok(());
         }
+        self.close_tables_before(index / ENTRIES)?;
+        let entry = match cluster {
+            Some(cluster) => self.append(cluster)? | COPIED,
+            None => ZERO,
+        };
+        let missing = index % ENTRIES - self.l2.len() as u64;
+        self.l2.extend((0..missing).map(|_| 0));
+        self.l2.push(entry);
         Ok(())
     }
 
@@ -115,11 +151,17 @@ impl Qcow2Writer {
             table.push(self.append(&ones)?);
         }
         let table_at = self.append(&big_endian(&table))?;
+        let backing_len = self.backing.len() as u64;
+        if backing_len > 0 {
+            // The header extension with the backing file's format.
+            self.file.write_all_at(b"\xe2\x79\x2a\xca\0\0\0\x05qcow2", 104)?;
+            self.file.write_all_at(self.backing.as_bytes(), BACKING_AT)?;
+        }
         // Fields of 32 bits are paired.
         let header = [
             u64::from_be_bytes(*b"QFI\xfb\0\0\0\x03"),
-            0,                       // backing_file_offset
-            u64::from(CLUSTER_BITS), // backing_file_size, cluster_bits
+            if backing_len > 0 { BACKING_AT } else { 0 },
+            backing_len << 32 | u64::from(CLUSTER_BITS), // backing_file_size, cluster_bits
             self.size_bytes,
             l1_entries, // crypt_method, l1_size
             l1_at,

@@ -3,7 +3,7 @@
 use plasmavmc_client::agent::transfer_extent::Content;
 use plasmavmc_client::agent::transfer_item::Kind;
 use plasmavmc_client::agent::{TransferExtent, TransferFrame, TransferItem, TransferReady, TransferRequest};
-use plasmavmc_hypervisor::export::{Checkpoint, DiskReader, Extent};
+use plasmavmc_hypervisor::export::{CHUNK_BYTES, Checkpoint, DiskReader, Extent};
 use plasmavmc_hypervisor::kvm::state_files;
 use tonic::Streaming;
 
@@ -90,6 +90,7 @@ async fn export_vm(
         return contents.send(node, out).await;
     }
     let checkpoint = request.checkpoint.clone().map(|wire| Checkpoint {
+        granularity_bytes: CHUNK_BYTES,
         series: wire.series,
         name: wire.name,
         since: Some(wire.since).filter(|since| !since.is_empty()),

@@ -9,6 +9,7 @@ mod export;
 mod import;
 mod lease;
 mod staging;
+mod to_file;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -27,6 +28,7 @@ pub(crate) use disks::{item_volume, volumes_of};
 pub(crate) use error::TransferError;
 pub(crate) use lease::{Lease, LeaseCommand, Loan};
 pub(crate) use staging::{Staging, discard_volume_imports};
+pub(crate) use to_file::export_to_file;
 
 use crate::hub_client::HUB_LIMIT;
 use crate::node::Node;

@@ -16,7 +16,7 @@ use crate::folders::timed_out;
 use crate::{DiskId, HypervisorError};
 use nbd::Descriptor;
 
-/// The unit of reading and of change tracking.
+/// The unit of reading, unless changes are tracked more finely.
 pub const CHUNK_BYTES: u32 = 4 << 20;
 const CHUNK: u64 = CHUNK_BYTES as u64;
 /// How much of the disk one block status request covers.
@@ -36,6 +36,8 @@ pub struct Checkpoint {
     pub name: String,
     /// Export only the changes since this checkpoint, if they are known.
     pub since: Option<String>,
+    /// The unit of change tracking, and the chunk size of an incremental export: a power of two up to [`CHUNK_BYTES`].
+    pub granularity_bytes: u32,
 }
 
 /// Exports of a running guest's disks, one at a time. A disk is named by its volume, or `None` for a root disk that is no volume.
@@ -78,6 +80,7 @@ enum ChunkState {
 pub struct DiskReader {
     nbd: nbd::Client,
     incremental: bool,
+    chunk_bytes: u32,
     offset: u64,
     /// The chunks from `offset` on.
     ahead: VecDeque<ChunkState>,
@@ -93,20 +96,21 @@ fn failed(source: io::Error) -> HypervisorError {
 }
 
 impl DiskReader {
-    /// Opens an NBD export. With a `bitmap`, chunks that are clean in it are not read.
+    /// Opens an NBD export. With a `bitmap` and its granularity, chunks that are clean in it are not read.
     pub(crate) async fn connect(
         stream: UnixStream,
         export: &str,
-        bitmap: Option<&str>,
+        bitmap: Option<(&str, u32)>,
     ) -> Result<Self, HypervisorError> {
         let mut contexts = vec!["base:allocation".to_owned()];
-        contexts.extend(bitmap.map(|name| format!("qemu:dirty-bitmap:{name}")));
+        contexts.extend(bitmap.map(|(name, _)| format!("qemu:dirty-bitmap:{name}")));
         let opened = timeout(IO_LIMIT, nbd::Client::open(stream, export, &contexts)).await;
         Ok(Self {
             nbd: opened
                 .map_err(|_| timed_out("opening the disk", IO_LIMIT))?
                 .map_err(failed)?,
             incremental: bitmap.is_some(),
+            chunk_bytes: bitmap.map_or(CHUNK_BYTES, |(_, granularity)| granularity),
             offset: 0,
             ahead: VecDeque::new(),
             _server: None,
@@ -137,27 +141,28 @@ impl DiskReader {
 
     async fn read_extent(&mut self) -> io::Result<Option<(u64, Extent)>> {
         let (offset, left) = (self.offset, self.size_bytes() - self.offset);
+        let chunk = u64::from(self.chunk_bytes);
         let at_most = |limit: u32| u32::try_from(left).unwrap_or(limit).min(limit);
         if self.ahead.is_empty() && left > 0 {
             let first = self.nbd.status(offset, at_most(WINDOW_BYTES)).await?;
             // A range that the guest zeroes during a request can be misreported once: QEMU may look at the
             // copy-before-write file before the old data is saved there, and at the disk after the write.
             let second = self.nbd.status(offset, at_most(WINDOW_BYTES)).await?;
-            self.ahead = classify(&first, &second, at_most(WINDOW_BYTES).into());
+            self.ahead = classify(&first, &second, at_most(WINDOW_BYTES).into(), chunk);
         }
         let Some(state) = self.ahead.pop_front() else {
             return Ok(None);
         };
-        let mut length = CHUNK;
+        let mut length = chunk;
         while state != ChunkState::Data && self.ahead.front() == Some(&state) {
             self.ahead.pop_front();
-            length += CHUNK;
+            length += chunk;
         }
         let length = length.min(left);
         let extent = match state {
             ChunkState::Zero => Extent::Zero(length),
             ChunkState::Unchanged => Extent::Unchanged(length),
-            ChunkState::Data => match self.nbd.read(offset, at_most(CHUNK_BYTES)).await? {
+            ChunkState::Data => match self.nbd.read(offset, at_most(self.chunk_bytes)).await? {
                 data if is_zero(&data) => Extent::Zero(length),
                 data => Extent::Data(data),
             },
@@ -172,12 +177,17 @@ fn is_zero(data: &[u8]) -> bool {
 }
 
 /// For each chunk of a window, whether descriptors whose flags pass `test` cover all of it.
-fn covered(descriptors: Option<&Vec<Descriptor>>, window: u64, test: fn(u32) -> bool) -> Vec<bool> {
+fn covered(
+    descriptors: Option<&Vec<Descriptor>>,
+    window: u64,
+    chunk: u64,
+    test: fn(u32) -> bool,
+) -> Vec<bool> {
     let mut descriptors = descriptors.into_iter().flatten();
     // `failing_end` is the end of the last descriptor that did not pass.
     let (mut end, mut failing_end) = (0, 0);
-    let chunk = |index: u64| {
-        let (start, stop) = (index * CHUNK, window.min((index + 1) * CHUNK));
+    let is_covered = |index: u64| {
+        let (start, stop) = (index * chunk, window.min((index + 1) * chunk));
         while end < stop {
             let Some((length, flags)) = descriptors.next() else {
                 return false;
@@ -189,14 +199,22 @@ fn covered(descriptors: Option<&Vec<Descriptor>>, window: u64, test: fn(u32) -> 
         }
         failing_end <= start
     };
-    (0..window.div_ceil(CHUNK)).map(chunk).collect()
+    (0..window.div_ceil(chunk)).map(is_covered).collect()
 }
 
 /// The chunks of a window from two block status replies. What they do not describe is read.
-fn classify(first: &[Vec<Descriptor>], second: &[Vec<Descriptor>], window: u64) -> VecDeque<ChunkState> {
-    let zero = |reply: &[Vec<Descriptor>]| covered(reply.first(), window, |flags| flags & STATE_ZERO != 0);
-    let clean = covered(first.get(1), window, |flags| flags & STATE_DIRTY == 0);
+fn classify(
+    first: &[Vec<Descriptor>],
+    second: &[Vec<Descriptor>],
+    window: u64,
+    chunk: u64,
+) -> VecDeque<ChunkState> {
+    let zero =
+        |reply: &[Vec<Descriptor>]| covered(reply.first(), window, chunk, |flags| flags & STATE_ZERO != 0);
+    let clean = covered(first.get(1), window, chunk, |flags| flags & STATE_DIRTY == 0);
     let state = |((first, second), clean)| match (first && second, clean) {
+        // Whoever tracks changes finely stores only those, and would have to store each zero chunk.
+        (true, true) if chunk < CHUNK => ChunkState::Unchanged,
         (true, _) => ChunkState::Zero,
         (false, true) => ChunkState::Unchanged,
         (false, false) => ChunkState::Data,
@@ -220,13 +238,19 @@ mod tests {
         let window = 4 * CHUNK + 512;
         let allocation = vec![(C + 512, 3), (512, 0), (2 * C - 1024, 2), (C + 512, 0)];
         let full = [allocation.clone()];
-        assert_eq!(classify(&full, &full, window), [Zero, Data, Zero, Data, Data]);
+        assert_eq!(
+            classify(&full, &full, window, CHUNK),
+            [Zero, Data, Zero, Data, Data]
+        );
         let incremental = [allocation, vec![(3 * C, 0), (C, 1), (512, 0)]];
         assert_eq!(
-            classify(&incremental, &incremental, window),
+            classify(&incremental, &incremental, window, CHUNK),
             [Zero, Unchanged, Zero, Data, Unchanged]
         );
         let short = [vec![(C + 512, 3)]];
-        assert_eq!(classify(&full, &short, window), [Zero, Data, Data, Data, Data]);
+        assert_eq!(
+            classify(&full, &short, window, CHUNK),
+            [Zero, Data, Data, Data, Data]
+        );
     }
 }

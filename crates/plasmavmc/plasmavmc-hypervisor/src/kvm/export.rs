@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::machine::KvmMachine;
 use super::volume_file;
-use crate::export::{CHUNK_BYTES, Checkpoint, DiskReader, LiveExport};
+use crate::export::{Checkpoint, DiskReader, LiveExport};
 use crate::folders::remove_file;
 use crate::{DiskId, HypervisorError, serial};
 
@@ -22,9 +22,12 @@ use crate::{DiskId, HypervisorError, serial};
 const SCRATCH: &str = "export-";
 /// The scratch file, until QEMU has opened it.
 const SCRATCH_FILE: &str = "export.qcow2";
+/// The job, node and file of a backup that an older agent may have left in a running guest.
+const OLD_BACKUP: &str = "backup";
+pub(super) const OLD_BACKUP_FILE: &str = "backup.qcow2";
 const SOCKET: &str = "export.sock";
 /// Begins the name of a checkpoint's bitmap.
-pub(super) const CHECKPOINT: &str = "checkpoint:";
+const CHECKPOINT: &str = "checkpoint:";
 /// Most checkpoints of other series that a disk keeps.
 const MAX_OTHER_CHECKPOINTS: usize = 32;
 
@@ -146,7 +149,10 @@ impl KvmMachine {
             self.ask("block-export-add", export).await?;
             let stream = serial::connect(self.folder(), SOCKET).await;
             let stream = stream.map_err(HypervisorError::io("connect to", SOCKET))?;
-            readers.push(DiskReader::connect(stream, &scratch, changes.as_deref()).await?);
+            let bitmap = changes
+                .as_deref()
+                .zip(checkpoint.map(|checkpoint| checkpoint.granularity_bytes));
+            readers.push(DiskReader::connect(stream, &scratch, bitmap).await?);
         }
         Ok(readers)
     }
@@ -181,7 +187,7 @@ impl KvmMachine {
         }
         for (node, disabled) in [(node, false), (scratch, true)] {
             actions.push(json!({ "type": "block-dirty-bitmap-add", "data": {
-                "node": node, "name": new, "granularity": CHUNK_BYTES, "disabled": disabled,
+                "node": node, "name": new, "granularity": checkpoint.granularity_bytes, "disabled": disabled,
             }}));
         }
         Ok(since.map(|since| {
@@ -201,6 +207,10 @@ impl KvmMachine {
         let nodes = nodes.as_array().into_iter().flatten();
         let (scratches, disks): (Vec<_>, Vec<_>) =
             nodes.partition(|node| node_name(node).starts_with(SCRATCH));
+        if disks.iter().any(|node| node_name(node) == OLD_BACKUP) {
+            self.clear_job(OLD_BACKUP, OLD_BACKUP).await?;
+            remove_file(&self.folder().join(OLD_BACKUP_FILE))?;
+        }
         if scratches.is_empty() {
             // An NBD server would then belong to an incoming migration.
             return Ok(());

@@ -1,10 +1,9 @@
 //! One running QEMU process.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{fs, io};
 
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
@@ -19,8 +18,8 @@ use crate::process::ProcessIdentity;
 use crate::serial::{self, CONSOLE_LOG, ConsoleStream, connect};
 use crate::space::Reserve;
 use crate::{
-    BackupSpec, DiskId, HypervisorError, Machine, MachineInfo, MachineSpec, Medium, Passage, PluggedDisk,
-    Portrait, RunState, RunningPlatform, VolumeDisk,
+    DiskId, HypervisorError, Machine, MachineInfo, MachineSpec, Medium, Passage, PluggedDisk, Portrait,
+    RunState, RunningPlatform, VolumeDisk,
 };
 
 /// Longest time for an answer of the monitor. On a busy host QEMU's main loop can stand for seconds.
@@ -51,8 +50,6 @@ pub(super) struct KvmMachine {
     firmware: Option<(Instant, u64)>,
     /// Filled when this owner has seen the guest switch itself off.
     ended: Option<Ended>,
-    /// The name of the backup that this owner has begun, and that of its backing file.
-    pub(super) backup: Option<(String, Option<String>)>,
     /// Where each of this owner's block jobs has to stop.
     pub(super) reserves: BTreeMap<String, Reserve>,
     /// It is known that no migration has left the disks inactive.
@@ -88,7 +85,6 @@ impl KvmMachine {
             watch: super::guest::GuestWatch::default(),
             firmware: None,
             ended: None,
-            backup: None,
             reserves: BTreeMap::new(),
             disks_active: false,
         };
@@ -440,13 +436,6 @@ impl Machine for KvmMachine {
 
     fn close_disk_inlet(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
         Box::pin(async { self.command("nbd-server-stop").await.map(drop) })
-    }
-
-    fn back_up<'a>(
-        &'a mut self,
-        spec: &'a BackupSpec,
-    ) -> BoxFuture<'a, Result<Option<fs::File>, HypervisorError>> {
-        Box::pin(self.tend_backup(spec))
     }
 
     fn console(&self) -> BoxFuture<'_, io::Result<Box<dyn ConsoleStream>>> {

@@ -184,7 +184,6 @@ impl KvmMachine {
 
     pub(super) async fn begin_to_send(&mut self) -> Result<Box<dyn ConsoleStream>, HypervisorError> {
         self.expect_guest("be migrated").await?;
-        self.clear_backup().await?;
         self.disks_active = false;
         if self.has_own_disk() {
             self.begin_mirror().await?;

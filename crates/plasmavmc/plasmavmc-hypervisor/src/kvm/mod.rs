@@ -6,7 +6,6 @@
 
 mod activation;
 mod address_space;
-mod backup;
 mod boot_log;
 mod cdrom;
 mod command;
@@ -166,7 +165,7 @@ impl KvmBackend {
         if spec.boot_volume.is_none() {
             disk::ensure_overlay(&spec.disk, &folder.join(DISK)).await?;
         }
-        for stale in [PID, RESCUE_DISK, backup::FILE] {
+        for stale in [PID, RESCUE_DISK, export::OLD_BACKUP_FILE] {
             remove_file(&folder.join(stale))?;
         }
         if let Some(rescue) = &spec.rescue {

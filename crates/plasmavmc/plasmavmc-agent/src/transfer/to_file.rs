@@ -1,0 +1,97 @@
+//! Exports one disk of a running guest into a qcow2 file, for `hearth vm backup`.
+
+use std::fs::File;
+use std::path::Path;
+
+use plasmavmc_client::agent::transfer_item::Kind;
+use plasmavmc_client::agent::{Backup, OpenConsole, TransferItem, TransferRequest};
+use plasmavmc_hypervisor::export::{Checkpoint, DiskReader, Extent};
+use plasmavmc_image::Qcow2Writer;
+use sha2::{Digest, Sha256};
+
+use super::import::blocking;
+use super::{Lease, TransferError, out_of_space, staging};
+use crate::node::Node;
+
+/// One cluster of the file.
+const GRANULARITY_BYTES: u32 = 64 << 10;
+
+/// The file has no name. If the changes since the earlier backup are known, it holds only these, on top of that backup.
+pub(crate) async fn export_to_file(
+    node: &Node,
+    open: &OpenConsole,
+    backup: &Backup,
+) -> Result<File, TransferError> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-.".contains(&byte);
+    if !(1..=200).contains(&backup.name.len()) || !backup.name.bytes().all(is_allowed) {
+        return Err(TransferError::Refused(
+            "a backup name must be 1 to 200 letters, digits, `-` and `.`".to_owned(),
+        ));
+    }
+    let kind = Some(match backup.volume_id.as_str() {
+        "" => Kind::Root(true),
+        volume => Kind::VolumeId(volume.to_owned()),
+    });
+    let request = TransferRequest {
+        vm_id: open.vm_id.clone(),
+        epoch: open.epoch,
+        items: vec![TransferItem {
+            kind,
+            ..TransferItem::default()
+        }],
+        ..TransferRequest::default()
+    };
+    let lease = Lease::acquire(node, &request, false).await?;
+    if !lease.loan.running {
+        return Err(TransferError::Refused("the VM is not running".to_owned()));
+    }
+    // File names are too long for checkpoints.
+    let checkpoint = Checkpoint {
+        series: "file".to_owned(),
+        name: hex::encode(Sha256::digest(&backup.name)),
+        since: Some(hex::encode(Sha256::digest(&backup.since))),
+        granularity_bytes: GRANULARITY_BYTES,
+    };
+    let directory = staging::imports(node)?;
+    let file = tempfile::tempfile_in(&directory).map_err(TransferError::write(&directory))?;
+    let work = async {
+        let reader = lease
+            .start(Some(checkpoint))
+            .await?
+            .pop()
+            .ok_or(TransferError::Cancelled)?;
+        tokio::select! {
+            copied = copy(reader, &backup.since, &file, &directory) => copied?,
+            error = out_of_space(node, vec![directory.clone(), lease.loan.root.dir().to_owned()]) => return Err(error),
+        }
+        lease.complete().await
+    };
+    lease.run(Box::pin(work)).await?;
+    Ok(file)
+}
+
+async fn copy(
+    mut reader: DiskReader,
+    since: &str,
+    file: &File,
+    directory: &Path,
+) -> Result<(), TransferError> {
+    let writer = file
+        .try_clone()
+        .and_then(|file| Qcow2Writer::new(file, reader.size_bytes()));
+    let mut writer = writer.map_err(TransferError::write(directory))?;
+    if reader.is_incremental() {
+        writer = writer.backed_by(since.to_owned());
+    }
+    while let Some((offset, extent)) = reader.next().await? {
+        let written = blocking(move || match extent {
+            Extent::Data(data) => writer.write(offset, &data).map(|()| writer),
+            Extent::Zero(length) => writer.write_zeros(offset, length).map(|()| writer),
+            Extent::Unchanged(_) => Ok(writer),
+        });
+        writer = written.await.map_err(TransferError::write(directory))?;
+    }
+    blocking(|| writer.finish())
+        .await
+        .map_err(TransferError::write(directory))
+}
