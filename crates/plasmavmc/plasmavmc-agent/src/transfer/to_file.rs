@@ -32,9 +32,11 @@ pub(crate) async fn export_to_file(
         "" => Kind::Root(true),
         volume => Kind::VolumeId(volume.to_owned()),
     });
+    let task = node.vms.task(&open.vm_id.clone().try_into()?);
+    let (_, assignment) = task.ok_or(TransferError::Busy("the VM is not on this node"))?;
     let request = TransferRequest {
         vm_id: open.vm_id.clone(),
-        epoch: open.epoch,
+        epoch: assignment.epoch,
         items: vec![TransferItem {
             kind,
             ..TransferItem::default()
