@@ -182,5 +182,20 @@ fn deletion_during_a_backup(on: &Machine) -> Result<()> {
         Ok(Some(last_run()?).filter(|run| run["state"] != "running"))
     })?;
     ensure!(run["state"] == "succeeded", "{run}");
+    on.done(&format!("op wait {}", run["id"].as_str().unwrap_or_default()))?
+        .says(&["cluster_backup", "is intact"])?;
+
+    on.shell(&format!(
+        "kill -STOP {agent}; hearth cluster backup create --disks"
+    ))
+    .ok()?;
+    let cancel = format!(
+        "hearth op cancel {} --wait; kill -CONT {agent}",
+        last_run()?["id"]
+    );
+    on.shell(&cancel).ok()?.says(&["cancelled by"])?;
+    ensure!(last_run()?["state"] == "failed");
+    on.done("op list --cluster")?
+        .says(&["cluster_backup", "cancelled by"])?;
     Ok(())
 }

@@ -122,7 +122,7 @@ impl Store {
     pub async fn trim(
         &self,
         times: &mut EndTimes,
-        keep: Keep,
+        keep: Retention,
         now_ms: i64,
         leader: &Compare,
     ) -> Result<u64, StoreError> {

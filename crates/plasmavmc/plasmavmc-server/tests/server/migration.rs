@@ -258,6 +258,20 @@ async fn what_comes_between_leaves_the_vm_where_it_was() {
     client.start_vm(&project, &web.name).await.unwrap();
     settled(&client, &project, "web").await;
 
+    let begun = client
+        .migrate_vm(&project, &web.name, &VmMigrate::default())
+        .await
+        .unwrap();
+    let id = begun.operation.as_ref().unwrap();
+    let viewer = cluster.client(&server, &cluster.user("vera", Role::Viewer, Node::Root));
+    let denied = viewer.cancel_operation(Some(&project), id).await.unwrap_err();
+    assert_eq!(denied.kind(), Some(ErrorKind::PermissionDenied));
+    client.cancel_operation(Some(&project), id).await.unwrap();
+    assert_eq!(
+        ended(&client, &project, &begun).await.error.unwrap(),
+        "cancelled by root; the VM stays on node node1"
+    );
+
     // The other node is lost on the way.
     let begun = client
         .migrate_vm(&project, &web.name, &VmMigrate::default())
@@ -457,4 +471,67 @@ async fn vms_leave_for_maintenance_and_return_afterwards() {
     client.update_node(&node1, &schedulable(false)).await.unwrap();
     client.set_maintenance(&node1, false).await.unwrap();
     assert!(!client.get_node(&node1).await.unwrap().schedulable);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_drain_is_an_operation_that_can_be_cancelled_and_outlives_its_server() {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let a = SimAgent::start(&cluster, "node1", vec![server.endpoint()], MOVES).await;
+    nodes(&client, 1).await;
+    client.create_vm(&project, &on_shared("web"), None).await.unwrap();
+    settled(&client, &project, "web").await;
+    let drain = NodeUpdate {
+        draining: Some(true),
+        ..NodeUpdate::default()
+    };
+    let newest = async |state| {
+        until("the drain's state", async || {
+            let mut all = insist("listing", async || client.cluster_operations(10).await).await;
+            all.pop()
+                .filter(|operation| operation.kind == "drain" && operation.state == state)
+        })
+        .await
+    };
+    client.update_node(&name("node1"), &drain).await.unwrap();
+    let stuck = newest(OperationState::Running).await;
+    assert_eq!(
+        stuck.detail.unwrap(),
+        "VMs left: 1; default/web cannot move: there is no other node"
+    );
+    client.cancel_operation(None, &stuck.id).await.unwrap();
+    assert_eq!(
+        newest(OperationState::Failed).await.error.unwrap(),
+        "cancelled by root"
+    );
+    let node = client.list_nodes().await.unwrap().items.remove(0);
+    assert!(!node.draining && !node.schedulable);
+
+    client.update_node(&name("node1"), &drain).await.unwrap();
+    let running = newest(OperationState::Running).await;
+    let server = cluster.replace(server, "vmc-1", Cluster::config()).await;
+    let b = SimAgent::start(&cluster, "node2", vec![server.endpoint()], MOVES).await;
+    let done = newest(OperationState::Done).await;
+    assert_eq!((done.id, done.who.as_str()), (running.id, "root"));
+    one_copy(
+        &cluster,
+        &client,
+        &[&a, &b],
+        &settled(&client, &project, "web").await,
+    )
+    .await;
+
+    // What a node carries out cannot be cancelled.
+    b.memory.lock().unwrap().mood = Mood::Silent;
+    let pause = client
+        .pause_vm(&project, &name("web"))
+        .await
+        .unwrap()
+        .operation
+        .unwrap();
+    let refused = client.cancel_operation(Some(&project), &pause).await.unwrap_err();
+    assert!(
+        refused.to_string().contains("`pause` cannot be cancelled"),
+        "{refused}"
+    );
 }

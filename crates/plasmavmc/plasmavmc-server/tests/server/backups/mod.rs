@@ -2,6 +2,7 @@
 
 mod crash;
 mod identity;
+mod jobs;
 mod loss;
 mod restore;
 mod schedules;
