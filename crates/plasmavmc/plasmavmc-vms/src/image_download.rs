@@ -19,7 +19,7 @@ use crate::idempotency::{IdempotencyKey, Once};
 use crate::image::{project_image, project_scope};
 use crate::image_import::{new_record, refused, register, with_progress};
 use crate::image_job::{self, parse_name};
-use crate::jobs::{Job, cluster, new_job};
+use crate::jobs::{Job, new_job};
 use crate::vm::invalid;
 use crate::{App, Scope};
 

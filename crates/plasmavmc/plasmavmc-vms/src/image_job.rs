@@ -14,7 +14,8 @@ use crate::vm::invalid;
 
 /// The client's key, or a new one.
 pub(crate) fn key(key: &IdempotencyKey) -> String {
-    key.as_deref()
+    key.0
+        .as_deref()
         .map_or_else(|| Uuid::now_v7().to_string(), str::to_owned)
 }
 
