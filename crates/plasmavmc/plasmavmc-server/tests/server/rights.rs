@@ -320,6 +320,9 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         set_maintenance  401         401         403         403         403         403         404-node
         get_node_metrics 401         401         403         403         403         403         404-node
         list_node_vms    401         401         403         403         403         403         404-node
+        list_cluster_operations 401         401         403         403         403         403         200
+        get_cluster_operation 401         401         403         403         403         403         404-operation
+        cancel_cluster_operation 401         401         403         403         403         403         404-operation
         list_orphans     401         401         403         403         403         403         200
         delete_orphan    401         401         403         403         403         403         404-it
         adopt_orphan     401         401         403         403         403         403         404-it
@@ -381,6 +384,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         update_network   401         401         403         404-network 404-network 404-project 404-network
         list_operations  401         401         200         200         200         404-project 200
         get_operation    401         401         404-operation 404-operation 404-operation 404-project 404-operation
+        cancel_operation 401         401         404-operation 404-operation 404-operation 404-project 404-operation
         get_quota        401         401         200         200         200         404-project 200
         set_quota        401         401         403         403         403         403         200
         list_security_groups 401         401         200         200         200         404-project 200
