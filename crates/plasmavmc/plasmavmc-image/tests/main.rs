@@ -5,3 +5,4 @@ mod accepted;
 mod appliances;
 mod rejected;
 mod support;
+mod writer;

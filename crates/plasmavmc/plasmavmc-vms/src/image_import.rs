@@ -14,7 +14,6 @@ use plasmavmc_hub::images::{ImageError, Inspected, is_sha256};
 use plasmavmc_image::ImportError;
 use plasmavmc_store::jobs::{CLUSTER, Task, TransferKind};
 use plasmavmc_store::records::{ImageRecord, ImageSourceRecord, VERSION};
-use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::{Store, keys, unchanged};
 use serde::de::DeserializeOwned;
@@ -215,9 +214,11 @@ pub async fn register<T: Serialize + DeserializeOwned>(
     let (app, store) = (&job.app, job.store());
     let (files, project) = (app.images(), record.project);
     let data_disks = image_contents::describe(&mut record, &inspected)?;
-    let _changing = files.changing.lock().await;
-    check_project_limit(app, store, &record, &data_disks).await?;
     job.begin_commit().await?;
+    let _changing = files.changing.lock().await;
+    if let Err(error) = check_project_limit(app, store, &record, &data_disks).await {
+        return job.abandon_commit().await.and(Err(error));
+    }
     files
         .keep_all(inspected)
         .await
@@ -241,8 +242,7 @@ pub async fn register<T: Serialize + DeserializeOwned>(
         return Ok(earlier);
     }
     let existing = store.image_by_name(project, name.label()).await?;
-    job.update(WriteSet::default(), &|job, _| job.committing = false)
-        .await?;
+    job.abandon_commit().await?;
     if existing.is_none()
         && let Some(conflict) = image_contents::name_conflict(store, &data_disks).await?
     {

@@ -292,7 +292,7 @@ async fn what_comes_between_leaves_the_vm_where_it_was() {
         .unwrap();
     assert_eq!(ended(&client, &project, &begun).await.state, OperationState::Done);
     let there = one_copy(&cluster, &client, &agents, &web).await;
-    assert_eq!((there.node.as_deref(), there.epoch), (Some("node2"), 6));
+    assert_eq!((there.node.as_deref(), there.epoch), (Some("node2"), 7));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -163,6 +163,13 @@ impl Job {
         Ok(())
     }
 
+    /// Records that the commit was refused and has changed nothing.
+    pub async fn abandon_commit(&self) -> Result<(), ApiError> {
+        self.update(WriteSet::default(), &|job, _| job.committing = false)
+            .await
+            .map(drop)
+    }
+
     /// Deletes the job's record and ends its operation, together with `extra`.
     pub(super) async fn finish(&self, outcome: Outcome, extra: WriteSet) -> Result<(), ApiError> {
         let (Stored { value: job, .. }, operation) = self.records().await?;
