@@ -3,7 +3,9 @@
 use plasmavmc_hypervisor::export::{CHUNK_BYTES, Checkpoint, DiskReader, Extent};
 use plasmavmc_hypervisor::kvm::layers::{self, LayeredDisk};
 use plasmavmc_hypervisor::kvm::volume_file;
-use plasmavmc_hypervisor::{Accelerator, AcceleratorKind, Adopted, DiskId, KvmBackend, Machine, VolumeDisk};
+use plasmavmc_hypervisor::{
+    Accelerator, AcceleratorKind, Adopted, DiskId, Hypervisor, KvmBackend, Machine, VolumeDisk,
+};
 
 use crate::qemu_volumes::spec;
 use crate::shell::Shell;
