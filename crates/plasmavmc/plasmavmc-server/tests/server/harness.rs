@@ -219,7 +219,10 @@ impl Server {
     /// Cuts it off wherever it is: every task ends at its next await, nothing is said to anyone.
     pub(crate) fn kill(mut self) {
         if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_background();
+            // Like a killed process, it must have released its image directory before a successor starts.
+            std::thread::spawn(|| runtime.shutdown_timeout(PATIENCE))
+                .join()
+                .unwrap();
         }
     }
 }
@@ -348,7 +351,8 @@ impl Cluster {
                 config,
                 fail_points: points,
             };
-            serve(parts, listener, stop).await.map_err(Into::into)
+            let served = serve(parts, listener, stop).await;
+            Ok(served.inspect_err(|error| println!("the server failed: {error:?}"))?)
         });
         drop(inside);
         let address = bound.await.expect("the server starts");
