@@ -16,7 +16,7 @@ use plasmavmc_store::Stored;
 use plasmavmc_store::backups::TargetRecord;
 use plasmavmc_store::time::rfc3339;
 use plasmavmc_vms::Scope;
-use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
+use plasmavmc_vms::idempotency::IdempotencyKey;
 use uuid::Uuid;
 
 use crate::metadata::{Metadata, ROOT_FILE};
@@ -258,13 +258,7 @@ pub async fn delete(
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let scope = app.in_project(ctx, "vmc.backup.delete", project)?;
-    let once = Once::new(
-        scope.store,
-        Some(scope.project.id),
-        key,
-        "delete_backup",
-        &(id, at),
-    )?;
+    let once = scope.once(key, "delete_backup", &(id, at))?;
     if let Some(()) = once.earlier().await? {
         return Ok(());
     }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use chainfire_client::{Compare, Op, Retry};
+use chainfire_client::{Compare, Op};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef};
 use plasmavmc_client::backups::{
@@ -19,7 +19,7 @@ use plasmavmc_vms::Scope;
 use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
 use plasmavmc_vms::vm::{self, invalid};
 
-use crate::{Backups, contended, parse_name, precondition, scheduler, targets};
+use crate::{Backups, parse_name, precondition, scheduler, targets};
 
 const MAX_SCHEDULES: usize = 64;
 const MAX_NAMED_VMS: usize = 500;
@@ -189,19 +189,9 @@ pub async fn create(
     key: &IdempotencyKey,
 ) -> Result<BackupSchedule, ApiError> {
     let scope = app.in_project(ctx, WRITE, project)?;
-    let once = Once::new(
-        scope.store,
-        Some(scope.project.id),
-        key,
-        "create_backup_schedule",
-        request,
-    )?;
+    let once = scope.once(key, "create_backup_schedule", request)?;
     let (name, cron) = (parse_name(&request.name)?, cron(&request.schedule)?);
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
+    once.run(|| async {
         let others = scope.store.backup_schedules(Some(scope.project.id)).await?;
         if others.iter().any(|other| other.value.name == name) {
             return Err(ApiError::new(
@@ -233,11 +223,9 @@ pub async fn create(
             run: None,
             created_at_ms: now_ms(),
         };
-        if let Some(answer) = write(ctx, &scope, &once, &schedule, 0).await? {
-            return Ok(answer);
-        }
-    }
-    Err(contended())
+        write(ctx, &scope, &once, &schedule, 0).await
+    })
+    .await
 }
 
 pub async fn list(app: &Backups, ctx: &OpContext, project: &str) -> Result<Vec<BackupSchedule>, ApiError> {
@@ -269,18 +257,8 @@ pub async fn update(
     key: &IdempotencyKey,
 ) -> Result<BackupSchedule, ApiError> {
     let scope = app.in_project(ctx, WRITE, project)?;
-    let once = Once::new(
-        scope.store,
-        Some(scope.project.id),
-        key,
-        "update_backup_schedule",
-        &(name, update),
-    )?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
+    let once = scope.once(key, "update_backup_schedule", &(name, update))?;
+    once.run(|| async {
         let Stored {
             value: mut schedule,
             revision,
@@ -302,11 +280,9 @@ pub async fn update(
             // Earlier times of the new timing are not missed runs.
             schedule.handled_at_ms = now_ms();
         }
-        if let Some(answer) = write(ctx, &scope, &once, &schedule, revision).await? {
-            return Ok(answer);
-        }
-    }
-    Err(contended())
+        write(ctx, &scope, &once, &schedule, revision).await
+    })
+    .await
 }
 
 pub async fn run_now(
@@ -318,18 +294,8 @@ pub async fn run_now(
 ) -> Result<BackupSchedule, ApiError> {
     let scope = app.in_project(ctx, WRITE, project)?;
     app.repositories.check_no_drill()?;
-    let once = Once::new(
-        scope.store,
-        Some(scope.project.id),
-        key,
-        "run_backup_schedule",
-        &name,
-    )?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
+    let once = scope.once(key, "run_backup_schedule", &name)?;
+    once.run(|| async {
         let Stored {
             value: mut schedule,
             revision,
@@ -344,11 +310,9 @@ pub async fn run_now(
             started_at_ms: now_ms(),
             ..ScheduleRun::default()
         });
-        if let Some(answer) = write(ctx, &scope, &once, &schedule, revision).await? {
-            return Ok(answer);
-        }
-    }
-    Err(contended())
+        write(ctx, &scope, &once, &schedule, revision).await
+    })
+    .await
 }
 
 pub async fn delete(
@@ -359,27 +323,19 @@ pub async fn delete(
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let scope = app.in_project(ctx, "vmc.backupschedule.delete", project)?;
-    let once = Once::new(
-        scope.store,
-        Some(scope.project.id),
-        key,
-        "delete_backup_schedule",
-        &name,
-    )?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(()) = once.earlier().await? {
-            return Ok(());
-        }
+    let once = scope.once(key, "delete_backup_schedule", &name)?;
+    once.run(|| async {
         let schedule = find(&scope, name).await?;
         let mut change = once.write_set(&())?;
         change
             .guards
             .push(unchanged(&schedule.value.key(), schedule.revision));
         change.writes.push(Op::delete(schedule.value.key()));
-        if scope.store.commit("deleting a backup schedule", change).await? {
-            return Ok(());
-        }
-    }
-    Err(contended())
+        Ok(scope
+            .store
+            .commit("deleting a backup schedule", change)
+            .await?
+            .then_some(()))
+    })
+    .await
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use chainfire_client::{Compare, Op, Retry, Txn};
+use chainfire_client::{Compare, Op, Txn};
 use hearth_backup::{Repository, Sealer};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, ProjectId};
@@ -24,7 +24,7 @@ use plasmavmc_vms::vm::invalid;
 use uuid::Uuid;
 
 use crate::repositories::{Secrets, api_error, in_request};
-use crate::{Backups, contended, location, parse_name, precondition, probe};
+use crate::{Backups, location, parse_name, precondition, probe};
 
 const MAX_TARGETS: usize = 32;
 const MAX_PROJECTS: usize = 1000;
@@ -209,11 +209,7 @@ pub async fn create(
         "create_backup_target",
         &(&name, &location, &projects),
     )?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
+    once.run(|| async {
         let others = store.backup_targets().await?;
         if others.iter().any(|other| other.value.name == name) {
             return Err(ApiError::new(
@@ -259,11 +255,12 @@ pub async fn create(
         let mut change = once.write_set(&answer)?;
         change.guards.push(Compare::absent(target_key(&name)));
         change.writes.push(encode(&target_key(&name), &target)?);
-        if store.commit("adding a backup target", change).await? {
-            return Ok(answer);
-        }
-    }
-    Err(contended())
+        Ok(store
+            .commit("adding a backup target", change)
+            .await?
+            .then_some(answer))
+    })
+    .await
 }
 
 /// Points a target at the location and secrets that a cluster restore was given, sealed for `context`.
@@ -341,11 +338,7 @@ pub async fn update(
         &update.directory,
     );
     let once = Once::new(store, None, key, "update_backup_target", &public)?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
+    once.run(|| async {
         let Stored {
             value: mut target,
             revision,
@@ -377,11 +370,12 @@ pub async fn update(
         let mut change = once.write_set(&answer)?;
         change.guards.push(unchanged(&target_key(&target.name), revision));
         change.writes.push(encode(&target_key(&target.name), &target)?);
-        if store.commit("changing a backup target", change).await? {
-            return Ok(answer);
-        }
-    }
-    Err(contended())
+        Ok(store
+            .commit("changing a backup target", change)
+            .await?
+            .then_some(answer))
+    })
+    .await
 }
 
 /// Tests the new secrets, changes the repository's passphrase if it has another one, and returns them sealed.
@@ -458,11 +452,7 @@ pub async fn delete(
 ) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, "vmc.backuptarget.delete")?;
     let once = Once::new(store, None, key, "delete_backup_target", &name)?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(()) = once.earlier().await? {
-            return Ok(());
-        }
+    once.run(|| async {
         let listing = store.client().list(backups::TARGETS).await;
         let revision = listing.map_err(while_doing("reading backup targets"))?.revision;
         let record = find(store, name).await?.value;
@@ -480,11 +470,12 @@ pub async fn delete(
             Op::delete(collection_key(&target)),
             Op::delete_prefix(garbage_key(&target, "")),
         ]);
-        if store.commit("deleting a backup target", change).await? {
-            return Ok(());
-        }
-    }
-    Err(contended())
+        Ok(store
+            .commit("deleting a backup target", change)
+            .await?
+            .then_some(()))
+    })
+    .await
 }
 
 async fn check_unused(app: &Backups, store: &Store, target: &Name) -> Result<(), ApiError> {

@@ -147,7 +147,7 @@ pub const fn admit(current: Activity, requested: Activity) -> Verdict {
         },
         Snapshot => match requested {
             Snapshot | Rollback | Migrate | Restore | Detach => Refuse,
-            Delete | Resize | Import => Queue,
+            Delete | Resize | Export | Import => Queue,
             _ => Run,
         },
         Rollback => match requested {
@@ -157,7 +157,7 @@ pub const fn admit(current: Activity, requested: Activity) -> Verdict {
         },
         Clone => match requested {
             Delete | Snapshot | DeleteSnapshot | Rollback | Migrate | Restore | Detach => Refuse,
-            Resize | Import => Queue,
+            Resize | Export | Import => Queue,
             _ => Run,
         },
         // A backup can take hours, so it does not hold up power requests; it starts over after one.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use chainfire_client::{Compare, Op, Retry};
+use chainfire_client::{Compare, Op};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, NameError, ProjectId};
 use iam_client::OpContext;
@@ -28,14 +28,6 @@ const MAX_NAMED: usize = 128;
 fn missing(name: &str) -> ApiError {
     ApiError::new(ErrorKind::NotFound, format!("bridged network `{name}` not found"))
         .hint("list them with `hearth bridge list`")
-}
-
-fn busy() -> ApiError {
-    ApiError::new(
-        ErrorKind::Unavailable,
-        "too many concurrent changes to the bridged networks",
-    )
-    .hint("try again")
 }
 
 fn refused(error: BridgeValueError) -> ApiError {
@@ -255,11 +247,7 @@ pub async fn create(
     let store = app.in_cluster(ctx, "vmc.bridge.set")?;
     let (name, settings) = (name(&request.name)?, settings(app, &request.config)?);
     let once = Once::new(store, None, key, "create_bridged_network", request)?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
+    once.run(|| async {
         let (mut bridges, nodes) = (store.bridges().await?, store.nodes().await?);
         if let Some(known) = bridges.value.networks.get(&name) {
             if known.settings != settings {
@@ -272,9 +260,9 @@ pub async fn create(
                 .keep(&answer, vec![unchanged(BRIDGES, bridges.revision)])
                 .await?
             {
-                return Ok(answer);
+                return Ok(Some(answer));
             }
-            continue;
+            return Ok(None);
         }
         check_unique(&bridges.value, &name, &settings)?;
         store.check_all_reported().await?;
@@ -299,11 +287,8 @@ pub async fn create(
         };
         change.guards.push(Compare::absent(&number));
         change.writes.push(encode(&number, &owner)?);
-        if write(store, &bridges, change).await? {
-            return Ok(answer);
-        }
-    }
-    Err(busy())
+Ok(write(store, &bridges, change).await?.then_some(answer))
+}).await
 }
 
 pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<BridgedNetwork>, ApiError> {
@@ -363,11 +348,7 @@ pub async fn update(
     let store = app.in_cluster(ctx, "vmc.bridge.set")?;
     let settings = settings(app, config)?;
     let once = Once::new(store, None, key, "update_bridged_network", &(name, config))?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
+    once.run(|| async {
         let mut bridges = store.bridges().await?;
         let (name, mut bridge) = find(&bridges.value, name)?;
         check_unique(&bridges.value, &name, &settings)?;
@@ -382,21 +363,15 @@ pub async fn update(
         bridges.value.networks.insert(name, bridge);
         let mut change = once.write_set(&answer)?;
         change.guards.extend(unused);
-        if write(store, &bridges, change).await? {
-            return Ok(answer);
-        }
-    }
-    Err(busy())
+        Ok(write(store, &bridges, change).await?.then_some(answer))
+    })
+    .await
 }
 
 pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, "vmc.bridge.delete")?;
     let once = Once::new(store, None, key, "delete_bridged_network", &name)?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(()) = once.earlier().await? {
-            return Ok(());
-        }
+    once.run(|| async {
         let mut bridges = store.bridges().await?;
         let (name, bridge) = find(&bridges.value, name)?;
         let mut change = once.write_set(&())?;
@@ -407,9 +382,7 @@ pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey
             .writes
             .push(Op::delete(keys::network_number(bridge.number)));
         bridges.value.networks.remove(&name);
-        if write(store, &bridges, change).await? {
-            return Ok(());
-        }
-    }
-    Err(busy())
+        Ok(write(store, &bridges, change).await?.then_some(()))
+    })
+    .await
 }

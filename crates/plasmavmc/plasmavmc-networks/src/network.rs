@@ -1,6 +1,5 @@
 //! Networks of a project's own.
 
-use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
@@ -10,7 +9,7 @@ use plasmavmc_store::network::Number;
 use plasmavmc_store::records::{NetworkOptions, NetworkRecord};
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::{keys, unchanged};
-use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
+use plasmavmc_vms::idempotency::IdempotencyKey;
 use plasmavmc_vms::nic::lookup::no_network;
 use plasmavmc_vms::vm::invalid;
 use plasmavmc_vms::{App, nic, wire};
@@ -22,11 +21,6 @@ use crate::{network_ipv6, network_update};
 const MAX_NETWORKS: usize = 16;
 /// Networks that nobody can use as their own: loopback, link-local, multicast and what is above it.
 const RESERVED: [&str; 4] = ["127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/8", "240.0.0.0/8"];
-
-pub(super) fn busy(project: &Name) -> ApiError {
-    let message = format!("too many concurrent changes to the networks of project `{project}`");
-    ApiError::new(ErrorKind::Unavailable, message).hint("try again")
-}
 
 fn subnet(app: &App, text: &str) -> Result<Network, ApiError> {
     let wrong = || {
@@ -68,26 +62,17 @@ pub async fn create(
         .map_err(|error: hearth_types::NameError| invalid(error.to_string()))?;
     let subnet = subnet(app, &request.subnet)?;
     let requested6 = request.ipv6_subnet.as_deref();
-    let mut options = NetworkOptions {
+    let options = NetworkOptions {
         ipv6: network_ipv6::subnet(app, requested6)?,
         bridge: None,
         mtu: nic::draft::mtu(request.mtu.unwrap_or(0))?,
         secondary_ranges: network_update::secondary_ranges(app, subnet, &request.secondary_ranges)?,
     };
-    let once = Once::new(
-        scope.store,
-        Some(scope.project.id),
-        key,
-        "create_network",
-        request,
-    )?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
+    let once = scope.once(key, "create_network", request)?;
+    once.run(|| async {
         let mut networks = scope.store.networks(scope.project.id).await?;
         let known = &networks.value.networks;
+        let mut options = options.clone();
         options.ipv6 = network_ipv6::or_existing(options.ipv6, requested6, known.get(&name));
         if let Some(known) = known.get(&name) {
             // One that is there already as it is asked for is as good as a new one.
@@ -95,9 +80,9 @@ pub async fn create(
                 let answer = wire::network(&name, known, Vec::new());
                 let guard = unchanged(&keys::networks(scope.project.id), networks.revision);
                 if once.keep(&answer, vec![guard]).await? {
-                    return Ok(answer);
+                    return Ok(Some(answer));
                 }
-                continue;
+                return Ok(None);
             }
             let other = if known.subnet == subnet {
                 " and other options"
@@ -142,15 +127,13 @@ pub async fn create(
             .guards
             .push(overlap::check_network(scope.store, &record).await?);
         networks.value.networks.insert(name.clone(), record);
-        if scope
+        Ok(scope
             .store
             .write_networks(scope.project.id, &networks, Number::Take(number), write_set)
             .await?
-        {
-            return Ok(answer);
-        }
-    }
-    Err(busy(&scope.project.name))
+            .then_some(answer))
+    })
+    .await
 }
 
 pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<Wire>, ApiError> {
@@ -185,18 +168,8 @@ pub async fn delete(
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let scope = app.in_project(ctx, "vmc.network.delete", project)?;
-    let once = Once::new(
-        scope.store,
-        Some(scope.project.id),
-        key,
-        "delete_network",
-        &network,
-    )?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(()) = once.earlier().await? {
-            return Ok(());
-        }
+    let once = scope.once(key, "delete_network", &network)?;
+    once.run(|| async {
         let mut networks = scope.store.networks(scope.project.id).await?;
         let missing = || no_network(network, &scope.project.name);
         let name: Name = network.parse().map_err(|_| missing())?;
@@ -216,7 +189,7 @@ pub async fn delete(
         write_set
             .guards
             .push(unchanged(&keys::quota(scope.project.id), quota_revision));
-        if scope
+        Ok(scope
             .store
             .write_networks(
                 scope.project.id,
@@ -225,9 +198,7 @@ pub async fn delete(
                 write_set,
             )
             .await?
-        {
-            return Ok(());
-        }
-    }
-    Err(busy(&scope.project.name))
+            .then_some(()))
+    })
+    .await
 }

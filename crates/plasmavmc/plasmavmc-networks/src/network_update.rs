@@ -3,7 +3,6 @@
 //! Each VM's record has a copy, which is how its node learns them. The network is written first and the VMs one by one, so a
 //! request that was cut off is completed by repeating it.
 
-use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId};
 use iam_client::OpContext;
@@ -14,13 +13,13 @@ use plasmavmc_store::port::Port;
 use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::records::{NetworkRecord, VmRecord};
 use plasmavmc_store::requests::WriteSet;
-use plasmavmc_store::{keys, unchanged};
-use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
+use plasmavmc_store::{keys, retry, unchanged};
+use plasmavmc_vms::idempotency::IdempotencyKey;
 use plasmavmc_vms::nic::lookup::no_network;
 use plasmavmc_vms::vm::invalid;
 use plasmavmc_vms::{App, Scope, nic, wire};
 
-use crate::network::{busy, check_unreserved};
+use crate::network::check_unreserved;
 
 /// Validates the secondary ranges of a network with this subnet.
 pub(super) fn secondary_ranges(
@@ -60,20 +59,10 @@ pub async fn update(
     key: &IdempotencyKey,
 ) -> Result<NetworkDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.network.update", project)?;
-    let once = Once::new(
-        scope.store,
-        Some(scope.project.id),
-        key,
-        "update_network",
-        &(network, request),
-    )?;
+    let once = scope.once(key, "update_network", &(network, request))?;
     let not_found = || no_network(network, &scope.project.name);
     let name: Name = network.parse().map_err(|_| not_found())?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
+    once.run(|| async {
         let mut networks = scope.store.networks(scope.project.id).await?;
         let record = networks.value.networks.get_mut(&name).ok_or_else(not_found)?;
         if let Some(mtu) = request.mtu {
@@ -94,17 +83,15 @@ pub async fn update(
             .update_networks(scope.project.id, &networks, guard)
             .await?
         {
-            continue;
+            return Ok(None);
         }
         for vm in &vms {
             refresh(&scope, vm.id, &name).await?;
         }
         let answer = wire::network(&name, &record, vms.iter().map(|vm| vm.name.to_string()).collect());
-        if once.keep(&answer, Vec::new()).await? {
-            return Ok(answer);
-        }
-    }
-    Err(busy(&scope.project.name))
+        Ok(once.keep(&answer, Vec::new()).await?.then_some(answer))
+    })
+    .await
 }
 
 /// The VM's port in a network, with the network's present options.
@@ -130,16 +117,15 @@ async fn check_vm(app: &App, scope: &Scope<'_>, vm: &VmRecord, port: Option<Port
 /// Copies the network's options into one VM's record.
 async fn refresh(scope: &Scope<'_>, vm: VmId, name: &Name) -> Result<(), ApiError> {
     let project = scope.project.id;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
+    retry("updating a NIC", || async {
         let networks = scope.store.networks(project).await?;
         let stored = scope.store.get::<VmRecord>(&keys::vm(project, vm)).await?;
         let (Some(network), Some(stored)) = (networks.value.networks.get(name), stored) else {
-            return Ok(());
+            return Ok(Some(()));
         };
         let port = port_in(&stored.value, name, network);
         let Some(port) = port.filter(|port| !stored.value.ports().contains(port)) else {
-            return Ok(());
+            return Ok(Some(()));
         };
         let mut after = DesiredState::now(&stored.value).of(&stored.value);
         after.set_port(port);
@@ -147,9 +133,11 @@ async fn refresh(scope: &Scope<'_>, vm: VmId, name: &Name) -> Result<(), ApiErro
             guards: vec![unchanged(&keys::networks(project), networks.revision)],
             writes: Vec::new(),
         };
-        if scope.store.change_desired(&stored, &after, write_set).await? {
-            return Ok(());
-        }
-    }
-    Err(busy(&scope.project.name))
+        Ok(scope
+            .store
+            .change_desired(&stored, &after, write_set)
+            .await?
+            .then_some(()))
+    })
+    .await
 }

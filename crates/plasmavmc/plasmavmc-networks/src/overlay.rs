@@ -1,6 +1,5 @@
 //! The overlay's settings, and its state on each node.
 
-use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 use plasmavmc_client::overlay::{Overlay, OverlayNode, OverlayUpdate};
@@ -57,11 +56,7 @@ pub async fn update(
 ) -> Result<Overlay, ApiError> {
     let store = app.in_cluster(ctx, "vmc.overlay.set")?;
     let once = Once::new(store, None, key, "update_overlay", update)?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
+    once.run(|| async {
         let before = store.overlay().await?;
         let after = OverlayRecord {
             encrypted: update.encrypted.unwrap_or(before.value.encrypted),
@@ -81,13 +76,10 @@ pub async fn update(
         let mut change = once.write_set(&answer)?;
         change.guards.push(unchanged(OVERLAY, before.revision));
         change.writes.push(encode(OVERLAY, &after)?);
-        if store.commit("updating the overlay", change).await? {
-            return Ok(answer);
-        }
-    }
-    Err(ApiError::new(
-        ErrorKind::Unavailable,
-        "too many concurrent changes to the overlay",
-    )
-    .hint("try again"))
+        Ok(store
+            .commit("updating the overlay", change)
+            .await?
+            .then_some(answer))
+    })
+    .await
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
@@ -20,18 +19,13 @@ use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::records::{SecurityGroupRecord, VERSION, VmRecord};
 use plasmavmc_store::security::SECURITY_GROUPS;
 use plasmavmc_store::time::now_ms;
-use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
+use plasmavmc_vms::idempotency::IdempotencyKey;
 use plasmavmc_vms::nic::lookup::{check_groups, group_names, no_group};
 use plasmavmc_vms::vm::{find as find_vm, invalid};
 use plasmavmc_vms::{App, Scope, wire};
 
 /// Most security groups of a project.
 const MAX_GROUPS: usize = 1000;
-
-fn busy(group: &str) -> ApiError {
-    let message = format!("too many concurrent changes to security group `{group}`");
-    ApiError::new(ErrorKind::Unavailable, message).hint("try again")
-}
 
 async fn find(scope: &Scope<'_>, group: &str) -> Result<Stored<SecurityGroupRecord>, ApiError> {
     let missing = || no_group(group, &scope.project.name);
@@ -110,13 +104,7 @@ pub async fn create(
                 .hint("choose another name"),
         );
     }
-    let once = Once::new(
-        scope.store,
-        Some(scope.project.id),
-        key,
-        "create_security_group",
-        request,
-    )?;
+    let once = scope.once(key, "create_security_group", request)?;
     if let Some(earlier) = once.earlier().await? {
         return Ok(earlier);
     }
@@ -219,19 +207,9 @@ pub async fn change_rules(
     key: &IdempotencyKey,
 ) -> Result<SecurityGroup, ApiError> {
     let scope = app.in_project(ctx, "vmc.securitygroup.update", project)?;
-    let once = Once::new(
-        scope.store,
-        Some(scope.project.id),
-        key,
-        "change_security_rules",
-        &(group, change),
-    )?;
+    let once = scope.once(key, "change_security_rules", &(group, change))?;
     let (add, remove) = (read(&change.add)?, read(&change.remove)?);
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
+    once.run(|| async {
         let mut found = find(&scope, group).await?;
         peers_present(&scope, &found.value.name, &add).await?;
         found.value.rules.retain(|rule| !remove.contains(rule));
@@ -242,15 +220,13 @@ pub async fn change_rules(
         }
         let answer = wire::security_group(&found.value, Vec::new());
         let write_set = once.write_set(&answer)?;
-        if scope
+        Ok(scope
             .store
             .write_security_group(scope.project.id, &found, write_set)
             .await?
-        {
-            return Ok(answer);
-        }
-    }
-    Err(busy(group))
+            .then_some(answer))
+    })
+    .await
 }
 
 /// Deletes a group that no VM is in and no other group's rule names.
@@ -262,20 +238,10 @@ pub async fn delete(
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let scope = app.in_project(ctx, "vmc.securitygroup.delete", project)?;
-    let once = Once::new(
-        scope.store,
-        Some(scope.project.id),
-        key,
-        "delete_security_group",
-        &group,
-    )?;
+    let once = scope.once(key, "delete_security_group", &group)?;
     let precondition =
         |message: String, hint: String| Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint(hint));
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(()) = once.earlier().await? {
-            return Ok(());
-        }
+    once.run(|| async {
         let found = find(&scope, group).await?;
         if group == DEFAULT_GROUP {
             return precondition(
@@ -308,15 +274,11 @@ pub async fn delete(
             );
         }
         let write_set = once.write_set(&())?;
-        if scope
+Ok(scope
             .store
             .delete_security_group(scope.project.id, &found, quota_revision, write_set)
-            .await?
-        {
-            return Ok(());
-        }
-    }
-    Err(busy(group))
+            .await?.then_some(()))
+}).await
 }
 
 /// Puts a VM into other groups, while it runs.
@@ -329,19 +291,9 @@ pub async fn set_groups(
     key: &IdempotencyKey,
 ) -> Result<VmDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.update", project)?;
-    let once = Once::new(
-        scope.store,
-        Some(scope.project.id),
-        key,
-        "set_vm_security_groups",
-        &(vm, request),
-    )?;
+    let once = scope.once(key, "set_vm_security_groups", &(vm, request))?;
     let groups = group_names(&request.groups)?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
+    once.run(|| async {
         let before = find_vm(&scope, vm).await?;
         let record = &before.record.value;
         if record.desired == Desired::Deleted {
@@ -365,14 +317,9 @@ pub async fn set_groups(
         after.record.value.security_groups.clone_from(&groups);
         let answer = wire::vm(&after, &app.config().domain);
         let write_set = once.write_set(&answer)?;
-        if scope
+Ok(scope
             .store
             .regroup_vm(&before.record, &after.record.value, write_set)
-            .await?
-        {
-            return Ok(answer);
-        }
-    }
-    let message = format!("too many concurrent changes to VM `{vm}`");
-    Err(ApiError::new(ErrorKind::Unavailable, message).hint("try again"))
+            .await?.then_some(answer))
+}).await
 }

@@ -61,7 +61,8 @@ impl Executor for Dispatch {
                 Task::Drain { node } => drain::run(job, node).await?,
                 Task::ClusterBackup { .. } => cluster::job::run(&self.0, job).await?,
                 Task::ClusterRestore { item } => cluster::restore::import::run(&self.0, job, *item).await?,
-                Task::Request { .. } | Task::Transfer(_) => {
+                Task::Request { .. } => return plasmavmc_vms::change::queue::run(job).await,
+                Task::Transfer(_) => {
                     return Err(precondition("only its request can carry this job out"));
                 }
             };

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use plasmavmc_client::agent::{DiskReport, Holdings};
@@ -15,7 +14,7 @@ use crate::power::assignment_of;
 use crate::records::{ObservedRecord, VmRecord};
 use crate::requests::WriteSet;
 use crate::vm::VmView;
-use crate::{Store, StoreError, Stored, encode, keys, unchanged};
+use crate::{Store, StoreError, Stored, encode, keys, retry, unchanged};
 
 /// Most files, and most messages, that are taken from a report.
 const MAX_REPORTED: usize = 16;
@@ -127,17 +126,17 @@ impl Store {
     /// Completes the records of VMs whose disks an older release has created. Runs before the node gets its assignments.
     pub async fn infer_disks(&self, node: &Name, held: &Holdings) -> Result<(), StoreError> {
         const DOING: &str = "recording the disks of an older VM";
-        'vms: for vm in self.assignments(node).await?.vms {
+        for vm in self.assignments(node).await?.vms {
             let is_known = (vm.disks.has_root() || vm.boot_volume().is_some())
                 && vm.volumes.iter().all(|volume| volume.exists);
             if is_known || vm.placed.node != *node {
                 continue;
             }
-            let (id, mut retry) = (vm.id.to_string(), Retry::new());
+            let id = vm.id.to_string();
             let is_journaled = held.vms.iter().any(|held| held.vm_id == id);
-            while retry.attempt().await.is_ok() {
+            retry(DOING, || async {
                 let Some(view) = self.vm(vm.project_id, vm.id).await? else {
-                    continue 'vms;
+                    return Ok::<_, StoreError>(Some(()));
                 };
                 let mut after = view.record.value.clone();
                 if self.had_root_disk(&view, is_journaled).await? {
@@ -153,11 +152,11 @@ impl Store {
                         .await?
                         .is_some_and(|stored| stored.value.volume.made);
                 }
-                if after == view.record.value || self.commit(DOING, rewriting(&view.record, &after)?).await? {
-                    continue 'vms;
-                }
-            }
-            return Err(StoreError::Contended { doing: DOING });
+                let is_done = after == view.record.value
+                    || self.commit(DOING, rewriting(&view.record, &after)?).await?;
+                Ok(is_done.then_some(()))
+            })
+            .await?;
         }
         Ok(())
     }

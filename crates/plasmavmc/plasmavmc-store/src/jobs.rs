@@ -238,6 +238,7 @@ impl JobRecord {
             },
             volume: None,
             passage: None,
+            concurrent: Vec::new(),
             detail: None,
             state: OperationState::Pending,
             steps: vec![StepRecord {

@@ -13,14 +13,15 @@
     reason = "internal to plasmavmc-server"
 )]
 
+pub mod activity;
 pub mod background;
 pub mod backups;
 pub mod bridge;
 pub mod changes;
+mod concurrent;
 pub mod disks;
 pub mod edge;
 pub mod failover;
-pub mod hold;
 pub mod hubs;
 pub mod identity;
 pub mod image;
@@ -276,11 +277,40 @@ impl Store {
         listing.kvs.iter().map(decode).collect()
     }
 
+    /// Commits between two fail points.
+    #[hearth_service::boxed]
+    pub async fn commit_between(
+        &self,
+        points: [&'static str; 2],
+        doing: &'static str,
+        change: WriteSet,
+    ) -> Result<bool, StoreError> {
+        self.fail_points.reach(points[0]).await;
+        let committed = self.commit(doing, change).await?;
+        self.fail_points.reach(points[1]).await;
+        Ok(committed)
+    }
+
     /// Writes a change if its guards hold; false when they do not.
     pub async fn commit(&self, doing: &'static str, change: WriteSet) -> Result<bool, StoreError> {
         let txn = Txn::new().when(change.guards).then(change.writes);
         Ok(self.txn(doing, txn).await?.succeeded)
     }
+}
+
+/// Repeats a read, decide and write `attempt` while it returns `None`, which means that its transaction lost against another.
+pub async fn retry<T, E, F>(doing: &'static str, mut attempt: impl FnMut() -> F) -> Result<T, E>
+where
+    E: From<StoreError>,
+    F: Future<Output = Result<Option<T>, E>>,
+{
+    let mut retry = chainfire_client::Retry::new();
+    while retry.attempt().await.is_ok() {
+        if let Some(result) = attempt().await? {
+            return Ok(result);
+        }
+    }
+    Err(StoreError::Contended { doing }.into())
 }
 
 #[cfg(test)]

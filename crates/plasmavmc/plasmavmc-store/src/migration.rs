@@ -3,7 +3,7 @@
 //!
 //! While it is under way a VM counts in its groups for the node that it goes to.
 
-use chainfire_client::{Compare, Op, Retry, Txn};
+use chainfire_client::{Compare, Op, Txn};
 use hearth_types::{Name, VmId};
 use plasmavmc_client::guard;
 use plasmavmc_core::{PassageReport, PassageVerdict, Side, judge_passage};
@@ -14,7 +14,7 @@ use crate::quota::Basis;
 use crate::records::{AllocRecord, AssignRecord, EvictedRecord, MigrationRecord, VERSION, VmRecord};
 use crate::requests::WriteSet;
 use crate::vm::alloc_op;
-use crate::{Store, StoreError, Stored, encode, keys, power, unchanged};
+use crate::{Store, StoreError, Stored, encode, keys, power, retry, unchanged};
 
 /// All that a migration was decided on.
 #[derive(Debug)]
@@ -27,7 +27,30 @@ pub struct Departure<'a> {
     pub alloc: &'a AllocRecord,
     /// The groups as they were read.
     pub basis: &'a Basis,
-    pub write_set: WriteSet,
+}
+
+pub const FAIL_POINTS: [&str; 2] = ["migrate.decided", "migrate.begun"];
+
+impl Departure<'_> {
+    /// The writes that begin `migration`, which give the target a claim and an assignment.
+    pub fn write_set(&self, migration: &MigrationRecord) -> Result<WriteSet, StoreError> {
+        let (vm, to) = (self.after, &self.to.name);
+        let (vm_key, alloc_key) = (keys::vm(vm.project_id, vm.id), keys::node_alloc(to));
+        let mut guards = is_there(to, vm);
+        guards.extend([
+            unchanged(&vm_key, self.vm.revision),
+            unchanged(&keys::node_info(to), self.to.info.revision),
+            unchanged(&alloc_key, self.to.alloc.revision),
+        ]);
+        let writes = vec![
+            encode(&vm_key, vm)?,
+            encode(&alloc_key, self.alloc)?,
+            encode(&keys::assign(to, vm.id), &arriving(vm, migration))?,
+            // The remains of an earlier stay give way to the higher epoch.
+            Op::delete(keys::evicted(to, vm.id)),
+        ];
+        Ok(WriteSet { guards, writes }.and(regrouped(vm, self.basis, to)?))
+    }
 }
 
 /// The node can take the VM now: its agent is there, and its guard, where the guest must not live without one.
@@ -65,38 +88,6 @@ pub fn regrouped(vm: &VmRecord, basis: &Basis, node: &Name) -> Result<WriteSet, 
 }
 
 impl Store {
-    /// Begins a migration: the target has a claim and an assignment from now on. False when anything has changed.
-    pub async fn begin_migration(&self, departure: Departure<'_>) -> Result<bool, StoreError> {
-        let (vm, to) = (departure.after, &departure.to.name);
-        let Some(moving) = &vm.migration else {
-            return Ok(false);
-        };
-        let (vm_key, alloc_key) = (keys::vm(vm.project_id, vm.id), keys::node_alloc(to));
-        let groups = regrouped(vm, departure.basis, to)?;
-        let txn = Txn::new()
-            .when(is_there(to, vm))
-            .when([
-                unchanged(&vm_key, departure.vm.revision),
-                unchanged(&keys::node_info(to), departure.to.info.revision),
-                unchanged(&alloc_key, departure.to.alloc.revision),
-            ])
-            .when(groups.guards)
-            .when(departure.write_set.guards)
-            .then([
-                encode(&vm_key, vm)?,
-                encode(&alloc_key, departure.alloc)?,
-                encode(&keys::assign(to, vm.id), &arriving(vm, moving))?,
-                // What is left of it there from an earlier time gives way to a higher epoch.
-                Op::delete(keys::evicted(to, vm.id)),
-            ])
-            .then(groups.writes)
-            .then(departure.write_set.writes);
-        self.fail_points().reach("migrate.decided").await;
-        let outcome = self.txn("beginning a migration", txn).await?;
-        self.fail_points().reach("migrate.begun").await;
-        Ok(outcome.succeeded)
-    }
-
     /// Takes over what a node says of a migration of one of its VMs. False: the node has nothing to do with the VM.
     pub async fn migration_reported(
         &self,
@@ -105,19 +96,18 @@ impl Store {
         report: &PassageReport,
         now_ms: i64,
     ) -> Result<bool, StoreError> {
-        let mut retry = Retry::new();
-        while retry.attempt().await.is_ok() {
+        retry("taking over the report of a migration", || async {
             let Some(assign) = self.get::<AssignRecord>(&keys::assign(node, vm)).await? else {
-                return Ok(false);
+                return Ok(Some(false));
             };
             let Some(view) = self.vm(assign.value.project_id, vm).await? else {
-                return Ok(false);
+                return Ok(Some(false));
             };
             let Some(side) = view.record.value.side_of(node) else {
-                return Ok(false);
+                return Ok(Some(false));
             };
             let Some(moving) = view.record.value.migration.clone() else {
-                return Ok(true);
+                return Ok(Some(true));
             };
             let done = match judge_passage(&moving.way, side, report) {
                 PassageVerdict::Same if side == Side::Source && report.epoch == moving.way.epoch => {
@@ -133,13 +123,9 @@ impl Store {
                     self.give_up_migration(&view.record, &why, None, now_ms).await?
                 }
             };
-            if done {
-                return Ok(true);
-            }
-        }
-        Err(StoreError::Contended {
-            doing: "taking over the report of a migration",
+            Ok(done.then_some(true))
         })
+        .await
     }
 
     /// What goes into a transaction about the migration's operation.
@@ -238,14 +224,15 @@ impl Store {
             let why = "one of its volumes cannot leave its node";
             return self.give_up_migration(vm, why, None, now_ms).await;
         };
-        let last = before.operation.is_some_and(|last| last.id == moving.operation);
+        let open = self.open_operations(before.project_id, before.operation).await?;
+        let is_tracked = open.iter().any(|open| open.value.id == moving.operation);
         let operation = self.operation_of(before, &moving, |operation| {
             if let Some(aim) = &mut operation.passage {
                 aim.stood_ms = report.stood_ms;
             }
             operation.step("handed over", now_ms);
-            if !last {
-                // The reports that follow are about what was asked for since.
+            if !is_tracked {
+                // No later report would end it.
                 *operation = operation.clone().end(None, now_ms);
             }
         });
@@ -309,6 +296,7 @@ impl Store {
         let groups = regrouped(before, &basis, from)?;
         let operation = self.operation_of(before, &moving, |operation| {
             *operation = operation.clone().end(Some(why.to_owned()), now_ms);
+            operation.detail = Some(format!("the VM and its disks stay on node {from}"));
         });
         let operation = operation.await?;
         let alloc_key = keys::node_alloc(to);

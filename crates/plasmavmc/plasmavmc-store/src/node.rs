@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use chainfire_client::{KeyValue, Op, Retry, Txn};
+use chainfire_client::{KeyValue, Op, Txn};
 use hearth_types::Name;
 use plasmavmc_core::{Hypervisor, NodeView, StorageClass};
 
@@ -10,7 +10,7 @@ use crate::records::{AllocRecord, NodeRecord, VERSION};
 use crate::requests::WriteSet;
 use crate::vm::READ_BATCH;
 use crate::volume_sweep::VOLUMES;
-use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, unchanged};
+use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, retry, unchanged};
 
 /// A node at one revision.
 #[derive(Clone, Debug)]
@@ -197,8 +197,7 @@ impl Store {
     /// Keeps what an agent says about its node, if that is news. What people have set stays.
     pub async fn register_node(&self, name: &Name, says: &NodeRecord) -> Result<(), StoreError> {
         let key = keys::node_info(name);
-        let mut retry = Retry::new();
-        while retry.attempt().await.is_ok() {
+        retry("registering a node", || async {
             let known = self.get::<NodeRecord>(&key).await?;
             let mut wanted = says.clone();
             if let Some(known) = &known {
@@ -207,19 +206,15 @@ impl Store {
                 wanted.own_labels = known.value.own_labels.clone();
             }
             if known.as_ref().is_some_and(|known| known.value == wanted) {
-                return Ok(());
+                return Ok(Some(()));
             }
             let revision = known.map_or(0, |known| known.revision);
             let txn = Txn::new()
                 .when([unchanged(&key, revision)])
                 .then([encode(&key, &wanted)?]);
-            if self.txn("registering a node", txn).await?.succeeded {
-                return Ok(());
-            }
-        }
-        Err(StoreError::Contended {
-            doing: "registering a node",
+            Ok(self.txn("registering a node", txn).await?.succeeded.then_some(()))
         })
+        .await
     }
 }
 

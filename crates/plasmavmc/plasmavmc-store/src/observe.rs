@@ -1,13 +1,13 @@
 //! Observations in the store, and what a node's session reads.
 
-use chainfire_client::{Op, Retry, Txn};
+use chainfire_client::{Op, Txn};
 use hearth_types::{Name, ProjectId, VmId};
 use plasmavmc_core::{Publication, Refused, Report, Tracked, accept};
 
 use crate::records::{AssignRecord, ObservedRecord, VmRecord};
 use crate::vm::READ_BATCH;
 use crate::volume::VolumesSeen;
-use crate::{Store, StoreError, Stored, decode, encode, keys, unchanged};
+use crate::{Store, StoreError, Stored, decode, encode, keys, retry, unchanged};
 
 /// What became of an observation.
 #[derive(Debug)]
@@ -38,25 +38,24 @@ impl Store {
         seen: &ObservedRecord,
         volumes: &VolumesSeen,
     ) -> Result<Observed, StoreError> {
-        let mut retry = Retry::new();
-        while retry.attempt().await.is_ok() {
+        retry("accepting an observation", || async {
             let Some(assign) = self.get::<AssignRecord>(&keys::assign(node, vm)).await? else {
-                return Ok(Observed::NotAssigned);
+                return Ok(Some(Observed::NotAssigned));
             };
             let Some((record, before)) = self.vm_and_observed(assign.value.project_id, vm).await? else {
-                return Ok(Observed::NotAssigned);
+                return Ok(Some(Observed::NotAssigned));
             };
             let verdict = accept(&tracked(&record.value, before.as_ref()), &report(seen));
             let effects = match verdict {
                 Ok(effects) => effects,
-                Err(refused) => return Ok(Observed::Refused(refused)),
+                Err(refused) => return Ok(Some(Observed::Refused(refused))),
             };
             if self.settle_update(&record, seen).await?
                 || self.settle_ports(&record, seen).await?
                 || self.pin_machine_type(&record, seen).await?
                 || self.settle_disks(&record, seen).await?
             {
-                continue;
+                return Ok(None);
             }
             let done = if effects.release {
                 self.release_vm(&record, None, seen.meter, seen.accepted_at_ms)
@@ -67,13 +66,9 @@ impl Store {
                     .await?
                     .then_some(Observed::Accepted)
             };
-            if let Some(done) = done {
-                return Ok(done);
-            }
-        }
-        Err(StoreError::Contended {
-            doing: "accepting an observation",
+            Ok(done)
         })
+        .await
     }
 
     /// Records the machine type that a guest runs with, so that other nodes start it with the same. True if the record must be

@@ -50,6 +50,9 @@ pub struct OperationRecord {
     /// How far it is, or what it has come to, for people.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
+    /// Earlier operations of the same VM or volume that were open when this one began.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub concurrent: Vec<Uuid>,
     pub state: OperationState,
     pub steps: Vec<StepRecord>,
     /// Why it has failed, or what is in its way.
@@ -105,6 +108,14 @@ impl OperationRecord {
         self.shown_as.as_deref().unwrap_or(self.kind.as_str())
     }
 
+    /// When it left the queue, if it was queued.
+    pub(crate) fn started_at_ms(&self) -> i64 {
+        self.steps
+            .iter()
+            .find(|step| step.name != "queued")
+            .map_or(self.created_at_ms, |step| step.at_ms)
+    }
+
     /// True until it has ended.
     pub const fn is_open(&self) -> bool {
         !self.state.is_over()
@@ -115,7 +126,7 @@ impl OperationRecord {
             return;
         }
         if self.steps.len() >= MAX_STEPS {
-            self.steps.remove(1);
+            self.steps.remove(2);
         }
         self.steps.push(StepRecord {
             name: name.to_owned(),
@@ -136,7 +147,7 @@ impl OperationRecord {
     }
 
     /// As it stands after an observation of its VM in the VM's current epoch.
-    pub fn after(&self, seen: &ObservedRecord, now_ms: i64) -> Self {
+    pub fn after(&self, vm: &VmRecord, seen: &ObservedRecord, now_ms: i64) -> Self {
         if self.passage.as_ref().is_some_and(|aim| seen.epoch < aim.epoch) {
             // It is still where it was: what it does there is another matter.
             return self.clone();
@@ -151,6 +162,8 @@ impl OperationRecord {
         let mut next = self.clone();
         match progress(&self.goal, &sight) {
             Progress::Pending => {}
+            // Only the report on the disks tells whether a rollback has happened.
+            Progress::Done | Progress::Failed(_) if vm.is_rolling_back(self.id) => {}
             Progress::Running(phase, trouble) => {
                 next.state = OperationState::Running;
                 next.step(word(phase), now_ms);
@@ -224,15 +237,6 @@ impl Store {
         self.get(&keys::operation(project, id)).await
     }
 
-    /// A VM's operation, if it has not ended.
-    pub async fn open_operation(&self, vm: &VmRecord) -> Result<Option<Stored<OperationRecord>>, StoreError> {
-        let Some(last) = vm.operation else {
-            return Ok(None);
-        };
-        let found = self.operation(vm.project_id, last.id).await?;
-        Ok(found.filter(|operation| operation.value.is_open()))
-    }
-
     /// What goes into the transaction of an observation about the VM's operation.
     pub async fn advancing(
         &self,
@@ -240,18 +244,14 @@ impl Store {
         seen: &ObservedRecord,
         now_ms: i64,
     ) -> Result<WriteSet, StoreError> {
-        let Some(open) = self.open_operation(vm).await? else {
-            return Ok(WriteSet::default());
-        };
-        replacing(&open, &open.value.after(seen, now_ms))
+        self.changing_operations(vm.project_id, vm.operation, |open| open.after(vm, seen, now_ms))
+            .await
     }
 
     /// What goes into the transaction that frees a VM.
     pub async fn completing(&self, vm: &VmRecord, now_ms: i64) -> Result<WriteSet, StoreError> {
-        let Some(open) = self.open_operation(vm).await? else {
-            return Ok(WriteSet::default());
-        };
-        replacing(&open, &open.value.clone().end(None, now_ms))
+        self.changing_operations(vm.project_id, vm.operation, |open| open.clone().end(None, now_ms))
+            .await
     }
 
     /// Operations of a project after a position, oldest first, and the position to go on from when there are more.
@@ -312,7 +312,11 @@ impl Store {
         }
         let view = self.vm(operation.project_id, operation.vm).await?;
         let next = match &view {
-            None if operation.goal.desired == Desired::Deleted => operation.clone().end(None, now_ms),
+            None if operation.goal.desired == Desired::Deleted
+                || operation.kind_name() == "delete_snapshot" =>
+            {
+                operation.clone().end(None, now_ms)
+            }
             None => operation
                 .clone()
                 .end(Some("the VM no longer exists".to_owned()), now_ms),
@@ -328,11 +332,15 @@ impl Store {
                 }
                 let seen = view.observed.as_ref().map(|seen| &seen.value);
                 let seen = seen.filter(|seen| seen.epoch == vm.placed.epoch);
-                let next = seen.map_or_else(|| operation.clone(), |seen| operation.after(seen, now_ms));
+                let next = seen.map_or_else(|| operation.clone(), |seen| operation.after(vm, seen, now_ms));
                 let other = vm.operation.is_none_or(|last| last.id != operation.id);
-                if next.is_open() && other && vm.generation > operation.goal.generation {
+                if next.is_open()
+                    && other
+                    && operation.is_power_change()
+                    && (vm.desired, vm.paused) != (operation.goal.desired, operation.goal.paused)
+                {
                     next.end(Some("superseded by a later request".to_owned()), now_ms)
-                } else if next.is_open() && now_ms - operation.created_at_ms >= limit_ms {
+                } else if next.is_open() && now_ms - operation.started_at_ms() >= limit_ms {
                     let why = next.error.clone().unwrap_or_else(|| {
                         if view.node_alive {
                             "no progress".to_owned()

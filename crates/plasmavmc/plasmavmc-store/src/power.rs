@@ -1,13 +1,14 @@
 //! Changes of what is wanted of a VM.
 
-use chainfire_client::Txn;
 use plasmavmc_core::Desired;
 
 use crate::records::{AssignRecord, ImageRecord, VERSION, VmRecord};
 use crate::requests::WriteSet;
-use crate::{Store, StoreError, Stored, encode, keys, unchanged};
+use crate::{Store, StoreError, Stored};
 
-/// What is wanted from now on.
+pub const FAIL_POINTS: [&str; 2] = ["change.decided", "change.written"];
+
+/// The desired state after a change.
 #[derive(Clone, Copy, Debug)]
 pub struct DesiredState<'a> {
     pub desired: Desired,
@@ -41,38 +42,12 @@ impl Store {
         record: &VmRecord,
         write_set: WriteSet,
     ) -> Result<bool, StoreError> {
-        let assign = assignment_of(record);
-        let vm_key = keys::vm(record.project_id, record.id);
-        let txn = Txn::new()
-            .when([unchanged(&vm_key, vm.revision)])
-            .when(write_set.guards)
-            .then([
-                encode(&vm_key, record)?,
-                encode(&keys::assign(&record.placed.node, record.id), &assign)?,
-            ])
-            .then(write_set.writes);
-        self.fail_points().reach("change.decided").await;
-        let outcome = self.txn("changing a VM", txn).await?;
-        self.fail_points().reach("change.written").await;
-        Ok(outcome.succeeded)
-    }
-}
-
-impl Store {
-    /// Writes which operation of a VM is the last, if the VM is as it was read. False when it is not.
-    pub async fn note_operation(
-        &self,
-        vm: &Stored<VmRecord>,
-        record: &VmRecord,
-        write_set: WriteSet,
-    ) -> Result<bool, StoreError> {
-        let vm_key = keys::vm(record.project_id, record.id);
-        let txn = Txn::new()
-            .when([unchanged(&vm_key, vm.revision)])
-            .when(write_set.guards)
-            .then([encode(&vm_key, record)?])
-            .then(write_set.writes);
-        Ok(self.txn("noting an operation", txn).await?.succeeded)
+        self.commit_between(
+            FAIL_POINTS,
+            "changing a VM",
+            crate::disks::rewriting(vm, record)?.and(write_set),
+        )
+        .await
     }
 }
 

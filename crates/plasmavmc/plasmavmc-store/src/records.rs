@@ -167,7 +167,7 @@ pub struct VmRecord {
     pub disks: DiskState,
     /// Its disks are being replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub hold: Option<crate::hold::Hold>,
+    pub hold: Option<crate::activity::Hold>,
     #[serde(default, skip_serializing_if = "VmSettings::is_default")]
     pub settings: VmSettings,
     #[serde(default, skip_serializing_if = "UpdateState::is_default")]

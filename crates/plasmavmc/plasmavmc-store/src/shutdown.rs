@@ -5,13 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use chainfire_client::{Op, Retry};
+use chainfire_client::Op;
 use hearth_types::Name;
 use serde::{Deserialize, Serialize};
 
 use crate::records::{Record, VERSION};
 use crate::requests::WriteSet;
-use crate::{Store, StoreError, encode, unchanged};
+use crate::{Store, StoreError, encode, retry, unchanged};
 
 const KEY: &str = "/plasmavmc/v1/cluster/shutdowns";
 /// A cluster that still has a quorum this long after a node has stopped can record further shutdowns.
@@ -101,8 +101,7 @@ impl Store {
 
     async fn change_marks(&self, change: &(dyn Fn(&mut Marks) + Sync)) -> Result<(), StoreError> {
         const DOING: &str = "recording a planned shutdown";
-        let mut retry = Retry::new();
-        while retry.attempt().await.is_ok() {
+        retry(DOING, || async {
             let stored = self.get::<Shutdowns>(KEY).await?;
             let (before, revision) = stored
                 .map(|stored| (stored.value.nodes, stored.revision))
@@ -110,7 +109,7 @@ impl Store {
             let mut nodes = before.clone();
             change(&mut nodes);
             if nodes == before {
-                return Ok(());
+                return Ok(Some(()));
             }
             let write = if nodes.is_empty() {
                 Op::delete(KEY)
@@ -133,9 +132,10 @@ impl Store {
                 )
                 .await?
             {
-                return Ok(());
+                return Ok(Some(()));
             }
-        }
-        Err(StoreError::Contended { doing: DOING })
+            Ok(None)
+        })
+        .await
     }
 }

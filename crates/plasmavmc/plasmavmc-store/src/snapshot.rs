@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use chainfire_client::{Op, Retry};
+use chainfire_client::Op;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, ProjectId, VmId, VolumeId};
 use plasmavmc_client::agent::{SnapshotReport, SnapshotStatus};
@@ -22,7 +22,7 @@ use crate::power::DesiredState;
 use crate::quota::quota_op;
 use crate::records::{AssignRecord, Record, VmRecord};
 use crate::requests::WriteSet;
-use crate::{Store, StoreError, encode, keys, unchanged};
+use crate::{Store, StoreError, encode, keys, retry, unchanged};
 
 /// The agent can snapshot, roll back and clone.
 pub const SNAPSHOTS: &str = "snapshots";
@@ -109,20 +109,6 @@ impl Snapshots {
         self.entries.iter().map(|entry| entry.size_bytes).sum()
     }
 
-    /// Work that needs the disks as and where they are; completes "the VM is ...".
-    pub fn busy(&self) -> Option<&'static str> {
-        let creating = self.entries.iter().any(|entry| entry.state == State::Creating);
-        let reasons = [
-            (self.clone_source.is_some(), "still being created as a clone"),
-            (self.rollback.is_some(), "being rolled back"),
-            (creating, "taking a snapshot"),
-            (!self.clones.is_empty(), "being cloned"),
-        ];
-        reasons
-            .into_iter()
-            .find_map(|(busy, reason)| busy.then_some(reason))
-    }
-
     /// Takes over a node's report. Returns the operations that end by it, each with its error.
     fn hear(&mut self, report: &SnapshotReport) -> Vec<(Uuid, Option<String>)> {
         let mut ended = Vec::new();
@@ -166,33 +152,8 @@ impl Snapshots {
 }
 
 impl VmRecord {
-    /// Refuses while a snapshot, rollback or clone is in progress.
-    pub fn check_disks_idle(&self) -> Result<(), ApiError> {
-        self.snapshots
-            .busy()
-            .map_or(Ok(()), |busy| Err(self.busy_error(busy)))
-    }
-
-    /// Refuses to take away what a clone is about to be made from.
-    pub fn check_not_being_cloned(&self) -> Result<(), ApiError> {
-        if self.snapshots.clones.is_empty() {
-            Ok(())
-        } else {
-            Err(self.busy_error("being cloned"))
-        }
-    }
-
-    fn busy_error(&self, busy: &str) -> ApiError {
-        ApiError::new(
-            ErrorKind::FailedPrecondition,
-            format!("VM `{}` is {busy}", self.name),
-        )
-        .hint("try again when that has finished; `hearth op list` shows its progress")
-    }
-
     /// Refuses to detach a volume that a snapshot needs.
     pub fn check_detachable(&self, volume: VolumeId) -> Result<(), ApiError> {
-        self.check_disks_idle()?;
         let holders = self
             .snapshots
             .entries
@@ -225,16 +186,15 @@ impl Store {
         report: &SnapshotReport,
         now_ms: i64,
     ) -> Result<(), StoreError> {
-        let mut retry = Retry::new();
-        while retry.attempt().await.is_ok() {
+        retry("accepting a report on snapshots", || async {
             let Some(assign) = self.get::<AssignRecord>(&keys::assign(node, vm)).await? else {
-                return Ok(());
+                return Ok(Some(()));
             };
             let project = assign.value.project_id;
             let before = self.get::<VmRecord>(&keys::vm(project, vm)).await?;
             let current = |vm: &VmRecord| vm.placed.node == *node && vm.placed.epoch == epoch;
             let Some(before) = before.filter(|before| current(&before.value)) else {
-                return Ok(());
+                return Ok(Some(()));
             };
             let (old, mut write_set) = (&before.value, WriteSet::default());
             let mut after = DesiredState::now(old).of(old);
@@ -247,22 +207,36 @@ impl Store {
                     write_set = write_set.and(replacing(&open, &open.value.clone().end(error, now_ms))?);
                 }
             }
+            if let Some(rollback) = old.snapshots.rollback
+                && after.snapshots.rollback.is_none()
+                && report.rollback_error.is_empty()
+                && let Some(operation) = self.operation(project, rollback.operation).await?
+            {
+                let mut next = operation.value.clone();
+                next.detail = Some("the disks were rolled back".to_owned());
+                // It has timed out, but must not claim that the data is unchanged.
+                let next = if next.is_open() {
+                    next
+                } else {
+                    next.end(None, now_ms)
+                };
+                write_set = write_set.and(replacing(&operation, &next)?);
+            }
             let over = report.cloned || old.desired == Desired::Deleted;
             if let Some(source) = after.snapshots.clone_source.take_if(|_| over) {
                 write_set = write_set.and(self.clone_ended(project, source.vm, vm).await?);
             }
             if after.snapshots == old.snapshots {
-                return Ok(());
+                return Ok(Some(()));
             }
             write_set = write_set.and(self.snapshots_freed(old, &after).await?);
             self.fail_points().reach("snapshot.heard").await;
-            if self.change_desired(&before, &after, write_set).await? {
-                return Ok(());
-            }
-        }
-        Err(StoreError::Contended {
-            doing: "accepting a report on snapshots",
+            Ok(self
+                .change_desired(&before, &after, write_set)
+                .await?
+                .then_some(()))
         })
+        .await
     }
 
     async fn clone_ended(

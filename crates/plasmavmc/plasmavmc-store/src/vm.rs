@@ -389,7 +389,7 @@ pub(super) fn own_keys(vm: &VmRecord) -> Result<WriteSet, StoreError> {
     Ok(WriteSet { guards, writes })
 }
 
-fn creation_txn(creation: &Creation<'_>) -> Result<Txn, StoreError> {
+pub fn creating(creation: &Creation<'_>) -> Result<WriteSet, StoreError> {
     let vm = creation.vm;
     let node = &vm.placed.node;
     let WriteSet {
@@ -407,6 +407,12 @@ fn creation_txn(creation: &Creation<'_>) -> Result<Txn, StoreError> {
     )?);
     guards.extend(creation.write_set.guards.iter().cloned());
     writes.extend(creation.write_set.writes.iter().cloned());
+    Ok(WriteSet { guards, writes })
+}
+
+fn creation_txn(creation: &Creation<'_>) -> Result<Txn, StoreError> {
+    let (vm, node) = (creation.vm, &creation.vm.placed.node);
+    let WriteSet { guards, writes } = creating(creation)?;
     let reads = [
         Op::get(keys::vm_name(vm.project_id, &vm.name)),
         Op::get(keys::address(vm.network_number(), vm.placed.address)),

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use chainfire_client::{Compare, KeyValue, Op, Retry, Txn};
+use chainfire_client::{Compare, KeyValue, Op, Txn};
 use hearth_types::{Name, ProjectId, VmId, VolumeId};
 use plasmavmc_core::{Holder, KeeperReport, Listed, Outcome, Phase, Usage, VmSight, VolumeGoal};
 
@@ -14,7 +14,9 @@ use crate::records::{
 };
 use crate::requests::WriteSet;
 use crate::vm::{READ_BATCH, alloc_op};
-use crate::{Store, StoreError, Stored, decode, encode, keys, power, unchanged};
+use crate::{Store, StoreError, Stored, decode, encode, keys, power, retry, unchanged};
+
+pub const FAIL_POINTS: [&str; 2] = ["volume.decided", "volume.written"];
 
 /// What the report of a VM says of its volumes.
 #[derive(Clone, Debug, Default)]
@@ -70,9 +72,9 @@ impl Born<'_> {
 }
 
 impl VolumeChange<'_> {
-    fn txn(self) -> Result<Txn, StoreError> {
+    pub fn into_write_set(self) -> Result<WriteSet, StoreError> {
         let Some(record) = self.after.or_else(|| self.before.map(|before| &before.value)) else {
-            return Ok(Txn::new());
+            return Ok(WriteSet::default());
         };
         let (project, id) = (record.project_id, record.id);
         let key = keys::volume(project, id);
@@ -115,11 +117,7 @@ impl VolumeChange<'_> {
             guards.push(unchanged(&key, before.revision));
             writes.push(alloc_op(&key, after)?);
         }
-        Ok(Txn::new()
-            .when(guards)
-            .when(self.write_set.guards)
-            .then(writes)
-            .then(self.write_set.writes))
+        Ok(WriteSet { guards, writes }.and(self.write_set))
     }
 }
 
@@ -169,10 +167,8 @@ pub fn work_of(record: &VolumeRecord) -> VolumeWorkRecord {
 impl Store {
     /// Writes a change, if everything is as it was read. False when it is not: read again.
     pub async fn change_volume(&self, change: VolumeChange<'_>) -> Result<bool, StoreError> {
-        self.fail_points().reach("volume.decided").await;
-        let outcome = self.txn("changing a volume", change.txn()?).await?;
-        self.fail_points().reach("volume.written").await;
-        Ok(outcome.succeeded)
+        self.commit_between(FAIL_POINTS, "changing a volume", change.into_write_set()?)
+            .await
     }
 
     /// One volume.
@@ -212,19 +208,6 @@ impl Store {
             .await?;
         let next = records.last().filter(|_| more).map(|last| last.value.id);
         Ok((records, next))
-    }
-
-    /// A volume that is to be a copy of this one and is not yet.
-    pub async fn copy_of_volume(&self, of: &VolumeRecord) -> Result<Option<VolumeRecord>, StoreError> {
-        let listing = self.client().list(keys::volumes_of(of.project_id)).await;
-        for kv in &listing.map_err(crate::while_doing("listing volumes"))?.kvs {
-            let record: Stored<VolumeRecord> = decode(kv)?;
-            let from = record.value.source.as_ref().is_some_and(|from| from.id == of.id);
-            if from && !record.value.volume.made && !record.value.volume.deleting {
-                return Ok(Some(record.value));
-            }
-        }
-        Ok(None)
     }
 
     /// The names of VMs.
@@ -332,6 +315,8 @@ impl Store {
                     // Its node has just said that it is there: it removes the file, too.
                     volume = dying.keep(vm.placed.node.as_str());
                     volume.trash_item = vm.disks.trash_item.map(|item| item.to_string());
+                } else if volume.needs_keeper() {
+                    volume = volume.keep(vm.placed.node.as_str());
                 }
                 let next = VolumeRecord {
                     volume,
@@ -382,23 +367,11 @@ impl Store {
         Ok(write_set.and(self.advancing_volume(after, now_ms).await?))
     }
 
-    /// A volume's operation, if it has not ended.
-    pub async fn open_operation_of_volume(
-        &self,
-        record: &VolumeRecord,
-    ) -> Result<Option<Stored<OperationRecord>>, StoreError> {
-        let Some(last) = record.operation else {
-            return Ok(None);
-        };
-        let found = self.operation(record.project_id, last.id).await?;
-        Ok(found.filter(|operation| operation.value.is_open()))
-    }
-
     async fn advancing_volume(&self, after: &VolumeRecord, now_ms: i64) -> Result<WriteSet, StoreError> {
-        let Some(open) = self.open_operation_of_volume(after).await? else {
-            return Ok(WriteSet::default());
-        };
-        replacing(&open, &open.value.after_volume(&after.volume, now_ms))
+        self.changing_operations(after.project_id, after.operation, |open| {
+            open.after_volume(&after.volume, now_ms)
+        })
+        .await
     }
 
     /// Takes over what a keeper says. False: it has no such work any more.
@@ -409,18 +382,17 @@ impl Store {
         report: &KeeperReport,
         now_ms: i64,
     ) -> Result<bool, StoreError> {
-        let mut retry = Retry::new();
-        while retry.attempt().await.is_ok() {
+        retry("taking over what was done about a volume", || async {
             let work = self
                 .get::<VolumeWorkRecord>(&keys::volume_work(node.as_str(), volume))
                 .await?;
-            let Some(work) = work else { return Ok(false) };
+            let Some(work) = work else { return Ok(Some(false)) };
             let Some(stored) = self.volume(work.value.project_id, volume).await? else {
-                return Ok(false);
+                return Ok(Some(false));
             };
             let record = &stored.value;
             let done = match record.volume.heard_from_keeper(node.as_str(), report) {
-                Outcome::Same => return Ok(true),
+                Outcome::Same => return Ok(Some(true)),
                 Outcome::Released => self.remove_volume(&stored, now_ms).await?,
                 Outcome::Changed(next) => {
                     let after = VolumeRecord {
@@ -438,13 +410,9 @@ impl Store {
                     self.change_volume(change).await?
                 }
             };
-            if done {
-                return Ok(true);
-            }
-        }
-        Err(StoreError::Contended {
-            doing: "taking over what was done about a volume",
+            Ok(done.then_some(true))
         })
+        .await
     }
 
     /// Nothing of it is left: its record, name, claim and share of the quota go.
@@ -466,18 +434,18 @@ impl Store {
             let mut after = alloc.value.clone();
             after.alloc.release_volume(record.id).then_some((alloc, after))
         });
-        let write_set = match self.open_operation_of_volume(record).await? {
-            Some(open) => {
-                let goes = open
-                    .value
+        let write_set = self
+            .changing_operations(record.project_id, record.operation, |open| {
+                let deletes = open
                     .volume
                     .as_ref()
-                    .is_some_and(|aim| aim.goal == VolumeGoal::Gone);
-                let failed = (!goes).then(|| "the volume no longer exists".to_owned());
-                replacing(&open, &open.value.clone().end(failed, now_ms))?
-            }
-            None => WriteSet::default(),
-        };
+                    .is_some_and(|target| target.goal == VolumeGoal::Gone);
+                open.clone().end(
+                    (!deletes).then(|| "the volume no longer exists".to_owned()),
+                    now_ms,
+                )
+            })
+            .await?;
         let write_set = write_set.and(self.trashing_volume(record).await?);
         let change = VolumeChange {
             before: Some(stored),
@@ -538,10 +506,7 @@ impl Store {
                 .end(Some("the volume no longer exists".to_owned()), now_ms),
             Some(record) => {
                 let next = operation.after_volume(&record.value.volume, now_ms);
-                let other = record.value.operation.is_none_or(|last| last.id != operation.id);
-                if next.is_open() && other {
-                    next.end(Some("superseded by a later request".to_owned()), now_ms)
-                } else if next.is_open() && now_ms - operation.created_at_ms >= limit_ms {
+                if next.is_open() && now_ms - operation.started_at_ms() >= limit_ms {
                     let why = next.error.clone().unwrap_or_else(|| "no progress".to_owned());
                     let minutes = limit_ms / 60_000;
                     let text = format!("timed out after {minutes} minutes ({why}); still retrying");

@@ -1,18 +1,17 @@
 //! Inserting and ejecting CDs. The VM's node follows the record, while the guest runs.
 
-use chainfire_client::Retry;
-use hearth_service::error::{ApiError, ErrorKind};
-use iam_client::OpContext;
+use hearth_service::error::ApiError;
 use plasmavmc_client::hardware::{ImageKind, MAX_CDROM_DRIVES};
-use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::update::VmUpdate;
+use plasmavmc_core::admission::Activity;
 use plasmavmc_store::records::{ImageRecord, ImageUse};
+use plasmavmc_store::vm::VmView;
 use plasmavmc_store::{Stored, unchanged};
 
+use crate::change::{Context, Planned};
 use crate::create::usable_image;
-use crate::idempotency::{IdempotencyKey, Once};
-use crate::vm::{find, invalid};
-use crate::{App, Scope, update, wire};
+use crate::vm::invalid;
+use crate::{App, Scope, update};
 
 /// The image of that name, if it is a CD.
 pub async fn usable_iso(app: &App, scope: &Scope<'_>, name: &str) -> Result<Stored<ImageRecord>, ApiError> {
@@ -44,67 +43,47 @@ pub async fn usable_disk(scope: &Scope<'_>, name: &str) -> Result<Stored<ImageRe
     Ok(image)
 }
 
-/// Puts an image into a drive, or with `None` empties it.
-pub async fn change(
-    app: &App,
-    ctx: &OpContext,
-    (project, vm, drive): (&str, &str, &str),
-    image: Option<&str>,
-    key: &IdempotencyKey,
-) -> Result<VmDetails, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.update", project)?;
+pub fn parse_drive(drive: &str) -> Result<u8, ApiError> {
     let number = drive
         .parse()
         .ok()
         .filter(|drive| (1..=MAX_CDROM_DRIVES).contains(drive));
-    let drive = number.ok_or_else(|| {
+    number.ok_or_else(|| {
         invalid(format!(
             "there is no CD-ROM drive `{:.20}`",
             drive.escape_debug().to_string()
         ))
         .hint(format!("drives are numbered from 1 to {MAX_CDROM_DRIVES}"))
-    })?;
-    let once = Once::new(
-        scope.store,
-        Some(scope.project.id),
-        key,
-        "change_cdrom",
-        &(vm, drive, image),
-    )?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
+    })
+}
+
+/// Puts an image into a drive, or with `None` empties it.
+pub async fn plan(
+    cx: &Context<'_>,
+    before: &VmView,
+    drive: u8,
+    image: Option<&str>,
+) -> Result<Planned, ApiError> {
+    let (app, scope) = (cx.app, cx.scope);
+    let mut record = before.record.value.clone();
+    let mut guard = None;
+    if let Some(name) = image {
+        let image = usable_iso(app, scope, name).await?;
+        guard = Some(unchanged(&image.value.key(), image.revision));
+        record.cdroms.insert(drive, ImageUse::from(&image.value));
+        if record.settings.cdrom_drives.unwrap_or(0) < drive {
+            record.settings.cdrom_drives = Some(MAX_CDROM_DRIVES);
+            update::validated(app, &record, &VmUpdate::default())?;
         }
-        let before = find(&scope, vm).await?;
-        let mut record = before.record.value.clone();
-        let mut guard = None;
-        if let Some(name) = image {
-            let image = usable_iso(app, &scope, name).await?;
-            guard = Some(unchanged(&image.value.key(), image.revision));
-            record.cdroms.insert(drive, ImageUse::from(&image.value));
-            if record.settings.cdrom_drives.unwrap_or(0) < drive {
-                record.settings.cdrom_drives = Some(MAX_CDROM_DRIVES);
-                update::validated(app, &record, &VmUpdate::default())?;
-            }
-        } else {
-            record.cdroms.remove(&drive);
-        }
-        let (record, mut write_set) = update::prepare(app, &scope, &before, record).await?;
-        write_set.guards.extend(guard);
-        let mut after = before.clone();
-        after.record.value = record;
-        let write_set = write_set.and(update::track(ctx, &scope, &before, &mut after.record.value).await?);
-        let answer = wire::vm(&after, &app.config().domain);
-        let write_set = write_set.and(once.write_set(&answer)?);
-        if scope
-            .store
-            .change_desired(&before.record, &after.record.value, write_set)
-            .await?
-        {
-            return Ok(answer);
-        }
+    } else {
+        record.cdroms.remove(&drive);
     }
-    let message = format!("too many concurrent changes to VM `{vm}`");
-    Err(ApiError::new(ErrorKind::Unavailable, message).hint("try again"))
+    let (record, mut write_set) = update::prepare(app, scope, before, record).await?;
+    write_set.guards.extend(guard);
+    let mut planned = update::planned(cx, before, record, write_set)?;
+    // A held VM is stopped, and a restore keeps its CDs.
+    if before.record.value.hold.is_some() {
+        planned.activity = Activity::Metadata;
+    }
+    Ok(planned)
 }

@@ -2,76 +2,43 @@
 
 use std::collections::BTreeMap;
 
-use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId};
-use iam_client::OpContext;
-use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::snapshots::VmClone;
+use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{OperationKind, Pick, StorageClass, Volume};
-use plasmavmc_store::operation::beginning;
 use plasmavmc_store::records::{Placed, VERSION, VmRecord, VmVolume, VolumeRecord};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::snapshot::{CloneSource, SNAPSHOTS};
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::vm::{Created, Creation, VmView};
+use plasmavmc_store::vm::{Creation, VmView, creating};
 use plasmavmc_store::volume::Born;
 use plasmavmc_store::{Stored, encode, keys, unchanged};
+use serde_json::json;
 
+use crate::change::{Context, Planned};
 use crate::create::{name_taken, new_record, raw_request, refused};
 use crate::explain::placement_of;
-use crate::idempotency::{IdempotencyKey, Once};
-use crate::vm::{find, invalid};
+use crate::vm::invalid;
 use crate::volume::new_id;
-use crate::{App, Scope, nic, operation, snapshot, wire};
+use crate::{Scope, nic, snapshot, wire};
 
-pub async fn create(
-    app: &App,
-    ctx: &OpContext,
-    (project, vm): (&str, &str),
-    request: &VmClone,
-    key: &IdempotencyKey,
-) -> Result<VmDetails, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.create", project)?;
-    let once = Once::new(
-        scope.store,
-        Some(scope.project.id),
-        key,
-        "clone_vm",
-        &(vm, request),
-    )?;
-    let turn = app.project_locks().take(scope.project.id).await;
-    let _turn = turn.map_err(|error| ApiError::internal("placing a VM", error))?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
-        let attempt = async {
-            let source = find(&scope, vm).await?;
-            let (clone, volumes) = describe(app, &scope, &source, request).await?;
-            if !volumes.is_empty() {
-                app.in_project(ctx, "vmc.volume.create", project)?;
-            }
-            place(app, ctx, &scope, &once, &source.record, (clone, volumes)).await
-        };
-        match Box::pin(attempt).await {
-            Ok(Some(answer)) => return Ok(answer),
-            Ok(None) => {}
-            // The same request may just have taken the name or the last of the quota.
-            Err(error) => return once.earlier().await?.ok_or(error),
-        }
+pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmClone) -> Result<Planned, ApiError> {
+    let (clone, volumes) = describe(cx, before, request).await?;
+    if let Some(caller) = cx.caller.filter(|_| !volumes.is_empty()) {
+        cx.app
+            .in_project(caller, "vmc.volume.create", cx.scope.project.name.as_str())?;
     }
-    Err(ApiError::new(ErrorKind::Unavailable, "too many VMs are being placed at once").hint("try again"))
+    Box::pin(place(cx, &before.record, (clone, volumes))).await
 }
 
 /// The records of the clone, still with its source's address, and of its volumes.
 async fn describe(
-    app: &App,
-    scope: &Scope<'_>,
+    cx: &Context<'_>,
     view: &VmView,
     request: &VmClone,
 ) -> Result<(VmRecord, Vec<VolumeRecord>), ApiError> {
+    let (app, scope) = (cx.app, cx.scope);
     let source = &view.record.value;
     let entry = request
         .snapshot
@@ -80,9 +47,6 @@ async fn describe(
         .transpose()?;
     snapshot::check_capable(scope, view).await?;
     view.check_disks_present()?;
-    if source.snapshots.clone_source.is_some() || source.snapshots.rollback.is_some() {
-        source.check_disks_idle()?;
-    }
     let record = match entry {
         Some(entry) => scope.store.snapshot(source, entry.id).await?,
         None => None,
@@ -103,7 +67,7 @@ async fn describe(
         epoch: 1,
         ..source.placed.clone()
     };
-    let id = VmId::from_uuid(uuid::Uuid::now_v7());
+    let id = VmId::from_uuid(cx.id);
     let mut clone = new_record(scope, id, &config, &valid, source.image.as_ref(), placed);
     clone.ssh_keys.clone_from(&config.ssh_keys);
     clone.user_data.clone_from(&config.user_data);
@@ -180,15 +144,14 @@ async fn cloned_volume(
     })
 }
 
-/// Claims quota, room and an address, and writes the clone. `None`: something has changed, decide again.
+/// Claims quota, room and an address.
 async fn place(
-    app: &App,
-    ctx: &OpContext,
-    scope: &Scope<'_>,
-    once: &Once<'_>,
+    cx: &Context<'_>,
     source: &Stored<VmRecord>,
     (mut clone, volumes): (VmRecord, Vec<VolumeRecord>),
-) -> Result<Option<VmDetails>, ApiError> {
+) -> Result<Planned, ApiError> {
+    let (app, scope) = (cx.app, cx.scope);
+
     let store = scope.store;
     store.check_all_reported().await?;
     let nics = nic::copy::for_clone(app, scope, &source.value).await?;
@@ -248,32 +211,28 @@ async fn place(
     for after in &volumes {
         write_set = write_set.and(Born { before: None, after }.write_set()?);
     }
-    let begun = operation::begin(ctx, OperationKind::Create, &mut clone, now_ms()).shown_as("clone");
+    let begun = cx.begin(OperationKind::Create, &mut clone).shown_as("clone");
     let view = VmView::unseen(Stored {
         value: clone,
         revision: 0,
     });
     let answer = wire::vm(&view, &app.config().domain);
-    let write_set = write_set.and(once.write_set(&answer)?).and(beginning(&begun)?);
+
     let creation = Creation {
         vm: &view.record.value,
         node: &node,
         alloc: &alloc,
         basis: &basis,
         used,
-        request: once.at(),
+        request: None,
         write_set: &write_set.and(nics),
     };
-    let Created::Done(revision) = store.create_vm(&creation).await? else {
-        return Ok(None);
-    };
-    app.nodes().learn_claims(
-        &node.name,
-        Stored {
-            value: alloc,
-            revision,
-        },
-    );
-    app.metrics().vms_created.inc();
-    Ok(Some(answer))
+    Ok(Planned {
+        activity: Activity::Clone,
+        operation: Some(begun),
+        vm: Some(marked),
+        write_set: creating(&creation)?,
+        fail_points: ["create.decided", "create.written"],
+        ..Planned::nothing(json!(answer))
+    })
 }

@@ -54,7 +54,7 @@ pub async fn create(
     key: &IdempotencyKey,
 ) -> Result<VmDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.create", project)?;
-    let once = Once::new(scope.store, Some(scope.project.id), key, "create_vm", request)?;
+    let once = scope.once(key, "create_vm", request)?;
     if let Some(earlier) = once.earlier().await? {
         return Ok(earlier);
     }
@@ -172,7 +172,7 @@ impl Placing<'_> {
         let mut vm = self.record(root.image.as_ref(), &node.name, decision.network_mode);
         let nics = nics.give(app, scope, &mut vm).await.ok()?;
         let image = root.give(&mut vm, self.valid.resources.disk_bytes).ok()?;
-        let begun = operation::begin(self.ctx, OperationKind::Create, &mut vm, now_ms());
+        let begun = operation::begin(self.ctx.actor().name(), OperationKind::Create, &mut vm, now_ms());
         Some(Prepared {
             write_set: beginning(&begun).ok()?.and(image).and(nics),
             request: self.once.keyed(),
@@ -239,7 +239,7 @@ impl Placing<'_> {
                 .complete
                 .map(|complete| complete(&mut vm))
                 .transpose()?;
-            let begun = operation::begin(self.ctx, OperationKind::Create, &mut vm, now_ms());
+            let begun = operation::begin(self.ctx.actor().name(), OperationKind::Create, &mut vm, now_ms());
             let mut alloc = node.alloc.value.clone();
             if alloc.alloc.claim(self.id, resources, decision.room).is_err() {
                 continue;

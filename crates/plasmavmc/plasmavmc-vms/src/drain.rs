@@ -128,10 +128,10 @@ pub async fn run(job: &Job, name: &Name) -> Result<String, ApiError> {
             }
             let begun = match mover.obstacle(view, &node).await? {
                 Some(why) => Err(precondition(why)),
-                None => mover.begin(view, &node, None, as_leader(&job.leader)).await,
+                None => mover.begin(view, &node, None, vec![job.leader.clone()]).await,
             };
             match begun {
-                Ok(begun) => underway += usize::from(begun.is_some()),
+                Ok(begun) => underway += usize::from(begun),
                 Err(why) => {
                     let vm = &view.record.value;
                     detail = format!(
@@ -205,7 +205,7 @@ async fn bring_back(
         Some(obstacle) => obstacle,
         None if has_just_failed(mover.store, view).await? => "its migration failed".to_owned(),
         None if !is_settled(mover.store, view).await? => return Ok(true),
-        None => match mover.begin(view, &source, Some(home), as_leader(leader)).await {
+        None => match mover.begin(view, &source, Some(home), vec![leader.clone()]).await {
             Err(error) if error.kind == ErrorKind::ResourceExhausted => error.message,
             begun => return begun.map(|_| true),
         },
@@ -218,17 +218,12 @@ async fn bring_back(
 async fn is_settled(store: &Store, view: &VmView) -> Result<bool, ApiError> {
     let vm = &view.record.value;
     let runs = view.phase() == Phase::Running && vm.desired == Desired::Running;
-    Ok((runs || view.is_off()) && vm.migration.is_none() && store.open_operation(vm).await?.is_none())
-}
-
-fn as_leader(leader: &Compare) -> impl FnOnce(&VmView) -> Result<WriteSet, ApiError> + use<> {
-    let guards = vec![leader.clone()];
-    |_| {
-        Ok(WriteSet {
-            guards,
-            writes: Vec::new(),
-        })
-    }
+    Ok((runs || view.is_off())
+        && vm.migration.is_none()
+        && store
+            .open_operations(vm.project_id, vm.operation)
+            .await?
+            .is_empty())
 }
 
 async fn has_just_failed(store: &Store, view: &VmView) -> Result<bool, ApiError> {

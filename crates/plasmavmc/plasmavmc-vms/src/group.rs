@@ -1,6 +1,5 @@
 //! Groups of VMs that are placed with regard to each other.
 
-use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
@@ -10,7 +9,7 @@ use plasmavmc_store::Stored;
 use plasmavmc_store::records::{GroupRecord, VERSION};
 use plasmavmc_store::time::now_ms;
 
-use crate::idempotency::{IdempotencyKey, Once};
+use crate::idempotency::IdempotencyKey;
 use crate::vm::invalid;
 use crate::{App, Scope, wire};
 
@@ -29,7 +28,7 @@ pub async fn create(
         .name
         .parse()
         .map_err(|error: hearth_types::NameError| invalid(error.to_string()))?;
-    let once = Once::new(scope.store, Some(scope.project.id), key, "create_group", request)?;
+    let once = scope.once(key, "create_group", request)?;
     if let Some(earlier) = once.earlier().await? {
         return Ok(earlier);
     }
@@ -108,12 +107,8 @@ pub async fn delete(
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let scope = app.in_project(ctx, "vmc.group.delete", project)?;
-    let once = Once::new(scope.store, Some(scope.project.id), key, "delete_group", &group)?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(()) = once.earlier().await? {
-            return Ok(());
-        }
+    let once = scope.once(key, "delete_group", &group)?;
+    once.run(|| async {
         let found = find(&scope, group).await?;
         if !found.value.members.is_empty() {
             let message = format!(
@@ -127,19 +122,13 @@ pub async fn delete(
             );
         }
         let write_set = once.write_set(&())?;
-        if scope
+        Ok(scope
             .store
             .delete_group(scope.project.id, &found, write_set)
             .await?
-        {
-            return Ok(());
-        }
-    }
-    Err(ApiError::new(
-        ErrorKind::Unavailable,
-        format!("too many concurrent changes to placement group `{group}`"),
-    )
-    .hint("try again"))
+            .then_some(()))
+    })
+    .await
 }
 
 async fn find(scope: &Scope<'_>, group: &str) -> Result<Stored<GroupRecord>, ApiError> {

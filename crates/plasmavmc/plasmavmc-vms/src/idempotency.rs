@@ -10,7 +10,7 @@ use hearth_types::ProjectId;
 use plasmavmc_store::records::VERSION;
 use plasmavmc_store::requests::{RequestRecord, WriteSet};
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::{Store, encode, keys};
+use plasmavmc_store::{Store, encode, keys, retry};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
@@ -79,6 +79,30 @@ impl<'a> Once<'a> {
         })
     }
 
+    /// Carries the request out once: returns the stored response, or repeats `attempt` as [`retry`] does. Its transaction must
+    /// include [`Self::write_set`].
+    pub async fn run<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, ApiError>
+    where
+        T: DeserializeOwned,
+        F: Future<Output = Result<Option<T>, ApiError>>,
+    {
+        retry("a request", || async {
+            if let Some(earlier) = self.earlier().await? {
+                return Ok(Some(earlier));
+            }
+            let error = match attempt().await {
+                Ok(response) => return Ok(response),
+                Err(error) if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::DeadlineExceeded) => {
+                    return Err(error);
+                }
+                Err(error) => error,
+            };
+            // The same request may just have taken the name or the last of the quota.
+            self.earlier().await?.ok_or(error).map(Some)
+        })
+        .await
+    }
+
     /// The answer, if this request was carried out before.
     pub async fn earlier<T: DeserializeOwned>(&self) -> Result<Option<T>, ApiError> {
         let Some(keyed) = &self.keyed else {
@@ -132,4 +156,16 @@ pub fn other_request(call: &str) -> ApiError {
 pub fn sha256_of(what: &impl Serialize) -> Result<String, ApiError> {
     let bytes = serde_json::to_vec(what).map_err(|error| ApiError::internal("reading the request", error))?;
     Ok(hex::encode(Sha256::digest(bytes)))
+}
+
+impl<'a> crate::Scope<'a> {
+    /// [`Once::new`] for a request in this project.
+    pub fn once(
+        &self,
+        key: &IdempotencyKey,
+        call: &'static str,
+        what: &impl Serialize,
+    ) -> Result<Once<'a>, ApiError> {
+        Once::new(self.store, Some(self.project.id), key, call, what)
+    }
 }

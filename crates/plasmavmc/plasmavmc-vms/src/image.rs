@@ -2,7 +2,6 @@
 //!
 //! An image is public or belongs to one project. A name means the project's own image first, then the public one.
 
-use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, ProjectId};
 use iam_client::OpContext;
@@ -18,11 +17,6 @@ use crate::{App, Scope, wire};
 fn no_image(name: &str) -> ApiError {
     ApiError::new(ErrorKind::NotFound, format!("image `{name}` not found"))
         .hint("list images with `hearth image list`")
-}
-
-fn contended(name: &str) -> ApiError {
-    let message = format!("too many concurrent changes to image `{name}`");
-    ApiError::new(ErrorKind::Unavailable, message).hint("try again")
 }
 
 pub fn project_image(record: &ImageRecord) -> ProjectImage {
@@ -150,11 +144,7 @@ pub async fn set_public(
         (None, own, "unpublish_image")
     };
     let once = Once::new(store, own, key, call, &name)?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
+    once.run(|| async {
         let source = find(store, from, name)
             .await?
             .filter(|image| !image.value.deleting);
@@ -166,7 +156,7 @@ pub async fn set_public(
                     .keep(&answer, vec![unchanged(&done.value.key(), done.revision)])
                     .await?
                 {
-                    return Ok(answer);
+                    return Ok(Some(answer));
                 }
             }
             // It moved between the two reads.
@@ -190,12 +180,13 @@ pub async fn set_public(
                 let answer = project_image(&moved);
                 if store.move_image(&image, &moved, once.write_set(&answer)?).await? {
                     tracing::info!(image = name, project, public, "image visibility changed");
-                    return Ok(answer);
+                    return Ok(Some(answer));
                 }
             }
         }
-    }
-    Err(contended(name))
+        Ok(None)
+    })
+    .await
 }
 
 pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
@@ -224,14 +215,10 @@ async fn delete_from(
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let once = Once::new(store, project, key, "delete_image", &name)?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(()) = once.earlier().await? {
-            return Ok(());
-        }
+    once.run(|| async {
         let image = find(store, project, name).await?.ok_or_else(|| no_image(name))?;
         let Some(marked) = store.mark_image(&image, true).await? else {
-            continue;
+            return Ok(None);
         };
         if let Some(in_use) = in_use(store, &marked.value, name).await? {
             store.mark_image(&marked, false).await?;
@@ -239,10 +226,13 @@ async fn delete_from(
         }
         let _changing = app.images().changing.lock().await;
         if store.remove_image(&marked, once.write_set(&())?).await? {
-            return drop_bytes(app.images(), store, &marked.value.sha256).await;
+            return drop_bytes(app.images(), store, &marked.value.sha256)
+                .await
+                .map(Some);
         }
-    }
-    Err(contended(name))
+        Ok(None)
+    })
+    .await
 }
 
 /// The error that keeps an image from being deleted, if something uses it.

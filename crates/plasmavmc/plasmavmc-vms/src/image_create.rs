@@ -40,7 +40,7 @@ pub async fn create(
             .hint("choose another name, or delete that image first"));
     }
     let vm = find(&scope, &request.vm).await?.record.value;
-    vm.check_not_held()?;
+    vm.check_has_data()?;
     let mut job = new_job(
         &scope.project,
         ctx.actor().name(),
@@ -54,13 +54,7 @@ pub async fn create(
 }
 
 fn once<'a>(scope: &Scope<'a>, request: &ImageCreate, key: &str) -> Result<Once<'a>, ApiError> {
-    Once::new(
-        scope.store,
-        Some(scope.project.id),
-        &IdempotencyKey(Some(key.to_owned())),
-        "create_image",
-        request,
-    )
+    scope.once(&IdempotencyKey(Some(key.to_owned())), "create_image", request)
 }
 
 /// The job.

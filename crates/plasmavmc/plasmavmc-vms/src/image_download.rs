@@ -71,13 +71,7 @@ pub fn hide_urls(request: &ImageDownload, error: &mut String) {
 }
 
 fn once<'a>(scope: &Scope<'a>, request: &ImageDownload, key: &str) -> Result<Once<'a>, ApiError> {
-    Once::new(
-        scope.store,
-        Some(scope.project.id),
-        &IdempotencyKey(Some(key.to_owned())),
-        "download_image",
-        request,
-    )
+    scope.once(&IdempotencyKey(Some(key.to_owned())), "download_image", request)
 }
 
 /// The job.

@@ -1,11 +1,10 @@
 //! What the jobs that make an image share. The job stores the image as the response to an idempotency key, and its request waits
 //! for that.
 
-use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_client::images::{ImageName, ProjectImage};
-use plasmavmc_store::Store;
 use plasmavmc_store::jobs::{JobRecord, Task};
+use plasmavmc_store::{Store, retry};
 use uuid::Uuid;
 
 use crate::idempotency::{IdempotencyKey, Once};
@@ -36,8 +35,7 @@ pub(crate) async fn submit(
 ) -> Result<ProjectImage, ApiError> {
     let makes_image =
         |job: &&JobRecord| matches!(job.task, Task::CreateImage { .. } | Task::DownloadImage { .. });
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
+    retry("queueing an image job", || async {
         let jobs = store.jobs(Some(job.project_id)).await?;
         let same = jobs.records().find(|other| other.task == job.task);
         if same.is_none() {
@@ -52,11 +50,11 @@ pub(crate) async fn submit(
             let mut change = job.queue(name.label())?;
             change.guards.extend(jobs.guards.clone());
             if !store.commit("queueing an image job", change).await? {
-                continue;
+                return Ok(None);
             }
         }
         wait(store, same.unwrap_or(job), jobs.revision, |_| false).await?;
-        return once.earlier().await?.ok_or_else(contended);
-    }
-    Err(contended())
+        once.earlier().await?.ok_or_else(contended).map(Some)
+    })
+    .await
 }

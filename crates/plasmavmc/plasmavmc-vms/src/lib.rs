@@ -14,6 +14,7 @@
 
 pub mod adopt;
 pub mod cdrom;
+pub mod change;
 pub mod clone;
 pub mod create;
 pub mod create_batch;

@@ -1,6 +1,5 @@
 //! Maintenance mode: drains a node and remembers its VMs, which `drain` migrates back afterwards.
 
-use chainfire_client::Retry;
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::maintenance::{Maintenance, MaintenanceState};
@@ -10,7 +9,7 @@ use plasmavmc_store::records::VERSION;
 
 use crate::App;
 use crate::idempotency::{IdempotencyKey, Once};
-use crate::node::{contended, find};
+use crate::node::find;
 
 fn shown(record: Option<&MaintenanceRecord>) -> Maintenance {
     record.map_or_else(Maintenance::default, |record| {
@@ -40,11 +39,7 @@ pub async fn set(
 ) -> Result<Maintenance, ApiError> {
     let store = app.in_cluster(ctx, "vmc.node.update")?;
     let once = Once::new(store, None, key, "set_node_maintenance", &(node, enabled))?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
+    once.run(|| async {
         let found = find(store, node).await?;
         let before = store
             .get::<MaintenanceRecord>(&keys::maintenance(&found.name))
@@ -80,8 +75,9 @@ pub async fn set(
         }
         if store.change_node(&found, &info, write_set).await? {
             tracing::info!(%node, enabled, "maintenance mode changed");
-            return Ok(answer);
+            return Ok(Some(answer));
         }
-    }
-    Err(contended(node))
+        Ok(None)
+    })
+    .await
 }

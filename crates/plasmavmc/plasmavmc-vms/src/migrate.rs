@@ -2,77 +2,73 @@
 
 use std::collections::BTreeSet;
 
-use chainfire_client::Retry;
+use chainfire_client::Compare;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
-use iam_client::OpContext;
-use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::VmMigrate;
+use plasmavmc_core::admission::{Activity, Verdict, admit};
 use plasmavmc_core::{
     Decision, Desired, Hypervisor, Migration, NetworkMode, OperationKind, Phase, Placement, StorageClass,
 };
 use plasmavmc_hub::node_cache::NodeCache;
-use plasmavmc_store::migration::Departure;
+use plasmavmc_store::Store;
+use plasmavmc_store::activity::Busy;
+use plasmavmc_store::migration::{Departure, FAIL_POINTS};
 use plasmavmc_store::node::{DISK_MIRROR, MIGRATION, NodeSnapshot, PADDED_MEMORY};
-use plasmavmc_store::operation::{MigrationGoal, beginning, replacing};
+use plasmavmc_store::operation::{MigrationGoal, OperationRef};
 use plasmavmc_store::quota::Basis;
-use plasmavmc_store::records::MigrationRecord;
+use plasmavmc_store::records::{MigrationRecord, VmRecord};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::update::VM_UPDATE;
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::vm_config::required_features;
-use plasmavmc_store::{Store, keys, unchanged};
+use serde_json::json;
+use uuid::Uuid;
 
+use crate::change::admission::Admission;
+use crate::change::{Context, Planned, Subject};
 use crate::explain::placement_of;
-use crate::idempotency::{IdempotencyKey, Once};
-use crate::vm::{find, invalid, runs};
-use crate::{App, Scope, operation, pending, wire};
+use crate::vm::{invalid, runs};
+use crate::{Scope, operation, pending};
 
 /// The agent sends and receives the files of a stopped VM.
 const OFFLINE_MIGRATION: &str = "offline_migration";
 
 /// Moves a VM to another node: live if it runs.
-pub async fn migrate(
-    app: &App,
-    ctx: &OpContext,
-    project: &str,
-    vm: &str,
-    request: &VmMigrate,
-    key: &IdempotencyKey,
-) -> Result<VmDetails, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.start", project)?;
-    let what = (vm, request);
-    let once = Once::new(scope.store, Some(scope.project.id), key, "migrate_vm", &what)?;
-    let wish = request.to.as_deref().map(node_name).transpose()?;
-    let mover = Migrator {
-        store: scope.store,
-        nodes: app.nodes(),
-        who: ctx.actor().name(),
-    };
-    let domain = &app.config().domain;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
-        let before = find(&scope, vm).await?;
-        if is_underway(&before, vm, wish.as_ref())? {
-            // The same again is the business of the one under way.
-            let (answer, record) = (wire::vm(&before, domain), &before.record);
-            let key = keys::vm(record.value.project_id, record.value.id);
-            if once.keep(&answer, vec![unchanged(&key, record.revision)]).await? {
-                return Ok(answer);
-            }
-            continue;
-        }
-        let source = can_go(&scope, &before, vm).await?;
-        let keep = |after: &VmView| once.write_set(&wire::vm(after, domain));
-        if let Some(after) = mover.begin(&before, &source, wish.as_ref(), keep).await? {
-            return Ok(wire::vm(&after, domain));
-        }
+pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmMigrate) -> Result<Planned, ApiError> {
+    let (vm, wish) = (
+        &before.record.value,
+        request.to.as_deref().map(node_name).transpose()?,
+    );
+    if let Some(migration) = vm
+        .migration
+        .as_ref()
+        .filter(|migration| wish.as_ref().is_none_or(|wish| *wish == migration.to))
+    {
+        let operation = Some(OperationRef {
+            id: migration.operation,
+            kind: OperationKind::Migrate,
+        });
+        return Ok(Planned::nothing(cx.show(
+            before,
+            &VmRecord {
+                operation,
+                ..vm.clone()
+            },
+        )));
     }
-    Err(ApiError::new(ErrorKind::Unavailable, "too many VMs are being placed at once").hint("try again"))
+    let source = can_go(cx.scope, before, vm.name.as_str()).await?;
+    let migrator = Migrator {
+        store: cx.scope.store,
+        nodes: cx.app.nodes(),
+        who: cx.who,
+    };
+    let planned = migrator.plan(cx.id, before, &source, wish.as_ref()).await?;
+    Ok(Planned {
+        response: cx.show(before, planned.vm.as_ref().unwrap_or(vm)),
+        ..planned
+    })
 }
 
 fn node_name(name: &str) -> Result<Name, ApiError> {
@@ -85,18 +81,6 @@ fn refused(why: impl Into<String>, hint: impl Into<String>) -> ApiError {
     ApiError::new(ErrorKind::FailedPrecondition, why).hint(hint)
 }
 
-/// True when the VM is on the way that is asked for.
-fn is_underway(view: &VmView, vm: &str, wish: Option<&Name>) -> Result<bool, ApiError> {
-    match &view.record.value.migration {
-        None => Ok(false),
-        Some(moving) if wish.is_none_or(|wish| *wish == moving.to) => Ok(true),
-        Some(moving) => Err(refused(
-            format!("VM `{vm}` is already migrating to node {}", moving.to),
-            "wait for that migration; `hearth op list` shows its progress",
-        )),
-    }
-}
-
 /// The VM's node, if the VM can leave it now.
 async fn can_go(scope: &Scope<'_>, view: &VmView, vm: &str) -> Result<NodeSnapshot, ApiError> {
     let record = &view.record.value;
@@ -106,6 +90,9 @@ async fn can_go(scope: &Scope<'_>, view: &VmView, vm: &str) -> Result<NodeSnapsh
             format!("VM `{vm}` is stopping or being deleted"),
             "a VM can be migrated while it runs, or once it has stopped",
         ));
+    }
+    if let Some(busy) = refusal(record) {
+        return Err(busy.error(ErrorKind::FailedPrecondition));
     }
     let source = scope.store.node(&record.placed.node).await?;
     if let Some((why, hint)) = source.as_ref().and_then(|source| hindrance(view, source)) {
@@ -119,20 +106,18 @@ async fn can_go(scope: &Scope<'_>, view: &VmView, vm: &str) -> Result<NodeSnapsh
     source.ok_or_else(|| refused(format!("node {} is unknown", record.placed.node), "try again"))
 }
 
+/// The activity that rules a migration out, whatever room other nodes have.
+fn refusal(vm: &VmRecord) -> Option<Busy> {
+    vm.activities()
+        .into_iter()
+        .find(|busy| admit(busy.activity, Activity::Migrate) == Verdict::Refuse)
+}
+
 /// What binds a VM to its node, and what would help.
 fn hindrance(view: &VmView, source: &NodeSnapshot) -> Option<(String, &'static str)> {
     let vm = &view.record.value;
     if let Some(missing) = view.missing_disks().first() {
         return Some((missing.clone(), "`hearth status` lists all missing disks"));
-    }
-    if let Some(busy) = vm.snapshots.busy() {
-        return Some((format!("it is {busy}"), "wait for that to finish"));
-    }
-    if vm.hold.is_some() {
-        return Some((
-            "its disks are being replaced".to_owned(),
-            "wait for that to finish",
-        ));
     }
     let local = vm
         .volumes
@@ -218,14 +203,48 @@ pub struct Migrator<'a> {
 }
 
 impl Migrator<'_> {
-    /// Chooses a node and writes the migration; the VM as it is then. `None`: something has changed, decide again.
+    /// Begins a migration that no request waits for, if `guards` hold. False: the VM is busy, or something has changed.
     pub async fn begin(
         &self,
         before: &VmView,
         source: &NodeSnapshot,
         wish: Option<&Name>,
-        keep: impl FnOnce(&VmView) -> Result<WriteSet, ApiError>,
-    ) -> Result<Option<VmView>, ApiError> {
+        mut guards: Vec<Compare>,
+    ) -> Result<bool, ApiError> {
+        let (jobs, subject) = (
+            self.store.jobs(Some(before.record.value.project_id)).await?,
+            Subject::of_vm(before),
+        );
+        let earlier: Vec<_> = jobs.records().collect();
+        let admission = Admission::decide(self.store, &subject, &earlier, Activity::Migrate).await?;
+        if admission
+            .first(Verdict::Queue)
+            .or(admission.first(Verdict::Refuse))
+            .is_some()
+        {
+            return Ok(false);
+        }
+        guards.extend(admission.guards.into_iter().chain(jobs.guards));
+        let planned = self.plan(Uuid::now_v7(), before, source, wish).await?;
+        planned
+            .commit(
+                self.store,
+                &subject,
+                WriteSet {
+                    guards,
+                    writes: Vec::new(),
+                },
+            )
+            .await
+    }
+
+    async fn plan(
+        &self,
+        id: Uuid,
+        before: &VmView,
+        source: &NodeSnapshot,
+        wish: Option<&Name>,
+    ) -> Result<Planned, ApiError> {
         let (store, now) = (self.store, now_ms());
         let record = &before.record.value;
         let basis = store.basis(record.project_id, &record.groups).await?;
@@ -246,11 +265,10 @@ impl Migrator<'_> {
             .claim(record.id, record.claim(), decision.room)
             .is_err()
         {
-            return Ok(None);
+            return Err(crate::jobs::contended());
         }
-        let mut after = before.clone();
-        let vm = &mut after.record.value;
-        let mut begun = operation::begin_by(self.who, OperationKind::Migrate, vm, now);
+        let mut vm = record.clone();
+        let mut begun = operation::begin_with_id(id, self.who, OperationKind::Migrate, &mut vm, now);
         let offline = before.is_off();
         if offline {
             // Also where the guest has shut itself down.
@@ -263,7 +281,7 @@ impl Migrator<'_> {
             epoch,
             stood_ms: 0,
         });
-        vm.migration = Some(MigrationRecord {
+        let migration = MigrationRecord {
             to: to.name.clone(),
             operation: begun.id,
             offline,
@@ -273,25 +291,24 @@ impl Migrator<'_> {
                 address: None,
                 begun_at_ms: now,
             },
-        });
-        let mut write_set = keep(&after)?.and(beginning(&begun)?);
-        if let Some(open) = store.open_operation(record).await? {
-            let ended = open.value.clone().end(Some(operation::superseded(&begun)), now);
-            write_set = write_set.and(replacing(&open, &ended)?);
-        }
-        let departure = Departure {
+        };
+        vm.migration = Some(migration.clone());
+        let write_set = Departure {
             vm: &before.record,
-            after: &after.record.value,
+            after: &vm,
             to: &to,
             alloc: &alloc,
             basis: &basis,
-            write_set,
-        };
-        let begun = store.begin_migration(departure).await?;
-        if begun {
-            tracing::info!(vm = %record.id, from = %record.placed.node, to = %to.name, epoch, "migration started");
         }
-        Ok(begun.then_some(after))
+        .write_set(&migration)?;
+        Ok(Planned {
+            activity: Activity::Migrate,
+            operation: Some(begun),
+            vm: Some(vm),
+            write_set,
+            fail_points: FAIL_POINTS,
+            ..Planned::nothing(json!(null))
+        })
     }
 
     /// A node that can take the VM as it is.
@@ -349,6 +366,9 @@ impl Migrator<'_> {
             return Ok(Some(
                 "it is being deleted, or no longer exists on its node".to_owned(),
             ));
+        }
+        if let Some(busy) = refusal(record).filter(|busy| busy.activity != Activity::Migrate) {
+            return Ok(Some(format!("{}; wait for that to finish", busy.message)));
         }
         if view.phase() == Phase::Failed {
             return Ok(Some(

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Labels, Name};
 use iam_client::OpContext;
@@ -37,11 +36,7 @@ pub async fn update(
 ) -> Result<Node, ApiError> {
     let store = app.in_cluster(ctx, "vmc.node.update")?;
     let once = Once::new(store, None, key, "update_node", &(node, change))?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
+    once.run(|| async {
         let mut found = find(store, node).await?;
         let mut wanted = found.info.value.clone();
         wanted.schedulable = change.schedulable.unwrap_or(wanted.schedulable);
@@ -77,10 +72,11 @@ pub async fn update(
         if done {
             let now = &found.info.value;
             tracing::info!(%node, now.schedulable, now.draining, "node updated");
-            return Ok(answer);
+            return Ok(Some(answer));
         }
-    }
-    Err(contended(node))
+        Ok(None)
+    })
+    .await
 }
 
 /// Forgets a node that is down and empty, with its cordon and labels: an agent of that name is a new node then.
@@ -88,11 +84,7 @@ pub async fn delete(app: &App, ctx: &OpContext, node: &str, key: &IdempotencyKey
     let store = app.in_cluster(ctx, "vmc.node.update")?;
     let once = Once::new(store, None, key, "delete_node", &node)?;
     let refused = |why: &str| ApiError::new(ErrorKind::FailedPrecondition, format!("node `{node}` {why}"));
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(()) = once.earlier().await? {
-            return Ok(());
-        }
+    once.run(|| async {
         let found = find(store, node).await?;
         let claims = &found.alloc.value.alloc;
         if claims.vms().next().is_some() || claims.volumes().next().is_some() {
@@ -104,10 +96,11 @@ pub async fn delete(app: &App, ctx: &OpContext, node: &str, key: &IdempotencyKey
         }
         if store.delete_node(&found, once.write_set(&())?).await? {
             tracing::info!(%node, "node deleted");
-            return Ok(());
+            return Ok(Some(()));
         }
-    }
-    Err(contended(node))
+        Ok(None)
+    })
+    .await
 }
 
 pub fn contended(node: &str) -> ApiError {

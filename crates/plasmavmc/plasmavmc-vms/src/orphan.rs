@@ -1,15 +1,14 @@
 //! Orphans: VMs and volumes that exist on a node but in no project. They may be any tenant's, so only administrators of the whole
 //! cluster see them.
 
-use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
 use plasmavmc_client::types::{Adoption, OrphanAdopt, OrphanKind, OrphanList};
+use plasmavmc_store::Store;
 use plasmavmc_store::recovery::orphan::Found;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::trash::State;
-use plasmavmc_store::{Store, StoreError};
 
 use crate::adopt::Plan;
 use crate::idempotency::{IdempotencyKey, Once};
@@ -50,11 +49,7 @@ pub async fn adopt(
     let name = request.name.as_deref().map(str::parse::<Name>).transpose();
     let name = name.map_err(|error| invalid(error.to_string()))?;
     let once = Once::new(store, None, key, "adopt_orphan", &(id, request))?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
+    once.run(|| async {
         let orphan = find(app, store, id).await?;
         let (kind, action) = match orphan {
             Found::Vm(_) | Found::Superseded(_) => (OrphanKind::Vm, "vmc.vm.create"),
@@ -96,23 +91,17 @@ pub async fn adopt(
             .await?
         {
             tracing::info!(orphan = id, project = %answer.project, by = ctx.actor().name(), "orphan adopted");
-            return Ok(answer);
+            return Ok(Some(answer));
         }
-    }
-    Err(StoreError::Contended {
-        doing: "adopting an orphan",
-    }
-    .into())
+        Ok(None)
+    })
+    .await
 }
 
 pub async fn delete(app: &App, ctx: &OpContext, id: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, ACTION)?;
     let once = Once::new(store, None, key, "delete_orphan", &id)?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(()) = once.earlier().await? {
-            return Ok(());
-        }
+    once.run(|| async {
         let mut plan = Plan::for_deletion(store).await?;
         match find(app, store, id).await? {
             Found::Superseded(item) => plan.add(store.setting_trash_state(&item, State::Purging).await?),
@@ -125,13 +114,11 @@ pub async fn delete(app: &App, ctx: &OpContext, id: &str, key: &IdempotencyKey) 
             .await?
         {
             tracing::info!(orphan = id, by = ctx.actor().name(), "orphan deleted");
-            return Ok(());
+            return Ok(Some(()));
         }
-    }
-    Err(StoreError::Contended {
-        doing: "deleting an orphan",
-    }
-    .into())
+        Ok(None)
+    })
+    .await
 }
 
 /// An orphan that can be adopted or deleted by itself.

@@ -1,202 +1,145 @@
-//! What is done to a VM: pause, resume, reset, reboot, rescue. Its node makes it so, as everything that is wanted of a VM.
+//! Requests that change a VM's power state, including its deletion.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 use plasmavmc_client::settings::VmDetails;
-use plasmavmc_client::types::VmRescue;
+use plasmavmc_client::types::{VmRescue, VmStop};
 use plasmavmc_client::update::VmReboot;
+use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{Desired, Hypervisor, OperationKind, Phase};
 use plasmavmc_store::node::RESCUE;
+use plasmavmc_store::operation::{OperationRecord, OperationRef};
 use plasmavmc_store::power::{BootFrom, DesiredState};
+use plasmavmc_store::records::ImageRecord;
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
+use plasmavmc_store::{Stored, encode, keys, unchanged};
+use serde::{Deserialize, Serialize};
 
 use crate::cdrom::usable_disk;
-use crate::idempotency::{IdempotencyKey, Once};
-use crate::vm::{Request, find, runs, stop_timeout};
-use crate::{App, Scope, wire};
+use crate::change::{Change, Context, Planned};
+use crate::idempotency::IdempotencyKey;
+use crate::jobs::precondition;
+use crate::vm::{DEFAULT_STOP_TIMEOUT_S, MAX_STOP_TIMEOUT_S, find, invalid, runs};
+use crate::{App, Scope, settings, wire};
 
 /// What an agent says that it can do.
 const PAUSE: &str = "pause";
 const RESETS: &str = "resets";
 
-/// Lets a guest's CPUs stand still, also when it is only just starting.
-pub async fn pause(
-    app: &App,
-    ctx: &OpContext,
-    project: &str,
-    vm: &str,
-    key: &IdempotencyKey,
-) -> Result<VmDetails, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.stop", project)?;
-    let once = Once::new(scope.store, Some(scope.project.id), key, "pause_vm", &vm)?;
-    let can = agent_can(&scope, vm, PAUSE).await?;
-    let request = Request {
-        app,
-        ctx,
-        scope: &scope,
-        once: &once,
-        kind: OperationKind::Pause,
-        vm,
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PowerAction {
+    Start,
+    Stop(VmStop),
+    Pause,
+    Resume,
+    Reset,
+    /// Restarts the guest in a new process, and so with its pending changes.
+    Reboot(VmReboot),
+    /// Boots from another image, or without one from the root disk again.
+    Rescue(Option<VmRescue>),
+    Delete {
+        purge: bool,
+    },
+}
+
+pub async fn plan(cx: &Context<'_>, before: &VmView, action: &PowerAction) -> Result<Planned, ApiError> {
+    let image = match action {
+        PowerAction::Rescue(Some(how)) => Some(usable_disk(cx.scope, &how.image).await?),
+        _ => None,
     };
-    request
-        .change(|view| {
+    let old = &before.record.value;
+    let (kind, activity) = match action {
+        PowerAction::Start if old.desired == Desired::Running && before.phase() == Phase::Running => {
+            (OperationKind::Start, Activity::Pause)
+        }
+        PowerAction::Start => (OperationKind::Start, Activity::Start),
+        PowerAction::Stop(_) => (OperationKind::Stop, Activity::Stop),
+        PowerAction::Pause => (OperationKind::Pause, Activity::Pause),
+        PowerAction::Resume => (OperationKind::Resume, Activity::Pause),
+        PowerAction::Reset => (OperationKind::Reset, Activity::Pause),
+        PowerAction::Reboot(_) => (OperationKind::Reset, Activity::Start),
+        PowerAction::Rescue(Some(_)) => (OperationKind::Rescue, Activity::Start),
+        PowerAction::Rescue(None) => (OperationKind::Unrescue, Activity::Start),
+        PowerAction::Delete { .. } => (OperationKind::Delete, Activity::Delete),
+    };
+    let Some(desired) = desired_state(cx, before, action, image.as_ref()).await? else {
+        return plan_unchanged(cx, before, kind, activity).await;
+    };
+    let mut after = desired.of(old);
+    let mut begun = cx.begin(kind, &mut after);
+    if matches!(action, PowerAction::Reboot(_)) {
+        begun = begun.shown_as("reboot");
+    }
+    let mut extra = WriteSet::default();
+    extra.guards.extend(
+        image
+            .iter()
+            .map(|image| unchanged(&image.value.key(), image.revision)),
+    );
+    cx.rewrite(activity, begun, before, after, extra)
+}
+
+/// `None` if the VM's desired state is already the requested one.
+async fn desired_state<'i>(
+    cx: &Context<'_>,
+    view: &VmView,
+    action: &PowerAction,
+    image: Option<&'i Stored<ImageRecord>>,
+) -> Result<Option<DesiredState<'i>>, ApiError> {
+    let record = &view.record.value;
+    let (vm, present) = (record.name.as_str(), DesiredState::now(record));
+    let running = DesiredState::power(record, Desired::Running, false);
+    Ok(match action {
+        PowerAction::Start => {
+            // A guest that has shut itself down is started again.
+            let off = matches!(view.phase(), Phase::Stopped | Phase::Failed);
+            (record.desired != Desired::Running || record.paused || off).then_some(running)
+        }
+        PowerAction::Stop(how) => {
+            let stopped = DesiredState {
+                stop_timeout_s: stop_timeout(how.timeout_s)?,
+                ..DesiredState::power(record, Desired::Stopped, how.force)
+            };
+            (record.desired != Desired::Stopped || (how.force && !record.forced)).then_some(stopped)
+        }
+        PowerAction::Pause => {
             is_on(view, vm)?;
-            let record = &view.record.value;
-            if record.paused {
-                return Ok(None);
+            if !record.paused {
+                require_feature(cx.scope, view, PAUSE, "pause").await?;
             }
-            can_or_refuse(can, view, "pause")?;
-            Ok(Some(DesiredState {
+            (!record.paused).then_some(DesiredState {
                 paused: true,
-                ..DesiredState::now(record)
-            }))
-        })
-        .await
-}
-
-/// Lets a paused guest go on.
-pub async fn resume(
-    app: &App,
-    ctx: &OpContext,
-    project: &str,
-    vm: &str,
-    key: &IdempotencyKey,
-) -> Result<VmDetails, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.start", project)?;
-    let once = Once::new(scope.store, Some(scope.project.id), key, "resume_vm", &vm)?;
-    let request = Request {
-        app,
-        ctx,
-        scope: &scope,
-        once: &once,
-        kind: OperationKind::Resume,
-        vm,
-    };
-    request
-        .change(|view| {
+                ..present
+            })
+        }
+        PowerAction::Resume => {
             is_on(view, vm)?;
-            let record = &view.record.value;
-            Ok(record.paused.then(|| DesiredState {
+            record.paused.then_some(DesiredState {
                 paused: false,
-                ..DesiredState::now(record)
-            }))
-        })
-        .await
-}
-
-/// Presses the reset button of a running VM. Its node does it once, whoever is killed meanwhile.
-pub async fn reset(
-    app: &App,
-    ctx: &OpContext,
-    project: &str,
-    vm: &str,
-    key: &IdempotencyKey,
-) -> Result<VmDetails, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.stop", project)?;
-    let once = Once::new(scope.store, Some(scope.project.id), key, "reset_vm", &vm)?;
-    if let Some(earlier) = once.earlier().await? {
-        return Ok(earlier);
-    }
-    if !agent_can(&scope, vm, RESETS).await? {
-        let view = find(&scope, vm).await?;
-        runs(&view, vm)?;
-        // An agent of before resets were counted: it is asked, and its answer waited for.
-        app.hub().reset(&view.record.value, key.0.as_deref()).await?;
-        let answer = wire::vm(&view, &app.config().domain);
-        once.keep(&answer, Vec::new()).await?;
-        return Ok(answer);
-    }
-    let request = Request {
-        app,
-        ctx,
-        scope: &scope,
-        once: &once,
-        kind: OperationKind::Reset,
-        vm,
-    };
-    request
-        .change(|view| {
+                ..present
+            })
+        }
+        PowerAction::Reset => {
             is_on(view, vm)?;
             runs(view, vm)?;
-            Ok(Some(DesiredState {
-                resets: 1,
-                ..DesiredState::now(&view.record.value)
-            }))
-        })
-        .await
-}
-
-/// Shuts a guest down and starts it again, in a new process and so with its pending changes.
-pub async fn reboot(
-    app: &App,
-    ctx: &OpContext,
-    project: &str,
-    vm: &str,
-    how: VmReboot,
-    key: &IdempotencyKey,
-) -> Result<VmDetails, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.stop", project)?;
-    let once = Once::new(scope.store, Some(scope.project.id), key, "reboot_vm", &(vm, how))?;
-    let stop_timeout_s = stop_timeout(how.timeout_s)?;
-    // Restarting a guest of an earlier generation came with rescue mode.
-    let can = agent_can(&scope, vm, RESCUE).await?;
-    let request = Request {
-        app,
-        ctx,
-        scope: &scope,
-        once: &once,
-        kind: OperationKind::Reset,
-        vm,
-    };
-    request
-        .change(|view| {
+            Some(DesiredState { resets: 1, ..present })
+        }
+        PowerAction::Reboot(how) => {
+            let stop_timeout_s = stop_timeout(how.timeout_s)?;
             is_on(view, vm)?;
-            can_or_refuse(can, view, "reboot")?;
-            Ok(Some(DesiredState {
+            // Restarting a guest of an earlier generation came with rescue mode.
+            require_feature(cx.scope, view, RESCUE, "reboot").await?;
+            Some(DesiredState {
                 boot: Some(BootFrom::Same),
                 stop_timeout_s,
-                ..DesiredState::power(&view.record.value, Desired::Running, false)
-            }))
-        })
-        .await
-}
-
-/// Starts a VM from another image, or without one from its own disk again.
-pub async fn rescue(
-    app: &App,
-    ctx: &OpContext,
-    project: &str,
-    vm: &str,
-    how: Option<&VmRescue>,
-    key: &IdempotencyKey,
-) -> Result<VmDetails, ApiError> {
-    // Not the right to start and stop: whoever chooses what boots can read the disk.
-    let scope = app.in_project(ctx, "vmc.vm.create", project)?;
-    let once = Once::new(scope.store, Some(scope.project.id), key, "rescue_vm", &(vm, how))?;
-    if let Some(earlier) = once.earlier().await? {
-        return Ok(earlier);
-    }
-    let (kind, image) = match how {
-        Some(how) => (
-            OperationKind::Rescue,
-            Some(usable_disk(&scope, &how.image).await?),
-        ),
-        None => (OperationKind::Unrescue, None),
-    };
-    let can = agent_can(&scope, vm, RESCUE).await?;
-    let request = Request {
-        app,
-        ctx,
-        scope: &scope,
-        once: &once,
-        kind,
-        vm,
-    };
-    request
-        .change(|view| {
-            let record = &view.record.value;
-            let same =
-                record.rescue.as_ref().map(|image| image.id) == image.as_ref().map(|image| image.value.id);
+                ..running
+            })
+        }
+        PowerAction::Rescue(_) => {
+            let same = record.rescue.as_ref().map(|image| image.id) == image.map(|image| image.value.id);
             if same && (image.is_none() || is_on(view, vm).is_ok()) {
                 return Ok(None);
             }
@@ -205,16 +148,133 @@ pub async fn rescue(
                     "VM `{vm}` runs on {}, which does not support rescue mode",
                     record.hypervisor.as_str()
                 );
-                return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
-                    .hint("stop the VM and open its disk on its node"));
+                return Err(precondition(message).hint("stop the VM and open its disk on its node"));
             }
-            can_or_refuse(can, view, "rescue")?;
-            Ok(Some(DesiredState {
-                boot: Some(image.as_ref().map_or(BootFrom::OwnDisk, BootFrom::Rescue)),
-                ..DesiredState::power(record, Desired::Running, false)
-            }))
-        })
-        .await
+            require_feature(cx.scope, view, RESCUE, "rescue").await?;
+            Some(DesiredState {
+                boot: Some(image.map_or(BootFrom::OwnDisk, BootFrom::Rescue)),
+                ..running
+            })
+        }
+        PowerAction::Delete { purge } => {
+            settings::check_unprotected(record)?;
+            if *purge && record.disks.trash_item.is_some() {
+                return Err(crate::trash::already_deleting(&record.name));
+            }
+            // A VM that its node no longer has, or an unfinished clone, has nothing to keep.
+            let is_empty = (view.phase() == Phase::Gone && record.boot_volume().is_none())
+                || record.snapshots.clone_source.is_some();
+            let trash_item = cx.app.config().trash_item(*purge || is_empty);
+            (record.desired != Desired::Deleted).then_some(DesiredState {
+                trash_item,
+                ..DesiredState::power(record, Desired::Deleted, true)
+            })
+        }
+    })
+}
+
+/// A repeated request gets the open operation. Any other gets one that ends once the VM is in its desired state.
+async fn plan_unchanged(
+    cx: &Context<'_>,
+    before: &VmView,
+    kind: OperationKind,
+    activity: Activity,
+) -> Result<Planned, ApiError> {
+    let old = &before.record.value;
+    let open = cx
+        .scope
+        .store
+        .open_operations(old.project_id, old.operation)
+        .await?;
+    let mut after = old.clone();
+    let is_same = |open: &OperationRecord| open.kind_name() == kind.as_str() || open.kind_name() == "create";
+    if let Some(open) = open
+        .last()
+        .map(|open| &open.value)
+        .filter(|open| cx.caller.is_some() && is_same(open))
+    {
+        after.operation = Some(OperationRef {
+            id: open.id,
+            kind: open.kind,
+        });
+        return Ok(Planned::nothing(cx.show(before, &after)));
+    }
+    let mut begun = cx.begin(kind, &mut after);
+    if let Some(seen) = before.seen() {
+        begun = begun.after(old, seen, now_ms());
+    }
+    // No further report may come, so the one that it was judged by must still be the last.
+    let observed = unchanged(
+        &keys::observed(old.id),
+        before.observed.as_ref().map_or(0, |seen| seen.revision),
+    );
+    let write_set = WriteSet {
+        guards: vec![observed],
+        writes: vec![encode(&keys::vm(old.project_id, old.id), &after)?],
+    };
+    let response = cx.show(before, &after);
+    // It is no reason to abort a migration. A stop still waits for a restore, which may start the VM.
+    let is_inert = old.migration.is_some() || kind == OperationKind::Unrescue;
+    Ok(Planned {
+        activity: if is_inert { Activity::Metadata } else { activity },
+        operation: Some(begun),
+        vm: Some(after),
+        write_set,
+        ..Planned::nothing(response)
+    })
+}
+
+/// Presses the reset button. An agent that does not count resets is called directly.
+pub async fn reset(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    vm: &str,
+    key: &IdempotencyKey,
+) -> Result<VmDetails, ApiError> {
+    let scope = app.in_project(ctx, "vmc.vm.stop", project)?;
+    let once = scope.once(key, "reset_vm", &vm)?;
+    if let Some(earlier) = once.earlier().await? {
+        return Ok(earlier);
+    }
+    let view = find(&scope, vm).await?;
+    if has_feature(&scope, &view, RESETS).await? {
+        return crate::change::request(app, ctx, (project, vm), Change::Power(PowerAction::Reset), key).await;
+    }
+    runs(&view, vm)?;
+    app.hub().reset(&view.record.value, key.0.as_deref()).await?;
+    let response = wire::vm(&view, &app.config().domain);
+    once.keep(&response, Vec::new()).await.map(|_| response)
+}
+
+async fn has_feature(scope: &Scope<'_>, view: &VmView, feature: &str) -> Result<bool, ApiError> {
+    let node = scope.store.node(&view.record.value.placed.node).await?;
+    Ok(node.is_some_and(|node| node.info.value.features.contains(feature)))
+}
+
+async fn require_feature(
+    scope: &Scope<'_>,
+    view: &VmView,
+    feature: &str,
+    action: &str,
+) -> Result<(), ApiError> {
+    if has_feature(scope, view, feature).await? {
+        return Ok(());
+    }
+    let message = format!(
+        "the agent of node {} is too old to {action} a VM",
+        view.record.value.placed.node
+    );
+    Err(precondition(message).hint("upgrade the agent; its guests keep running"))
+}
+
+fn stop_timeout(timeout_s: Option<u32>) -> Result<u32, ApiError> {
+    let timeout_s = timeout_s.unwrap_or(DEFAULT_STOP_TIMEOUT_S);
+    if !(1..=MAX_STOP_TIMEOUT_S).contains(&timeout_s) {
+        return Err(invalid(format!("invalid stop timeout of {timeout_s} seconds"))
+            .hint("use 1 to 3600 seconds, or force the stop to power off immediately"));
+    }
+    Ok(timeout_s)
 }
 
 /// Refuses what is off, or has switched itself off.
@@ -227,26 +287,4 @@ fn is_on(view: &VmView, vm: &str) -> Result<(), ApiError> {
             .hint(format!("start it with `hearth vm start {vm} --wait`")));
     }
     Ok(())
-}
-
-/// Whether the agent of a VM's node can do something.
-async fn agent_can(scope: &Scope<'_>, vm: &str, feature: &str) -> Result<bool, ApiError> {
-    let view = match find(scope, vm).await {
-        Ok(view) => view,
-        // Whether it is there is decided where it is changed: it may have been, under this key.
-        Err(error) if error.kind == ErrorKind::NotFound => return Ok(true),
-        Err(error) => return Err(error),
-    };
-    let node = scope.store.node(&view.record.value.placed.node).await?;
-    Ok(node.is_some_and(|node| node.info.value.features.contains(feature)))
-}
-
-fn can_or_refuse(can: bool, view: &VmView, act: &str) -> Result<(), ApiError> {
-    if can {
-        return Ok(());
-    }
-    let node = &view.record.value.placed.node;
-    let message = format!("the agent of node {node} is too old to {act} a VM");
-    Err(ApiError::new(ErrorKind::FailedPrecondition, message)
-        .hint("upgrade the agent; its guests keep running"))
 }

@@ -1,6 +1,5 @@
 //! Quotas: what a project may take, and what it takes.
 
-use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
@@ -41,24 +40,17 @@ pub async fn set(
         volumes: limits.volumes,
         volume_bytes: limits.volume_bytes,
     };
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
+    once.run(|| async {
         let wanted = store.quota_with(project.id, limits).await?;
         let answer = shown(&project.name, &wanted.value);
         let write_set = once.write_set(&answer)?;
         if store.write_quota(project.id, &wanted, write_set).await? {
             tracing::info!(project = %project.name, ?limits, "quota set");
-            return Ok(answer);
+            return Ok(Some(answer));
         }
-    }
-    let message = format!(
-        "too many concurrent changes to the quota of project `{}`",
-        project.name
-    );
-    Err(ApiError::new(ErrorKind::Unavailable, message).hint("try again"))
+        Ok(None)
+    })
+    .await
 }
 
 fn shown(project: &Name, quota: &QuotaRecord) -> Shown {

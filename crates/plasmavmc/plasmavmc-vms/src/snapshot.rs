@@ -1,13 +1,12 @@
 //! Snapshots of a VM: create, read, roll back, delete. Each request is one transaction; the VM's node does the rest.
 
-use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
-use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::snapshots::{VmSnapshot, VmSnapshotCreate, VmSnapshotState as State};
+use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{Desired, Hypervisor, OperationKind};
-use plasmavmc_store::operation::{OperationRecord, beginning, replacing};
+use plasmavmc_store::operation::{OperationRecord, replacing};
 use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::quota::quota_op;
 use plasmavmc_store::records::{VERSION, VmRecord};
@@ -17,51 +16,18 @@ use plasmavmc_store::snapshot::{self, Rollback, SNAPSHOTS, SnapshotEntry, Snapsh
 use plasmavmc_store::time::{now_ms, rfc3339};
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::{encode, keys, unchanged};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use uuid::Uuid;
+use serde_json::json;
 
-use crate::idempotency::{IdempotencyKey, Once};
+use crate::change::{Context, Planned};
 use crate::vm::{find, invalid};
-use crate::{App, Scope, identity, operation, update, wire};
+use crate::{App, Scope, identity, update};
 
 /// Most snapshots of one VM. Each adds a layer that reads may have to pass.
 const MAX_SNAPSHOTS: usize = 32;
 const MAX_DESCRIPTION_CHARS: usize = 1024;
 
-/// A VM's next record, what is written with it, and the response.
-type Change<T> = (VmRecord, WriteSet, T);
-
 fn refused(message: String, hint: impl Into<String>) -> ApiError {
     ApiError::new(ErrorKind::FailedPrecondition, message).hint(hint)
-}
-
-/// Commits the change that was decided on `before`. `None`: decide again.
-async fn commit<T: Serialize + DeserializeOwned>(
-    scope: &Scope<'_>,
-    once: &Once<'_>,
-    before: &VmView,
-    decided: Result<Change<T>, ApiError>,
-) -> Result<Option<T>, ApiError> {
-    // First, because the same request may be what stands in the way.
-    if let Some(earlier) = once.earlier().await? {
-        return Ok(Some(earlier));
-    }
-    let (after, write_set, answer) = decided?;
-    let write_set = write_set.and(once.write_set(&answer)?);
-    let written = scope
-        .store
-        .change_desired(&before.record, &after, write_set)
-        .await?;
-    Ok(written.then_some(answer))
-}
-
-fn contended(vm: &str) -> ApiError {
-    ApiError::new(
-        ErrorKind::Unavailable,
-        format!("too many concurrent changes to VM `{vm}`"),
-    )
-    .hint("try again")
 }
 
 fn entry<'a>(vm: &'a VmRecord, name: &str) -> Result<&'a SnapshotEntry, ApiError> {
@@ -95,27 +61,10 @@ pub fn ready<'a>(vm: &'a VmRecord, name: &str) -> Result<&'a SnapshotEntry, ApiE
     ))
 }
 
-fn check_settled(vm: &VmRecord) -> Result<(), ApiError> {
-    vm.check_not_held()?;
-    if vm.desired == Desired::Deleted {
-        return Err(refused(
-            format!("VM `{}` is being deleted", vm.name),
-            "its snapshots are deleted with it",
-        ));
-    }
-    if vm.migration.is_some() {
-        return Err(refused(
-            format!("VM `{}` is migrating", vm.name),
-            "try again when the migration has finished",
-        ));
-    }
-    Ok(())
-}
-
 /// Refuses a VM whose node cannot work on its disks now.
 pub async fn check_capable(scope: &Scope<'_>, view: &VmView) -> Result<(), ApiError> {
     let vm = &view.record.value;
-    check_settled(vm)?;
+
     if vm.hypervisor != Hypervisor::KVM {
         let message = format!("{} does not support snapshots and clones", vm.hypervisor.as_str());
         return Err(refused(message, "use the hypervisor `kvm`"));
@@ -162,8 +111,8 @@ fn shown(vm: &VmRecord, entry: &SnapshotEntry, record: Option<&SnapshotRecord>) 
 
 /// An operation beside the VM's own, which neither supersedes nor is superseded. It ends by the node's report on the
 /// snapshot, so its goal is one that no observation of the VM reaches.
-fn side_operation(ctx: &OpContext, vm: &VmRecord, kind: &'static str) -> OperationRecord {
-    let mut begun = operation::begin(ctx, OperationKind::Create, &mut vm.clone(), now_ms()).shown_as(kind);
+fn side_operation(cx: &Context<'_>, vm: &VmRecord, kind: &'static str) -> OperationRecord {
+    let mut begun = cx.begin(OperationKind::Create, &mut vm.clone()).shown_as(kind);
     begun.goal.generation = u64::MAX;
     begun
 }
@@ -197,21 +146,12 @@ pub async fn get(
     ))
 }
 
-pub async fn create(
-    app: &App,
-    ctx: &OpContext,
-    (project, vm): (&str, &str),
+pub async fn plan_create(
+    cx: &Context<'_>,
+    before: &VmView,
     request: &VmSnapshotCreate,
-    key: &IdempotencyKey,
-) -> Result<VmSnapshot, ApiError> {
-    let scope = app.in_project(ctx, "vmc.snapshot.create", project)?;
-    let once = Once::new(
-        scope.store,
-        Some(scope.project.id),
-        key,
-        "create_vm_snapshot",
-        &(vm, request),
-    )?;
+) -> Result<Planned, ApiError> {
+    let scope = cx.scope;
     let name: Name = request
         .name
         .parse()
@@ -222,24 +162,6 @@ pub async fn create(
         ))
         .hint("shorten it"));
     }
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        let before = find(&scope, vm).await?;
-        let decided = decide_create(ctx, &scope, &before, &name, &request.description).await;
-        if let Some(answer) = commit(&scope, &once, &before, decided).await? {
-            return Ok(answer);
-        }
-    }
-    Err(contended(vm))
-}
-
-async fn decide_create(
-    ctx: &OpContext,
-    scope: &Scope<'_>,
-    before: &VmView,
-    name: &Name,
-    description: &str,
-) -> Result<Change<VmSnapshot>, ApiError> {
     let old = &before.record.value;
     if entry(old, name.as_str()).is_ok() {
         let message = format!("VM `{}` already has a snapshot `{name}`", old.name);
@@ -256,7 +178,6 @@ async fn decide_create(
     }
     check_capable(scope, before).await?;
     before.check_disks_present()?;
-    old.check_disks_idle()?;
     let volumes = || old.volumes.iter().filter(|volume| !volume.leaving);
     let size_bytes = old.resources.disk_bytes + volumes().map(|volume| volume.size_bytes).sum::<u64>();
     let mut quota = scope.store.basis(old.project_id, []).await?.quota;
@@ -264,9 +185,9 @@ async fn decide_create(
         ApiError::new(ErrorKind::ResourceExhausted, over.to_string())
             .hint("a snapshot counts as volume storage with the size of its disks; delete snapshots or ask for a higher quota")
     })?;
-    let begun = side_operation(ctx, old, "create_snapshot");
+    let begun = side_operation(cx, old, "create_snapshot");
     let entry = SnapshotEntry {
-        id: Uuid::now_v7(),
+        id: cx.id,
         name: name.clone(),
         state: State::Creating,
         reason: None,
@@ -281,7 +202,7 @@ async fn decide_create(
     let record = SnapshotRecord {
         version: VERSION,
         id: entry.id,
-        description: description.to_owned(),
+        description: request.description.clone(),
         config: old.config(),
         identity: Some(old.identity()),
     };
@@ -296,49 +217,25 @@ async fn decide_create(
     let mut after = DesiredState::now(old).of(old);
     after.snapshots.entries.push(entry);
     after.wishes.features.insert(SNAPSHOTS.to_owned());
-    Ok((after, write_set.and(beginning(&begun)?), answer))
+    Ok(Planned {
+        response: json!(answer),
+        ..cx.rewrite(Activity::Snapshot, begun, before, after, write_set)?
+    })
 }
 
-pub async fn delete(
-    app: &App,
-    ctx: &OpContext,
-    (project, vm, name): (&str, &str, &str),
-    key: &IdempotencyKey,
-) -> Result<VmSnapshot, ApiError> {
-    let scope = app.in_project(ctx, "vmc.snapshot.delete", project)?;
-    let once = Once::new(
-        scope.store,
-        Some(scope.project.id),
-        key,
-        "delete_vm_snapshot",
-        &(vm, name),
-    )?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        let before = find(&scope, vm).await?;
-        let decided = decide_delete(ctx, &scope, &before.record.value, name).await;
-        if let Some(answer) = commit(&scope, &once, &before, decided).await? {
-            return Ok(answer);
-        }
-    }
-    Err(contended(vm))
-}
-
-async fn decide_delete(
-    ctx: &OpContext,
-    scope: &Scope<'_>,
-    old: &VmRecord,
-    name: &str,
-) -> Result<Change<VmSnapshot>, ApiError> {
+pub async fn plan_delete(cx: &Context<'_>, before: &VmView, name: &str) -> Result<Planned, ApiError> {
+    let (scope, old) = (cx.scope, &before.record.value);
     let mut entry = entry(old, name)?.clone();
-    check_settled(old)?;
-    old.check_not_being_cloned()?;
+
     if old
         .snapshots
         .rollback
         .is_some_and(|rollback| rollback.snapshot == entry.id)
     {
-        old.check_disks_idle()?;
+        return Err(refused(
+            format!("VM `{}` is being rolled back to that snapshot", old.name),
+            "try again when that has finished",
+        ));
     }
     let record = scope.store.snapshot(old, entry.id).await?;
     let open = match entry.operation {
@@ -350,19 +247,12 @@ async fn decide_delete(
         None => None,
     };
     if entry.state == State::Deleting && open.is_some() {
-        return Ok((
-            old.clone(),
-            WriteSet::default(),
-            shown(old, &entry, record.as_ref()),
-        ));
+        return Ok(Planned::nothing(json!(shown(old, &entry, record.as_ref()))));
     }
-    let begun = side_operation(ctx, old, "delete_snapshot");
-    let mut write_set = beginning(&begun)?;
+    let begun = side_operation(cx, old, "delete_snapshot");
+    let mut write_set = WriteSet::default();
     if let Some(open) = open {
-        let ended = open
-            .value
-            .clone()
-            .end(Some(operation::superseded(&begun)), now_ms());
+        let ended = open.value.clone().end(Some(begun.superseding()), now_ms());
         write_set = write_set.and(replacing(&open, &ended)?);
     }
     (entry.state, entry.reason, entry.operation) = (State::Deleting, None, Some(begun.id));
@@ -375,48 +265,17 @@ async fn decide_delete(
     {
         known.clone_from(&entry);
     }
-    Ok((after, write_set, shown(old, &entry, record.as_ref())))
+    Ok(Planned {
+        response: json!(shown(old, &entry, record.as_ref())),
+        ..cx.rewrite(Activity::DeleteSnapshot, begun, before, after, write_set)?
+    })
 }
 
-pub async fn roll_back(
-    app: &App,
-    ctx: &OpContext,
-    (project, vm, name): (&str, &str, &str),
-    key: &IdempotencyKey,
-) -> Result<VmDetails, ApiError> {
-    let scope = app.in_project(ctx, "vmc.snapshot.rollback", project)?;
-    let once = Once::new(
-        scope.store,
-        Some(scope.project.id),
-        key,
-        "roll_back_vm",
-        &(vm, name),
-    )?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        let before = find(&scope, vm).await?;
-        let decided = decide_rollback(app, ctx, &scope, &before, name).await;
-        if let Some(answer) = commit(&scope, &once, &before, decided).await? {
-            return Ok(answer);
-        }
-    }
-    Err(contended(vm))
-}
-
-async fn decide_rollback(
-    app: &App,
-    ctx: &OpContext,
-    scope: &Scope<'_>,
-    before: &VmView,
-    name: &str,
-) -> Result<Change<VmDetails>, ApiError> {
+pub async fn plan_rollback(cx: &Context<'_>, before: &VmView, name: &str) -> Result<Planned, ApiError> {
+    let (app, scope) = (cx.app, cx.scope);
     let old = &before.record.value;
     let snapshot = ready(old, name)?.id;
     check_capable(scope, before).await?;
-    // A rollback that is stuck can be replaced by another.
-    let mut others = old.clone();
-    others.snapshots.rollback = None;
-    others.check_disks_idle()?;
     let (mut config, saved) = scope
         .store
         .snapshot(old, snapshot)
@@ -425,15 +284,11 @@ async fn decide_rollback(
     let saved = saved.unwrap_or_else(|| old.identity_with(&config));
     // Disks never shrink.
     config.disk_bytes = old.resources.disk_bytes;
-    let mut after = before.clone();
-    let (mut record, write_set) = update::reconfigure(app, scope, before, &config).await?;
-    let mut write_set =
-        write_set.and(Box::pin(identity::restore(app, scope, before, &mut record, &saved)).await?);
-    after.record.value = record;
-    let (vm, now) = (&mut after.record.value, now_ms());
+    let (mut vm, write_set) = update::reconfigure(app, scope, before, &config).await?;
+    let write_set = write_set.and(Box::pin(identity::restore(app, scope, before, &mut vm, &saved)).await?);
     vm.boot_generation = vm.generation;
     vm.paused = false;
-    let mut begun = operation::begin(ctx, OperationKind::Start, vm, now).shown_as("rollback");
+    let mut begun = cx.begin(OperationKind::Start, &mut vm).shown_as("rollback");
     if before.is_off() {
         begun.goal.desired = Desired::Stopped;
     }
@@ -441,10 +296,5 @@ async fn decide_rollback(
         operation: begun.id,
         snapshot,
     });
-    if let Some(open) = scope.store.open_operation(old).await? {
-        let ended = open.value.clone().end(Some(operation::superseded(&begun)), now);
-        write_set = write_set.and(replacing(&open, &ended)?);
-    }
-    let answer = wire::vm(&after, &app.config().domain);
-    Ok((after.record.value, write_set.and(beginning(&begun)?), answer))
+    cx.rewrite(Activity::Rollback, begun, before, vm, write_set)
 }

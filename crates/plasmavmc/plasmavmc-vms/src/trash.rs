@@ -2,18 +2,21 @@
 
 use std::time::Duration;
 
-use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
 use plasmavmc_client::trash::{FEATURE, TrashItem, TrashReason, TrashRestore};
 use plasmavmc_client::types::{Adoption, OrphanKind};
+use plasmavmc_core::OperationKind;
+use plasmavmc_core::admission::Activity;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::trash::{State, TrashRecord};
-use plasmavmc_store::{Store, StoreError, Stored};
+use plasmavmc_store::{Store, Stored};
+use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::adopt::Plan;
+use crate::change::{Change, Context, Planned, SubjectIds};
 use crate::idempotency::{IdempotencyKey, Once};
 use crate::vm::invalid;
 use crate::{App, Scope};
@@ -70,14 +73,7 @@ impl<'a> Access<'a> {
     }
 
     async fn find(&self, id: &str, actions: Actions) -> Result<Stored<TrashRecord>, ApiError> {
-        let found = self
-            .scope
-            .store
-            .trash_item(self.scope.project.id, id.parse().map_err(|_| not_found(id))?)
-            .await?;
-        let item = found
-            .filter(|item| item.value.state == State::Kept)
-            .ok_or_else(|| not_found(id))?;
+        let item = find_kept(&self.scope, id).await?;
         self.check(&item.value, actions).map(|()| item)
     }
 
@@ -150,20 +146,17 @@ pub async fn purge(
     let access = Access::new(app, ctx, project, DELETE)?;
     let store = access.scope.store;
     let once = Once::new(store, Some(access.scope.project.id), key, "purge_trash_item", &id)?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(()) = once.earlier().await? {
-            return Ok(());
-        }
+    once.run(|| async {
         let change = store
             .setting_trash_state(&access.find(id, DELETE).await?, State::Purging)
             .await?;
         if store.commit(DOING, change.and(once.write_set(&())?)).await? {
             tracing::info!(item = id, by = ctx.actor().name(), "trash item purged");
-            return Ok(());
+            return Ok(Some(()));
         }
-    }
-    Err(StoreError::Contended { doing: DOING }.into())
+        Ok(None)
+    })
+    .await
 }
 
 pub async fn restore(
@@ -186,23 +179,29 @@ pub async fn restore(
         return Err(invalid("what is overwritten keeps its name").hint("omit `name` or `overwrite`"));
     }
     let once = Once::new(store, Some(project.id), key, "restore_trash_item", &(id, request))?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
+    once.run(|| async {
         let stored = access.find(id, CREATE).await?;
         let item = reachable(store, &stored.value).await?;
         access.check(&item, CREATE)?;
-        let mut plan = Plan::new(store, project.id, project.name.clone()).await?;
-        let (restored, name) = if request.overwrite {
+        if request.overwrite {
             access.check(&item, OVERWRITE)?;
             access.require(item.vm.is_some(), "vmc.vm.delete")?;
-            Box::pin(plan.overwrite(&item)).await?
-        } else {
-            access.check_side_effects(&item).await?;
-            Box::pin(plan.restore(&item, name.clone(), app.config())).await?
-        };
+            let ids = SubjectIds {
+                vm: item.vm.as_ref().map(|vm| vm.id),
+                volume: item.volumes.first().map(|volume| volume.id),
+            };
+            let change = Change::Overwrite {
+                item: id.to_owned(),
+                request: request.clone(),
+                ids,
+            };
+            return crate::change::request(app, ctx, (project.name.as_str(), id), change, key)
+                .await
+                .map(Some);
+        }
+        access.check_side_effects(&item).await?;
+        let mut plan = Plan::new(store, project.id, project.name.clone()).await?;
+        let (restored, name) = Box::pin(plan.restore(&item, name.clone(), app.config())).await?;
         let (change, notes) = plan.finish()?;
         let kind = if item.vm.is_some() {
             OrphanKind::Vm
@@ -224,10 +223,11 @@ pub async fn restore(
             .await?
         {
             tracing::info!(item = id, by = ctx.actor().name(), "trash item restored");
-            return Ok(answer);
+            return Ok(Some(answer));
         }
-    }
-    Err(StoreError::Contended { doing: DOING }.into())
+        Ok(None)
+    })
+    .await
 }
 
 /// What can be restored of an item now. Of one whose node was removed, that is its shared volumes.
@@ -295,4 +295,58 @@ pub async fn orphaned(app: &App, store: &Store) -> Result<Vec<Stored<TrashRecord
     let mut items = superseded(store).await?;
     items.retain(|item| app.authorizer().project_by_id(item.value.project_id).is_none());
     Ok(items)
+}
+
+async fn find_kept(scope: &Scope<'_>, id: &str) -> Result<Stored<TrashRecord>, ApiError> {
+    let found = scope
+        .store
+        .trash_item(scope.project.id, id.parse().map_err(|_| not_found(id))?)
+        .await?;
+    found
+        .filter(|item| item.value.state == State::Kept)
+        .ok_or_else(|| not_found(id))
+}
+
+#[hearth_service::boxed]
+pub async fn plan_overwrite(cx: &Context<'_>, id: &str, ids: SubjectIds) -> Result<Planned, ApiError> {
+    let (Scope { store, project }, now) = (cx.scope, now_ms());
+    let stored = find_kept(cx.scope, id).await?;
+    let mut plan = Plan::new(store, project.id, project.name.clone()).await?;
+    let (restored, name) = plan.overwrite(&reachable(store, &stored.value).await?).await?;
+    plan.add(
+        store
+            .setting_trash_state(&stored, State::Restoring { at_ms: now })
+            .await?,
+    );
+    let (write_set, notes) = plan.finish()?;
+    let mut operation = crate::operation::accepted(
+        cx.id,
+        cx.who,
+        OperationKind::Start,
+        project.id,
+        (ids.vm, &name),
+        now,
+    )
+    .shown_as("restore_trash_item");
+    operation.detail = Some(
+        "the node swaps the disks before their next use, and keeps the replaced ones in the trash".to_owned(),
+    );
+    let kind = if ids.vm.is_some() {
+        OrphanKind::Vm
+    } else {
+        OrphanKind::Volume
+    };
+    let response = json!(Adoption {
+        id: restored.to_string(),
+        kind,
+        project: project.name.clone(),
+        name,
+        notes
+    });
+    Ok(Planned {
+        activity: Activity::Restore,
+        operation: Some(operation.end(None, now)),
+        write_set,
+        ..Planned::nothing(response)
+    })
 }

@@ -2,16 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Labels;
-use iam_client::OpContext;
-use plasmavmc_client::settings::{VmConfig, VmDetails, VmSettings};
+use plasmavmc_client::settings::{VmConfig, VmSettings};
 use plasmavmc_client::types::RestartPolicy;
 use plasmavmc_client::update::VmUpdate;
+use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{Desired, MAX_VOLUME_BYTES, OperationKind, StorageClass, VmRequest, VolumeRefused};
 use plasmavmc_store::node::RESTART_POLICY;
-use plasmavmc_store::operation::{beginning, replacing};
 use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::requests::WriteSet;
@@ -20,63 +18,15 @@ use plasmavmc_store::update::{VM_UPDATE, renaming};
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::vm_config::required_features;
 
+use crate::change::{Context, Planned};
 use crate::create::{check_restart_policy, name_taken, raw_request, refused};
-use crate::idempotency::{IdempotencyKey, Once};
-use crate::vm::{find, invalid};
-use crate::{App, Scope, operation, resize, settings, volume, wire};
+use crate::vm::invalid;
+use crate::{App, Scope, resize, settings, volume};
 
 const MIB: u64 = 1 << 20;
 
-pub async fn update(
-    app: &App,
-    ctx: &OpContext,
-    (project, vm): (&str, &str),
-    request: &VmUpdate,
-    key: &IdempotencyKey,
-) -> Result<VmDetails, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.update", project)?;
-    let once = Once::new(
-        scope.store,
-        Some(scope.project.id),
-        key,
-        "update_vm",
-        &(vm, request),
-    )?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
-        let (before, record, write_set) = match decide(app, &scope, vm, request).await {
-            Ok(decided) => decided,
-            // The same request may just have taken the name or the last of the quota.
-            Err(error) => return once.earlier().await?.ok_or(error),
-        };
-        let mut after = before.clone();
-        after.record.value = record;
-        let write_set = write_set.and(track(ctx, &scope, &before, &mut after.record.value).await?);
-        let answer = wire::vm(&after, &app.config().domain);
-        let write_set = write_set.and(once.write_set(&answer)?);
-        if scope
-            .store
-            .change_desired(&before.record, &after.record.value, write_set)
-            .await?
-        {
-            return Ok(answer);
-        }
-    }
-    let message = format!("too many concurrent changes to VM `{vm}`");
-    Err(ApiError::new(ErrorKind::Unavailable, message).hint("try again"))
-}
-
-/// The VM as it was read, its new record, and what is written with that.
-async fn decide(
-    app: &App,
-    scope: &Scope<'_>,
-    vm: &str,
-    request: &VmUpdate,
-) -> Result<(VmView, VmRecord, WriteSet), ApiError> {
-    let before = find(scope, vm).await?;
+pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmUpdate) -> Result<Planned, ApiError> {
+    let (app, scope) = (cx.app, cx.scope);
     let old = &before.record.value;
     let mut after = old.clone();
     after.restart = request.restart.unwrap_or(old.restart);
@@ -103,11 +53,8 @@ async fn decide(
             before.check_disks_present()?;
         }
     }
-    if concerns_node(old, &after) {
-        old.check_not_held()?;
-    }
-    let (after, write_set) = prepare(app, scope, &before, after).await?;
-    Ok((before, after, write_set))
+    let (after, write_set) = prepare(app, scope, before, after).await?;
+    planned(cx, before, after, write_set)
 }
 
 /// Gives a VM the size, guest data, restart policy and settings of `config`, as when its disks are replaced with earlier ones.
@@ -208,19 +155,10 @@ pub async fn prepare(
     mut after: VmRecord,
 ) -> Result<(VmRecord, WriteSet), ApiError> {
     let old = &before.record.value;
-    if old.desired == Desired::Deleted {
-        return Err(precondition(format!("VM `{}` is being deleted", old.name)));
-    }
     let drives = after.settings.cdrom_drives.unwrap_or(0);
     after.cdroms.retain(|drive, _| *drive <= drives);
     if after == *old {
         return Ok((DesiredState::now(old).of(old), WriteSet::default()));
-    }
-    if let Some(moving) = old.migration.as_ref().filter(|_| concerns_node(old, &after)) {
-        return Err(
-            precondition(format!("VM `{}` is migrating to node {}", old.name, moving.to))
-                .hint("try again when the migration has finished"),
-        );
     }
     check_node(scope, old, &after).await?;
     if (&after.ssh_keys, &after.user_data) != (&old.ssh_keys, &old.user_data) {
@@ -326,28 +264,31 @@ async fn check_node(scope: &Scope<'_>, before: &VmRecord, after: &VmRecord) -> R
     Ok(())
 }
 
-/// Begins the operation that ends when the node has taken the change over. One that is open already is extended instead, so
-/// that whoever waits for a start is not failed by a new label.
-pub async fn track(
-    ctx: &OpContext,
-    scope: &Scope<'_>,
+/// A change to `after`, whose operation ends when the node has applied it.
+pub fn planned(
+    cx: &Context<'_>,
     before: &VmView,
-    after: &mut VmRecord,
-) -> Result<WriteSet, ApiError> {
+    mut after: VmRecord,
+    extra: WriteSet,
+) -> Result<Planned, ApiError> {
     let old = &before.record.value;
-    let waits = concerns_node(old, after);
-    if let Some(open) = scope.store.open_operation(old).await? {
-        let mut extended = open.value.clone();
-        if waits {
-            extended.goal.generation = after.generation;
-        }
-        return Ok(replacing(&open, &extended)?);
-    }
-    let now = now_ms();
-    let mut begun = operation::begin(ctx, OperationKind::Start, after, now).shown_as("update");
+    let mut begun = cx.begin(OperationKind::Start, &mut after).shown_as("update");
     if before.is_off() {
         // A guest that has shut itself down stays off.
         begun.goal.desired = Desired::Stopped;
     }
-    Ok(beginning(&if waits { begun } else { begun.end(None, now) })?)
+    let activity = if (after.resources.disk_bytes, &after.volumes) != (old.resources.disk_bytes, &old.volumes)
+    {
+        if old.desired == Desired::Deleted {
+            Activity::Update
+        } else {
+            Activity::Resize
+        }
+    } else if concerns_node(old, &after) {
+        Activity::Update
+    } else {
+        begun = begun.end(None, now_ms());
+        Activity::Metadata
+    };
+    cx.rewrite(activity, begun, before, after, extra)
 }

@@ -3,22 +3,24 @@
 
 use std::collections::BTreeMap;
 
-use chainfire_client::Retry;
 use hearth_api::Pagination;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, PageToken, VmId, VolumeId};
 use iam_client::OpContext;
 use plasmavmc_client::types::{Volume as Wire, VolumeList};
+use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{OperationKind, StorageClass, VolumeGoal, VolumeRefused};
+use plasmavmc_store::Stored;
 use plasmavmc_store::identity::serial;
 use plasmavmc_store::node::NodeSnapshot;
-use plasmavmc_store::operation::{beginning, replacing};
 use plasmavmc_store::records::{AllocRecord, VmRecord, VolumeRecord};
-use plasmavmc_store::volume::VolumeChange;
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::volume::{FAIL_POINTS, VolumeChange};
 use plasmavmc_store::volume_sweep::{can_keep, keeper_for};
-use plasmavmc_store::{Stored, keys, unchanged};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 
-use crate::idempotency::{IdempotencyKey, Once};
+use crate::change::{Context, Planned, Subject};
 use crate::vm::DEFAULT_PAGE;
 use crate::{App, Scope, operation, wire};
 
@@ -91,31 +93,11 @@ pub async fn list(
     })
 }
 
-/// What a request changes.
-#[derive(Default)]
-struct DesiredState {
-    after: Option<VolumeRecord>,
-    /// Its VM as it was, and as it is to be.
-    vm: Option<(Stored<VmRecord>, VmRecord)>,
-    /// Bytes more of the project's quota, and of the claims of the volume's node.
-    more_bytes: u64,
-}
-
-/// A request to one volume.
-struct Request<'a> {
-    app: &'a App,
-    ctx: &'a OpContext,
-    scope: &'a Scope<'a>,
-    once: Once<'a>,
-    act: Act<'a>,
-    volume: &'a str,
-}
-
-/// What is asked of a volume.
-#[derive(Clone, Copy)]
-enum Act<'a> {
-    /// Of which VM.
-    Attach(&'a str),
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeAction {
+    /// To the VM of this name.
+    Attach(String),
     Detach,
     Resize(u64),
     Delete {
@@ -123,242 +105,122 @@ enum Act<'a> {
     },
 }
 
-impl Act<'_> {
-    const fn kind(self) -> OperationKind {
-        match self {
-            Self::Attach(_) => OperationKind::AttachVolume,
-            Self::Detach => OperationKind::DetachVolume,
-            Self::Resize(_) => OperationKind::ResizeVolume,
-            Self::Delete { .. } => OperationKind::DeleteVolume,
+pub async fn plan(cx: &Context<'_>, subject: &Subject, action: &VolumeAction) -> Result<Planned, ApiError> {
+    let (scope, before) = (cx.scope, subject.volume()?);
+    let holder = subject.vm.as_ref().map(|view| &view.record);
+    let (mut after, mut vm) = (before.value.clone(), holder.map(|vm| vm_with(&vm.value, |_| {})));
+    let (kind, activity, goal) = match action {
+        VolumeAction::Attach(_) => {
+            let vm = vm.insert(vm_with(&subject.vm()?.record.value, |_| {}));
+            attach(scope, &mut after, vm).await?;
+            (
+                OperationKind::AttachVolume,
+                Activity::Attach,
+                VolumeGoal::Attached(vm.id),
+            )
+        }
+        VolumeAction::Detach => match &mut vm {
+            Some(vm) => {
+                detach(&mut after, vm)?;
+                (
+                    OperationKind::DetachVolume,
+                    Activity::Detach,
+                    VolumeGoal::Detached(vm.id),
+                )
+            }
+            // It was queued behind the deletion of its VM.
+            None if cx.caller.is_none() => return Ok(Planned::nothing(json!(null))),
+            None => return Err(refused(&VolumeRefused::NotAttached)),
+        },
+        VolumeAction::Resize(bytes) => {
+            after.volume = after.volume.resize(*bytes).map_err(|why| refused(&why))?;
+            for own in vm
+                .iter_mut()
+                .flat_map(|vm| &mut vm.volumes)
+                .filter(|own| own.id == after.id)
+            {
+                own.size_bytes = *bytes;
+            }
+            (
+                OperationKind::ResizeVolume,
+                Activity::Resize,
+                VolumeGoal::Size(*bytes),
+            )
+        }
+        VolumeAction::Delete { purge } => {
+            if *purge && after.volume.trash_item.is_some() {
+                return Err(crate::trash::already_deleting(&after.name));
+            }
+            after.volume = after.volume.delete().map_err(|why| refused(&why))?;
+            if !before.value.volume.deleting {
+                after.volume.trash_item = cx.app.config().trash_item(*purge).map(|item| item.to_string());
+            }
+            (
+                OperationKind::DeleteVolume,
+                Activity::DeleteVolume,
+                VolumeGoal::Gone,
+            )
+        }
+    };
+    if after.volume == before.value.volume {
+        return Ok(Planned::nothing(json!(shown(scope, &after).await?)));
+    }
+    if after.volume.deleting || after.volume.needs_keeper() {
+        after.volume = after.volume.keep(&keeper(scope, &after).await?);
+    }
+    let begun = operation::begin_on_volume(cx, kind, &mut after, goal, vm.as_ref());
+    let (mut quota, mut alloc) = (None, None);
+    if let more @ 1.. = after.volume.size_bytes - before.value.volume.size_bytes {
+        quota = Some(admitted(scope, 0, more).await?);
+        if let Some(node) = &after.volume.node {
+            alloc = Some(claimed(cx.app, scope, node, &after).await?);
         }
     }
+    let change = VolumeChange {
+        before: Some(before),
+        after: Some(&after),
+        vm: holder.zip(vm.as_ref()),
+        quota: quota.as_ref().map(|(quota, used)| (quota, *used)),
+        alloc: alloc
+            .as_ref()
+            .map(|(node, after)| (&node.name, &node.alloc, after)),
+        write_set: WriteSet::default(),
+    };
+    let names = vm.iter().map(|vm| (vm.id, vm.name.clone())).collect();
+    Ok(Planned {
+        activity,
+        operation: Some(begun),
+        write_set: change.into_write_set()?,
+        fail_points: FAIL_POINTS,
+        response: json!(wire::volume(&after, &names)),
+        vm,
+        volume: Some(after),
+    })
 }
 
-impl Request<'_> {
-    /// Does it, until nobody is faster, and begins an operation.
-    async fn run(&self) -> Result<Wire, ApiError> {
-        let mut retry = Retry::new();
-        while retry.attempt().await.is_ok() {
-            if let Some(earlier) = self.once.earlier().await? {
-                return Ok(earlier);
-            }
-            let before = find(self.scope, self.volume).await?;
-            let (wanted, goal) = self.decide(&before.value).await?;
-            let done = match wanted.after {
-                Some(_) => self.write(&before, wanted, goal).await?,
-                None => {
-                    let answer = shown(self.scope, &before.value).await?;
-                    let key = keys::volume(before.value.project_id, before.value.id);
-                    let guard = unchanged(&key, before.revision);
-                    self.once.keep(&answer, vec![guard]).await?.then_some(answer)
-                }
-            };
-            if let Some(answer) = done {
-                return Ok(answer);
-            }
-        }
-        let message = format!("too many concurrent changes to volume `{}`", self.volume);
-        Err(ApiError::new(ErrorKind::Unavailable, message).hint("try again"))
+async fn attach(scope: &Scope<'_>, record: &mut VolumeRecord, vm: &mut VmRecord) -> Result<(), ApiError> {
+    record.volume = record
+        .volume
+        .attach(vm.id, vm.placed.node.as_str())
+        .map_err(|why| refused(&why))?;
+    takes_volumes(scope, vm, record).await?;
+    // A restored volume and its original have the same serial number, and the guest must tell them apart.
+    if vm.has_serial(&serial(record.id, record.volume.serial.as_deref())) {
+        record.volume.serial = Some(serial(new_id(), None));
     }
+    vm.volumes.push(record.of_vm(vm.generation, false));
+    Ok(())
+}
 
-    /// What changes, and what has to be so then. `Wanted` without `after`: it is so already.
-    async fn decide(&self, record: &VolumeRecord) -> Result<(DesiredState, VolumeGoal), ApiError> {
-        match self.act {
-            Act::Attach(vm) => self.attached(record, vm).await,
-            Act::Detach => self.detached(record).await,
-            Act::Resize(size_bytes) => self.resized(record, size_bytes).await,
-            Act::Delete { purge } => self.deleted(record, purge).await,
-        }
-    }
-
-    async fn attached(
-        &self,
-        record: &VolumeRecord,
-        vm: &str,
-    ) -> Result<(DesiredState, VolumeGoal), ApiError> {
-        let scope = self.scope;
-        let found = crate::vm::find(scope, vm).await?;
-        let owner = &found.record.value;
-        let mut attached = record
-            .volume
-            .attach(owner.id, owner.placed.node.as_str())
-            .map_err(|why| refused(&why))?;
-        takes_volumes(scope, owner, record).await?;
-        // A restored volume and its original have the same serial number, and the guest must tell them apart.
-        if owner.has_serial(&serial(record.id, attached.serial.as_deref())) {
-            attached.serial = Some(serial(new_id(), None));
-        }
-        let after = VolumeRecord {
-            volume: attached,
-            ..record.clone()
-        };
-        let with = vm_with(owner, |vm| vm.volumes.push(after.of_vm(vm.generation, false)));
-        let goal = VolumeGoal::Attached(owner.id);
-        let wanted = DesiredState {
-            after: Some(after),
-            vm: Some((found.record.clone(), with)),
-            more_bytes: 0,
-        };
-        Ok((wanted, goal))
-    }
-
-    async fn detached(&self, record: &VolumeRecord) -> Result<(DesiredState, VolumeGoal), ApiError> {
-        let scope = self.scope;
-        let leaving = record.volume.detach().map_err(|why| refused(&why))?;
-        let Some(holder) = leaving.vm() else {
-            return Err(refused(&VolumeRefused::NotAttached));
-        };
-        let goal = VolumeGoal::Detached(holder);
-        if leaving == record.volume {
-            return Ok((DesiredState::default(), goal));
-        }
-        let found = scope.store.vm(scope.project.id, holder).await?;
-        let Some(found) = found else {
-            // It has gone in this moment, and the volume is free: the next look sees that.
-            return Err(refused(&VolumeRefused::NotAttached));
-        };
-        found.record.value.check_not_held()?;
-        if found
-            .record
-            .value
-            .volumes
-            .iter()
-            .any(|own| own.id == record.id && own.boot)
-        {
+fn detach(record: &mut VolumeRecord, vm: &mut VmRecord) -> Result<(), ApiError> {
+    record.volume = record.volume.detach().map_err(|why| refused(&why))?;
+    for own in vm.volumes.iter_mut().filter(|own| own.id == record.id) {
+        if own.boot {
             return Err(refused(&VolumeRefused::Boot));
         }
-        found.record.value.check_detachable(record.id)?;
-        let after = VolumeRecord {
-            volume: leaving,
-            ..record.clone()
-        };
-        let with = vm_with(&found.record.value, |vm| {
-            let generation = vm.generation;
-            for own in vm.volumes.iter_mut().filter(|own| own.id == after.id) {
-                *own = after.of_vm(generation, true);
-            }
-        });
-        let wanted = DesiredState {
-            after: Some(after),
-            vm: Some((found.record, with)),
-            more_bytes: 0,
-        };
-        Ok((wanted, goal))
+        *own = record.of_vm(vm.generation, true);
     }
-
-    async fn resized(
-        &self,
-        record: &VolumeRecord,
-        size_bytes: u64,
-    ) -> Result<(DesiredState, VolumeGoal), ApiError> {
-        let scope = self.scope;
-        let goal = VolumeGoal::Size(size_bytes);
-        let larger = record.volume.resize(size_bytes).map_err(|why| refused(&why))?;
-        if larger == record.volume {
-            return Ok((DesiredState::default(), goal));
-        }
-        let more_bytes = larger.size_bytes - record.volume.size_bytes;
-        let mut after = VolumeRecord {
-            volume: larger,
-            ..record.clone()
-        };
-        let mut vm = None;
-        if let Some(holder) = after.volume.vm()
-            && let Some(found) = scope.store.vm(scope.project.id, holder).await?
-        {
-            let with = vm_with(&found.record.value, |vm| {
-                for own in vm.volumes.iter_mut().filter(|own| own.id == after.id) {
-                    own.size_bytes = size_bytes;
-                }
-            });
-            vm = Some((found.record, with));
-        }
-        if after.volume.needs_keeper() {
-            let keeper = keeper(scope, &after).await?;
-            after.volume = after.volume.keep(&keeper);
-        }
-        let wanted = DesiredState {
-            after: Some(after),
-            vm,
-            more_bytes,
-        };
-        Ok((wanted, goal))
-    }
-
-    async fn deleted(
-        &self,
-        record: &VolumeRecord,
-        purge: bool,
-    ) -> Result<(DesiredState, VolumeGoal), ApiError> {
-        let scope = self.scope;
-        if purge && record.volume.trash_item.is_some() {
-            return Err(crate::trash::already_deleting(&record.name));
-        }
-        let mut dying = record.volume.delete().map_err(|why| refused(&why))?;
-        if dying == record.volume {
-            return Ok((DesiredState::default(), VolumeGoal::Gone));
-        }
-        if let Some(copy) = scope.store.copy_of_volume(record).await? {
-            let text = format!("volume `{}` is still being copied from it", copy.name);
-            return Err(ApiError::new(ErrorKind::FailedPrecondition, text)
-                .hint("try again when the copy is available"));
-        }
-        let keeper = keeper(scope, record).await?;
-        dying.trash_item = self.app.config().trash_item(purge).map(|item| item.to_string());
-        let after = VolumeRecord {
-            volume: dying.keep(&keeper),
-            ..record.clone()
-        };
-        let wanted = DesiredState {
-            after: Some(after),
-            ..DesiredState::default()
-        };
-        Ok((wanted, VolumeGoal::Gone))
-    }
-
-    async fn write(
-        &self,
-        before: &Stored<VolumeRecord>,
-        wanted: DesiredState,
-        goal: VolumeGoal,
-    ) -> Result<Option<Wire>, ApiError> {
-        let store = self.scope.store;
-        let Some(mut after) = wanted.after else {
-            return Ok(None);
-        };
-        let vm = wanted.vm.as_ref();
-        let begun =
-            operation::begin_on_volume(self.ctx, self.act.kind(), &mut after, goal, vm.map(|(_, vm)| vm));
-        let names = vm.map(|(_, vm)| (vm.id, vm.name.clone())).into_iter().collect();
-        let answer = wire::volume(&after, &names);
-        let mut write_set = self.once.write_set(&answer)?.and(beginning(&begun)?);
-        if let Some(open) = store.open_operation_of_volume(&before.value).await? {
-            let ended = open
-                .value
-                .clone()
-                .end(Some(operation::superseded(&begun)), begun.created_at_ms);
-            write_set = write_set.and(replacing(&open, &ended)?);
-        }
-        let quota = match wanted.more_bytes {
-            0 => None,
-            more => Some(admitted(self.scope, 0, more).await?),
-        };
-        let alloc = match (&after.volume.node, wanted.more_bytes) {
-            (Some(node), 1..) => Some(claimed(self.app, self.scope, node, &after).await?),
-            _ => None,
-        };
-        let change = VolumeChange {
-            before: Some(before),
-            after: Some(&after),
-            vm: vm.map(|(before, after)| (before, after)),
-            quota: quota.as_ref().map(|(quota, used)| (quota, *used)),
-            alloc: alloc
-                .as_ref()
-                .map(|(node, after)| (&node.name, &node.alloc, after)),
-            write_set,
-        };
-        Ok(store.change_volume(change).await?.then_some(answer))
-    }
+    vm.check_detachable(record.id)
 }
 
 type Admitted = (
@@ -423,39 +285,9 @@ pub fn vm_with(vm: &VmRecord, change: impl FnOnce(&mut VmRecord)) -> VmRecord {
     after
 }
 
-pub async fn attach(
-    app: &App,
-    ctx: &OpContext,
-    (project, volume): (&str, &str),
-    vm: &str,
-    key: &IdempotencyKey,
-) -> Result<Wire, ApiError> {
-    let scope = app.in_project(ctx, "vmc.volume.attach", project)?;
-    let once = Once::new(
-        scope.store,
-        Some(scope.project.id),
-        key,
-        "attach_volume",
-        &(volume, vm),
-    )?;
-    let request = Request {
-        app,
-        ctx,
-        scope: &scope,
-        once,
-        act: Act::Attach(vm),
-        volume,
-    };
-    request.run().await
-}
-
 /// Refuses a volume that this VM cannot have.
 pub async fn takes_volumes(scope: &Scope<'_>, vm: &VmRecord, record: &VolumeRecord) -> Result<(), ApiError> {
     let precondition = |text: String| ApiError::new(ErrorKind::FailedPrecondition, text);
-    if vm.desired == plasmavmc_core::Desired::Deleted {
-        return Err(precondition(format!("VM `{}` is being deleted", vm.name)));
-    }
-    vm.check_not_held()?;
     if vm.volumes.len() >= plasmavmc_core::MAX_VOLUMES_OF_VM {
         return Err(refused(&VolumeRefused::TooMany));
     }
@@ -490,74 +322,6 @@ pub async fn takes_volumes(scope: &Scope<'_>, vm: &VmRecord, record: &VolumeReco
         }));
     }
     Ok(())
-}
-
-pub async fn detach(
-    app: &App,
-    ctx: &OpContext,
-    project: &str,
-    volume: &str,
-    key: &IdempotencyKey,
-) -> Result<Wire, ApiError> {
-    let scope = app.in_project(ctx, "vmc.volume.detach", project)?;
-    let once = Once::new(scope.store, Some(scope.project.id), key, "detach_volume", &volume)?;
-    let request = Request {
-        app,
-        ctx,
-        scope: &scope,
-        once,
-        act: Act::Detach,
-        volume,
-    };
-    request.run().await
-}
-
-pub async fn resize(
-    app: &App,
-    ctx: &OpContext,
-    (project, volume): (&str, &str),
-    size_bytes: u64,
-    key: &IdempotencyKey,
-) -> Result<Wire, ApiError> {
-    let scope = app.in_project(ctx, "vmc.volume.resize", project)?;
-    let once = Once::new(
-        scope.store,
-        Some(scope.project.id),
-        key,
-        "resize_volume",
-        &(volume, size_bytes),
-    )?;
-    let request = Request {
-        app,
-        ctx,
-        scope: &scope,
-        once,
-        act: Act::Resize(size_bytes),
-        volume,
-    };
-    request.run().await
-}
-
-pub async fn delete(
-    app: &App,
-    ctx: &OpContext,
-    project: &str,
-    volume: &str,
-    purge: bool,
-    key: &IdempotencyKey,
-) -> Result<Wire, ApiError> {
-    let scope = app.in_project(ctx, "vmc.volume.delete", project)?;
-    let call = if purge { "purge_volume" } else { "delete_volume" };
-    let once = Once::new(scope.store, Some(scope.project.id), key, call, &volume)?;
-    let request = Request {
-        app,
-        ctx,
-        scope: &scope,
-        once,
-        act: Act::Delete { purge },
-        volume,
-    };
-    request.run().await
 }
 
 /// The node that works on a volume that no VM has.

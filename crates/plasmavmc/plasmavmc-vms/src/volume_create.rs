@@ -1,23 +1,24 @@
 //! The creation of a volume: checked, given to a node, one transaction.
 
-use chainfire_client::{Compare, Retry};
+use chainfire_client::Compare;
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::Name;
-use iam_client::OpContext;
-use plasmavmc_client::types::{Volume as Wire, VolumeCreate};
+use hearth_types::{Name, VolumeId};
+use plasmavmc_client::types::VolumeCreate;
+use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{OperationKind, StorageClass, Volume, VolumeGoal, check_volume_size};
 use plasmavmc_store::node::NodeSnapshot;
-use plasmavmc_store::operation::beginning;
 use plasmavmc_store::records::{ImageRecord, ImageUse, VERSION, VolumeRecord, VolumeUse};
+use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::volume::VolumeChange;
+use plasmavmc_store::volume::{FAIL_POINTS, VolumeChange};
 use plasmavmc_store::volume_sweep::{COPIES, can_keep};
 use plasmavmc_store::{Stored, encode, keys, unchanged};
+use serde_json::json;
 
+use crate::change::{Context, Planned, Subject};
 use crate::create::usable_image;
-use crate::idempotency::{IdempotencyKey, Once};
 use crate::vm::invalid;
-use crate::volume::{able, admitted, claim_on, find, new_id, no_keeper, refused};
+use crate::volume::{able, admitted, claim_on, no_keeper, refused};
 use crate::{App, Scope, operation, wire};
 
 /// Sizes are whole MiB.
@@ -49,92 +50,78 @@ impl Checked {
     }
 }
 
-pub async fn create(
-    app: &App,
-    ctx: &OpContext,
-    project: &str,
-    request: &VolumeCreate,
-    key: &IdempotencyKey,
-) -> Result<Wire, ApiError> {
-    let scope = app.in_project(ctx, "vmc.volume.create", project)?;
-    let once = Once::new(scope.store, Some(scope.project.id), key, "create_volume", request)?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
-        let checked = checked(&scope, request).await?;
-        let keeper = keeper(app, &scope, &checked).await?;
-        let mut record = VolumeRecord {
-            version: VERSION,
-            id: new_id(),
-            project_id: scope.project.id,
-            project: scope.project.name.clone(),
-            name: checked.name.clone(),
-            volume: Volume {
-                frozen: request.snapshot,
-                ..Volume::new(checked.class, keeper.name.as_str(), checked.size_bytes)
-            },
-            image: checked.image(),
-            source: checked.source(),
-            created_at_ms: now_ms(),
-            operation: None,
-        };
-        let kind = OperationKind::CreateVolume;
-        let begun = operation::begin_on_volume(ctx, kind, &mut record, VolumeGoal::Made, None);
-        let answer = wire::volume(&record, &Default::default());
-        let (quota, used) = admitted(&scope, 1, checked.size_bytes).await?;
-        let alloc = match checked.class {
-            StorageClass::Shared | StorageClass::Rbd => None,
-            StorageClass::Local => Some(claim_on(app, &keeper, &record).ok_or_else(|| no_room(&keeper))?),
-        };
-        let mut write_set = once.write_set(&answer)?.and(beginning(&begun)?);
+pub async fn plan(cx: &Context<'_>, subject: &Subject, request: &VolumeCreate) -> Result<Planned, ApiError> {
+    let (app, scope) = (cx.app, cx.scope);
+    let checked = checked(scope, subject, request).await?;
+    if let Some(holder) = scope
+        .store
+        .volume_by_name(scope.project.id, &checked.name)
+        .await?
+    {
+        let message = format!(
+            "project `{}` already has a volume `{}` ({})",
+            scope.project.name, checked.name, holder.value.id
+        );
+        return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+            .hint("choose another name, or delete that volume first"));
+    }
+    let keeper = keeper(app, scope, &checked).await?;
+    let mut record = VolumeRecord {
+        version: VERSION,
+        id: VolumeId::from_uuid(cx.id),
+        project_id: scope.project.id,
+        project: scope.project.name.clone(),
+        name: checked.name.clone(),
+        volume: Volume {
+            frozen: request.snapshot,
+            ..Volume::new(checked.class, keeper.name.as_str(), checked.size_bytes)
+        },
+        image: checked.image(),
+        source: checked.source(),
+        created_at_ms: now_ms(),
+        operation: None,
+    };
+    let kind = OperationKind::CreateVolume;
+    let begun = operation::begin_on_volume(cx, kind, &mut record, VolumeGoal::Made, None);
+    let answer = wire::volume(&record, &Default::default());
+    let (quota, used) = admitted(scope, 1, checked.size_bytes).await?;
+    let alloc = match checked.class {
+        StorageClass::Shared | StorageClass::Rbd => None,
+        StorageClass::Local => Some(claim_on(app, &keeper, &record).ok_or_else(|| no_room(&keeper))?),
+    };
+    let mut write_set = WriteSet::default();
+    write_set
+        .guards
+        .push(Compare::exists(keys::session(&keeper.name)));
+    if let Some(image) = &checked.image {
         write_set
             .guards
-            .push(Compare::exists(keys::session(&keeper.name)));
-        if let Some(image) = &checked.image {
-            write_set
-                .guards
-                .push(unchanged(&image.value.key(), image.revision));
-        }
-        if let Some(source) = &checked.source {
-            // Written as it is: whoever deletes it at this moment looks again, and finds the copy.
-            let key = keys::volume(source.value.project_id, source.value.id);
-            write_set.guards.push(unchanged(&key, source.revision));
-            write_set.writes.push(encode(&key, &source.value)?);
-        }
-        let change = VolumeChange {
-            before: None,
-            after: Some(&record),
-            vm: None,
-            quota: Some((&quota, used)),
-            alloc: alloc.as_ref().map(|after| (&keeper.name, &keeper.alloc, after)),
-            write_set,
-        };
-        if scope.store.change_volume(change).await? {
-            tracing::info!(volume = %record.id, name = %record.name, node = %keeper.name, "volume created");
-            return Ok(answer);
-        }
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
-        if let Some(holder) = scope
-            .store
-            .volume_by_name(scope.project.id, &checked.name)
-            .await?
-        {
-            let message = format!(
-                "project `{}` already has a volume `{}` ({})",
-                scope.project.name, checked.name, holder.value.id
-            );
-            return Err(ApiError::new(ErrorKind::AlreadyExists, message)
-                .hint("choose another name, or delete that volume first"));
-        }
+            .push(unchanged(&image.value.key(), image.revision));
     }
-    Err(ApiError::new(ErrorKind::Unavailable, "too many concurrent changes").hint("try again"))
+    if let Some(source) = &checked.source {
+        // Written as it is: whoever deletes it at this moment looks again, and finds the copy.
+        let key = keys::volume(source.value.project_id, source.value.id);
+        write_set.guards.push(unchanged(&key, source.revision));
+        write_set.writes.push(encode(&key, &source.value)?);
+    }
+    let change = VolumeChange {
+        before: None,
+        after: Some(&record),
+        vm: None,
+        quota: Some((&quota, used)),
+        alloc: alloc.as_ref().map(|after| (&keeper.name, &keeper.alloc, after)),
+        write_set,
+    };
+    Ok(Planned {
+        activity: Activity::Copy,
+        operation: Some(begun),
+        write_set: change.into_write_set()?,
+        fail_points: FAIL_POINTS,
+        ..Planned::nothing(json!(answer))
+    })
 }
 
-async fn checked(scope: &Scope<'_>, request: &VolumeCreate) -> Result<Checked, ApiError> {
+async fn checked(scope: &Scope<'_>, subject: &Subject, request: &VolumeCreate) -> Result<Checked, ApiError> {
     let name: Name = request
         .name
         .parse()
@@ -153,7 +140,7 @@ async fn checked(scope: &Scope<'_>, request: &VolumeCreate) -> Result<Checked, A
         Some(image) => Some(usable_image(scope, image).await?),
         None => None,
     };
-    let source = source(scope, request).await?;
+    let source = source(subject, request)?;
     let class = match &source {
         // A copy is where its source is, unless it is asked for elsewhere.
         Some(source) if request.class.is_empty() => source.value.volume.class,
@@ -186,7 +173,7 @@ async fn checked(scope: &Scope<'_>, request: &VolumeCreate) -> Result<Checked, A
 }
 
 /// The volume that it is to be a copy of.
-async fn source(scope: &Scope<'_>, request: &VolumeCreate) -> Result<Option<Stored<VolumeRecord>>, ApiError> {
+fn source(subject: &Subject, request: &VolumeCreate) -> Result<Option<Stored<VolumeRecord>>, ApiError> {
     let Some(name) = &request.source else {
         if request.snapshot {
             return Err(
@@ -201,7 +188,7 @@ async fn source(scope: &Scope<'_>, request: &VolumeCreate) -> Result<Option<Stor
                 .hint("omit them"),
         );
     }
-    let source = find(scope, name).await?;
+    let source = subject.volume()?.clone();
     if source.value.volume.deleting {
         return Err(refused(&plasmavmc_core::VolumeRefused::Deleting));
     }

@@ -160,7 +160,7 @@ async fn export_vm(app: &Backups, listed: &VmRecord) -> Result<Option<(VmRecord,
             return Ok(None);
         };
         let vm = view.record.value;
-        vm.check_not_held()?;
+        vm.check_has_data()?;
         if !view.node_alive {
             return Err(precondition(format!("node {} is down", vm.placed.node)));
         }

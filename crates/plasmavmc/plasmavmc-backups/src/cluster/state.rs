@@ -1,6 +1,6 @@
 //! The one record with the schedule and the recent runs.
 
-use chainfire_client::{Compare, Retry};
+use chainfire_client::Compare;
 use hearth_service::error::ApiError;
 use hearth_types::Name;
 use plasmavmc_client::backups::cluster::{ClusterBackupRun, ClusterBackupSchedule, ClusterBackupStatus};
@@ -9,12 +9,12 @@ use plasmavmc_store::jobs::{self, JobRecord};
 use plasmavmc_store::records::{Record, VERSION};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::{now_ms, rfc3339};
-use plasmavmc_store::{Store, Stored, encode, unchanged};
+use plasmavmc_store::{Store, Stored, encode, retry, unchanged};
 use plasmavmc_vms::jobs::{cluster, new_job};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{contended, precondition, schedules};
+use crate::{precondition, schedules};
 
 pub(super) const KEY: &str = "/plasmavmc/v1/backups/cluster";
 const MAX_RUNS: usize = 10;
@@ -273,8 +273,7 @@ pub(super) async fn update(
     guard: Option<&Compare>,
     change: &(dyn Fn(&mut StateRecord) -> Result<(), ApiError> + Sync),
 ) -> Result<StateRecord, ApiError> {
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
+    retry("updating cluster backups", || async {
         let before = load(store).await?;
         let mut after = before.value.clone();
         change(&mut after)?;
@@ -293,10 +292,11 @@ pub(super) async fn update(
             all = all.and(run.job().queue(&run.target)?);
         }
         if all.writes.is_empty() || store.commit("updating cluster backups", all).await? {
-            return Ok(after);
+            return Ok(Some(after));
         }
-    }
-    Err(contended())
+        Ok(None)
+    })
+    .await
 }
 
 pub async fn status(store: &Store) -> Result<ClusterBackupStatus, ApiError> {

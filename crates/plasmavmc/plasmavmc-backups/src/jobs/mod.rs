@@ -4,23 +4,24 @@ pub mod attempt;
 pub mod take;
 pub mod verify;
 
-use chainfire_client::{Compare, Retry};
+use chainfire_client::Compare;
 use hearth_backup::Manifest;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId};
 use iam_client::OpContext;
 use plasmavmc_client::backups::{BackupCreate, BackupJob};
-use plasmavmc_core::Desired;
+use plasmavmc_core::admission::{Activity, Verdict};
 use plasmavmc_store::backups::{BackupTask, TargetRecord, target_key};
 use plasmavmc_store::jobs::{JobRecord, Task};
-use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_vms::Scope;
-use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
+use plasmavmc_vms::change::Subject;
+use plasmavmc_vms::change::admission::Admission;
+use plasmavmc_vms::idempotency::IdempotencyKey;
 use plasmavmc_vms::jobs::{self, MAX_JOBS};
 use plasmavmc_vms::vm::{self, invalid};
 
-use crate::{Backups, contended, precondition, targets};
+use crate::{Backups, targets};
 
 const MAX_DESCRIPTION_CHARS: usize = 1024;
 
@@ -85,21 +86,19 @@ pub async fn create_backup(
 ) -> Result<BackupJob, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.backup", project)?;
     app.repositories.check_no_drill()?;
-    let once = Once::new(scope.store, Some(scope.project.id), key, "create_backup", request)?;
+    let once = scope.once(key, "create_backup", request)?;
     if request.description.chars().count() > MAX_DESCRIPTION_CHARS {
         return Err(invalid(format!(
             "a description is limited to {MAX_DESCRIPTION_CHARS} characters"
         )));
     }
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
-        let vm: VmRecord = vm::find(&scope, &request.vm).await?.record.value;
-        if vm.desired == Desired::Deleted {
-            return Err(precondition(format!("VM `{}` is being deleted", vm.name)));
-        }
+    once.run(|| async {
+        let jobs = scope.store.jobs(Some(scope.project.id)).await?;
+        let (view, earlier): (_, Vec<_>) = (vm::find(&scope, &request.vm).await?, jobs.records().collect());
+        let admission =
+            Admission::decide(scope.store, &Subject::of_vm(&view), &earlier, Activity::Export).await?;
+        admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
+        let vm = view.record.value;
         let target = targets::choose(&scope, request.target.as_deref()).await?;
         check_queue(&scope).await?;
         let task = BackupTask {
@@ -112,9 +111,16 @@ pub async fn create_backup(
         let change = once
             .write_set(&answer)?
             .and(queue(&job, ctx.actor().name(), &vm.name)?);
-        if scope.store.commit("queueing a backup", change).await? {
-            return Ok(answer);
-        }
-    }
-    Err(contended())
+        let guards = admission.guards.into_iter().chain(jobs.guards).collect();
+        let change = change.and(WriteSet {
+            guards,
+            writes: Vec::new(),
+        });
+        Ok(scope
+            .store
+            .commit("queueing a backup", change)
+            .await?
+            .then_some(answer))
+    })
+    .await
 }

@@ -1,13 +1,12 @@
 //! Verification: reads a whole backup, and records the result in it.
 
-use chainfire_client::Retry;
 use hearth_backup::{Manifest, Repository};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 use plasmavmc_client::backups::{BackupJob, BackupLocator, BackupVerify};
 use plasmavmc_store::jobs::Task;
 use plasmavmc_store::time::now_ms;
-use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
+use plasmavmc_vms::idempotency::IdempotencyKey;
 use plasmavmc_vms::vm::invalid;
 
 use super::attempt::Job;
@@ -15,7 +14,7 @@ use super::{accepted, check_queue, new_job, queue};
 use crate::catalog::Catalog;
 use crate::metadata::Verification;
 use crate::repositories::api_error;
-use crate::{Backups, contended, restore};
+use crate::{Backups, restore};
 
 const DEFAULT_BOOT_TIMEOUT_S: u32 = 300;
 const MAX_BOOT_TIMEOUT_S: u32 = 3600;
@@ -28,13 +27,7 @@ pub async fn request(
     key: &IdempotencyKey,
 ) -> Result<BackupJob, ApiError> {
     let scope = app.in_project(ctx, "vmc.backup.verify", project)?;
-    let once = Once::new(
-        scope.store,
-        Some(scope.project.id),
-        key,
-        "verify_backup",
-        &(id, at, options),
-    )?;
+    let once = scope.once(key, "verify_backup", &(id, at, options))?;
     if options
         .boot_timeout_s
         .is_some_and(|seconds| !options.boot || !(1..=MAX_BOOT_TIMEOUT_S).contains(&seconds))
@@ -43,18 +36,15 @@ pub async fn request(
             "a boot timeout needs a boot test, and must be 1 to {MAX_BOOT_TIMEOUT_S} seconds"
         )));
     }
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
+    once.run(|| async {
         let found = Catalog::new(app, ctx, &scope).find(id, at).await?;
         check_queue(&scope).await?;
         if options.boot {
             let request = restore::Request::new(app, ctx, &scope, &once, &found)?;
             return request
                 .boot_test(options.boot_timeout_s.unwrap_or(DEFAULT_BOOT_TIMEOUT_S))
-                .await;
+                .await
+                .map(Some);
         }
         let (manifest, metadata) = found.read()?;
         let job = new_job(
@@ -68,11 +58,13 @@ pub async fn request(
         let change = once
             .write_set(&answer)?
             .and(queue(&job, ctx.actor().name(), &metadata.vm)?);
-        if scope.store.commit("queueing a verification", change).await? {
-            return Ok(answer);
-        }
-    }
-    Err(contended())
+        Ok(scope
+            .store
+            .commit("queueing a verification", change)
+            .await?
+            .then_some(answer))
+    })
+    .await
 }
 
 pub(super) async fn run(job: &Job) -> Result<String, ApiError> {

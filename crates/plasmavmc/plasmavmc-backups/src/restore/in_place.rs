@@ -1,15 +1,20 @@
 //! Plans a restore into an existing VM. The VM keeps its id, networks, security groups and labels.
 
-use hearth_service::error::ApiError;
+use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_client::backups::{BackupJob, BackupRestore};
 use plasmavmc_client::settings::VmConfig;
-use plasmavmc_core::{Desired, StorageClass};
+use plasmavmc_core::admission::{Activity, Verdict};
+use plasmavmc_core::{Desired, OperationKind, StorageClass};
 use plasmavmc_store::backups::Purpose;
 use plasmavmc_store::identity::FEATURE;
 use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
+use plasmavmc_vms::change::Subject;
+use plasmavmc_vms::change::admission::Admission;
 use plasmavmc_vms::identity::restore_nics;
+use plasmavmc_vms::operation::begin_with_id;
 use plasmavmc_vms::settings::check_unprotected;
 use plasmavmc_vms::update::reconfigure;
 use plasmavmc_vms::vm::invalid;
@@ -44,6 +49,11 @@ impl Request<'_> {
             );
         }
         self.check_replaceable(vm)?;
+        let store = self.scope.store;
+        let jobs = store.jobs(Some(vm.project_id)).await?;
+        let earlier: Vec<_> = jobs.records().collect();
+        let admission = Admission::decide(store, &Subject::of_vm(view), &earlier, Activity::Restore).await?;
+        admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
         let was_running = vm.desired == Desired::Running;
         let start = options.start.unwrap_or(was_running);
         for (needed, permission) in [(was_running, "vmc.vm.stop"), (start, "vmc.vm.start")] {
@@ -99,6 +109,20 @@ impl Request<'_> {
         };
         let (answer, hold, change) = self.queue(&plan, &restored)?;
         let mut held = DesiredState::power(vm, Desired::Stopped, !was_running && vm.forced).of(vm);
+        // The stop supersedes earlier power requests.
+        let mut stop = begin_with_id(
+            hold.id,
+            self.ctx.actor().name(),
+            OperationKind::Restore,
+            &mut held.clone(),
+            now_ms(),
+        );
+        let mut change = change
+            .and(admission.cancelling(&jobs, &stop)?)
+            .and(store.succeeding(vm, &mut stop).await?);
+        change
+            .guards
+            .extend(admission.guards.into_iter().chain(jobs.guards));
         held.hold = Some(hold);
         Ok(self
             .scope
@@ -110,18 +134,8 @@ impl Request<'_> {
 
     fn check_replaceable(&self, vm: &VmRecord) -> Result<(), ApiError> {
         check_unprotected(vm)?;
-        vm.check_not_held()?;
-        vm.check_disks_idle()?;
+
         let (name, elsewhere) = (&vm.name, "restore under another name with --name");
-        if vm.desired == Desired::Deleted || vm.migration.is_some() {
-            let doing = if vm.migration.is_some() {
-                "migrated"
-            } else {
-                "deleted"
-            };
-            return Err(precondition(format!("VM `{name}` is being {doing}"))
-                .hint("try again when that has finished"));
-        }
         if vm.hypervisor.as_str() != self.config.hypervisor {
             return Err(
                 precondition(format!("VM `{name}` uses another hypervisor than the backup")).hint(elsewhere),

@@ -18,7 +18,7 @@ use plasmavmc_store::vm::VmView;
 use plasmavmc_store::{Stored, encode, keys, unchanged};
 use plasmavmc_vms::identity;
 use plasmavmc_vms::jobs::Success;
-use plasmavmc_vms::operation::begin_by;
+use plasmavmc_vms::operation::begin;
 use plasmavmc_vms::update::reconfigure;
 
 use super::{boot_test, in_place, volumes};
@@ -114,7 +114,7 @@ pub(super) fn request_power(
     kind: OperationKind,
 ) -> Result<WriteSet, ApiError> {
     *vm = DesiredState::power(vm, desired, desired == Desired::Deleted).of(vm);
-    Ok(beginning(&begin_by(
+    Ok(beginning(&begin(
         &format!("operation/{}", job.record.id),
         kind,
         vm,

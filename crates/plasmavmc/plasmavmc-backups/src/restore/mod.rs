@@ -12,14 +12,13 @@ pub mod job;
 pub mod new_vm;
 pub mod volumes;
 
-use chainfire_client::Retry;
 use hearth_backup::Manifest;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef};
 use plasmavmc_client::backups::{BackupJob, BackupLocator, BackupRestore};
 use plasmavmc_client::settings::VmConfig;
+use plasmavmc_store::activity::Hold;
 use plasmavmc_store::backups::{Purpose, RestoreTask, RestoredVolume, Stage, TargetRecord};
-use plasmavmc_store::hold::Hold;
 use plasmavmc_store::identity::Identity;
 use plasmavmc_store::jobs::Task;
 use plasmavmc_store::records::VmRecord;
@@ -29,7 +28,7 @@ use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
 
 use crate::catalog::{Catalog, Found};
 use crate::metadata::{Metadata, ROOT_FILE};
-use crate::{Backups, contended, jobs, parse_name, precondition};
+use crate::{Backups, jobs, parse_name, precondition};
 
 pub async fn request(
     app: &Backups,
@@ -39,13 +38,7 @@ pub async fn request(
     key: &IdempotencyKey,
 ) -> Result<BackupJob, ApiError> {
     let scope = app.in_project(ctx, "vmc.backup.restore", project)?;
-    let once = Once::new(
-        scope.store,
-        Some(scope.project.id),
-        key,
-        "restore_backup",
-        &(id, at, options),
-    )?;
+    let once = scope.once(key, "restore_backup", &(id, at, options))?;
     if let Some(earlier) = once.earlier().await? {
         return Ok(earlier);
     }
@@ -56,14 +49,10 @@ pub async fn request(
         .name
         .as_deref()
         .map_or_else(|| Ok(request.metadata.vm.clone()), parse_name)?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
+    once.run(|| async {
         let existing = scope.store.vm_by_name(scope.project.id, &name).await?;
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
         let Some(existing) = existing else {
-            return request.new_vm(&name, options).await;
+            return request.new_vm(&name, options).await.map(Some);
         };
         if !options.overwrite {
             return Err(ApiError::new(
@@ -74,11 +63,9 @@ pub async fn request(
                 "restore under another name with --name, or replace its disks and settings with --overwrite",
             ));
         }
-        if let Some(answer) = request.in_place(&existing, options).await? {
-            return Ok(answer);
-        }
-    }
-    Err(contended())
+        request.in_place(&existing, options).await
+    })
+    .await
 }
 
 /// A request to restore a backup that the caller may read.

@@ -13,6 +13,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VolumeId};
 use plasmavmc_client::agent::transfer_frame::Kind as Frame;
 use plasmavmc_client::agent::{TransferFrame, TransferItem, TransferReady, TransferRequest, transfer_item};
+use plasmavmc_core::admission::{Activity, Verdict, admit};
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
 use tokio::time::timeout;
 
@@ -79,10 +80,13 @@ impl ItemInfo {
 
 fn vm_request(vm: &VmRecord) -> Result<TransferRequest, ApiError> {
     // The disks of an unfinished clone or rollback are not the VM's yet. It ends by itself, so callers may retry.
-    vm.check_disks_idle().map_err(|mut busy| {
-        busy.kind = ErrorKind::Unavailable;
-        busy
-    })?;
+    if let Some(busy) = vm
+        .activities()
+        .iter()
+        .find(|busy| admit(busy.activity, Activity::Export) == Verdict::Queue)
+    {
+        return Err(busy.error(ErrorKind::Unavailable));
+    }
     Ok(TransferRequest {
         vm_id: vm.id.to_string(),
         epoch: vm.placed.epoch,

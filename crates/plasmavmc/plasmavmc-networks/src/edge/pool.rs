@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, ProjectId};
 use iam_client::OpContext;
@@ -22,7 +21,7 @@ use serde::de::DeserializeOwned;
 
 use super::allocate::parse_address;
 use super::overlap;
-use super::project::{busy, count, parse_name, precondition};
+use super::project::{count, parse_name, precondition};
 
 const MAX_POOLS: usize = 64;
 const MAX_RANGES: usize = 64;
@@ -222,12 +221,8 @@ async fn commit<T>(
 where
     T: Serialize + DeserializeOwned + Send + Sync,
 {
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
+    once.run(|| async {
         let mut snapshot = store.edge(None).await?;
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
         let before = all_ranges(&snapshot);
         let (response, mut further) = edit(&mut snapshot)?;
         let added: Vec<PoolRange> = all_ranges(&snapshot).difference(&before).copied().collect();
@@ -238,11 +233,9 @@ where
             .write_set(&response)?
             .and(pools_write(&snapshot.pools)?)
             .and(further);
-        if store.write_edge(write).await? {
-            return Ok(response);
-        }
-    }
-    Err(busy())
+        Ok(store.write_edge(write).await?.then_some(response))
+    })
+    .await
 }
 
 pub async fn create(

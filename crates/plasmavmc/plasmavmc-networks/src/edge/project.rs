@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, NameError, ProjectId, VmId};
 use plasmavmc_client::edge::FEATURE;
@@ -35,14 +34,6 @@ pub(super) struct Change<'a> {
 pub(super) fn parse_name(text: &str) -> Result<Name, ApiError> {
     text.parse()
         .map_err(|error: NameError| invalid(error.to_string()))
-}
-
-pub(super) fn busy() -> ApiError {
-    ApiError::new(
-        ErrorKind::Unavailable,
-        "too many concurrent changes to external addresses",
-    )
-    .hint("try again")
 }
 
 pub(super) fn precondition(message: String) -> ApiError {
@@ -145,7 +136,7 @@ impl<'a> Change<'a> {
     ) -> Result<Self, ApiError> {
         Ok(Self {
             scope,
-            once: Once::new(scope.store, Some(scope.project.id), key, call, request)?,
+            once: scope.once(key, call, request)?,
             allocates: false,
         })
     }
@@ -165,26 +156,20 @@ impl<'a> Change<'a> {
         T: Serialize + DeserializeOwned + Send + Sync,
     {
         let (store, id) = (self.scope.store, self.scope.project.id);
-        let mut retry = Retry::new();
-        while retry.attempt().await.is_ok() {
-            // Read first: if an earlier attempt has committed by now, its response is found below.
-            let snapshot = store.edge((!self.allocates).then_some(id)).await?;
-            if let Some(earlier) = self.once.earlier().await? {
-                return Ok(earlier);
-            }
-            let mut project = Project::from_snapshot(self.scope, snapshot).await?;
-            let response = edit(&mut project)?;
-            let mut write = self.once.write_set(&response)?;
-            if let Some(before) = project.snapshot.projects.get(&id) {
-                write = write.and(project_write(id, before, &project.record)?);
-            }
-            if self.allocates {
-                write = write.and(pools_write(&project.snapshot.pools)?);
-            }
-            if store.write_edge(write).await? {
-                return Ok(response);
-            }
-        }
-        Err(busy())
+        self.once
+            .run(|| async {
+                let snapshot = store.edge((!self.allocates).then_some(id)).await?;
+                let mut project = Project::from_snapshot(self.scope, snapshot).await?;
+                let response = edit(&mut project)?;
+                let mut write = self.once.write_set(&response)?;
+                if let Some(before) = project.snapshot.projects.get(&id) {
+                    write = write.and(project_write(id, before, &project.record)?);
+                }
+                if self.allocates {
+                    write = write.and(pools_write(&project.snapshot.pools)?);
+                }
+                Ok(store.write_edge(write).await?.then_some(response))
+            })
+            .await
     }
 }

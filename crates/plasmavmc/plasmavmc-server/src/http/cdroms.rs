@@ -8,6 +8,7 @@ use iam_client::OpContext;
 use plasmavmc_client::hardware::CdromInsert;
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::Vm;
+use plasmavmc_vms::change::{self, Change};
 use plasmavmc_vms::idempotency::IdempotencyKey;
 use plasmavmc_vms::{App, cdrom};
 
@@ -34,7 +35,11 @@ pub(super) async fn insert(
     key: IdempotencyKey,
     Json(request): Json<CdromInsert>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    let vm = cdrom::change(&app, &ctx, (&project, &vm, &drive), Some(&request.image), &key).await?;
+    let change = Change::Cdrom {
+        drive: cdrom::parse_drive(&drive)?,
+        image: Some(request.image),
+    };
+    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -57,6 +62,10 @@ pub(super) async fn eject(
     Path((project, vm, drive)): Path<(String, String, String)>,
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    let vm = cdrom::change(&app, &ctx, (&project, &vm, &drive), None, &key).await?;
+    let change = Change::Cdrom {
+        drive: cdrom::parse_drive(&drive)?,
+        image: None,
+    };
+    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }

@@ -9,8 +9,9 @@ use plasmavmc_client::nics::{Nic, NicCreate, NicList, NicUpdate};
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::Vm;
 use plasmavmc_vms::App;
+use plasmavmc_vms::change::{self, Change};
 use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::nic::{self, Change};
+use plasmavmc_vms::nic::{self, NicChange};
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, page_of};
@@ -57,7 +58,8 @@ pub(super) async fn add(
     key: IdempotencyKey,
     Json(request): Json<NicCreate>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    let vm = nic::change(&app, &ctx, (&project, &vm), Change::Add(&request), &key).await?;
+    let change = Change::Nic(Box::new(NicChange::Add(request)));
+    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -100,14 +102,8 @@ pub(super) async fn update(
     key: IdempotencyKey,
     Json(request): Json<NicUpdate>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    let vm = nic::change(
-        &app,
-        &ctx,
-        (&project, &vm),
-        Change::Update(&index, &request),
-        &key,
-    )
-    .await?;
+    let change = Change::Nic(Box::new(NicChange::Update(index, request)));
+    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -130,6 +126,7 @@ pub(super) async fn remove(
     Path((project, vm, index)): Path<(String, String, String)>,
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    let vm = nic::change(&app, &ctx, (&project, &vm), Change::Remove(&index), &key).await?;
+    let change = Change::Nic(Box::new(NicChange::Remove(index)));
+    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }

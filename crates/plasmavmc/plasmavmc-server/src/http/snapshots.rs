@@ -8,8 +8,9 @@ use iam_client::OpContext;
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::snapshots::{VmClone, VmSnapshot, VmSnapshotCreate, VmSnapshotList};
 use plasmavmc_client::types::Vm;
+use plasmavmc_vms::change::{self, Change};
 use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::{App, clone, snapshot};
+use plasmavmc_vms::{App, snapshot};
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, Tagged, etag, page_of};
@@ -31,7 +32,8 @@ pub(super) async fn create(
     key: IdempotencyKey,
     Json(request): Json<VmSnapshotCreate>,
 ) -> Result<(StatusCode, Json<VmSnapshot>), ApiError> {
-    let snapshot = snapshot::create(&app, &ctx, (&project, &vm), &request, &key).await?;
+    let change = Change::CreateSnapshot(request);
+    let snapshot = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(snapshot)))
 }
 
@@ -84,7 +86,8 @@ pub(super) async fn delete(
     Path((project, vm, name)): Path<(String, String, String)>,
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmSnapshot>), ApiError> {
-    let snapshot = snapshot::delete(&app, &ctx, (&project, &vm, &name), &key).await?;
+    let change = Change::DeleteSnapshot(name);
+    let snapshot = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(snapshot)))
 }
 
@@ -103,7 +106,8 @@ pub(super) async fn roll_back(
     Path((project, vm, name)): Path<(String, String, String)>,
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    let vm = snapshot::roll_back(&app, &ctx, (&project, &vm, &name), &key).await?;
+    let change = Change::Rollback(name);
+    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -124,6 +128,7 @@ pub(super) async fn clone(
     key: IdempotencyKey,
     Json(request): Json<VmClone>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    let clone = clone::create(&app, &ctx, (&project, &vm), &request, &key).await?;
+    let change = Change::Clone(request);
+    let clone = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(clone)))
 }

@@ -8,8 +8,10 @@ use iam_client::OpContext;
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::Vm;
 use plasmavmc_client::update::{VmReboot, VmUpdate};
+use plasmavmc_vms::App;
+use plasmavmc_vms::change::{self, Change};
 use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::{App, power_actions, update};
+use plasmavmc_vms::power_actions::{self, PowerAction};
 
 use super::idempotency::KeyHeader;
 use super::vm_create::decode_user_data;
@@ -35,7 +37,8 @@ pub(super) async fn update(
         let also_plain = request.user_data.is_some();
         request.user_data = Some(decode_user_data(&app, Some(&encoded), also_plain)?);
     }
-    let vm = update::update(&app, &ctx, (&project, &vm), &request, &key).await?;
+    let change = Change::Update(Box::new(request));
+    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -55,6 +58,7 @@ pub(super) async fn reboot(
     key: IdempotencyKey,
     OptionalJson(how): OptionalJson<VmReboot>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    let vm = power_actions::reboot(&app, &ctx, &project, &vm, how, &key).await?;
+    let change = Change::Power(PowerAction::Reboot(how));
+    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }

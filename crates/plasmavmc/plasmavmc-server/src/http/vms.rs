@@ -8,8 +8,10 @@ use iam_client::OpContext;
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::trash::DeleteQuery;
 use plasmavmc_client::types::{Vm, VmCreate, VmList, VmMigrate, VmRescue, VmStop, VmUsageList};
+use plasmavmc_vms::change::{self, Change};
 use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::{App, create, hardware, migrate, power_actions, usage, vm};
+use plasmavmc_vms::power_actions::{self, PowerAction};
+use plasmavmc_vms::{App, create, hardware, usage, vm};
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, Tagged, etag};
@@ -95,10 +97,9 @@ pub(super) async fn delete(
     Query(query): Query<DeleteQuery>,
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    Ok((
-        StatusCode::ACCEPTED,
-        Json(vm::delete(&app, &ctx, &project, &vm, query.purge, &key).await?),
-    ))
+    let change = Change::Power(PowerAction::Delete { purge: query.purge });
+    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
+    Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
 /// Start VM
@@ -115,10 +116,9 @@ pub(super) async fn start(
     Path((project, vm)): Path<(String, String)>,
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    Ok((
-        StatusCode::ACCEPTED,
-        Json(vm::start(&app, &ctx, &project, &vm, &key).await?),
-    ))
+    let change = Change::Power(PowerAction::Start);
+    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
+    Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
 /// Stop VM
@@ -137,10 +137,9 @@ pub(super) async fn stop(
     key: IdempotencyKey,
     OptionalJson(how): OptionalJson<VmStop>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    Ok((
-        StatusCode::ACCEPTED,
-        Json(vm::stop(&app, &ctx, &project, &vm, how, &key).await?),
-    ))
+    let change = Change::Power(PowerAction::Stop(how));
+    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
+    Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
 /// Reset VM
@@ -179,10 +178,9 @@ pub(super) async fn migrate(
     key: IdempotencyKey,
     OptionalJson(how): OptionalJson<VmMigrate>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    Ok((
-        StatusCode::ACCEPTED,
-        Json(migrate::migrate(&app, &ctx, &project, &vm, &how, &key).await?),
-    ))
+    let change = Change::Migrate(how);
+    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
+    Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
 /// Pause VM
@@ -199,10 +197,9 @@ pub(super) async fn pause(
     Path((project, vm)): Path<(String, String)>,
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    Ok((
-        StatusCode::ACCEPTED,
-        Json(power_actions::pause(&app, &ctx, &project, &vm, &key).await?),
-    ))
+    let change = Change::Power(PowerAction::Pause);
+    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
+    Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
 /// Resume VM
@@ -219,10 +216,9 @@ pub(super) async fn resume(
     Path((project, vm)): Path<(String, String)>,
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    Ok((
-        StatusCode::ACCEPTED,
-        Json(power_actions::resume(&app, &ctx, &project, &vm, &key).await?),
-    ))
+    let change = Change::Power(PowerAction::Resume);
+    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
+    Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
 /// List resource usage
@@ -258,7 +254,8 @@ pub(super) async fn rescue(
     key: IdempotencyKey,
     Json(how): Json<VmRescue>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    let vm = power_actions::rescue(&app, &ctx, &project, &vm, Some(&how), &key).await?;
+    let change = Change::Power(PowerAction::Rescue(Some(how)));
+    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -276,6 +273,7 @@ pub(super) async fn unrescue(
     Path((project, vm)): Path<(String, String)>,
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    let vm = power_actions::rescue(&app, &ctx, &project, &vm, None, &key).await?;
+    let change = Change::Power(PowerAction::Rescue(None));
+    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }

@@ -7,8 +7,10 @@ use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::trash::DeleteQuery;
 use plasmavmc_client::types::{Volume, VolumeAttach, VolumeCreate, VolumeList, VolumeResize};
+use plasmavmc_vms::App;
+use plasmavmc_vms::change::{self, Change};
 use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::{App, volume, volume_create};
+use plasmavmc_vms::volume::{self, VolumeAction};
 
 use super::idempotency::KeyHeader;
 use super::response::{Tagged, etag};
@@ -29,7 +31,8 @@ pub(super) async fn create(
     key: IdempotencyKey,
     Json(request): Json<VolumeCreate>,
 ) -> Result<(StatusCode, Json<Volume>), ApiError> {
-    let volume = volume_create::create(&app, &ctx, &project, &request, &key).await?;
+    let change = Change::CreateVolume(request.clone());
+    let volume = change::request(&app, &ctx, (&project, &request.name), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))
 }
 
@@ -82,7 +85,8 @@ pub(super) async fn delete(
     Query(query): Query<DeleteQuery>,
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<Volume>), ApiError> {
-    let volume = volume::delete(&app, &ctx, &project, &volume, query.purge, &key).await?;
+    let change = Change::Volume(VolumeAction::Delete { purge: query.purge });
+    let volume = change::request(&app, &ctx, (&project, &volume), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))
 }
 
@@ -102,7 +106,8 @@ pub(super) async fn attach(
     key: IdempotencyKey,
     Json(request): Json<VolumeAttach>,
 ) -> Result<(StatusCode, Json<Volume>), ApiError> {
-    let volume = volume::attach(&app, &ctx, (&project, &volume), &request.vm, &key).await?;
+    let change = Change::Volume(VolumeAction::Attach(request.vm));
+    let volume = change::request(&app, &ctx, (&project, &volume), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))
 }
 
@@ -120,7 +125,8 @@ pub(super) async fn detach(
     Path((project, volume)): Path<(String, String)>,
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<Volume>), ApiError> {
-    let volume = volume::detach(&app, &ctx, &project, &volume, &key).await?;
+    let change = Change::Volume(VolumeAction::Detach);
+    let volume = change::request(&app, &ctx, (&project, &volume), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))
 }
 
@@ -140,6 +146,7 @@ pub(super) async fn resize(
     key: IdempotencyKey,
     Json(request): Json<VolumeResize>,
 ) -> Result<(StatusCode, Json<Volume>), ApiError> {
-    let volume = volume::resize(&app, &ctx, (&project, &volume), request.size_bytes, &key).await?;
+    let change = Change::Volume(VolumeAction::Resize(request.size_bytes));
+    let volume = change::request(&app, &ctx, (&project, &volume), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))
 }

@@ -5,15 +5,15 @@
 
 use std::collections::BTreeSet;
 
+use chainfire_client::KeyValue;
 use chainfire_client::wire::etcdserverpb::RangeRequest;
-use chainfire_client::{KeyValue, Retry};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use serde::{Deserialize, Serialize};
 
 use crate::records::{Record, VERSION};
 use crate::requests::WriteSet;
-use crate::{Store, StoreError, decode, encode, unchanged, while_doing};
+use crate::{Store, StoreError, decode, encode, retry, unchanged, while_doing};
 
 const KEY: &str = "/plasmavmc/v1/cluster/info";
 
@@ -38,8 +38,7 @@ impl Store {
     /// The record for the current Chainfire cluster, written if this is the first look since a restore. `heard` has just connected.
     pub async fn cluster(&self, heard: Option<&Name>) -> Result<ClusterRecord, StoreError> {
         const DOING: &str = "looking for a restore";
-        let mut retry = Retry::new();
-        while retry.attempt().await.is_ok() {
+        retry(DOING, || async {
             let request = RangeRequest {
                 key: KEY.into(),
                 ..RangeRequest::default()
@@ -63,17 +62,15 @@ impl Store {
             };
             record.unheard.retain(|node| Some(node) != heard);
             if stored.as_ref().is_some_and(|stored| stored.value == record) {
-                return Ok(record);
+                return Ok(Some(record));
             }
             let change = WriteSet {
                 guards: vec![unchanged(KEY, stored.map_or(0, |stored| stored.revision))],
                 writes: vec![encode(KEY, &record)?],
             };
-            if self.commit(DOING, change).await? {
-                return Ok(record);
-            }
-        }
-        Err(StoreError::Contended { doing: DOING })
+            Ok(self.commit(DOING, change).await?.then_some(record))
+        })
+        .await
     }
 
     /// Nodes that may hold VMs which nobody knows of. An administrator gives up on one by cordoning or deleting it.

@@ -3,7 +3,7 @@
 //! What is wanted of them stays as in the backup. Where their data is does not: a VM that has moved since stays where it went.
 //! Counters in records never fall otherwise, so none of this happens in a cluster that was not restored.
 
-use chainfire_client::{Op, Retry};
+use chainfire_client::Op;
 use hearth_types::Name;
 use plasmavmc_client::agent::{Assignment, HeldVolume, Power};
 use plasmavmc_core::{Desired, Holder, Resources, Volume};
@@ -13,7 +13,7 @@ use crate::migration::{evicted, regrouped};
 use crate::records::{EvictedRecord, VmRecord, VolumeRecord};
 use crate::requests::WriteSet;
 use crate::volume::VolumeChange;
-use crate::{Store, StoreError, encode, keys, unchanged};
+use crate::{Store, StoreError, encode, keys, retry, unchanged};
 
 const DOING: &str = "bringing a record up to date with its node";
 
@@ -96,16 +96,15 @@ impl Store {
         if vm_after(record, node, held).is_none() {
             return Ok(());
         }
-        let mut retry = Retry::new();
-        while retry.attempt().await.is_ok() {
+        retry(DOING, || async {
             let Some(stored) = self
                 .get::<VmRecord>(&keys::vm(record.project_id, record.id))
                 .await?
             else {
-                return Ok(());
+                return Ok(Some(()));
             };
             let Some(mut after) = vm_after(&stored.value, node, held) else {
-                return Ok(());
+                return Ok(Some(()));
             };
             let write_set = if stored.value.placed.node == *node {
                 let claim = after.claim();
@@ -116,10 +115,10 @@ impl Store {
             };
             if self.change_desired(&stored, &after, write_set).await? {
                 tracing::warn!(vm = %record.id, %node, epoch = held.epoch, "the record of a VM was behind its node");
-                return Ok(());
+                return Ok(Some(()));
             }
-        }
-        Err(StoreError::Contended { doing: DOING })
+Ok(None)
+}).await
     }
 
     /// What changes with a VM that turns out to be on another node. The sweep frees its claim on the old one.
@@ -168,13 +167,12 @@ impl Store {
         if volume_after(&record.volume, held).is_none() {
             return Ok(());
         }
-        let mut retry = Retry::new();
-        while retry.attempt().await.is_ok() {
+        retry(DOING, || async {
             let Some(stored) = self.volume(record.project_id, record.id).await? else {
-                return Ok(());
+                return Ok(Some(()));
             };
             let Some(volume) = volume_after(&stored.value.volume, held) else {
-                return Ok(());
+                return Ok(Some(()));
             };
             let after = VolumeRecord {
                 volume,
@@ -202,9 +200,9 @@ impl Store {
             };
             if self.change_volume(change).await? {
                 tracing::warn!(volume = %record.id, epoch = held.epoch, "the record of a volume was behind its file");
-                return Ok(());
+                return Ok(Some(()));
             }
-        }
-        Err(StoreError::Contended { doing: DOING })
+Ok(None)
+}).await
     }
 }

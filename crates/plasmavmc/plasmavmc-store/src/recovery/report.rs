@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use chainfire_client::{Compare, Retry};
+use chainfire_client::Compare;
 use hearth_types::{Name, VmId, VolumeId};
 use plasmavmc_client::agent::{Assignment, HeldVolume, Holdings, HoldingsReply};
 use plasmavmc_client::trash::TrashReason;
@@ -11,7 +11,7 @@ use super::orphan::{OrphanVm, OrphanVolume, creating, vm_key, volume_key};
 use super::spec::vm_record;
 use crate::migration::evicted;
 use crate::records::{EvictedRecord, VERSION, VmRecord, VolumeRecord};
-use crate::{Store, StoreError, keys};
+use crate::{Store, StoreError, keys, retry};
 
 const DOING: &str = "recording what a node holds";
 
@@ -100,22 +100,22 @@ impl Store {
 
     /// True when the VM is in conflict.
     async fn record_vm(&self, vm: &VmRecord, revision: i64) -> Result<bool, StoreError> {
-        let mut retry = Retry::new();
-        while retry.attempt().await.is_ok() {
+        retry(DOING, || async {
             let known = self.get::<OrphanVm>(&vm_key(vm.id)).await?;
             // Adopted or deleted meanwhile; or this node has the remains of a VM that another node has in a later epoch.
             if known.as_ref().map_or(0, |known| known.revision) != revision
                 || known.is_some_and(|known| known.value.vm.placed.epoch > vm.placed.epoch)
             {
-                return Ok(false);
+                return Ok(Some(false));
             }
             let (change, conflict) = self.recording_vm(vm, revision).await?;
             if self.commit(DOING, change).await? {
                 tracing::warn!(vm = %vm.id, node = %vm.placed.node, conflict, "a VM belongs to no project");
-                return Ok(conflict);
+                return Ok(Some(conflict));
             }
-        }
-        Err(StoreError::Contended { doing: DOING })
+            Ok(None)
+        })
+        .await
     }
 
     async fn take_volumes(
@@ -165,20 +165,20 @@ impl Store {
             size_bytes: held.size_bytes,
             epoch: held.epoch,
         };
-        let mut retry = Retry::new();
-        while retry.attempt().await.is_ok() {
+        retry(DOING, || async {
             let known = self.get::<OrphanVolume>(&volume_key(id)).await?;
             if known.map_or(0, |known| known.revision) != revision {
-                return Ok(());
+                return Ok(Some(()));
             }
             if self
                 .commit(DOING, self.recording_volume(&volume, revision).await?)
                 .await?
             {
                 tracing::warn!(volume = %id, %node, "a volume belongs to no project");
-                return Ok(());
+                return Ok(Some(()));
             }
-        }
-        Err(StoreError::Contended { doing: DOING })
+            Ok(None)
+        })
+        .await
     }
 }

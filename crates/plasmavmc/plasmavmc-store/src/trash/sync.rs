@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use chainfire_client::Retry;
 use hearth_types::Name;
 use plasmavmc_client::agent::{Purge, TrashReport};
 use plasmavmc_client::trash::{EntryName, TrashReason};
@@ -15,7 +14,7 @@ use super::{Part, State, TrashRecord};
 use crate::records::{VmRecord, VolumeRecord};
 use crate::recovery::spec::created_at_ms;
 use crate::time::now_ms;
-use crate::{Store, StoreError, Stored, keys};
+use crate::{Store, StoreError, Stored, keys, retry};
 
 const DOING: &str = "recording a node's trash";
 /// An item that no node has restored after this long is offered again.
@@ -91,8 +90,7 @@ impl Store {
             purged: &report.purged,
             retention_ms,
         };
-        let mut retry = Retry::new();
-        while retry.attempt().await.is_ok() {
+        retry(DOING, || async {
             let stored: BTreeMap<_, _> = self
                 .trash(None)
                 .await?
@@ -114,11 +112,9 @@ impl Store {
                 }
                 purges.extend(self.purge_orders(&listing, &after).await?);
             }
-            if is_written {
-                return Ok(purges);
-            }
-        }
-        Err(StoreError::Contended { doing: DOING })
+            Ok(is_written.then_some(purges))
+        })
+        .await
     }
 
     async fn purge_orders(

@@ -525,12 +525,8 @@ impl Plan<'_> {
         })?;
         let vm = &view.record.value;
         check_unprotected(vm)?;
-        vm.check_not_held()?;
-        vm.check_disks_idle()?;
-        if !view.stays_off()
-            || vm.migration.is_some()
-            || view.seen().is_none_or(|seen| seen.generation < vm.generation)
-        {
+
+        if !view.stays_off() || view.seen().is_none_or(|seen| seen.generation < vm.generation) {
             return Err(refused(
                 format!("VM `{}` is not stopped, or has a change in progress", vm.name),
                 &format!("run `hearth vm stop {} --wait` and try again", vm.name),

@@ -1,15 +1,14 @@
 //! Cancelling an operation: a job, or a migration.
 
-use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef, Role};
 use plasmavmc_client::types::Operation;
-use plasmavmc_store::Store;
 use plasmavmc_store::jobs::{CLUSTER, Task, stopping};
 use plasmavmc_store::operation::OperationRecord;
 use plasmavmc_store::time::now_ms;
+use plasmavmc_store::{Store, retry};
 
-use super::{contended, precondition};
+use super::precondition;
 use crate::{App, drain, operation_list, wire};
 
 /// Returns the operation as it was. It fails once its work has stopped. Without a project, it is one of the cluster.
@@ -19,14 +18,14 @@ pub async fn cancel(
     project: Option<&str>,
     id: &str,
 ) -> Result<Operation, ApiError> {
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
+    retry("cancelling an operation", || async {
         let (scope, operation) = operation_list::find(app, ctx, project, id).await?;
         if try_cancel(scope.store, ctx, &operation).await? {
-            return Ok(wire::operation(&operation, &scope.project.name));
+            return Ok(Some(wire::operation(&operation, &scope.project.name)));
         }
-    }
-    Err(contended())
+        Ok(None)
+    })
+    .await
 }
 
 /// As [`cancel`], but only a job is found.

@@ -12,7 +12,6 @@
 pub mod cancel;
 mod job;
 pub mod runner;
-mod start;
 mod transfer;
 
 use chainfire_client::{WatchEvent, WatchOptions, WatchUpdate};

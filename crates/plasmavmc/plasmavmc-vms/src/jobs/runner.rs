@@ -16,8 +16,9 @@ use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use uuid::Uuid;
 
-use super::{Job, Success, describe, start, transfer};
+use super::{Job, Success, describe, transfer};
 use crate::App;
+use crate::change::queue;
 
 const RETRY: Duration = Duration::from_secs(2);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
@@ -124,7 +125,7 @@ impl Runner {
         }
         if job.record.outcome.is_none()
             && !record.has_started()
-            && let Some(obstacle) = start::obstacle(job.store(), record, &jobs.before(record)).await?
+            && let Some(obstacle) = queue::obstacle(job.store(), record, &jobs.before(record)).await?
         {
             return job.report_obstacle(&obstacle).await.map(|()| true);
         }

@@ -16,8 +16,9 @@ use plasmavmc_store::while_doing;
 use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{Job, contended, describe, start, wait};
+use super::{Job, contended, describe, wait};
 use crate::App;
+use crate::change::queue;
 
 pub(super) const INTERRUPTED: &str = "interrupted: the client disconnected, or its server stopped";
 const LEASE_S: i64 = 15;
@@ -46,7 +47,7 @@ impl Transfer {
         let job = Job::new(app, Compare::exists(record.owner_key()), record);
         let revision = loop {
             let jobs = store.jobs(Some(job.record.project_id)).await?;
-            match start::obstacle(store, &job.record, &jobs.before(&job.record)).await? {
+            match queue::obstacle(store, &job.record, &jobs.before(&job.record)).await? {
                 Some(obstacle) => job.report_obstacle(&obstacle).await?,
                 None => break jobs.revision,
             }

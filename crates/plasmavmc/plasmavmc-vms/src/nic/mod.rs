@@ -7,12 +7,9 @@ pub mod lookup;
 
 use std::collections::BTreeSet;
 
-use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 use plasmavmc_client::nics::{FEATURE, Nic, NicCreate, NicList, NicUpdate};
-use plasmavmc_client::settings::VmDetails;
-use plasmavmc_core::Desired;
 use plasmavmc_store::port::Port;
 use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::quota::quota_op;
@@ -21,10 +18,10 @@ use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::security::present;
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::{keys, unchanged};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use self::draft::Draft;
-use crate::idempotency::{IdempotencyKey, Once};
+use crate::change::{Context, Planned};
 use crate::vm::{find, invalid};
 use crate::{App, Scope, update, wire};
 
@@ -33,11 +30,11 @@ const MAX_RETIRED: usize = 16;
 const MAX_CLAIMS: usize = 48;
 
 /// A change to a VM's NICs. An index is as the path has it.
-#[derive(Clone, Copy, Debug, Serialize)]
-pub enum Change<'a> {
-    Add(&'a NicCreate),
-    Update(&'a str, &'a NicUpdate),
-    Remove(&'a str),
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum NicChange {
+    Add(NicCreate),
+    Update(String, NicUpdate),
+    Remove(String),
 }
 
 fn find_port(vm: &VmRecord, index: &str) -> Result<Port, ApiError> {
@@ -72,60 +69,10 @@ pub async fn get(
     Ok(wire::nic(&vm, &find_port(&vm, index)?))
 }
 
-pub async fn change(
-    app: &App,
-    ctx: &OpContext,
-    (project, vm): (&str, &str),
-    change: Change<'_>,
-    key: &IdempotencyKey,
-) -> Result<VmDetails, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.update", project)?;
-    let once = Once::new(
-        scope.store,
-        Some(scope.project.id),
-        key,
-        "change_nic",
-        &(vm, change),
-    )?;
-    let mut retry = Retry::new();
-    while retry.attempt().await.is_ok() {
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
-        let before = find(&scope, vm).await?;
-        let mut after = before.clone();
-        let write_set = match Box::pin(decide(app, &scope, &before, change)).await {
-            Ok((record, write_set)) => {
-                after.record.value = record;
-                write_set
-            }
-            // The same request may just have taken the index or the address.
-            Err(error) => return once.earlier().await?.ok_or(error),
-        };
-        let write_set = write_set.and(update::track(ctx, &scope, &before, &mut after.record.value).await?);
-        let answer = wire::vm(&after, &app.config().domain);
-        let write_set = write_set.and(once.write_set(&answer)?);
-        if scope
-            .store
-            .change_desired(&before.record, &after.record.value, write_set)
-            .await?
-        {
-            return Ok(answer);
-        }
-    }
-    let message = format!("too many concurrent changes to VM `{vm}`");
-    Err(ApiError::new(ErrorKind::Unavailable, message).hint("try again"))
-}
-
-/// The VM's next record, and what is written with it.
-async fn decide(
-    app: &App,
-    scope: &Scope<'_>,
-    before: &VmView,
-    change: Change<'_>,
-) -> Result<(VmRecord, WriteSet), ApiError> {
+pub async fn plan(cx: &Context<'_>, before: &VmView, change: &NicChange) -> Result<Planned, ApiError> {
+    let (app, scope) = (cx.app, cx.scope);
     let old = &before.record.value;
-    check_changeable(old)?;
+
     // Whoever checks that a group, network or range is unused guards the quota, so it is read first and written again.
     let quota = scope.store.basis(old.project_id, []).await?.quota;
     let mut write_set = WriteSet {
@@ -134,7 +81,7 @@ async fn decide(
     };
     let mut after = DesiredState::now(old).of(old);
     let (index, replaced) = match change {
-        Change::Add(request) => {
+        NicChange::Add(request) => {
             let used = old.ports().iter().map(|port| port.index).collect();
             let (index, mut draft) = (draft::free_index(request.index, &used)?, Draft::default());
             draft.add(app, scope, index, request).await?;
@@ -146,12 +93,12 @@ async fn decide(
             write_set = write_set.and(draft.assign(app, scope, &mut after).await?);
             (index, None)
         }
-        Change::Update(index, request) => {
+        NicChange::Update(index, request) => {
             let port = find_port(old, index)?;
             after.set_port(updated(app, scope, port.clone(), request).await?);
             (port.index, Some(port))
         }
-        Change::Remove(index) => {
+        NicChange::Remove(index) => {
             let port = find_port(old, index)?;
             if port.index == 0 {
                 return Err(invalid("NIC 0 cannot be removed")
@@ -176,7 +123,7 @@ async fn decide(
         retire(&mut after, replaced)?;
     }
     let claims = draft::claim(scope, old.id, &old.port_claims(), &after.port_claims()).await?;
-    Ok((after, write_set.and(claims)))
+    update::planned(cx, before, after, write_set.and(claims))
 }
 
 async fn updated(
@@ -231,20 +178,6 @@ fn retire(vm: &mut VmRecord, old: Option<Port>) -> Result<(), ApiError> {
 
 fn precondition(message: String) -> ApiError {
     ApiError::new(ErrorKind::FailedPrecondition, message)
-}
-
-fn check_changeable(vm: &VmRecord) -> Result<(), ApiError> {
-    if vm.desired == Desired::Deleted {
-        return Err(precondition(format!("VM `{}` is being deleted", vm.name)));
-    }
-    if let Some(moving) = &vm.migration {
-        return Err(
-            precondition(format!("VM `{}` is migrating to node {}", vm.name, moving.to))
-                .hint("try again when the migration has finished"),
-        );
-    }
-    vm.check_not_held()?;
-    Ok(())
 }
 
 /// Refuses a port that the VM's node would ignore.

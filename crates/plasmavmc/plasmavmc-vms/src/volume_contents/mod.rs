@@ -76,7 +76,7 @@ async fn try_open(scope: &Scope<'_>, name: &str) -> Result<Option<(VolumeRecord,
             let Some(view) = scope.store.vm(scope.project.id, vm).await? else {
                 return Ok(None);
             };
-            view.record.value.check_not_held()?;
+            view.record.value.check_has_data()?;
             Ok(Some((record, Opener::Vm(Box::new(view.record.value)))))
         }
         Holder::Nobody if !record.volume.needs_keeper() => {

@@ -23,7 +23,7 @@ use plasmavmc_store::records::{VmRecord, VolumeRecord};
 
 use super::body::{BLOCK_BYTES, Blocks};
 use super::{Opener, begin_transfer, open};
-use crate::idempotency::{IdempotencyKey, Once};
+use crate::idempotency::IdempotencyKey;
 use crate::image_import::refused as image_refused;
 use crate::jobs::Job;
 use crate::vm::invalid;
@@ -52,13 +52,7 @@ pub async fn upload(
         return Err(invalid("`sha256` is not a SHA-256 digest")
             .hint("pass 64 hexadecimal digits, as printed by `sha256sum FILE`"));
     }
-    let once = Once::new(
-        scope.store,
-        Some(scope.project.id),
-        key,
-        "upload_volume",
-        &(name, query),
-    )?;
+    let once = scope.once(key, "upload_volume", &(name, query))?;
     if let Some(earlier) = once.earlier().await? {
         return Ok(earlier);
     }

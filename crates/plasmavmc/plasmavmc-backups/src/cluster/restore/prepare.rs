@@ -10,7 +10,7 @@ use hearth_types::{Name, ProjectId};
 use plasmavmc_client::backups::cluster::format::{FORMAT, HANDOVER_FILE, Handover};
 use plasmavmc_core::{Desired, Holder, StorageClass};
 use plasmavmc_hub::transfer::Item;
-use plasmavmc_store::hold::Hold;
+use plasmavmc_store::activity::Hold;
 use plasmavmc_store::jobs::stopping;
 use plasmavmc_store::migration::regrouped;
 use plasmavmc_store::overlay::NodeNetwork;

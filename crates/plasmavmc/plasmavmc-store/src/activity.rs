@@ -1,0 +1,95 @@
+//! What a VM is busy with, as far as its record tells.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use plasmavmc_client::snapshots::VmSnapshotState;
+use plasmavmc_core::Desired;
+use plasmavmc_core::admission::Activity;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::records::VmRecord;
+
+/// Keeps a VM stopped until it has its disks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hold {
+    /// The job that releases it.
+    pub id: Uuid,
+    /// Completes "the VM is ...".
+    pub reason: String,
+}
+
+/// An unfinished activity.
+#[derive(Clone, Debug)]
+pub struct Busy {
+    pub activity: Activity,
+    pub operation: Option<Uuid>,
+    /// Such as "VM `web` is migrating".
+    pub message: String,
+}
+
+impl Busy {
+    pub fn new(subject: &str, activity: Activity, operation: Option<Uuid>) -> Self {
+        Self {
+            activity,
+            operation,
+            message: format!("{subject} is {}", activity.describe()),
+        }
+    }
+
+    pub fn error(&self, kind: ErrorKind) -> ApiError {
+        let next = match self.activity {
+            Activity::Delete | Activity::DeleteVolume => "create a new one after the deletion has finished",
+            _ => "try again when that has finished",
+        };
+        let command = self
+            .operation
+            .map_or_else(|| "list".to_owned(), |id| format!("show {id}"));
+        ApiError::new(kind, &self.message).hint(format!("{next}; `hearth op {command}` shows its progress"))
+    }
+}
+
+impl VmRecord {
+    pub fn activities(&self) -> Vec<Busy> {
+        let subject = format!("VM `{}`", self.name);
+        let busy = |activity, operation| Busy::new(&subject, activity, operation);
+        if self.desired == Desired::Deleted {
+            return vec![busy(Activity::Delete, self.operation.map(|last| last.id))];
+        }
+        let (snapshots, mut all) = (&self.snapshots, Vec::new());
+        all.extend(self.hold.iter().map(|hold| Busy {
+            message: format!("{subject} is {}", hold.reason),
+            ..busy(Activity::Hold, None)
+        }));
+        all.extend(self.migration.iter().map(|migration| Busy {
+            message: format!("{subject} is migrating to node {}", migration.to),
+            ..busy(Activity::Migrate, Some(migration.operation))
+        }));
+        all.extend(
+            snapshots
+                .clone_source
+                .iter()
+                .map(|_| busy(Activity::Provision, None)),
+        );
+        all.extend(
+            snapshots
+                .rollback
+                .map(|rollback| busy(Activity::Rollback, Some(rollback.operation))),
+        );
+        all.extend(snapshots.clones.first().map(|_| busy(Activity::Clone, None)));
+        all.extend(snapshots.entries.iter().filter_map(|entry| match entry.state {
+            VmSnapshotState::Creating => Some(busy(Activity::Snapshot, entry.operation)),
+            VmSnapshotState::Deleting => Some(busy(Activity::DeleteSnapshot, entry.operation)),
+            _ => None,
+        }));
+        all
+    }
+
+    /// Refuses to read disks that do not have the VM's data yet.
+    pub fn check_has_data(&self) -> Result<(), ApiError> {
+        let hold = self
+            .activities()
+            .into_iter()
+            .find(|busy| busy.activity == Activity::Hold);
+        hold.map_or(Ok(()), |hold| Err(hold.error(ErrorKind::FailedPrecondition)))
+    }
+}

@@ -1,0 +1,143 @@
+//! Several operations can be open on a VM or volume. Its record names the last one, and that lists the others.
+
+use hearth_types::ProjectId;
+use plasmavmc_core::admission::Activity;
+use plasmavmc_core::{Desired, OperationKind};
+
+use crate::operation::{OperationRecord, OperationRef, replacing};
+use crate::records::VmRecord;
+use crate::requests::WriteSet;
+use crate::time::now_ms;
+use crate::{Store, StoreError, Stored};
+
+/// Operations that one transaction advances besides the last. The reconciler advances any further ones.
+const MAX_CONCURRENT: usize = 4;
+
+impl OperationRecord {
+    /// The activity of an open operation, unless the VM's or volume's record shows it.
+    pub fn activity(&self) -> Option<Activity> {
+        match (self.kind, self.shown_as.as_deref()) {
+            (OperationKind::Start, Some("update")) => Some(Activity::Update),
+            (OperationKind::Start | OperationKind::Rescue | OperationKind::Unrescue, None)
+            | (OperationKind::Reset, Some(_)) => Some(Activity::Start),
+            (OperationKind::Stop, _) => Some(Activity::Stop),
+            (OperationKind::Pause | OperationKind::Resume | OperationKind::Reset, _) => Some(Activity::Pause),
+            (OperationKind::AttachVolume, _) => Some(Activity::Attach),
+            (OperationKind::DetachVolume, _) => Some(Activity::Detach),
+            (OperationKind::ResizeVolume, _) => Some(Activity::Resize),
+            _ => None,
+        }
+    }
+
+    /// Whether a power state is all that it asks for.
+    pub(crate) fn is_power_change(&self) -> bool {
+        matches!(
+            self.activity(),
+            Some(Activity::Start | Activity::Stop | Activity::Pause)
+        )
+    }
+
+    /// The error of an operation that this one supersedes.
+    pub fn superseding(&self) -> String {
+        format!(
+            "superseded by `{}` from {} (operation {})",
+            self.kind_name(),
+            self.who,
+            self.id
+        )
+    }
+
+    pub fn add_concurrent(&mut self, earlier: &Self) {
+        if self.concurrent.len() < MAX_CONCURRENT {
+            self.concurrent.push(earlier.id);
+        }
+    }
+
+    /// This operation once `next` has begun on `vm`. What takes effect anyway is never reported as failed: it ends when the
+    /// VM reaches the new power state.
+    fn followed_by(&self, next: &Self, vm: &VmRecord) -> Self {
+        let end = |error| self.clone().end(error, now_ms());
+        let deletes = next.goal.desired == Desired::Deleted;
+        let is_rescue =
+            |operation: &Self| matches!(operation.kind, OperationKind::Rescue | OperationKind::Unrescue);
+        if vm.is_rolling_back(self.id) && (deletes || next.kind_name() == self.kind_name()) {
+            end(Some(format!(
+                "{}; some disks may have been rolled back",
+                next.superseding()
+            )))
+        } else if is_rescue(self) && is_rescue(next) && next.goal.generation > vm.generation {
+            end(Some(next.superseding()))
+        } else if (self.goal.desired, self.goal.paused) == (next.goal.desired, next.goal.paused) {
+            self.clone()
+        } else if self.is_power_change() || (deletes && self.kind == OperationKind::Create) {
+            end(Some(next.superseding()))
+        } else if deletes {
+            end(None)
+        } else {
+            Self {
+                goal: next.goal,
+                ..self.clone()
+            }
+        }
+    }
+}
+
+impl VmRecord {
+    pub(crate) fn is_rolling_back(&self, operation: uuid::Uuid) -> bool {
+        self.snapshots
+            .rollback
+            .is_some_and(|rollback| rollback.operation == operation)
+    }
+}
+
+impl Store {
+    /// The open operations of the VM or volume whose record names `last`, oldest first.
+    #[hearth_service::boxed]
+    pub async fn open_operations(
+        &self,
+        project: ProjectId,
+        last: Option<OperationRef>,
+    ) -> Result<Vec<Stored<OperationRecord>>, StoreError> {
+        let mut all = Vec::new();
+        if let Some(last) = last
+            && let Some(last) = self.operation(project, last.id).await?
+        {
+            for id in &last.value.concurrent {
+                all.extend(self.operation(project, *id).await?);
+            }
+            all.push(last);
+        }
+        all.retain(|operation| operation.value.is_open());
+        Ok(all)
+    }
+
+    /// The writes that change each of those operations.
+    pub(crate) async fn changing_operations(
+        &self,
+        project: ProjectId,
+        last: Option<OperationRef>,
+        mut change: impl FnMut(&OperationRecord) -> OperationRecord,
+    ) -> Result<WriteSet, StoreError> {
+        let mut write_set = WriteSet::default();
+        for open in self.open_operations(project, last).await? {
+            write_set = write_set.and(replacing(&open, &change(&open.value))?);
+        }
+        Ok(write_set)
+    }
+
+    /// The writes that end the operations of `vm` that `next` contradicts. `next` lists the others from now on.
+    pub async fn succeeding(
+        &self,
+        vm: &VmRecord,
+        next: &mut OperationRecord,
+    ) -> Result<WriteSet, StoreError> {
+        self.changing_operations(vm.project_id, vm.operation, |open| {
+            let after = open.followed_by(next, vm);
+            if after.is_open() {
+                next.add_concurrent(&after);
+            }
+            after
+        })
+        .await
+    }
+}

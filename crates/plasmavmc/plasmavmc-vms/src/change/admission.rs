@@ -1,0 +1,221 @@
+//! Gathers the activities of a VM and its volumes from their records, operations and jobs, and applies the admission table.
+
+use super::Subject;
+use super::queue::QueuedRequest;
+use super::subject::volume_guard;
+use chainfire_client::Compare;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::ProjectId;
+use plasmavmc_core::admission::{Activity, Verdict, admit};
+use plasmavmc_store::activity::Busy;
+use plasmavmc_store::backups::Purpose;
+use plasmavmc_store::jobs::{JobRecord, Jobs, Task, TransferKind, stopping};
+use plasmavmc_store::operation::{OperationRecord, OperationRef};
+use plasmavmc_store::records::VolumeRecord;
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::vm::VmView;
+use plasmavmc_store::{Store, keys};
+use uuid::Uuid;
+
+pub struct Admission {
+    pub(super) requested: Activity,
+    pub(super) current: Vec<Busy>,
+    /// An operation on the subject that its node is still working on.
+    pub(super) unsettled: Option<Uuid>,
+    /// These hold while the records are as they were read.
+    pub guards: Vec<Compare>,
+}
+
+pub(super) fn activity_of(job: &JobRecord) -> Option<Activity> {
+    match &job.task {
+        Task::Backup(_)
+        | Task::CreateImage { .. }
+        | Task::Transfer(TransferKind::DownloadVolume | TransferKind::DownloadDisk) => Some(Activity::Export),
+        Task::Transfer(TransferKind::UploadVolume) => Some(Activity::Import),
+        Task::Restore(task) if matches!(task.purpose, Purpose::InPlace { .. }) => Some(Activity::Restore),
+        Task::Restore(_) | Task::ClusterRestore { .. } => Some(Activity::Provision),
+        Task::Request { .. } => QueuedRequest::of(job).map(|request| request.activity),
+        Task::Verify
+        | Task::DownloadImage { .. }
+        | Task::Transfer(TransferKind::UploadImage)
+        | Task::Drain { .. }
+        | Task::ClusterBackup { .. } => None,
+    }
+}
+
+impl Admission {
+    /// `earlier` are the project's jobs that were accepted before the request.
+    #[hearth_service::boxed]
+    pub async fn decide(
+        store: &Store,
+        subject: &Subject,
+        earlier: &[&JobRecord],
+        requested: Activity,
+    ) -> Result<Self, ApiError> {
+        let mut admission = Self {
+            requested,
+            current: Vec::new(),
+            unsettled: None,
+            guards: subject.guards(),
+        };
+        let (project, name) = match (&subject.vm, &subject.volume) {
+            (Some(VmView { record, .. }), _) => {
+                (record.value.project_id, format!("VM `{}`", record.value.name))
+            }
+            (None, Some(volume)) => (volume.value.project_id, format!("volume `{}`", volume.value.name)),
+            (None, None) => return Ok(admission),
+        };
+        if let Some(view) = &subject.vm {
+            admission.add_vm(store, view, &name).await?;
+        }
+        // Listing the volumes is the expensive part, and their activities never hold these up.
+        if !matches!(
+            requested,
+            Activity::Start | Activity::Stop | Activity::Pause | Activity::Metadata | Activity::Update
+        ) {
+            admission.add_volumes(store, project, subject).await?;
+        }
+        for job in earlier.iter().filter(|job| subject.is_used_by(job)) {
+            let Some(activity) = activity_of(job) else {
+                continue;
+            };
+            let mut busy = Busy::new(&name, activity, Some(job.id));
+            if let Task::Request { kind, .. } = &job.task {
+                busy.message = format!("{name} has a queued `{kind}`");
+                admission.current.push(Busy {
+                    activity: Activity::Queued,
+                    ..busy.clone()
+                });
+            }
+            admission.current.push(busy);
+        }
+        Ok(admission)
+    }
+
+    async fn add_vm(&mut self, store: &Store, view: &VmView, name: &str) -> Result<(), ApiError> {
+        let vm = &view.record.value;
+        for mut busy in vm.activities() {
+            if let (Activity::Snapshot | Activity::Rollback, Some(id)) = (busy.activity, busy.operation) {
+                let operation = store.operation(vm.project_id, id).await?;
+                if !view.node_alive || operation.is_none_or(|operation| operation.value.error.is_some()) {
+                    busy.activity = Activity::Stalled;
+                }
+            }
+            self.current.push(busy);
+        }
+        if view.node_alive {
+            self.add_operations(store, vm.project_id, vm.operation, name)
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn add_volumes(
+        &mut self,
+        store: &Store,
+        project: ProjectId,
+        subject: &Subject,
+    ) -> Result<(), ApiError> {
+        let ids = subject.volume_ids();
+        if ids.is_empty() {
+            return Ok(());
+        }
+        for stored in store.list_all::<VolumeRecord>(&keys::volumes_of(project)).await? {
+            let record = &stored.value;
+            let (name, operation) = (
+                format!("volume `{}`", record.name),
+                record.operation.map(|last| last.id),
+            );
+            if ids.contains(&record.id) {
+                // The creation of a copy rewrites its source.
+                self.guards.push(volume_guard(&stored));
+                self.current.extend(
+                    record
+                        .volume
+                        .deleting
+                        .then(|| Busy::new(&name, Activity::DeleteVolume, operation)),
+                );
+                self.add_operations(store, project, record.operation, &name)
+                    .await?;
+            }
+            if record
+                .source
+                .as_ref()
+                .is_some_and(|source| ids.contains(&source.id))
+                && !record.volume.made
+                && !record.volume.deleting
+                && !ids.contains(&record.id)
+            {
+                let message = format!("{name} is still being copied from it");
+                self.current.push(Busy {
+                    activity: Activity::Copy,
+                    operation,
+                    message,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// An operation with an error holds nothing up, because the next request may be its remedy.
+    async fn add_operations(
+        &mut self,
+        store: &Store,
+        project: ProjectId,
+        last: Option<OperationRef>,
+        name: &str,
+    ) -> Result<(), ApiError> {
+        let open = store.open_operations(project, last).await?;
+        for open in open
+            .iter()
+            .map(|open| &open.value)
+            .filter(|open| open.error.is_none())
+        {
+            self.unsettled = Some(open.id);
+            self.current.extend(
+                open.activity()
+                    .map(|activity| Busy::new(name, activity, Some(open.id))),
+            );
+        }
+        Ok(())
+    }
+
+    pub(super) fn with(&self, verdict: Verdict) -> impl Iterator<Item = &Busy> {
+        self.current
+            .iter()
+            .filter(move |busy| admit(busy.activity, self.requested) == verdict)
+    }
+
+    /// The first activity that gives `verdict`.
+    pub fn first(&self, verdict: Verdict) -> Option<&Busy> {
+        self.with(verdict).next()
+    }
+
+    /// Fails with `kind` if an activity gives `verdict`.
+    pub fn check(&self, verdict: Verdict, kind: ErrorKind) -> Result<(), ApiError> {
+        self.first(verdict).map_or(Ok(()), |busy| Err(busy.error(kind)))
+    }
+
+    pub(super) fn supersedes(&self, activity: Activity) -> bool {
+        self.with(Verdict::Supersede)
+            .any(|busy| busy.activity == activity)
+    }
+
+    /// The writes that cancel the queued requests that `by` supersedes.
+    pub fn cancelling(&self, jobs: &Jobs, by: &OperationRecord) -> Result<WriteSet, ApiError> {
+        let mut write_set = WriteSet::default();
+        for job in jobs
+            .all
+            .iter()
+            .filter(|job| matches!(job.value.task, Task::Request { .. }))
+        {
+            if self
+                .with(Verdict::Supersede)
+                .any(|busy| busy.operation == Some(job.value.id))
+            {
+                write_set = write_set.and(stopping(job, Err(by.superseding()))?);
+            }
+        }
+        Ok(write_set)
+    }
+}

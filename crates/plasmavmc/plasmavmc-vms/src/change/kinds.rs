@@ -1,0 +1,154 @@
+//! All requests that change an existing VM or a volume: their permissions, subjects and planners.
+
+use hearth_service::error::ApiError;
+use plasmavmc_client::snapshots::{VmClone, VmSnapshotCreate};
+use plasmavmc_client::trash::TrashRestore;
+use plasmavmc_client::types::{VmMigrate, VolumeCreate};
+use plasmavmc_client::update::VmUpdate;
+use serde::{Deserialize, Serialize};
+
+use super::{Context, Planned, Subject, SubjectIds};
+use crate::idempotency::{IdempotencyKey, Once};
+use crate::nic::{self, NicChange};
+use crate::power_actions::{self, PowerAction};
+use crate::volume::{self, VolumeAction};
+use crate::{Scope, cdrom, clone, migrate, snapshot, trash, update, vm, volume_create};
+
+/// Queued requests are stored in this form.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Change {
+    Power(PowerAction),
+    Update(Box<VmUpdate>),
+    /// Without an image, the drive is emptied.
+    Cdrom {
+        drive: u8,
+        image: Option<String>,
+    },
+    Nic(Box<NicChange>),
+    Migrate(VmMigrate),
+    CreateSnapshot(VmSnapshotCreate),
+    DeleteSnapshot(String),
+    Rollback(String),
+    Clone(VmClone),
+    Volume(VolumeAction),
+    CreateVolume(VolumeCreate),
+    /// Swaps the present disks with those of a trash item.
+    Overwrite {
+        item: String,
+        request: TrashRestore,
+        ids: SubjectIds,
+    },
+}
+
+impl Change {
+    /// The permission that makes and cancels the request.
+    pub(super) const fn permission(&self) -> &'static str {
+        match self {
+            Self::Power(PowerAction::Start | PowerAction::Resume) | Self::Migrate(_) => "vmc.vm.start",
+            Self::Power(
+                PowerAction::Stop(_) | PowerAction::Pause | PowerAction::Reset | PowerAction::Reboot(_),
+            ) => "vmc.vm.stop",
+            Self::Power(PowerAction::Delete { .. }) => "vmc.vm.delete",
+            // Whoever chooses what boots can read the disk.
+            Self::Power(PowerAction::Rescue(_)) | Self::Clone(_) => "vmc.vm.create",
+            Self::Overwrite { ids, .. } if ids.vm.is_none() => "vmc.volume.upload",
+            Self::Update(_) | Self::Cdrom { .. } | Self::Nic(_) | Self::Overwrite { .. } => "vmc.vm.update",
+            Self::CreateSnapshot(_) => "vmc.snapshot.create",
+            Self::DeleteSnapshot(_) => "vmc.snapshot.delete",
+            Self::Rollback(_) => "vmc.snapshot.rollback",
+            Self::Volume(VolumeAction::Attach(_)) => "vmc.volume.attach",
+            Self::Volume(VolumeAction::Detach) => "vmc.volume.detach",
+            Self::Volume(VolumeAction::Resize(_)) => "vmc.volume.resize",
+            Self::Volume(VolumeAction::Delete { .. }) => "vmc.volume.delete",
+            Self::CreateVolume(_) => "vmc.volume.create",
+        }
+    }
+
+    /// The digests of these calls and arguments are stored, and must stay the same across releases.
+    pub(super) fn once<'a>(
+        &self,
+        scope: &Scope<'a>,
+        key: &IdempotencyKey,
+        name: &str,
+    ) -> Result<Once<'a>, ApiError> {
+        match self {
+            Self::Power(action) => match action {
+                PowerAction::Start => scope.once(key, "start_vm", &name),
+                PowerAction::Stop(how) => scope.once(key, "stop_vm", &(name, how)),
+                PowerAction::Pause => scope.once(key, "pause_vm", &name),
+                PowerAction::Resume => scope.once(key, "resume_vm", &name),
+                PowerAction::Reset => scope.once(key, "reset_vm", &name),
+                PowerAction::Reboot(how) => scope.once(key, "reboot_vm", &(name, how)),
+                PowerAction::Rescue(how) => scope.once(key, "rescue_vm", &(name, how)),
+                PowerAction::Delete { purge: true } => scope.once(key, "purge_vm", &name),
+                PowerAction::Delete { purge: false } => scope.once(key, "delete_vm", &name),
+            },
+            Self::Update(request) => scope.once(key, "update_vm", &(name, request)),
+            Self::Cdrom { drive, image } => scope.once(key, "change_cdrom", &(name, drive, image)),
+            Self::Nic(change) => scope.once(key, "change_nic", &(name, change)),
+            Self::Migrate(request) => scope.once(key, "migrate_vm", &(name, request)),
+            Self::CreateSnapshot(request) => scope.once(key, "create_vm_snapshot", &(name, request)),
+            Self::DeleteSnapshot(snapshot) => scope.once(key, "delete_vm_snapshot", &(name, snapshot)),
+            Self::Rollback(snapshot) => scope.once(key, "roll_back_vm", &(name, snapshot)),
+            Self::Clone(request) => scope.once(key, "clone_vm", &(name, request)),
+            Self::Volume(action) => match action {
+                VolumeAction::Attach(vm) => scope.once(key, "attach_volume", &(name, vm)),
+                VolumeAction::Detach => scope.once(key, "detach_volume", &name),
+                VolumeAction::Resize(bytes) => scope.once(key, "resize_volume", &(name, bytes)),
+                VolumeAction::Delete { purge: true } => scope.once(key, "purge_volume", &name),
+                VolumeAction::Delete { purge: false } => scope.once(key, "delete_volume", &name),
+            },
+            Self::CreateVolume(request) => scope.once(key, "create_volume", request),
+            Self::Overwrite { item, request, .. } => scope.once(key, "restore_trash_item", &(item, request)),
+        }
+    }
+
+    pub(super) async fn find(
+        &self,
+        scope: &Scope<'_>,
+        name: &str,
+    ) -> Result<(SubjectIds, Subject), ApiError> {
+        let mut ids = SubjectIds::default();
+        let (vm, volume) = match self {
+            Self::Volume(VolumeAction::Attach(vm)) => (Some(vm.as_str()), Some(name)),
+            Self::Volume(_) => (None, Some(name)),
+            Self::CreateVolume(request) => (None, request.source.as_deref()),
+            Self::Overwrite { ids, .. } => {
+                return Ok((
+                    *ids,
+                    Subject::read(scope.store, scope.project.id, *ids, &[]).await?,
+                ));
+            }
+            _ => (Some(name), None),
+        };
+        let mut subject = Subject::default();
+        if let Some(name) = volume {
+            ids.volume = Some(subject.volume.insert(volume::find(scope, name).await?).value.id);
+        }
+        if let Some(name) = vm {
+            ids.vm = Some(subject.vm.insert(vm::find(scope, name).await?).record.value.id);
+        } else if let Some(holder) = subject.volume.as_ref().and_then(|found| found.value.volume.vm()) {
+            subject.vm = scope.store.vm(scope.project.id, holder).await?;
+        }
+        Ok((ids, subject))
+    }
+
+    #[hearth_service::boxed]
+    pub(super) async fn plan(&self, cx: &Context<'_>, subject: &Subject) -> Result<Planned, ApiError> {
+        match self {
+            Self::Power(action) => power_actions::plan(cx, subject.vm()?, action).await,
+            Self::Update(request) => update::plan(cx, subject.vm()?, request).await,
+            Self::Cdrom { drive, image } => cdrom::plan(cx, subject.vm()?, *drive, image.as_deref()).await,
+            Self::Nic(change) => nic::plan(cx, subject.vm()?, change).await,
+            Self::Migrate(request) => migrate::plan(cx, subject.vm()?, request).await,
+            Self::CreateSnapshot(request) => snapshot::plan_create(cx, subject.vm()?, request).await,
+            Self::DeleteSnapshot(name) => snapshot::plan_delete(cx, subject.vm()?, name).await,
+            Self::Rollback(name) => snapshot::plan_rollback(cx, subject.vm()?, name).await,
+            Self::Clone(request) => clone::plan(cx, subject.vm()?, request).await,
+            Self::Volume(action) => volume::plan(cx, subject, action).await,
+            Self::CreateVolume(request) => volume_create::plan(cx, subject, request).await,
+            Self::Overwrite { item, ids, .. } => trash::plan_overwrite(cx, item, *ids).await,
+        }
+    }
+}

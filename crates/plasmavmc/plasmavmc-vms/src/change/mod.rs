@@ -1,0 +1,132 @@
+//! The one path of every request that changes an existing VM or a volume.
+//!
+//! ```text
+//!   permission --> idempotency --> plan --> admission --run, supersede--> one transaction
+//!                                   ^          |--refuse--> error
+//!                                   |          '--queue--> a job --its turn--.
+//!                                   '----------------------------------------'
+//! ```
+//!
+//! Planning only reads. A request is checked against the state that the requests queued before it will produce, and again when
+//! its turn comes.
+
+pub mod admission;
+mod kinds;
+mod plan;
+pub mod queue;
+mod subject;
+
+pub use self::kinds::Change;
+pub use self::plan::{Context, Planned};
+pub use self::subject::{Subject, SubjectIds};
+
+use self::admission::Admission;
+use crate::idempotency::{IdempotencyKey, Once};
+use crate::{App, Scope};
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::OpContext;
+use plasmavmc_core::admission::{Activity, Verdict};
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::time::now_ms;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use uuid::Uuid;
+
+/// Requests a change of the VM or volume `name`. The response shows the resource as the change leaves it.
+pub async fn request<T: DeserializeOwned>(
+    app: &App,
+    ctx: &OpContext,
+    (project, name): (&str, &str),
+    change: Change,
+    key: &IdempotencyKey,
+) -> Result<T, ApiError> {
+    let scope = app.in_project(ctx, change.permission(), project)?;
+    let once = change.once(&scope, key, name)?;
+    let response = submit(app, ctx, &scope, name, &change, &once).await?;
+    serde_json::from_value(response).map_err(|error| ApiError::internal("reading a response", error))
+}
+
+#[hearth_service::boxed]
+async fn submit(
+    app: &App,
+    ctx: &OpContext,
+    scope: &Scope<'_>,
+    name: &str,
+    change: &Change,
+    once: &Once<'_>,
+) -> Result<Value, ApiError> {
+    let (store, project) = (scope.store, scope.project.id);
+    let _lock = match change {
+        Change::Clone(_) => app.project_locks().take(project).await.ok(),
+        _ => None,
+    };
+    once.run(|| async {
+        let cx = Context {
+            app,
+            scope,
+            who: ctx.actor().name(),
+            caller: Some(ctx),
+            id: Uuid::now_v7(),
+        };
+        // The jobs first: one that leaves the queue meanwhile is then in the records.
+        let jobs = store.jobs(Some(project)).await?;
+        let earlier: Vec<_> = jobs.records().collect();
+        let (ids, present) = change.find(scope, name).await?;
+        let future = queue::forecast(&cx, ids, &present, &earlier).await?;
+        let subject = future.as_ref().unwrap_or(&present);
+        let mut planned = change.plan(&cx, subject).await?;
+        let Some(operation) = &planned.operation else {
+            let stored = once.keep(&planned.response, present.guards()).await?;
+            return Ok(stored.then_some(planned.response));
+        };
+        let admission = Admission::decide(store, &present, &earlier, planned.activity).await?;
+        admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
+        let (mut write_set, is_queued) = match admission.first(Verdict::Queue) {
+            Some(obstacle) => (
+                queue::enqueue(&cx, change, (ids, subject), &earlier, &mut planned, obstacle)?,
+                true,
+            ),
+            None => (admission.cancelling(&jobs, operation)?, false),
+        };
+        if !is_queued && future.is_some() {
+            planned = change.plan(&cx, &present).await?;
+        }
+        write_set.guards.extend(jobs.guards.iter().cloned());
+        let (write_set, response) = (
+            write_set.and(once.write_set(&planned.response)?),
+            planned.response.take(),
+        );
+        let committed = if is_queued {
+            store.commit("queueing a request", write_set).await?
+        } else {
+            apply(app, &present, planned, admission, write_set).await?
+        };
+        Ok(committed.then_some(response))
+    })
+    .await
+}
+
+/// Commits an admitted change together with `extra`. False: plan again.
+async fn apply(
+    app: &App,
+    subject: &Subject,
+    planned: Planned,
+    admission: Admission,
+    mut extra: WriteSet,
+) -> Result<bool, ApiError> {
+    if let (Some(vm), Some(operation)) = (&subject.vm, &planned.operation)
+        && vm.record.value.migration.is_some()
+        && admission.supersedes(Activity::Migrate)
+    {
+        let why = format!("superseded by `{}`", operation.kind.as_str());
+        app.store()
+            .give_up_migration(&vm.record, &why, None, now_ms())
+            .await?;
+        return Ok(false);
+    }
+    extra.guards.extend(admission.guards);
+    let creates_vm = planned.activity == Activity::Clone;
+    let committed = planned.commit(app.store(), subject, extra).await?;
+    app.metrics().vms_created.inc_by((committed && creates_vm).into());
+    Ok(committed)
+}

@@ -1,0 +1,245 @@
+//! Queued requests. Each is a job that plans and commits its change when its turn comes.
+
+use super::admission::{Admission, activity_of};
+use super::{Change, Context, Planned, Subject, SubjectIds, apply};
+use crate::jobs::{Job, Success, new_job, precondition};
+use chainfire_client::{Compare, Op};
+use hearth_service::error::{ApiError, ErrorKind};
+use plasmavmc_core::OperationState;
+use plasmavmc_core::admission::{Activity, Verdict};
+use plasmavmc_store::activity::Busy;
+use plasmavmc_store::jobs::{JobRecord, Task};
+use plasmavmc_store::operation::beginning;
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::{Store, encode, retry};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use uuid::Uuid;
+
+/// Queued requests of one VM or volume.
+const MAX_QUEUED: usize = 32;
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct QueuedRequest {
+    pub(super) activity: Activity,
+    change: Change,
+    ids: SubjectIds,
+    /// The backups that must succeed first, because the change destroys data.
+    backups: Vec<Uuid>,
+}
+
+impl QueuedRequest {
+    /// `None` if the job is something else, was cancelled, or comes from a newer release.
+    pub(super) fn of(job: &JobRecord) -> Option<Self> {
+        match (&job.task, &job.outcome) {
+            (Task::Request { request, .. }, None) => serde_json::from_value(request.clone()).ok(),
+            _ => None,
+        }
+    }
+}
+
+/// The subject as its queued requests will leave it; `None` if it has none.
+pub(super) async fn forecast(
+    cx: &Context<'_>,
+    ids: SubjectIds,
+    present: &Subject,
+    jobs: &[&JobRecord],
+) -> Result<Option<Subject>, ApiError> {
+    let (store, project, mut planned) = (cx.scope.store, cx.scope.project.id, Vec::new());
+    for job in jobs.iter().filter(|job| present.is_used_by(job)) {
+        let Some(request) = QueuedRequest::of(job) else {
+            continue;
+        };
+        let subject = Subject::read(store, project, request.ids, &planned).await?;
+        let cx = Context {
+            who: &job.who,
+            caller: None,
+            id: job.id,
+            ..*cx
+        };
+        // A request that will fail changes nothing.
+        planned.extend(request.change.plan(&cx, &subject).await.ok());
+    }
+    if planned.is_empty() {
+        return Ok(None);
+    }
+    Subject::read(store, project, ids, &planned).await.map(Some)
+}
+
+/// Whether the change discards data without keeping it in the trash.
+fn destroys_data(planned: &Planned) -> bool {
+    match planned.activity {
+        Activity::Delete => planned
+            .vm
+            .as_ref()
+            .is_some_and(|vm| vm.disks.trash_item.is_none()),
+        other => other == Activity::Rollback,
+    }
+}
+
+/// The writes that queue a request. Its response gets a warning, where it has a place for one.
+pub(super) fn enqueue(
+    cx: &Context<'_>,
+    change: &Change,
+    (ids, subject): (SubjectIds, &Subject),
+    jobs: &[&JobRecord],
+    planned: &mut Planned,
+    obstacle: &Busy,
+) -> Result<WriteSet, ApiError> {
+    let Some(begun) = &planned.operation else {
+        return Ok(WriteSet::default());
+    };
+    let earlier = || jobs.iter().filter(|job| subject.is_used_by(job));
+    if earlier()
+        .filter(|job| matches!(job.task, Task::Request { .. }))
+        .count()
+        >= MAX_QUEUED
+    {
+        let message = format!("`{}` already has {MAX_QUEUED} queued requests", begun.vm_name);
+        return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
+            .hint("wait for them, or cancel some with `hearth op cancel`"));
+    }
+    let backups = earlier()
+        .filter(|job| matches!(job.task, Task::Backup(_)) && job.outcome.is_none() && destroys_data(planned));
+    let request = QueuedRequest {
+        activity: planned.activity,
+        change: change.clone(),
+        ids,
+        backups: backups.map(|job| job.id).collect(),
+    };
+    let task = Task::Request {
+        kind: begun.kind_name().to_owned(),
+        permission: change.permission().to_owned(),
+        request: json!(request),
+    };
+    let job = JobRecord {
+        id: cx.id,
+        vm: subject.vm_id(),
+        volumes: ids.volume.into_iter().collect(),
+        ..new_job(&cx.scope.project, cx.who, task)
+    };
+    let mut operation = job.operation(&begun.vm_name);
+    operation.volume.clone_from(&begun.volume);
+    operation.detail = Some(format!("waiting for {}", describe(obstacle)));
+    let field = if matches!(change, Change::Overwrite { .. }) {
+        "notes"
+    } else {
+        "warnings"
+    };
+    let warning = format!("queued as operation {}, because {}", cx.id, obstacle.message);
+    if let Some(list) = planned
+        .response
+        .as_object_mut()
+        .and_then(|fields| fields.entry(field).or_insert(json!([])).as_array_mut())
+    {
+        list.push(warning.into());
+    }
+    let queued = WriteSet {
+        guards: vec![Compare::absent(job.key())],
+        writes: vec![encode(&job.key(), &job)?],
+    };
+    Ok(queued.and(beginning(&operation)?))
+}
+
+/// Completes "waiting for ...".
+fn describe(busy: &Busy) -> String {
+    let what = busy
+        .operation
+        .map_or_else(|| "other work".to_owned(), |id| format!("operation {id}"));
+    format!("{what}: {}", busy.message)
+}
+
+/// What any job waits for, in words that follow "waiting for"; `None` if it may start. A job waits only for `earlier` jobs and
+/// for work that is already on the node, so no two wait for each other.
+#[hearth_service::boxed]
+pub async fn obstacle(
+    store: &Store,
+    job: &JobRecord,
+    earlier: &[&JobRecord],
+) -> Result<Option<String>, ApiError> {
+    let Some(activity) = activity_of(job).filter(|activity| *activity != Activity::Provision) else {
+        return Ok(None);
+    };
+    let request = QueuedRequest::of(job);
+    let ids = request.as_ref().map_or(
+        SubjectIds {
+            vm: job.vm,
+            volume: job.volumes.first().copied(),
+        },
+        |request| request.ids,
+    );
+    let subject = Subject::read(store, job.project_id, ids, &[]).await?;
+    let admission = Admission::decide(store, &subject, earlier, activity).await?;
+    // Waiting for these would not help: the job starts, and fails with the reason.
+    let is_final = |busy: &&Busy| {
+        matches!(
+            busy.activity,
+            Activity::Delete | Activity::DeleteVolume | Activity::Hold | Activity::Stalled
+        )
+    };
+    let obstacle = admission
+        .first(Verdict::Queue)
+        .or_else(|| admission.with(Verdict::Refuse).find(|busy| !is_final(busy)));
+    // A queued request lets its predecessor finish instead of superseding it.
+    let unsettled = admission
+        .unsettled
+        .filter(|_| request.is_some() && !matches!(activity, Activity::Stop | Activity::Delete));
+    Ok(obstacle
+        .map(describe)
+        .or(unsettled.map(|id| format!("operation {id}"))))
+}
+
+/// Commits a queued request and deletes its job. Its operation then continues as that of any other request.
+#[hearth_service::boxed]
+pub async fn run(job: &Job) -> Result<Option<Success>, ApiError> {
+    let (store, scope, record) = (job.store(), job.scope(), &job.record);
+    let request = QueuedRequest::of(record)
+        .ok_or_else(|| precondition("a newer release queued this request").hint("repeat it"))?;
+    for id in &request.backups {
+        let backup = store.operation(record.project_id, *id).await?;
+        if backup.is_none_or(|backup| backup.value.state != OperationState::Done) {
+            return Err(precondition(format!(
+                "the backup that it waited for has failed (operation {id})"
+            ))
+            .hint("take another backup, or repeat the request to discard the data without one"));
+        }
+    }
+    let cx = Context {
+        app: &job.app,
+        scope: &scope,
+        who: &record.who,
+        caller: None,
+        id: record.id,
+    };
+    retry("starting a queued request", || async {
+        let extra = WriteSet {
+            guards: job.guards().await?,
+            writes: vec![Op::delete(record.key())],
+        };
+        let subject = Subject::read(store, record.project_id, request.ids, &[]).await?;
+        let mut planned = request.change.plan(&cx, &subject).await?;
+        let Some(operation) = &mut planned.operation else {
+            return Ok(Some(Some((
+                "nothing was left to do".to_owned(),
+                WriteSet::default(),
+            ))));
+        };
+        if let Some(queued) = store.operation(record.project_id, record.id).await? {
+            operation.created_at_ms = queued.value.created_at_ms;
+            operation
+                .steps
+                .splice(..0, queued.value.steps.into_iter().take(1));
+        }
+        let mut admission = Admission::decide(store, &subject, &[], planned.activity).await?;
+        // A hold that did not refuse the request belongs to a later restore, which waits for it.
+        admission
+            .current
+            .retain(|busy| busy.activity != Activity::Hold || planned.activity == Activity::Start);
+        admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
+        admission.check(Verdict::Queue, ErrorKind::Unavailable)?;
+        Ok(apply(&job.app, &subject, planned, admission, extra)
+            .await?
+            .then_some(None))
+    })
+    .await
+}

@@ -1,0 +1,116 @@
+//! The VM and the volume that a request or job is about.
+
+use super::Planned;
+use crate::jobs::precondition;
+use chainfire_client::Compare;
+use hearth_service::error::ApiError;
+use hearth_types::{ProjectId, VmId, VolumeId};
+use plasmavmc_store::jobs::JobRecord;
+use plasmavmc_store::records::VolumeRecord;
+use plasmavmc_store::vm::VmView;
+use plasmavmc_store::{Store, Stored, keys, unchanged};
+use serde::{Deserialize, Serialize};
+
+/// A queued request keeps ids, so that it never acts on a later resource of the same name.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct SubjectIds {
+    pub vm: Option<VmId>,
+    pub volume: Option<VolumeId>,
+}
+
+#[derive(Clone, Default)]
+pub struct Subject {
+    /// The VM that was named, or else the one that the volume is attached to.
+    pub vm: Option<VmView>,
+    pub volume: Option<Stored<VolumeRecord>>,
+}
+
+impl Subject {
+    pub fn of_vm(view: &VmView) -> Self {
+        Self {
+            vm: Some(view.clone()),
+            volume: None,
+        }
+    }
+
+    /// Reads the records, and replaces them with those that the `planned` changes will write.
+    #[hearth_service::boxed]
+    pub(super) async fn read(
+        store: &Store,
+        project: ProjectId,
+        ids: SubjectIds,
+        planned: &[Planned],
+    ) -> Result<Self, ApiError> {
+        let mut subject = Self::default();
+        if let Some(id) = ids.volume
+            && let Some(mut volume) = store.volume(project, id).await?
+        {
+            let future = planned
+                .iter()
+                .flat_map(|change| &change.volume)
+                .rfind(|volume| volume.id == id);
+            volume.value = future.cloned().unwrap_or(volume.value);
+            subject.volume = Some(volume);
+        }
+        if let Some(id) = ids.vm.or_else(|| subject.volume.as_ref()?.value.volume.vm())
+            && let Some(mut vm) = store.vm(project, id).await?
+        {
+            let future = planned
+                .iter()
+                .flat_map(|change| &change.vm)
+                .rfind(|vm| vm.id == id);
+            vm.record.value = future.cloned().unwrap_or(vm.record.value);
+            subject.vm = Some(vm);
+        }
+        Ok(subject)
+    }
+
+    pub fn vm(&self) -> Result<&VmView, ApiError> {
+        self.vm.as_ref().ok_or_else(|| precondition("the VM was deleted"))
+    }
+
+    pub fn volume(&self) -> Result<&Stored<VolumeRecord>, ApiError> {
+        self.volume
+            .as_ref()
+            .ok_or_else(|| precondition("the volume was deleted"))
+    }
+
+    pub(super) fn vm_id(&self) -> Option<VmId> {
+        self.vm.as_ref().map(|vm| vm.record.value.id)
+    }
+
+    /// The volume, and those of the VM.
+    pub(super) fn volume_ids(&self) -> Vec<VolumeId> {
+        let attached = self
+            .vm
+            .iter()
+            .flat_map(|vm| &vm.record.value.volumes)
+            .map(|volume| volume.id);
+        attached
+            .chain(self.volume.iter().map(|volume| volume.value.id))
+            .collect()
+    }
+
+    pub(super) fn is_used_by(&self, job: &JobRecord) -> bool {
+        (job.vm.is_some() && job.vm == self.vm_id())
+            || self.volume_ids().iter().any(|id| job.volumes.contains(id))
+    }
+
+    /// These hold while the records are as they were read.
+    pub fn guards(&self) -> Vec<Compare> {
+        let vm = self.vm.iter().map(|VmView { record, .. }| {
+            unchanged(
+                &keys::vm(record.value.project_id, record.value.id),
+                record.revision,
+            )
+        });
+        vm.chain(self.volume.iter().map(volume_guard)).collect()
+    }
+}
+
+pub(super) fn volume_guard(volume: &Stored<VolumeRecord>) -> Compare {
+    unchanged(
+        &keys::volume(volume.value.project_id, volume.value.id),
+        volume.revision,
+    )
+}
