@@ -37,6 +37,7 @@ const TABLE: &[(&str, Layer, &str)] = &[
     ("raft-host", Layer::Frame, ""),
     ("hearth-allocator", Layer::Frame, ""),
     ("hearth-macros", Layer::Frame, ""),
+    ("hearth-seal", Layer::Frame, ""),
     ("hearth-service", Layer::Frame, ""),
     ("hearth-node", Layer::Frame, ""),
     ("hearth-backup", Layer::Frame, ""),

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use flaredb_client::{IAM, Pd, Raw};
 use hearth_api::RequestStore;
+use hearth_seal::{KeyFileError, Sealer};
 use hearth_service::config::TlsConfig;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::health::{self, Health};
@@ -20,7 +21,6 @@ use iam_client::{Authorizer, AuthorizerConfig, StartError, certs};
 use crate::Config;
 use crate::api;
 use crate::app::{Aegis, Secrets, Settings, SetupError, Witness};
-use crate::seal::{SealError, Sealer};
 use crate::store::{ChainfireStore, Store, StoreError};
 
 /// Where the frame keeps idempotency records and locks.
@@ -45,7 +45,7 @@ pub enum RunError {
     Tls(#[from] TlsError),
     /// The seal key.
     #[error(transparent)]
-    Seal(#[from] SealError),
+    Seal(#[from] KeyFileError),
     /// The authority's certificate.
     #[error("cannot read `{path}`")]
     Read {
@@ -146,7 +146,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         let requests = RequestStore::new(&client, REQUESTS, &tasks, move |parts| {
             callers.caller_scope(parts)
         })
-        .sealed(secrets.sealer.request_key().as_ref());
+        .sealed(&secrets.sealer.derive_key("idempotency records"));
         let store = Store::Chainfire(ChainfireStore::new(client, secrets.sealer.clone()));
         let aegis = open(store, authorizer, settings, &secrets, &tasks).await?;
         let aegis = aegis.at(config.service.address);

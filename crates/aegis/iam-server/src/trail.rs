@@ -21,7 +21,7 @@ use tokio::sync::Mutex;
 
 use crate::app::{Acting, Metrics, SetupError, now_ms};
 use crate::archive::{self, Archive};
-use crate::seal::Sealer;
+use crate::seal::{Sealed, Sealer};
 use crate::store::records::{
     AuditRecord, ChangeRecord, LOOSE_RECORDS, TRAIL, TRAIL_HEAD, TRAIL_KEY, TRAIL_START, TrailHeadRecord,
     TrailKeyRecord, TrailStartRecord, VERSION, trail_record_key,
@@ -200,13 +200,13 @@ impl Trail {
     ) -> Result<Self, SetupError> {
         let seed = loop {
             if let Some(stored) = store.get(TRAIL_KEY).await? {
-                break sealer.open(KEY_PURPOSE, &stored.read::<TrailKeyRecord>()?.seed)?;
+                break stored.read::<TrailKeyRecord>()?.seed.open(sealer, KEY_PURPOSE)?;
             }
             let mut seed = [0_u8; 32];
             getrandom::fill(&mut seed).map_err(|_| SetupError::TrailKey)?;
             let record = TrailKeyRecord {
                 v: VERSION,
-                seed: sealer.seal(KEY_PURPOSE, &seed)?,
+                seed: Sealed::new(sealer, KEY_PURPOSE, &seed)?,
             };
             let commit = Commit::default().guard(TRAIL_KEY, 0).put(TRAIL_KEY, &record);
             match store.commit(commit).await {

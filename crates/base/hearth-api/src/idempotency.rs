@@ -10,7 +10,6 @@
 
 use std::time::Duration;
 
-use aws_lc_rs::aead::{AES_256_GCM, Aad, Nonce, RandomizedNonceKey};
 use aws_lc_rs::hmac::{self, HMAC_SHA256};
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{FromRequestParts, Request};
@@ -21,6 +20,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use chainfire_client::{Lease, Table, TableError, Txn};
 use futures::StreamExt;
+use hearth_seal::Sealer;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::format::Format;
 use hearth_service::rest::IDEMPOTENCY_KEY;
@@ -118,8 +118,8 @@ impl Secret {
         context.sign()
     }
 
-    fn cipher(&self) -> Option<RandomizedNonceKey> {
-        RandomizedNonceKey::new(&AES_256_GCM, self.derive(&[b"response"]).as_ref()).ok()
+    fn sealer(&self) -> Option<Sealer> {
+        Some(Sealer::new(self.derive(&[b"response"]).as_ref().try_into().ok()?))
     }
 
     fn seal(&self, head: &axum::http::response::Parts, body: &[u8]) -> Option<State> {
@@ -131,22 +131,15 @@ impl Secret {
             headers: headers.collect(),
             body: BASE64.encode(body),
         };
-        let mut bytes = serde_json::to_vec(&response).ok()?;
-        let nonce = self
-            .cipher()?
-            .seal_in_place_append_tag(Aad::empty(), &mut bytes)
-            .ok()?;
-        Some(State::Done(BASE64.encode(nonce.as_ref()), BASE64.encode(bytes)))
+        let plain = serde_json::to_vec(&response).ok()?;
+        let (nonce, sealed) = self.sealer()?.seal_detached(&[], plain)?;
+        Some(State::Done(BASE64.encode(nonce), BASE64.encode(sealed)))
     }
 
     fn open(&self, nonce: &str, sealed: &str) -> Option<Response> {
-        let nonce = Nonce::try_assume_unique_for_key(&BASE64.decode(nonce).ok()?).ok()?;
-        let mut sealed = BASE64.decode(sealed).ok()?;
-        let plain = self
-            .cipher()?
-            .open_in_place(nonce, Aad::empty(), &mut sealed)
-            .ok()?;
-        let stored: StoredResponse = serde_json::from_slice(plain).ok()?;
+        let (nonce, sealed) = (BASE64.decode(nonce).ok()?, BASE64.decode(sealed).ok()?);
+        let plain = self.sealer()?.open_detached(&[], &nonce, sealed)?;
+        let stored: StoredResponse = serde_json::from_slice(&plain).ok()?;
         let mut response = Response::new(Body::from(BASE64.decode(stored.body).ok()?));
         *response.status_mut() = StatusCode::from_u16(stored.status).ok()?;
         for (name, value) in stored.headers {
@@ -322,6 +315,13 @@ impl Claim {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn opens_the_released_layout() {
+        let sealed = "UAx24dZyzhcIGcHlAw2W4s5TLQw0tjLUjBnAdT6aVz2hntfun5+CyVd6qrEFwxvUsgNKa4k=";
+        let response = Secret::new(&[7; 32], "caller", "key").open("AAECAwQFBgcICQoL", sealed);
+        assert_eq!(response.unwrap().status(), 201);
+    }
 
     #[tokio::test]
     async fn a_large_body_is_read_only_up_to_the_limit_and_arrives_whole() {

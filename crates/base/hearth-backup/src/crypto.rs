@@ -1,11 +1,10 @@
 //! Keyed hashes and authenticated encryption of objects.
 
-use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use aws_lc_rs::hmac;
+use hearth_seal::{NONCE_LEN, hmac_sha256};
 
 use crate::error::{BackupError, Result};
 
-pub(crate) const KEY_BYTES: usize = 32;
+pub(crate) const KEY_BYTES: usize = hearth_seal::KEY_LEN;
 /// How much longer a sealed object is than its contents: the nonce and the tag.
 pub(crate) const SEAL_OVERHEAD: usize = NONCE_LEN + 16;
 
@@ -25,12 +24,6 @@ pub(crate) fn random<const N: usize>() -> Result<[u8; N]> {
     Ok(bytes)
 }
 
-fn hmac_sha256(key: &[u8], data: &[u8]) -> [u8; KEY_BYTES] {
-    let mut digest = [0; KEY_BYTES];
-    digest.copy_from_slice(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), data).as_ref());
-    digest
-}
-
 impl MasterKey {
     fn derive(&self, purpose: &str, name: &str) -> [u8; KEY_BYTES] {
         hmac_sha256(&self.0, format!("{purpose}\0{name}").as_bytes())
@@ -42,32 +35,22 @@ impl MasterKey {
     }
 
     /// Every object has its own key, which binds it to its name and keeps random nonces far from colliding.
-    fn cipher(&self, object: &str) -> Result<LessSafeKey> {
-        UnboundKey::new(&AES_256_GCM, &self.derive("seal", object))
-            .map(LessSafeKey::new)
-            .map_err(BackupError::internal)
+    fn sealer(&self, object: &str) -> hearth_seal::Sealer {
+        hearth_seal::Sealer::new(self.derive("seal", object))
     }
 
     /// Returns ciphertext, tag and nonce.
-    pub(crate) fn seal(&self, object: &str, mut contents: Vec<u8>) -> Result<Vec<u8>> {
-        let nonce = random::<NONCE_LEN>()?;
-        self.cipher(object)?
-            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut contents)
-            .map_err(BackupError::internal)?;
-        contents.extend_from_slice(&nonce);
-        Ok(contents)
+    pub(crate) fn seal(&self, object: &str, contents: Vec<u8>) -> Result<Vec<u8>> {
+        let sealed = self.sealer(object).seal_detached(&[], contents);
+        let (nonce, mut sealed) = sealed.ok_or_else(|| BackupError::internal("encryption failed"))?;
+        sealed.extend_from_slice(&nonce);
+        Ok(sealed)
     }
 
     pub(crate) fn open(&self, object: &str, mut sealed: Vec<u8>) -> Result<Vec<u8>> {
-        let modified = || BackupError::damaged(object, "is truncated or modified");
-        let (ciphertext, nonce) = sealed.split_last_chunk_mut::<NONCE_LEN>().ok_or_else(modified)?;
-        let length = self
-            .cipher(object)?
-            .open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::empty(), ciphertext)
-            .map_err(|_| modified())?
-            .len();
-        sealed.truncate(length);
-        Ok(sealed)
+        let nonce = sealed.split_off(sealed.len().saturating_sub(NONCE_LEN));
+        let contents = self.sealer(object).open_detached(&[], &nonce, sealed);
+        contents.ok_or_else(|| BackupError::damaged(object, "is truncated or modified"))
     }
 }
 
@@ -91,5 +74,16 @@ impl Sealer {
     #[must_use]
     pub fn open(&self, name: &str, sealed: &str) -> Option<Vec<u8>> {
         self.0.open(name, hex::decode(sealed).ok()?).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn opens_the_released_layout() {
+        let sealed = "2df3dd471d8239a036b8f6125d7c2458c26393a45652000102030405060708090a0b";
+        assert_eq!(Sealer::new(&[7; 32]).open("a", sealed).unwrap(), b"secret");
     }
 }

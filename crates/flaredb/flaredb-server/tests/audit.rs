@@ -33,7 +33,7 @@ impl Audited {
         );
         let authority = Authority::create(DOMAIN, SystemTime::now()).unwrap();
         let secrets = Secrets {
-            sealer: Arc::new(Sealer::new(&[7; 32]).unwrap()),
+            sealer: Arc::new(Sealer::new([7; 32])),
             ca_cert: authority.cert_pem().to_owned(),
             ca_key: Some(authority.key_pem().to_owned()),
             bootstrap_token: Some("t".repeat(43)),

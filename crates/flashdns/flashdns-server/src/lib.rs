@@ -42,5 +42,4 @@ pub use config::Config;
 pub use listener::certificate::CertificateError;
 pub use network::NetworkTextError;
 pub use server::{Server, StartError, run};
-pub use store::seal::SealError;
 pub use zones::ZoneError;

@@ -5,6 +5,7 @@ use std::{io, net::SocketAddr, sync::Arc};
 use arc_swap::ArcSwap;
 use chainfire_client::Client;
 use flashdns_core::{Snapshot, dnssec::roll::Timing, rrl::Limits};
+use hearth_seal::{KeyFileError, Sealer};
 use hearth_service::{
     SyncArc,
     health::{self, Health},
@@ -35,7 +36,6 @@ use crate::{
         dnssec, feed, history,
         keys::Keyring,
         parse_cache, persist,
-        seal::{SealError, Sealer},
         secondary::SecondaryZones,
         state::State,
         state_task::{Event, QUEUE, StateTask},
@@ -67,7 +67,7 @@ pub enum StartError {
     Certificate(#[from] CertificateError),
     /// The file that seals TSIG secrets.
     #[error("cannot load the seal key")]
-    Seal(#[from] SealError),
+    Seal(#[from] KeyFileError),
     /// A Chainfire endpoint is not an address.
     #[error("invalid Chainfire endpoints")]
     Chainfire(#[source] chainfire_client::Error),

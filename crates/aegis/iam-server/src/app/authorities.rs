@@ -38,12 +38,12 @@ pub(super) fn sealed(sealer: &Sealer, authority: &Authority) -> Result<Authority
     Ok(AuthorityRecord {
         name: authority.name().to_owned(),
         cert: authority.cert_pem().to_owned(),
-        key: sealer.seal(CA_KEY, authority.key_pem().as_bytes())?,
+        key: Sealed::new(sealer, CA_KEY, authority.key_pem().as_bytes())?,
     })
 }
 
 pub(super) fn opened(sealer: &Sealer, trusted: &str, key: &Sealed) -> Result<Authority, SetupError> {
-    let key = String::from_utf8(sealer.open(CA_KEY, key)?).map_err(|_| SealError::Open(CA_KEY))?;
+    let key = String::from_utf8(key.open(sealer, CA_KEY)?).map_err(|_| SealError::Open(CA_KEY))?;
     Ok(Authority::load(trusted, &key)?)
 }
 

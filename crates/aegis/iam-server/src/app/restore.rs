@@ -160,7 +160,7 @@ impl Aegis {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             bytes => bytes.map_err(|error| ApiError::internal("reading the revocation snapshot", error))?,
         };
-        let opened = self.inner.sealer.open_bytes(SEALED_FOR.as_bytes(), &bytes);
+        let opened = self.inner.sealer.open(SEALED_FOR.as_bytes(), &bytes);
         if let Some(opened) = &opened {
             FORMAT
                 .check_json(file.display(), "v", opened)
@@ -190,7 +190,7 @@ impl Aegis {
             records: self.lasting().await?,
         };
         let text = serde_json::to_vec(&testimony).ok();
-        let bytes = text.and_then(|text| self.inner.sealer.seal_bytes(SEALED_FOR.as_bytes(), &text));
+        let bytes = text.and_then(|text| self.inner.sealer.seal(SEALED_FOR.as_bytes(), &text));
         let bytes = bytes.ok_or_else(|| {
             ApiError::internal("encrypting the revocation snapshot", SealError::Seal(SEALED_FOR))
         })?;

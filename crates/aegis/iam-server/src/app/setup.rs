@@ -25,7 +25,7 @@ use super::signin::Hashing;
 use super::signing::{Signing, new_key};
 use super::{Acting, Aegis, Caller, Inner, Revised, Settings, limiter};
 use crate::archive::Archive;
-use crate::seal::{SealError, Sealer};
+use crate::seal::{SealError, Sealed, Sealer};
 use crate::store::records::{
     BOOTSTRAP_KEY, BootstrapRecord, PasswordRecord, ROOT_KEY, RootRecord, VERSION, password_key,
 };
@@ -155,7 +155,7 @@ async fn first_commit(store: &Store, secrets: &Secrets) -> Result<Audited, Setup
     let signing = new_key(&secrets.sealer).ok_or(SetupError::SigningKey)?;
     let root = RootRecord {
         v: VERSION,
-        ca_key: secrets.sealer.seal(CA_KEY, ca_key.as_bytes())?,
+        ca_key: Sealed::new(&secrets.sealer, CA_KEY, ca_key.as_bytes())?,
         signing_kid: signing.kid.clone(),
         signing_key: signing.key,
         next: None,

@@ -43,7 +43,7 @@ pub(super) fn new_key(sealer: &Sealer) -> Option<NewKey> {
     let pair = rcgen::KeyPair::generate().ok()?;
     let kid = Uuid::now_v7().to_string();
     let public = PublicKey::from_point(&kid, pair.der_bytes()).ok()?;
-    let key = sealer.seal(SEALED_FOR, &pair.serialize_der()).ok()?;
+    let key = Sealed::new(sealer, SEALED_FOR, &pair.serialize_der()).ok()?;
     Some(NewKey { kid, key, public })
 }
 
@@ -58,7 +58,7 @@ struct Keys {
 
 fn open(sealer: &Sealer, root: &RootRecord) -> Result<Keys, SealError> {
     let open = |kid: &str, key: &Sealed| -> Result<SigningKey, SealError> {
-        Ok(SigningKey::from_pkcs8_der(kid, &sealer.open(SEALED_FOR, key)?))
+        Ok(SigningKey::from_pkcs8_der(kid, &key.open(sealer, SEALED_FOR)?))
     };
     Ok(Keys {
         now: open(&root.signing_kid, &root.signing_key)?,

@@ -36,7 +36,7 @@ impl ChainfireStore {
     fn stored(&self, kv: &KeyValue) -> Result<Stored, StoreError> {
         let key = kv.key_text().into_owned();
         let value = if key.starts_with(SECRET) {
-            let opened = self.sealer.open_bytes(key.as_bytes(), &kv.value);
+            let opened = self.sealer.open(key.as_bytes(), &kv.value);
             opened.ok_or_else(|| StoreError::Sealed(key.clone()))?
         } else {
             kv.value.to_vec()
@@ -116,7 +116,7 @@ impl ChainfireStore {
         let mut puts = Vec::with_capacity(commit.puts.len());
         for (key, value) in &commit.puts {
             if key.starts_with(SECRET) {
-                let sealed = self.sealer.seal_bytes(key.as_bytes(), value);
+                let sealed = self.sealer.seal(key.as_bytes(), value);
                 puts.push(Op::put(
                     key,
                     sealed.ok_or_else(|| StoreError::Sealed(key.clone()))?,

@@ -7,6 +7,7 @@ use axum::extract::FromRef;
 use bytes::Bytes;
 use chainfire_client::Client;
 use flashdns_core::{DnsName, RrSet, Snapshot, dnssec::roll::Timing};
+use hearth_seal::Sealer;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tls::Identity;
 use iam_client::Authorizer;
@@ -17,8 +18,7 @@ use crate::{
     clock::Clock,
     config::Zones,
     store::{
-        keys::Keyring, primary::PrimaryZones, seal::Sealer, secondary::SecondaryZones, state::NamePage,
-        state_task::Event,
+        keys::Keyring, primary::PrimaryZones, secondary::SecondaryZones, state::NamePage, state_task::Event,
     },
 };
 

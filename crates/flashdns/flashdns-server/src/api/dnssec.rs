@@ -17,6 +17,7 @@ use flashdns_core::{
     limits::MAX_NAME,
     text,
 };
+use hearth_seal::Sealer;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 
@@ -32,7 +33,6 @@ use crate::store::{
     },
     primary::Head,
     record,
-    seal::Sealer,
 };
 
 const SIGN: &str = "dns.zone.sign";

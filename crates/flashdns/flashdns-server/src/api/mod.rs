@@ -97,7 +97,7 @@ pub(crate) fn router(app: App, tasks: &Tasks, others: Router) -> Router {
     });
     // A response carries a TSIG secret only if there is a seal key.
     if let Some(sealer) = &app.sealer {
-        requests = requests.sealed(sealer.request_key());
+        requests = requests.sealed(&sealer.derive_key("flashdns requests"));
     }
     let others = others.merge(pdns::router(app.clone()));
     api().into_router(app, requests, others)

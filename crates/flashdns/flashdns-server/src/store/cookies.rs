@@ -14,15 +14,13 @@ use arc_swap::ArcSwap;
 use aws_lc_rs::rand;
 use chainfire_client::{Client, Compare, Op, Txn};
 use flashdns_core::cookie::{Cookies, Secret};
+use hearth_seal::Sealer;
 use hearth_service::clock::now_s;
 use hearth_service::format::{Format, VersionError};
 use hearth_service::tasks::{TaskError, Tasks, chain};
 use serde::{Deserialize, Serialize};
 
-use crate::store::{
-    record::{self, RecordError},
-    seal::Sealer,
-};
+use crate::store::record::{self, RecordError};
 
 /// Where the secrets stand.
 pub(crate) const KEY: &str = "/flashdns/v1/cookies";
@@ -89,7 +87,7 @@ impl Secrets {
         let mut secrets = Vec::with_capacity(stored.secrets.len());
         for stored in stored.secrets {
             let sealed = record::unhex(&stored.secret).ok_or(RecordError::Hex)?;
-            let opened = sealer.open(PURPOSE, &sealed);
+            let opened = sealer.open(PURPOSE.as_bytes(), &sealed);
             let secret = opened.and_then(|secret| secret.try_into().ok());
             secrets.push((stored.made_s, secret.ok_or(SecretsError::Sealed)?));
         }
@@ -159,7 +157,7 @@ async fn roll(client: &Client, sealer: &Sealer, now_s: u64) -> Result<(), TaskEr
     }
     let mut secret = [0; 16];
     rand::fill(&mut secret).map_err(|_| "no randomness")?;
-    let sealed = sealer.seal(PURPOSE, &secret).ok_or("no randomness")?;
+    let sealed = sealer.seal(PURPOSE.as_bytes(), &secret).ok_or("no randomness")?;
     secrets.push(StoredSecret {
         // The first one is used at once: there is nothing that a server could know instead.
         made_s: if secrets.is_empty() {

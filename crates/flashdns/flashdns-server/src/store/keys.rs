@@ -14,6 +14,7 @@ use aws_lc_rs::{
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use flashdns_core::{DnsName, tsig};
+use hearth_seal::Sealer;
 use hearth_service::format::{Format, VersionError};
 use iam_client::{Delegation, Subject};
 use serde::{Deserialize, Serialize};
@@ -21,7 +22,6 @@ use serde::{Deserialize, Serialize};
 use crate::store::{
     key_scope::KeyScope,
     record::{self, RecordError},
-    seal::Sealer,
 };
 
 /// Keys begin with this.
@@ -129,7 +129,7 @@ pub(crate) fn value(
     (owner, owner_name): (&Subject, &str),
     (transfer, scope): (bool, KeyScope),
 ) -> Option<Vec<u8>> {
-    let sealed = sealer.seal(&purpose(name), secret)?;
+    let sealed = sealer.seal(purpose(name).as_bytes(), secret)?;
     let is_first_version = scope.is_unlimited() && algorithm.length() >= tsig::Algorithm::Sha256.length();
     serde_json::to_vec(&StoredKey {
         version: if is_first_version { 1 } else { VERSION },
@@ -156,7 +156,9 @@ pub(crate) fn parse(sealer: Option<&Sealer>, name: &DnsName, value: &[u8]) -> Re
     let algorithm = algorithm.ok_or_else(|| KeyError::Algorithm(stored.algorithm.clone()))?;
     let sealed = record::unhex(&stored.secret).ok_or(RecordError::Hex)?;
     let sealer = sealer.ok_or(KeyError::NoSealKey)?;
-    let secret = sealer.open(&purpose(name), &sealed).ok_or(KeyError::Sealed)?;
+    let secret = sealer
+        .open(purpose(name).as_bytes(), &sealed)
+        .ok_or(KeyError::Sealed)?;
     let digest = digest(&SHA256, &secret);
     Ok(KnownKey {
         id: id(value),

@@ -18,7 +18,6 @@ pub(crate) mod persist;
 pub(crate) mod primary;
 pub(crate) mod record;
 pub(crate) mod replay;
-pub(crate) mod seal;
 pub(crate) mod secondary;
 pub(crate) mod serde_names;
 pub(crate) mod state;

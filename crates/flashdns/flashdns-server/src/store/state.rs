@@ -24,6 +24,7 @@ use flashdns_core::{
     Catalog, CopyRows, DnsName, Host, RrSet, Rtype, Snapshot, incoming, journal::Journal, primary::Primaries,
     serial,
 };
+use hearth_seal::Sealer;
 use hearth_service::tasks::chain;
 use plasmavmc_dns::{
     addresses::{AddressName, published_address},
@@ -44,7 +45,6 @@ use crate::{
         persist::Saved,
         primary::{self, PrimaryZones},
         record::{self, RecordError},
-        seal::Sealer,
         secondary::{self, DesiredZones, MAX_ZONES, SecondaryConfig, SecondaryConfigs, SecondaryError},
     },
     zones::ZoneError,

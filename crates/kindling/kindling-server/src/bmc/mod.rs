@@ -18,7 +18,7 @@ use tracing::Instrument;
 use crate::app::invalid;
 use record::{BmcRecord, FORMAT, VERSION};
 use redfish::{Connection, RedfishError, Target, Trust};
-use seal::Sealer;
+use seal::PasswordSealer;
 
 const PREFIX: &str = "/kindling/v1/bmcs/";
 /// Keeps the list in one response. Concurrent registrations can exceed it by a few.
@@ -26,7 +26,7 @@ const MAX_BMCS: usize = 2000;
 
 pub(crate) struct Bmcs {
     table: Table<BmcRecord>,
-    sealer: Sealer,
+    sealer: PasswordSealer,
     tasks: Tasks,
     is_drill: bool,
 }
@@ -51,7 +51,7 @@ impl Bmcs {
         Self {
             is_drill,
             table: Table::new(client, PREFIX).versioned(FORMAT, "v"),
-            sealer: Sealer::new(seal_key),
+            sealer: PasswordSealer::new(seal_key),
             tasks: tasks.clone(),
         }
     }

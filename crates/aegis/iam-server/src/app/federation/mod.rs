@@ -22,6 +22,7 @@ use uuid::Uuid;
 use super::changes::refuse_ordinary_token;
 use super::paths::no_such;
 use super::{Acting, Aegis, Revised, invalid};
+use crate::seal::Sealed;
 use crate::store::records::VERSION;
 use crate::store::trust_records::{ClaimRules, LINKS, PROVIDERS, ProviderRecord, RegistrationRecord};
 use crate::store::{Commit, StoreError, Stored};
@@ -223,7 +224,7 @@ impl Aegis {
         if client.creates_users {
             context.check("iam.user.create", &ResourceRef::Root)?;
         }
-        let secret = self.inner.sealer.seal(SEALED_FOR, client.secret.as_bytes());
+        let secret = Sealed::new(&self.inner.sealer, SEALED_FOR, client.secret.as_bytes());
         Ok(RegistrationRecord {
             id: client.id,
             secret: secret.map_err(|error| ApiError::internal("encrypting the secret", error))?,

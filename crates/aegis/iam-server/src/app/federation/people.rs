@@ -135,7 +135,7 @@ impl Aegis {
             ],
         );
         let text = serde_json::to_vec(&journey).ok();
-        let sealed = text.and_then(|text| self.inner.sealer.seal_bytes(provider.id.as_bytes(), &text));
+        let sealed = text.and_then(|text| self.inner.sealer.seal(provider.id.as_bytes(), &text));
         let sealed =
             sealed.ok_or_else(|| ApiError::internal("beginning the sign-in", SealError::Seal("cookie")))?;
         Ok(Departure {
@@ -254,7 +254,7 @@ impl Aegis {
         let text = self
             .inner
             .sealer
-            .open_bytes(provider.id.as_bytes(), &URL_SAFE_NO_PAD.decode(cookie).ok()?)?;
+            .open(provider.id.as_bytes(), &URL_SAFE_NO_PAD.decode(cookie).ok()?)?;
         let journey: Journey = serde_json::from_slice(&text).ok()?;
         (now_ms() / 1000 < journey.begun_s + AWAY_S).then_some(journey)
     }
@@ -271,10 +271,9 @@ impl Aegis {
             access_token: Option<String>,
         }
         let client = client_of(provider)?;
-        let secret = self
-            .inner
-            .sealer
-            .open(SEALED_FOR, &client.secret)
+        let secret = client
+            .secret
+            .open(&self.inner.sealer, SEALED_FOR)
             .map_err(|error| ApiError::internal("reading the secret", error))?;
         let published = self.inner.upstream.published(provider).await?;
         let (secret, redirect_uri) = (

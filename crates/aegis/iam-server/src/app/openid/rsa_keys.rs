@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::Client;
 use crate::app::Aegis;
-use crate::seal::SealError;
+use crate::seal::{SealError, Sealed};
 use crate::store::openid_records::{RSA_KEYS, RsaKeyRecord};
 use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError};
@@ -69,7 +69,7 @@ impl Aegis {
             return Ok(None);
         };
         let record: RsaKeyRecord = stored.read()?;
-        let pem = self.inner.sealer.open(SEALED_FOR, &record.key).ok();
+        let pem = record.key.open(&self.inner.sealer, SEALED_FOR).ok();
         let key = pem.and_then(|pem| RsaKey::from_pem(&record.kid, &pem));
         let key = Arc::new(key.ok_or(StoreError::Sealed(stored.key))?);
         cache.lock().insert(signing_kid.to_owned(), Arc::clone(&key));
@@ -87,11 +87,7 @@ impl Aegis {
         let record = RsaKeyRecord {
             v: VERSION,
             kid: Uuid::now_v7().to_string(),
-            key: self
-                .inner
-                .sealer
-                .seal(SEALED_FOR, pem.as_bytes())
-                .map_err(|_| failed())?,
+            key: Sealed::new(&self.inner.sealer, SEALED_FOR, pem.as_bytes()).map_err(|_| failed())?,
         };
         let key = format!("{RSA_KEYS}{signing_kid}");
         match self

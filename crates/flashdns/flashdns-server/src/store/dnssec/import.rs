@@ -7,9 +7,9 @@ use flashdns_core::{
         roll::{Phase, Role},
     },
 };
+use hearth_seal::Sealer;
 
 use super::{DnssecError, StoredKey, StoredPhase, StoredZone, VERSION, pair::Pair};
-use crate::store::seal::Sealer;
 
 /// Keys of one zone. Their DNSKEY set must fit in a response.
 pub(crate) const MAX_KEYS: usize = 16;

@@ -23,10 +23,11 @@ use flashdns_core::{
     },
     rr::RrSetError,
 };
+use hearth_seal::Sealer;
 use hearth_service::format::{Format, VersionError};
 use serde::{Deserialize, Serialize};
 
-use crate::store::{record, seal::Sealer};
+use crate::store::record;
 
 use pair::Pair;
 pub(crate) use signer::Cache;
@@ -197,7 +198,7 @@ impl StoredKey {
             public,
         ));
         let sealed = secret.map_or(Some(Vec::new()), |secret| {
-            sealer.seal(&purpose(zone, tag), secret)
+            sealer.seal(purpose(zone, tag).as_bytes(), secret)
         });
         Ok(Self {
             tag,
@@ -228,7 +229,7 @@ impl StoredKey {
 
     fn pair(&self, zone: &DnsName, sealer: &Sealer) -> Result<Pair, DnssecError> {
         let sealed = record::unhex(&self.private).ok_or(DnssecError::Sealed(self.tag))?;
-        let secret = sealer.open(&purpose(zone, self.tag), &sealed);
+        let secret = sealer.open(purpose(zone, self.tag).as_bytes(), &sealed);
         let secret = secret.ok_or(DnssecError::Sealed(self.tag))?;
         let public = record::unhex(&self.public).ok_or(DnssecError::Key(self.tag))?;
         let pair = match self.algorithm {

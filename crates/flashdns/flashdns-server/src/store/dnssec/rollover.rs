@@ -7,10 +7,11 @@ use flashdns_core::{
     DnsName,
     dnssec::roll::{Step, Timing},
 };
+use hearth_seal::Sealer;
 use hearth_service::tasks::{TaskError, Tasks, chain};
 
+use crate::clock::Clock;
 use crate::store::dnssec::{DnssecError, PREFIX, StoredZone, key, parse_key};
-use crate::{clock::Clock, store::seal::Sealer};
 
 /// How often a server looks: keys live for days.
 const LOOK: Duration = Duration::from_secs(60);

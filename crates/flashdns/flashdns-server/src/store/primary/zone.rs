@@ -13,6 +13,7 @@ use flashdns_core::{
     primary::{Audience, Primary},
     serial,
 };
+use hearth_seal::Sealer;
 
 use super::{Head, PrimaryError, run, run_prefix};
 use crate::{
@@ -21,7 +22,6 @@ use crate::{
         dnssec::{Cache, DnssecError},
         entries::Entries,
         keys::KnownKey,
-        seal::Sealer,
     },
 };
 

@@ -1,0 +1,131 @@
+//! Encryption of data at rest: AES-256-GCM with random nonces, and key derivation with HMAC-SHA256.
+//!
+//! It does not know what is sealed, or how a caller encodes and stores the result.
+//!
+//! Entry points: [`Sealer`].
+//!
+//! Invariants: data opens only unmodified, with the key and the context that sealed it; a key is never printed.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+pub use aws_lc_rs::aead::NONCE_LEN;
+use aws_lc_rs::aead::{AES_256_GCM, Aad, Nonce, RandomizedNonceKey};
+use aws_lc_rs::hmac;
+
+/// Bytes of a key.
+pub const KEY_LEN: usize = 32;
+
+/// Why a key file cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum KeyFileError {
+    /// It cannot be read.
+    #[error("cannot read the seal key `{0}`; `hearth cluster init` creates it")]
+    Read(PathBuf, #[source] std::io::Error),
+    /// It has another length than a key.
+    #[error("the seal key `{0}` has {1} bytes; it must be 32 random bytes")]
+    Length(PathBuf, usize),
+}
+
+/// A keyed hash. With a random `key` and a label as `data`, it derives a key for one purpose.
+pub fn hmac_sha256(key: &[u8], data: &[u8]) -> [u8; KEY_LEN] {
+    let mut digest = [0; KEY_LEN];
+    digest.copy_from_slice(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), data).as_ref());
+    digest
+}
+
+/// Seals and opens with one key. Sealing fails only if the system has no randomness.
+pub struct Sealer([u8; KEY_LEN]);
+
+impl fmt::Debug for Sealer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Sealer(..)")
+    }
+}
+
+impl Sealer {
+    /// `key` must be random, or derived from a random key.
+    pub fn new(key: [u8; KEY_LEN]) -> Self {
+        Self(key)
+    }
+
+    /// Reads the key from a file.
+    pub fn load(path: &Path) -> Result<Self, KeyFileError> {
+        let key = std::fs::read(path).map_err(|source| KeyFileError::Read(path.to_owned(), source))?;
+        let wrong_length = |key: Vec<u8>| KeyFileError::Length(path.to_owned(), key.len());
+        key.try_into().map(Self).map_err(wrong_length)
+    }
+
+    /// Derives a key for another purpose.
+    pub fn derive_key(&self, label: &str) -> [u8; KEY_LEN] {
+        hmac_sha256(&self.0, label.as_bytes())
+    }
+
+    /// Returns nonce, ciphertext and tag.
+    pub fn seal(&self, context: &[u8], plain: &[u8]) -> Option<Vec<u8>> {
+        let (nonce, body) = self.seal_detached(context, plain.to_vec())?;
+        Some([&nonce[..], &body].concat())
+    }
+
+    /// Opens the result of [`Self::seal`].
+    pub fn open(&self, context: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
+        let (nonce, body) = sealed.split_at_checked(NONCE_LEN)?;
+        self.open_detached(context, nonce, body.to_vec())
+    }
+
+    /// Encrypts in place. Returns the nonce, and the ciphertext with its tag.
+    pub fn seal_detached(&self, context: &[u8], mut data: Vec<u8>) -> Option<([u8; NONCE_LEN], Vec<u8>)> {
+        let nonce = self
+            .cipher()?
+            .seal_in_place_append_tag(Aad::from(context), &mut data);
+        Some((*nonce.ok()?.as_ref(), data))
+    }
+
+    /// Opens the result of [`Self::seal_detached`] in place.
+    pub fn open_detached(&self, context: &[u8], nonce: &[u8], mut data: Vec<u8>) -> Option<Vec<u8>> {
+        let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
+        let plain = self.cipher()?.open_in_place(nonce, Aad::from(context), &mut data);
+        let length = plain.ok()?.len();
+        data.truncate(length);
+        Some(data)
+    }
+
+    fn cipher(&self) -> Option<RandomizedNonceKey> {
+        RandomizedNonceKey::new(&AES_256_GCM, &self.0).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn load(key: &[u8]) -> Result<Sealer, KeyFileError> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, key).unwrap();
+        Sealer::load(file.path())
+    }
+
+    #[test]
+    fn opens_only_unmodified_with_its_key_and_context() {
+        let sealer = load(&[7; 32]).unwrap();
+        let sealed = sealer.seal(b"a", b"secret").unwrap();
+        assert_eq!(sealer.open(b"a", &sealed).unwrap(), b"secret");
+        assert_ne!(sealer.seal(b"a", b"secret").unwrap(), sealed);
+        assert_eq!(sealer.open(b"b", &sealed), None);
+        assert_eq!(Sealer::new([8; 32]).open(b"a", &sealed), None);
+        for at in 0..sealed.len() {
+            let mut modified = sealed.clone();
+            modified[at] ^= 1;
+            assert_eq!(sealer.open(b"a", &modified), None, "byte {at}");
+            assert_eq!(sealer.open(b"a", &sealed[..at]), None, "length {at}");
+        }
+        assert!(matches!(load(&[7; 31]), Err(KeyFileError::Length(_, 31))));
+    }
+
+    #[test]
+    fn opens_the_released_layout_of_aegis_and_flashdns() {
+        let sealed = hex::decode("000102030405060708090a0b6be48a02787d9adaf8b4566e136c14a4ac9d34bbbd49");
+        let opened = load(&[7; 32]).unwrap().open(b"a", &sealed.unwrap());
+        assert_eq!(opened.unwrap(), b"secret");
+    }
+}
