@@ -15,6 +15,7 @@
 //! - [`Host`]: the core. `Host::round(inputs) -> outputs`, single-threaded and deterministic. The simulator
 //!   drives it directly.
 //! - [`start`]: the same core on a thread of its own, behind a cloneable [`HostHandle`]. Production uses this.
+//! - [`outbox`]: batching and reconnection for a transport's queue to one peer.
 //! - [`offline`]: logs of stopped hosts, for backup tools and for the recovery from a lost majority.
 //!
 //! # Invariants
@@ -43,6 +44,7 @@ mod machine;
 mod membership;
 mod nodes;
 pub mod offline;
+pub mod outbox;
 mod proposals;
 mod reads;
 mod shell;

@@ -1,7 +1,7 @@
 //! The way to the other stores: one channel and one long stream of Raft's messages of all regions for each.
 //!
 //! ```text
-//!   Raft's thread --Outbox::send--> one queue --Router--> queue of the store --Delivery--> Deliver stream
+//!   Raft's thread --Outbox::send--> one queue --Router--> queue of the store --deliver--> Deliver stream
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,10 +14,9 @@ use flaredb_client::wire::own::{Frame, Sender};
 use hearth_service::client::{ChannelOptions, channel};
 use hearth_service::tasks::{Kind, Tasks};
 use hearth_service::tls::Identity;
-use prost::Message;
+use raft_host::outbox::{PeerLink, deliver};
 use raft_host::{GroupId, HostHandle, NodeId, PeerMessage, Transport};
 use tokio::sync::mpsc;
-use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -28,14 +27,8 @@ pub(crate) const STORE_IDENTITY: &str = "service/flaredb";
 const OUT_QUEUE: usize = 16_384;
 /// Messages that wait for one store.
 const STORE_QUEUE: usize = 8_192;
-/// Frames on their way to one store.
-const FRAME_QUEUE: usize = 16;
-/// Bytes of messages in one frame (a single message may be larger).
-const FRAME_BYTES: usize = 1 << 20;
 /// Largest frame accepted, bytes: the largest entry and an append around it.
 pub(crate) const MAX_FRAME_BYTES: usize = 32 << 20;
-/// Pause before a broken stream is made again.
-const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
 /// Reports of unknown regions that wait.
 const UNKNOWN_QUEUE: usize = 256;
 
@@ -172,17 +165,17 @@ impl Router {
             }
         };
         let (queue, waiting) = mpsc::channel(STORE_QUEUE);
-        let delivery = Delivery {
+        let link = Link {
             store,
             client: PeerClient::new(channel),
             own: self.own,
-            raft: self.raft.clone(),
         };
+        let delivery = deliver(link, waiting, self.raft.clone());
         let stop = self.tasks.clone();
         self.tasks.spawn("store delivery", Kind::Background, async move {
             tokio::select! {
                 () = stop.stopping() => {}
-                () = delivery.run(waiting) => {}
+                () = delivery => {}
             }
             Ok(())
         });
@@ -193,74 +186,36 @@ impl Router {
     }
 }
 
-/// Carries one store's queue to it.
-struct Delivery {
+/// The stream to one store.
+struct Link {
     store: u64,
     client: PeerClient<Channel>,
     own: Sender,
-    raft: HostHandle,
 }
 
-impl Delivery {
-    async fn run(self, mut queue: mpsc::Receiver<PeerMessage>) {
-        let mut told = None;
-        while let Some(first) = queue.recv().await {
-            let Err(ended) = self.stream(first, &mut queue).await else {
-                return;
-            };
-            let why = ended.to_string();
-            if told.as_ref() != Some(&why) {
-                tracing::info!(store = self.store, error = why, "lost the connection to a store");
-                told = Some(why);
-            }
-            self.raft.unreachable(self.store);
-            sleep(RECONNECT_PAUSE).await;
-            // What has waited meanwhile is old: Raft will say it anew.
-            while queue.try_recv().is_ok() {}
-        }
+impl PeerLink for Link {
+    type Frame = Frame;
+    type Error = Status;
+
+    fn frame(&self, messages: Vec<Bytes>, is_first: bool) -> Frame {
+        let sender = is_first.then_some(self.own);
+        Frame { messages, sender }
     }
 
-    /// One stream, as long as it lasts; why it ended, or `Ok` when nobody will send any more.
-    async fn stream(
-        &self,
-        first: PeerMessage,
-        queue: &mut mpsc::Receiver<PeerMessage>,
-    ) -> Result<(), Status> {
-        let (frames, stream) = mpsc::channel(FRAME_QUEUE);
-        let mut stub = self.client.clone();
-        let call = stub.deliver(ReceiverStream::new(stream));
-        tokio::pin!(call);
-        let closed = || Status::unavailable("the stream was closed");
-        let mut next = Some(first);
-        let mut sender = Some(self.own);
-        loop {
-            let message = match next.take() {
-                Some(message) => message,
-                None => tokio::select! {
-                    ended = &mut call => return Err(ended.err().unwrap_or_else(closed)),
-                    message = queue.recv() => match message {
-                        Some(message) => message,
-                        None => return Ok(()),
-                    },
-                },
-            };
-            let frame = fill_frame(&message, queue, sender.take());
-            tokio::select! {
-                ended = &mut call => return Err(ended.err().unwrap_or_else(closed)),
-                _ = frames.send(frame) => {}
-            }
+    async fn stream(&self, frames: mpsc::Receiver<Frame>) -> Status {
+        let error = self
+            .client
+            .clone()
+            .deliver(ReceiverStream::new(frames))
+            .await
+            .err();
+        error.unwrap_or_else(|| Status::unavailable("the stream was closed"))
+    }
+
+    fn failed(&self, error: &Status, is_new: bool) {
+        if is_new {
+            let error = error.to_string();
+            tracing::info!(store = self.store, error, "lost the connection to a store");
         }
     }
-}
-
-fn fill_frame(first: &PeerMessage, queue: &mut mpsc::Receiver<PeerMessage>, sender: Option<Sender>) -> Frame {
-    let mut messages = vec![Bytes::from(first.encode_to_vec())];
-    let mut bytes = messages.iter().map(Bytes::len).sum::<usize>();
-    while bytes < FRAME_BYTES {
-        let Ok(message) = queue.try_recv() else { break };
-        let encoded = Bytes::from(message.encode_to_vec());
-        bytes += encoded.len();
-        messages.push(encoded);
-    }
-    Frame { messages, sender }
 }

@@ -118,7 +118,7 @@ pub(crate) async fn others(
 
 /// Ends when this member has to: it was removed, or is on a disk that it must not use. Until the stop otherwise.
 pub(crate) async fn until_out(node: &Node, file: MemberFile) -> Result<(), ServerError> {
-    let mut fate = node.peers.fate();
+    let mut final_refusal = node.peers.final_refusal();
     let mut membership = node.membership.clone();
     let out = async {
         loop {
@@ -138,7 +138,7 @@ pub(crate) async fn until_out(node: &Node, file: MemberFile) -> Result<(), Serve
     let refusal = tokio::select! {
         () = node.tasks.stopping() => return Ok(()),
         refusal = out => refusal,
-        refused = fate.wait_for(Option::is_some) => match refused.ok().and_then(|refused| *refused) {
+        refused = final_refusal.wait_for(Option::is_some) => match refused.ok().and_then(|refused| *refused) {
             Some(refusal) => refusal,
             None => return Ok(()),
         },

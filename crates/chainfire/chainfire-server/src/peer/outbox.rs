@@ -13,11 +13,12 @@ use std::{
 
 use bytes::Bytes;
 use hearth_service::tasks::{Kind, Tasks};
-use prost::Message;
+use prometheus_client::metrics::counter::Counter;
+use raft_host::outbox::{PeerLink, deliver};
 use raft_host::{HostHandle, Membership, NodeId, PeerMessage, Transport};
 use tokio::{
     sync::{mpsc, watch},
-    time::{sleep, timeout},
+    time::timeout,
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, metadata::MetadataValue, transport::Channel};
@@ -36,14 +37,8 @@ use crate::{
 const MAX_ROUTES: usize = 64;
 /// Messages that wait for one peer; more are dropped, as on a lossy network.
 const PEER_QUEUE: usize = 4096;
-/// Frames on their way to one peer.
-const FRAME_QUEUE: usize = 16;
-/// Bytes of messages in one frame (a single message may be larger).
-const FRAME_BYTES: usize = 1 << 20;
 /// Largest frame accepted, bytes: the largest command that any member may be set to accept, with room to spare.
 pub(crate) const MAX_FRAME_BYTES: usize = MAX_REQUEST_BYTES + (16 << 20);
-/// Pause before a broken stream is made again.
-const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
 /// Longest wait for a peer to say who it is.
 const HELLO_PATIENCE: Duration = Duration::from_secs(5);
 /// Carries a [`Refusal`] in a status.
@@ -110,27 +105,27 @@ struct Route {
     channel: Channel,
 }
 
-struct NodeInner {
+struct PeersInner {
     own: Sender,
     dialer: Dialer,
     traffic: Traffic,
     routes: Mutex<BTreeMap<NodeId, Route>>,
     /// A final refusal by a peer.
-    fate: watch::Sender<Option<Refusal>>,
+    final_refusal: watch::Sender<Option<Refusal>>,
 }
 
 /// The other members, reachable. Clones share it.
 #[derive(Clone)]
-pub(crate) struct Peers(Arc<NodeInner>);
+pub(crate) struct Peers(Arc<PeersInner>);
 
 impl Peers {
     pub(crate) fn new(own: Sender, dialer: Dialer) -> Peers {
-        Peers(Arc::new(NodeInner {
+        Peers(Arc::new(PeersInner {
             own,
             dialer,
             traffic: Traffic::new(),
             routes: Mutex::new(BTreeMap::new()),
-            fate: watch::Sender::new(None),
+            final_refusal: watch::Sender::new(None),
         }))
     }
 
@@ -144,14 +139,14 @@ impl Peers {
     }
 
     /// Becomes `Some` when a peer says that this member has to end.
-    pub(crate) fn fate(&self) -> watch::Receiver<Option<Refusal>> {
-        self.0.fate.subscribe()
+    pub(crate) fn final_refusal(&self) -> watch::Receiver<Option<Refusal>> {
+        self.0.final_refusal.subscribe()
     }
 
     /// Notes that this member has to end.
     pub(crate) fn refused(&self, refusal: Refusal) {
         if refusal.is_final() {
-            self.0.fate.send_replace(Some(refusal));
+            self.0.final_refusal.send_replace(Some(refusal));
         }
     }
 
@@ -220,18 +215,20 @@ impl Peers {
         let channel = self.channel(id, address)?;
         let (queue, waiting) = mpsc::channel(PEER_QUEUE);
         let client = PeerClient::new(channel.clone()).max_decoding_message_size(MAX_FRAME_BYTES);
-        let delivery = Delivery {
+        let link = Link {
             id,
             client,
-            raft: raft.clone(),
+            sent_bytes: self.traffic().sent_bytes(id),
+            failures: self.traffic().send_failures(id),
             shared: shared.clone(),
             peers: self.clone(),
         };
+        let delivery = deliver(link, waiting, raft.clone());
         let stop = tasks.clone();
         tasks.spawn("peer delivery", Kind::Background, async move {
             tokio::select! {
                 () = stop.stopping() => {}
-                () = delivery.run(waiting) => {}
+                () = delivery => {}
             }
             Ok(())
         });
@@ -295,111 +292,67 @@ impl Transport for Outbox {
     }
 }
 
-/// Carries one peer's queue to it.
-struct Delivery {
+/// The stream to one member.
+struct Link {
     id: NodeId,
     client: PeerClient<Channel>,
-    raft: HostHandle,
+    sent_bytes: Counter,
+    failures: Counter,
     shared: Arc<SharedState>,
     peers: Peers,
 }
 
-impl Delivery {
-    async fn run(self, mut queue: mpsc::Receiver<PeerMessage>) {
-        let mut told = None;
-        let failures = self.peers.traffic().send_failures(self.id);
-        // No connection is made before there is something to say.
-        while let Some(first) = queue.recv().await {
-            let Err(ended) = self.stream(first, &mut queue, &mut told).await else {
-                return;
-            };
-            failures.inc();
-            let why = ended.to_string();
-            if told.as_ref() != Some(&why) {
-                tracing::info!(peer = %format!("{:x}", self.id), error = why, "lost the connection to a member");
-                told = Some(why);
-            }
-            if let Some(refusal) = Refusal::of(&ended) {
-                self.peers.refused(refusal);
-            }
-            self.raft.unreachable(self.id);
-            sleep(RECONNECT_PAUSE).await;
-            // What has waited meanwhile is old: Raft will say it anew.
-            while queue.try_recv().is_ok() {}
-        }
-    }
+impl PeerLink for Link {
+    type Frame = Frame;
+    type Error = Status;
 
     /// Whether the one that answers is the member, on the disk that it published. A member that has forgotten its log
     /// must not be told what is committed: Raft takes that for a broken invariant.
-    async fn check_receiver(&self) -> Result<(), Status> {
+    async fn handshake(&self) -> Result<(), Status> {
         let mut stub = self.client.clone();
         let hello = timeout(HELLO_PATIENCE, stub.hello(HelloRequest {}))
             .await
             .map_err(|_| Status::deadline_exceeded("it did not identify itself"))?;
-        let told = match hello {
+        let peer = match hello {
             Ok(reply) => reply.into_inner().sender.unwrap_or_default(),
             // A member of an earlier release.
             Err(error) if error.code() == Code::Unimplemented => return Ok(()),
             Err(error) => return Err(error),
         };
         let disk = self.shared.members().disk(self.id);
-        if told.member != self.id || told.cluster != self.peers.own().cluster {
+        if peer.member != self.id || peer.cluster != self.peers.own().cluster {
             return Err(Status::unavailable("another member has its address"));
         }
-        if disk.is_some_and(|disk| disk != told.disk) {
+        if disk.is_some_and(|disk| disk != peer.disk) {
             return Err(Status::unavailable("it lost its log and is no longer waited for"));
         }
         Ok(())
     }
 
-    /// One stream, as long as it lasts; why it ended, or `Ok` when nobody will send any more.
-    async fn stream(
-        &self,
-        first: PeerMessage,
-        queue: &mut mpsc::Receiver<PeerMessage>,
-        told: &mut Option<String>,
-    ) -> Result<(), Status> {
-        self.check_receiver().await?;
-        let (frames, stream) = mpsc::channel(FRAME_QUEUE);
-        let mut stub = self.client.clone();
-        let call = stub.deliver(ReceiverStream::new(stream));
-        tokio::pin!(call);
-        let closed = || Status::unavailable("the stream was closed");
-        let sent_bytes = self.peers.traffic().sent_bytes(self.id);
-        let mut next = Some(first);
-        let mut sender = Some(self.peers.own().clone());
-        loop {
-            let message = match next.take() {
-                Some(message) => message,
-                None => tokio::select! {
-                    ended = &mut call => return Err(ended.err().unwrap_or_else(closed)),
-                    message = queue.recv() => match message {
-                        Some(message) => message,
-                        None => return Ok(()),
-                    },
-                },
-            };
-            let frame = fill_frame(&message, queue, sender.take());
-            sent_bytes.inc_by(frame.messages.iter().map(|message| message.len() as u64).sum());
-            let opening = frame.sender.is_some();
-            tokio::select! {
-                ended = &mut call => return Err(ended.err().unwrap_or_else(closed)),
-                sent = frames.send(frame) => if sent.is_ok() && !opening {
-                    *told = None;
-                },
-            }
+    fn frame(&self, messages: Vec<Bytes>, is_first: bool) -> Frame {
+        let bytes = messages.iter().map(|message| message.len() as u64);
+        self.sent_bytes.inc_by(bytes.sum());
+        let sender = is_first.then(|| self.peers.own().clone());
+        Frame { messages, sender }
+    }
+
+    async fn stream(&self, frames: mpsc::Receiver<Frame>) -> Status {
+        let error = self
+            .client
+            .clone()
+            .deliver(ReceiverStream::new(frames))
+            .await
+            .err();
+        error.unwrap_or_else(|| Status::unavailable("the stream was closed"))
+    }
+
+    fn failed(&self, error: &Status, is_new: bool) {
+        self.failures.inc();
+        if is_new {
+            tracing::info!(peer = %format!("{:x}", self.id), error = error.to_string(), "lost the connection to a member");
+        }
+        if let Some(refusal) = Refusal::of(error) {
+            self.peers.refused(refusal);
         }
     }
-}
-
-fn fill_frame(first: &PeerMessage, queue: &mut mpsc::Receiver<PeerMessage>, sender: Option<Sender>) -> Frame {
-    let mut messages = vec![Bytes::from(first.encode_to_vec())];
-    let mut bytes = messages.iter().map(Bytes::len).sum::<usize>();
-    while bytes < FRAME_BYTES {
-        let Ok(message) = queue.try_recv() else { break };
-        let encoded = Bytes::from(message.encode_to_vec());
-        bytes += encoded.len();
-        messages.push(encoded);
-    }
-    Frame { messages, sender }
 }

@@ -1,0 +1,93 @@
+//! Carries one peer's queue of messages over a long-lived stream: batches them into frames, and reconnects.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message;
+use tokio::sync::mpsc;
+
+use crate::{HostHandle, PeerMessage};
+
+/// Frames on their way to one peer.
+const FRAME_QUEUE: usize = 16;
+/// A frame takes no further message once it has this many bytes.
+const FRAME_BYTES: usize = 1 << 20;
+const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
+
+/// A service's protocol for streaming to one peer.
+pub trait PeerLink {
+    /// A batch of messages on the wire.
+    type Frame;
+    /// Why a stream ended.
+    type Error: Display;
+
+    /// Runs before each stream. Nothing is sent if it fails.
+    fn handshake(&self) -> impl Future<Output = Result<(), Self::Error>> + Send {
+        async { Ok(()) }
+    }
+
+    /// Wraps encoded messages. `is_first` marks the frame that opens a stream.
+    fn frame(&self, messages: Vec<Bytes>, is_first: bool) -> Self::Frame;
+
+    /// Sends `frames` until the stream ends.
+    fn stream(&self, frames: mpsc::Receiver<Self::Frame>) -> impl Future<Output = Self::Error> + Send;
+
+    /// Reports a failed handshake or stream. `is_new` is false while one outage repeats the same error.
+    fn failed(&self, error: &Self::Error, is_new: bool);
+}
+
+/// Delivers `queue` until it closes. It connects only when there is a message.
+pub async fn deliver(link: impl PeerLink, mut queue: mpsc::Receiver<PeerMessage>, raft: HostHandle) {
+    let mut last_error = None;
+    while let Some(first) = queue.recv().await {
+        let peer = first.to;
+        let Err(error) = stream(&link, first, &mut queue, &mut last_error).await else {
+            return;
+        };
+        let previous = last_error.replace(error.to_string());
+        link.failed(&error, previous != last_error);
+        raft.unreachable(peer);
+        tokio::time::sleep(RECONNECT_PAUSE).await;
+        // These are stale, and Raft sends again.
+        while queue.try_recv().is_ok() {}
+    }
+}
+
+/// Runs one stream. Returns `Ok` when the queue has closed.
+async fn stream<L: PeerLink>(
+    link: &L,
+    mut message: PeerMessage,
+    queue: &mut mpsc::Receiver<PeerMessage>,
+    last_error: &mut Option<String>,
+) -> Result<(), L::Error> {
+    link.handshake().await?;
+    let (frames, receiver) = mpsc::channel(FRAME_QUEUE);
+    let feed = async {
+        for count in 0.. {
+            let frame = link.frame(batch(&message, queue), count == 0);
+            // More frames than the queue holds prove that the connection works.
+            if frames.send(frame).await.is_ok() && count >= FRAME_QUEUE {
+                *last_error = None;
+            }
+            let Some(next) = queue.recv().await else { break };
+            message = next;
+        }
+    };
+    tokio::select! {
+        error = link.stream(receiver) => Err(error),
+        () = feed => Ok(()),
+    }
+}
+
+fn batch(first: &PeerMessage, queue: &mut mpsc::Receiver<PeerMessage>) -> Vec<Bytes> {
+    let first = first.encode_to_vec();
+    let (mut bytes, mut messages) = (first.len(), vec![first.into()]);
+    while bytes < FRAME_BYTES {
+        let Ok(message) = queue.try_recv() else { break };
+        let encoded = message.encode_to_vec();
+        bytes += encoded.len();
+        messages.push(encoded.into());
+    }
+    messages
+}
