@@ -19,6 +19,7 @@ mod failure;
 mod host_features;
 mod output;
 mod processes;
+mod vm_wait;
 
 fn main() -> ExitCode {
     let cli = cli::Cli::from_arg_matches(&cli::command().get_matches()).unwrap_or_else(|error| error.exit());

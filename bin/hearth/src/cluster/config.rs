@@ -14,7 +14,7 @@ use nix::sys::signal::Signal;
 use toml::Value;
 
 use super::layout::Layout;
-use super::{down, init, up};
+use super::{down, init, supervisor};
 use crate::cli::config::Config;
 use crate::failure::fail;
 use crate::output::{Format, Output, Row, note, print};
@@ -150,7 +150,7 @@ fn readings(text: &str) -> Vec<Value> {
 
 /// Runs `hearthd validate`, and returns the number of processes.
 fn validate(spec: &Path, options: &[&str]) -> Result<usize> {
-    let program = up::hearthd()?;
+    let program = supervisor::hearthd()?;
     let output = Command::new(&program)
         .args(["validate", "--node"])
         .arg(spec)
@@ -342,7 +342,7 @@ async fn apply(layout: &Layout) -> Result<()> {
             "restart their systemd units",
         ));
     }
-    up::start_supervisor(layout)?;
+    supervisor::start(layout)?;
     for process in &outdated {
         // The supervisor starts it again.
         if let Some(running) = Known::from_file(&layout.pid_file(&process.name)) {
@@ -352,9 +352,9 @@ async fn apply(layout: &Layout) -> Result<()> {
                 running.signal(Signal::SIGKILL);
             }
         }
-        up::wait_for(layout, std::slice::from_ref(process)).await?;
+        supervisor::wait_for(layout, std::slice::from_ref(process)).await?;
     }
-    up::wait_ready(layout).await
+    supervisor::wait_ready(layout).await
 }
 
 #[cfg(test)]

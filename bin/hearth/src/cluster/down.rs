@@ -116,7 +116,7 @@ fn restore_host(layout: &Layout) -> Result<()> {
         .map(|agent| layout.state(&agent.name))
         .filter(|directory| directory.exists())
     {
-        let mut command = std::process::Command::new(super::up::hearthd()?);
+        let mut command = std::process::Command::new(super::supervisor::hearthd()?);
         let output = command
             .args(["restore-host", "--agent-dir"])
             .arg(directory)

@@ -8,8 +8,8 @@ use plasmavmc_client::types::{Vm, VmCreate};
 use plasmavmc_client::{Console, PlasmaClient};
 
 use super::layout::Layout;
-use crate::commands::vm::{WAIT_LIMIT, wait_settled};
 use crate::output::{Progress, note};
+use crate::vm_wait::{WAIT_LIMIT, wait_settled};
 
 pub(crate) const NAME: &str = "hello";
 /// Its login prompt shows within this time, also under emulation on a loaded machine.

@@ -19,7 +19,6 @@ use rand::distr::{Alphanumeric, SampleString};
 use super::layout::Layout;
 use crate::cli::ClusterOptions;
 use crate::failure::fail;
-use crate::processes::holder_of;
 
 const DEFAULT_NAME: &str = "node01";
 /// Agents use the directory of shared volumes only while it contains this file.
@@ -42,7 +41,7 @@ pub(crate) fn run(data: &Path, options: &ClusterOptions) -> Result<(Layout, bool
         }
         super::missing_data::check_unused(&layout)?;
         layout.spec.address.map(is_own).transpose()?;
-        ports_are_free(&layout)?;
+        super::supervisor::ports_are_free(&layout)?;
         super::guest_network::check(&layout.spec)?;
     }
     complete(&layout)?;
@@ -148,25 +147,6 @@ fn check_options(layout: &Layout, options: &ClusterOptions) -> Result<()> {
             format!("the cluster in `{}` was created {own}", layout.data.display()),
             format!("omit {flag} to use it, or {alternative}"),
         ));
-    }
-    Ok(())
-}
-
-/// Refuses when a port is in use.
-pub(crate) fn ports_are_free(layout: &Layout) -> Result<()> {
-    for process in layout.processes() {
-        for port in &process.ports {
-            if let Some(holder) = holder_of(*port) {
-                return Err(fail(
-                    ErrorKind::FailedPrecondition,
-                    format!(
-                        "port {port} on 127.0.0.1, which {} needs, is held by {holder}",
-                        process.name
-                    ),
-                    "stop that process, or create the cluster with --base-port to move all of Hearth's ports",
-                ));
-            }
-        }
     }
     Ok(())
 }

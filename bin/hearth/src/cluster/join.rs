@@ -32,7 +32,7 @@ use kindling_client::{KindlingClient, Token};
 
 use super::init;
 use super::layout::Layout;
-use super::up;
+use super::supervisor;
 use crate::context::Context;
 use crate::failure::fail;
 use crate::output::{Progress, note, print, table};
@@ -93,12 +93,12 @@ pub(crate) async fn start(layout: &Layout, image: Option<&Path>, context: &Conte
     if is_member {
         add_learner(layout).await?;
     }
-    up::start_supervisor(layout)?;
+    supervisor::start(layout)?;
     super::address::announce(layout).await?;
     if is_member {
         promote(layout).await?;
     }
-    up::wait_ready(layout).await?;
+    supervisor::wait_ready(layout).await?;
     // The stores of other machines decide this, so the machine has joined either way.
     if let Err(error) = super::database::wait_ready(layout).await {
         note(format!(
@@ -143,7 +143,7 @@ async fn admitted(data: &Path, options: &Options) -> Result<Layout> {
     if let Some(given) = &given {
         check_spec(given, &layout.spec)?;
     }
-    init::ports_are_free(&layout)?;
+    supervisor::ports_are_free(&layout)?;
     if let Some(settings) = &plan.settings {
         layout.spec.networks.routed = settings
             .routed_network

@@ -16,7 +16,7 @@ use sha2::{Digest, Sha256};
 use super::boot_image::BootImage;
 use super::init;
 use super::layout::Layout;
-use super::up;
+use super::supervisor;
 use crate::cli::metal::Dhcp;
 use crate::failure::fail;
 use crate::output::note;
@@ -85,7 +85,7 @@ pub(crate) async fn publish(data: &Path, from: &Path, kernel_args: &str) -> Resu
             // Its supervisor starts it again, with the new table.
             Some(kindling) if supervised => {
                 end(kindling).await;
-                up::wait_ready(&layout).await?;
+                supervisor::wait_ready(&layout).await?;
             }
             // systemd does not start again what has ended in good order.
             Some(_) => note("restart Kindling to apply this: systemctl restart hearth@kindling"),
@@ -142,7 +142,7 @@ pub(crate) async fn serve_dhcp(data: &Path, wanted: &Dhcp) -> Result<()> {
     if let Some(old) = running() {
         end(old).await;
     }
-    up::start_supervisor(&layout)?;
+    supervisor::start(&layout)?;
     let begin = Instant::now();
     while running().and_then(Known::age_s).is_none_or(|age_s| age_s < 2) {
         if begin.elapsed() > END_LIMIT {

@@ -124,7 +124,7 @@ pub(super) fn report(layout: &Layout) -> Result<()> {
     if missing.is_empty() {
         return Ok(());
     }
-    super::up::start_supervisor(layout)?;
+    super::supervisor::start(layout)?;
     let names = Vec::from_iter(missing.into_iter().map(|missing| missing.process));
     Err(fail(
         ErrorKind::Unavailable,

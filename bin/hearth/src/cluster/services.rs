@@ -10,7 +10,7 @@ use nix::sys::signal::Signal;
 
 use super::down::wait_gone;
 use super::layout::Layout;
-use super::up;
+use super::supervisor;
 use crate::failure::fail;
 use crate::output::Progress;
 use crate::processes::Known;
@@ -20,7 +20,7 @@ const REISSUE_LIMIT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(500);
 
 /// Stops the supervisor and every process. Guests keep running.
-pub(super) async fn stop(layout: &Layout) -> Result<()> {
+pub(crate) async fn stop(layout: &Layout) -> Result<()> {
     let processes = layout.processes().into_iter().rev().map(|process| process.name);
     for name in std::iter::once("supervisor".to_owned()).chain(processes) {
         let Some(process) = Known::from_file(&layout.pid_file(&name)) else {
@@ -40,7 +40,7 @@ pub(super) async fn stop(layout: &Layout) -> Result<()> {
 }
 
 /// Makes the certificate that readiness is checked with valid. Without the CA key, its process has to ask the cluster.
-pub(super) async fn renew_lapsed_certificates(layout: &Layout) -> Result<()> {
+pub(crate) async fn renew_lapsed_certificates(layout: &Layout) -> Result<()> {
     pki::renew_lapsed(layout)?;
     let name = layout.operator();
     let is_lapsed =
@@ -48,7 +48,7 @@ pub(super) async fn renew_lapsed_certificates(layout: &Layout) -> Result<()> {
     if !is_lapsed() {
         return Ok(());
     }
-    up::start_supervisor(layout)?;
+    supervisor::start(layout)?;
     let (begin, mut progress) = (Instant::now(), Progress::new());
     while is_lapsed() {
         if begin.elapsed() > REISSUE_LIMIT {

@@ -49,7 +49,7 @@ pub(crate) async fn run(layout: &Layout, context: &Context) -> Result<bool> {
 }
 
 /// The context of a node's own services.
-pub(super) fn settings(layout: &Layout, session: Option<Session>) -> Settings {
+pub(crate) fn settings(layout: &Layout, session: Option<Session>) -> Settings {
     Settings {
         aegis: layout.url(roles::AEGIS),
         plasmavmc: layout.url(roles::PLASMAVMC),

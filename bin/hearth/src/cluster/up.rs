@@ -1,13 +1,11 @@
 //! `hearth up`: creates the node if needed, starts it, and signs the CLI in.
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context as _, Result};
-use hearth_node::plan::{RELOAD_FILE, supervisor_follows_spec};
-use hearth_node::{Process, roles};
+use hearth_node::plan::RESTORING_FILE;
+use hearth_node::roles;
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::types::{ImageFormat, NodeState, Vm};
 use plasmavmc_client::{ImageUpload, PlasmaClient};
@@ -18,20 +16,11 @@ use super::join;
 use super::layout::Layout;
 use super::missing_data;
 use super::sign_in::{self, PROJECT, credentials_file};
-use super::status::{Prober, ProcessStatus};
-use crate::cli::{ClusterOptions, TOKEN_VARIABLE};
+use super::supervisor::{self, POLL, READY_LIMIT};
+use crate::cli::ClusterOptions;
 use crate::context::Context;
 use crate::failure::fail;
 use crate::output::{Progress, note, print, table};
-use crate::processes::Known;
-
-/// How long all services may take to become ready.
-const READY_LIMIT: Duration = Duration::from_secs(180);
-/// A machine that joins waits so long for its store of the database, when everything else is ready.
-const DATABASE_LIMIT: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(200);
-/// Lines of a log that are shown when its process does not come up.
-const LOG_LINES: usize = 12;
 
 pub(crate) struct Options {
     pub(crate) cluster: ClusterOptions,
@@ -42,7 +31,7 @@ pub(crate) struct Options {
 
 pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Result<()> {
     let begin = Instant::now();
-    super::restore::check_finished(data)?;
+    check_restore_finished(data)?;
     missing_data::check_data_directory(data, &options.accept_data_loss, context)?;
     if let Some(address) = options.cluster.address {
         // A first address renames the member, and a missing directory could not follow.
@@ -70,9 +59,9 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     } else {
         None
     };
-    start_supervisor(&layout)?;
+    supervisor::start(&layout)?;
     super::address::announce(&layout).await?;
-    wait_ready(&layout).await?;
+    supervisor::wait_ready(&layout).await?;
     layout.record_stores()?;
     super::database::wait_ready(&layout).await?;
     note(format!(
@@ -99,134 +88,16 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     summary(&layout, vm.as_ref())
 }
 
-/// Starts the supervisor in its own session, or makes the running one reload its list of processes.
-pub(crate) fn start_supervisor(layout: &Layout) -> Result<()> {
-    if let Some(running) = Known::from_file(&layout.pid_file("supervisor")) {
-        if supervisor_follows_spec(&layout.data) {
-            let request = layout.data.join(RELOAD_FILE);
-            std::fs::write(&request, "").context("cannot ask the supervisor to reload")?;
-            // Wakes a supervisor of any release; SIGHUP would end an earlier one.
-            running.signal(nix::sys::signal::Signal::SIGCHLD);
-            // It removes the file when it begins; one that is still starting does so later.
-            let begin = Instant::now();
-            while request.exists() && begin.elapsed() < Duration::from_secs(1) {
-                std::thread::sleep(Duration::from_millis(20));
-            }
-            return Ok(());
-        }
-        // That of release 0.1.0 cannot reload. Its processes keep running, and the next one adopts them.
-        running.signal(nix::sys::signal::Signal::SIGKILL);
-        let begin = Instant::now();
-        while running.is_alive() && begin.elapsed() < Duration::from_secs(5) {
-            std::thread::sleep(Duration::from_millis(20));
-        }
-    }
-    let adopted = layout
-        .processes()
-        .iter()
-        .any(|p| Known::from_file(&layout.pid_file(&p.name)).is_some());
-    // Processes that outlived their supervisor hold their ports rightly; the supervisor takes them over.
-    if !adopted {
-        init::ports_are_free(layout)?;
-    }
-    let program = hearthd()?;
-    let log = File::options()
-        .create(true)
-        .append(true)
-        .open(layout.log("supervisor"))?;
-    Command::new(&program)
-        .args(["supervise", "--detach", "--data-dir"])
-        .arg(&layout.data)
-        // What a token was passed in is not for the servers.
-        .env_remove(TOKEN_VARIABLE)
-        .stdin(Stdio::null())
-        .stdout(log.try_clone()?)
-        .stderr(log)
-        .current_dir("/")
-        .spawn()
-        .with_context(|| format!("cannot start `{}`", program.display()))?;
-    Ok(())
-}
-
-/// The server program beside this one.
-pub(crate) fn hearthd() -> Result<PathBuf> {
-    let own = std::env::current_exe().context("cannot find the path of this executable")?;
-    let program = own.with_file_name("hearthd");
-    if program.exists() {
-        return Ok(program);
+/// Refuses to start a node whose restore has not filled its databases.
+fn check_restore_finished(data: &Path) -> Result<()> {
+    if !data.join(RESTORING_FILE).exists() {
+        return Ok(());
     }
     Err(fail(
         ErrorKind::FailedPrecondition,
-        format!("the server binary `{}` does not exist", program.display()),
-        "`./hearth up` builds both binaries; with `cargo install`, install the package `hearthd` too",
+        format!("a restore into `{}` was interrupted", data.display()),
+        "run the same `hearth cluster restore` command again",
     ))
-}
-
-pub(crate) async fn wait_ready(layout: &Layout) -> Result<()> {
-    wait_for(layout, &layout.processes()).await
-}
-
-/// Waits until these processes are ready.
-pub(crate) async fn wait_for(layout: &Layout, processes: &[Process]) -> Result<()> {
-    let prober = Prober::new(layout)?;
-    let begin = Instant::now();
-    let mut progress = Progress::new();
-    let mut reported = vec![];
-    loop {
-        let round = Instant::now();
-        let all = prober.processes(layout, processes).await;
-        for part in all.iter().filter(|p| p.ready) {
-            if !reported.contains(&part.name) {
-                progress.done(format!("  {:<15} ready", part.name));
-                reported.push(part.name.clone());
-            }
-        }
-        let waiting: Vec<&ProcessStatus> = all.iter().filter(|p| !p.ready).collect();
-        if waiting.is_empty() {
-            return Ok(());
-        }
-        // In a cluster that an earlier version began, the first machine has to be set up for other machines' stores.
-        let is_rest_ready = waiting.iter().all(|part| part.name == "flaredb-1");
-        if layout.spec.joined && is_rest_ready && begin.elapsed() > DATABASE_LIMIT {
-            drop(progress);
-            note("FlareDB has not accepted this node's store yet; check `hearth db status`");
-            return Ok(());
-        }
-        let supervised = Known::from_file(&layout.pid_file("supervisor")).is_some();
-        if begin.elapsed() > READY_LIMIT || (!supervised && begin.elapsed() > Duration::from_secs(5)) {
-            drop(progress);
-            return Err(not_ready(layout, &waiting, supervised));
-        }
-        let names: Vec<&str> = waiting.iter().map(|p| p.name.as_str()).collect();
-        progress.show(format!("waiting for {}", names.join(", ")));
-        // On a slow machine, asking must not take the time that the services need.
-        tokio::time::sleep((4 * round.elapsed()).clamp(POLL, 25 * POLL)).await;
-    }
-}
-
-fn not_ready(layout: &Layout, waiting: &[&ProcessStatus], supervised: bool) -> anyhow::Error {
-    let mut logs: Vec<String> = waiting.iter().take(3).map(|p| p.name.clone()).collect();
-    if !supervised {
-        logs.insert(0, "supervisor".to_owned());
-    }
-    for name in &logs {
-        let path = layout.log(name);
-        let text = std::fs::read_to_string(&path).unwrap_or_default();
-        let lines: Vec<&str> = text.lines().collect();
-        note(format!("--- last lines of {}", path.display()));
-        for line in lines.iter().skip(lines.len().saturating_sub(LOG_LINES)) {
-            note(format!("  | {line}"));
-        }
-    }
-    let why: Vec<String> = waiting
-        .iter()
-        .map(|p| format!("{} ({})", p.name, p.detail))
-        .collect();
-    fail(
-        ErrorKind::Unavailable,
-        format!("some services did not become ready: {}", why.join(", ")),
-        "see the logs above; `hearth doctor` checks for common causes; `hearth up` retries",
-    )
 }
 
 /// VMs can be placed once every node has reported itself.

@@ -70,7 +70,7 @@ async fn replace_missing_stores(layout: &Layout, pd: &Pd, named: &[String]) -> R
     for process in &waiting {
         layout.accept_loss(process)?;
     }
-    crate::cluster::up::wait_for(layout, &waiting).await?;
+    crate::cluster::supervisor::wait_for(layout, &waiting).await?;
     // Until its first heartbeat, a new store would count as lost too.
     let is_unheard =
         |store: &StoreStatus| store.silent_s.is_none() && before.iter().all(|old| old.store != store.store);

@@ -8,6 +8,7 @@ mod bmc;
 mod bridge;
 mod cdrom;
 mod chainfire;
+mod cluster_restore;
 mod console;
 mod databases;
 mod db;
@@ -118,7 +119,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         }
         Command::Cluster(Cluster::Backup(command)) => backup::cluster::run(&env, command).await,
         Command::Cluster(Cluster::Restore(options)) => {
-            Box::pin(crate::cluster::restore::run(&data, *options, &env)).await
+            Box::pin(cluster_restore::run(&data, *options, &env)).await
         }
         Command::Cluster(Cluster::RestoreStatus) => {
             backup::cluster::show_restore(env.out, &env.plasmavmc().await?.cluster_restore().await?)

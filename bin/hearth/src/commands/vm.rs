@@ -18,12 +18,8 @@ use super::{Env, console, guest_data, op, tunnels, vm_backup};
 use crate::cli::{BootWait, Vm as Command, VmCreate as CreateArgs, Wait, WaitFor, vm_settings};
 use crate::failure::fail;
 use crate::output::{Format, Progress, Row, bytes, note};
+use crate::vm_wait::{POLL, wait_settled};
 
-/// Longest wait where the user gives none.
-pub(crate) const WAIT_LIMIT: Duration = Duration::from_secs(300);
-const LOOK: Duration = Duration::from_millis(250);
-/// A failure that lasts so long is reported; the node goes on trying.
-const FAILED_FOR: Duration = Duration::from_secs(10);
 /// Most VMs that a listing shows.
 const LIST_LIMIT: usize = 100_000;
 
@@ -393,54 +389,6 @@ async fn wait_for_operation(client: &PlasmaClient, vm: VmDetails, wait: &Wait) -
     Ok(vm)
 }
 
-/// Until the VM is as it is wanted. Losing the connection meanwhile loses nothing.
-pub(crate) async fn wait_settled(
-    client: &PlasmaClient,
-    project: &Name,
-    name: &Name,
-    limit: Duration,
-    progress: &mut Progress,
-) -> Result<Vm> {
-    let begin = Instant::now();
-    let mut failed_since = None;
-    let mut last = VmState::Scheduled;
-    while begin.elapsed() < limit {
-        match client.get_vm(project, name).await {
-            Ok(vm) if vm.is_settled() => return Ok(vm),
-            Ok(vm) => {
-                let why = vm.state_reason.clone().unwrap_or_default();
-                progress.show(format!(
-                    "{name}: {}{}{why}",
-                    vm.state,
-                    if why.is_empty() { "" } else { ", " }
-                ));
-                last = vm.state;
-                if vm.state != VmState::Failed {
-                    failed_since = None;
-                } else if failed_since.get_or_insert_with(Instant::now).elapsed() > FAILED_FOR {
-                    return Err(fail(
-                        ErrorKind::FailedPrecondition,
-                        format!("the VM `{name}` did not reach the requested state: {why}"),
-                        format!(
-                            "its node keeps retrying; check with `hearth vm show {name}`, or cancel with `hearth vm delete {name}`"
-                        ),
-                    ));
-                }
-            }
-            Err(error) if error.kind() == Some(ErrorKind::Unavailable) => {
-                progress.show(format!("{name}: waiting for PlasmaVMC"));
-            }
-            Err(error) => return Err(error.into()),
-        }
-        tokio::time::sleep(LOOK).await;
-    }
-    Err(fail(
-        ErrorKind::DeadlineExceeded,
-        format!("the VM `{name}` was still {last} after {} s", limit.as_secs()),
-        format!("the request is still in progress; check with `hearth vm show {name}`, or raise --timeout"),
-    ))
-}
-
 async fn delete(client: &PlasmaClient, project: &Name, name: &Name, purge: bool, wait: &Wait) -> Result<()> {
     let vm = if purge {
         client.purge_vm(project, name).await?
@@ -475,7 +423,7 @@ async fn delete(client: &PlasmaClient, project: &Name, name: &Name, purge: bool,
             }
             Err(error) => return Err(error.into()),
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL).await;
     }
     Err(fail(
         ErrorKind::DeadlineExceeded,

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Access, members};
 use crate::cli::chainfire::{Recover, Restore};
-use crate::cluster::up::hearthd;
+use crate::cluster::supervisor::hearthd;
 use crate::failure::fail;
 use crate::output::{Output, Progress, Row, note};
 

@@ -10,7 +10,7 @@ use hearth_node::roles::{ROLES, StoreAccess};
 use hearth_service::tls::Identity;
 
 use crate::cluster::layout::Layout;
-use crate::cluster::{services, up};
+use crate::cluster::{services, supervisor};
 
 /// The leases of processes last seconds. Longer ones expire records, which stay.
 const MAX_PROCESS_LEASE_S: i64 = 120;
@@ -21,8 +21,8 @@ pub(super) async fn revoke(layout: &Layout) -> Result<()> {
     if !marker.exists() {
         return Ok(());
     }
-    up::start_supervisor(layout)?;
-    up::wait_for(layout, &layout.processes_of("chainfire")).await?;
+    supervisor::start(layout)?;
+    supervisor::wait_for(layout, &layout.processes_of("chainfire")).await?;
     let identity = Identity::load(&layout.tls(&layout.operator()))?;
     let client = Client::connect(&ClientConfig::new(layout.chainfire_endpoints()), Some(identity))?;
     let mut leases = BTreeSet::new();

@@ -16,7 +16,7 @@ use plasmavmc_client::backups::cluster::format::database_file;
 
 use super::source::{Source, failed};
 use crate::cluster::layout::Layout;
-use crate::cluster::{database, up};
+use crate::cluster::{database, supervisor};
 use crate::failure::fail;
 use crate::output::Progress;
 
@@ -27,8 +27,8 @@ const POLL: Duration = Duration::from_millis(500);
 pub(super) async fn restore(layout: &Layout, source: &Source) -> Result<Vec<String>> {
     let mut processes = layout.processes();
     processes.retain(|process| RESTORE_ROLES.contains(&process.role.name));
-    up::start_supervisor(layout)?;
-    up::wait_for(layout, &processes).await?;
+    supervisor::start(layout)?;
+    supervisor::wait_for(layout, &processes).await?;
     let pd = database::patient_placement_driver(layout)?;
     let (begin, mut progress) = (Instant::now(), Progress::new());
     while let Err(error) = replace_stores(&pd, layout.processes_of("flaredb-server").len()).await {

@@ -19,7 +19,7 @@ use super::source::{Source, failed};
 use super::{Choices, Options, overrides};
 use crate::cli::cluster_backup::SharedVolumes;
 use crate::cluster::layout::Layout;
-use crate::cluster::{guest_network, init, up};
+use crate::cluster::{guest_network, init, supervisor};
 use crate::failure::fail;
 
 /// Where the specs of all control-plane nodes are left for the operator.
@@ -155,7 +155,7 @@ pub(super) async fn create(data: &Path, options: &Options, source: &Source) -> R
         revoke_credentials: options.revoke_credentials,
         not_restored,
     };
-    init::ports_are_free(&layout)?;
+    supervisor::ports_are_free(&layout)?;
     if !options.drill {
         guest_network::check(&layout.spec)?;
     }
@@ -236,7 +236,7 @@ pub(super) async fn restore_chainfire(layout: &Layout, source: &Source, token: &
     if !file.exists() {
         download_chainfire(layout, source).await?;
     }
-    let mut command = tokio::process::Command::new(up::hearthd()?);
+    let mut command = tokio::process::Command::new(supervisor::hearthd()?);
     command
         .args(["chainfire-tool", "restore", "--token", token])
         .arg(&file);

@@ -32,12 +32,12 @@ use plasmavmc_client::backups::cluster::format::{HANDOVER_FILE, Handover, VERSIO
 use serde::{Deserialize, Serialize};
 
 use self::source::Source;
-use super::layout::Layout;
-use super::{database, first_vm, services, sign_in, tiny_image, up};
+use super::Env;
+use super::backup::cluster::show_restore;
+use super::backup::target;
 use crate::cli::cluster_backup::ClusterRestore as Options;
-use crate::commands::Env;
-use crate::commands::backup::cluster::show_restore;
-use crate::commands::backup::target;
+use crate::cluster::layout::Layout;
+use crate::cluster::{database, first_vm, services, sign_in, supervisor, tiny_image};
 use crate::failure::fail;
 use crate::output::{Progress, note};
 
@@ -65,18 +65,6 @@ impl Choices {
         let bytes = fs::read(data.join(RESTORING_FILE)).or_else(|_| fs::read(data.join(RESTORED_FILE)));
         serde_json::from_slice(&bytes.ok()?).ok()
     }
-}
-
-/// Refuses to start a node whose restore has not filled its databases.
-pub(crate) fn check_finished(data: &Path) -> Result<()> {
-    if !data.join(RESTORING_FILE).exists() {
-        return Ok(());
-    }
-    Err(fail(
-        ErrorKind::FailedPrecondition,
-        format!("a restore into `{}` was interrupted", data.display()),
-        "run the same `hearth cluster restore` command again",
-    ))
 }
 
 pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> {
@@ -210,8 +198,8 @@ async fn start(layout: &Layout, options: &Options, env: &Env) -> Result<()> {
     if layout.spec.runs("agent") {
         tiny_image::provide(layout, options.tiny_image.as_deref())?;
     }
-    up::start_supervisor(layout)?;
-    up::wait_ready(layout).await?;
+    supervisor::start(layout)?;
+    supervisor::wait_ready(layout).await?;
     database::wait_ready(layout).await?;
     env.context.save(&sign_in::settings(layout, None))?;
     sign_in::run(layout, &env.context).await.map(drop)
