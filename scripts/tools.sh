@@ -104,8 +104,15 @@ install_tools() {
       rm -rf "$prefix"
       install_tool "$name" "$version" "$prefix" || echo "warning: $name could not be installed; install it yourself, or install micromamba" >&2
     fi
-    # Gitea's environment has its own git, perl and curl, which must not replace the machine's.
-    if [ "$name" = gitea ]; then PATH=$PATH:$prefix/bin; else PATH=$prefix/bin:$PATH; fi
+    case "$name" in
+    gitea | ruff)
+      # Their environments have their own git, curl and python3, which must not replace the machine's.
+      mkdir -p "$prefix/only"
+      [ -L "$prefix/only/$name" ] || ln -s "../bin/$name" "$prefix/only/"
+      PATH=$prefix/only:$PATH
+      ;;
+    *) PATH=$prefix/bin:$PATH ;;
+    esac
   done
   if [ "${1:-}" != full ] && command -v go >/dev/null; then
     # Unoptimised Go packages compile a quarter faster.

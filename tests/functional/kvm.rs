@@ -4,7 +4,7 @@ mod node;
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{tiny_image, wait};
 
@@ -98,6 +98,15 @@ fn boots(control: &Machine) -> Result<()> {
     control
         .hearth("vm create web --image tiny --memory 256MiB --max-memory 1GiB --wait-for running")
         .ok()?;
+    wait::until_ok("the guest's boot", LIMIT_S, || {
+        let output = control
+            .hearth("vm exec web -- sh -c")
+            .arg("ip route | grep default")
+            .ok();
+        output
+            .map(drop)
+            .inspect_err(|_| std::thread::sleep(POLL_INTERVAL))
+    })?;
     guest_prints(control, "hostname", "web")?;
     let vm = control.hearth("-o json vm show web").ok()?.json()?;
     let address = vm["address"].as_str().context("no address")?;
@@ -137,6 +146,7 @@ fn grows(control: &Machine, node: &mut Node) -> Result<()> {
     control
         .hearth("vm nic add web --network back --address 10.20.0.6 --wait")
         .ok()?;
+    guest_prints(control, "ls /sys/class/net", "eth1")?;
     guest_prints(
         control,
         "ip link set eth1 up; udhcpc -i eth1 -nq -s /bin/true 2>&1",
@@ -166,11 +176,12 @@ fn in_qemu_process(node: &mut Node, script: &str) -> Result<String> {
     ))
 }
 
+/// Waits for the output, because the guest notices hotplug later. A failing command is not repeated.
 fn guest_prints(control: &Machine, script: &str, expected: &str) -> Result<()> {
-    wait::until_ok(&format!("`{script}` in the guest"), LIMIT_S, || {
-        let output = control.hearth("vm exec web -- sh -ec").arg(script).ok();
-        let output = output.inspect_err(|_| std::thread::sleep(POLL_INTERVAL))?;
-        ensure!(output.stdout.contains(expected), "no `{expected}`: {output}");
-        Ok(())
-    })
+    wait::until(&format!("`{script}` in the guest"), LIMIT_S, || {
+        match control.hearth("vm exec web -- sh -ec").arg(script).ok() {
+            Ok(output) if !output.stdout.contains(expected) => bail!("no `{expected}`: {output}"),
+            result => Ok(Some(result.map(drop))),
+        }
+    })?
 }

@@ -29,14 +29,17 @@ async fn a_raw_and_a_transactional_tour() {
         .unwrap();
     if !pip.status.success() {
         let errors = String::from_utf8_lossy(&pip.stderr);
-        let is_newer = Command::new("python3")
+        // The system's, so that another Python on PATH cannot cause a skip.
+        let is_newer = Command::new("/usr/bin/python3")
             .args(["-c", "import sys; sys.exit(sys.version_info < (3, 12))"])
             .status();
         assert!(
             is_newer.unwrap().success() && errors.contains("No matching distribution"),
             "{errors}"
         );
-        test_env::unsupported("PyPI's tikv-client has no wheel for this Python");
+        test_env::unsupported(
+            "PyPI's tikv-client has no wheel for the Python of a system newer than Debian 12",
+        );
         return;
     }
     let mut cluster = Cluster::start(&Options::default());
