@@ -51,7 +51,7 @@ impl Selection {
     fn add(&mut self, file: &str, root: &Path) -> Option<()> {
         let is_rust = file.ends_with(".rs");
         match file.split('/').collect::<Vec<_>>()[..] {
-            [.., "Cargo.toml"] => return None,
+            [.., "Cargo.toml"] | ["crates", _, _, "generated", ..] => return None,
             ["crates", service, package, directory, ..] => {
                 let (_, simulations, scenarios) = SERVICES.iter().find(|(name, ..)| *name == service)?;
                 if directory == "tests" {
@@ -159,6 +159,7 @@ mod tests {
             "crates/base/raft-host/src/lib.rs",
             "crates/aegis/iam-server/Cargo.toml",
             "crates/aegis/deleted/src/lib.rs",
+            "crates/aegis/iam-client/generated/hearth.aegis.v1.rs",
             "proto/etcd/rpc.proto",
             "new/notes.md",
         ] {

@@ -79,6 +79,7 @@ const TABLE: &[(&str, Layer, &str)] = &[
     ("hearthd", Layer::Top, ""),
     ("hearth-tests", Layer::Top, ""),
     ("hearth-ci", Layer::Top, ""),
+    ("proto-codegen", Layer::Top, ""),
     ("xtask", Layer::Top, ""),
 ];
 

@@ -79,7 +79,7 @@ fn metadata(root: &Path) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// All `.rs` files below `folder`, sorted; build output is left out.
+/// All `.rs` files below `folder`, sorted; build output and generated code are left out.
 fn rust_files(folder: &Path) -> Result<Vec<PathBuf>> {
     let mut found = vec![];
     let mut open = vec![folder.to_path_buf()];
@@ -92,7 +92,7 @@ fn rust_files(folder: &Path) -> Result<Vec<PathBuf>> {
                 .to_string_lossy()
                 .into_owned();
             if path.is_dir() {
-                if name != "target" && !name.starts_with('.') {
+                if name != "target" && name != "generated" && !name.starts_with('.') {
                     open.push(path);
                 }
             } else if name.ends_with(".rs") {

@@ -23,7 +23,7 @@
     reason = "generated code"
 )]
 pub mod grpc {
-    tonic::include_proto!("hearth.aegis.v1");
+    include!("../generated/hearth.aegis.v1.rs");
 }
 
 mod actor;

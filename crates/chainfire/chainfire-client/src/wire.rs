@@ -12,29 +12,29 @@
 )]
 
 /// All messages and services, as an encoded `FileDescriptorSet`.
-pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/etcd.bin"));
+pub const DESCRIPTORS: &[u8] = include_bytes!("../generated/etcd.bin");
 
 /// `mvccpb`: stored pairs and events.
 pub mod mvccpb {
-    tonic::include_proto!("mvccpb");
+    include!("../generated/mvccpb.rs");
 }
 
 /// `etcdserverpb`: requests, responses, services.
 pub mod etcdserverpb {
-    tonic::include_proto!("etcdserverpb");
+    include!("../generated/etcdserverpb.rs");
 }
 
 /// `authpb`: users, roles, permissions.
 pub mod authpb {
-    tonic::include_proto!("authpb");
+    include!("../generated/authpb.rs");
 }
 
 /// `v3electionpb`: leader election as a service.
 pub mod v3electionpb {
-    tonic::include_proto!("v3electionpb");
+    include!("../generated/v3electionpb.rs");
 }
 
 /// `v3lockpb`: locks as a service.
 pub mod v3lockpb {
-    tonic::include_proto!("v3lockpb");
+    include!("../generated/v3lockpb.rs");
 }

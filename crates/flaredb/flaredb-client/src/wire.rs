@@ -13,40 +13,40 @@
 
 /// Stores, regions, peers.
 pub mod metapb {
-    tonic::include_proto!("metapb");
+    include!("../generated/metapb.rs");
 }
 
 /// Errors of regions.
 pub mod errorpb {
-    tonic::include_proto!("errorpb");
+    include!("../generated/errorpb.rs");
 }
 
 /// Deadlock detection.
 pub mod deadlock {
-    tonic::include_proto!("deadlock");
+    include!("../generated/deadlock.rs");
 }
 
 /// Requests and responses of stores.
 pub mod kvrpcpb {
-    tonic::include_proto!("kvrpcpb");
+    include!("../generated/kvrpcpb.rs");
 }
 
 /// The stores' service.
 pub mod tikvpb {
-    tonic::include_proto!("tikvpb");
+    include!("../generated/tikvpb.rs");
 }
 
 /// The placement driver's service.
 pub mod pdpb {
-    tonic::include_proto!("pdpb");
+    include!("../generated/pdpb.rs");
 }
 
 /// Keyspaces.
 pub mod keyspacepb {
-    tonic::include_proto!("keyspacepb");
+    include!("../generated/keyspacepb.rs");
 }
 
 /// Between stores and placement drivers.
 pub mod own {
-    tonic::include_proto!("hearth.flaredb.v1");
+    include!("../generated/hearth.flaredb.v1.rs");
 }

@@ -21,7 +21,7 @@
     reason = "generated code"
 )]
 pub mod agent {
-    tonic::include_proto!("hearth.agent.v1");
+    include!("../generated/hearth.agent.v1.rs");
 }
 
 pub mod backups;

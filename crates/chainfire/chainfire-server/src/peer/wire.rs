@@ -10,7 +10,7 @@
     reason = "generated from proto/chainfire, which carries the documentation"
 )]
 
-tonic::include_proto!("chainfire.peer.v1");
+include!("../../generated/chainfire.peer.v1.rs");
 
 /// The identity of members.
 pub(crate) const MEMBER_IDENTITY: &str = "service/chainfire";

@@ -1,0 +1,56 @@
+//! Compiles `proto/` with protox, so that nobody needs `protoc`. A crate's code goes to `OUT_DIR/SERVICE/CRATE`.
+
+use std::error::Error;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use protox::prost::Message;
+
+const PROTO: &str = "../../../proto";
+
+/// Each crate below `crates/`, its directories below `proto/`, and whether its `bytes` fields are `Bytes`.
+const CRATES: [(&str, &[&str], bool); 5] = [
+    ("aegis/iam-client", &["hearth/aegis/v1"], false),
+    ("chainfire/chainfire-client", &["etcd"], true),
+    ("chainfire/chainfire-server", &["chainfire"], true),
+    ("flaredb/flaredb-client", &["kvproto", "flaredb"], true),
+    ("plasmavmc/plasmavmc-client", &["hearth/agent/v1"], false),
+];
+
+fn main() -> Result<(), Box<dyn Error>> {
+    println!("cargo::rerun-if-changed={PROTO}");
+    let root = PathBuf::from(std::env::var_os("OUT_DIR").ok_or("OUT_DIR is not set")?);
+    // Files of an earlier run would count as current.
+    fs::remove_dir_all(&root)?;
+    for (package, directories, uses_bytes) in CRATES {
+        let (mut files, mut includes) = (vec![], vec![]);
+        for directory in directories {
+            let path = Path::new(PROTO).join(directory);
+            for entry in fs::read_dir(&path)? {
+                files.push(entry?.path());
+            }
+            // These import each other by their full paths.
+            includes.push(if directory.starts_with("hearth/") {
+                PROTO.into()
+            } else {
+                path
+            });
+        }
+        files.retain(|file| file.extension().is_some_and(|extension| extension == "proto"));
+        files.sort();
+        let mut descriptors = protox::compile(files, includes)?;
+        let out = root.join(package);
+        fs::create_dir_all(&out)?;
+        let builder = tonic_prost_build::configure().out_dir(&out);
+        let builder = if uses_bytes { builder.bytes(".") } else { builder };
+        builder.compile_fds(descriptors.clone())?;
+        if directories == ["etcd"] {
+            // Chainfire's JSON gateway maps messages by their descriptors.
+            for file in &mut descriptors.file {
+                file.source_code_info = None;
+            }
+            fs::write(out.join("etcd.bin"), descriptors.encode_to_vec())?;
+        }
+    }
+    Ok(())
+}
