@@ -61,7 +61,7 @@ impl FromRef<Aegis> for Authorizer {
 impl<T: serde::Serialize> IntoResponse for Revised<T> {
     fn into_response(self) -> Response {
         let revision = [(iam_client::wire::REVISION_HEADER, self.revision.to_string())];
-        (revision, axum::Json(self.value)).into_response()
+        (revision, hearth_api::Json(self.value)).into_response()
     }
 }
 
