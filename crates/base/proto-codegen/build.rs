@@ -12,7 +12,7 @@ const PROTO: &str = "../../../proto";
 const CRATES: [(&str, &[&str], bool); 5] = [
     ("aegis/iam-client", &["hearth/aegis/v1"], false),
     ("chainfire/chainfire-client", &["etcd"], true),
-    ("chainfire/chainfire-server", &["chainfire"], true),
+    ("chainfire/chainfire-member", &["chainfire"], true),
     ("flaredb/flaredb-client", &["kvproto", "flaredb"], true),
     ("plasmavmc/plasmavmc-client", &["hearth/agent/v1"], false),
 ];

@@ -9,13 +9,12 @@ use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::guest::GuestInfo;
 use plasmavmc_client::settings::{VmConfig, VmDetails};
 use plasmavmc_client::types::{
-    Explanation, NodeExplanation, Vm, VmCreate, VmMigrate, VmRescue, VmSecurityGroups, VmState, VmStop,
-    VmUsage,
+    Explanation, NodeExplanation, Vm, VmCreate, VmMigrate, VmRescue, VmSecurityGroups, VmStop, VmUsage,
 };
 use plasmavmc_client::update::VmReboot;
 
 use super::{Env, console, guest_data, op, tunnels, vm_backup};
-use crate::cli::{BootWait, Vm as Command, VmCreate as CreateArgs, Wait, WaitFor, vm_settings};
+use crate::cli::{BootWait, Wait, WaitFor, vm_settings};
 use crate::failure::fail;
 use crate::output::{Format, Progress, Row, bytes, note};
 use crate::vm_wait::{POLL, wait_settled};

@@ -15,13 +15,15 @@ use hearth_service::pki::{Authority, write_private};
 use hearth_service::server::{BindError, Listener, ServeOptions, serve};
 use hearth_service::tasks::{Kind, RoleFuture, Tasks, chain};
 use hearth_service::tls::{ClientAuth, Identity, TlsError};
+use iam_app::{
+    app::{Aegis, Secrets, Settings, SetupError, Witness},
+    store::{ChainfireStore, Store, StoreError},
+};
 use iam_authn::token::MAX_LIFETIME_S;
 use iam_client::{Authorizer, AuthorizerConfig, StartError, certs};
 
 use crate::Config;
 use crate::api;
-use crate::app::{Aegis, Secrets, Settings, SetupError, Witness};
-use crate::store::{ChainfireStore, Store, StoreError};
 
 /// Where the frame keeps idempotency records and locks.
 const REQUESTS: &str = "/aegis/v1/requests/";

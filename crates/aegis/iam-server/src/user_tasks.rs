@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use hearth_service::tasks::{Kind, Tasks, chain};
-
-use crate::app::Aegis;
+use iam_app::app::Aegis;
 
 /// How often directories are checked for being due.
 const DIRECTORY_PERIOD: Duration = Duration::from_secs(30);

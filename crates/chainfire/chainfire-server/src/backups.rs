@@ -10,14 +10,14 @@ use std::{
     time::Duration,
 };
 
+use chainfire_member::{
+    node::{GROUP, Node},
+    state::error::StorageError,
+};
 use hearth_service::volatile::Volatility;
 use tokio::time::sleep;
 
-use crate::{
-    node::{GROUP, Node},
-    offline::{BackupError, BackupInfo, Maker, WriteEnd, check_backup, take_picture},
-    state::error::StorageError,
-};
+use crate::offline::{BackupError, BackupInfo, Maker, WriteEnd, check_backup, take_picture};
 
 /// End of a backup's name.
 const EXTENSION: &str = "chainfire";

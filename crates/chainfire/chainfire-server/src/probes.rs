@@ -11,13 +11,12 @@ use axum::{
     routing::get,
 };
 use chainfire_core::{AlarmKind, KeyRange, OpError, Range};
-use http::{StatusCode, header};
-use tokio::time::timeout;
-
-use crate::{
+use chainfire_member::{
     node::{GROUP, Node},
     version::{CLUSTER_VERSION, ETCD_VERSION},
 };
+use http::{StatusCode, header};
+use tokio::time::timeout;
 
 /// How long a read may take before the member counts as unhealthy (etcd's request time-out).
 const READ: Duration = Duration::from_secs(7);

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use chainfire_server::simulation::Member;
+use chainfire_member::simulation::Member;
 use raft_host::{Committed, MachineError, Payload, SnapshotSink, SnapshotSource, StateMachine};
 use testkit::sim::SharedJournal;
 

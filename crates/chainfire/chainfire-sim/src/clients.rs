@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use chainfire_client::wire::etcdserverpb as pb;
 use chainfire_core::OpError;
-use chainfire_server::simulation::{Answer, Command};
+use chainfire_member::simulation::{Answer, Command};
 use raft_host::{Input, ProposeError, Reply};
 use testkit::sim::{Fault, GROUP, MS, SimRng, World};
 

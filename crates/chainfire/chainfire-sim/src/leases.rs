@@ -1,6 +1,6 @@
 //! Leases: their owners, who keep them alive through any member, and the leader's task that lets them run out.
 
-use chainfire_server::simulation::{Command, LeaseStep};
+use chainfire_member::simulation::{Command, LeaseStep};
 use raft_host::{Input, LeaderInfo, Reply, Role};
 use testkit::sim::{GROUP, MS, SimRng, World};
 

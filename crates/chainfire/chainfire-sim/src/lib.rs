@@ -35,7 +35,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use chainfire_core::watch::Response;
-use chainfire_server::simulation::{Command, Member};
+use chainfire_member::simulation::{Command, Member};
 use kv_engine::Engine;
 use raft_host::{GroupConfig, LeaderInfo, Reply, Role};
 use testkit::sim::{self, Boot, Fault, MS, Options, Report, Service, SimRng, Summary, Totals, World};

@@ -12,7 +12,7 @@ use chainfire_client::wire::{
     mvccpb::{Event, KeyValue, event::EventType},
 };
 use chainfire_core::OpError;
-use chainfire_server::simulation::{Answer, Command};
+use chainfire_member::simulation::{Answer, Command};
 
 /// Shortest time to live that is granted, seconds.
 const MIN_TTL_S: i64 = 2;

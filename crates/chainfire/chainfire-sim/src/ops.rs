@@ -5,7 +5,7 @@ use chainfire_client::wire::etcdserverpb::{
     self as pb, compare::CompareResult, compare::CompareTarget, compare::TargetUnion,
     range_request::SortOrder, range_request::SortTarget, request_op::Request,
 };
-use chainfire_server::simulation::Command;
+use chainfire_member::simulation::Command;
 use testkit::sim::SimRng;
 
 /// Keys that everybody uses.
@@ -290,7 +290,7 @@ impl Ops {
             2 => self.txn(0, false),
             _ => self.txn(0, true),
         };
-        if chainfire_server::simulation::Member::is_read_only(&txn) {
+        if chainfire_member::simulation::Member::is_read_only(&txn) {
             Asked::Read(txn)
         } else {
             Asked::Write(Command::Txn(txn))

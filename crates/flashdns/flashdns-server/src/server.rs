@@ -5,22 +5,7 @@ use std::{io, net::SocketAddr, sync::Arc};
 use arc_swap::ArcSwap;
 use chainfire_client::Client;
 use flashdns_core::{Snapshot, dnssec::roll::Timing, rrl::Limits};
-use hearth_seal::{KeyFileError, Sealer};
-use hearth_service::{
-    SyncArc,
-    health::{self, Health},
-    server::{BindError, Listener, ServeOptions, serve},
-    tasks::{Kind, RoleFuture, TaskError, Tasks, chain},
-    tls::{ClientAuth, Identity, TlsError},
-};
-use iam_client::{Authorizer, AuthorizerConfig};
-use tokio::{
-    net::TcpListener,
-    sync::{Semaphore, mpsc, watch},
-};
-
-use crate::{
-    api::{self, App},
+use flashdns_nameserver::{
     clock::Clock,
     config::{Config, SettingsError, Zones},
     context::{ServerContext, UpdateJob},
@@ -41,8 +26,26 @@ use crate::{
         state_task::{Event, QUEUE, StateTask},
     },
     transfer::{notify, outbound::MAX_TRANSFERS, secondary, zone_notify},
-    updates,
+    update_queue,
     zones::ZoneError,
+};
+use hearth_seal::{KeyFileError, Sealer};
+use hearth_service::{
+    SyncArc,
+    health::{self, Health},
+    server::{BindError, Listener, ServeOptions, serve},
+    tasks::{Kind, RoleFuture, TaskError, Tasks, chain},
+    tls::{ClientAuth, Identity, TlsError},
+};
+use iam_client::{Authorizer, AuthorizerConfig};
+use tokio::{
+    net::TcpListener,
+    sync::{Semaphore, mpsc, watch},
+};
+
+use crate::{
+    api::{self, App},
+    updates,
 };
 
 /// UDP threads per address when the configuration leaves it to us.
@@ -192,7 +195,7 @@ impl Server {
         }
         let api = Listener::bind_with(config.flashdns.listen_api, config.service.address).await?;
         let published = Arc::new(ArcSwap::from_pointee(Snapshot::default()));
-        let (updates, jobs) = mpsc::channel(updates::QUEUE);
+        let (updates, jobs) = mpsc::channel(update_queue::QUEUE);
         let own = Secrets::own().map_err(StartError::Randomness)?;
         let cookies = Arc::new(ArcSwap::from_pointee(own));
         let forward = &config.flashdns.forward;

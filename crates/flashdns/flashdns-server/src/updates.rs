@@ -8,7 +8,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, SocketAddr, UdpSocket},
     sync::{
         Arc,
         atomic::{AtomicU16, Ordering::Relaxed},
@@ -20,119 +19,26 @@ use flashdns_core::{
     DnsName, RrSet, Rtype,
     catalog::combined,
     transfer,
-    tsig::Signer,
     update::{Update, is_update, rcode},
+};
+use flashdns_nameserver::{
+    context::{ReplyTo, ServerContext, UpdateJob},
+    model::Names,
+    store::{
+        key_scope::{KeyScope, UPDATE_KEYS},
+        keys::{CALL_DEADLINE, KnownKey},
+    },
+    update_limits::{KeyShare, KeyShares, Memory},
+    update_queue::count,
 };
 use hearth_service::SyncArc;
 use hearth_service::clock::now_s;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::{Kind, TaskError, Tasks};
 use iam_client::OpContext;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
-use crate::store::key_scope::{KeyScope, UPDATE_KEYS};
-use crate::{
-    api::{App, CREATE, DELETE, Editor, LIST, ZoneRef},
-    context::{ReplyTo, ServerContext, UpdateJob},
-    metrics::UpdateLabels,
-    model::Names,
-    store::keys::{CALL_DEADLINE, KnownKey},
-    tsig::{self, TsigCheck},
-    update_limits::{KeyShare, KeyShares, Memory},
-};
-
-/// Updates on their way from the listeners to their key's share.
-pub(crate) const QUEUE: usize = 1024;
-
-/// What became of a message at the listener.
-pub(crate) enum UpdateOutcome {
-    /// The reply is written.
-    Replied,
-    /// It is in the queue; the reply comes later.
-    Queued,
-    /// The queue is full: whoever sent it tries again.
-    Dropped,
-}
-
-/// What a listener does with an update that came as a datagram.
-pub(crate) fn datagram(
-    shared: &ServerContext,
-    message: &[u8],
-    socket: &Arc<UdpSocket>,
-    client: SocketAddr,
-    out: &mut Vec<u8>,
-) -> UpdateOutcome {
-    let Some((known, signer)) = admit(shared, message, out) else {
-        return UpdateOutcome::Replied;
-    };
-    let job = UpdateJob {
-        message: message.to_vec(),
-        client: client.ip(),
-        known,
-        signer,
-        reply_to: ReplyTo::Datagram(socket.clone(), client),
-    };
-    match shared.updates.try_send(job) {
-        Ok(()) => UpdateOutcome::Queued,
-        Err(_) => UpdateOutcome::Dropped,
-    }
-}
-
-/// Does an update that came on a stream; the reply is in `out`.
-pub(crate) async fn on_stream(shared: &ServerContext, message: &[u8], client: IpAddr, out: &mut Vec<u8>) {
-    let Some((known, signer)) = admit(shared, message, out) else {
-        return;
-    };
-    let (reply_to, reply) = oneshot::channel();
-    let job = UpdateJob {
-        message: message.to_vec(),
-        client,
-        known,
-        signer,
-        reply_to: ReplyTo::Stream(reply_to),
-    };
-    match (shared.updates.send(job).await, reply.await) {
-        (Ok(()), Ok(reply)) => *out = reply,
-        _ => transfer::refuse(message, rcode::SERVFAIL, out),
-    }
-}
-
-/// Who sends it, when it is signed well; else the reply is in `out`. Without a signature nothing is changed.
-fn admit(shared: &ServerContext, message: &[u8], out: &mut Vec<u8>) -> Option<(KnownKey, Signer)> {
-    match tsig::check(shared, message, out) {
-        TsigCheck::Good(known, signer) => Some((known, signer)),
-        TsigCheck::Refused => {
-            count(shared, rcode::NOTAUTH);
-            None
-        }
-        TsigCheck::Unsigned => {
-            count(shared, rcode::REFUSED);
-            transfer::refuse(message, rcode::REFUSED, out);
-            None
-        }
-    }
-}
-
-fn count(shared: &ServerContext, code: u16) {
-    let rcode = match code {
-        rcode::NOERROR => "NOERROR",
-        rcode::FORMERR => "FORMERR",
-        rcode::SERVFAIL => "SERVFAIL",
-        rcode::NXDOMAIN => "NXDOMAIN",
-        rcode::REFUSED => "REFUSED",
-        rcode::YXDOMAIN => "YXDOMAIN",
-        rcode::YXRRSET => "YXRRSET",
-        rcode::NXRRSET => "NXRRSET",
-        rcode::NOTAUTH => "NOTAUTH",
-        rcode::NOTZONE => "NOTZONE",
-        _ => "other",
-    };
-    shared
-        .metrics
-        .updates
-        .get_or_create(&UpdateLabels { rcode })
-        .inc();
-}
+use crate::api::{App, CREATE, DELETE, Editor, LIST, ZoneRef};
 
 /// Works on updates until the stop.
 pub(crate) async fn run(

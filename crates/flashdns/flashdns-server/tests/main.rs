@@ -13,6 +13,7 @@ mod guests;
 mod idle;
 mod members;
 mod powerdns;
+mod powerdns_ids;
 mod primaries;
 mod secondaries;
 mod secondary;

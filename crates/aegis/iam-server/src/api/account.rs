@@ -3,19 +3,22 @@
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use hearth_service::error::{ApiError, ErrorKind, http_status};
+use iam_app::{
+    app::{Aegis, Caller, openid::Browser},
+    http::{
+        pages::{PageForm, failure, notice, page, set_cookie},
+        return_to::ReturnTo,
+    },
+};
 use iam_client::wire::PasswordChange;
 use iam_client::wire::people::ProfileUpdate;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::account_page::{ACCOUNT, AccountPage, form_start};
-use super::extract::Caller;
 use super::link_pages::{check_repeated, password_was_set};
-use super::pages::{PageForm, failure, notice, page, set_cookie};
-use super::sign_in::{self, Then, browser};
+use super::sign_in::{self, browser};
 use super::{factor_pages, passkeys};
-use crate::app::Aegis;
-use crate::app::openid::Browser;
 
 /// A form of the account page. Each action reads only its own fields.
 #[derive(Deserialize, Serialize, ToSchema)]
@@ -101,7 +104,7 @@ async fn overview(
 pub(super) async fn show(aegis: Aegis, headers: HeaderMap) -> Response {
     match browser(&aegis, &headers).await {
         Ok(Some(browser)) => overview(&aegis, &browser, StatusCode::OK, "", "").await,
-        Ok(None) => sign_in::form(&aegis, StatusCode::OK, &Then::Account, None, "", ""),
+        Ok(None) => sign_in::form(&aegis, StatusCode::OK, &ReturnTo::Account, None, "", ""),
         Err(response) => *response,
     }
 }
@@ -124,7 +127,7 @@ pub(super) async fn change(
 ) -> Response {
     let browser = match browser(&aegis, &headers).await {
         Ok(Some(browser)) => browser,
-        Ok(None) => return sign_in::form(&aegis, StatusCode::UNAUTHORIZED, &Then::Account, None, "", ""),
+        Ok(None) => return sign_in::form(&aegis, StatusCode::UNAUTHORIZED, &ReturnTo::Account, None, "", ""),
         Err(response) => return *response,
     };
     let outcome = if browser.made_form(ACCOUNT, "", &given.token) {
@@ -249,7 +252,7 @@ async fn setup_step(
             Ok(factor_pages::setup(&new, "", &form_start(browser), ""))
         }
         "confirm" => match aegis.confirm_factor(browser, &given.code, caller).await {
-            Ok(codes) => Ok(factor_pages::recovery_codes(&codes, &Then::Account)),
+            Ok(codes) => Ok(factor_pages::recovery_codes(&codes, &ReturnTo::Account)),
             Err(error) => match aegis.pending_factor(browser, &given.key).await? {
                 Some(new) => Ok(factor_pages::setup(
                     &new,

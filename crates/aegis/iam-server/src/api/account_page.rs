@@ -1,12 +1,13 @@
 //! The HTML of the account page.
 
+use iam_app::{
+    app::{Account, Aegis, now_ms, openid::Browser},
+    http::pages::escape,
+};
 use iam_client::wire::{SignInKind, SignInView};
 
 use super::link_pages::NEW_PASSWORD;
-use super::pages::escape;
 use super::sign_in::sign_out_form;
-use crate::app::openid::Browser;
-use crate::app::{Account, Aegis, now_ms};
 
 /// The page that the CSRF token is made for.
 pub(super) const ACCOUNT: &str = "account";

@@ -4,15 +4,15 @@ use axum::Extension;
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
 use hearth_service::machines::PeerNames;
+use iam_app::app::{Aegis, Revised};
 use iam_client::OpContext;
 use iam_client::wire::{
-    BindingView, CheckAnswer, CheckRequest, IssueRequest, KeyRotation, NewBinding, NewDatabaseCertificate,
-    NewOrganisation, NewProject, OrganisationView, Page, ProjectView, RenewAnswer, RenewRequest, RoleView,
+    BindingView, IssueRequest, KeyRotation, NewBinding, NewDatabaseCertificate, NewOrganisation, NewProject,
+    OrganisationView, Page, ProjectView, RenewAnswer, RenewRequest, RoleView,
 };
 
 use super::extract::{ScopeFilter, Unfiltered, page_of};
 use super::{Created, Gone};
-use crate::app::{Aegis, Revised};
 
 /// List roles
 ///
@@ -193,20 +193,6 @@ pub(super) async fn delete_binding(
     Path(binding): Path<String>,
 ) -> Result<Gone, ApiError> {
     Ok(Gone(aegis.delete_binding(&context, &binding).await?))
-}
-
-/// Check permission
-///
-/// Decides whether a subject may perform an action on a scope, and names the deciding policies.
-#[utoipa::path(post, path = "/v1/check", tag = "rights",
-    request_body = CheckRequest,
-    responses((status = 200, description = "The decision", body = CheckAnswer)))]
-pub(super) async fn check(
-    aegis: Aegis,
-    context: OpContext,
-    Json(body): Json<CheckRequest>,
-) -> Result<Json<CheckAnswer>, ApiError> {
-    Ok(Json(aegis.check(&context, &body)?))
 }
 
 /// Rotate token signing key

@@ -2,12 +2,12 @@
 
 use hearth_api::{Json, ListQuery, Pagination, Path};
 use hearth_service::error::ApiError;
+use iam_app::app::{Aegis, Revised};
 use iam_client::OpContext;
 use iam_client::wire::{Application, ApplicationSpec, Page};
 
 use super::Gone;
 use super::extract::page_of;
-use crate::app::{Aegis, Revised};
 
 /// List applications
 ///

@@ -2,11 +2,10 @@
 
 use hearth_api::{Json, ListQuery, Query};
 use hearth_service::error::ApiError;
+use iam_app::app::Aegis;
 use iam_client::OpContext;
 use iam_client::wire::{AuditQuery, AuditRecords, AuditState, AuditView, Page, ServiceAuditEvent};
 use serde::Deserialize;
-
-use crate::app::Aegis;
 
 /// Records on one page unless asked otherwise.
 const PAGE: u32 = 100;

@@ -4,10 +4,9 @@ use axum::Extension;
 use hearth_api::Json;
 use hearth_service::error::ApiError;
 use hearth_service::machines::PeerNames;
+use iam_app::app::{Aegis, Revised};
 use iam_client::OpContext;
 use iam_client::wire::{Authorities, AuthorityChange, Standing, TrustBundle};
-
-use crate::app::{Aegis, Revised};
 
 /// Get CA rotation status
 ///

@@ -3,15 +3,17 @@
 use axum::response::{IntoResponse as _, Response};
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
+use iam_app::{
+    app::{Aegis, Revised},
+    http::oauth::no_store,
+};
 use iam_client::OpContext;
 use iam_client::wire::{
     ClientSecret, OAuthClient, OAuthClientCreate, OAuthClientCredentials, OAuthClientUpdate, Page, PublicKeys,
 };
 
 use super::extract::{Unfiltered, page_of};
-use super::oauth::no_store;
 use super::{Created, Gone};
-use crate::app::{Aegis, Revised};
 
 /// List OAuth clients
 ///

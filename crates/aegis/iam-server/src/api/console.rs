@@ -6,13 +6,17 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use hearth_api::Query;
 use hearth_service::error::{ApiError, ErrorKind};
+use iam_app::{
+    app::{Aegis, Caller},
+    http::{
+        oauth::no_store,
+        pages::{PageForm, cookie, set_cookie},
+        return_to::{CONSOLE, ReturnTo},
+    },
+};
 use serde::Deserialize;
 
-use super::extract::Caller;
-use super::oauth::no_store;
-use super::pages::{PageForm, cookie, set_cookie};
-use super::sign_in::{self, CONSOLE, Then};
-use crate::app::Aegis;
+use super::sign_in;
 
 /// The value of the session cookie. The cookie itself is not accepted: a script could send that, but cannot read it.
 const SESSION_HEADER: &str = "hearth-session";
@@ -32,7 +36,7 @@ struct SignInQuery {
 
 /// Also shown to a browser that is signed in, which needs a recent sign-in to create credentials.
 async fn sign_in_page(aegis: Aegis, Query(query): Query<SignInQuery>) -> Response {
-    let then = Then::parse(&query.then).unwrap_or_else(|| Then::Console(CONSOLE.to_owned()));
+    let then = ReturnTo::parse(&query.then).unwrap_or_else(|| ReturnTo::Console(CONSOLE.to_owned()));
     sign_in::form(&aegis, StatusCode::OK, &then, None, "", "")
 }
 

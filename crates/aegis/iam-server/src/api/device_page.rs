@@ -4,16 +4,19 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use hearth_api::Query;
 use hearth_service::error::{ApiError, ErrorKind, http_status};
+use iam_app::{
+    app::{Aegis, Caller, Decision, DeviceSummary, openid::Browser},
+    http::{
+        pages::{PageForm, escape, failure, notice, page},
+        return_to::ReturnTo,
+    },
+};
 use iam_authn::device::normalise;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::extract::Caller;
 use super::openid::scope_items;
-use super::pages::{PageForm, escape, failure, notice, page};
-use super::sign_in::{self, Then, browser};
-use crate::app::openid::Browser;
-use crate::app::{Aegis, Decision, DeviceSummary};
+use super::sign_in::{self, browser};
 
 /// The code, when the person followed the complete address.
 #[derive(Debug, Deserialize)]
@@ -100,7 +103,7 @@ pub(super) async fn show(
                 Err(error) => form(StatusCode::OK, &browser, code, &error.to_string()),
             },
         },
-        Ok(None) => sign_in::form(&aegis, StatusCode::OK, &Then::Device(code), None, "", ""),
+        Ok(None) => sign_in::form(&aegis, StatusCode::OK, &ReturnTo::Device(code), None, "", ""),
         Err(response) => *response,
     }
 }
@@ -125,7 +128,7 @@ pub(super) async fn decide(
     let browser = match browser(&aegis, &headers).await {
         Ok(Some(browser)) => browser,
         Ok(None) => {
-            let then = Then::Device(normalise(&given.user_code));
+            let then = ReturnTo::Device(normalise(&given.user_code));
             return sign_in::form(
                 &aegis,
                 StatusCode::UNAUTHORIZED,
@@ -153,7 +156,7 @@ pub(super) async fn decide(
         Ok(response) => response,
         Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => failure(error),
         Err(error) if error.kind == ErrorKind::Unauthenticated => {
-            let then = Then::Device(normalise(&code));
+            let then = ReturnTo::Device(normalise(&code));
             sign_in::form(
                 &aegis,
                 StatusCode::UNAUTHORIZED,

@@ -1,8 +1,7 @@
 //! The routes that follow a foreign protocol, and the parts of the OpenAPI document that the frame leaves to them.
 
+use iam_app::http::{authzen, oauth};
 use serde_json::{Map, Value, json};
-
-use super::{authzen, oauth};
 
 /// How a foreign protocol reports errors.
 #[derive(Clone, Copy)]

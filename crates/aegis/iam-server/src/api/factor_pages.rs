@@ -3,15 +3,18 @@
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use hearth_service::error::{ApiError, ErrorKind};
+use iam_app::{
+    app::{Aegis, Caller, NewFactor, openid::Browser},
+    http::{
+        pages::{PageForm, cookie, escape, failure, notice, page, set_cookie},
+        return_to::ReturnTo,
+    },
+};
 use qrcodegen::{QrCode, QrCodeEcc};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::extract::Caller;
-use super::pages::{PageForm, cookie, escape, failure, notice, page, set_cookie};
-use super::sign_in::{self, Then};
-use crate::app::openid::Browser;
-use crate::app::{Aegis, NewFactor};
+use super::sign_in;
 
 const ENROL: &str = "enrol";
 
@@ -50,7 +53,7 @@ pub(super) fn setup(new: &NewFactor, intro: &str, form: &str, problem: &str) -> 
     page(status, "Set up two-factor authentication", &body)
 }
 
-pub(super) fn recovery_codes(codes: &[String], then: &Then) -> Response {
+pub(super) fn recovery_codes(codes: &[String], then: &ReturnTo) -> Response {
     let items: String = codes
         .iter()
         .map(|code| format!("<li><code>{}</code></li>\n", escape(code)))
@@ -66,7 +69,7 @@ pub(super) fn recovery_codes(codes: &[String], then: &Then) -> Response {
     page(StatusCode::OK, "Two-factor authentication is on", &body)
 }
 
-fn enrolment(half: &Browser, new: &NewFactor, then: &Then, problem: &str) -> Response {
+fn enrolment(half: &Browser, new: &NewFactor, then: &ReturnTo, problem: &str) -> Response {
     let form = format!(
         "<form method=\"post\" action=\"/second-factor/enrol\">\n<input type=\"hidden\" name=\"token\" value=\"{}\">\n\
          <input type=\"hidden\" name=\"then\" value=\"{}\">\n",
@@ -77,7 +80,7 @@ fn enrolment(half: &Browser, new: &NewFactor, then: &Then, problem: &str) -> Res
 }
 
 /// Asks a browser that has shown one factor for the second. A user who has none sets one up.
-pub(super) async fn ask_second_factor(aegis: &Aegis, then: &Then, half: &Browser) -> Response {
+pub(super) async fn ask_second_factor(aegis: &Aegis, then: &ReturnTo, half: &Browser) -> Response {
     match aegis.begin_enrolment(half).await {
         Ok(Some(new)) => enrolment(half, &new, then, ""),
         Ok(None) => sign_in::ask_code(aegis, StatusCode::OK, then, ""),
@@ -114,7 +117,7 @@ pub(super) async fn enrol_second_factor(
     headers: HeaderMap,
     PageForm(given): PageForm<EnrolmentForm>,
 ) -> Response {
-    let then = Then::parse(&given.then).unwrap_or(Then::Account);
+    let then = ReturnTo::parse(&given.then).unwrap_or(ReturnTo::Account);
     let enrolled = async {
         let half = aegis.half_browser(cookie(&headers).unwrap_or_default()).await?;
         let Some(half) = half.filter(|half| half.made_form(ENROL, "", &given.token)) else {

@@ -4,6 +4,14 @@ use axum::http::HeaderMap;
 use axum::response::{IntoResponse as _, Response};
 use hearth_api::{Json, ListQuery, Pagination, Path, Query};
 use hearth_service::error::ApiError;
+use iam_app::{
+    app::{Aegis, Caller, Return, Revised},
+    http::{
+        oauth::no_store,
+        pages::{failure, named_cookie, redirect, set_named_cookie},
+        return_to::ReturnTo,
+    },
+};
 use iam_authn::redirect::encode;
 use iam_client::OpContext;
 use iam_client::wire::{
@@ -12,11 +20,8 @@ use iam_client::wire::{
 use serde::Deserialize;
 
 use super::Gone;
-use super::extract::{Caller, page_of};
-use super::oauth::no_store;
-use super::pages::{failure, named_cookie, redirect, set_named_cookie};
-use super::sign_in::{Then, after_first_factor, browser};
-use crate::app::{Aegis, Return, Revised};
+use super::extract::page_of;
+use super::sign_in::{after_first_factor, browser};
 
 /// Of a browser that is away at a provider.
 const COOKIE: &str = "__Host-hearth-away";
@@ -28,7 +33,7 @@ pub(super) struct ThenQuery {
 }
 
 /// For the sign-in page: one for each provider.
-pub(super) fn buttons(aegis: &Aegis, then: &Then) -> String {
+pub(super) fn buttons(aegis: &Aegis, then: &ReturnTo) -> String {
     let then = encode(&then.to_path());
     let button = |name| {
         format!(
@@ -90,7 +95,7 @@ pub(super) async fn arrive(
         .await
     {
         Ok((signed_in, then)) => {
-            let then = Then::parse(&then).unwrap_or(Then::Account);
+            let then = ReturnTo::parse(&then).unwrap_or(ReturnTo::Account);
             set_named_cookie(
                 after_first_factor(&aegis, &then, signed_in, &caller).await,
                 COOKIE,

@@ -5,8 +5,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-
-use super::pages::{escape, page};
+use iam_app::http::pages::{escape, page};
 
 const SCRIPT: &str = "document.getElementById('response').submit()";
 

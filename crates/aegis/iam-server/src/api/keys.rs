@@ -3,13 +3,12 @@
 use axum::response::{IntoResponse as _, Response};
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
+use iam_app::{app::Aegis, http::oauth::no_store};
 use iam_client::OpContext;
 use iam_client::wire::{ApiKeyView, NewApiKey, NewApiKeySecret, Page};
 
 use super::extract::page_of;
-use super::oauth::no_store;
 use super::{Created, Gone};
-use crate::app::Aegis;
 
 /// The filter of the list.
 #[derive(Debug, serde::Deserialize, utoipa::IntoParams)]

@@ -5,13 +5,13 @@ use axum::response::Response;
 use hearth_api::Query;
 use hearth_api::routes;
 use hearth_service::error::{ApiError, ErrorKind};
+use iam_app::{
+    app::{Aegis, Caller},
+    http::pages::{PageForm, escape, failure, notice, page},
+};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
-
-use super::extract::Caller;
-use super::pages::{PageForm, escape, failure, notice, page};
-use crate::app::Aegis;
 
 pub(super) const NEW_PASSWORD: &str = "<label>New password\n<input name=\"new_password\" type=\"password\" minlength=\"10\" \
     autocomplete=\"new-password\" required>\n<small>At least 10 characters. A few unrelated words work well.</small></label>\n\

@@ -9,24 +9,18 @@ mod admin;
 mod applications;
 mod audit;
 mod authorities;
-mod authzen;
-mod branding;
 mod clients;
 mod console;
-mod cors;
 mod device_page;
 mod document;
 mod extract;
 mod factor_pages;
 mod federation;
 mod form_post;
-mod grpc;
 mod issuers;
 mod keys;
 mod link_pages;
-mod oauth;
 mod openid;
-mod pages;
 mod passkeys;
 mod people;
 mod rights;
@@ -38,32 +32,15 @@ mod upload;
 mod users;
 
 use axum::Router;
-use axum::extract::FromRef;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use hearth_api::routes;
 use hearth_api::{Api, RequestStore, TimeUnit};
-use iam_client::Authorizer;
-use iam_client::grpc::decisions_server::DecisionsServer;
+use iam_app::{
+    app::{Aegis, Revised},
+    http::{self, MAX_BODY, branding, pages},
+};
 use utoipa_axum::router::OpenApiRouter;
-
-use crate::app::{Aegis, Revised};
-
-/// Longest request body, in bytes.
-const MAX_BODY: usize = 64 * 1024;
-
-impl FromRef<Aegis> for Authorizer {
-    fn from_ref(aegis: &Aegis) -> Self {
-        aegis.authorizer().clone()
-    }
-}
-
-impl<T: serde::Serialize> IntoResponse for Revised<T> {
-    fn into_response(self) -> Response {
-        let revision = [(iam_client::wire::REVISION_HEADER, self.revision.to_string())];
-        (revision, hearth_api::Json(self.value)).into_response()
-    }
-}
 
 /// The answer 201 to a change that made something.
 struct Created<T>(Revised<T>);
@@ -85,16 +62,8 @@ impl IntoResponse for Gone {
 }
 
 fn endpoints() -> OpenApiRouter<Aegis> {
-    OpenApiRouter::new()
-        .routes(routes!(oauth::discovery))
-        .routes(routes!(oauth::metadata))
-        .routes(routes!(oauth::jwks))
-        .routes(routes!(oauth::device_authorization))
-        .routes(routes!(oauth::token))
-        .routes(routes!(oauth::revoke))
+    http::endpoints()
         .routes(routes!(openid::authorize, openid::authorize_form))
-        .routes(routes!(openid::user_info, openid::user_info_form))
-        .routes(routes!(openid::introspect))
         .routes(routes!(openid::logout, openid::logout_form))
         .routes(routes!(sign_in::sign_in))
         .routes(routes!(sign_in::second_factor))
@@ -159,7 +128,6 @@ fn endpoints() -> OpenApiRouter<Aegis> {
         .routes(routes!(rights::list_denies, rights::create_deny))
         .routes(routes!(rights::delete_deny))
         .routes(routes!(rights::get_boundary, rights::set_boundary))
-        .routes(routes!(admin::check))
         .routes(routes!(rights::who_can))
         .routes(routes!(rights::what_can))
         .routes(routes!(rights::on_which))
@@ -170,12 +138,6 @@ fn endpoints() -> OpenApiRouter<Aegis> {
             applications::set_application,
             applications::delete_application
         ))
-        .routes(routes!(authzen::configuration))
-        .routes(routes!(authzen::evaluation))
-        .routes(routes!(authzen::evaluations))
-        .routes(routes!(authzen::search_subject))
-        .routes(routes!(authzen::search_resource))
-        .routes(routes!(authzen::search_action))
         .routes(routes!(audit::list))
         .routes(routes!(audit::checkpoint))
         .routes(routes!(audit::records))
@@ -246,18 +208,10 @@ pub fn router(aegis: Aegis, requests: RequestStore, health: Router) -> Router {
         .route("/internal/audit", post(audit::report))
         .route("/", get(branding::start_page))
         .route("/logo", get(branding::logo));
-    let branding = axum::middleware::map_response_with_state(aegis.clone(), branding::apply);
     let others = health
         .merge(with_state.with_state(aegis.clone()))
-        .route_service(
-            "/hearth.aegis.v1.Decisions/Check",
-            DecisionsServer::new(aegis.clone()).max_decoding_message_size(MAX_BODY),
-        )
+        .merge(http::grpc(&aegis))
         .route("/pages.css", get(pages::style))
         .route("/passkeys.js", get(passkeys::script));
-    let cors = axum::middleware::from_fn_with_state(aegis.clone(), cors::handle);
-    api()
-        .into_router(aegis, requests, others)
-        .layer(branding)
-        .layer(cors)
+    http::with_layers(api().into_router(aegis.clone(), requests, others), aegis)
 }

@@ -1,24 +1,25 @@
 //! The endpoints for other programs that sign people in here.
 
 use axum::extract::rejection::StringRejection;
-use axum::http::{HeaderMap, StatusCode, Uri, header};
-use axum::response::{IntoResponse, Response};
-use hearth_api::{Form, Json};
+use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::response::Response;
 use hearth_service::error::{ApiError, ErrorKind};
+use iam_app::{
+    app::{
+        Aegis, Caller,
+        openid::{AuthorizationRequest, Browser, LogoutRequest, Next, Scopes, SignOut, Step},
+    },
+    http::{
+        pages::{PageForm, escape, failure, onward, page, redirect},
+        return_to::ReturnTo,
+    },
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::extract::Caller;
 use super::factor_pages::ask_second_factor;
-use super::oauth::{Credentials, Given, OAuthRefusal, no_store};
-use super::pages::{PageForm, escape, failure, onward, page, redirect};
-use super::sign_in::{self, Then, ask_sign_out, browser, raw_query, signed_out};
-use crate::app::Aegis;
-use crate::app::openid::{
-    AuthorizationRequest, Browser, GrantError, Introspection, LogoutRequest, Next, Scopes, SignOut, Step,
-    UserInfo,
-};
+use super::sign_in::{self, ask_sign_out, browser, raw_query, signed_out};
 
 /// Longest query that is taken from a form into an address.
 const MAX_QUERY: usize = 32 * 1024;
@@ -60,7 +61,7 @@ pub(super) async fn proceed(
         (Next::Go(to), _) => redirect(&to),
         (Next::Post { action, fields }, _) => super::form_post::respond(&action, &fields),
         (Next::SetUpFactor, Some(browser)) => match aegis.step_up(browser, caller).await {
-            Ok(()) => ask_second_factor(aegis, &Then::Authorize(text.to_owned()), browser).await,
+            Ok(()) => ask_second_factor(aegis, &ReturnTo::Authorize(text.to_owned()), browser).await,
             Err(error) => failure(error),
         },
         (
@@ -74,13 +75,13 @@ pub(super) async fn proceed(
         (Next::SetUpFactor, None) => sign_in::form(
             aegis,
             StatusCode::OK,
-            &Then::Authorize(text.to_owned()),
+            &ReturnTo::Authorize(text.to_owned()),
             None,
             "",
             "",
         ),
         (Next::Consent { client, .. } | Next::SignIn { client }, _) => {
-            let then = Then::Authorize(text.to_owned());
+            let then = ReturnTo::Authorize(text.to_owned());
             let username = request.login_hint.as_deref().unwrap_or_default();
             sign_in::form(aegis, StatusCode::OK, &then, Some(&client), username, "")
         }
@@ -276,124 +277,4 @@ pub(super) async fn logout_form(
         return failure(error);
     }
     as_get("/oauth2/logout", body)
-}
-
-/// A refusal to tell anything about anybody (RFC 6750 section 3).
-fn not_told(error: GrantError) -> Response {
-    match error {
-        GrantError::Api(error) => error.into_response(),
-        _ => {
-            let error = ApiError::new(
-                ErrorKind::Unauthenticated,
-                "the access token is not valid for this endpoint",
-            );
-            let mut response = error.into_response();
-            let challenge = header::HeaderValue::from_static("Bearer error=\"invalid_token\"");
-            response.headers_mut().insert(header::WWW_AUTHENTICATE, challenge);
-            response
-        }
-    }
-}
-
-/// The token is in the header or in the form, never in both (RFC 6750 section 2).
-async fn tell(aegis: &Aegis, headers: &HeaderMap, in_form: Option<&str>) -> Response {
-    let mut given = headers.get_all(header::AUTHORIZATION).iter();
-    let token = match (given.next(), given.next(), in_form) {
-        (Some(one), None, None) => {
-            let parts = one.to_str().ok().and_then(|text| text.split_once(' '));
-            parts
-                .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
-                .map(|(_, token)| token)
-        }
-        (None, _, token) => token,
-        _ => None,
-    };
-    let Some(token) = token else {
-        return not_told(GrantError::Invalid);
-    };
-    match aegis.user_info(token).await {
-        Ok(known) => no_store(Json(known).into_response()),
-        Err(error) => not_told(error),
-    }
-}
-
-/// Get user info
-///
-/// Takes an OAuth client's access token, not one of the cluster's.
-#[utoipa::path(get, path = "/oauth2/userinfo", tag = "openid", security(("bearer" = [])),
-    responses(
-        (status = 200, description = "The user's claims", body = UserInfo),
-        (status = 401, description = "The token is not a valid access token of an OAuth client"),
-    ))]
-pub(super) async fn user_info(aegis: Aegis, headers: HeaderMap) -> Response {
-    tell(&aegis, &headers, None).await
-}
-
-/// An access token in a form.
-#[derive(Deserialize, ToSchema)]
-pub(super) struct UserInfoForm {
-    /// Instead of the `Authorization` header.
-    access_token: String,
-}
-
-/// Get user info by POST
-///
-/// The same as the GET endpoint. The token may be sent as the form field `access_token` instead.
-#[utoipa::path(post, path = "/oauth2/userinfo", tag = "openid", security(("bearer" = [])),
-    request_body(content = Option<UserInfoForm>, content_type = "application/x-www-form-urlencoded"),
-    responses(
-        (status = 200, description = "The user's claims", body = UserInfo),
-        (status = 401, description = "The token is not a valid access token of an OAuth client"),
-    ))]
-pub(super) async fn user_info_form(
-    aegis: Aegis,
-    headers: HeaderMap,
-    form: Result<Form<UserInfoForm>, ApiError>,
-) -> Response {
-    let in_form = form.ok().map(|form| form.0.access_token);
-    tell(&aegis, &headers, in_form.as_deref()).await
-}
-
-/// A token introspection request (RFC 7662 section 2.1).
-/// The token.
-#[derive(Deserialize, Serialize, ToSchema)]
-pub(super) struct IntrospectForm {
-    token: String,
-    /// The calling OAuth client.
-    client_id: Option<String>,
-    /// The client's secret. HTTP Basic authentication is accepted instead.
-    client_secret: Option<String>,
-    /// A signed JWT instead of a secret, as at the token endpoint.
-    client_assertion: Option<String>,
-    /// As at the token endpoint.
-    client_assertion_type: Option<String>,
-}
-
-/// Introspect token
-///
-/// Token introspection (RFC 7662). Only confidential clients may call this.
-#[utoipa::path(post, path = "/oauth2/introspect", tag = "openid",
-    request_body(content = IntrospectForm, content_type = "application/x-www-form-urlencoded"),
-    responses(
-        (status = 200, description = "The token's state", body = Introspection),
-        (status = 401, description = "Client authentication failed"),
-    ))]
-pub(super) async fn introspect(
-    aegis: Aegis,
-    headers: HeaderMap,
-    form: Result<Form<IntrospectForm>, ApiError>,
-) -> Result<Response, OAuthRefusal> {
-    let Form(form) = form?;
-    let given = Given {
-        id: form.client_id.as_deref(),
-        secret: form.client_secret.as_deref(),
-        assertion: form.client_assertion.as_deref(),
-        assertion_type: form.client_assertion_type.as_deref(),
-    };
-    let credentials = Credentials::read(&headers, &given)?;
-    // Who has no secret can be anybody (RFC 7662 section 2.1).
-    let client = credentials.with_secret(&aegis).await?;
-    Ok(no_store(
-        Json(aegis.introspect(&client, &form.token).await?).into_response(),
-    ))
 }

@@ -5,15 +5,18 @@ use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hearth_service::error::{ErrorKind, http_status};
+use iam_app::{
+    app::{Aegis, Caller, Passkey, ShownPasskey, openid::Browser},
+    http::{
+        pages::{PageForm, cookie, escape, failure},
+        return_to::ReturnTo,
+    },
+};
 use iam_authn::passkey::ALGORITHMS;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::extract::Caller;
-use super::pages::{PageForm, cookie, escape, failure};
-use super::sign_in::{self, Then, browser, go_on};
-use crate::app::openid::Browser;
-use crate::app::{Aegis, Passkey, ShownPasskey};
+use super::sign_in::{self, browser, go_on};
 
 const SCRIPT: &str = include_str!("passkeys.js");
 /// Where the script says what went wrong.
@@ -37,7 +40,7 @@ fn hidden(names: &[&str]) -> String {
 }
 
 /// The button that signs in with a passkey; nothing where there are none.
-pub(super) fn button(aegis: &Aegis, then: &Then) -> String {
+pub(super) fn button(aegis: &Aegis, then: &ReturnTo) -> String {
     let Some(challenge) = aegis.sign_in_challenge() else {
         return String::new();
     };
@@ -98,7 +101,7 @@ pub(super) async fn by_passkey(
     headers: HeaderMap,
     PageForm(given): PageForm<PasskeyForm>,
 ) -> Response {
-    let then = Then::parse(&given.then).unwrap_or(Then::Account);
+    let then = ReturnTo::parse(&given.then).unwrap_or(ReturnTo::Account);
     let before = match browser(&aegis, &headers).await {
         Ok(before) => before,
         Err(response) => return *response,

@@ -2,6 +2,10 @@
 
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
+use iam_app::{
+    app::{Aegis, Caller, Revised},
+    http::oauth::no_store,
+};
 use iam_client::OpContext;
 use iam_client::wire::people::User;
 use iam_client::wire::{
@@ -9,10 +13,8 @@ use iam_client::wire::{
     TokenResponse, WhoAmI,
 };
 
-use super::extract::{Caller, Unfiltered, page_of};
-use super::oauth::no_store;
+use super::extract::{Unfiltered, page_of};
 use super::{Created, Gone};
-use crate::app::{Aegis, Revised};
 
 /// Create first administrator
 ///

@@ -4,6 +4,10 @@ use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse as _, Response};
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path, Query, etag_of};
 use hearth_service::error::ApiError;
+use iam_app::{
+    app::{Aegis, Revised},
+    http::oauth::no_store,
+};
 use iam_client::OpContext;
 use iam_client::wire::{
     Boundary, DenyView, FolderMove, FolderView, Found, Limit, NewDeny, NewFolder, NewRole, OnWhich, Page,
@@ -12,9 +16,7 @@ use iam_client::wire::{
 use serde::Deserialize;
 
 use super::extract::{ScopeFilter, Unfiltered, page_of};
-use super::oauth::no_store;
 use super::{Created, Gone};
-use crate::app::{Aegis, Revised};
 
 /// List folders
 ///

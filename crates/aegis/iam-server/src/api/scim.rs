@@ -8,12 +8,14 @@ use axum::routing::any;
 use hearth_api::Path;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::chain;
+use iam_app::app::{
+    Aegis,
+    scim::{Kind, ScimType, Write, parse_body, parse_query},
+};
 use iam_client::OpContext;
 use serde_json::{Value, json};
 
 use super::upload;
-use crate::app::Aegis;
-use crate::app::scim::{Kind, ScimType, Write, parse_body, parse_query};
 
 /// Enough for a group with all its members.
 const MAX_BODY: usize = 1 << 20;

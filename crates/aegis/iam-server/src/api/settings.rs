@@ -5,6 +5,7 @@ use axum::http::StatusCode;
 use hearth_api::routes;
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
+use iam_app::app::{Aegis, MAX_LOGO_BYTES, Revised};
 use iam_client::OpContext;
 use iam_client::wire::Page;
 use iam_client::wire::settings::{
@@ -16,7 +17,6 @@ use utoipa_axum::router::OpenApiRouter;
 use super::Gone;
 use super::extract::{Unfiltered, page_of};
 use super::upload::{self, File};
-use crate::app::{Aegis, MAX_LOGO_BYTES, Revised};
 
 pub(super) fn endpoints() -> OpenApiRouter<Aegis> {
     OpenApiRouter::new()

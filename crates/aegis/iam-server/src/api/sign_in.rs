@@ -3,61 +3,20 @@
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 use hearth_service::error::{ErrorKind, http_status};
-use iam_authn::device::normalise;
+use iam_app::{
+    app::{
+        Aegis, Caller,
+        openid::{Browser, SignedIn, Step},
+    },
+    http::{
+        pages::{PageForm, cookie, escape, failure, notice, onward, page, redirect, set_cookie},
+        return_to::ReturnTo,
+    },
+};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::extract::Caller;
-use super::pages::{PageForm, cookie, escape, failure, notice, onward, page, redirect, set_cookie};
 use super::{factor_pages, federation, openid, passkeys};
-use crate::app::Aegis;
-use crate::app::openid::{Browser, SignedIn, Step};
-
-/// Where a person goes on after the sign-in: never an address that a request brought along.
-/// A program's request, as the query of the authorization endpoint.
-/// The page for devices, with the code if there is one.
-/// The person's own page.
-/// A page of the web console, by its path.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Then {
-    Authorize(String),
-    Device(Option<String>),
-    Account,
-    Console(String),
-}
-
-const AUTHORIZE: &str = "/oauth2/authorize?";
-const DEVICE: &str = "/device";
-const ACCOUNT: &str = "/account";
-pub(super) const CONSOLE: &str = "/console/";
-const MAX_CONSOLE_PATH: usize = 1024;
-
-impl Then {
-    pub(super) fn to_path(&self) -> String {
-        match self {
-            Self::Authorize(query) => format!("{AUTHORIZE}{query}"),
-            Self::Account => ACCOUNT.to_owned(),
-            Self::Console(path) => path.clone(),
-            Self::Device(None) => DEVICE.to_owned(),
-            Self::Device(Some(code)) => format!("{DEVICE}?user_code={code}"),
-        }
-    }
-
-    pub(super) fn parse(text: &str) -> Option<Self> {
-        if let Some(query) = text.strip_prefix(AUTHORIZE) {
-            return Some(Self::Authorize(query.to_owned()));
-        }
-        if text == ACCOUNT {
-            return Some(Self::Account);
-        }
-        if text.starts_with(CONSOLE) {
-            let is_plain = text.len() <= MAX_CONSOLE_PATH && text.bytes().all(|byte| byte.is_ascii_graphic());
-            return Some(Self::Console(if is_plain { text } else { CONSOLE }.to_owned()));
-        }
-        let rest = text.strip_prefix(DEVICE)?;
-        Some(Self::Device(rest.strip_prefix("?user_code=").and_then(normalise)))
-    }
-}
 
 /// The form of the sign-in page.
 #[derive(Deserialize, Serialize, ToSchema)]
@@ -72,17 +31,17 @@ pub(super) struct SignInForm {
 pub(super) fn form(
     aegis: &Aegis,
     status: StatusCode,
-    then: &Then,
+    then: &ReturnTo,
     program: Option<&str>,
     name: &str,
     problem: &str,
 ) -> Response {
     let what = match (then, program) {
-        (Then::Authorize(_), Some(program)) => {
+        (ReturnTo::Authorize(_), Some(program)) => {
             format!("<p>to continue to <strong>{}</strong></p>\n", escape(program))
         }
-        (Then::Account, _) => "<p>to manage your account</p>\n".to_owned(),
-        (Then::Console(_), _) => "<p>to continue to the console</p>\n".to_owned(),
+        (ReturnTo::Account, _) => "<p>to manage your account</p>\n".to_owned(),
+        (ReturnTo::Console(_), _) => "<p>to continue to the console</p>\n".to_owned(),
         _ => "<p>to approve a device</p>\n".to_owned(),
     };
     // After a wrong password the name stands there already.
@@ -137,7 +96,7 @@ pub(super) async fn sign_in(
     headers: HeaderMap,
     PageForm(given): PageForm<SignInForm>,
 ) -> Response {
-    let then = Then::parse(&given.then).unwrap_or(Then::Device(None));
+    let then = ReturnTo::parse(&given.then).unwrap_or(ReturnTo::Device(None));
     let before = match browser(&aegis, &headers).await {
         Ok(before) => before,
         Err(response) => return *response,
@@ -154,8 +113,8 @@ pub(super) async fn sign_in(
             ) =>
         {
             let program = match &then {
-                Then::Authorize(query) => openid::program(query),
-                Then::Device(_) | Then::Account | Then::Console(_) => None,
+                ReturnTo::Authorize(query) => openid::program(query),
+                ReturnTo::Device(_) | ReturnTo::Account | ReturnTo::Console(_) => None,
             };
             let status = http_status(error.kind);
             form(
@@ -173,7 +132,7 @@ pub(super) async fn sign_in(
 
 pub(super) async fn after_first_factor(
     aegis: &Aegis,
-    then: &Then,
+    then: &ReturnTo,
     signed_in: SignedIn,
     caller: &Caller,
 ) -> Response {
@@ -186,12 +145,12 @@ pub(super) async fn after_first_factor(
     }
 }
 
-pub(super) async fn go_on(aegis: &Aegis, then: &Then, browser: &Browser, caller: &Caller) -> Response {
+pub(super) async fn go_on(aegis: &Aegis, then: &ReturnTo, browser: &Browser, caller: &Caller) -> Response {
     let response = match then {
-        Then::Authorize(query) => {
+        ReturnTo::Authorize(query) => {
             openid::proceed(aegis, query, Some(browser), Step::SignedIn, caller, true).await
         }
-        Then::Device(_) | Then::Account | Then::Console(_) => redirect(&then.to_path()),
+        ReturnTo::Device(_) | ReturnTo::Account | ReturnTo::Console(_) => redirect(&then.to_path()),
     };
     set_cookie(response, &browser.cookie())
 }
@@ -204,7 +163,7 @@ pub(super) struct FactorForm {
     then: String,
 }
 
-pub(super) fn ask_code(aegis: &Aegis, status: StatusCode, then: &Then, problem: &str) -> Response {
+pub(super) fn ask_code(aegis: &Aegis, status: StatusCode, then: &ReturnTo, problem: &str) -> Response {
     let body = format!(
         "<p>Enter the code from your authenticator app, or a recovery code.</p>\n{}\
          <form method=\"post\" action=\"/second-factor\">\n\
@@ -235,7 +194,7 @@ pub(super) async fn second_factor(
     headers: HeaderMap,
     PageForm(given): PageForm<FactorForm>,
 ) -> Response {
-    let then = Then::parse(&given.then).unwrap_or(Then::Account);
+    let then = ReturnTo::parse(&given.then).unwrap_or(ReturnTo::Account);
     let cookie = cookie(&headers).unwrap_or_default();
     match aegis.show_factor(cookie, &given.code, &caller).await {
         Ok(browser) => go_on(&aegis, &then, &browser, &caller).await,
@@ -342,38 +301,4 @@ pub(super) async fn sign_out(
 /// The query as it came, for a form that brings it again.
 pub(super) fn raw_query(uri: &Uri) -> &str {
     uri.query().unwrap_or_default()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn people_go_on_only_to_our_own_pages() {
-        for path in [
-            "/oauth2/authorize?client_id=a&x=%2F%2Fevil",
-            "/device",
-            "/device?user_code=BCDF-GHJK",
-            "/account",
-            "/console/projects/default/vms?tab=x",
-        ] {
-            assert_eq!(Then::parse(path).unwrap().to_path(), path);
-        }
-        assert_eq!(Then::parse("/console/\r\nx").unwrap().to_path(), CONSOLE);
-        assert_eq!(Then::parse("/device//evil.test").unwrap().to_path(), "/device");
-        assert_eq!(
-            Then::parse("/device?user_code=\r\nx").unwrap().to_path(),
-            "/device"
-        );
-        for other in [
-            "",
-            "https://evil.test",
-            "//evil.test",
-            "/\\evil.test",
-            "/oauth2/authorize",
-            "/v1/users",
-        ] {
-            assert_eq!(Then::parse(other), None, "{other}");
-        }
-    }
 }

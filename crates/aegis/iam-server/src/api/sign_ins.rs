@@ -3,11 +3,11 @@
 use axum::http::StatusCode;
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
+use iam_app::app::Aegis;
 use iam_client::OpContext;
 use iam_client::wire::{Page, SignInView};
 
 use super::extract::{Unfiltered, page_of};
-use crate::app::Aegis;
 
 async fn list(
     aegis: &Aegis,

@@ -6,6 +6,10 @@ use axum::response::{IntoResponse as _, Response};
 use hearth_api::routes;
 use hearth_api::{Json, ListQuery, OptionalJson, PageAlias, Pagination, Path, Query};
 use hearth_service::error::ApiError;
+use iam_app::{
+    app::{Aegis, MAX_IMPORT_BYTES, Revised},
+    http::oauth::no_store,
+};
 use iam_client::OpContext;
 use iam_client::wire::people::{
     Group, GroupUpdate, ImportOptions, ImportReport, NewPasswordLink, NewSshKey, PasswordLink, ProfileUpdate,
@@ -15,10 +19,8 @@ use iam_client::wire::{GroupMembers, Page};
 use utoipa_axum::router::OpenApiRouter;
 
 use super::extract::{Unfiltered, page_of};
-use super::oauth::no_store;
 use super::upload::{self, File};
 use super::{Created, Gone};
-use crate::app::{Aegis, MAX_IMPORT_BYTES, Revised};
 
 pub(super) fn endpoints() -> OpenApiRouter<Aegis> {
     OpenApiRouter::new()

@@ -1,10 +1,7 @@
 //! etcd's Cluster service.
 
 use chainfire_client::wire::etcdserverpb::{self as pb, cluster_server::Cluster};
-use raft_host::{Membership, NodeId};
-use tonic::{Request, Response, Status};
-
-use crate::{
+use chainfire_member::{
     auth::Credential,
     members::{
         change::{Change, Changed, Changer},
@@ -13,6 +10,8 @@ use crate::{
     node::Node,
     status::status,
 };
+use raft_host::{Membership, NodeId};
+use tonic::{Request, Response, Status};
 
 /// The Cluster service of a member.
 pub(crate) struct ClusterService {

@@ -6,15 +6,8 @@ use chainfire_client::wire::etcdserverpb::{
     self as pb, alarm_request::AlarmAction, maintenance_server::Maintenance,
 };
 use chainfire_core::{Alarm, OpError};
-use raft_host::TransferError;
-use tokio::sync::Semaphore;
-use tokio_stream::Stream;
-use tonic::{Request, Response, Status, metadata::MetadataValue};
-
-use crate::version::{CLUSTER_VERSION, ETCD_VERSION};
-use crate::{
+use chainfire_member::{
     auth::Credential,
-    grpc::snapshot,
     leaderless,
     node::{GROUP, Node},
     state::{
@@ -23,7 +16,14 @@ use crate::{
         record::{LogBody, ReplyBody},
     },
     status::status,
+    version::{CLUSTER_VERSION, ETCD_VERSION},
 };
+use raft_host::TransferError;
+use tokio::sync::Semaphore;
+use tokio_stream::Stream;
+use tonic::{Request, Response, Status, metadata::MetadataValue};
+
+use crate::grpc::snapshot;
 
 /// The Maintenance service of a member.
 pub(crate) struct MaintenanceService {

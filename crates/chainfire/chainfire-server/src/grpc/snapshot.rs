@@ -8,17 +8,17 @@ use std::sync::Arc;
 
 use chainfire_client::wire::etcdserverpb as pb;
 use chainfire_core::OpError;
+use chainfire_member::{
+    node::{GROUP, Node},
+    status::{status, storage_status},
+    version::ETCD_VERSION,
+};
 use kv_engine::Exported;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::{Stream, wrappers::ReceiverStream};
 use tonic::Status;
 
-use crate::{
-    node::{GROUP, Node},
-    offline::{Export, Maker, Picture, WriteEnd, take_picture},
-    status::{status, storage_status},
-    version::ETCD_VERSION,
-};
+use crate::offline::{Export, Maker, Picture, WriteEnd, take_picture};
 
 /// Streams at once on a member: each keeps old versions of what changes meanwhile from being given back.
 pub(crate) const MAX_STREAMS: usize = 4;

@@ -121,7 +121,7 @@ pub(crate) fn check_with(path: &Path, checksum: Checksum) -> Result<BackupInfo, 
     if etcd::is_snapshot(path) {
         return etcd::check(path, checksum);
     }
-    let mut check = crate::state::record_check::RecordCheck::default();
+    let mut check = chainfire_member::state::record_check::RecordCheck::default();
     let info = read_backup(path, |exported| {
         let pairs = exported.pairs.iter();
         pairs

@@ -2,11 +2,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf, sync::Arc};
 
-use kv_engine::{Engine, ExportReader};
-use raft_host::{DefaultFileSystem, LogConfig, Peer};
-
-use crate::offline::{error::OfflineError, folder};
-use crate::{
+use chainfire_member::{
     config::Config,
     incarnation,
     members::{
@@ -20,6 +16,10 @@ use crate::{
         tables::Tables,
     },
 };
+use kv_engine::{Engine, ExportReader};
+use raft_host::{DefaultFileSystem, LogConfig, Peer};
+
+use crate::offline::{error::OfflineError, folder};
 
 /// The first entry that there can be in a new cluster's log (`raft-host` begins there); all states begin with it.
 pub(super) const FIRST_ENTRY: u64 = 1;

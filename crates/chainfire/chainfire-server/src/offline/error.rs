@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
+use chainfire_member::{config::ConfigProblem, state::error::StorageError};
 use kv_engine::EngineError;
 use raft_host::OpenError;
 
 use crate::offline::{backup::BackupError, folder::FolderError};
-use crate::{config::ConfigProblem, state::error::StorageError};
 
 /// Why an operation failed. Nothing has been changed where it says nothing else.
 #[derive(Debug, thiserror::Error)]

@@ -3,16 +3,7 @@
 use std::{path::PathBuf, sync::Arc};
 
 use chainfire_client::{Client, ClientConfig};
-use hearth_service::tls::{Identity, TlsError};
-use kv_engine::Engine;
-use raft_host::{DefaultFileSystem, Found, LogConfig};
-use serde::Serialize;
-
-use crate::offline::{
-    error::OfflineError,
-    folder::{self, Mark},
-};
-use crate::{
+use chainfire_member::{
     config::{Config, Member},
     incarnation,
     members::{
@@ -21,6 +12,15 @@ use crate::{
     },
     node::GROUP,
     state::{machine::ENGINE, tables::Tables},
+};
+use hearth_service::tls::{Identity, TlsError};
+use kv_engine::Engine;
+use raft_host::{DefaultFileSystem, Found, LogConfig};
+use serde::Serialize;
+
+use crate::offline::{
+    error::OfflineError,
+    folder::{self, Mark},
 };
 
 /// Whether a folder can be recovered from.

@@ -1,9 +1,9 @@
 //! A consistent picture of a running member.
 
+use chainfire_member::state::{error::StorageError, machine::SharedState};
 use raft_host::Membership;
 
 use crate::offline::format::{BackupHeader, BackupMember, Picture};
-use crate::state::{error::StorageError, machine::SharedState};
 
 /// Who makes a picture.
 pub(crate) struct Maker {

@@ -6,6 +6,13 @@
 
 use std::{fs, path::PathBuf, sync::Arc};
 
+use chainfire_member::{
+    config::Config,
+    incarnation,
+    members::{begin::LOG_DIR, identity::MemberFile},
+    node::GROUP,
+    state::tables::Tables,
+};
 use raft_host::{DefaultFileSystem, GroupConfig, HostConfig};
 use serde::Serialize;
 
@@ -14,13 +21,6 @@ use crate::offline::{
     error::OfflineError,
     folder::{self, Mark},
     inspect::{Condition, Inspection, inspect, open_state},
-};
-use crate::{
-    config::Config,
-    incarnation,
-    members::{begin::LOG_DIR, identity::MemberFile},
-    node::GROUP,
-    state::tables::Tables,
 };
 
 /// The survivor's log, copied, within the folder under construction.

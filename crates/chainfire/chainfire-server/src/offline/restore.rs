@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use chainfire_member::{config::Config, incarnation};
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
@@ -12,7 +13,6 @@ use crate::offline::{
     etcd,
     folder::{self, Mark},
 };
-use crate::{config::Config, incarnation};
 
 /// Longest token that an operator may give.
 const MAX_TOKEN_BYTES: usize = 40;

@@ -5,6 +5,12 @@
 
 use std::{fs::DirBuilder, os::unix::fs::DirBuilderExt, path::Path};
 
+use chainfire_member::{
+    config::{Config, InitialState},
+    incarnation,
+    members::{adopt, identity::MemberFile},
+    peer::dialer::Dialer,
+};
 use hearth_node::stored::StoreKind;
 use hearth_service::format::Format;
 
@@ -15,13 +21,7 @@ use super::{
     settings::Settings,
     short_digest,
 };
-use crate::{
-    config::{Config, InitialState},
-    incarnation,
-    members::{adopt, identity::MemberFile},
-    offline::{self, DEFAULT_BUMP, OfflineError, RecoverOptions},
-    peer::dialer::Dialer,
-};
+use crate::offline::{self, DEFAULT_BUMP, OfflineError, RecoverOptions};
 
 /// In `--data-dir`, a directory of this name is etcd's data and a file is a Hearth member's.
 pub(super) const MEMBER: &str = "member";
@@ -83,7 +83,7 @@ pub(super) async fn prepare(
     dialer: &Dialer,
 ) -> Result<(), StandaloneError> {
     let directory = &settings.config.service.data_dir;
-    crate::reserve::release_for_start(directory);
+    chainfire_member::reserve::release_for_start(directory);
     match etcd_data::inspect(settings, has_data(config)?)? {
         EtcdData::Restored => etcd_data::import(settings, config)?,
         EtcdData::Superseded => {

@@ -14,16 +14,16 @@ use std::{
     time::SystemTime,
 };
 
+use chainfire_member::{
+    config::{Config, Member},
+    incarnation,
+    members::urls,
+};
 use hearth_service::fs::{rename_durably, write_atomic};
 use sha2::{Digest, Sha256};
 
 use super::{StandaloneError, data_dir::MEMBER, error::failed, settings::Settings};
-use crate::{
-    config::{Config, Member},
-    incarnation,
-    members::urls,
-    offline::{self, Checksum, OfflineError, RestoredCluster},
-};
+use crate::offline::{self, Checksum, OfflineError, RestoredCluster};
 
 const PENDING: &str = "member.restored";
 const DATABASE: &str = "snap/db";

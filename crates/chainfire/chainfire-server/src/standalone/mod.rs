@@ -10,7 +10,6 @@ mod data_dir;
 mod error;
 mod etcd_data;
 mod flags;
-mod listen;
 mod options;
 mod serve;
 mod settings;
@@ -22,18 +21,13 @@ mod yaml;
 
 use std::{ffi::OsString, path::Path};
 
+use chainfire_member::version::ETCD_VERSION;
 use hearth_service::format::Format;
 use sha2::{Digest, Sha256};
 
 pub use self::error::StandaloneError;
 use self::{options::Options, settings::Settings};
-use crate::{
-    offline::{self, Checksum, RestoreOptions},
-    version::ETCD_VERSION,
-};
-
-/// The name of every standalone cluster; their incarnations tell them apart.
-pub(crate) const CLUSTER: &str = "(standalone)";
+use crate::offline::{self, Checksum, RestoreOptions};
 
 /// Runs `hearthd etcd ARGUMENTS` and returns what to print. `format` is that of Chainfire's data directory.
 ///

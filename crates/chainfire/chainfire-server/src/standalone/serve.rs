@@ -13,26 +13,22 @@ use std::{
     time::Duration,
 };
 
+use chainfire_member::start::LogStorage;
+use chainfire_member::{
+    config::Config,
+    listen::{Listener, Port, Service},
+    node::Node,
+    peer::dialer::Dialer,
+};
 use hearth_service::{
     format::Format,
     server::{ConnectionOptions, Dispatch},
     tasks::{Kind, Tasks},
 };
-use raft_host::DefaultFileSystem;
 use tokio::sync::Semaphore;
 
-use super::{
-    StandaloneError, data_dir,
-    error::failed,
-    listen::{self, Service},
-    settings::Settings,
-};
-use crate::{
-    config::Config,
-    node::Node,
-    peer::dialer::Dialer,
-    start::{self, MAX_PEERS},
-};
+use super::{StandaloneError, data_dir, error::failed, settings::Settings};
+use crate::start::{self, MAX_PEERS};
 
 /// Connections to the metrics ports at once.
 const MAX_SCRAPERS: usize = 64;
@@ -61,16 +57,27 @@ pub(super) fn run(settings: Settings, format: Format) -> Result<(), StandaloneEr
     outcome
 }
 
+fn bind(ports: &[Port]) -> Result<Vec<Listener>, StandaloneError> {
+    let bind = |port: &Port| Listener::bind(port).map_err(failed(format!("listen on {}", port.address)));
+    ports.iter().map(bind).collect()
+}
+
 async fn start(settings: &Settings, mut config: Config, tasks: &Tasks) -> Result<(), StandaloneError> {
     let tls = settings.tls.load()?;
     // Ports first: a second process of the same member ends here, before it touches a file.
-    let peer_ports = listen::bind(&settings.peer_ports)?;
-    let client_ports = listen::bind(&settings.client_ports)?;
-    let metrics_ports = listen::bind(&settings.metrics_ports)?;
+    let peer_ports = bind(&settings.peer_ports)?;
+    let client_ports = bind(&settings.client_ports)?;
+    let metrics_ports = bind(&settings.metrics_ports)?;
     let dialer = Dialer::standalone(tls.to_peers, &config.chainfire);
     data_dir::prepare(settings, &mut config, &dialer).await?;
-    let file_system = Arc::new(DefaultFileSystem);
-    let member = start::member(config, dialer, settings.gateway.clone(), tasks, file_system).await?;
+    let member = start::member(
+        config,
+        dialer,
+        settings.gateway.clone(),
+        tasks,
+        LogStorage::disk(),
+    )
+    .await?;
 
     let options = |max_streams, dispatch| ConnectionOptions {
         max_streams,

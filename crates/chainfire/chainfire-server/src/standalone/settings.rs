@@ -2,21 +2,22 @@
 
 use std::{collections::BTreeMap, path::PathBuf};
 
+use chainfire_member::{
+    config::{Chainfire, CompactionMode, Config, InitialState, Member, STANDALONE_CLUSTER},
+    gateway::Policy,
+    listen::Port,
+    members,
+};
 use hearth_service::{
     config::{ServiceConfig, TlsConfig},
     external_tls::TlsSettings,
 };
 
 use super::{
-    CLUSTER, StandaloneError,
+    StandaloneError,
     options::Options,
     tls::Tls,
-    urls::{self, Port, Url},
-};
-use crate::{
-    config::{Chainfire, CompactionMode, Config, InitialState, Member},
-    gateway::Policy,
-    members,
+    urls::{self, Url},
 };
 
 /// The member's files are in this subdirectory of `--data-dir`. So etcd's own stay untouched for a rollback, and a restore
@@ -100,7 +101,7 @@ impl Settings {
             config: Config {
                 service,
                 tls: TlsConfig { ca, cert, key },
-                chainfire: tuned(options, Chainfire::new(name, CLUSTER, members))?,
+                chainfire: tuned(options, Chainfire::new(name, STANDALONE_CLUSTER, members))?,
             },
             data_dir,
             wal_dir: options.text("wal-dir").map(PathBuf::from),
@@ -132,7 +133,7 @@ fn log_level(options: &Options) -> Result<&str, StandaloneError> {
 }
 
 /// Without the libraries, which log every HTTP/2 frame at this level.
-const DEBUG: &str = "info,chainfire_server=debug,hearth_service=debug,raft_host=debug";
+const DEBUG: &str = "info,chainfire=debug,hearth_service=debug,raft_host=debug";
 
 fn gateway(options: &Options) -> Result<Policy, StandaloneError> {
     let or_any = |list: Vec<String>| {

@@ -1,10 +1,8 @@
 //! Flags, variables and YAML as users write them.
 
-use super::{
-    options::Options,
-    settings::Settings,
-    urls::{Address, Port},
-};
+use chainfire_member::listen::{Address, Port};
+
+use super::{options::Options, settings::Settings};
 use crate::CompactionMode;
 
 /// Words with an `ETCD_` prefix are variables.

@@ -1,35 +1,10 @@
 //! The URLs in etcd's flags.
 
-use std::{
-    net::{IpAddr, Ipv4Addr, SocketAddr},
-    path::PathBuf,
-};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use chainfire_member::listen::{Address, Port};
 
 use super::{StandaloneError, options::Options};
-
-/// A socket to listen on.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Address {
-    Tcp(SocketAddr),
-    Unix(PathBuf),
-}
-
-impl std::fmt::Display for Address {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Address::Tcp(address) => address.fmt(formatter),
-            Address::Unix(path) => path.display().fmt(formatter),
-        }
-    }
-}
-
-/// A socket and what it accepts: both, if it is listed with both schemes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Port {
-    pub(super) address: Address,
-    pub(super) plaintext: bool,
-    pub(super) tls: bool,
-}
 
 /// A checked URL.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,7 +8,7 @@ mod watch;
 use std::collections::BTreeMap;
 
 use chainfire_core::OpError;
-use chainfire_server::simulation::{Answer, Command};
+use chainfire_member::simulation::{Answer, Command};
 use testkit::sim::{Mode, World};
 
 use crate::Chainfire;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb::{compare::TargetUnion, request_op::Request};
-use chainfire_server::simulation::{Answer, Command};
+use chainfire_member::simulation::{Answer, Command};
 use testkit::sim::registers::history::{self, Op};
 
 use crate::clients::{Outcome, Record};

@@ -7,6 +7,13 @@ use axum::extract::FromRef;
 use bytes::Bytes;
 use chainfire_client::Client;
 use flashdns_core::{DnsName, RrSet, Snapshot, dnssec::roll::Timing};
+use flashdns_nameserver::{
+    clock::Clock,
+    config::Zones,
+    store::{
+        keys::Keyring, primary::PrimaryZones, secondary::SecondaryZones, state::NamePage, state_task::Event,
+    },
+};
 use hearth_seal::Sealer;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tls::Identity;
@@ -14,13 +21,6 @@ use iam_client::Authorizer;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use super::primary::ZoneLocks;
-use crate::{
-    clock::Clock,
-    config::Zones,
-    store::{
-        keys::Keyring, primary::PrimaryZones, secondary::SecondaryZones, state::NamePage, state_task::Event,
-    },
-};
 
 /// Longest wait for this server to serve what was written; the write stands either way.
 const SERVE_DEADLINE: Duration = Duration::from_secs(1);

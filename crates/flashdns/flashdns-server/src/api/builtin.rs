@@ -11,6 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use chainfire_client::{Compare, Op, Retry, Txn};
 use flashdns_core::{DnsName, RrSet, Rtype, catalog::replaces, serial};
+use flashdns_nameserver::{
+    model::{Edit, NameData, Names},
+    store::{history, record},
+};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::ProjectId;
 
@@ -18,10 +22,6 @@ use super::{
     app::{App, MAX_NAMES_PER_ZONE, contended, invalid, store_error},
     change::{Done, EditFn, Editor, Gate, Plan, Read, Replaced},
     zone_ref::ZoneRef,
-};
-use crate::{
-    model::{Edit, NameData, Names},
-    store::{history, record},
 };
 
 /// Operations or comparisons that Chainfire takes in one transaction.

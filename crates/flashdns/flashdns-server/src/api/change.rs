@@ -11,6 +11,10 @@ use std::{
 };
 
 use flashdns_core::{DnsName, RrSet, Rtype, serial, text};
+use flashdns_nameserver::{
+    model::{Edit, NameData, Names},
+    store::{history::Author, key_scope::KeyScope, keys::KnownKey},
+};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::ProjectId;
 use iam_client::OpContext;
@@ -18,10 +22,6 @@ use iam_client::OpContext;
 use super::{
     app::{App, MAX_SETS_PER_NAME, invalid},
     zone_ref::{ZoneRef, record_rule, within},
-};
-use crate::{
-    model::{Edit, NameData, Names},
-    store::{history::Author, key_scope::KeyScope, keys::KnownKey},
 };
 
 pub(crate) const CREATE: &str = "dns.record.create";

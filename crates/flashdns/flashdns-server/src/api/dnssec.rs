@@ -17,15 +17,7 @@ use flashdns_core::{
     limits::MAX_NAME,
     text,
 };
-use hearth_seal::Sealer;
-use hearth_service::error::{ApiError, ErrorKind};
-use iam_client::OpContext;
-
-use super::{
-    app::{App, invalid, store_error},
-    zone_ref::ZoneRef,
-};
-use crate::store::{
+use flashdns_nameserver::store::{
     dnssec::{
         self, DnssecError, StoredZone,
         import::{ForeignKey, ImportError, MAX_KEYS},
@@ -33,6 +25,14 @@ use crate::store::{
     },
     primary::Head,
     record,
+};
+use hearth_seal::Sealer;
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::OpContext;
+
+use super::{
+    app::{App, invalid, store_error},
+    zone_ref::ZoneRef,
 };
 
 const SIGN: &str = "dns.zone.sign";

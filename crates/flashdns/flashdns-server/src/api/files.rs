@@ -2,6 +2,7 @@
 
 use axum::http::HeaderValue;
 use flashdns_core::{DnsName, Rtype, zonefile::ZoneFile};
+use flashdns_nameserver::model::Names;
 use hearth_api::etag_of;
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
@@ -10,7 +11,6 @@ use super::{
     app::{App, invalid},
     change::{LIST, Read},
 };
-use crate::model::Names;
 
 /// The served records of a zone; `None` if it has no SOA.
 pub(super) fn zone_file(apex: DnsName, mut names: Names) -> Option<ZoneFile> {

@@ -4,6 +4,10 @@ use std::collections::BTreeSet;
 
 use flashdns_client::types::{ChangedName, Undone, ZoneChange};
 use flashdns_core::{DnsName, RrSet, serial, text};
+use flashdns_nameserver::{
+    model::{Edit, NameData, Names},
+    store::history::{self, Change},
+};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PageToken;
 use iam_client::OpContext;
@@ -12,10 +16,6 @@ use super::{
     app::{App, invalid, store_error},
     change::{CREATE, DELETE, Editor, LIST},
     wire::{ChangePage, HistoryQuery},
-};
-use crate::{
-    model::{Edit, NameData, Names},
-    store::history::{self, Change},
 };
 
 /// Changes on a page of the history.

@@ -11,6 +11,7 @@ use flashdns_core::{
     DnsName, Rtype, text,
     zonefile::{self, Admission, Note, NoteKind, ZoneContents, ZoneFileError},
 };
+use flashdns_nameserver::model::{Edit, NameData, Names, ZoneOptions};
 // Under the name `Path`, utoipa would describe its parameters a second time.
 use hearth_api::Path as PathParams;
 use hearth_api::{Json, Query};
@@ -26,7 +27,6 @@ use super::{
     zone_ref::{ZoneRef, parse_zone, record_rule},
     zones::NewPrimary,
 };
-use crate::model::{Edit, NameData, Names, ZoneOptions};
 
 /// Largest request: the files, with room for JSON's escapes.
 pub(super) const MAX_REQUEST_BYTES: usize = MAX_IMPORT_BYTES + MAX_IMPORT_BYTES / 4;

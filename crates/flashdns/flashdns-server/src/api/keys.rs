@@ -8,6 +8,11 @@ use flashdns_client::{
     types::MadeKey,
 };
 use flashdns_core::{DnsName, Rtype, text, tsig::Algorithm};
+use flashdns_nameserver::store::{
+    key_scope::KeyScope,
+    key_source::{self, KeySource},
+    keys::{self, KnownKey},
+};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{AuthnError, DNS_KEYS_AUDIENCE, OpContext, ResourceRef};
 
@@ -15,11 +20,6 @@ use super::{
     CREATE, DELETE, LIST,
     app::{App, invalid, store_error},
     key_audit::AuditEntry,
-};
-use crate::store::{
-    key_scope::KeyScope,
-    key_source::{self, KeySource},
-    keys::{self, KnownKey},
 };
 
 /// Keys of one principal.

@@ -4,6 +4,13 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use flashdns_core::{DnsName, Host, Rtype, dnssec::PERIOD_S};
+use flashdns_nameserver::{
+    model::{Follow, NameData, Names},
+    store::{
+        dnssec::rollover::{self, Change},
+        primary::{Head, PrimaryZone, write},
+    },
+};
 use hearth_service::{
     clock::now_ms,
     error::ApiError,
@@ -19,13 +26,6 @@ use super::{
     app::{App, store_error},
     change::Editor,
     zone_ref::ZoneRef,
-};
-use crate::{
-    model::{Follow, NameData, Names},
-    store::{
-        dnssec::rollover::{self, Change},
-        primary::{Head, PrimaryZone, write},
-    },
 };
 
 /// Changes that come together are looked at together.

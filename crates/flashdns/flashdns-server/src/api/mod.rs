@@ -10,7 +10,7 @@ mod import;
 pub(crate) mod key_audit;
 mod keys;
 pub(crate) mod maintenance;
-mod pdns;
+pub(crate) mod pdns;
 mod placement;
 mod primary;
 mod promote;

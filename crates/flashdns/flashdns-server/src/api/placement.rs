@@ -3,14 +3,14 @@
 use chainfire_client::{Compare, Op};
 use flashdns_client::zones::Visibility;
 use flashdns_core::{DnsName, Rtype};
+use flashdns_nameserver::{
+    model::ZoneOptions,
+    store::primary::{Head, PrimaryZone, REGISTRY, write::Commit},
+};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef};
 
 use super::app::{App, invalid, store_error};
-use crate::{
-    model::ZoneOptions,
-    store::primary::{Head, PrimaryZone, REGISTRY, write::Commit},
-};
 
 pub(super) const APPROVE: &str = "dns.zone.approve";
 const MAX_ZONES: usize = 10_000;

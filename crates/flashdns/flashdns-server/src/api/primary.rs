@@ -8,6 +8,13 @@ use std::{
 
 use chainfire_client::Retry;
 use flashdns_core::DnsName;
+use flashdns_nameserver::{
+    model::Names,
+    store::{
+        history,
+        primary::{self, Head, PrimaryError, PrimaryZone, run, write::Commit},
+    },
+};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::Denied;
 
@@ -15,13 +22,6 @@ use super::{
     app::{App, contended, store_error},
     change::{Done, EditFn, Editor, Gate, Plan, Replaced},
     zone_ref::ZoneRef,
-};
-use crate::{
-    model::Names,
-    store::{
-        history,
-        primary::{self, Head, PrimaryError, PrimaryZone, run, write::Commit},
-    },
 };
 
 /// Names of one primary zone.

@@ -11,6 +11,13 @@ use flashdns_core::{
     dnssec::{Denial, keys, nsec3},
     serial,
 };
+use flashdns_nameserver::{
+    model::{NameData, Names, ZoneOptions},
+    store::{
+        dnssec::{StoredZone, import::ForeignKey},
+        secondary::{SecondaryConfig, SecondaryZone},
+    },
+};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef};
 
@@ -20,13 +27,6 @@ use super::{
     placement::APPROVE,
     zone_ref::parse_zone,
     zones::{NewPrimary, Promotion, apply_update},
-};
-use crate::{
-    model::{NameData, Names, ZoneOptions},
-    store::{
-        dnssec::{StoredZone, import::ForeignKey},
-        secondary::{SecondaryConfig, SecondaryZone},
-    },
 };
 
 /// Longest wait for the last refresh before a promotion, and how often its status is checked.

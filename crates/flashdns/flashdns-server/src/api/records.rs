@@ -5,6 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use flashdns_client::records::{ChangeResult, DEFAULT_TTL_S, RecordAction, RecordChange};
 use flashdns_core::{DnsName, RrSet, Rtype, rr::same_record, serial, text};
+use flashdns_nameserver::{
+    model::{Follow, NameData, Names},
+    store::state::Listed,
+};
 use hearth_api::Pagination;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PageToken;
@@ -16,10 +20,6 @@ use super::{
     maintenance::set_addresses,
     wire::{NewRecord, Record, RecordFilter, RecordList, RecordSet, Source},
     zone_ref::ZoneRef,
-};
-use crate::{
-    model::{Follow, NameData, Names},
-    store::state::Listed,
 };
 
 /// Names on a page of records.

@@ -1,4 +1,4 @@
-//! Zones that are kept elsewhere: made and deleted here, looked after by `crate::transfer::secondary`.
+//! Zones that are kept elsewhere: made and deleted here, looked after by `flashdns_nameserver::transfer::secondary`.
 
 use std::collections::BTreeSet;
 
@@ -8,6 +8,7 @@ use flashdns_client::{
     zones::{ZoneDetails, ZoneUpdate},
 };
 use flashdns_core::DnsName;
+use flashdns_nameserver::store::secondary::{self, MAX_ZONES, SecondaryConfig, SecondaryZone};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef};
 
@@ -15,7 +16,6 @@ use super::{
     app::{App, contended, invalid, store_error},
     zones::address,
 };
-use crate::store::secondary::{self, MAX_ZONES, SecondaryConfig, SecondaryZone};
 
 /// Servers to ask for one zone.
 const MAX_PRIMARIES: usize = 8;

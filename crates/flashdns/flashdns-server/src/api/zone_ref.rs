@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use flashdns_core::{DnsName, Rtype};
+use flashdns_nameserver::store::{keys::KnownKey, primary::PrimaryZone};
 use hearth_service::error::ApiError;
 use hearth_types::{Name, ProjectId};
 use iam_client::{Denied, OpContext, ResourceRef};
 
 use super::app::{App, invalid};
-use crate::store::{keys::KnownKey, primary::PrimaryZone};
 
 /// A zone whose records can be changed here.
 #[derive(Clone, Debug)]

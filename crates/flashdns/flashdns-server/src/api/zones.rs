@@ -8,6 +8,16 @@ use flashdns_client::{
     zones::{CreateZone, PrimaryDetails, Visibility, ZoneDetails, ZoneUpdate},
 };
 use flashdns_core::{DnsName, RrSet, Rtype, ZoneSettings, serial};
+use flashdns_nameserver::{
+    model::{Edit, NameData, Names, ZoneOptions},
+    network::parse_address,
+    store::{
+        dnssec::StoredZone,
+        history,
+        primary::{self, Head, PrimaryZone},
+        secondary,
+    },
+};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::{Denied, OpContext, ProjectRef, ResourceRef};
@@ -18,16 +28,6 @@ use super::{
     placement::APPROVE,
     primary::{add_edits, commit_on, primary_error},
     zone_ref::{ZoneRef, parse_zone},
-};
-use crate::{
-    model::{Edit, NameData, Names, ZoneOptions},
-    network::parse_address,
-    store::{
-        dnssec::StoredZone,
-        history,
-        primary::{self, Head, PrimaryZone},
-        secondary,
-    },
 };
 
 const CREATE: &str = "dns.zone.create";

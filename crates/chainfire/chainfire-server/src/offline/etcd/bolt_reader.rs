@@ -3,11 +3,11 @@
 use std::{fs::File, os::unix::fs::FileExt};
 
 use bytes::Bytes;
+use chainfire_member::config::fnv;
 
 use super::bolt::{
     BRANCH_PAGE, BUCKET_ELEMENT, BUCKET_HEADER, ELEMENT, LEAF_PAGE, MAGIC, META_BYTES, PAGE_HEADER, VERSION,
 };
-use crate::config::fnv;
 
 /// Deeper trees are damage: they would not fit on any disk.
 const MAX_DEPTH: usize = 48;

@@ -3,11 +3,11 @@
 //! The meta pages come first but describe the whole file, so a file is written twice: once into nothing, for its [`Layout`].
 
 use bytes::BufMut;
+use chainfire_member::config::fnv;
 
 use super::bolt::{
     BRANCH_PAGE, BUCKET_ELEMENT, ELEMENT, FREELIST_PAGE, LEAF_PAGE, MAGIC, META_PAGE, PAGE_HEADER, VERSION,
 };
-use crate::config::fnv;
 
 const PAGE_SIZE: usize = 4096;
 const FREELIST: u64 = 2;

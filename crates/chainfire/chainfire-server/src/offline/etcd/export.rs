@@ -13,6 +13,13 @@ use std::{
 use bytes::Bytes;
 use chainfire_client::wire::authpb::UserAddOptions;
 use chainfire_core::{Event, Point, auth::Auth, reclaim::superfluous};
+use chainfire_member::{
+    auth::record::{self as auth_record, permission_message},
+    state::{
+        layout::key_point,
+        record::{EventRecord, value_lease},
+    },
+};
 use kv_engine::Exported;
 use prost::Message;
 use sha2::{Digest, Sha256};
@@ -21,18 +28,11 @@ use super::{
     bolt_writer::{Layout, Sink, Writer},
     schema, snapshot,
 };
-use crate::{
-    auth::record::{self as auth_record, permission_message},
-    offline::{
-        backup::{BackupError, BackupInfo, check_backup, read_backup},
-        error::OfflineError,
-        folder,
-        format::DIGEST_BYTES,
-    },
-    state::{
-        layout::key_point,
-        record::{EventRecord, value_lease},
-    },
+use crate::offline::{
+    backup::{BackupError, BackupInfo, check_backup, read_backup},
+    error::OfflineError,
+    folder,
+    format::DIGEST_BYTES,
 };
 
 /// Goes through a member's stored records, the same ones in the same order at every call.

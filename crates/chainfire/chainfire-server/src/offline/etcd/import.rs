@@ -3,15 +3,15 @@
 use std::path::Path;
 
 use chainfire_core::{auth::AuthChange, storage::RevisionStore};
+use chainfire_member::state::{
+    error::StorageError, migrate::LAYOUT, record::MetaRecord, storage::EngineStore, tables::Tables,
+};
 
 use super::{
     bolt_reader::ReadError,
     snapshot::{Snapshot, explain},
 };
-use crate::{
-    offline::backup::BackupError,
-    state::{error::StorageError, migrate::LAYOUT, record::MetaRecord, storage::EngineStore, tables::Tables},
-};
+use crate::offline::backup::BackupError;
 
 /// Logical bytes written in one batch.
 const BATCH_BYTES: u64 = 1 << 20;

@@ -13,6 +13,7 @@ use chainfire_core::{
     auth::{Auth, Role, User},
     check::MAX_KEY_BYTES,
 };
+use chainfire_member::auth::record::permission;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
@@ -20,12 +21,9 @@ use super::{
     bolt_reader::{self, ReadError, Reader},
     schema,
 };
-use crate::{
-    auth::record::permission,
-    offline::{
-        backup::{BackupError, BackupInfo, Checksum},
-        format::{DIGEST_BYTES, SECTOR},
-    },
+use crate::offline::{
+    backup::{BackupError, BackupInfo, Checksum},
+    format::{DIGEST_BYTES, SECTOR},
 };
 
 /// The newest storage version whose schema is known.

@@ -11,6 +11,7 @@ use axum::{
 };
 use flashdns_client::zones::ZoneDetails;
 use flashdns_core::DnsName;
+use flashdns_nameserver::store::keys::{self, KnownKey};
 use hearth_service::{
     error::{ApiError, ErrorKind},
     server::RequestId,
@@ -20,12 +21,9 @@ use iam_client::{Denied, OpContext};
 use serde::de::DeserializeOwned;
 
 use super::{names, wire::PowerDnsError};
-use crate::{
-    api::{
-        app::{App, invalid},
-        zone_ref::ZoneRef,
-    },
-    store::keys::{self, KnownKey},
+use crate::api::{
+    app::{App, invalid},
+    zone_ref::ZoneRef,
 };
 
 /// Largest body with RRsets, in bytes: a zone of about 100 000 of them.

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use axum::{Json, body::Body, http::StatusCode};
 use flashdns_client::zones::ZoneUpdate;
+use flashdns_nameserver::{model::ZoneOptions, store::key_scope::UPDATE_KEYS};
 use hearth_service::error::ApiError;
 
 use super::{
@@ -11,11 +12,7 @@ use super::{
     extract::{Call, MAX_BODY, PdnsResult, Target, json},
     wire::{PowerDnsMetadata, PowerDnsMetadataRequest, ZonePath},
 };
-use crate::{
-    api::{app::invalid, zones::apply_update},
-    model::ZoneOptions,
-    store::key_scope::UPDATE_KEYS,
-};
+use crate::api::{app::invalid, zones::apply_update};
 
 /// Keys for fields of the zone object. They are no valid kinds, so they are never listed.
 pub(super) const KIND: &str = "kind";

@@ -6,7 +6,7 @@
 mod cryptokeys;
 mod extract;
 mod metadata;
-mod names;
+pub(crate) mod names;
 mod patch;
 mod rrsets;
 mod search;

@@ -15,7 +15,7 @@ pub(super) fn show(name: &DnsName) -> String {
 }
 
 /// The ID of a zone or key in URLs, in which `=XX` stands for a byte.
-pub(super) fn to_id(reference: &str) -> String {
+pub fn to_id(reference: &str) -> String {
     let escape = |byte: u8| match byte {
         b'.' | b'-' => char::from(byte).to_string(),
         _ if byte.is_ascii_alphanumeric() => char::from(byte).to_string(),
@@ -24,7 +24,8 @@ pub(super) fn to_id(reference: &str) -> String {
     unescape_slashes(reference).bytes().map(escape).collect()
 }
 
-pub(super) fn from_id(id: &str) -> String {
+/// Decodes such an ID.
+pub fn from_id(id: &str) -> String {
     let mut parts = id.split('=');
     let mut reference = parts.next().unwrap_or_default().to_owned();
     for part in parts {
@@ -59,21 +60,4 @@ pub(super) fn parse_canonical(text: &str) -> Result<DnsName, ApiError> {
         );
     }
     Ok(name)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ids_escape_all_but_host_name_characters() {
-        for (reference, id) in [
-            ("0/25.a.", "0=2F25.a."),
-            ("_a.b.@p", "=5Fa.b.=40p"),
-            ("a=b.", "a=3Db."),
-        ] {
-            assert_eq!((to_id(reference).as_str(), from_id(id).as_str()), (id, reference));
-        }
-        assert_eq!(from_id("a=é=z="), "a=é=z=");
-    }
 }

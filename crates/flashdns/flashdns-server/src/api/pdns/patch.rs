@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use axum::{body::Body, http::StatusCode};
 use flashdns_core::{DnsName, Rtype};
+use flashdns_nameserver::model::{NameData, Names};
 use hearth_service::error::ApiError;
 use iam_client::Denied;
 
@@ -13,10 +14,7 @@ use super::{
     rrsets::{Change, Reader},
     wire::{ChangeType, Patch, ZonePath},
 };
-use crate::{
-    api::{app::invalid, change::Editor, zone_ref::ZoneRef},
-    model::{NameData, Names},
-};
+use crate::api::{app::invalid, change::Editor, zone_ref::ZoneRef};
 
 /// Change RRsets
 ///

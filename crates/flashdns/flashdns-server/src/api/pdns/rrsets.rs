@@ -3,16 +3,14 @@
 use std::collections::BTreeSet;
 
 use flashdns_core::{DnsName, RrSet, Rtype, text};
+use flashdns_nameserver::model::{Annotation, Comment, NameData};
 use hearth_service::error::ApiError;
 
 use super::{
     names,
     wire::{ChangeType, PowerDnsComment, PowerDnsRrSet, RecordPatch, RrSetPatch},
 };
-use crate::{
-    api::app::invalid,
-    model::{Annotation, Comment, NameData},
-};
+use crate::api::app::invalid;
 
 /// Types whose content PowerDNS returns as it was sent: TXT and SPF.
 const VERBATIM: [Rtype; 2] = [Rtype::TXT, Rtype(99)];

@@ -2,6 +2,7 @@
 
 use axum::{body::Body, http::StatusCode};
 use flashdns_client::zones::{PromoteZone, ZoneUpdate};
+use flashdns_nameserver::model::ZoneOptions;
 use hearth_service::error::ApiError;
 
 use super::{
@@ -10,7 +11,7 @@ use super::{
     metadata, names,
     wire::{PowerDnsZoneRequest, ZonePath},
 };
-use crate::{api::app::invalid, model::ZoneOptions};
+use crate::api::app::invalid;
 
 /// The kind of a zone. FlashDNS treats Native and Master alike.
 #[derive(Clone, Copy, PartialEq, Eq)]

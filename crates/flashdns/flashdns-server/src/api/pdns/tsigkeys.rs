@@ -2,13 +2,13 @@
 
 use axum::{Json, body::Body, http::StatusCode};
 use flashdns_client::keys::CreateKey;
+use flashdns_nameserver::store::key_scope::KeyScope;
 
 use super::{
     extract::{Call, MAX_BODY, PdnsResult, json, unprocessable},
     names,
     wire::{PowerDnsTsigKey, PowerDnsTsigKeyRequest, ServerPath},
 };
-use crate::store::key_scope::KeyScope;
 
 fn shown(name: &str, algorithm: String, secret: String) -> PowerDnsTsigKey {
     PowerDnsTsigKey {

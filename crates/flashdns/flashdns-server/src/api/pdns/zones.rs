@@ -10,6 +10,7 @@ use axum::{
 };
 use flashdns_client::types::NewZone;
 use flashdns_core::{DnsName, RrSet, Rtype, text, zonefile::ZoneFile};
+use flashdns_nameserver::model::{Names, ZoneOptions};
 use hearth_service::error::{ApiError, ErrorKind};
 use serde::Deserialize;
 use serde_json::json;
@@ -23,15 +24,12 @@ use super::{
     settings::{self, Kind},
     wire::{ChangeType, PowerDnsResult, PowerDnsZone, PowerDnsZoneRequest, ServerPath, ZonePath},
 };
-use crate::{
-    api::{
-        app::invalid,
-        change::{CREATE, LIST, Read},
-        files::zone_file,
-        zone_ref::ZoneRef,
-        zones::NewPrimary,
-    },
-    model::{Names, ZoneOptions},
+use crate::api::{
+    app::invalid,
+    change::{CREATE, LIST, Read},
+    files::zone_file,
+    zone_ref::ZoneRef,
+    zones::NewPrimary,
 };
 
 /// The TTL of the NS records that `nameservers` makes, as in PowerDNS.

@@ -1,0 +1,226 @@
+//! The certificate authority, and its replacement.
+//!
+//! ```text
+//!  prepare ──all trust both──> activate ──all hold certificates of the new one──> retire
+//! ```
+//!
+//! Every process says what it trusts and holds (`iam_client::certs`). A step waits for all of them rather than for a time: a machine
+//! that is off would be shut out for ever.
+
+use std::time::SystemTime;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::machines::PeerNames;
+use hearth_service::pki::Authority;
+use iam_client::wire::{Authorities, AuthorityChange, AuthorityStep, Standing, TrustBundle};
+use iam_client::{OpContext, ResourceRef};
+
+use super::{Acting, Aegis, Revised, SetupError, invalid};
+use crate::seal::{SealError, Sealed, Sealer};
+use crate::store::Commit;
+use crate::store::records::VERSION;
+use crate::store::trust_records::{
+    AUTHORITIES_KEY, AuthoritiesRecord, AuthorityRecord, HOLDERS, HolderRecord,
+};
+
+/// What the keys are sealed for.
+pub(super) const CA_KEY: &str = "CA key";
+/// Most processes of one identity on one machine.
+const MAX_PROCESSES: usize = 16;
+/// Most authorities that a process trusts.
+const MAX_TRUSTED: usize = 8;
+/// Longest name of a process or an authority, in bytes.
+const MAX_NAME: usize = 128;
+/// Most processes that one forced step forgets: a transaction takes 128 operations.
+const MAX_FORGOTTEN: usize = 100;
+
+pub(super) fn sealed(sealer: &Sealer, authority: &Authority) -> Result<AuthorityRecord, SealError> {
+    Ok(AuthorityRecord {
+        name: authority.name().to_owned(),
+        cert: authority.cert_pem().to_owned(),
+        key: Sealed::new(sealer, CA_KEY, authority.key_pem().as_bytes())?,
+    })
+}
+
+pub(super) fn opened(sealer: &Sealer, trusted: &str, key: &Sealed) -> Result<Authority, SetupError> {
+    let key = String::from_utf8(key.open(sealer, CA_KEY)?).map_err(|_| SealError::Open(CA_KEY))?;
+    Ok(Authority::load(trusted, &key)?)
+}
+
+impl AuthoritiesRecord {
+    pub(super) const fn only(signing: AuthorityRecord) -> Self {
+        Self {
+            v: VERSION,
+            signing,
+            next: None,
+            previous: None,
+        }
+    }
+
+    fn bundle(&self) -> TrustBundle {
+        let oldest_first = self.previous.iter().chain([&self.signing]).chain(&self.next);
+        TrustBundle {
+            certificates: oldest_first.map(|one| one.cert.as_str()).collect(),
+            signing: self.signing.name.clone(),
+            next: self.next.as_ref().map(|one| one.name.clone()),
+            previous: self.previous.as_ref().map(|one| one.name.clone()),
+        }
+    }
+
+    fn would_shut_out(&self, holder: &HolderRecord) -> bool {
+        self.next
+            .as_ref()
+            .is_some_and(|next| !holder.trusted.contains(&next.name))
+            || self.previous.is_some() && holder.issuer != self.signing.name
+    }
+}
+
+impl Aegis {
+    /// With the revision of its last change.
+    async fn authorities_record(&self) -> Result<(AuthoritiesRecord, i64), ApiError> {
+        if let Some(stored) = self.store().get(AUTHORITIES_KEY).await? {
+            return Ok((stored.read()?, stored.mod_revision));
+        }
+        let first = self.inner.first_authority.clone().ok_or_else(|| {
+            ApiError::new(
+                ErrorKind::FailedPrecondition,
+                "Chainfire has no key for any CA that this node trusts",
+            )
+            .hint("restore a backup that was made after the CA was rotated")
+        })?;
+        Ok((AuthoritiesRecord::only(first), 0))
+    }
+
+    /// The authority that signs now, and all that count.
+    pub async fn signing_authority(&self) -> Result<(Authority, TrustBundle), ApiError> {
+        let (record, _) = self.authorities_record().await?;
+        let authority = opened(&self.inner.sealer, &record.signing.cert, &record.signing.key)
+            .map_err(|error| ApiError::internal("reading the CA", error))?;
+        Ok((authority, record.bundle()))
+    }
+
+    async fn behind(&self, record: &AuthoritiesRecord) -> Result<Vec<String>, ApiError> {
+        let mut behind = Vec::new();
+        for stored in self.store().list(HOLDERS).await? {
+            if record.would_shut_out(&stored.read()?) {
+                behind.push(stored.key.trim_start_matches(HOLDERS).to_owned());
+            }
+        }
+        Ok(behind)
+    }
+
+    /// How far the replacement is.
+    ///
+    /// # Errors
+    /// 403.
+    pub async fn authorities(&self, context: &OpContext) -> Result<Authorities, ApiError> {
+        context.check("iam.authority.get", &ResourceRef::Root)?;
+        let (record, _) = self.authorities_record().await?;
+        Ok(Authorities {
+            bundle: record.bundle(),
+            behind: self.behind(&record).await?,
+        })
+    }
+
+    /// Takes the next step.
+    ///
+    /// # Errors
+    /// 403; 412 for a step out of its order, and while processes are behind.
+    pub async fn change_authority(
+        &self,
+        context: &OpContext,
+        change: &AuthorityChange,
+    ) -> Result<Revised<TrustBundle>, ApiError> {
+        const ACTION: &str = "iam.authority.rotate";
+        context.check(ACTION, &ResourceRef::Root)?;
+        let refused = |message: String| ApiError::new(ErrorKind::FailedPrecondition, message);
+        let (mut record, at) = self.authorities_record().await?;
+        let behind = self.behind(&record).await?;
+        let (name, done) = match (change.step, record.next.take(), record.previous.take()) {
+            (AuthorityStep::Prepare, None, None) => {
+                let next = self
+                    .new_authority()
+                    .map_err(|error| ApiError::internal("creating the CA", error))?;
+                (record.next.insert(next).name.clone(), "prepared")
+            }
+            (AuthorityStep::Activate, Some(next), _) => {
+                record.previous = Some(std::mem::replace(&mut record.signing, next));
+                (record.signing.name.clone(), "activated")
+            }
+            (AuthorityStep::Retire, _, Some(previous)) => (previous.name, "retired"),
+            _ => {
+                return Err(
+                    refused("the steps are prepare, activate and retire, in this order".to_owned())
+                        .hint("`hearth iam authority show` shows the current step"),
+                );
+            }
+        };
+        if !behind.is_empty() && !change.force {
+            return Err(
+                refused(format!("this would lock out {}", behind.join(", "))).hint(
+                    "running processes catch up within a minute; use --force to skip nodes that are gone",
+                ),
+            );
+        }
+        let mut commit = Commit::default()
+            .guard(AUTHORITIES_KEY, at)
+            .put(AUTHORITIES_KEY, &record);
+        for holder in behind.iter().take(MAX_FORGOTTEN) {
+            commit = commit.delete(format!("{HOLDERS}{holder}"));
+        }
+        let commit = commit.audit(&Acting::of(context), ACTION, &format!("authority/{name}"), done);
+        Ok(Revised {
+            revision: self.commit(commit).await?,
+            value: record.bundle(),
+        })
+    }
+
+    fn new_authority(&self) -> Result<AuthorityRecord, SetupError> {
+        let authority = Authority::create(&self.settings().domain, SystemTime::now())?;
+        Ok(sealed(&self.inner.sealer, &authority)?)
+    }
+
+    /// Notes what a process says of its certificates, and tells it which authorities count.
+    ///
+    /// # Errors
+    /// 403 for callers without a certificate, 400 for too many or too long names.
+    pub async fn note_standing(
+        &self,
+        context: &OpContext,
+        names: &PeerNames,
+        standing: Standing,
+    ) -> Result<TrustBundle, ApiError> {
+        let Some(workload) = context.actor().workload() else {
+            return Err(ApiError::new(
+                ErrorKind::PermissionDenied,
+                "this endpoint requires a client certificate",
+            ));
+        };
+        let Standing {
+            process,
+            issuer,
+            trusted,
+        } = standing;
+        let fits = |name: &String| (1..=MAX_NAME).contains(&name.len()) && !name.contains(char::is_control);
+        if trusted.len() > MAX_TRUSTED || !trusted.iter().chain([&process, &issuer]).all(fits) {
+            return Err(invalid(format!(
+                "a process trusts at most {MAX_TRUSTED} CAs, and names must have 1 to {MAX_NAME} bytes"
+            )));
+        }
+        let prefix = format!("{HOLDERS}{}/{workload}/", names.machine().unwrap_or("local"));
+        let (key, siblings) = (format!("{prefix}{process}"), self.store().list(&prefix).await?);
+        let record = HolderRecord {
+            v: VERSION,
+            issuer,
+            trusted,
+        };
+        let is_news = match siblings.iter().find(|stored| stored.key == key) {
+            Some(stored) => stored.read::<HolderRecord>()? != record,
+            None => siblings.len() < MAX_PROCESSES,
+        };
+        if is_news {
+            self.store().commit(Commit::default().put(key, &record)).await?;
+        }
+        Ok(self.authorities_record().await?.0.bundle())
+    }
+}

@@ -1,0 +1,255 @@
+//! Other issuers: people sign in there, and workloads bring tokens from there (decision 0064).
+//!
+//! Who somebody is here is decided by a link from the issuer's `sub` alone, never by a name that its tokens carry. A verified
+//! email address creates a link only where an administrator has turned that on.
+
+mod accounts;
+mod claims;
+mod links;
+mod people;
+mod settings;
+mod upstream;
+mod workloads;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use iam_client::wire::{
+    IdentityProvider, IdentityProviderSpec, ProviderClient, ProviderSettings, ProviderView, VM_PROVIDER,
+};
+use iam_client::{OpContext, ResourceRef};
+use uuid::Uuid;
+
+use super::changes::refuse_ordinary_token;
+use super::paths::no_such;
+use super::{Acting, Aegis, Revised, invalid};
+use crate::seal::Sealed;
+use crate::store::records::VERSION;
+use crate::store::trust_records::{ClaimRules, LINKS, PROVIDERS, ProviderRecord, RegistrationRecord};
+use crate::store::{Commit, StoreError, Stored};
+pub use people::{Departure, Return};
+pub(super) use upstream::{Upstream, http_client};
+
+const SET: &str = "iam.provider.set";
+/// Most providers.
+const MAX_PROVIDERS: usize = 32;
+/// What their clients' secrets are sealed for.
+const SEALED_FOR: &str = "provider's secret";
+/// The id that links to VMs stand under.
+const VMS: Uuid = Uuid::nil();
+
+impl Aegis {
+    pub(super) async fn provider_records(&self) -> Result<Vec<ProviderRecord>, StoreError> {
+        self.store()
+            .list(PROVIDERS)
+            .await?
+            .iter()
+            .map(Stored::read)
+            .collect()
+    }
+
+    async fn provider(&self, name: &str) -> Result<ProviderRecord, ApiError> {
+        let stored = self.store().get(&format!("{PROVIDERS}{name}")).await?;
+        Ok(stored.ok_or_else(|| no_such("provider", name))?.read()?)
+    }
+
+    /// One for each provider, so that none can pass its answer off as another's (RFC 9700 section 4.4.2.2).
+    fn redirect_uri(issuer: &str, provider: &ProviderRecord) -> String {
+        format!("{issuer}/federation/{}/callback", provider.name)
+    }
+
+    fn provider_view(&self, provider: &ProviderRecord) -> IdentityProvider {
+        let view = ProviderView {
+            name: provider.name.clone(),
+            issuer: provider.issuer.clone(),
+            redirect_uri: provider
+                .client
+                .as_ref()
+                .map(|_| Self::redirect_uri(&self.settings().public_url, provider)),
+            creates_users: provider.creates_users(),
+        };
+        IdentityProvider::new(view, provider.settings(&self.authorizer().snapshot()))
+    }
+
+    /// Reads again which providers the sign-in page offers.
+    pub async fn tend_providers(&self) -> Result<(), StoreError> {
+        self.inner.upstream.keep(&self.provider_records().await?);
+        Ok(())
+    }
+
+    /// Those that the sign-in page offers.
+    pub fn offered_providers(&self) -> Vec<Name> {
+        self.inner.upstream.offered()
+    }
+
+    /// All providers.
+    ///
+    /// # Errors
+    /// 403.
+    pub async fn providers(&self, context: &OpContext) -> Result<Vec<IdentityProvider>, ApiError> {
+        context.check("iam.provider.list", &ResourceRef::Root)?;
+        Ok(self
+            .provider_records()
+            .await?
+            .iter()
+            .map(|one| self.provider_view(one))
+            .collect())
+    }
+
+    /// One provider.
+    ///
+    /// # Errors
+    /// 403, 404.
+    pub async fn get_provider(&self, context: &OpContext, name: &str) -> Result<IdentityProvider, ApiError> {
+        context.check("iam.provider.list", &ResourceRef::Root)?;
+        Ok(self.provider_view(&self.provider(name).await?))
+    }
+
+    /// Adds a provider, or changes what Aegis is registered as there. Who the provider is cannot change: whoever could say that would
+    /// be everybody who is linked to it.
+    ///
+    /// # Errors
+    /// 403; 401 with an ordinary token; 400; 412 for another issuer or authority, and for an issuer that does not answer as one.
+    pub async fn set_provider(
+        &self,
+        context: &OpContext,
+        name: &str,
+        new: IdentityProviderSpec,
+    ) -> Result<Revised<IdentityProvider>, ApiError> {
+        context.check(SET, &ResourceRef::Root)?;
+        refuse_ordinary_token(context)?;
+        let name: Name = name
+            .parse()
+            .map_err(|error: hearth_types::NameError| invalid(error.to_string()))?;
+        if !new.issuer.starts_with("https://") || new.issuer.contains(['?', '#', '@']) {
+            return Err(invalid(
+                "an issuer must be an https:// URL without a query, fragment or user name",
+            ));
+        }
+        let mut others = self.provider_records().await?;
+        others.retain(|other| other.name != name);
+        let is_own = name.as_str() == VM_PROVIDER || self.accepted_issuers().contains(&new.issuer);
+        if is_own || others.iter().any(|other| other.issuer == new.issuer) {
+            return Err(ApiError::new(
+                ErrorKind::AlreadyExists,
+                "this provider name or issuer is already in use",
+            ));
+        }
+        if others.len() >= MAX_PROVIDERS {
+            return Err(invalid(format!(
+                "the limit of {MAX_PROVIDERS} identity providers is reached"
+            )));
+        }
+        let key = format!("{PROVIDERS}{name}");
+        let stored = self.store().get(&key).await?;
+        let (id, trust_mfa, rules) = match stored.as_ref().map(Stored::read::<ProviderRecord>).transpose()? {
+            None => (Uuid::now_v7(), true, ClaimRules::default()),
+            Some(before) if before.issuer == new.issuer && before.ca == new.ca => {
+                (before.id, before.trust_mfa, before.rules)
+            }
+            Some(_) => {
+                let message = format!("`{name}` already exists with a different issuer or CA");
+                return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+                    .hint("delete it first, which also deletes its links"));
+            }
+        };
+        let client = new
+            .client
+            .map(|client| self.registration(context, client))
+            .transpose()?;
+        let mut record = ProviderRecord {
+            v: VERSION,
+            id,
+            name,
+            issuer: new.issuer,
+            ca: new.ca,
+            client,
+            trust_mfa,
+            rules,
+        };
+        record.apply(context, &self.authorizer().snapshot(), &new.settings)?;
+        upstream::discover(&record)
+            .await
+            .map_err(|error| ApiError::new(ErrorKind::FailedPrecondition, error.message))?;
+        let revision = stored.map_or(0, |stored| stored.mod_revision);
+        self.save_provider(context, &record, revision, &new.settings)
+            .await
+    }
+
+    /// Changes a provider's settings.
+    ///
+    /// # Errors
+    /// 400, 404; 401 with an ordinary token; 403, also for a mapping to a group whose permissions the caller lacks.
+    pub async fn update_provider(
+        &self,
+        context: &OpContext,
+        name: &str,
+        settings: &ProviderSettings,
+    ) -> Result<Revised<IdentityProvider>, ApiError> {
+        context.check(SET, &ResourceRef::Root)?;
+        refuse_ordinary_token(context)?;
+        let stored = self.store().get(&format!("{PROVIDERS}{name}")).await?;
+        let stored = stored.ok_or_else(|| no_such("provider", name))?;
+        let mut record: ProviderRecord = stored.read()?;
+        record.apply(context, &self.authorizer().snapshot(), settings)?;
+        self.save_provider(context, &record, stored.mod_revision, settings)
+            .await
+    }
+
+    async fn save_provider(
+        &self,
+        context: &OpContext,
+        record: &ProviderRecord,
+        read_at: i64,
+        changed: &ProviderSettings,
+    ) -> Result<Revised<IdentityProvider>, ApiError> {
+        let key = format!("{PROVIDERS}{}", record.name);
+        let commit = Commit::default().guard(&key, read_at).put(&key, record);
+        let target = format!("provider/{}", record.name);
+        let detail = format!("{} with {}", record.issuer, serde_json::json!(changed));
+        let revision = self
+            .commit(commit.audit(&Acting::of(context), SET, &target, &detail))
+            .await?;
+        self.tend_providers().await?;
+        Ok(Revised {
+            value: self.provider_view(record),
+            revision,
+        })
+    }
+
+    fn registration(
+        &self,
+        context: &OpContext,
+        client: ProviderClient,
+    ) -> Result<RegistrationRecord, ApiError> {
+        if client.creates_users {
+            context.check("iam.user.create", &ResourceRef::Root)?;
+        }
+        let secret = Sealed::new(&self.inner.sealer, SEALED_FOR, client.secret.as_bytes());
+        Ok(RegistrationRecord {
+            id: client.id,
+            secret: secret.map_err(|error| ApiError::internal("encrypting the secret", error))?,
+            creates_users: client.creates_users,
+        })
+    }
+
+    /// Forgets a provider with its links. Who has signed in through it stays so.
+    ///
+    /// # Errors
+    /// 403, 404.
+    pub async fn delete_provider(&self, context: &OpContext, name: &str) -> Result<Revised<()>, ApiError> {
+        const ACTION: &str = "iam.provider.delete";
+        context.check(ACTION, &ResourceRef::Root)?;
+        let provider = self.provider(name).await?;
+        let mut commit = Commit::default().delete(format!("{PROVIDERS}{name}"));
+        commit.delete_prefixes.push(format!("{LINKS}{}/", provider.id));
+        let commit = commit.audit(
+            &Acting::of(context),
+            ACTION,
+            &format!("provider/{name}"),
+            &provider.issuer,
+        );
+        let revision = self.commit(commit).await?;
+        self.tend_providers().await?;
+        Ok(Revised { value: (), revision })
+    }
+}

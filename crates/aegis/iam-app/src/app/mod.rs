@@ -1,0 +1,271 @@
+//! What Aegis does, without HTTP.
+
+mod account;
+mod applications;
+mod ask;
+mod assertion;
+mod audit;
+mod authorities;
+mod authzen;
+mod certs;
+mod changes;
+mod device;
+mod directory;
+mod exchange;
+mod factor;
+mod federation;
+mod groups;
+mod issuers;
+mod keys;
+mod ldap;
+mod limiter;
+mod mail;
+mod metrics;
+mod mfa;
+mod mutate;
+mod node_url;
+pub mod openid;
+mod outbound;
+mod passkeys;
+mod password_policy;
+mod paths;
+mod places;
+mod policy;
+mod project_deletion;
+mod provision;
+mod refresh;
+mod restore;
+mod roles;
+pub mod scim;
+mod session;
+mod setup;
+mod sign_in_failures;
+mod sign_in_settings;
+mod signed_in;
+mod signin;
+mod signing;
+mod ssh_keys;
+mod sweep;
+mod user_import;
+mod user_links;
+mod users;
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hearth_service::SyncArc;
+pub use hearth_service::clock::now_ms;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::server::RequestId;
+use iam_client::{Allowed, Authorizer, OpContext};
+
+pub use account::Account;
+pub use authzen::AccessRequest;
+pub use device::{Decision, DeviceError, DeviceSummary};
+pub use exchange::Exchange;
+pub use factor::NewFactor;
+pub use federation::{Departure, Return};
+pub(crate) use issuers::is_same_origin;
+pub use metrics::Metrics;
+pub use mutate::Revised;
+pub use passkeys::{Passkey, ShownPasskey};
+pub use restore::Witness;
+pub use session::SessionError;
+pub use setup::{Secrets, SetupError};
+pub use sign_in_settings::{Branding, MAX_LOGO_BYTES};
+pub use signin::Origin;
+pub use user_import::MAX_IMPORT_BYTES;
+
+use crate::archive::Archive;
+use crate::seal::Sealer;
+use crate::store::trust_records::AuthorityRecord;
+use crate::store::{Store, StoreError};
+use crate::trail::{Audited, Trail};
+
+/// How tokens are made.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The issuer, without a slash at the end.
+    pub public_url: String,
+    /// The trust domain.
+    pub domain: String,
+    /// Seconds that an access token lives.
+    pub access_token_lifetime_s: u64,
+    /// Days that the audit trail's records are kept; 0: for ever.
+    pub audit_keep_days: u32,
+    /// FlareDB's keyspace `iam`, to which older records move; `None`: they stay in the store.
+    pub audit_database: Option<flaredb_client::Raw>,
+    /// The restore that the cluster came from.
+    pub incarnation: Option<hearth_service::incarnation::Incarnation>,
+}
+
+/// The application. Clones share everything; what must survive is in the store, so that any number of replicas serve.
+#[derive(Clone)]
+pub struct Aegis {
+    inner: SyncArc<Inner>,
+    /// The published issuer that the current request was addressed to; `None`: `public_url`.
+    issuer: Option<Arc<str>>,
+    /// Where other machines reach this node.
+    address: Option<std::net::IpAddr>,
+    /// This node's URL for the current request, if the issuer is another node's address.
+    node_url: Option<Arc<str>>,
+}
+
+struct Inner {
+    store: Store,
+    authorizer: Authorizer,
+    settings: Settings,
+    signing: signing::Signing,
+    /// The authority that the cluster began with, while this machine trusts it.
+    first_authority: Option<AuthorityRecord>,
+    upstream: federation::Upstream,
+    openid: openid::State,
+    sealer: Arc<Sealer>,
+    hashing: signin::Hashing,
+    failures: limiter::Limiter,
+    /// Audit records of failed sign-ins.
+    failure_records: limiter::Limiter,
+    reset_queue: user_links::ResetQueue,
+    /// Device flows begun: each one leaves a record for ten minutes, and nobody has signed in yet. Also API keys that
+    /// people make for themselves.
+    begun: limiter::Limiter,
+    metrics: Metrics,
+    trail: Trail,
+    archive: Archive,
+    /// Whose turn it is to change the policy.
+    turn: tokio::sync::Mutex<()>,
+    polls: limiter::Polls,
+}
+
+impl fmt::Debug for Aegis {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Aegis")
+            .field("settings", &self.inner.settings)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Aegis {
+    /// Who decides.
+    #[must_use]
+    pub fn authorizer(&self) -> &Authorizer {
+        &self.inner.authorizer
+    }
+
+    /// What it counts.
+    #[must_use]
+    pub fn metrics(&self) -> &Metrics {
+        &self.inner.metrics
+    }
+
+    /// How tokens are made.
+    #[must_use]
+    pub fn settings(&self) -> &Settings {
+        &self.inner.settings
+    }
+
+    /// For reads, and for writes that are nobody's act.
+    fn store(&self) -> &Store {
+        &self.inner.store
+    }
+
+    /// Writes an act together with its record.
+    async fn commit(&self, audited: Audited) -> Result<i64, StoreError> {
+        let audited = audited.with_full_names(&self.authorizer().snapshot());
+        self.inner.trail.commit(audited).await
+    }
+}
+
+/// Where a request comes from, and its id.
+#[derive(Clone, Debug)]
+pub struct Caller {
+    /// For the brakes on guessing.
+    pub origin: Origin,
+    /// As it stands in the log.
+    pub request_id: RequestId,
+}
+
+/// Who acts, as the audit trail says it.
+#[derive(Clone, Debug, Default)]
+pub struct Acting {
+    pub(crate) actor: String,
+    pub name: String,
+    pub(crate) request_id: String,
+    /// How the actor came in; empty where the act itself is the sign-in.
+    pub(crate) credential: String,
+    pub address: String,
+    /// What permitted it, and at which revision of the policy.
+    pub(crate) allowed_by: Vec<String>,
+    pub(crate) policy_revision: Option<i64>,
+}
+
+impl Acting {
+    pub(crate) fn of(context: &OpContext) -> Self {
+        let (actor, passed) = (context.actor(), context.passed());
+        let allowed_by: BTreeSet<_> = passed.iter().flat_map(Allowed::by).map(paths::reason).collect();
+        Self {
+            actor: actor.subject().to_string(),
+            name: actor.name().to_owned(),
+            request_id: context.request_id().to_owned(),
+            credential: match (actor.workload(), actor.api_key()) {
+                (Some(_), _) => "certificate".to_owned(),
+                (None, Some(key)) => format!("key/{key}"),
+                (None, None) => "token".to_owned(),
+            },
+            address: actor
+                .source()
+                .map(|address| address.to_string())
+                .unwrap_or_default(),
+            allowed_by: allowed_by.into_iter().collect(),
+            policy_revision: passed.iter().map(Allowed::revision).max(),
+        }
+    }
+
+    pub fn principal(subject: &iam_client::Subject, name: &str, caller: &Caller) -> Self {
+        Self {
+            actor: subject.to_string(),
+            name: name.to_owned(),
+            request_id: caller.request_id.0.clone(),
+            address: caller.origin.address.to_string(),
+            ..Self::default()
+        }
+    }
+
+    /// A caller who is not signed in.
+    pub(crate) fn anonymous(caller: &Caller) -> Self {
+        Self {
+            actor: "anonymous".to_owned(),
+            name: "anonymous".to_owned(),
+            request_id: caller.request_id.0.clone(),
+            address: caller.origin.address.to_string(),
+            ..Self::default()
+        }
+    }
+
+    /// What Aegis does by itself.
+    pub(crate) fn itself() -> Self {
+        Self {
+            actor: "workload/service/aegis".to_owned(),
+            name: "service/aegis".to_owned(),
+            ..Self::default()
+        }
+    }
+}
+
+pub(crate) const fn ms(duration: Duration) -> u64 {
+    duration.as_secs() * 1000
+}
+
+pub(crate) fn random<const N: usize>() -> Result<[u8; N], ApiError> {
+    let mut bytes = [0; N];
+    getrandom::fill(&mut bytes).map_err(|error| {
+        ApiError::internal("getting random bytes", std::io::Error::other(error.to_string()))
+    })?;
+    Ok(bytes)
+}
+
+pub(crate) fn invalid(message: impl Into<String>) -> ApiError {
+    ApiError::new(ErrorKind::InvalidArgument, message)
+}

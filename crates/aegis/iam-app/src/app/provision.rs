@@ -1,0 +1,364 @@
+//! Turns the wanted state of a user or a group into writes. The API, imports, SCIM, LDAP and federation all go through
+//! here, so names and addresses follow one set of rules. Permissions are the caller's business.
+
+use std::collections::BTreeMap;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, PrincipalId};
+use iam_authn::names::{self, NameKind};
+use iam_authz::{Change, Group, Principal, PrincipalKind, Subject};
+use iam_client::Snapshot;
+use iam_client::records::{ProfileRecord, VERSION, profile_key};
+
+use super::changes::graph;
+use super::invalid;
+use super::paths::{find_by_email, find_group};
+use super::signin::find_user;
+use crate::store::{Commit, StoreError};
+
+/// Most direct members of one group.
+pub(super) const MAX_MEMBERS: usize = 1000;
+/// The longest display name, in characters.
+const MAX_TEXT_LENGTH: usize = 200;
+
+/// A user as it should be.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct UserSpec {
+    pub(crate) name: String,
+    pub(crate) disabled: bool,
+    /// End all sessions and API keys even if `disabled` stays.
+    pub(crate) revoke_tokens: bool,
+    pub(crate) profile: ProfileRecord,
+}
+
+/// A group as it should be.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GroupSpec {
+    pub name: String,
+    pub(crate) members: Vec<Subject>,
+    pub profile: ProfileRecord,
+}
+
+/// A user as another identity provider describes it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ExternalUser {
+    pub(crate) name: String,
+    pub(crate) display_name: Option<String>,
+    pub(crate) given_name: Option<String>,
+    pub(crate) family_name: Option<String>,
+    pub(crate) email: Option<String>,
+    pub(crate) email_verified: bool,
+}
+
+impl UserSpec {
+    /// The user as it is; empty if there is none.
+    pub(crate) fn of(snapshot: &Snapshot, id: PrincipalId) -> Self {
+        Self {
+            name: snapshot.name_of(id).unwrap_or_default().to_owned(),
+            disabled: snapshot.world().principal(id).is_some_and(|user| user.disabled),
+            revoke_tokens: false,
+            profile: snapshot.profile(id).cloned().unwrap_or_default(),
+        }
+    }
+
+    /// Sets an address that an administrator vouches for.
+    pub(crate) fn set_email(&mut self, email: Option<String>) {
+        if self.profile.email != email {
+            (self.profile.email, self.profile.email_verified) = (email, true);
+        }
+    }
+
+    /// Takes over a provider's profile. An unusable value is dropped: it must not keep the user from signing in.
+    pub(crate) fn adopt(&mut self, snapshot: &Snapshot, id: PrincipalId, user: &ExternalUser) {
+        let usable = |text: &Option<String>| clean_text("name", text.as_deref()).unwrap_or_default();
+        self.profile.display_name = usable(&user.display_name);
+        self.profile.given_name = usable(&user.given_name);
+        self.profile.family_name = usable(&user.family_name);
+        self.profile.email = clean_email(user.email.as_deref()).unwrap_or_default();
+        let is_free = |email: &str| refuse_taken_email(snapshot, id, email).is_ok();
+        self.profile.email_verified =
+            user.email_verified && self.profile.email.as_deref().is_some_and(is_free);
+    }
+}
+
+impl GroupSpec {
+    /// The group as it is, without members that were deleted; empty if there is none.
+    pub(crate) fn of(snapshot: &Snapshot, id: PrincipalId) -> Self {
+        let members = snapshot
+            .world()
+            .group(id)
+            .into_iter()
+            .flat_map(|group| &group.members);
+        let exists = |member: &&Subject| member.id().is_some_and(|id| snapshot.name_of(id).is_some());
+        Self {
+            name: snapshot.name_of(id).unwrap_or_default().to_owned(),
+            members: members.filter(exists).cloned().collect(),
+            profile: snapshot.profile(id).cloned().unwrap_or_default(),
+        }
+    }
+}
+
+/// Trims free text; an empty one is none. Control characters could forge lines, and bidirectional ones reorder them.
+pub(super) fn clean_text(what: &str, text: Option<&str>) -> Result<Option<String>, ApiError> {
+    let text = text.unwrap_or_default().trim();
+    let is_control =
+        |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    if text.chars().count() > MAX_TEXT_LENGTH || text.contains(is_control) {
+        let message =
+            format!("the {what} must be one line of at most {MAX_TEXT_LENGTH} printable characters");
+        return Err(invalid(message));
+    }
+    Ok((!text.is_empty()).then(|| text.to_owned()))
+}
+
+/// Trims and validates an email address; an empty one is none.
+pub(super) fn clean_email(text: Option<&str>) -> Result<Option<String>, ApiError> {
+    let text = text.unwrap_or_default().trim();
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let is_plain = |c: char| c.is_alphanumeric() || c.is_ascii_graphic() && !"\"<>[]".contains(c);
+    if text.len() > names::MAX_LENGTH
+        || !text.chars().all(is_plain)
+        || text.parse::<lettre::Address>().is_err()
+    {
+        let shown: String = text.chars().take(80).flat_map(char::escape_debug).collect();
+        return Err(
+            invalid(format!("`{shown}` is not an email address")).hint("use the form name@example.org")
+        );
+    }
+    Ok(Some(text.to_owned()))
+}
+
+fn refuse_taken_email(snapshot: &Snapshot, id: PrincipalId, email: &str) -> Result<(), ApiError> {
+    match find_by_email(snapshot, email) {
+        Some((other, _)) if other != id => {
+            let message = format!("another user has the email address `{email}`");
+            Err(ApiError::new(ErrorKind::AlreadyExists, message))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The name as it is stored and its label, unless another user or group has that name or one that looks like it.
+fn claim_name(
+    snapshot: &Snapshot,
+    id: PrincipalId,
+    text: &str,
+    kind: NameKind,
+) -> Result<(String, Name), ApiError> {
+    let name = names::validate(text, kind).map_err(|error| invalid(error.to_string()))?;
+    let label = names::label(&name, id).map_err(|error| invalid(error.to_string()))?;
+    let world = snapshot.world();
+    let (what, all): (_, Vec<PrincipalId>) = match kind {
+        NameKind::User => {
+            let users = world
+                .principals()
+                .filter(|(_, one)| one.kind == PrincipalKind::User);
+            ("user", users.map(|(id, _)| id).collect())
+        }
+        NameKind::Group => ("group", world.groups().map(|(id, _)| id).collect()),
+    };
+    let holder = |name: &str| match kind {
+        NameKind::User => find_user(snapshot, name).map(|(id, _)| id),
+        NameKind::Group => find_group(snapshot, name).map(|(id, _)| id),
+    };
+    let taken = |message| Err(ApiError::new(ErrorKind::AlreadyExists, message));
+    if let Some(other) = [name.as_str(), label.as_str()]
+        .into_iter()
+        .filter_map(holder)
+        .find(|other| *other != id)
+    {
+        let other = snapshot.name_of(other).unwrap_or_default();
+        return taken(format!("{what} `{other}` already exists"));
+    }
+    let mut others = all
+        .into_iter()
+        .filter(|other| *other != id)
+        .filter_map(|other| snapshot.name_of(other));
+    match others.find(|other| names::confusable(&name, other)) {
+        Some(other) => taken(format!(
+            "`{name}` looks like the existing {what} `{other}`; choose another name"
+        )),
+        None => Ok((name, label)),
+    }
+}
+
+impl Commit {
+    /// Whether it writes nothing.
+    pub fn is_empty(&self) -> bool {
+        self.puts.is_empty() && self.deletes.is_empty() && self.delete_prefixes.is_empty()
+    }
+
+    /// The snapshot as it will be after this commit.
+    pub(crate) fn applied_to(&self, snapshot: &Snapshot) -> Snapshot {
+        let mut next = snapshot.clone();
+        self.apply_to(&mut next);
+        next
+    }
+
+    pub(crate) fn apply_to(&self, snapshot: &mut Snapshot) {
+        self.deletes.iter().for_each(|key| snapshot.apply(key, None));
+        self.puts
+            .iter()
+            .for_each(|(key, value)| snapshot.apply(key, Some(value)));
+    }
+
+    /// Writes a profile if it differs, or deletes one that has become empty.
+    pub(super) fn put_profile(
+        self,
+        snapshot: &Snapshot,
+        id: PrincipalId,
+        mut profile: ProfileRecord,
+    ) -> Result<Self, ApiError> {
+        let old = snapshot.profile(id);
+        if old.is_some_and(|old| old.v > VERSION) {
+            return Err(StoreError::Record(profile_key(id)).into());
+        }
+        profile.v = 0;
+        let is_empty = profile == ProfileRecord::default();
+        profile.v = VERSION;
+        let new = (!is_empty).then_some(&profile);
+        Ok(if old == new {
+            self
+        } else {
+            self.replace(profile_key(id), old, new)
+        })
+    }
+
+    /// Creates a user, or writes what differs.
+    pub(crate) fn put_user(
+        mut self,
+        snapshot: &Snapshot,
+        id: PrincipalId,
+        spec: &UserSpec,
+    ) -> Result<(Self, Principal), ApiError> {
+        let (old, mut profile) = (snapshot.world().principal(id), spec.profile.clone());
+        let name = match old.filter(|_| snapshot.name_of(id) == Some(spec.name.as_str())) {
+            Some(old) => old.name.clone(),
+            None => {
+                let (name, label) = claim_name(snapshot, id, &spec.name, NameKind::User)?;
+                profile.name = (name != label.as_str()).then_some(name);
+                label
+            }
+        };
+        profile.display_name = clean_text("display name", profile.display_name.as_deref())?;
+        profile.given_name = clean_text("given name", profile.given_name.as_deref())?;
+        profile.family_name = clean_text("family name", profile.family_name.as_deref())?;
+        profile.external_id = clean_text("external ID", profile.external_id.as_deref())?;
+        profile.email = clean_email(profile.email.as_deref())?;
+        match &profile.email {
+            Some(email) if profile.email_verified => refuse_taken_email(snapshot, id, email)?,
+            _ => profile.email_verified = false,
+        }
+        let revokes = |old: &Principal| spec.revoke_tokens || old.disabled != spec.disabled;
+        let user = Principal {
+            kind: PrincipalKind::User,
+            name,
+            disabled: spec.disabled,
+            epoch: old.map_or(1, |old| old.epoch + u64::from(revokes(old))),
+            project: None,
+            boundary: old.and_then(|old| old.boundary),
+        };
+        if old != Some(&user) {
+            self = self.change(snapshot.world(), &Change::PutPrincipal(id, user.clone()));
+        }
+        Ok((self.put_profile(snapshot, id, profile)?, user))
+    }
+
+    /// Creates a group, or writes what differs.
+    pub fn put_group(
+        mut self,
+        snapshot: &Snapshot,
+        id: PrincipalId,
+        spec: &GroupSpec,
+    ) -> Result<(Self, Group), ApiError> {
+        let (old, mut profile) = (snapshot.world().group(id), spec.profile.clone());
+        let name = match old.filter(|_| snapshot.name_of(id) == Some(spec.name.as_str())) {
+            Some(old) => old.name.clone(),
+            None => {
+                let (name, label) = claim_name(snapshot, id, &spec.name, NameKind::Group)?;
+                profile.name = (name != label.as_str()).then_some(name);
+                label
+            }
+        };
+        profile.external_id = clean_text("external ID", profile.external_id.as_deref())?;
+        let mut seen = std::collections::BTreeSet::new();
+        let members: Vec<_> = spec
+            .members
+            .iter()
+            .filter(|member| seen.insert(*member))
+            .cloned()
+            .collect();
+        if members.len() > MAX_MEMBERS {
+            return Err(invalid(format!(
+                "a group has at most {MAX_MEMBERS} members; nest groups"
+            )));
+        }
+        if members
+            .iter()
+            .any(|member| matches!(member, Subject::Workload(_)))
+        {
+            return Err(invalid(
+                "workloads cannot be members of groups; bind roles to them",
+            ));
+        }
+        let group = Group { name, members };
+        if old != Some(&group) {
+            snapshot.world().check_group(id, &group).map_err(graph)?;
+            self = self.change(snapshot.world(), &Change::PutGroup(id, group.clone()));
+        }
+        Ok((self.put_profile(snapshot, id, profile)?, group))
+    }
+
+    /// Creates a user of another identity provider.
+    pub(crate) fn create_external_user(
+        self,
+        snapshot: &Snapshot,
+        id: PrincipalId,
+        user: &ExternalUser,
+    ) -> Result<(Self, Principal), ApiError> {
+        let mut spec = UserSpec {
+            name: user.name.clone(),
+            ..UserSpec::default()
+        };
+        spec.adopt(snapshot, id, user);
+        self.put_user(snapshot, id, &spec)
+    }
+
+    /// Updates such a user's profile. The name stays.
+    pub(crate) fn update_external_user(
+        self,
+        snapshot: &Snapshot,
+        id: PrincipalId,
+        user: &ExternalUser,
+    ) -> Self {
+        let mut spec = UserSpec::of(snapshot, id);
+        spec.adopt(snapshot, id, user);
+        // A profile that a newer build wrote stays as it is.
+        self.clone()
+            .put_profile(snapshot, id, spec.profile)
+            .unwrap_or(self)
+    }
+
+    /// Adds a user to the groups that map to true and removes it from the others of `wanted`.
+    pub(crate) fn set_memberships(
+        mut self,
+        snapshot: &Snapshot,
+        user: PrincipalId,
+        wanted: &BTreeMap<PrincipalId, bool>,
+    ) -> Result<Self, ApiError> {
+        let member = Subject::User(user);
+        for (&id, &is_member) in wanted {
+            let group = snapshot.world().group(id);
+            if group.is_none_or(|group| group.members.contains(&member) == is_member) {
+                continue;
+            }
+            let mut spec = GroupSpec::of(snapshot, id);
+            spec.members.retain(|other| *other != member);
+            spec.members.extend(is_member.then(|| member.clone()));
+            self = self.put_group(snapshot, id, &spec)?.0;
+        }
+        Ok(self)
+    }
+}

@@ -1,0 +1,272 @@
+//! Attribute paths and filters (RFC 7644 sections 3.4.2.2 and 3.10), evaluated on JSON.
+
+use hearth_service::error::ApiError;
+use serde_json::Value;
+
+use super::ScimType;
+use super::schema::{GROUP, USER, canonical};
+
+const MAX_LENGTH: usize = 4096;
+const MAX_DEPTH: usize = 16;
+const OPERATORS: [&str; 9] = ["eq", "ne", "co", "sw", "ew", "gt", "ge", "lt", "le"];
+
+/// `attribute[filter].sub`, with canonical names.
+#[derive(Debug)]
+pub struct Path {
+    pub(super) attribute: String,
+    pub(super) filter: Option<Box<Filter>>,
+    pub(super) sub: Option<String>,
+}
+
+#[derive(Debug)]
+pub(super) enum Filter {
+    Any(Vec<Filter>),
+    All(Vec<Filter>),
+    Not(Box<Filter>),
+    Present(Path),
+    Compare(Path, &'static str, Value),
+}
+
+/// A multi-valued attribute's values, or a single one as a list.
+pub(super) fn items(value: &Value) -> &[Value] {
+    match value {
+        Value::Null => &[],
+        Value::Array(items) => items,
+        single => std::slice::from_ref(single),
+    }
+}
+
+struct Parser<'a> {
+    rest: &'a str,
+    depth: usize,
+}
+
+impl<'a> Parser<'a> {
+    fn symbol(&mut self, symbol: char) -> bool {
+        self.rest
+            .trim_start()
+            .strip_prefix(symbol)
+            .map(|rest| self.rest = rest)
+            .is_some()
+    }
+
+    fn peek(&self) -> (&'a str, &'a str) {
+        let text = self.rest.trim_start();
+        text.split_at(text.find([' ', '(', ')', '[', ']', '"']).unwrap_or(text.len()))
+    }
+
+    fn word(&mut self) -> &'a str {
+        let (word, rest) = self.peek();
+        self.rest = rest;
+        word
+    }
+
+    fn keyword(&mut self, keyword: &str) -> bool {
+        self.peek().0.eq_ignore_ascii_case(keyword) && !self.word().is_empty()
+    }
+
+    fn any(&mut self) -> Option<Filter> {
+        let mut alternatives = Vec::new();
+        loop {
+            let mut all = vec![self.term()?];
+            while self.keyword("and") {
+                all.push(self.term()?);
+            }
+            alternatives.push(Filter::All(all));
+            if !self.keyword("or") {
+                return Some(Filter::Any(alternatives));
+            }
+        }
+    }
+
+    fn enclosed(&mut self, close: char) -> Option<Filter> {
+        self.depth = Some(self.depth + 1).filter(|depth| *depth <= MAX_DEPTH)?;
+        let filter = self.any()?;
+        self.depth -= 1;
+        self.symbol(close).then_some(filter)
+    }
+
+    fn term(&mut self) -> Option<Filter> {
+        if self.keyword("not") {
+            return self
+                .symbol('(')
+                .then(|| self.enclosed(')'))?
+                .map(|inner| Filter::Not(Box::new(inner)));
+        }
+        if self.symbol('(') {
+            return self.enclosed(')');
+        }
+        let path = self.path()?;
+        if path.filter.is_some() && path.sub.is_none() || self.keyword("pr") {
+            return Some(Filter::Present(path));
+        }
+        let operator = OPERATORS.into_iter().find(|operator| self.keyword(operator))?;
+        let text = self.rest.trim_start();
+        if !text.starts_with('"') {
+            return Some(Filter::Compare(
+                path,
+                operator,
+                self.word().to_lowercase().parse().ok()?,
+            ));
+        }
+        let mut strings = serde_json::Deserializer::from_str(text).into_iter::<Value>();
+        let value = strings.next()?.ok()?;
+        self.rest = text.get(strings.byte_offset()..)?;
+        Some(Filter::Compare(path, operator, value))
+    }
+
+    fn path(&mut self) -> Option<Path> {
+        let word = Some(self.word())
+            .filter(|word| word.starts_with(|c: char| c.is_ascii_alphabetic() || c == '$'))?;
+        let is_core = |urn: &str| [USER, GROUP].iter().any(|core| core.eq_ignore_ascii_case(urn));
+        let (attribute, mut sub) = match word.rsplit_once(':') {
+            // An extension's attribute, which no resource has.
+            Some((urn, _)) if !is_core(urn) => (word, None),
+            found => {
+                let name = found.map_or(word, |(_, name)| name);
+                name.split_once('.')
+                    .map_or((name, None), |(attribute, sub)| (attribute, Some(sub)))
+            }
+        };
+        let mut filter = None;
+        if sub.is_none() && self.symbol('[') {
+            filter = Some(Box::new(self.enclosed(']')?));
+            sub = self.symbol('.').then(|| self.word());
+        }
+        Some(Path {
+            attribute: canonical(attribute),
+            filter,
+            sub: sub.map(canonical),
+        })
+    }
+}
+
+fn parse<'a, T>(text: &'a str, rule: fn(&mut Parser<'a>) -> Option<T>) -> Option<T> {
+    let mut parser = Parser { rest: text, depth: 0 };
+    (text.len() <= MAX_LENGTH)
+        .then(|| rule(&mut parser))?
+        .filter(|_| parser.rest.trim().is_empty())
+}
+
+impl Path {
+    pub(super) fn parse(text: &str) -> Result<Self, ApiError> {
+        parse(text, Parser::path)
+            .ok_or_else(|| ScimType::InvalidPath.error(format!("invalid attribute path `{text:.100}`")))
+    }
+
+    fn select<'a>(&self, resource: &'a Value) -> Vec<&'a Value> {
+        let values = items(&resource[&self.attribute]).iter();
+        let values = values.filter(|value| self.filter.as_ref().is_none_or(|filter| filter.matches(value)));
+        values
+            .map(|value| self.sub.as_ref().map_or(value, |sub| &value[sub]))
+            .filter(|value| !value.is_null())
+            .collect()
+    }
+}
+
+fn compare(path: &Path, found: &Value, operator: &str, wanted: &Value) -> bool {
+    // A complex attribute is compared by its `value`.
+    let found = found.get("value").unwrap_or(found);
+    let (Some(found), Some(wanted)) = (found.as_str(), wanted.as_str()) else {
+        return operator == "eq" && found == wanted;
+    };
+    let fold = |text: &str| match path.attribute.as_str() {
+        "id" | "externalId" => text.to_owned(),
+        _ if text.is_ascii() => text.to_ascii_lowercase(),
+        _ => iam_authn::names::FoldedName::new(text).as_str().to_owned(),
+    };
+    let (found, wanted) = (fold(found), fold(wanted));
+    match operator {
+        "co" => found.contains(&wanted),
+        "sw" => found.starts_with(&wanted),
+        "ew" => found.ends_with(&wanted),
+        "gt" => found > wanted,
+        "ge" => found >= wanted,
+        "lt" => found < wanted,
+        "le" => found <= wanted,
+        _ => found == wanted,
+    }
+}
+
+impl Filter {
+    pub(super) fn parse(text: &str) -> Result<Self, ApiError> {
+        parse(text, Parser::any)
+            .ok_or_else(|| ScimType::InvalidFilter.error(format!("invalid filter `{text:.100}`")))
+    }
+
+    pub(super) fn matches(&self, resource: &Value) -> bool {
+        match self {
+            Self::Any(filters) => filters.iter().any(|filter| filter.matches(resource)),
+            Self::All(filters) => filters.iter().all(|filter| filter.matches(resource)),
+            Self::Not(filter) => !filter.matches(resource),
+            Self::Present(path) => !path.select(resource).is_empty(),
+            Self::Compare(path, operator, Value::Null) => {
+                path.select(resource).is_empty() == (*operator == "eq")
+            }
+            Self::Compare(path, "ne", wanted) => !path
+                .select(resource)
+                .iter()
+                .any(|found| compare(path, found, "eq", wanted)),
+            Self::Compare(path, operator, wanted) => path
+                .select(resource)
+                .iter()
+                .any(|found| compare(path, found, operator, wanted)),
+        }
+    }
+
+    /// The attribute and the value, if the filter is one `eq`.
+    pub(super) fn equality(&self) -> Option<(&str, &Value)> {
+        match self {
+            Self::Any(filters) | Self::All(filters) if filters.len() == 1 => filters.first()?.equality(),
+            Self::Compare(path, "eq", value) => Some((&path.attribute, value)),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn filters_match_as_the_rfc_says() {
+        let user = json!({"userName": "Jörg", "externalId": "Ab", "active": true, "name": {"familyName": "O\"B"},
+            "emails": [{"type": "home", "value": "h@example.org"}, {"type": "work", "value": "w@example.org"}]});
+        for (filter, expected) in [
+            (r#"USERNAME Eq "JÖRG""#, true),
+            (
+                r#"urn:ietf:params:scim:schemas:core:2.0:User:userName sw "j""#,
+                true,
+            ),
+            (r#"externalId eq "ab""#, false),
+            (r#"name.familyName eq "o\"b" and active eq True"#, true),
+            (r#"emails[type eq "work" and value sw "h"]"#, false),
+            (r#"emails[type eq "work"].value eq "w@example.org""#, true),
+            (r#"emails co "h@" or title pr and active eq false"#, true),
+            (r#"(emails co "h@" or title pr) and active eq false"#, false),
+            (r#"not (displayName pr) and userName ne "ada""#, true),
+        ] {
+            assert_eq!(
+                Filter::parse(filter).unwrap().matches(&user),
+                expected,
+                "{filter}"
+            );
+        }
+        let deep = format!("{}a pr{}", "(".repeat(1000), ")".repeat(1000));
+        for filter in [
+            "",
+            "userName",
+            "userName eq",
+            "userName eq ada",
+            "a is \"b\"",
+            "(a pr",
+            "a pr b",
+            "a eq \"",
+            &deep,
+        ] {
+            assert!(Filter::parse(filter).is_err(), "{filter}");
+        }
+    }
+}

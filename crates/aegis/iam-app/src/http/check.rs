@@ -1,0 +1,56 @@
+//! Authorization checks, over REST and gRPC.
+
+use std::time::Duration;
+
+use axum::extract::FromRequestParts as _;
+use hearth_api::Json;
+use hearth_service::error::ApiError;
+use iam_client::grpc::decisions_server::Decisions;
+use iam_client::grpc::{CheckRequest, CheckResponse};
+use iam_client::{OpContext, wire};
+use tonic::{Request, Response, Status};
+
+use crate::app::Aegis;
+
+/// Longest wait for the revision that a caller demands.
+const CATCH_UP: Duration = Duration::from_secs(2);
+
+/// Check permission
+///
+/// Decides whether a subject may perform an action on a scope, and names the deciding policies.
+#[utoipa::path(post, path = "/v1/check", tag = "rights",
+    request_body = wire::CheckRequest,
+    responses((status = 200, description = "The decision", body = wire::CheckAnswer)))]
+pub(super) async fn check(
+    aegis: Aegis,
+    context: OpContext,
+    Json(body): Json<wire::CheckRequest>,
+) -> Result<Json<wire::CheckAnswer>, ApiError> {
+    Ok(Json(aegis.check(&context, &body)?))
+}
+
+#[tonic::async_trait]
+impl Decisions for Aegis {
+    async fn check(&self, request: Request<CheckRequest>) -> Result<Response<CheckResponse>, Status> {
+        let (metadata, extensions, asked) = request.into_parts();
+        let (mut parts, ()) = axum::http::Request::new(()).into_parts();
+        (parts.headers, parts.extensions) = (metadata.into_headers(), extensions);
+        let context = OpContext::from_request_parts(&mut parts, self).await?;
+        self.authorizer()
+            .at_least(asked.at_least_revision, CATCH_UP)
+            .await
+            .map_err(ApiError::from)?;
+        let question = wire::CheckRequest {
+            subject: Some(asked.subject).filter(|subject| !subject.is_empty()),
+            action: asked.action,
+            on: asked.on,
+            given: None,
+        };
+        let answer = Self::check(self, &context, &question)?;
+        Ok(Response::new(CheckResponse {
+            allowed: answer.allowed,
+            because: answer.because,
+            revision: answer.revision,
+        }))
+    }
+}

@@ -1,0 +1,70 @@
+//! The application's types as axum's extractors and responses.
+
+use std::convert::Infallible;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use axum::extract::{ConnectInfo, FromRef, FromRequestParts};
+use axum::http::header;
+use axum::http::request::Parts;
+use axum::http::uri::Authority;
+use axum::response::{IntoResponse, Response};
+use hearth_service::error::ApiError;
+use hearth_service::server::RequestId;
+use iam_client::Authorizer;
+
+use crate::app::{Aegis, Caller, Origin, Revised};
+
+/// The host and port that the client has addressed: `:authority` in HTTP/2, `Host` in HTTP/1.
+pub(super) fn host(parts: &Parts) -> Option<&str> {
+    let header = || parts.headers.get(header::HOST)?.to_str().ok();
+    parts.uri.authority().map(Authority::as_str).or_else(header)
+}
+
+/// Aegis as the issuer that the request addresses. Handlers take this instead of `State`.
+impl FromRequestParts<Self> for Aegis {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, aegis: &Self) -> Result<Self, ApiError> {
+        // The frame evaluates `If-Match` by a GET, which must see what another replica has just written.
+        if parts.headers.contains_key(header::IF_MATCH) {
+            aegis.catch_up().await?;
+        }
+        Ok(host(parts).map_or_else(|| aegis.clone(), |host| aegis.for_host(host)))
+    }
+}
+
+/// As the listener noted it.
+impl<S: Send + Sync> FromRequestParts<S> for Caller {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+        let address = parts
+            .extensions
+            .get::<ConnectInfo<SocketAddr>>()
+            .map(|info| info.0.ip());
+        // Without a listener in front (tests) there is no address: all share one.
+        let address = address.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+        let request_id = parts
+            .extensions
+            .get::<RequestId>()
+            .cloned()
+            .unwrap_or_else(|| RequestId(String::new()));
+        Ok(Self {
+            origin: Origin { address },
+            request_id,
+        })
+    }
+}
+
+impl FromRef<Aegis> for Authorizer {
+    fn from_ref(aegis: &Aegis) -> Self {
+        aegis.authorizer().clone()
+    }
+}
+
+impl<T: serde::Serialize> IntoResponse for Revised<T> {
+    fn into_response(self) -> Response {
+        let revision = [(iam_client::wire::REVISION_HEADER, self.revision.to_string())];
+        (revision, hearth_api::Json(self.value)).into_response()
+    }
+}

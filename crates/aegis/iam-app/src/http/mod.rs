@@ -1,0 +1,59 @@
+//! The endpoints that applications call for every request or token, and what all endpoints and pages share.
+
+pub mod authzen;
+pub mod branding;
+mod check;
+mod cors;
+mod extract;
+mod introspection;
+pub mod oauth;
+pub mod pages;
+pub mod return_to;
+
+use axum::{Router, middleware};
+use hearth_api::routes;
+use iam_client::grpc::decisions_server::DecisionsServer;
+use utoipa_axum::router::OpenApiRouter;
+
+use crate::app::Aegis;
+
+/// Longest request body, in bytes.
+pub const MAX_BODY: usize = 64 * 1024;
+
+/// Tokens, introspection and authorization checks.
+pub fn endpoints() -> OpenApiRouter<Aegis> {
+    OpenApiRouter::new()
+        .routes(routes!(oauth::discovery))
+        .routes(routes!(oauth::metadata))
+        .routes(routes!(oauth::jwks))
+        .routes(routes!(oauth::device_authorization))
+        .routes(routes!(oauth::token))
+        .routes(routes!(oauth::revoke))
+        .routes(routes!(introspection::user_info, introspection::user_info_form))
+        .routes(routes!(introspection::introspect))
+        .routes(routes!(check::check))
+        .routes(routes!(authzen::configuration))
+        .routes(routes!(authzen::evaluation))
+        .routes(routes!(authzen::evaluations))
+        .routes(routes!(authzen::search_subject))
+        .routes(routes!(authzen::search_resource))
+        .routes(routes!(authzen::search_action))
+}
+
+/// Authorization checks over gRPC.
+pub fn grpc(aegis: &Aegis) -> Router {
+    Router::new().route_service(
+        "/hearth.aegis.v1.Decisions/Check",
+        DecisionsServer::new(aegis.clone()).max_decoding_message_size(MAX_BODY),
+    )
+}
+
+/// Adds the layers that every request passes.
+pub fn with_layers(router: Router, aegis: Aegis) -> Router {
+    router
+        .layer(middleware::map_response_with_state(
+            aegis.clone(),
+            branding::apply,
+        ))
+        .layer(middleware::from_fn_with_state(aegis, cors::handle))
+}

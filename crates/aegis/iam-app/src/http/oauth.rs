@@ -1,0 +1,500 @@
+//! The OAuth endpoints: discovery (RFC 8414, OpenID Connect Discovery 1.0), keys, device flow (RFC 8628), tokens (RFC
+//! 6749), revocation (RFC 7009).
+
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use hearth_api::{Form, Json};
+use hearth_service::error::{ApiError, ErrorKind, http_status};
+use iam_authn::assertion::{ALGORITHMS, ASSERTION_TYPE, claimed_client};
+use iam_authn::redirect::decode;
+use iam_authn::{Secret, SecretKind, pkce};
+use iam_client::CLI_CLIENT;
+use iam_client::wire::{
+    ACCESS_TOKEN_TYPE, DEVICE_GRANT, DeviceAuthorization, EXCHANGE_GRANT, JWT_TOKEN_TYPE, OAuthError,
+    RevokeRequest, SIGN_IN_TOO_OLD, TokenRequest, TokenResponse,
+};
+use serde::Deserialize;
+use utoipa::ToSchema;
+
+use crate::app::openid::{Client, ClientProof, GrantError, SCOPES};
+use crate::app::{Aegis, Caller, DeviceError, Exchange, SessionError};
+
+/// A refusal in OAuth's form.
+pub(super) struct OAuthRefusal {
+    status: StatusCode,
+    error: &'static str,
+    description: String,
+}
+
+fn refusal(error: &'static str, description: impl ToString) -> OAuthRefusal {
+    OAuthRefusal {
+        status: StatusCode::BAD_REQUEST,
+        error,
+        description: description.to_string(),
+    }
+}
+
+impl IntoResponse for OAuthRefusal {
+    fn into_response(self) -> Response {
+        let body = OAuthError {
+            error: self.error.to_owned(),
+            error_description: Some(self.description),
+        };
+        let mut response = no_store((self.status, Json(body)).into_response());
+        if self.status == StatusCode::UNAUTHORIZED {
+            let challenge = HeaderValue::from_static("Basic realm=\"Hearth\"");
+            response.headers_mut().insert(header::WWW_AUTHENTICATE, challenge);
+        }
+        response
+    }
+}
+
+impl From<ApiError> for OAuthRefusal {
+    fn from(error: ApiError) -> Self {
+        let name = match error.kind {
+            ErrorKind::InvalidArgument => "invalid_request",
+            ErrorKind::Unavailable | ErrorKind::ResourceExhausted => "temporarily_unavailable",
+            ErrorKind::Conflict => "invalid_grant",
+            _ => "server_error",
+        };
+        if error.kind == ErrorKind::Internal {
+            tracing::error!(error = %hearth_service::tasks::chain(&error), "an OAuth request failed");
+        }
+        Self {
+            status: http_status(error.kind),
+            error: name,
+            description: error.to_string(),
+        }
+    }
+}
+
+impl From<SessionError> for OAuthRefusal {
+    fn from(error: SessionError) -> Self {
+        match error {
+            SessionError::Ended => refusal("invalid_grant", error),
+            // RFC 6749 section 5.2: 401 for a client that cannot prove itself.
+            SessionError::Client => Self {
+                status: StatusCode::UNAUTHORIZED,
+                ..refusal("invalid_client", error)
+            },
+            SessionError::Subject | SessionError::Unlinked => refusal("invalid_request", error),
+            SessionError::Target => refusal("invalid_target", error),
+            SessionError::TooOld => refusal(SIGN_IN_TOO_OLD, error),
+            SessionError::Scope(error) => refusal("invalid_scope", error),
+            SessionError::Api(error) => error.into(),
+        }
+    }
+}
+
+impl From<GrantError> for OAuthRefusal {
+    fn from(error: GrantError) -> Self {
+        match error {
+            GrantError::Invalid | GrantError::OtherClient => refusal("invalid_grant", error),
+            GrantError::NotRevocable => refusal("unsupported_token_type", error),
+            GrantError::Client => Self {
+                status: StatusCode::UNAUTHORIZED,
+                ..refusal("invalid_client", error)
+            },
+            GrantError::Api(error) => error.into(),
+        }
+    }
+}
+
+/// How a program or a service account says who it is: Basic authentication, a secret in the form or an assertion, never
+/// two of them (RFC 6749 section 2.3).
+pub(super) struct Credentials {
+    id: String,
+    secret: Option<String>,
+    assertion: Option<String>,
+}
+
+/// The client credentials in a form.
+pub(super) struct Given<'a> {
+    pub(super) id: Option<&'a str>,
+    pub(super) secret: Option<&'a str>,
+    pub(super) assertion: Option<&'a str>,
+    pub(super) assertion_type: Option<&'a str>,
+}
+
+impl Credentials {
+    pub(super) fn read(headers: &HeaderMap, form: &Given<'_>) -> Result<Self, OAuthRefusal> {
+        let twice = || refusal("invalid_request", "use only one client authentication method");
+        // RFC 6749 section 3.2: a parameter without a value counts as omitted.
+        let [id, secret, assertion] =
+            [form.id, form.secret, form.assertion].map(|one| one.filter(|text| !text.is_empty()));
+        if let Some(assertion) = assertion {
+            if form.assertion_type != Some(ASSERTION_TYPE) {
+                let message = format!("the client_assertion_type must be {ASSERTION_TYPE}");
+                return Err(refusal("invalid_request", message));
+            }
+            let claimed = claimed_client(assertion).ok_or(GrantError::Client)?;
+            if secret.is_some()
+                || headers.contains_key(header::AUTHORIZATION)
+                || id.is_some_and(|id| id != claimed)
+            {
+                return Err(twice());
+            }
+            return Ok(Self {
+                id: claimed,
+                secret: None,
+                assertion: Some(assertion.to_owned()),
+            });
+        }
+        let mut given = headers.get_all(header::AUTHORIZATION).iter();
+        let basic = given
+            .next()
+            .and_then(|value| value.to_str().ok()?.split_once(' '));
+        let Some((_, encoded)) = basic.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("basic")) else {
+            return Ok(Self {
+                id: id.unwrap_or_default().to_owned(),
+                secret: secret.map(str::to_owned),
+                assertion: None,
+            });
+        };
+        let pair = STANDARD
+            .decode(encoded.trim())
+            .ok()
+            .and_then(|bytes| String::from_utf8(bytes).ok());
+        let pair = pair.as_deref().and_then(|text| text.split_once(':'));
+        // RFC 6749 section 2.3.1: both are form-encoded before they are joined.
+        let pair = pair.and_then(|(user, password)| decode(user).zip(decode(password)));
+        let (user, password) = pair.ok_or(GrantError::Client)?;
+        // Some libraries repeat the same credentials in the form.
+        if secret.is_some_and(|secret| secret != password)
+            || id.is_some_and(|id| id != user)
+            || given.next().is_some()
+        {
+            return Err(twice());
+        }
+        Ok(Self {
+            id: user,
+            secret: Some(password),
+            assertion: None,
+        })
+    }
+
+    /// The program that this is.
+    pub(super) async fn client(&self, aegis: &Aegis) -> Result<Client, GrantError> {
+        aegis.authenticate_client(&self.id, self.proof()).await
+    }
+
+    fn proof(&self) -> ClientProof<'_> {
+        let secret = self.secret.as_deref().filter(|secret| !secret.is_empty());
+        match (&self.assertion, secret) {
+            (Some(assertion), _) => ClientProof::Assertion(assertion),
+            (None, Some(secret)) => ClientProof::Secret(secret),
+            (None, None) => ClientProof::Nothing,
+        }
+    }
+
+    /// The program that this is, which must have a secret or a key.
+    pub(super) async fn with_secret(&self, aegis: &Aegis) -> Result<Client, GrantError> {
+        match self.proof() {
+            ClientProof::Nothing => Err(GrantError::Client),
+            proof => aegis.authenticate_client(&self.id, proof).await,
+        }
+    }
+}
+
+impl From<DeviceError> for OAuthRefusal {
+    fn from(error: DeviceError) -> Self {
+        match error {
+            DeviceError::Pending => refusal("authorization_pending", error),
+            DeviceError::SlowDown => refusal("slow_down", error),
+            DeviceError::Denied => refusal("access_denied", error),
+            DeviceError::Expired => refusal("expired_token", error),
+            DeviceError::Disabled => refusal("unauthorized_client", error),
+            DeviceError::Api(error) => error.into(),
+        }
+    }
+}
+
+/// Answers with tokens or codes are never stored (RFC 6749 section 5.1).
+pub fn no_store(mut response: Response) -> Response {
+    response
+        .headers_mut()
+        .insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
+/// What both discovery documents say.
+pub fn server_metadata(issuer: &str) -> serde_json::Value {
+    let proofs = ["client_secret_basic", "client_secret_post", "private_key_jwt"];
+    let authentication = [["none"].as_slice(), &proofs].concat();
+    serde_json::json!({
+        "issuer": issuer,
+        "authorization_endpoint": format!("{issuer}/oauth2/authorize"),
+        "token_endpoint": format!("{issuer}/oauth2/token"),
+        "userinfo_endpoint": format!("{issuer}/oauth2/userinfo"),
+        "jwks_uri": format!("{issuer}/jwks.json"),
+        "device_authorization_endpoint": format!("{issuer}/oauth2/device_authorization"),
+        "revocation_endpoint": format!("{issuer}/oauth2/revoke"),
+        "introspection_endpoint": format!("{issuer}/oauth2/introspect"),
+        "end_session_endpoint": format!("{issuer}/oauth2/logout"),
+        "grant_types_supported": [
+            "authorization_code", "refresh_token", "client_credentials", DEVICE_GRANT, EXCHANGE_GRANT
+        ],
+        "response_types_supported": ["code"],
+        "response_modes_supported": ["query", "form_post"],
+        "acr_values_supported": ["1", "2"],
+        "backchannel_logout_supported": true,
+        "backchannel_logout_session_supported": true,
+        "code_challenge_methods_supported": [pkce::METHOD],
+        "authorization_response_iss_parameter_supported": true,
+        "scopes_supported": SCOPES,
+        "claims_supported": ["iss", "sub", "aud", "exp", "iat", "auth_time", "nonce", "acr", "amr", "sid",
+            "at_hash", "preferred_username", "name", "given_name", "family_name", "email", "email_verified", "groups"],
+        "prompt_values_supported": ["none", "login", "consent", "select_account"],
+        "claims_parameter_supported": false,
+        "request_parameter_supported": false,
+        "request_uri_parameter_supported": false,
+        "token_endpoint_auth_methods_supported": authentication,
+        "revocation_endpoint_auth_methods_supported": authentication,
+        "introspection_endpoint_auth_methods_supported": proofs,
+        "token_endpoint_auth_signing_alg_values_supported": ALGORITHMS,
+        "revocation_endpoint_auth_signing_alg_values_supported": ALGORITHMS,
+        "introspection_endpoint_auth_signing_alg_values_supported": ALGORITHMS,
+        "subject_types_supported": ["public"],
+        "id_token_signing_alg_values_supported": ["RS256", "ES256"],
+    })
+}
+
+/// Get OpenID Connect metadata
+///
+/// The discovery document (OpenID Connect Discovery 1.0).
+#[utoipa::path(get, path = "/.well-known/openid-configuration", tag = "oauth",
+    responses((status = 200, description = "The metadata", body = serde_json::Value)))]
+pub(super) async fn discovery(aegis: Aegis) -> Json<serde_json::Value> {
+    Json(aegis.with_issuer(server_metadata(aegis.base_url())))
+}
+
+/// Get OAuth server metadata
+///
+/// The discovery document at the location of RFC 8414.
+#[utoipa::path(get, path = "/.well-known/oauth-authorization-server", tag = "oauth",
+    responses((status = 200, description = "The metadata", body = serde_json::Value)))]
+pub(super) async fn metadata(aegis: Aegis) -> Json<serde_json::Value> {
+    Json(aegis.with_issuer(server_metadata(aegis.base_url())))
+}
+
+/// Get token signing keys
+///
+/// The public keys that verify tokens, as a JWK set (RFC 7517).
+#[utoipa::path(get, path = "/jwks.json", tag = "oauth",
+    responses((status = 200, description = "The key set", body = serde_json::Value)))]
+pub(super) async fn jwks(aegis: Aegis) -> Json<serde_json::Value> {
+    Json(aegis.jwks().await)
+}
+
+/// A device authorization request (RFC 8628 section 3.1).
+#[derive(Deserialize, ToSchema)]
+#[schema(as = DeviceRequest)]
+pub(super) struct DeviceForm {
+    /// An OAuth client's name, or `hearth-cli` for a session of the cluster.
+    #[serde(default)]
+    client_id: String,
+    /// Space-separated scopes, as in an authorization request. Ignored for `hearth-cli`.
+    scope: Option<String>,
+    /// Maximum seconds since the approving user last signed in.
+    max_age: Option<u64>,
+    /// A confidential client's secret. HTTP Basic authentication is accepted instead.
+    client_secret: Option<String>,
+    /// A signed JWT instead of a secret, as at the token endpoint.
+    client_assertion: Option<String>,
+    /// As at the token endpoint.
+    client_assertion_type: Option<String>,
+}
+
+/// Start device flow
+///
+/// Returns a device code and a user code (RFC 8628).
+#[utoipa::path(post, path = "/oauth2/device_authorization", tag = "oauth",
+    request_body(content = DeviceForm, content_type = "application/x-www-form-urlencoded"),
+    responses(
+        (status = 200, description = "The codes", body = DeviceAuthorization),
+        (status = 400, description = "Invalid request", body = OAuthError),
+        (status = 401, description = "Client authentication failed", body = OAuthError),
+    ))]
+pub(super) async fn device_authorization(
+    aegis: Aegis,
+    caller: Caller,
+    headers: HeaderMap,
+    form: Result<Form<DeviceForm>, ApiError>,
+) -> Result<Response, OAuthRefusal> {
+    let Form(form) = form?;
+    let given = Given {
+        id: Some(&form.client_id),
+        secret: form.client_secret.as_deref(),
+        assertion: form.client_assertion.as_deref(),
+        assertion_type: form.client_assertion_type.as_deref(),
+    };
+    let credentials = Credentials::read(&headers, &given)?;
+    let begun = if credentials.id == CLI_CLIENT {
+        aegis.device_begin(form.max_age, caller.origin).await?
+    } else {
+        let (client, scope) = (credentials.client(&aegis).await?, form.scope.unwrap_or_default());
+        aegis
+            .client_device_begin(&client, &scope, form.max_age, caller.origin)
+            .await?
+    };
+    Ok(no_store(Json(begun).into_response()))
+}
+
+/// Request token
+///
+/// The OAuth token endpoint (RFC 6749), including the device grant and token exchange.
+#[utoipa::path(post, path = "/oauth2/token", tag = "oauth",
+    request_body(content = TokenRequest, content_type = "application/x-www-form-urlencoded"),
+    responses(
+        (status = 200, description = "The tokens", body = TokenResponse),
+        (status = 400, description = "Invalid request or grant", body = OAuthError),
+        (status = 401, description = "Client authentication failed", body = OAuthError),
+    ))]
+pub(super) async fn token(
+    aegis: Aegis,
+    caller: Caller,
+    headers: HeaderMap,
+    form: Result<Form<TokenRequest>, ApiError>,
+) -> Result<Response, OAuthRefusal> {
+    let Form(form) = form?;
+    let given = Given {
+        id: form.client_id.as_deref(),
+        secret: form.client_secret.as_deref(),
+        assertion: form.client_assertion.as_deref(),
+        assertion_type: form.client_assertion_type.as_deref(),
+    };
+    let credentials = Credentials::read(&headers, &given)?;
+    let audience = form.audience.as_deref();
+    let needs = |field: &str| refusal("invalid_request", format!("this grant type requires `{field}`"));
+    let tokens = match form.grant_type.as_str() {
+        "authorization_code" => {
+            let client = credentials.client(&aegis).await?;
+            let code = form.code.as_deref().ok_or_else(|| needs("code"))?;
+            let uri = form
+                .redirect_uri
+                .as_deref()
+                .ok_or_else(|| needs("redirect_uri"))?;
+            let verifier = form.code_verifier.as_deref();
+            aegis.redeem_code(&client, code, uri, verifier, &caller).await?
+        }
+        DEVICE_GRANT => {
+            let code = form.device_code.as_deref().ok_or_else(|| needs("device_code"))?;
+            if credentials.id == CLI_CLIENT {
+                aegis.device_poll(code, &credentials.id, &caller).await?
+            } else {
+                let client = credentials.client(&aegis).await?;
+                aegis.client_device_poll(&client, code, &caller).await?
+            }
+        }
+        "refresh_token" => {
+            let token = form
+                .refresh_token
+                .as_deref()
+                .ok_or_else(|| needs("refresh_token"))?;
+            if Secret::parse(SecretKind::AppRefresh, token).is_ok() {
+                let client = credentials.client(&aegis).await?;
+                aegis.refresh_app(&client, token, &caller).await?
+            } else {
+                aegis.refresh(token, audience, &caller).await?
+            }
+        }
+        "client_credentials" => match (&credentials.assertion, &credentials.secret) {
+            (Some(assertion), _) => {
+                aegis
+                    .client_assertion(&credentials.id, assertion, audience)
+                    .await?
+            }
+            (None, Some(secret)) => {
+                aegis
+                    .client_credentials(&credentials.id, secret, audience)
+                    .await?
+            }
+            (None, None) => return Err(needs("client_secret")),
+        },
+        EXCHANGE_GRANT => exchange(&aegis, &form, &caller).await?,
+        _ => {
+            return Err(refusal(
+                "unsupported_grant_type",
+                "see /.well-known/openid-configuration",
+            ));
+        }
+    };
+    Ok(no_store(Json(tokens).into_response()))
+}
+
+async fn exchange(
+    aegis: &Aegis,
+    form: &TokenRequest,
+    caller: &Caller,
+) -> Result<TokenResponse, OAuthRefusal> {
+    let is_access = |kind: &Option<String>| kind.as_deref() == Some(ACCESS_TOKEN_TYPE);
+    let is_foreign = form.subject_token_type.as_deref() == Some(JWT_TOKEN_TYPE);
+    let (Some(subject_token), true) = (
+        &form.subject_token,
+        is_foreign || is_access(&form.subject_token_type),
+    ) else {
+        let message = format!(
+            "token exchange requires a subject_token of type {ACCESS_TOKEN_TYPE} or {JWT_TOKEN_TYPE}"
+        );
+        return Err(refusal("invalid_request", message));
+    };
+    if form.actor_token.is_some()
+        || form.requested_token_type.is_some() && !is_access(&form.requested_token_type)
+    {
+        let message = "token exchange does not support actor_token and issues only access tokens";
+        return Err(refusal("invalid_request", message));
+    }
+    if form.resource.is_some() {
+        return Err(SessionError::Target.into());
+    }
+    if is_foreign {
+        if form.scope.is_some() || form.audience.is_some() {
+            return Err(refusal(
+                "invalid_request",
+                "exchanging a JWT does not support scope or audience; exchange the resulting token to restrict it",
+            ));
+        }
+        let account = form.client_id.as_deref().unwrap_or_default();
+        return Ok(aegis.exchange_foreign(subject_token, account).await?);
+    }
+    let request = Exchange {
+        subject_token,
+        audience: form.audience.as_deref(),
+        scope: form.scope.as_deref(),
+    };
+    Ok(aegis.exchange(&request, caller)?)
+}
+
+/// Revoke token
+///
+/// Ends the token's session (RFC 7009).
+#[utoipa::path(post, path = "/oauth2/revoke", tag = "oauth",
+    request_body(content = RevokeRequest, content_type = "application/x-www-form-urlencoded"),
+    responses(
+        (status = 200, description = "Revoked, or the token was not valid"),
+        (status = 400, description = "The token stays valid: it is another client's, or of a type that cannot be revoked", body = OAuthError),
+    ))]
+pub(super) async fn revoke(
+    aegis: Aegis,
+    caller: Caller,
+    headers: HeaderMap,
+    form: Result<Form<RevokeRequest>, ApiError>,
+) -> Result<StatusCode, OAuthRefusal> {
+    let Form(form) = form?;
+    let given = Given {
+        id: form.client_id.as_deref(),
+        secret: form.client_secret.as_deref(),
+        assertion: form.client_assertion.as_deref(),
+        assertion_type: form.client_assertion_type.as_deref(),
+    };
+    let credentials = Credentials::read(&headers, &given)?;
+    // The cluster's own command line names itself or nobody.
+    let client = match credentials.id.as_str() {
+        "" | CLI_CLIENT => None,
+        _ => Some(credentials.client(&aegis).await?),
+    };
+    aegis.revoke_token(client.as_ref(), &form.token, &caller).await?;
+    Ok(StatusCode::OK)
+}

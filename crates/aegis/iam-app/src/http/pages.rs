@@ -1,0 +1,278 @@
+//! What people see: plain pages with forms. Only those that ask for a passkey run a script.
+//!
+//! ```text
+//!  every form ──PageForm──> Origin is ours ──> (signed in) the form's token was made for this browser and this content
+//! ```
+//!
+//! The Referrer-Policy is `same-origin` and not `no-referrer`: with the latter, browsers send `Origin: null` with our
+//! own forms (Fetch standard, "append a request Origin header"), and they could not be told from foreign ones.
+
+use axum::extract::{FromRequest, FromRequestParts as _, Request};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use hearth_api::Form;
+use hearth_service::error::{ApiError, ErrorKind, http_status};
+use serde::de::DeserializeOwned;
+
+use super::extract::host;
+use super::oauth::no_store;
+use crate::app::{Aegis, Branding, is_same_origin};
+
+const POLICY: &str = "default-src 'none'; style-src 'self'; img-src 'self'; form-action 'self'; \
+                      frame-ancestors 'none'; base-uri 'none'";
+/// In the head of pages that ask for a passkey.
+const SCRIPT: &str = "<script src=\"/passkeys.js\" defer></script>\n";
+/// `__Host-`: only over TLS, for the whole host, and set by nobody but this host (RFC 6265bis section 4.1.3.2).
+const COOKIE: &str = "__Host-hearth";
+const STYLE: &str = include_str!("pages.css");
+
+/// The style sheet of all pages.
+pub async fn style() -> Response {
+    let headers = [
+        (header::CONTENT_TYPE, "text/css; charset=utf-8"),
+        (header::CACHE_CONTROL, "max-age=3600"),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    ];
+    (headers, STYLE).into_response()
+}
+
+pub fn escape(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for c in text.chars() {
+        match c {
+            '&' => out.push_str("&amp;"),
+            '<' => out.push_str("&lt;"),
+            '>' => out.push_str("&gt;"),
+            '"' => out.push_str("&quot;"),
+            '\'' => out.push_str("&#39;"),
+            other => out.push(other),
+        }
+    }
+    out
+}
+
+/// A page. `title` and `body` are HTML.
+pub fn page(status: StatusCode, title: &str, body: &str) -> Response {
+    let head = if body.contains(" data-passkey=") {
+        SCRIPT
+    } else {
+        ""
+    };
+    with_head(status, title, head, body)
+}
+
+/// A page without the organisation's name and logo. `branding` renders it into the response. All fields are HTML.
+#[derive(Clone)]
+pub(super) struct PageContent {
+    title: String,
+    head: String,
+    body: String,
+}
+
+impl PageContent {
+    pub(super) fn render(&self, branding: &Branding) -> String {
+        let (Self { title, head, body }, name) = (self, escape(&branding.name));
+        let logo = branding
+            .logo_hash
+            .as_ref()
+            .map(|hash| format!("<img src=\"/logo?{}\" alt=\"\">", escape(hash)));
+        let logo = logo.unwrap_or_default();
+        format!(
+            "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
+             <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
+             <meta name=\"color-scheme\" content=\"light dark\">\n{head}<title>{title} - {name}</title>\n\
+             <link rel=\"stylesheet\" href=\"/pages.css\">\n</head>\n\
+             <body>\n<main>\n<p class=\"brand\">{logo}{name}</p>\n<h1>{title}</h1>\n{body}</main>\n</body>\n</html>\n"
+        )
+    }
+}
+
+fn with_head(status: StatusCode, title: &str, head: &str, body: &str) -> Response {
+    let content = PageContent {
+        title: title.to_owned(),
+        head: head.to_owned(),
+        body: body.to_owned(),
+    };
+    let scripts = if head == SCRIPT { "; script-src 'self'" } else { "" };
+    let policy = format!("{POLICY}{scripts}");
+    let headers = [
+        (header::CONTENT_TYPE, "text/html; charset=utf-8"),
+        (header::CONTENT_SECURITY_POLICY, policy.as_str()),
+        (header::X_FRAME_OPTIONS, "DENY"),
+        (header::REFERRER_POLICY, "same-origin"),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    ];
+    no_store((status, headers, axum::Extension(content), ()).into_response())
+}
+
+/// Says what went wrong, and sends the browser nowhere.
+pub fn failure(error: ApiError) -> Response {
+    if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) {
+        return error.into_response();
+    }
+    let body = format!(
+        "<p role=\"alert\">{}</p>\n",
+        escape(&sentence(&error.to_string()))
+    );
+    page(http_status(error.kind), "Request failed", &body)
+}
+
+/// Errors begin in lower case; on a page they are sentences.
+pub(super) fn sentence(text: &str) -> String {
+    let mut chars = text.chars();
+    let first = chars
+        .next()
+        .map(|c| c.to_uppercase().to_string())
+        .unwrap_or_default();
+    format!("{first}{}.", chars.as_str().trim_end_matches('.'))
+}
+
+/// A line above a form that says why it is there again.
+pub fn notice(text: &str) -> String {
+    if text.is_empty() {
+        return String::new();
+    }
+    format!(
+        "<p class=\"notice\" role=\"alert\">{}</p>\n",
+        escape(&sentence(text))
+    )
+}
+
+/// Sends the browser on after a form. Not by a redirect: browsers hold `form-action` against every address that a
+/// form's answer leads through, also those where the program sends the person next.
+pub fn onward(to: &str) -> Response {
+    let to = escape(to);
+    let head = format!("<meta http-equiv=\"refresh\" content=\"0;url={to}\">\n");
+    let body = format!(
+        "<p>Redirecting you to the application. <a class=\"button\" href=\"{to}\">Continue</a></p>\n"
+    );
+    with_head(StatusCode::OK, "Signed in", &head, &body)
+}
+
+/// Sends the browser on.
+pub fn redirect(to: &str) -> Response {
+    match HeaderValue::from_str(to) {
+        Ok(to) => no_store((StatusCode::SEE_OTHER, [(header::LOCATION, to)]).into_response()),
+        Err(_) => failure(ApiError::new(ErrorKind::InvalidArgument, "invalid redirect URL")),
+    }
+}
+
+/// A form of one of our pages. Another site's is refused before it is read.
+pub struct PageForm<T>(pub T);
+
+impl<T: DeserializeOwned> FromRequest<Aegis> for PageForm<T> {
+    type Rejection = Response;
+
+    async fn from_request(request: Request, aegis: &Aegis) -> Result<Self, Response> {
+        let (mut parts, body) = request.into_parts();
+        let aegis = Aegis::from_request_parts(&mut parts, aegis)
+            .await
+            .map_err(failure)?;
+        // The pages work at every node's address, and a reverse proxy may have rewritten the host.
+        let is_same_host =
+            host(&parts).is_some_and(|host| is_from(&parts.headers, &format!("https://{host}")));
+        if !is_same_host && !is_from(&parts.headers, aegis.issuer()) {
+            let body = format!(
+                "<p role=\"alert\">This form did not come from {}. Open the page there and try again.</p>\n",
+                escape(aegis.issuer())
+            );
+            return Err(page(StatusCode::FORBIDDEN, "Request rejected", &body));
+        }
+        match Form::from_request(Request::from_parts(parts, body), &aegis).await {
+            Ok(Form(given)) => Ok(Self(given)),
+            Err(error) => Err(failure(error)),
+        }
+    }
+}
+
+/// Whether a form comes from this site: browsers send the Origin with every form, and nobody else fills these in.
+fn is_from(headers: &HeaderMap, url: &str) -> bool {
+    let origin = headers
+        .get(header::ORIGIN)
+        .and_then(|origin| origin.to_str().ok());
+    origin.is_some_and(|origin| is_same_origin(origin, url))
+}
+
+/// The cookie of a signed-in browser, when there is exactly one.
+pub fn cookie(headers: &HeaderMap) -> Option<&str> {
+    named_cookie(headers, COOKIE)
+}
+
+/// The cookie of that name, when there is exactly one.
+pub fn named_cookie<'a>(headers: &'a HeaderMap, wanted: &str) -> Option<&'a str> {
+    let texts = headers
+        .get_all(header::COOKIE)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
+    let pairs = texts
+        .flat_map(|text| text.split(';'))
+        .filter_map(|pair| pair.trim().split_once('='));
+    let mut ours = pairs.filter(|(name, _)| *name == wanted).map(|(_, value)| value);
+    match (ours.next(), ours.next()) {
+        (Some(value), None) => Some(value),
+        _ => None,
+    }
+}
+
+/// Gives the browser its cookie, or takes it away when the value is empty.
+pub fn set_cookie(response: Response, value: &str) -> Response {
+    set_named_cookie(response, COOKIE, value)
+}
+
+/// The same with another cookie.
+pub fn set_named_cookie(mut response: Response, name: &str, value: &str) -> Response {
+    let end = if value.is_empty() { "; Max-Age=0" } else { "" };
+    let text = format!("{name}={value}; Path=/; Secure; HttpOnly; SameSite=Lax{end}");
+    if let Ok(text) = HeaderValue::from_str(&text) {
+        response.headers_mut().append(header::SET_COOKIE, text);
+    }
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const URL: &str = "https://aegis.test";
+
+    fn headers(name: header::HeaderName, values: &[&'static str]) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        for value in values {
+            headers.append(&name, HeaderValue::from_static(value));
+        }
+        headers
+    }
+
+    #[test]
+    fn pages_show_what_was_typed_as_text() {
+        assert_eq!(
+            escape("<a href=\"x\">'&"),
+            "&lt;a href=&quot;x&quot;&gt;&#39;&amp;"
+        );
+        assert!(notice("the `<b>` is wrong").contains("The `&lt;b&gt;` is wrong."));
+    }
+
+    #[test]
+    fn forms_of_other_sites_are_refused() {
+        assert!(is_from(&headers(header::ORIGIN, &[URL]), URL));
+        assert!(!is_from(&HeaderMap::new(), URL), "no browser");
+        for other in [
+            "null",
+            "https://evil.test",
+            "http://aegis.test",
+            "https://aegis.test.evil.test",
+            "https://aegis.test:1",
+        ] {
+            assert!(!is_from(&headers(header::ORIGIN, &[other]), URL), "{other}");
+        }
+    }
+
+    #[test]
+    fn a_second_cookie_of_the_name_counts_as_none() {
+        let of = |values: &[&'static str]| cookie(&headers(header::COOKIE, values)).map(str::to_owned);
+        assert_eq!(of(&["a=1; __Host-hearth=x.y; b=2"]).as_deref(), Some("x.y"));
+        assert_eq!(of(&["a=1", "__Host-hearth=x"]).as_deref(), Some("x"));
+        assert_eq!(of(&["__Host-hearth=x; __Host-hearth=y"]), None);
+        assert_eq!(of(&["__host-hearth=x; hearth=y; __Host-hearth"]), None);
+    }
+}

@@ -1,0 +1,529 @@
+//! The `[chainfire]` table.
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+    time::Duration,
+};
+
+use hearth_service::config::{ServiceConfig, TlsConfig};
+use raft_host::NodeId;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    auth::{self, TokenConfig, TokenConfigProblem},
+    compaction::Retention,
+};
+
+/// The name of every standalone cluster; their incarnations tell them apart.
+pub const STANDALONE_CLUSTER: &str = "(standalone)";
+/// Configuration of one member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Config {
+    /// Process name, data directory and logging.
+    pub service: ServiceConfig,
+    /// Its certificate: identity `service/chainfire`.
+    pub tls: TlsConfig,
+    /// The member.
+    pub chainfire: Chainfire,
+}
+
+/// The member and its cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Chainfire {
+    /// Name of this member in `members`.
+    pub member: String,
+    /// Name of the cluster. Member IDs are derived from it, so it must never change.
+    pub cluster: String,
+    /// Listen address for clients.
+    pub listen_client: SocketAddr,
+    /// Listen address for other members.
+    pub listen_peer: SocketAddr,
+    /// Also accept plain text on the client port, from loopback addresses only.
+    #[serde(default)]
+    pub plaintext_loopback: bool,
+    /// Require a certificate from TLS clients. Clients without one must use a token, so they have no access until authentication
+    /// is enabled.
+    #[serde(default = "default_client_cert_required")]
+    pub client_cert_required: bool,
+    /// Token type for etcd users: `simple`, or `jwt,pub-key=FILE,priv-key=FILE,sign-method=METHOD,ttl=10m`. The same on all
+    /// members.
+    #[serde(default = "default_auth_token")]
+    pub auth_token: String,
+    /// Lifetime of a simple token after its last use, in seconds.
+    #[serde(default = "default_auth_token_ttl_s")]
+    pub auth_token_ttl_s: u64,
+    /// bcrypt cost of password hashes, 4 to 31. Each step doubles the hashing time.
+    #[serde(default = "default_bcrypt_cost")]
+    pub bcrypt_cost: u32,
+    /// Raft log entries retained for lagging members; a member further behind gets a snapshot. The log grows to twice this before
+    /// it is truncated.
+    #[serde(default = "default_keep_log_entries")]
+    pub keep_log_entries: u64,
+    /// Directory for scheduled backups. Default: no scheduled backups.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup_dir: Option<PathBuf>,
+    /// Seconds between scheduled backups.
+    #[serde(default = "default_backup_every_s")]
+    pub backup_every_s: u64,
+    /// Number of scheduled backups to retain.
+    #[serde(default = "default_backup_keep")]
+    pub backup_keep: usize,
+    /// Size of the buffer of recent changes that watchers share. Watchers further behind read from storage.
+    #[serde(default = "default_watch_ring_bytes")]
+    pub watch_ring_bytes: usize,
+    /// Maximum number of watchers on this member.
+    #[serde(default = "default_max_watchers")]
+    pub max_watchers: usize,
+    /// Interval of progress notifications to idle watchers that request them, plus up to a tenth.
+    #[serde(default = "default_watch_progress_notify_interval_ms")]
+    pub watch_progress_notify_interval_ms: u64,
+    /// Storage quota: the keys and values of all uncompacted changes, plus a small overhead each. Above it, puts are refused
+    /// until keys are deleted and history is compacted. The same on all members.
+    #[serde(default = "default_quota_bytes")]
+    pub quota_bytes: u64,
+    /// Most operations, or comparisons, in one transaction.
+    #[serde(default = "default_max_txn_ops")]
+    pub max_txn_ops: usize,
+    /// Size of the largest write request, up to 128 MiB. The same on all members.
+    #[serde(default = "default_max_request_bytes")]
+    pub max_request_bytes: usize,
+    /// Most client connections at once, as far as the limit on open files allows. Further ones wait.
+    #[serde(default = "default_max_connections")]
+    pub max_connections: usize,
+    /// Most concurrent calls and streams on one client connection. Further ones wait.
+    #[serde(default = "default_max_concurrent_streams")]
+    pub max_concurrent_streams: u32,
+    /// Interval of the leader's heartbeats. The same on all members.
+    #[serde(default = "default_heartbeat_interval_ms")]
+    pub heartbeat_interval_ms: u64,
+    /// Time without a heartbeat before an election, from five heartbeat intervals to 50 seconds. The same on all members.
+    #[serde(default = "default_election_timeout_ms")]
+    pub election_timeout_ms: u64,
+    /// Whether `auto_compaction_retention` is a time or a number of revisions.
+    #[serde(default)]
+    pub auto_compaction_mode: CompactionMode,
+    /// History that automatic compaction retains: a duration such as `30m` (a bare number is hours), or a number of revisions.
+    /// `0` turns automatic compaction off.
+    #[serde(default = "default_auto_compaction_retention")]
+    pub auto_compaction_retention: String,
+    /// Whether this member bootstraps a new cluster with `members` or joins an existing one. Used only when it has no data.
+    #[serde(default)]
+    pub initial_cluster_state: InitialState,
+    /// SHA-256, in hexadecimal, of the token that a joining member must present. The token must be random and at least 16 bytes.
+    /// Default: the certificate is enough.
+    #[serde(default)]
+    pub join_token_sha256: Option<String>,
+    /// File with the join token. Needed only until this member has joined.
+    #[serde(default)]
+    pub join_token_file: Option<PathBuf>,
+    /// With state `new`: all initial members, including this one, the same everywhere. With `existing`: this member and some
+    /// running ones. Once the member has data, the cluster's own member list applies.
+    pub members: Vec<Member>,
+}
+
+/// How a member without data begins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum InitialState {
+    /// It is one of the first members of a new cluster.
+    #[default]
+    New,
+    /// It was added to a cluster that runs, and asks there for its id.
+    Existing,
+}
+
+/// What automatic compaction counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum CompactionMode {
+    /// Time.
+    #[default]
+    Periodic,
+    /// Revisions.
+    Revision,
+}
+
+/// One member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Member {
+    /// Unique name, never reused.
+    pub name: String,
+    /// `host:port` for clients.
+    pub client: String,
+    /// `host:port` for the other members.
+    pub peer: String,
+}
+
+fn default_keep_log_entries() -> u64 {
+    5_000
+}
+
+fn default_backup_every_s() -> u64 {
+    6 * 3600
+}
+
+fn default_backup_keep() -> usize {
+    8
+}
+
+fn default_watch_ring_bytes() -> usize {
+    crate::state::machine::RING_BYTES
+}
+
+fn default_max_watchers() -> usize {
+    1_000_000
+}
+
+fn default_max_txn_ops() -> usize {
+    chainfire_core::check::MAX_TXN_OPS
+}
+
+fn default_max_request_bytes() -> usize {
+    DEFAULT_REQUEST_BYTES
+}
+
+fn default_max_connections() -> usize {
+    100_000
+}
+
+fn default_max_concurrent_streams() -> u32 {
+    1_000_000
+}
+
+fn default_heartbeat_interval_ms() -> u64 {
+    100
+}
+
+fn default_election_timeout_ms() -> u64 {
+    1_000
+}
+
+fn default_auto_compaction_retention() -> String {
+    "1h".to_owned()
+}
+
+/// etcd's default.
+pub(crate) const DEFAULT_REQUEST_BYTES: usize = 1536 << 10;
+/// The highest `max_request_bytes`: half of what Raft holds uncommitted.
+pub(crate) const MAX_REQUEST_BYTES: usize = 128 << 20;
+/// etcd's limit.
+const MAX_ELECTION_TIMEOUT_MS: u64 = 50_000;
+
+/// etcd's default.
+fn default_watch_progress_notify_interval_ms() -> u64 {
+    600_000
+}
+
+/// The shortest period of progress notifications (etcd's limit).
+const MIN_PROGRESS_NOTIFY_MS: u64 = 100;
+fn default_client_cert_required() -> bool {
+    true
+}
+
+fn default_auth_token() -> String {
+    "simple".to_owned()
+}
+
+fn default_auth_token_ttl_s() -> u64 {
+    auth::DEFAULT_TTL_S
+}
+
+fn default_bcrypt_cost() -> u32 {
+    auth::DEFAULT_COST
+}
+
+fn default_quota_bytes() -> u64 {
+    8 << 30
+}
+
+/// Why a configuration cannot work.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ConfigProblem {
+    /// `member` is not in `members`.
+    #[error("[chainfire] member `{0}` is not listed in [[chainfire.members]]; add it or correct the name")]
+    Unlisted(String),
+    /// Backups would be made without end, or none kept.
+    #[error("[chainfire] backup_every_s and backup_keep must be at least 1 where backup_dir is given")]
+    Backups,
+    /// Two members share a name.
+    #[error("[[chainfire.members]] lists `{0}` twice; names are unique")]
+    Twice(String),
+    /// Nobody to ask.
+    #[error(
+        "[chainfire] initial_cluster_state is `existing`, but [[chainfire.members]] lists nobody else; list some \
+         members that run"
+    )]
+    Alone,
+    /// The token's digest is no digest.
+    #[error("[chainfire] join_token_sha256 is not a SHA-256 digest in hex; make it with `sha256sum`")]
+    Digest,
+    /// Progress notifications would follow each other too fast.
+    #[error(
+        "[chainfire] watch_progress_notify_interval_ms is {0}; at least {MIN_PROGRESS_NOTIFY_MS} is needed"
+    )]
+    ProgressInterval(u64),
+    /// A strength that bcrypt does not know.
+    #[error("[chainfire] bcrypt_cost is {0}; it must be from 4 to 31")]
+    BcryptCost(u32),
+    /// A setting is out of range or malformed.
+    #[error("[chainfire] {0} is invalid: {1}")]
+    Setting(&'static str, String),
+    /// Tokens cannot be made so.
+    #[error(transparent)]
+    Tokens(#[from] TokenConfigProblem),
+}
+
+impl Chainfire {
+    /// The defaults, without listen addresses.
+    pub fn new(member: &str, cluster: &str, members: Vec<Member>) -> Chainfire {
+        let nowhere = SocketAddr::from(([127, 0, 0, 1], 0));
+        Chainfire {
+            member: member.to_owned(),
+            cluster: cluster.to_owned(),
+            listen_client: nowhere,
+            listen_peer: nowhere,
+            plaintext_loopback: false,
+            client_cert_required: default_client_cert_required(),
+            auth_token: default_auth_token(),
+            auth_token_ttl_s: default_auth_token_ttl_s(),
+            bcrypt_cost: default_bcrypt_cost(),
+            keep_log_entries: default_keep_log_entries(),
+            backup_dir: None,
+            backup_every_s: default_backup_every_s(),
+            backup_keep: default_backup_keep(),
+            watch_ring_bytes: default_watch_ring_bytes(),
+            max_watchers: default_max_watchers(),
+            watch_progress_notify_interval_ms: default_watch_progress_notify_interval_ms(),
+            quota_bytes: default_quota_bytes(),
+            max_txn_ops: default_max_txn_ops(),
+            max_request_bytes: default_max_request_bytes(),
+            max_connections: default_max_connections(),
+            max_concurrent_streams: default_max_concurrent_streams(),
+            heartbeat_interval_ms: default_heartbeat_interval_ms(),
+            election_timeout_ms: default_election_timeout_ms(),
+            auto_compaction_mode: CompactionMode::default(),
+            auto_compaction_retention: default_auto_compaction_retention(),
+            initial_cluster_state: InitialState::default(),
+            join_token_sha256: None,
+            join_token_file: None,
+            members,
+        }
+    }
+
+    /// Checks what the types cannot.
+    pub fn check(&self) -> Result<(), ConfigProblem> {
+        let mut names = BTreeSet::new();
+        for member in &self.members {
+            if !names.insert(&member.name) {
+                return Err(ConfigProblem::Twice(member.name.clone()));
+            }
+        }
+        if !names.contains(&self.member) {
+            return Err(ConfigProblem::Unlisted(self.member.clone()));
+        }
+        if self.initial_cluster_state == InitialState::Existing && names.len() == 1 {
+            return Err(ConfigProblem::Alone);
+        }
+        let is_digest = |text: &String| text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit());
+        if !self.join_token_sha256.as_ref().is_none_or(is_digest) {
+            return Err(ConfigProblem::Digest);
+        }
+        if self.backup_dir.is_some() && (self.backup_every_s == 0 || self.backup_keep == 0) {
+            return Err(ConfigProblem::Backups);
+        }
+        let progress_ms = self.watch_progress_notify_interval_ms;
+        if progress_ms < MIN_PROGRESS_NOTIFY_MS {
+            return Err(ConfigProblem::ProgressInterval(progress_ms));
+        }
+        if !auth::COSTS.contains(&self.bcrypt_cost) {
+            return Err(ConfigProblem::BcryptCost(self.bcrypt_cost));
+        }
+        TokenConfig::parse(&self.auth_token)?;
+        self.invalid_setting()
+            .map_or(Ok(()), |(key, reason)| Err(ConfigProblem::Setting(key, reason)))
+    }
+
+    /// The first limit or timing that cannot work, and why.
+    pub fn invalid_setting(&self) -> Option<(&'static str, String)> {
+        let heartbeat_ms = self.heartbeat_interval_ms;
+        let ranges = [
+            ("max_txn_ops", self.max_txn_ops as u64, 1..=u64::from(u32::MAX)),
+            (
+                "max_request_bytes",
+                self.max_request_bytes as u64,
+                1024..=MAX_REQUEST_BYTES as u64,
+            ),
+            (
+                "max_connections",
+                self.max_connections as u64,
+                1..=u64::from(u32::MAX),
+            ),
+            (
+                "max_concurrent_streams",
+                self.max_concurrent_streams.into(),
+                1..=u64::from(u32::MAX),
+            ),
+            (
+                "heartbeat_interval_ms",
+                heartbeat_ms,
+                1..=MAX_ELECTION_TIMEOUT_MS / 5,
+            ),
+            (
+                "election_timeout_ms",
+                self.election_timeout_ms,
+                heartbeat_ms.saturating_mul(5)..=MAX_ELECTION_TIMEOUT_MS,
+            ),
+        ];
+        if let Some((key, value, range)) = ranges
+            .into_iter()
+            .find(|(_, value, range)| !range.contains(value))
+        {
+            return Some((
+                key,
+                format!(
+                    "it is {value}, but must be from {} to {}",
+                    range.start(),
+                    range.end()
+                ),
+            ));
+        }
+        Retention::of(self)
+            .err()
+            .map(|reason| ("auto_compaction_retention", reason.to_owned()))
+    }
+
+    /// Whether the member runs outside a Hearth cluster.
+    pub fn is_standalone(&self) -> bool {
+        self.cluster.split('#').next() == Some(STANDALONE_CLUSTER)
+    }
+
+    pub(crate) fn election_timeout(&self) -> Duration {
+        Duration::from_millis(self.election_timeout_ms)
+    }
+
+    /// How long a request or stream waits for a leader: an election is no reason to fail it.
+    pub fn leader_patience(&self) -> Duration {
+        (3 * self.election_timeout()).max(Duration::from_secs(3))
+    }
+
+    /// The shortest lease, as in etcd: it must outlast an election.
+    pub(crate) fn min_lease_ttl_s(&self) -> i64 {
+        (3 * self.election_timeout_ms).div_ceil(2000).cast_signed()
+    }
+
+    /// The largest gRPC message: a request and etcd's allowance.
+    pub(crate) fn max_message_bytes(&self) -> usize {
+        self.max_request_bytes + (512 << 10)
+    }
+
+    /// The URLs to advertise for a member's `client`. Hearth's members serve plain text only on loopback.
+    pub fn client_urls(&self, address: &str) -> Vec<String> {
+        if self.is_standalone() {
+            return crate::members::urls::listed(address);
+        }
+        let host = address
+            .rsplit_once(':')
+            .map_or(address, |(host, _)| host.trim_matches(['[', ']']));
+        let is_loopback = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        let scheme = if self.plaintext_loopback && is_loopback {
+            "http"
+        } else {
+            "https"
+        };
+        vec![format!("{scheme}://{address}")]
+    }
+
+    /// The id of a first member with this name: derived, so that all members agree on it without asking. Members that
+    /// are added later get random ones.
+    pub fn node_id(&self, name: &str) -> NodeId {
+        fnv(&[self.cluster.as_bytes(), b"/", name.as_bytes()])
+    }
+
+    /// The cluster's id on the wire.
+    pub fn cluster_id(&self) -> u64 {
+        fnv(&[self.cluster.as_bytes()])
+    }
+}
+
+/// FNV-1a, 64 bits, never 0. The ids on disk depend on it: it must not change.
+pub fn fnv(parts: &[&[u8]]) -> u64 {
+    let hash = parts
+        .iter()
+        .flat_map(|part| part.iter())
+        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+            (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
+        });
+    hash.max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn config(names: &[&str]) -> Chainfire {
+        let member = |name: &&str| Member {
+            name: (*name).into(),
+            client: String::new(),
+            peer: String::new(),
+        };
+        Chainfire::new("one", "hearth", names.iter().map(member).collect())
+    }
+
+    #[test]
+    fn plain_text_is_advertised_only_where_it_is_served() {
+        let mut config = config(&["one"]);
+        assert_eq!(config.client_urls("127.0.0.1:2379"), ["https://127.0.0.1:2379"]);
+        config.plaintext_loopback = true;
+        for url in [
+            "http://127.0.0.1:1",
+            "http://[::1]:1",
+            "http://localhost:1",
+            "https://10.77.0.1:1",
+            "https://db:1",
+        ] {
+            assert_eq!(config.client_urls(url.split_once("://").unwrap().1), [url]);
+        }
+    }
+
+    #[test]
+    fn the_member_list_is_checked() {
+        assert_eq!(config(&["one", "two"]).check(), Ok(()));
+        assert_eq!(
+            config(&["two"]).check(),
+            Err(ConfigProblem::Unlisted("one".into()))
+        );
+        assert_eq!(
+            config(&["one", "two", "two"]).check(),
+            Err(ConfigProblem::Twice("two".into()))
+        );
+        let hasty = Chainfire {
+            watch_progress_notify_interval_ms: 99,
+            ..config(&["one"])
+        };
+        assert_eq!(hasty.check(), Err(ConfigProblem::ProgressInterval(99)));
+    }
+
+    #[test]
+    fn joining_needs_somebody_to_ask_and_a_digest_is_a_digest() {
+        let mut alone = config(&["one"]);
+        alone.initial_cluster_state = InitialState::Existing;
+        assert_eq!(alone.check(), Err(ConfigProblem::Alone));
+        let mut token = config(&["one"]);
+        token.join_token_sha256 = Some("secret".into());
+        assert_eq!(token.check(), Err(ConfigProblem::Digest));
+        token.join_token_sha256 = Some("ab".repeat(32));
+        assert_eq!(token.check(), Ok(()));
+    }
+
+    #[test]
+    fn ids_stay_what_they_are() {
+        let config = config(&["one"]);
+        assert_eq!(config.cluster_id(), 16_415_847_917_753_018_577);
+        assert_ne!(config.node_id("one"), config.node_id("two"));
+    }
+}

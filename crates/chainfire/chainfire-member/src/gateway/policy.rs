@@ -1,0 +1,79 @@
+//! Which requests the gateway accepts: any web page that somebody visits can send some to a port on their machine.
+
+use hearth_service::server::ExternalClient;
+use http::{HeaderMap, HeaderValue, header, request::Parts, uri::Authority};
+use tonic::Status;
+
+/// etcd's `--enable-grpc-gateway`, `--cors` and `--host-whitelist`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Policy {
+    pub enabled: bool,
+    /// The origins whose pages may call.
+    pub origins: Vec<String>,
+    /// The `Host` names accepted in plain text, against DNS rebinding.
+    pub plaintext_hosts: Vec<String>,
+}
+
+impl Policy {
+    /// Matches every origin or host.
+    pub const ANY: &str = "*";
+
+    /// The policy of Hearth's own members.
+    pub fn no_browsers() -> Policy {
+        Policy {
+            enabled: true,
+            origins: Vec::new(),
+            plaintext_hosts: vec![Policy::ANY.to_owned()],
+        }
+    }
+
+    /// The CORS headers for the response to an accepted request.
+    pub(super) fn check(&self, request: &Parts) -> Result<HeaderMap, Status> {
+        let allows = |list: &[String], value: &[u8]| {
+            list.iter()
+                .any(|item| item == Policy::ANY || item.as_bytes().eq_ignore_ascii_case(value))
+        };
+        let encrypted = request
+            .extensions
+            .get()
+            .is_some_and(|client: &ExternalClient| client.encrypted);
+        let named = request
+            .headers
+            .get(header::HOST)
+            .and_then(|host| Authority::try_from(host.as_bytes()).ok());
+        let host = named
+            .as_ref()
+            .or(request.uri.authority())
+            .map_or("", Authority::host);
+        if !encrypted && !allows(&self.plaintext_hosts, host.trim_matches(['[', ']']).as_bytes()) {
+            return Err(Status::permission_denied(
+                "the request's Host is not in --host-whitelist",
+            ));
+        }
+        let Some(origin) = request.headers.get(header::ORIGIN) else {
+            return Ok(HeaderMap::new());
+        };
+        if self.origins.is_empty() {
+            return Err(Status::permission_denied(
+                "Chainfire does not accept requests from browsers; call it from a program",
+            ));
+        }
+        if !allows(&self.origins, origin.as_bytes()) {
+            return Err(Status::permission_denied("the request's Origin is not in --cors"));
+        }
+        let any = self.origins.iter().any(|item| item == Policy::ANY);
+        let fixed = HeaderValue::from_static;
+        Ok(HeaderMap::from_iter([
+            (
+                header::ACCESS_CONTROL_ALLOW_ORIGIN,
+                if any { fixed(Policy::ANY) } else { origin.clone() },
+            ),
+            (header::ACCESS_CONTROL_ALLOW_METHODS, fixed("POST, GET, OPTIONS")),
+            (
+                header::ACCESS_CONTROL_ALLOW_HEADERS,
+                fixed("accept, content-type, authorization"),
+            ),
+            (header::VARY, fixed("origin")),
+        ]))
+    }
+}

@@ -1,0 +1,211 @@
+//! The sockets of a standalone member: TCP or Unix, with TLS, plain text or both.
+
+use std::{
+    fmt, io,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use axum::Router;
+use hearth_service::{
+    external_tls::ExternalTls,
+    server::{
+        ConnectionOptions, ExternalClient, ExternalConnection, HANDSHAKE_TIMEOUT, TLS_HANDSHAKE_RECORD,
+        log_failed_handshake, log_rejected, serve_external,
+    },
+    socket::Stream,
+    tasks::{Kind, Tasks},
+    tls::common_name,
+};
+use nix::sys::socket::{setsockopt, sockopt::Ipv6V6Only};
+use tokio::{
+    io::{AsyncBufReadExt, BufReader},
+    net::{TcpListener, TcpSocket, UnixListener},
+    sync::Semaphore,
+};
+use tokio_rustls::TlsAcceptor;
+
+const BACKLOG: u32 = 4096;
+/// Pause after a failed accept, so that a lack of file descriptors does not spin.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// A socket to listen on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Address {
+    Tcp(SocketAddr),
+    Unix(PathBuf),
+}
+
+impl std::fmt::Display for Address {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Address::Tcp(address) => address.fmt(formatter),
+            Address::Unix(path) => path.display().fmt(formatter),
+        }
+    }
+}
+
+/// A socket and what it accepts: both, if it is listed with both schemes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Port {
+    pub address: Address,
+    pub plaintext: bool,
+    pub tls: bool,
+}
+
+enum Socket {
+    Tcp(TcpListener),
+    Unix(UnixListener),
+}
+
+/// A bound port.
+pub struct Listener {
+    port: Port,
+    socket: Socket,
+}
+
+/// What a group of ports serves.
+pub struct Service {
+    pub router: Router,
+    pub tls: Option<ExternalTls>,
+    pub common_name_users: bool,
+    pub connections: Arc<Semaphore>,
+    pub options: ConnectionOptions,
+    pub tasks: Tasks,
+}
+
+impl Listener {
+    pub fn bind(port: &Port) -> io::Result<Self> {
+        let socket = match &port.address {
+            Address::Tcp(address) => Socket::Tcp(bind_tcp(*address)?),
+            Address::Unix(path) => Socket::Unix(hearth_service::socket::bind(path)?),
+        };
+        Ok(Self {
+            port: port.clone(),
+            socket,
+        })
+    }
+}
+
+/// As in Go, either wildcard address stands for both IP versions.
+fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
+    let (socket, ip) = match address.ip() {
+        ip if ip.is_unspecified() => match TcpSocket::new_v6() {
+            Ok(socket) => {
+                setsockopt(&socket, Ipv6V6Only, &false)?;
+                (socket, Ipv6Addr::UNSPECIFIED.into())
+            }
+            Err(_) => (TcpSocket::new_v4()?, Ipv4Addr::UNSPECIFIED.into()),
+        },
+        ip if ip.is_ipv4() => (TcpSocket::new_v4()?, ip),
+        ip => (TcpSocket::new_v6()?, ip),
+    };
+    socket.set_reuseaddr(true)?;
+    socket.bind(SocketAddr::new(ip, address.port()))?;
+    socket.listen(BACKLOG)
+}
+
+impl Socket {
+    async fn accept(&self) -> io::Result<(Box<dyn Stream>, SocketAddr)> {
+        match self {
+            Socket::Tcp(listener) => {
+                let (stream, remote) = listener.accept().await?;
+                stream.set_nodelay(true)?;
+                Ok((
+                    Box::new(stream),
+                    SocketAddr::new(remote.ip().to_canonical(), remote.port()),
+                ))
+            }
+            Socket::Unix(listener) => Ok((
+                Box::new(listener.accept().await?.0),
+                (Ipv4Addr::LOCALHOST, 0).into(),
+            )),
+        }
+    }
+}
+
+impl Service {
+    /// Serves the ports until the tasks stop.
+    pub fn spawn(self, name: &'static str, listeners: Vec<Listener>) {
+        let service = Arc::new(self);
+        for listener in listeners {
+            let Port {
+                address,
+                plaintext,
+                tls,
+            } = &listener.port;
+            tracing::info!(%address, plaintext, tls, "{name} is listening");
+            let own = service.clone();
+            service.tasks.spawn(name, Kind::Critical, async move {
+                tokio::select! {
+                    () = own.tasks.stopping() => {}
+                    () = own.clone().accept_all(listener) => {}
+                }
+                Ok(())
+            });
+        }
+    }
+
+    async fn accept_all(self: Arc<Self>, listener: Listener) {
+        while let Ok(slot) = self.connections.clone().acquire_owned().await {
+            let (stream, remote) = match listener.socket.accept().await {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot accept a connection");
+                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    continue;
+                }
+            };
+            let (service, port) = (self.clone(), listener.port.clone());
+            self.tasks.spawn("connection", Kind::Background, async move {
+                let _slot = slot;
+                let handshake =
+                    tokio::time::timeout(HANDSHAKE_TIMEOUT, service.handshake(&port, stream, remote));
+                let connection = tokio::select! {
+                    done = handshake => done.ok().flatten(),
+                    () = service.tasks.stopping() => None,
+                };
+                if let Some(connection) = connection {
+                    let (router, options) = (service.router.clone(), service.options.clone());
+                    serve_external(connection, router, options, &service.tasks).await;
+                }
+                Ok(())
+            });
+        }
+    }
+
+    async fn handshake(
+        &self,
+        port: &Port,
+        stream: Box<dyn Stream>,
+        remote: SocketAddr,
+    ) -> Option<ExternalConnection> {
+        // Holds only the first byte; larger reads bypass it.
+        let mut stream = BufReader::with_capacity(1, stream);
+        let encrypted = *stream.fill_buf().await.ok()?.first()? == TLS_HANDSHAKE_RECORD;
+        let (stream, common_name): (Box<dyn Stream>, _) = match self.tls.as_ref().filter(|_| port.tls) {
+            Some(tls) if encrypted || !port.plaintext => {
+                let stream = TlsAcceptor::from(tls.server_config()).accept(stream).await;
+                let stream = stream
+                    .inspect_err(|error| log_failed_handshake(&remote, error))
+                    .ok()?;
+                let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+                let name = leaf.filter(|_| self.common_name_users).and_then(common_name);
+                (Box::new(stream), name)
+            }
+            _ if !encrypted && port.plaintext => (Box::new(stream), None),
+            _ => {
+                log_rejected(&remote, &"the client sent TLS to a plain-text port; use http://");
+                return None;
+            }
+        };
+        Some(ExternalConnection {
+            stream,
+            remote,
+            client: ExternalClient { encrypted },
+            common_name,
+        })
+    }
+}

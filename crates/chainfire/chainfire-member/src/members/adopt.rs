@@ -1,0 +1,113 @@
+//! A joining member learns the incarnation of its cluster.
+//!
+//! The cluster's id is derived from the incarnation, so without it the member would be refused as a stranger.
+
+use tonic::Status;
+
+use super::{
+    begin,
+    identity::{self, MemberFile},
+    join,
+};
+use crate::{
+    config::{Chainfire, Config, InitialState},
+    error::ServerError,
+    incarnation,
+    peer::{dialer::Dialer, outbox::Refusal, wire::JoinRequest},
+    state::members::LEVEL,
+};
+
+/// The metadata of a refusal that carries the cluster's name with its incarnation.
+const CLUSTER_NAME: &str = "chainfire-cluster-name";
+
+/// The response to a member that asks to join under another cluster id.
+pub(crate) fn refusal(own: &Chainfire) -> Status {
+    let mut status = Refusal::Cluster.status();
+    if let Ok(name) = own.cluster.parse() {
+        status.metadata_mut().insert(CLUSTER_NAME, name);
+    }
+    status
+}
+
+/// Stores the incarnation of the cluster that a member without any data is about to join.
+pub(crate) async fn learn_incarnation(config: &Config, dialer: &Dialer) -> Result<(), ServerError> {
+    let (directory, own) = (&config.service.data_dir, &config.chainfire);
+    let path = directory.join(incarnation::FILE);
+    let has_data = path.exists()
+        || MemberFile::read(directory)?.is_some()
+        || identity::has_log(&directory.join(begin::LOG_DIR));
+    if own.initial_cluster_state != InitialState::Existing || has_data {
+        return Ok(());
+    }
+    // Without a cluster id, this request can only be refused.
+    let request = JoinRequest {
+        token: join::token(own.join_token_file.as_deref())?,
+        ..JoinRequest::default()
+    };
+    for member in own.members.iter().filter(|member| member.name != own.member) {
+        let Err(status) = join::ask_one(&member.peer, dialer, &request).await else {
+            continue;
+        };
+        let Some(name) = status
+            .metadata()
+            .get(CLUSTER_NAME)
+            .and_then(|name| name.to_str().ok())
+        else {
+            continue;
+        };
+        let learned = name
+            .strip_prefix(&own.cluster)
+            .and_then(|rest| rest.strip_prefix('#'));
+        if let Some(learned) = learned.filter(|learned| incarnation::is_valid(learned)) {
+            begin::folder(directory)?;
+            hearth_service::fs::write_atomic(&path, learned.as_bytes(), 0o666)
+                .map_err(|source| ServerError::Incarnation { path, source })?;
+        }
+        break;
+    }
+    Ok(())
+}
+
+/// Whether the cluster that a member with data is told to join has no use for that data, and waits for a new member at this
+/// address: the member was removed, or the cluster was restored without it, and then it was added again.
+pub async fn is_added_again(config: &Config, dialer: &Dialer) -> Result<bool, ServerError> {
+    let own = &config.chainfire;
+    let file = MemberFile::read(&config.service.data_dir)?;
+    let Some(file) = file.filter(|_| own.initial_cluster_state == InitialState::Existing) else {
+        return Ok(false);
+    };
+    let as_before = JoinRequest {
+        address: join::own_address(own),
+        member: file.id,
+        cluster: file.cluster,
+        level: LEVEL,
+        ..JoinRequest::default()
+    };
+    for member in own.members.iter().filter(|member| member.name != own.member) {
+        let Err(status) = join::ask_one(&member.peer, dialer, &as_before).await else {
+            continue;
+        };
+        let name = status
+            .metadata()
+            .get(CLUSTER_NAME)
+            .and_then(|name| name.to_str().ok());
+        let cluster = match (Refusal::of(&status), name) {
+            (Some(Refusal::Removed), _) => file.cluster,
+            (Some(Refusal::Cluster), Some(name)) => Chainfire {
+                cluster: name.to_owned(),
+                ..own.clone()
+            }
+            .cluster_id(),
+            _ => continue,
+        };
+        let as_new = JoinRequest {
+            member: 0,
+            cluster,
+            ..as_before.clone()
+        };
+        if join::ask_one(&member.peer, dialer, &as_new).await.is_ok() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

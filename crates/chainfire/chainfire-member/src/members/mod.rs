@@ -1,0 +1,22 @@
+//! The life of the cluster: who is a member, how members come, change and go.
+//!
+//! Raft's configuration (`raft-host`) says who the members are, where they are reached and who learns. What else
+//! is known of them is a table in the replicated state ([`crate::state::members`]). Here is what changes both.
+//!
+//! ```text
+//!   MemberAdd ──rules──> Raft's configuration ──> (a record) ──Join──> DATA/member ──start──> snapshot ──> Publish
+//!   MemberRemove ──rules──> Raft's configuration ──> record.removed: the id is never used again, its process stops
+//! ```
+
+pub mod adopt;
+pub mod begin;
+pub(crate) mod catch_up;
+pub mod change;
+pub(crate) mod handover;
+pub mod identity;
+pub(crate) mod join;
+pub(crate) mod learner;
+pub(crate) mod publish;
+mod rules;
+pub(crate) mod slow_disk;
+pub mod urls;

@@ -1,0 +1,366 @@
+//! One member as its services use it: headers, barriers for reads, proposals, and the way to the leader.
+
+use std::{
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use chainfire_client::wire::etcdserverpb as pb;
+use chainfire_core::{Alarm, AlarmKind, OpError, Range, RangeOutcome, auth::By};
+use hearth_service::SyncArc;
+use hearth_service::clock::next_tick;
+use hearth_service::tasks::Tasks;
+use prost::Message;
+use raft_host::{GroupId, HostHandle, LeaderInfo, Membership, NodeId, ProposeError, ReadError, Role};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
+use tonic::{Status, metadata::MetadataMap};
+
+use crate::status::{status, storage_status};
+use crate::{
+    auth::{Caller, TokenProvider, record::CallerRecord},
+    config::Chainfire,
+    continuations::Continuations,
+    dashboards::Proposals,
+    leaderless::Leaderless,
+    peer::outbox::Peers,
+    state::{
+        error::StorageError,
+        machine::SharedState,
+        record::{LogBody, LogRecord, ReplyBody, ReplyRecord},
+        tables::Tables,
+    },
+};
+
+/// Chainfire is one Raft group.
+pub const GROUP: GroupId = 1;
+/// Pause before a proposal that was certainly not applied is made again.
+const PROPOSE_PAUSE: Duration = Duration::from_millis(50);
+/// Ranges with more pairs are fetched on a thread that may block.
+const INLINE_PAIRS: usize = 256;
+/// How often a range is planned again when compaction overtakes it.
+const MAX_REPLANS: usize = 8;
+/// Writes are refused when less is free on the disk, bytes.
+const RESERVED_BYTES: u64 = 64 << 20;
+/// How often free space is looked at.
+const SPACE_PERIOD: Duration = Duration::from_secs(2);
+
+/// A member. Clones share it.
+#[derive(Clone)]
+pub struct Node(SyncArc<NodeInner>);
+
+pub struct NodeInner {
+    pub id: NodeId,
+    pub config: Chainfire,
+    pub data_dir: PathBuf,
+    pub shared: Arc<SharedState>,
+    pub tokens: TokenProvider,
+    pub raft: HostHandle,
+    pub leader: watch::Receiver<LeaderInfo>,
+    pub leaderless: Leaderless,
+    /// Raft's configuration, as applied here.
+    pub membership: watch::Receiver<Membership>,
+    /// Becomes true once the member has the cluster's state.
+    pub(crate) caught_up: watch::Sender<bool>,
+    pub peers: Peers,
+    /// What serves clients. Raft and the way to the peers are in its foundation: they end when no client is left.
+    pub tasks: Tasks,
+    pub(crate) no_space: AtomicBool,
+    pub(crate) proposals: Proposals,
+    pub(crate) continuations: Continuations,
+}
+
+impl std::ops::Deref for Node {
+    type Target = NodeInner;
+
+    fn deref(&self) -> &NodeInner {
+        &self.0
+    }
+}
+
+/// Whether the caller wants an error rather than wait for a leader.
+pub(crate) fn wants_leader(metadata: &MetadataMap) -> bool {
+    metadata.get("hasleader").is_some_and(|value| value == "true")
+}
+
+impl Node {
+    pub fn new(inner: NodeInner) -> Node {
+        Node(SyncArc::new(inner))
+    }
+
+    /// The leader as known now.
+    pub fn leader_info(&self) -> LeaderInfo {
+        *self.leader.borrow()
+    }
+
+    pub fn leads(&self) -> bool {
+        self.leader_info().role == Role::Leader
+    }
+
+    /// Whether this member only learns: it may lag, and serves what says so.
+    pub fn is_learner(&self) -> bool {
+        let membership = self.membership.borrow();
+        membership.get(self.id).is_some_and(|member| member.learner)
+    }
+
+    /// Fails at once for callers that said so when there is no leader.
+    pub fn require_leader(&self, metadata: &MetadataMap) -> Result<(), Status> {
+        if wants_leader(metadata) && self.leader_info().leader.is_none() {
+            return Err(status(OpError::NoLeader));
+        }
+        Ok(())
+    }
+
+    /// A header at a revision.
+    pub fn header_at(&self, revision: i64) -> Option<pb::ResponseHeader> {
+        Some(pb::ResponseHeader {
+            cluster_id: self.config.cluster_id(),
+            member_id: self.id,
+            revision,
+            raft_term: self.leader_info().term,
+        })
+    }
+
+    /// A header now.
+    pub fn header(&self) -> Option<pb::ResponseHeader> {
+        self.header_at(self.shared.store().revision())
+    }
+
+    /// Completes a header that says the revision only.
+    pub fn fill(&self, header: &mut Option<pb::ResponseHeader>) {
+        let revision = header.as_ref().map_or(0, |header| header.revision);
+        *header = self.header_at(revision);
+    }
+
+    /// After this, the local state holds everything that was acknowledged before the call.
+    pub async fn read_barrier(&self) -> Result<(), OpError> {
+        match self.raft.read_barrier(GROUP).await {
+            Ok(()) => Ok(()),
+            Err(ReadError::TimedOut { leader: None }) => Err(OpError::NoLeader),
+            Err(ReadError::TimedOut { leader: Some(_) }) => Err(OpError::Timeout),
+            Err(ReadError::Busy) => Err(OpError::TooManyRequests),
+            Err(ReadError::NoGroup(_) | ReadError::Stopped) => Err(OpError::Stopped),
+        }
+    }
+
+    /// Answers a range from the local state.
+    pub async fn read(&self, range: &Range) -> Result<RangeOutcome, Status> {
+        let outcome = match self.continuations.take_count(range) {
+            Some(count) => self.read_page(range, count).await?,
+            None => self.read_and_count(range).await?,
+        };
+        self.continuations.remember(range, &outcome);
+        Ok(outcome)
+    }
+
+    /// The first keys of a range whose revision and count are known.
+    async fn read_page(&self, range: &Range, count: i64) -> Result<RangeOutcome, Status> {
+        let (limit, keys_only) = (
+            usize::try_from(range.limit).unwrap_or(usize::MAX),
+            range.keys_only,
+        );
+        let page = self.shared.store().page(&range.keys, range.revision, limit);
+        let page = page.map_err(status)?;
+        let revision = page.now;
+        let fetch = move |tables: &Tables| page.fetch(tables, keys_only, usize::MAX);
+        let fetched = self.scan(fetch).await?;
+        let (kvs, more) = fetched.ok_or_else(|| status(OpError::Compacted))?;
+        Ok(RangeOutcome {
+            revision,
+            kvs,
+            more,
+            count,
+        })
+    }
+
+    async fn read_and_count(&self, range: &Range) -> Result<RangeOutcome, Status> {
+        for _ in 0..MAX_REPLANS {
+            let plan = self.shared.store().plan(range).map_err(status)?;
+            let fetched = if plan.cost() <= INLINE_PAIRS {
+                plan.fetch(&self.shared.tables)
+                    .map_err(|error| storage_status(&error))?
+            } else {
+                self.scan(move |tables| plan.fetch(tables)).await?
+            };
+            // Otherwise it was compacted between plan and fetch.
+            if let Some(outcome) = fetched {
+                return Ok(outcome);
+            }
+        }
+        Err(status(OpError::Compacted))
+    }
+
+    /// Puts a caller's command through the log.
+    ///
+    /// This member may have judged the caller by an auth state that was older than the log. Then the state machine
+    /// refuses the command, here too: the caller is judged anew by what was applied since, and the command made again.
+    /// Each turn takes a change of auth.
+    pub async fn propose_for(&self, caller: &Caller, body: LogBody) -> Result<ReplyBody, OpError> {
+        let mut record = LogRecord {
+            body: Some(body),
+            caller: CallerRecord::of(caller.by()),
+        };
+        loop {
+            let refusal = match self.put_through(&record).await {
+                Err(refusal @ (OpError::AuthOldRevision | OpError::UserEmpty)) => refusal,
+                answer => return answer,
+            };
+            let now = CallerRecord::of(self.caller(caller.credential()).await?.by());
+            if now == record.caller {
+                // A signed token of an old revision, or really nobody.
+                return Err(refusal);
+            }
+            record.caller = now;
+        }
+    }
+
+    /// Puts a command of the members' own through the log.
+    pub async fn propose(&self, body: LogBody) -> Result<ReplyBody, OpError> {
+        let record = LogRecord {
+            body: Some(body),
+            caller: CallerRecord::of(&By::System),
+        };
+        self.put_through(&record).await
+    }
+
+    /// Puts a command through the log. Repeats it by itself as long as it provably was not applied.
+    async fn put_through(&self, record: &LogRecord) -> Result<ReplyBody, OpError> {
+        let data = bytes::Bytes::from(record.encode_to_vec());
+        if data.len() > self.config.max_request_bytes {
+            return Err(OpError::RequestTooLarge);
+        }
+        let proposal = self.proposals.begin();
+        let reply = ReplyRecord::decode(self.replicate(data).await?).map_err(|_| OpError::Corrupt)?;
+        proposal.applied();
+        match reply.body.ok_or(OpError::Corrupt)? {
+            ReplyBody::Refused(place) => Err(ReplyBody::error(place)),
+            body => Ok(body),
+        }
+    }
+
+    /// The state machine's encoded reply.
+    async fn replicate(&self, data: bytes::Bytes) -> Result<bytes::Bytes, OpError> {
+        let end = Instant::now() + self.config.leader_patience();
+        loop {
+            match self.raft.propose(GROUP, data.clone()).await {
+                Ok(applied) => return Ok(applied.response),
+                Err(ProposeError::NotLeader { .. } | ProposeError::Dropped) if Instant::now() < end => {
+                    sleep(PROPOSE_PAUSE).await;
+                    self.await_leader(end.saturating_duration_since(Instant::now()))
+                        .await?;
+                }
+                Err(ProposeError::NotLeader { .. } | ProposeError::Dropped) => return Err(OpError::NoLeader),
+                Err(ProposeError::Unknown) => return Err(OpError::Timeout),
+                Err(ProposeError::Busy) => return Err(OpError::TooManyRequests),
+                Err(ProposeError::TooBig { .. }) => return Err(OpError::RequestTooLarge),
+                Err(ProposeError::NoGroup(_) | ProposeError::Stopped) => return Err(OpError::Stopped),
+            }
+        }
+    }
+
+    /// Waits until a leader is known here.
+    pub(crate) async fn await_leader(&self, patience: Duration) -> Result<(), OpError> {
+        let mut leader = self.leader.clone();
+        let known = leader.wait_for(|info| info.leader.is_some());
+        match timeout(patience, known).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(_)) => Err(OpError::Stopped),
+            Err(_) => Err(OpError::NoLeader),
+        }
+    }
+
+    /// Resolves when a stream that requires a leader has been without one for too long; never if `required` is false.
+    pub(crate) async fn leader_lost(self, required: bool) {
+        if !required {
+            return std::future::pending().await;
+        }
+        let mut leader = self.leader.clone();
+        while leader.wait_for(|info| info.leader.is_none()).await.is_ok() {
+            if self.await_leader(self.config.leader_patience()).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Refuses what would fill the last of the disk or go beyond the quota. What the alarm refuses is refused when it is
+    /// applied, too; here it saves the way through the log, and no writer gets far ahead of the alarm.
+    pub(crate) fn check_space(&self, may_use_reserve: bool, bytes: usize) -> Result<(), OpError> {
+        let full = (self.disk_full()
+            && !(may_use_reserve && crate::reserve::make_room(&self.data_dir, bytes)))
+            || self.shared.live_bytes() > self.config.quota_bytes
+            || self.shared.has_no_space_alarm();
+        if full { Err(OpError::NoSpace) } else { Ok(()) }
+    }
+
+    /// The alarms that are on. A full disk is known to its own member only, and shown there.
+    pub fn alarms(&self) -> Vec<Alarm> {
+        let mut alarms: Vec<Alarm> = self.shared.store().alarms().iter().collect();
+        let own = Alarm {
+            kind: AlarmKind::NoSpace,
+            member: self.id,
+        };
+        if self.disk_full() && !alarms.contains(&own) {
+            alarms.push(own);
+        }
+        alarms
+    }
+
+    /// Whether the disk under the data folder is nearly full.
+    pub fn disk_full(&self) -> bool {
+        self.no_space.load(Ordering::Relaxed)
+    }
+
+    /// Looks at free space until the stop.
+    pub(crate) async fn watch_space(&self) {
+        loop {
+            crate::reserve::adjust(&self.data_dir);
+            match nix::sys::statvfs::statvfs(&self.data_dir) {
+                Ok(stat) => {
+                    let free = stat.blocks_available() * stat.fragment_size();
+                    let low = free < RESERVED_BYTES;
+                    if low != self.no_space.swap(low, Ordering::Relaxed) {
+                        if low {
+                            tracing::error!(dir = %self.data_dir.display(), free, "the disk is full: writes are refused until there is space again");
+                        } else {
+                            tracing::info!(free, "disk space is available again: writes are accepted");
+                        }
+                    }
+                }
+                Err(error) => tracing::warn!(%error, "cannot determine free disk space"),
+            }
+            tokio::select! {
+                () = self.tasks.stopping() => return,
+                () = next_tick(SPACE_PERIOD) => {}
+            }
+        }
+    }
+
+    /// Reads much of the local state, on a thread that may block.
+    pub async fn scan<T: Send + 'static>(
+        &self,
+        scan: impl FnOnce(&Tables) -> Result<T, StorageError> + Send + 'static,
+    ) -> Result<T, Status> {
+        let tables = self.shared.tables.clone();
+        tokio::task::spawn_blocking(move || scan(&tables))
+            .await
+            .map_err(|_| status(OpError::Stopped))?
+            .map_err(|error| storage_status(&error))
+    }
+
+    /// Waits until the space that a compaction frees is given back on this member.
+    pub(crate) async fn reclaimed(&self, compacted: i64) -> Result<(), OpError> {
+        let mut done = self.shared.reclaimer.done();
+        tokio::select! {
+            reached = done.wait_for(|done| *done >= compacted) => {
+                reached.map(|_| ()).map_err(|_| OpError::Stopped)
+            }
+            () = self.tasks.stopping() => Err(OpError::Stopped),
+        }
+    }
+}

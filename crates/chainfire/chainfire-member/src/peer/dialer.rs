@@ -1,0 +1,74 @@
+//! Connects to other members' peer ports.
+
+use std::time::Duration;
+
+use hearth_service::{
+    client::{AddressError, ChannelOptions, channel, external_channel},
+    external_tls::ExternalTls,
+    tls::Identity,
+};
+use tonic::transport::Channel;
+
+use crate::{config::Chainfire, members::urls, peer::wire::MEMBER_IDENTITY};
+
+#[derive(Debug, Clone)]
+enum Security {
+    /// Always TLS, whatever the URL's scheme says.
+    Hearth(Identity),
+    /// By the URL's scheme, as in etcd.
+    Standalone(Option<ExternalTls>),
+}
+
+/// How this member connects to its peers.
+#[derive(Debug, Clone)]
+pub struct Dialer {
+    security: Security,
+    /// The election timeout, but at least a second.
+    patience: Duration,
+}
+
+/// Why a peer's address cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum DialError {
+    #[error(transparent)]
+    Address(#[from] AddressError),
+    #[error("`{0}` uses TLS, but this member has neither --peer-trusted-ca-file nor --peer-auto-tls")]
+    NoTls(String),
+}
+
+impl Dialer {
+    pub fn hearth(identity: Identity, config: &Chainfire) -> Dialer {
+        Dialer::new(Security::Hearth(identity), config)
+    }
+
+    pub fn standalone(tls: Option<ExternalTls>, config: &Chainfire) -> Dialer {
+        Dialer::new(Security::Standalone(tls), config)
+    }
+
+    fn new(security: Security, config: &Chainfire) -> Dialer {
+        let patience = config.election_timeout().max(Duration::from_secs(1));
+        Dialer { security, patience }
+    }
+
+    /// A channel to the first URL of a member's address.
+    pub fn connect(&self, address: &str) -> Result<Channel, DialError> {
+        let endpoint = urls::endpoints(address).next().unwrap_or_default();
+        let mut options = ChannelOptions {
+            connect_timeout: self.patience,
+            timeout: None,
+            keep_alive: 2 * self.patience,
+            expect: None,
+        };
+        Ok(match &self.security {
+            Security::Hearth(identity) => {
+                options.expect = Some(MEMBER_IDENTITY);
+                channel(endpoint, Some(identity), &options)?
+            }
+            Security::Standalone(_) if address.starts_with("http://") => {
+                external_channel(endpoint, None, &options)?
+            }
+            Security::Standalone(Some(tls)) => external_channel(endpoint, Some(tls), &options)?,
+            Security::Standalone(None) => return Err(DialError::NoTls(address.to_owned())),
+        })
+    }
+}

@@ -1,0 +1,358 @@
+//! Outbound Raft transport: one channel and one long-lived stream per member in the current Raft configuration.
+//!
+//! ```text
+//!   Raft's thread ──Outbox::send──> queue of the peer ──delivery task──> Deliver stream ──> peer
+//!   changes of the members ──follow──> a queue and a task for each new address, none for who is gone
+//! ```
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use hearth_service::tasks::{Kind, Tasks};
+use prometheus_client::metrics::counter::Counter;
+use raft_host::outbox::{PeerLink, deliver};
+use raft_host::{HostHandle, Membership, NodeId, PeerMessage, Transport};
+use tokio::{
+    sync::{mpsc, watch},
+    time::timeout,
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status, metadata::MetadataValue, transport::Channel};
+
+use crate::{
+    config::MAX_REQUEST_BYTES,
+    peer::{
+        dialer::Dialer,
+        traffic::Traffic,
+        wire::{Frame, HelloRequest, Sender, peer_client::PeerClient},
+    },
+    state::machine::SharedState,
+};
+
+/// Ways to other members, at most: more are no cluster, but somebody who makes up members.
+const MAX_ROUTES: usize = 64;
+/// Messages that wait for one peer; more are dropped, as on a lossy network.
+const PEER_QUEUE: usize = 4096;
+/// Largest frame accepted, bytes: the largest command that any member may be set to accept, with room to spare.
+pub(crate) const MAX_FRAME_BYTES: usize = MAX_REQUEST_BYTES + (16 << 20);
+/// Longest wait for a peer to say who it is.
+const HELLO_PATIENCE: Duration = Duration::from_secs(5);
+/// Carries a [`Refusal`] in a status.
+const REFUSAL: &str = "chainfire-refusal";
+
+/// Why a member does not hear another one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Refusal {
+    /// The sender was removed, for ever.
+    Removed,
+    /// The sender is on another disk than the one it published: it has forgotten its votes.
+    Disk,
+    /// The sender is no member as far as known here; that may change.
+    Stranger,
+    /// The sender belongs to another cluster.
+    Cluster,
+}
+
+impl Refusal {
+    const ALL: [Refusal; 4] = [
+        Refusal::Removed,
+        Refusal::Disk,
+        Refusal::Stranger,
+        Refusal::Cluster,
+    ];
+
+    fn word(self) -> &'static str {
+        match self {
+            Refusal::Removed => "removed",
+            Refusal::Disk => "disk",
+            Refusal::Stranger => "stranger",
+            Refusal::Cluster => "cluster",
+        }
+    }
+
+    /// As it goes over the wire.
+    pub(crate) fn status(self) -> Status {
+        let mut status = Status::permission_denied(match self {
+            Refusal::Removed => "this member was removed from the cluster",
+            Refusal::Disk => "this member is on another disk than the one it published",
+            Refusal::Stranger => "the sender is not a member of this cluster",
+            Refusal::Cluster => "the sender belongs to another cluster",
+        });
+        let value = MetadataValue::from_static(self.word());
+        status.metadata_mut().insert(REFUSAL, value);
+        status
+    }
+
+    /// The refusal in a status, if it is one.
+    pub(crate) fn of(status: &Status) -> Option<Refusal> {
+        let word = status.metadata().get(REFUSAL)?.to_str().ok()?;
+        Refusal::ALL.into_iter().find(|refusal| refusal.word() == word)
+    }
+
+    /// Whether the refused member has to end.
+    fn is_final(self) -> bool {
+        matches!(self, Refusal::Removed | Refusal::Disk)
+    }
+}
+
+struct Route {
+    address: String,
+    queue: mpsc::Sender<PeerMessage>,
+    channel: Channel,
+}
+
+struct PeersInner {
+    own: Sender,
+    dialer: Dialer,
+    traffic: Traffic,
+    routes: Mutex<BTreeMap<NodeId, Route>>,
+    /// A final refusal by a peer.
+    final_refusal: watch::Sender<Option<Refusal>>,
+}
+
+/// The other members, reachable. Clones share it.
+#[derive(Clone)]
+pub struct Peers(Arc<PeersInner>);
+
+impl Peers {
+    pub fn new(own: Sender, dialer: Dialer) -> Peers {
+        Peers(Arc::new(PeersInner {
+            own,
+            dialer,
+            traffic: Traffic::new(),
+            routes: Mutex::new(BTreeMap::new()),
+            final_refusal: watch::Sender::new(None),
+        }))
+    }
+
+    /// Who this member says that it is.
+    pub fn own(&self) -> &Sender {
+        &self.0.own
+    }
+
+    pub(crate) fn traffic(&self) -> &Traffic {
+        &self.0.traffic
+    }
+
+    /// Becomes `Some` when a peer says that this member has to end.
+    pub(crate) fn final_refusal(&self) -> watch::Receiver<Option<Refusal>> {
+        self.0.final_refusal.subscribe()
+    }
+
+    /// Notes that this member has to end.
+    pub(crate) fn refused(&self, refusal: Refusal) {
+        if refusal.is_final() {
+            self.0.final_refusal.send_replace(Some(refusal));
+        }
+    }
+
+    fn routes(&self) -> MutexGuard<'_, BTreeMap<NodeId, Route>> {
+        self.0.routes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// For calls to a member.
+    pub fn get(&self, id: NodeId) -> Option<PeerClient<Channel>> {
+        let channel = self.routes().get(&id)?.channel.clone();
+        Some(PeerClient::new(channel).max_decoding_message_size(MAX_FRAME_BYTES))
+    }
+
+    /// Makes `members` the ones that there is a way to.
+    pub fn set(
+        &self,
+        members: &[(NodeId, String)],
+        raft: &HostHandle,
+        shared: &Arc<SharedState>,
+        tasks: &Tasks,
+    ) {
+        let mut routes = self.routes();
+        // A route that goes ends its delivery: the queue closes.
+        routes.retain(|id, route| {
+            members
+                .iter()
+                .any(|(m, address)| m == id && *address == route.address)
+        });
+        for (id, address) in members {
+            if *id == self.0.own.member || routes.contains_key(id) {
+                continue;
+            }
+            if let Some(route) = self.route(*id, address, raft, shared, tasks) {
+                routes.insert(*id, route);
+            }
+        }
+    }
+
+    /// Makes a way to a member that Raft's configuration here does not have yet: one that was added while this member
+    /// was away may lead by now, and can bring it up to date only if it gets answers. It lasts until the next change.
+    pub(crate) fn welcome(
+        &self,
+        sender: &Sender,
+        raft: &HostHandle,
+        shared: &Arc<SharedState>,
+        tasks: &Tasks,
+    ) {
+        let mut routes = self.routes();
+        let full = routes.len() >= MAX_ROUTES;
+        if sender.address.is_empty() || routes.contains_key(&sender.member) || full {
+            return;
+        }
+        if let Some(route) = self.route(sender.member, &sender.address, raft, shared, tasks) {
+            routes.insert(sender.member, route);
+        }
+    }
+
+    fn route(
+        &self,
+        id: NodeId,
+        address: &str,
+        raft: &HostHandle,
+        shared: &Arc<SharedState>,
+        tasks: &Tasks,
+    ) -> Option<Route> {
+        let channel = self.channel(id, address)?;
+        let (queue, waiting) = mpsc::channel(PEER_QUEUE);
+        let client = PeerClient::new(channel.clone()).max_decoding_message_size(MAX_FRAME_BYTES);
+        let link = Link {
+            id,
+            client,
+            sent_bytes: self.traffic().sent_bytes(id),
+            failures: self.traffic().send_failures(id),
+            shared: shared.clone(),
+            peers: self.clone(),
+        };
+        let delivery = deliver(link, waiting, raft.clone());
+        let stop = tasks.clone();
+        tasks.spawn("peer delivery", Kind::Background, async move {
+            tokio::select! {
+                () = stop.stopping() => {}
+                () = delivery => {}
+            }
+            Ok(())
+        });
+        Some(Route {
+            address: address.to_owned(),
+            queue,
+            channel,
+        })
+    }
+
+    fn channel(&self, id: NodeId, address: &str) -> Option<Channel> {
+        match self.0.dialer.connect(address) {
+            Ok(channel) => Some(channel),
+            Err(error) => {
+                tracing::error!(peer = %format!("{id:x}"), %error, "a member cannot be reached; correct its peer URL");
+                None
+            }
+        }
+    }
+
+    /// Keeps the ways in step with Raft's configuration until the stop.
+    pub async fn follow(
+        &self,
+        mut changes: watch::Receiver<Membership>,
+        raft: &HostHandle,
+        shared: &Arc<SharedState>,
+        tasks: &Tasks,
+    ) {
+        loop {
+            let members: Vec<(NodeId, String)> = changes
+                .borrow_and_update()
+                .members
+                .iter()
+                .map(|member| (member.id, member.address.clone()))
+                .collect();
+            // A member that is joining has no configuration yet; it keeps the ways that it began with.
+            if !members.is_empty() {
+                self.set(&members, raft, shared, tasks);
+            }
+            tokio::select! {
+                () = tasks.stopping() => return,
+                changed = changes.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+}
+
+/// Raft's way out.
+pub(crate) struct Outbox(pub(crate) Peers);
+
+impl Transport for Outbox {
+    fn send(&mut self, message: PeerMessage) {
+        if let Some(route) = self.0.routes().get(&message.to) {
+            // A full queue is a slow peer: Raft sends again.
+            let _ = route.queue.try_send(message);
+        }
+    }
+
+    fn peer_changed(&mut self, _node: NodeId, _address: Option<&str>) {
+        // `Peers::follow` sees the whole membership, on the runtime's threads.
+    }
+}
+
+/// The stream to one member.
+struct Link {
+    id: NodeId,
+    client: PeerClient<Channel>,
+    sent_bytes: Counter,
+    failures: Counter,
+    shared: Arc<SharedState>,
+    peers: Peers,
+}
+
+impl PeerLink for Link {
+    type Frame = Frame;
+    type Error = Status;
+
+    /// Whether the one that answers is the member, on the disk that it published. A member that has forgotten its log
+    /// must not be told what is committed: Raft takes that for a broken invariant.
+    async fn handshake(&self) -> Result<(), Status> {
+        let mut stub = self.client.clone();
+        let hello = timeout(HELLO_PATIENCE, stub.hello(HelloRequest {}))
+            .await
+            .map_err(|_| Status::deadline_exceeded("it did not identify itself"))?;
+        let peer = match hello {
+            Ok(reply) => reply.into_inner().sender.unwrap_or_default(),
+            // A member of an earlier release.
+            Err(error) if error.code() == Code::Unimplemented => return Ok(()),
+            Err(error) => return Err(error),
+        };
+        let disk = self.shared.members().disk(self.id);
+        if peer.member != self.id || peer.cluster != self.peers.own().cluster {
+            return Err(Status::unavailable("another member has its address"));
+        }
+        if disk.is_some_and(|disk| disk != peer.disk) {
+            return Err(Status::unavailable("it lost its log and is no longer waited for"));
+        }
+        Ok(())
+    }
+
+    fn frame(&self, messages: Vec<Bytes>, is_first: bool) -> Frame {
+        let bytes = messages.iter().map(|message| message.len() as u64);
+        self.sent_bytes.inc_by(bytes.sum());
+        let sender = is_first.then(|| self.peers.own().clone());
+        Frame { messages, sender }
+    }
+
+    async fn stream(&self, frames: mpsc::Receiver<Frame>) -> Status {
+        let error = self
+            .client
+            .clone()
+            .deliver(ReceiverStream::new(frames))
+            .await
+            .err();
+        error.unwrap_or_else(|| Status::unavailable("the stream was closed"))
+    }
+
+    fn failed(&self, error: &Status, is_new: bool) {
+        self.failures.inc();
+        if is_new {
+            tracing::info!(peer = %format!("{:x}", self.id), error = error.to_string(), "lost the connection to a member");
+        }
+        if let Some(refusal) = Refusal::of(error) {
+            self.peers.refused(refusal);
+        }
+    }
+}

@@ -1,0 +1,16 @@
+//! Messages of the peer protocol, generated from `proto/chainfire`.
+
+#![allow(
+    missing_docs,
+    unreachable_pub,
+    clippy::all,
+    clippy::pedantic,
+    clippy::allow_attributes_without_reason,
+    unused_qualifications,
+    reason = "generated from proto/chainfire, which carries the documentation"
+)]
+
+include!("../../generated/chainfire.peer.v1.rs");
+
+/// The identity of members.
+pub const MEMBER_IDENTITY: &str = "service/chainfire";

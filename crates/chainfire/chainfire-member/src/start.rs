@@ -1,0 +1,417 @@
+//! Starts a member: its state, then Raft, then its tasks and the services on the request path.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::{Router, middleware};
+use chainfire_client::wire::etcdserverpb::{
+    kv_server::KvServer, lease_server::LeaseServer, watch_server::WatchServer,
+};
+use hearth_service::{
+    health::Health,
+    server::Dispatch,
+    tasks::{Kind, Tasks},
+};
+use raft_host::{DefaultFileSystem, FileSystem, GroupConfig, HostConfig, HostHandle, NodeId, OpenError};
+use tonic::service::Routes;
+use tonic_health::server::HealthReporter;
+
+use crate::error::ServerError;
+use crate::{
+    auth::{TokenConfig, TokenProvider},
+    compaction,
+    config::Config,
+    continuations::Continuations,
+    dashboards::Proposals,
+    grpc::{
+        call_metrics::{self, CallMetrics},
+        direct::DirectKv,
+        kv::KvService,
+        lease::LeaseService,
+        oversize,
+    },
+    incarnation,
+    leaderless::{self, Leaderless},
+    lease::{lessor::Lessor, queue::Renewals},
+    members::{
+        adopt,
+        begin::{self, Begun},
+        catch_up,
+        change::Changer,
+        handover,
+        identity::MemberFile,
+        join, learner, publish,
+    },
+    metrics,
+    node::{GROUP, Node, NodeInner},
+    peer::{
+        consistency,
+        dialer::Dialer,
+        outbox::{MAX_FRAME_BYTES, Outbox, Peers},
+        service::PeerService,
+        traffic,
+        wire::{Sender, peer_server::PeerServer},
+    },
+    quota,
+    state::{
+        machine::{Machine, SharedState},
+        members::LEVEL,
+    },
+    watch::{Hub, HubLimits, WatchService},
+};
+
+type StartRaft = dyn FnOnce(HostConfig, Outbox, GroupConfig) -> Result<HostHandle, OpenError> + Send;
+
+/// The file system of the Raft log. Raft's thread is compiled in the crate that chooses it.
+pub struct LogStorage(Box<StartRaft>);
+
+impl LogStorage {
+    /// The real file system.
+    #[inline(never)]
+    pub fn disk() -> Self {
+        Self::on(Arc::new(DefaultFileSystem))
+    }
+
+    /// Another one: tests make it slow, or fail.
+    pub fn on<F: FileSystem + 'static>(file_system: Arc<F>) -> Self {
+        Self(Box::new(|host, outbox, group| {
+            raft_host::start(host, file_system, outbox, vec![group])
+        }))
+    }
+}
+
+/// A running member.
+pub struct Running {
+    pub node: Node,
+    pub changer: Changer,
+    pub health: Health,
+    /// The KV, Watch and Lease services, before [`with_admission`].
+    pub routes: Routes,
+    pub peer_router: Router,
+    /// How long clients' calls get to end at a stop.
+    pub drain: Duration,
+}
+
+/// Starts a member in `tasks`. It reports its readiness to `reporter`.
+#[hearth_service::boxed]
+pub async fn start(
+    config: Config,
+    dialer: Dialer,
+    storage: LogStorage,
+    reporter: HealthReporter,
+    tasks: &Tasks,
+) -> Result<Running, ServerError> {
+    let health = Health::new(&config.service.name);
+    // Half of the time for a stop is the clients'.
+    let drain = Duration::from_secs(config.service.shutdown_grace_s) / 2;
+    let (node, file) = open_node(config, dialer, tasks, storage).await?;
+    let (lessor, renewals) = Lessor::new(node.clone());
+    let changer = Changer::new(node.clone());
+    let limits = HubLimits {
+        watchers: node.config.max_watchers,
+        progress_ms: node.config.watch_progress_notify_interval_ms,
+    };
+    let hub = Hub::new(node.shared.clone(), limits);
+    supervise(tasks, &node, &health, &reporter);
+    spawn_lessor(tasks, &lessor, renewals);
+    spawn_watch_hub(tasks, &hub);
+    supervise_membership(tasks, &node, file);
+    spawn_last_handover(tasks, &node, drain);
+
+    let kv = KvServer::new(KvService::new(node.clone()))
+        .max_decoding_message_size(node.config.max_message_bytes());
+    let routes = Routes::new(kv)
+        .add_service(WatchServer::new(WatchService::new(node.clone(), hub)))
+        .add_service(LeaseServer::new(LeaseService::new(node.clone(), lessor.clone())));
+    let peer_service = PeerServer::new(PeerService::new(node.clone(), lessor, changer.clone()));
+    Ok(Running {
+        node,
+        changer,
+        health,
+        routes,
+        peer_router: Routes::new(peer_service.max_decoding_message_size(MAX_FRAME_BYTES)).into_axum_router(),
+        drain,
+    })
+}
+
+/// Finds out who the member is, opens its state and starts Raft.
+async fn open_node(
+    mut config: Config,
+    dialer: Dialer,
+    tasks: &Tasks,
+    storage: LogStorage,
+) -> Result<(Node, MemberFile), ServerError> {
+    let tokens = TokenProvider::new(&TokenConfig::parse(&config.chainfire.auth_token)?)?;
+    crate::reserve::release_for_start(&config.service.data_dir);
+    adopt::learn_incarnation(&config, &dialer).await?;
+    // All ids from here on are those of the cluster's present life.
+    let life = incarnation::read(&config.service.data_dir).map_err(|source| ServerError::Incarnation {
+        path: config.service.data_dir.join(incarnation::FILE),
+        source,
+    })?;
+    config.chainfire = incarnation::applied_to(&config.chainfire, &life);
+    let begun = begin::begin(&config, &dialer).await?;
+    let own = begun.file.id;
+    let sender = Sender {
+        cluster: config.chainfire.cluster_id(),
+        member: own,
+        disk: begun.disk,
+        level: LEVEL,
+        address: join::own_address(&config.chainfire),
+    };
+    let peers = Peers::new(sender, dialer.clone());
+    let (raft, shared) = open(&config, &begun, Outbox(peers.clone()), storage).await?;
+    let no_group = || ServerError::State("the group does not run".to_owned());
+    let leader = raft.leader(GROUP).ok_or_else(no_group)?;
+    let membership = raft.membership(GROUP).ok_or_else(no_group)?;
+    let joining = membership.borrow().members.is_empty();
+    if joining {
+        // Until the first snapshot has come, nothing here says who the members are.
+        let members = begin::others(&config, &dialer, &begun).await?;
+        peers.set(&members, &raft, &shared, &tasks.foundation());
+    }
+    let node = Node::new(NodeInner {
+        id: own,
+        config: config.chainfire.clone(),
+        data_dir: config.service.data_dir.clone(),
+        shared,
+        tokens,
+        raft: raft.clone(),
+        leader,
+        leaderless: Leaderless::default(),
+        membership,
+        caught_up: tokio::sync::watch::Sender::new(false),
+        peers,
+        tasks: tasks.clone(),
+        no_space: false.into(),
+        proposals: Proposals::default(),
+        continuations: Continuations::default(),
+    });
+    let token_ttl = Duration::from_secs(config.chainfire.auth_token_ttl_s);
+    node.shared.auth.tokens.set_ttl(token_ttl);
+    tracing::info!(
+        member = config.chainfire.member,
+        id = own,
+        joining,
+        "Chainfire member started"
+    );
+    Ok((node, begun.file))
+}
+
+/// Opens state and log; both may replay for a while, so not on the runtime's threads.
+async fn open(
+    config: &Config,
+    begun: &Begun,
+    outbox: Outbox,
+    storage: LogStorage,
+) -> Result<(HostHandle, Arc<SharedState>), ServerError> {
+    let data_dir = config.service.data_dir.clone();
+    let host = host_config(config, begun.file.id);
+    let ring_bytes = config.chainfire.watch_ring_bytes;
+    let initial = begin::initial(&config.chainfire, begun);
+    let opened = tokio::task::spawn_blocking(move || {
+        let state_dir = data_dir.join(begin::STATE_DIR);
+        begin::folder(&state_dir)?;
+        let (machine, shared) = Machine::on_disk(&state_dir, ring_bytes)?;
+        let group = GroupConfig {
+            id: GROUP,
+            initial,
+            machine: Box::new(machine),
+        };
+        let raft = (storage.0)(host, outbox, group)?;
+        Ok((raft, shared))
+    });
+    opened
+        .await
+        .unwrap_or_else(|error| Err(ServerError::State(format!("opening it failed: {error}"))))
+}
+
+fn host_config(config: &Config, own: NodeId) -> HostConfig {
+    let (settings, defaults) = (&config.chainfire, HostConfig::default());
+    let ticks = |ms: u64| ms / settings.heartbeat_interval_ms;
+    HostConfig {
+        node: own,
+        log_dir: config.service.data_dir.join(begin::LOG_DIR),
+        incarnation: rand::random(),
+        seed: rand::random(),
+        keep_entries: settings.keep_log_entries,
+        compact_entries: settings.keep_log_entries.saturating_mul(2),
+        tick: Duration::from_millis(settings.heartbeat_interval_ms),
+        election_ticks: usize::try_from(ticks(settings.election_timeout_ms)).unwrap_or(usize::MAX),
+        // Time for the disk, and for the longest election.
+        request_timeout_ticks: ticks(3_000 + 2 * settings.election_timeout_ms),
+        max_proposal_bytes: defaults.max_proposal_bytes.max(settings.max_message_bytes()),
+        ..defaults
+    }
+}
+
+/// The tasks that keep this member in step with the cluster's membership.
+fn supervise_membership(tasks: &Tasks, node: &Node, file: MemberFile) {
+    let (follower, foundation) = (node.clone(), tasks.foundation());
+    let stop = foundation.clone();
+    foundation.spawn("peers", Kind::Critical, async move {
+        let changes = follower.membership.clone();
+        let (raft, shared) = (&follower.raft, &follower.shared);
+        follower.peers.follow(changes, raft, shared, &stop).await;
+        Ok(())
+    });
+    let joiner = node.clone();
+    tasks.spawn("catch up", Kind::Background, async move {
+        tokio::select! {
+            () = joiner.tasks.stopping() => {}
+            () = catch_up::run(&joiner) => {}
+        }
+        Ok(())
+    });
+    let teller = node.clone();
+    tasks.spawn("publish", Kind::Critical, async move {
+        publish::run(&teller).await;
+        Ok(())
+    });
+    let leader = node.clone();
+    tasks.spawn("slow disk", Kind::Critical, async move {
+        handover::run(&leader).await;
+        Ok(())
+    });
+    let follower = node.clone();
+    tasks.spawn("leaderless", Kind::Critical, async move {
+        leaderless::follow(&follower.leaderless, follower.leader.clone(), &follower.tasks).await;
+        Ok(())
+    });
+    let prober = node.clone();
+    tasks.spawn("peer probes", Kind::Critical, async move {
+        tokio::select! {
+            () = prober.tasks.stopping() => {}
+            () = traffic::probe(&prober) => {}
+        }
+        Ok(())
+    });
+    let member = node.clone();
+    tasks.spawn("membership", Kind::Critical, async move {
+        Ok(begin::until_out(&member, file).await?)
+    });
+}
+
+/// The services, behind the checks that the member has the cluster's state and that a learner serves the call.
+pub fn with_admission(node: &Node, routes: Routes) -> Routes {
+    let refuse = middleware::from_fn_with_state(node.clone(), learner::refuse);
+    let require_state = middleware::from_fn_with_state(node.clone(), catch_up::require_state);
+    let translate = middleware::map_response(oversize::translate);
+    Routes::from(
+        routes
+            .into_axum_router()
+            .layer(refuse)
+            .layer(require_state)
+            .layer(translate),
+    )
+}
+
+/// The services with their calls counted, the refused ones too, and the direct path that shares the counters.
+pub fn with_metrics(node: &Node, routes: Routes, health: &Health) -> Result<(Routes, Dispatch), ServerError> {
+    let calls = CallMetrics::new()
+        .map_err(|error| ServerError::State(format!("cannot create the gRPC metrics: {error}")))?;
+    health.register(|registry| registry.register_collector(Box::new(calls.clone())));
+    let count = middleware::from_fn_with_state(calls.clone(), call_metrics::count);
+    let direct = Dispatch::Direct(Arc::new(DirectKv {
+        node: node.clone(),
+        metrics: calls,
+    }));
+    Ok((Routes::from(routes.into_axum_router().layer(count)), direct))
+}
+
+/// Hands leadership over when the member is asked to stop.
+fn spawn_last_handover(tasks: &Tasks, node: &Node, patience: Duration) {
+    let leader = node.clone();
+    tasks.spawn("last hand-over", Kind::Critical, async move {
+        handover::at_stop(&leader, patience).await;
+        Ok(())
+    });
+}
+
+/// Runs the watch hub until the stop.
+fn spawn_watch_hub(tasks: &Tasks, hub: &Hub) {
+    let (hub, stop) = (hub.clone(), tasks.clone());
+    tasks.spawn("watch hub", Kind::Critical, async move {
+        tokio::select! {
+            () = stop.stopping() => Ok(()),
+            ended = hub.run() => Ok(ended?),
+        }
+    });
+}
+
+/// Runs the lease timers and the renewals until the stop.
+fn spawn_lessor(tasks: &Tasks, lessor: &Lessor, renewals: Renewals) {
+    let timers = lessor.clone();
+    tasks.spawn("lessor", Kind::Critical, async move {
+        timers.run().await;
+        Ok(())
+    });
+    let lessor = lessor.clone();
+    tasks.spawn("lease batches", Kind::Critical, async move {
+        lessor.renew_in_batches(renewals).await;
+        Ok(())
+    });
+}
+
+/// The tasks that are not connections.
+fn supervise(tasks: &Tasks, node: &Node, health: &Health, reporter: &HealthReporter) {
+    let (raft, foundation) = (node.raft.clone(), tasks.foundation());
+    let stop = foundation.clone();
+    foundation.spawn("raft host", Kind::Critical, async move {
+        let mut failed = raft.failed();
+        tokio::select! {
+            () = stop.stopping() => {}
+            // An error here means that the host's thread ended, with or without telling why.
+            ended = failed.wait_for(Option::is_some) => {
+                let why = ended.map(|fatal| fatal.clone());
+                return Err(match why {
+                    Ok(Some(fatal)) => fatal.into(),
+                    _ => "the raft host ended without a reason".into(),
+                });
+            }
+        }
+        raft.shutdown();
+        // The log and the state are closed when the thread is gone.
+        while failed.changed().await.is_ok() {}
+        Ok(())
+    });
+    let watcher = node.clone();
+    tasks.spawn("disk space", Kind::Critical, async move {
+        watcher.watch_space().await;
+        Ok(())
+    });
+    let (comparer, stop) = (node.clone(), tasks.clone());
+    tasks.spawn("state hash", Kind::Critical, async move {
+        tokio::select! {
+            () = stop.stopping() => Ok(()),
+            diverged = consistency::run(&comparer) => Err(diverged.into()),
+        }
+    });
+    let (counter, stop) = (node.clone(), tasks.clone());
+    tasks.spawn("quota", Kind::Critical, async move {
+        tokio::select! {
+            () = stop.stopping() => {}
+            () = quota::run(&counter) => {}
+        }
+        Ok(())
+    });
+    let (worker, stop) = (node.clone(), tasks.clone());
+    tasks.spawn("reclaim", Kind::Critical, async move {
+        tokio::select! {
+            () = stop.stopping() => Ok(()),
+            Err(error) = compaction::reclaim(&worker) => Err(error.into()),
+        }
+    });
+    let (compactor, stop) = (node.clone(), tasks.clone());
+    tasks.spawn("history", Kind::Critical, async move {
+        tokio::select! {
+            () = stop.stopping() => {}
+            () = compaction::run(&compactor) => {}
+        }
+        Ok(())
+    });
+    let (node, health, reporter) = (node.clone(), health.clone(), reporter.clone());
+    tasks.spawn("metrics", Kind::Critical, async move {
+        metrics::run(&node, &health, &reporter).await;
+        Ok(())
+    });
+}

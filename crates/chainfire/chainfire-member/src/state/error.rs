@@ -1,0 +1,22 @@
+//! Errors of the stored state.
+
+use kv_engine::EngineError;
+
+/// Why storage failed.
+#[derive(Debug, thiserror::Error)]
+pub enum StorageError {
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+    #[error(
+        "the stored record of {what} cannot be read; remove this member and add it again with an empty data directory"
+    )]
+    Record { what: String },
+    #[error(
+        "the state was written by a newer release (layout {found}, this one supports {known}); upgrade this member"
+    )]
+    Layout { found: u32, known: u32 },
+}
+
+pub(crate) fn unreadable(what: impl Into<String>) -> StorageError {
+    StorageError::Record { what: what.into() }
+}

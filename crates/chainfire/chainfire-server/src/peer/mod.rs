@@ -1,8 +1,0 @@
-//! The peer protocol between members: Raft transport, forwarded requests and the consistency check.
-
-pub(crate) mod consistency;
-pub(crate) mod dialer;
-pub(crate) mod outbox;
-pub(crate) mod service;
-pub(crate) mod traffic;
-pub(crate) mod wire;

@@ -1,0 +1,197 @@
+//! Who asks, and how much of what all share one may take.
+
+use std::{
+    collections::HashMap,
+    net::{IpAddr, Ipv6Addr, SocketAddr},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use flashdns_core::{DnsName, Guest, Transport};
+use plasmavmc_dns::relay::Origin;
+
+/// Label of the zone of guests whose project is not known: no project can have that name.
+const NOBODY: &str = "-";
+
+/// How questions come; the numbers are dnstap's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    Udp = 1,
+    Tcp = 2,
+    Dot = 3,
+    Doh = 4,
+}
+
+impl Protocol {
+    pub(crate) fn transport(self) -> Transport {
+        match self {
+            Self::Udp => Transport::Udp,
+            Self::Tcp | Self::Dot | Self::Doh => Transport::Tcp,
+        }
+    }
+}
+
+/// Who asks.
+#[derive(Clone, Debug)]
+pub struct Client {
+    /// Where its messages come from.
+    pub(crate) peer: SocketAddr,
+    /// What it is known by. A guest, whose messages come from its node, has an address of its own here, which is in no network
+    /// that anybody else is in.
+    pub address: IpAddr,
+    /// What a guest sees.
+    pub(crate) guest: Option<Guest>,
+    pub protocol: Protocol,
+}
+
+impl Client {
+    pub fn new(peer: SocketAddr, protocol: Protocol) -> Self {
+        Self {
+            peer,
+            address: peer.ip(),
+            guest: None,
+            protocol,
+        }
+    }
+
+    /// Whether it is believed to ask for a guest. Nodes ask the name server of their own machine.
+    pub(crate) fn may_be_node(&self) -> bool {
+        matches!(self.protocol, Protocol::Udp | Protocol::Tcp) && self.peer.ip().is_loopback()
+    }
+
+    /// The guest for whom a node asks.
+    pub(crate) fn relayed(self, domain: &DnsName, origin: &Origin) -> Self {
+        let [a, b, c, d] = origin.guest.ip().octets();
+        let [high, low] = [[a, b], [c, d]].map(u16::from_be_bytes);
+        let project = origin.project.as_ref().map_or(NOBODY, |name| name.as_str());
+        // A project whose zone's name would be too long for DNS has none.
+        let zone = domain.child(project).or_else(|_| domain.child(NOBODY));
+        Self {
+            // Of the prefix that leads nowhere (RFC 6666).
+            address: Ipv6Addr::new(0x100, 0, 0, 0, 0, origin.network, high, low).into(),
+            guest: Some(Guest {
+                zone: zone.unwrap_or_else(|_| domain.clone()),
+                network: origin.network,
+            }),
+            ..self
+        }
+    }
+
+    /// Who sent a datagram, and the message in it. `None`: what is said of the sender cannot be read.
+    pub(crate) fn of_datagram<'q>(
+        peer: SocketAddr,
+        datagram: &'q [u8],
+        domain: &DnsName,
+    ) -> Option<(Self, &'q [u8])> {
+        let client = Self::new(peer, Protocol::Udp);
+        if datagram.first() != Some(&b'\r') || !client.may_be_node() {
+            return Some((client, datagram));
+        }
+        match Origin::read(datagram) {
+            Ok(Some((origin, length))) => Some((client.relayed(domain, &origin), datagram.get(length..)?)),
+            Ok(None) => Some((client, datagram)),
+            Err(_) => None,
+        }
+    }
+}
+
+/// Places of which each address may take some.
+#[derive(Debug)]
+pub(crate) struct Places {
+    limit: usize,
+    taken: Mutex<HashMap<IpAddr, usize>>,
+}
+
+/// A taken place; dropping it frees it.
+#[derive(Debug)]
+pub(crate) struct Place {
+    places: Arc<Places>,
+    address: IpAddr,
+}
+
+impl Places {
+    pub(crate) fn new(limit: usize) -> Arc<Self> {
+        Arc::new(Self {
+            limit,
+            taken: Mutex::default(),
+        })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<IpAddr, usize>> {
+        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes a place; `None`: the address has all that it may have.
+    pub(crate) fn take(self: &Arc<Self>, address: IpAddr) -> Option<Place> {
+        let mut taken = self.lock();
+        let count = taken.entry(address).or_insert(0);
+        if *count >= self.limit {
+            return None;
+        }
+        *count += 1;
+        Some(Place {
+            places: self.clone(),
+            address,
+        })
+    }
+}
+
+impl Place {
+    /// One of another address instead.
+    pub(crate) fn passed_to(self, address: IpAddr) -> Option<Self> {
+        self.places.take(address)
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        let mut taken = self.places.lock();
+        if let Some(count) = taken.get_mut(&self.address) {
+            *count -= 1;
+            if *count == 0 {
+                taken.remove(&self.address);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_nodes_of_this_machine_ask_for_guests() {
+        let domain: DnsName = "h.i".parse().unwrap();
+        let origin = Origin {
+            project: Some("shop".parse().unwrap()),
+            network: 7,
+            guest: "10.20.0.5:5353".parse().unwrap(),
+            gateway: [10, 20, 0, 1].into(),
+        };
+        let mut datagram = origin.header(false);
+        let length = datagram.len();
+        datagram.extend(b"question");
+        let read = |peer: &str, datagram| Client::of_datagram(peer.parse().unwrap(), datagram, &domain);
+        let (client, question) = read("127.0.0.1:9", &datagram).unwrap();
+        let guest = client.guest.unwrap();
+        assert_eq!((guest.zone.to_string().as_str(), guest.network), ("shop.h.i.", 7));
+        assert_eq!(
+            (client.address.to_string().as_str(), question),
+            ("100::7:a14:5", &b"question"[..])
+        );
+        let (client, message) = read("10.77.0.5:9", &datagram).unwrap();
+        assert!(client.guest.is_none() && message.len() == datagram.len());
+        assert!(read("127.0.0.1:9", &datagram[..length - 1]).is_none());
+    }
+
+    #[test]
+    fn one_address_has_some_of_the_places() {
+        let places = Places::new(2);
+        let [a, b] = [[10, 0, 0, 1], [10, 0, 0, 2]].map(IpAddr::from);
+        let held = [places.take(a), places.take(a)];
+        assert!(held.iter().all(Option::is_some) && places.take(a).is_none());
+        let other = places.take(b).unwrap();
+        assert!(other.passed_to(a).is_none());
+        drop(held);
+        assert!(places.take(a).is_some() && places.lock().is_empty());
+    }
+}

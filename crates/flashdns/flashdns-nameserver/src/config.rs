@@ -1,0 +1,425 @@
+//! `flashdns.toml`.
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+};
+
+use chainfire_client::ClientConfig;
+use flashdns_core::{
+    DnsName, dnssec::roll::Timing, name::NameError, reverse::NetworkError, reverse::ReverseNetwork,
+};
+use hearth_service::config::{ServiceConfig, TlsConfig};
+use serde::{Deserialize, Serialize};
+
+use crate::network::{Network, NetworkTextError};
+
+/// The configuration file of a FlashDNS process.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Config {
+    /// Process name, data directory and logging.
+    pub service: ServiceConfig,
+    /// The server's certificate, which is also its identity at Chainfire.
+    pub tls: TlsConfig,
+    /// Chainfire endpoints.
+    pub chainfire_client: ClientConfig,
+    /// FlashDNS settings.
+    pub flashdns: FlashDnsConfig,
+}
+
+/// The `[flashdns]` table.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FlashDnsConfig {
+    /// Addresses that serve DNS over UDP and TCP. On a wildcard address the kernel picks the source address of responses, so list
+    /// the addresses that clients use.
+    pub listen_dns: Vec<SocketAddr>,
+    /// Addresses that serve DNS over TLS (RFC 7858, usually port 853).
+    #[serde(default)]
+    pub listen_dot: Vec<SocketAddr>,
+    /// Addresses that answer DNS over HTTPS (DoH, RFC 8484) at `/dns-query`.
+    #[serde(default)]
+    pub listen_doh: Vec<SocketAddr>,
+    /// Addresses at which to serve the public: DNS on port 53, beside `listen_dns`. With `tls_certificate`, also DNS over TLS on
+    /// port 853 and over HTTPS on port 443, unless `listen_dot` or `listen_doh` is set.
+    #[serde(default)]
+    pub public_addresses: Vec<IpAddr>,
+    /// Your own certificate chain (PEM) for DNS over TLS and HTTPS, read again when it is renewed. Default: that of `[tls]`.
+    #[serde(default)]
+    pub tls_certificate: Option<PathBuf>,
+    /// Private key (PEM) of `tls_certificate`. Default: the key in that file.
+    #[serde(default)]
+    pub tls_key: Option<PathBuf>,
+    /// Address of the REST API, health and metrics (HTTPS).
+    pub listen_api: SocketAddr,
+    /// The internal zone: running VMs are `NAME.PROJECT.domain`.
+    pub domain: String,
+    /// Networks whose reverse zones are served: /8, /16 or /24, for IPv6 a multiple of 4.
+    #[serde(default)]
+    pub reverse_networks: Vec<String>,
+    /// Public URL of Aegis: the issuer that tokens must name.
+    pub aegis_url: String,
+    /// Addresses of the name server `ns.DOMAIN`, the same on every server. Default: `public_addresses`, or else those of
+    /// `listen_dns`, without loopback addresses if there are others.
+    #[serde(default)]
+    pub nameserver_addresses: Vec<IpAddr>,
+    /// UDP threads per address. Default (0): one per core, at most two.
+    #[serde(default)]
+    pub udp_threads: usize,
+    /// File with 32 random bytes that encrypts TSIG and DNSSEC secrets, the same on every server. Without it no keys can be
+    /// created.
+    #[serde(default)]
+    pub seal_key_file: Option<PathBuf>,
+    /// Whether creating a TSIG key takes an API key or a token for the audience `hearth-dns-keys`. Turn it off for clients that
+    /// send an ordinary access token; a stolen token can then be turned into a lasting key.
+    #[serde(default = "enabled")]
+    pub keys_need_credentials_token: bool,
+    /// Unix socket of a dnstap receiver. Default: no query logging.
+    #[serde(default)]
+    pub dnstap_socket: Option<PathBuf>,
+    /// Response rate limiting for UDP.
+    #[serde(default)]
+    pub response_rate: ResponseRateConfig,
+    /// Zone transfers to secondaries.
+    #[serde(default)]
+    pub transfers: TransfersConfig,
+    /// DNSSEC key rollover.
+    #[serde(default)]
+    pub dnssec: DnssecConfig,
+    /// Forwarding of queries for other zones.
+    #[serde(default)]
+    pub forward: ForwardConfig,
+}
+
+/// The `[flashdns.forward]` table. Without `networks`, queries for names outside the served zones are refused.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ForwardConfig {
+    /// Client networks whose queries are forwarded, such as `127.0.0.0/8` (guests query through their node). Do not list
+    /// untrusted networks.
+    #[serde(default)]
+    pub networks: Vec<String>,
+    /// Upstream resolvers, such as `192.0.2.1` or `192.0.2.1:53`. Default: those in `/etc/resolv.conf`.
+    #[serde(default)]
+    pub upstreams: Vec<String>,
+    /// Zones with their own upstreams (conditional forwarding).
+    #[serde(default)]
+    pub zones: Vec<ForwardZoneConfig>,
+}
+
+/// A `[[flashdns.forward.zones]]` table.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ForwardZoneConfig {
+    /// The zone, such as `office.example`.
+    pub name: String,
+    /// Upstream servers for this zone.
+    pub upstreams: Vec<String>,
+}
+
+/// The `[flashdns.dnssec]` table: key rollover timing, the same on every server. Sign zones with `hearth dns sign`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DnssecConfig {
+    /// Days between automatic ZSK rollovers. 0: manual rollovers only.
+    #[serde(default = "default_zsk_days")]
+    pub zsk_lifetime_days: u32,
+    /// Longest TTL of the DS records in parent zones, in seconds.
+    #[serde(default = "default_ds_ttl_s")]
+    pub ds_ttl_s: u32,
+}
+
+const fn enabled() -> bool {
+    true
+}
+
+const fn default_zsk_days() -> u32 {
+    90
+}
+
+const fn default_ds_ttl_s() -> u32 {
+    2 * 86_400
+}
+
+impl Default for DnssecConfig {
+    fn default() -> Self {
+        Self {
+            zsk_lifetime_days: default_zsk_days(),
+            ds_ttl_s: default_ds_ttl_s(),
+        }
+    }
+}
+
+impl DnssecConfig {
+    pub fn timing(&self) -> Timing {
+        Timing {
+            ds_ttl_s: self.ds_ttl_s.into(),
+            zsk_lifetime_s: u64::from(self.zsk_lifetime_days) * 86_400,
+            ..Timing::default()
+        }
+    }
+}
+
+/// The `[flashdns.response_rate]` table.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ResponseRateConfig {
+    /// Responses per second to clients without a cookie, per UDP thread, /24 (IPv6: /56) and kind (answers, NXDOMAIN, errors). 0:
+    /// no limit.
+    #[serde(default)]
+    pub per_second: u32,
+    /// Send every Nth limited response truncated, so that legitimate clients retry over TCP. 0: drop all.
+    #[serde(default = "default_slip")]
+    pub slip: u32,
+    /// Networks exempt from rate limiting.
+    #[serde(default)]
+    pub exempt_networks: Vec<String>,
+}
+
+const fn default_slip() -> u32 {
+    2
+}
+
+impl Default for ResponseRateConfig {
+    fn default() -> Self {
+        Self {
+            per_second: 0,
+            slip: default_slip(),
+            exempt_networks: Vec::new(),
+        }
+    }
+}
+
+impl ResponseRateConfig {
+    pub fn exempt(&self) -> Result<Vec<Network>, NetworkTextError> {
+        self.exempt_networks.iter().map(|text| text.parse()).collect()
+    }
+}
+
+/// The `[flashdns.transfers]` table.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TransfersConfig {
+    /// Networks that may transfer every zone without a key, such as `192.0.2.0/24`. A transfer key needs no entry here.
+    #[serde(default)]
+    pub allow_networks: Vec<String>,
+    /// Secondaries that receive a NOTIFY after every change.
+    #[serde(default)]
+    pub notify: Vec<SocketAddr>,
+    /// Name of a catalog zone (RFC 9432) that lists the other zones, such as `catalog.invalid`. The same on every server.
+    /// Default: none.
+    #[serde(default)]
+    pub catalog_zone: Option<String>,
+}
+
+/// A value of the `[flashdns]` table that cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum SettingsError {
+    /// No address to answer on.
+    #[error("`listen_dns` is empty; name at least one address, for example \"127.0.0.1:5300\"")]
+    NoListener,
+    /// A public address that is not one address.
+    #[error("`public_addresses` has the wildcard address {0}; list the addresses that clients use")]
+    Wildcard(IpAddr),
+    /// Half of a pair.
+    #[error("`tls_key` is set without `tls_certificate`")]
+    KeyWithoutCertificate,
+    /// The domain is not a name, or the root.
+    #[error("`domain` `{domain}` is not a domain name")]
+    Domain {
+        /// As it was given.
+        domain: String,
+        /// What is wrong with it, unless it is the root.
+        source: Option<NameError>,
+    },
+    /// An upstream is no address, or its zone no name.
+    #[error("`{0}` in `forward` is neither an address such as 192.0.2.1:53 nor a zone name")]
+    Upstream(String),
+    /// The catalog zone's name is none, or within another zone.
+    #[error("`catalog_zone` `{0}` is invalid or overlaps another zone; use a name such as `catalog.invalid`")]
+    Catalog(String),
+    /// A network that may transfer, or that is not limited, is none.
+    #[error("invalid `allow_networks`, `exempt_networks` or `forward.networks`")]
+    Transfers(#[from] NetworkTextError),
+    /// A network without a reverse zone.
+    #[error("invalid `reverse_networks`")]
+    Network(#[from] NetworkError),
+}
+
+/// The zones that a server makes by itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Zones {
+    /// The internal zone.
+    pub domain: DnsName,
+    /// Reverse zones, each once.
+    pub reverse: Vec<DnsName>,
+    /// Addresses of `ns.domain`.
+    pub servers: Vec<IpAddr>,
+    /// The zone that lists the others.
+    pub catalog: Option<DnsName>,
+}
+
+impl TransfersConfig {
+    pub fn networks(&self) -> Result<Vec<Network>, NetworkTextError> {
+        self.allow_networks.iter().map(|text| text.parse()).collect()
+    }
+}
+
+impl FlashDnsConfig {
+    /// Where to serve plain DNS, DNS over TLS, and DNS over HTTPS.
+    pub fn listeners(&self) -> [Vec<SocketAddr>; 3] {
+        let public = |port| {
+            self.public_addresses
+                .iter()
+                .map(move |address| SocketAddr::new(*address, port))
+        };
+        let encrypted = |listed: &[SocketAddr], port| {
+            let is_implied =
+                self.tls_certificate.is_some() && self.listen_dot.is_empty() && self.listen_doh.is_empty();
+            if is_implied {
+                public(port).collect()
+            } else {
+                listed.to_vec()
+            }
+        };
+        let mut plain = self.listen_dns.clone();
+        plain.extend(public(53).filter(|address| !self.listen_dns.contains(address)));
+        [
+            plain,
+            encrypted(&self.listen_dot, 853),
+            encrypted(&self.listen_doh, 443),
+        ]
+    }
+
+    /// The zones this configuration asks for.
+    ///
+    /// # Errors
+    /// [`SettingsError`] names the value that cannot be used.
+    pub fn zones(&self) -> Result<Zones, SettingsError> {
+        if self.listen_dns.is_empty() {
+            return Err(SettingsError::NoListener);
+        }
+        if let Some(address) = self
+            .public_addresses
+            .iter()
+            .find(|address| address.is_unspecified())
+        {
+            return Err(SettingsError::Wildcard(*address));
+        }
+        if self.tls_key.is_some() && self.tls_certificate.is_none() {
+            return Err(SettingsError::KeyWithoutCertificate);
+        }
+        let bad_domain = |source| SettingsError::Domain {
+            domain: self.domain.clone(),
+            source,
+        };
+        let domain: DnsName = self.domain.parse().map_err(|error| bad_domain(Some(error)))?;
+        if domain == DnsName::root() {
+            return Err(bad_domain(None));
+        }
+        let mut reverse = BTreeSet::new();
+        for text in &self.reverse_networks {
+            let network: ReverseNetwork = text.parse()?;
+            reverse.insert(network.zone().map_err(|source| bad_domain(Some(source)))?);
+        }
+        let mut servers = self.nameserver_addresses.clone();
+        if servers.is_empty() {
+            servers.clone_from(&self.public_addresses);
+        }
+        if servers.is_empty() {
+            let listening = self.listen_dns.iter().map(SocketAddr::ip);
+            servers = listening.filter(|address| !address.is_unspecified()).collect();
+            if !servers.iter().all(IpAddr::is_loopback) {
+                servers.retain(|address| !address.is_loopback());
+            }
+        }
+        servers.sort_unstable();
+        servers.dedup();
+        let mut zones = Zones {
+            domain,
+            reverse: reverse.into_iter().collect(),
+            servers,
+            catalog: None,
+        };
+        if let Some(text) = &self.transfers.catalog_zone {
+            let name: Option<DnsName> = text.parse().ok();
+            let apart = name.filter(|name| zones.overlap(name).is_none());
+            zones.catalog = Some(apart.ok_or_else(|| SettingsError::Catalog(text.clone()))?);
+        }
+        Ok(zones)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn table(text: &str) -> FlashDnsConfig {
+        let rest = "listen_api = \"127.0.0.1:0\"\naegis_url = \"https://127.0.0.1:8443\"\n";
+        serde_json::from_value(
+            toml::from_str::<toml::Value>(&format!("{rest}{text}"))
+                .map(|value| serde_json::to_value(value).unwrap())
+                .unwrap(),
+        )
+        .unwrap()
+    }
+
+    #[test]
+    fn zones_of_a_configuration() {
+        let zones = table(
+            "listen_dns = [\"127.0.0.1:5300\", \"0.0.0.0:53\"]\ndomain = \"Hearth.internal\"\n\
+             reverse_networks = [\"10.77.0.0/16\", \"127.77.0.0/16\", \"10.77.0.0/16\"]",
+        )
+        .zones()
+        .unwrap();
+        assert_eq!(zones.domain.to_string(), "hearth.internal.");
+        let reverse: Vec<String> = zones.reverse.iter().map(ToString::to_string).collect();
+        assert_eq!(reverse, ["77.10.in-addr.arpa.", "77.127.in-addr.arpa."]);
+        assert_eq!(zones.servers, ["127.0.0.1".parse::<IpAddr>().unwrap()]);
+    }
+
+    #[test]
+    fn public_addresses_get_the_standard_ports_and_are_the_name_servers() {
+        let base = "listen_dns = [\"127.0.0.1:5300\", \"10.0.0.1:5300\"]\ndomain = \"a\"\n";
+        let servers = |config: &FlashDnsConfig| format!("{:?}", config.zones().unwrap().servers);
+        assert_eq!(servers(&table(base)), "[10.0.0.1]");
+        let public = format!("{base}public_addresses = [\"192.0.2.1\"]\n");
+        assert_eq!(servers(&table(&public)), "[192.0.2.1]");
+        let listeners = |text: &str| format!("{:?}", table(text).listeners());
+        assert_eq!(
+            listeners(&public),
+            "[[127.0.0.1:5300, 10.0.0.1:5300, 192.0.2.1:53], [], []]"
+        );
+        let encrypted = listeners(&format!("{public}tls_certificate = \"/c.pem\""));
+        assert!(
+            encrypted.ends_with("[192.0.2.1:853], [192.0.2.1:443]]"),
+            "{encrypted}"
+        );
+    }
+
+    #[test]
+    fn values_that_cannot_be_used_are_named() {
+        let error = |text: &str| table(text).zones().unwrap_err();
+        assert!(matches!(
+            error("listen_dns = []\ndomain = \"a\""),
+            SettingsError::NoListener
+        ));
+        let listen = "listen_dns = [\"127.0.0.1:53\"]\n";
+        assert!(matches!(
+            error(&format!("{listen}domain = \"a..b\"")),
+            SettingsError::Domain { .. }
+        ));
+        assert!(matches!(
+            error(&format!("{listen}domain = \".\"")),
+            SettingsError::Domain { .. }
+        ));
+        let network = format!("{listen}domain = \"a\"\nreverse_networks = [\"10.0.0.0/20\"]");
+        assert!(matches!(error(&network), SettingsError::Network(_)));
+        for name in ["x.a", ".", "b..c"] {
+            let catalog = format!("{listen}domain = \"a\"\n[transfers]\ncatalog_zone = \"{name}\"");
+            assert!(matches!(error(&catalog), SettingsError::Catalog(_)), "{name}");
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! The state shared by all listeners, transfers and dynamic updates.
+
+use std::{
+    net::{IpAddr, SocketAddr, UdpSocket},
+    sync::{Arc, Mutex, OnceLock},
+};
+
+use arc_swap::ArcSwap;
+use flashdns_core::{Snapshot, journal::Journal, rrl::Limits, tsig::Signer};
+use iam_client::Authorizer;
+use tokio::sync::{Semaphore, mpsc, oneshot};
+
+use crate::{
+    client::Client,
+    clock::Clock,
+    config::Zones,
+    dnstap::Tap,
+    forward::Forwarder,
+    metrics::Metrics,
+    network::Network,
+    store::{
+        cookies::SharedSecrets,
+        keys::{Keyring, KnownKey},
+        primary::PrimaryZones,
+        secondary::SecondaryZones,
+    },
+};
+
+/// Everything needed to answer a DNS message.
+#[derive(Debug)]
+pub struct ServerContext {
+    pub published: Arc<ArcSwap<Snapshot>>,
+    pub metrics: Metrics,
+    /// The cluster is a restore drill, so its zones' secondaries are the original's and get no NOTIFY.
+    pub is_drill: bool,
+    /// TSIG keys.
+    pub keys: Arc<ArcSwap<Keyring>>,
+    /// Decides what they grant. Set once the API runs.
+    pub authorizer: OnceLock<Authorizer>,
+    /// DNS cookie secrets.
+    pub cookies: SharedSecrets,
+    /// Response rate limits for UDP.
+    pub response_rate: Option<Limits>,
+    /// Networks exempt from rate limiting.
+    pub exempt_networks: Vec<Network>,
+    /// Recent changes, for IXFR.
+    pub journal: Arc<Mutex<Journal>>,
+    /// Networks that may transfer zones without a key.
+    pub transfer_networks: Vec<Network>,
+    /// The built-in zones.
+    pub zones: Arc<Zones>,
+    /// Projects' primary zones.
+    pub primaries: Arc<ArcSwap<PrimaryZones>>,
+    /// Secondary zones.
+    pub copies: Arc<ArcSwap<SecondaryZones>>,
+    pub forwarder: Arc<Forwarder>,
+    /// Queue of dynamic updates.
+    pub updates: mpsc::Sender<UpdateJob>,
+    /// Limits concurrent outbound transfers.
+    pub transfers: Semaphore,
+    /// The same for primary zones, whose owners choose the clients. Slow ones must not hold up the cluster's zones.
+    pub primary_transfers: Semaphore,
+    /// The clock for DNSSEC signatures.
+    pub clock: Clock,
+    /// The dnstap sink, if configured.
+    pub tap: Option<Tap>,
+}
+
+impl ServerContext {
+    /// Logs a query or a response to dnstap.
+    pub fn note(&self, client: &Client, message: &[u8]) {
+        if let Some(tap) = &self.tap {
+            tap.note(client, message, self.forwarder.serves(client));
+        }
+    }
+}
+
+/// A dynamic update with a valid signature, waiting to be applied.
+#[derive(Debug)]
+pub struct UpdateJob {
+    pub message: Vec<u8>,
+    pub client: IpAddr,
+    pub known: KnownKey,
+    pub signer: Signer,
+    pub reply_to: ReplyTo,
+}
+
+/// Where the response to a dynamic update goes.
+#[derive(Debug)]
+pub enum ReplyTo {
+    Stream(oneshot::Sender<Vec<u8>>),
+    Datagram(Arc<UdpSocket>, SocketAddr),
+}

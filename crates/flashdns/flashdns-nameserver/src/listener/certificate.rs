@@ -1,0 +1,114 @@
+//! The operator's own certificate for DNS over TLS and HTTPS. Its files are read again when they change.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, PoisonError},
+    time::Instant,
+};
+
+use hearth_service::{
+    tasks::chain,
+    tls::{ClientAuth, Identity, RECHECK},
+};
+use tokio_rustls::rustls::{
+    self, ServerConfig,
+    crypto::aws_lc_rs::default_provider,
+    pki_types::{
+        CertificateDer, PrivateKeyDer,
+        pem::{self, PemObject},
+    },
+    server::{ClientHello, ResolvesServerCert},
+    sign::CertifiedKey,
+};
+
+/// Why the certificate for DNS over TLS and HTTPS cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum CertificateError {
+    /// A file is missing, or has no PEM item of the right kind.
+    #[error("cannot read a {what} in PEM format from `{}`", path.display())]
+    File {
+        /// `certificate` or `private key`.
+        what: &'static str,
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: pem::Error,
+    },
+    /// The key is not the certificate's, or is of an unsupported kind.
+    #[error("the private key does not fit the certificate")]
+    Pair(#[from] rustls::Error),
+}
+
+/// Where a listener's certificate comes from.
+#[derive(Clone, Debug)]
+pub enum ServerTls {
+    Cluster(Identity),
+    Own(Arc<ServerConfig>),
+}
+
+impl ServerTls {
+    /// Loads a certificate chain and its key, which may be in the same file.
+    pub fn load(certificate: &Path, key: Option<&Path>) -> Result<Self, CertificateError> {
+        let (certificate, key) = (certificate.to_owned(), key.unwrap_or(certificate).to_owned());
+        let current = Mutex::new((Instant::now(), read(&certificate, &key)?));
+        let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+            .with_safe_default_protocol_versions()?
+            .with_no_client_auth()
+            .with_cert_resolver(Arc::new(Files {
+                certificate,
+                key,
+                current,
+            }));
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        Ok(Self::Own(Arc::new(config)))
+    }
+
+    pub fn config(&self) -> Arc<ServerConfig> {
+        match self {
+            // Clients need no certificate; one that is shown must be good.
+            Self::Cluster(identity) => identity.server_config(ClientAuth::Optional),
+            Self::Own(config) => config.clone(),
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Files {
+    certificate: PathBuf,
+    key: PathBuf,
+    /// When the files were last read, and the last pair that was valid.
+    current: Mutex<(Instant, Arc<CertifiedKey>)>,
+}
+
+fn read(certificate: &Path, key: &Path) -> Result<Arc<CertifiedKey>, CertificateError> {
+    let failed = |what, path: &Path, source| CertificateError::File {
+        what,
+        path: path.to_owned(),
+        source,
+    };
+    let chain = CertificateDer::pem_file_iter(certificate)
+        .and_then(|items| items.collect::<Result<Vec<_>, _>>())
+        .and_then(|chain| {
+            Some(chain)
+                .filter(|chain| !chain.is_empty())
+                .ok_or(pem::Error::NoItemsFound)
+        })
+        .map_err(|source| failed("certificate", certificate, source))?;
+    let key = PrivateKeyDer::from_pem_file(key).map_err(|source| failed("private key", key, source))?;
+    Ok(Arc::new(CertifiedKey::from_der(chain, key, &default_provider())?))
+}
+
+impl ResolvesServerCert for Files {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let (checked, pair) = &mut *self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        if checked.elapsed() >= RECHECK {
+            *checked = Instant::now();
+            match read(&self.certificate, &self.key) {
+                Ok(new) => *pair = new,
+                // A renewal may have replaced only one of the files so far.
+                Err(error) => tracing::warn!(error = %chain(&error), "keeping the old DNS certificate"),
+            }
+        }
+        Some(pair.clone())
+    }
+}

@@ -1,0 +1,72 @@
+//! Answers the UDP queries that had to wait for an upstream resolver.
+
+use std::sync::Arc;
+
+use flashdns_core::Transport;
+use hearth_service::{
+    SyncArc,
+    tasks::{Kind, TaskError, Tasks},
+};
+use tokio::sync::{Semaphore, mpsc};
+
+use crate::{
+    client::Client,
+    context::ServerContext,
+    forward::{Job, What},
+    listener::queries,
+};
+
+/// Queries in progress at once. Many of them may be waiting for the same upstream response.
+const MAX_RUNNING: usize = 1024;
+
+/// Finds the answers that nobody knows yet, until the stop.
+#[hearth_service::boxed]
+pub async fn run(
+    shared: SyncArc<ServerContext>,
+    mut jobs: mpsc::Receiver<Job>,
+    tasks: Tasks,
+) -> Result<(), TaskError> {
+    let slots = Arc::new(Semaphore::new(MAX_RUNNING));
+    loop {
+        let job = tokio::select! {
+            () = tasks.stopping() => return Ok(()),
+            job = jobs.recv() => job,
+        };
+        let Some(job) = job else { return Ok(()) };
+        let slot = slots.clone().acquire_owned().await?;
+        let (shared, stop) = (shared.clone(), tasks.clone());
+        tasks.spawn("dns-forward", Kind::Background, async move {
+            let Job {
+                what,
+                query,
+                socket,
+                client,
+                place,
+            } = job;
+            let reply = tokio::select! {
+                () = stop.stopping() => return Ok(()),
+                reply = find(&shared, what, &query, &client) => reply,
+            };
+            shared.note(&client, &reply);
+            if socket.send_to(&reply, client.peer).is_err() {
+                shared.metrics.send_failures.inc();
+            }
+            drop((slot, place));
+            Ok(())
+        });
+    }
+}
+
+/// Finds out what a query needs, and writes its reply.
+async fn find(shared: &ServerContext, what: What, query: &[u8], client: &Client) -> Vec<u8> {
+    let (forwarder, mut reply) = (&shared.forwarder, Vec::new());
+    match what {
+        What::Answer(question) => forwarder.reply(question, query, client, &mut reply).await,
+        What::Alias(name, rtype) => {
+            let addresses = forwarder.addresses(name, rtype, client).await;
+            let outcome = queries::complete(shared, query, client, &addresses, &mut reply);
+            shared.metrics.queries.count(Transport::Udp, outcome);
+        }
+    }
+    reply
+}

@@ -1,0 +1,129 @@
+//! DNS over HTTPS (RFC 8484): `GET /dns-query?dns=...` and `POST /dns-query`, over HTTP/2 and HTTP/1.1.
+//!
+//! A response is cacheable for the TTL of its records (RFC 8484, 5.1). Zone transfers and updates are not accepted here.
+
+use std::net::SocketAddr;
+
+use axum::{
+    Router,
+    body::Bytes,
+    extract::{ConnectInfo, DefaultBodyLimit, Query, State},
+    http::{
+        StatusCode,
+        header::{CACHE_CONTROL, CONTENT_TYPE, HeaderMap},
+    },
+    response::{IntoResponse, Response},
+    routing::get,
+};
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use flashdns_core::{Outcome, Transport, transfer, update::is_update};
+use hearth_service::clock::now_s;
+use hearth_service::{
+    SyncArc,
+    server::{Listener, ServeOptions, serve},
+    tasks::{TaskError, Tasks},
+    tls::{ClientAuth, Identity},
+};
+use serde::Deserialize;
+
+use crate::{
+    client::{Client, Protocol},
+    context::ServerContext,
+    listener::queries,
+    store::cookies,
+};
+
+/// Media type of DNS messages.
+const MESSAGE: &str = "application/dns-message";
+/// Longest query; none that may come here is longer.
+const MAX_QUERY: usize = 4096;
+const REFUSED: u16 = 5;
+
+/// Answers until the stop.
+#[hearth_service::boxed]
+pub async fn run(
+    listener: Listener,
+    identity: Identity,
+    shared: SyncArc<ServerContext>,
+    tasks: Tasks,
+) -> Result<(), TaskError> {
+    let router = Router::new()
+        .route("/dns-query", get(by_get).post(by_post))
+        .layer(DefaultBodyLimit::max(MAX_QUERY))
+        .with_state(shared);
+    let options = ServeOptions::tls(identity, ClientAuth::Optional);
+    Ok(serve(listener, router, options, tasks).await?)
+}
+
+#[derive(Deserialize)]
+struct Asked {
+    dns: String,
+}
+
+async fn by_get(
+    State(shared): State<SyncArc<ServerContext>>,
+    ConnectInfo(remote): ConnectInfo<SocketAddr>,
+    Query(asked): Query<Asked>,
+) -> Response {
+    match URL_SAFE_NO_PAD.decode(asked.dns.trim_end_matches('=')) {
+        Ok(query) if query.len() <= MAX_QUERY => answer(&shared, &query, remote).await,
+        Ok(_) => refused(StatusCode::URI_TOO_LONG, "the query is too long"),
+        Err(_) => refused(
+            StatusCode::BAD_REQUEST,
+            "`dns` is not a message in base64url (RFC 8484, 4.1)",
+        ),
+    }
+}
+
+async fn by_post(
+    State(shared): State<SyncArc<ServerContext>>,
+    ConnectInfo(remote): ConnectInfo<SocketAddr>,
+    headers: HeaderMap,
+    query: Bytes,
+) -> Response {
+    if headers.get(CONTENT_TYPE).is_none_or(|given| given != MESSAGE) {
+        return refused(
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            "the body must be application/dns-message",
+        );
+    }
+    answer(&shared, &query, remote).await
+}
+
+fn refused(status: StatusCode, why: &'static str) -> Response {
+    (status, why).into_response()
+}
+
+async fn answer(shared: &ServerContext, query: &[u8], remote: SocketAddr) -> Response {
+    let (client, mut reply) = (Client::new(remote, Protocol::Doh), Vec::new());
+    shared.note(&client, query);
+    let outcome = if is_update(query) || transfer::may_ask(query) {
+        transfer::refuse(query, REFUSED, &mut reply);
+        Outcome::Reply {
+            rcode: REFUSED,
+            rtype: None,
+        }
+    } else {
+        let secrets = shared.cookies.load().at(now_s());
+        let cookies = cookies::for_client(&secrets, client.address);
+        let answered = queries::answer(shared, query, &client, cookies, &mut reply);
+        match answered.wanted {
+            None => answered.outcome,
+            Some((name, rtype)) => {
+                let addresses = shared.forwarder.addresses(name, rtype, &client).await;
+                queries::complete(shared, query, &client, &addresses, &mut reply)
+            }
+        }
+    };
+    shared.metrics.queries.count(Transport::Tcp, outcome);
+    if outcome == Outcome::Silence || reply.is_empty() {
+        return refused(StatusCode::BAD_REQUEST, "not a DNS query");
+    }
+    shared.note(&client, &reply);
+    let fresh = format!("max-age={}", flashdns_core::freshness(&reply));
+    (
+        [(CONTENT_TYPE, MESSAGE.to_owned()), (CACHE_CONTROL, fresh)],
+        reply,
+    )
+        .into_response()
+}

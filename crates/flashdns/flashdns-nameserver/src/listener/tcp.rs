@@ -1,0 +1,272 @@
+//! DNS over TCP (RFC 7766) and TLS (RFC 7858). Every complete query that has arrived is answered before the next read, and
+//! the responses of one wake-up are sent in one write.
+
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+
+use flashdns_core::{Outcome, Transport, tsig::may_be_signed, update::is_update};
+use hearth_service::SyncArc;
+use hearth_service::clock::now_s;
+use hearth_service::tasks::{Kind, TaskError, Tasks};
+use plasmavmc_dns::relay::{HeaderError, Origin};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+    sync::Semaphore,
+    time::{Instant, timeout, timeout_at},
+};
+use tokio_rustls::TlsAcceptor;
+
+use crate::{
+    client::{Client, Place, Places, Protocol},
+    context::ServerContext,
+    listener::{certificate::ServerTls, queries},
+    store::cookies,
+    transfer::{
+        outbound,
+        secondary::{self, is_notify},
+    },
+    update_queue,
+};
+
+/// Open connections in the process.
+const MAX_CONNECTIONS: usize = 1024;
+/// Longest that making a TLS session may take.
+const HANDSHAKE: Duration = Duration::from_secs(5);
+/// Names of the protocol that a TLS client may offer (RFC 7858 asks for none; this one is registered).
+const ALPN: &[u8] = b"dot";
+/// Open connections of one client address.
+const MAX_PER_CLIENT: usize = 128;
+/// A connection is closed this long after its last complete query, however it trickles.
+const IDLE: Duration = Duration::from_secs(10);
+/// A client that does not take its replies for this long is dropped.
+const WRITE_DEADLINE: Duration = Duration::from_secs(5);
+/// Longest query but for updates; a frame that announces more ends the connection.
+const MAX_QUERY: usize = 4096;
+/// Replies are written once this many bytes have gathered, or nothing is left to answer.
+const FLUSH_AT: usize = 64 * 1024;
+/// Pause after a failed accept, so that a lack of file descriptors does not spin.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// Accepts connections until the stop; with a certificate they are in TLS.
+#[hearth_service::boxed]
+pub async fn run(
+    listener: TcpListener,
+    tls: Option<ServerTls>,
+    shared: SyncArc<ServerContext>,
+    tasks: Tasks,
+) -> Result<(), TaskError> {
+    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let places = Places::new(MAX_PER_CLIENT);
+    loop {
+        let (slot, accepted) = tokio::select! {
+            () = tasks.stopping() => return Ok(()),
+            both = async { (slots.clone().acquire_owned().await, listener.accept().await) } => both,
+        };
+        let (stream, remote) = match accepted {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                tracing::warn!(%error, "cannot accept a DNS connection");
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+                continue;
+            }
+        };
+        let Some(place) = places.take(remote.ip()) else {
+            continue;
+        };
+        let (shared, stop, tls) = (shared.clone(), tasks.clone(), tls.clone());
+        tasks.spawn("dns-tcp-connection", Kind::Background, async move {
+            shared.metrics.connections.inc();
+            // How a connection ends is the client's doing and worth no more than a debug line.
+            let ended = tokio::select! {
+                () = stop.stopping() => Ok(()),
+                ended = begin(stream, tls.as_ref(), &shared, (remote, place)) => ended,
+            };
+            if let Err(error) = ended {
+                tracing::debug!(%remote, %error, "a DNS connection ended");
+            }
+            shared.metrics.connections.dec();
+            drop(slot);
+            Ok(())
+        });
+    }
+}
+
+/// Where a listener is bound.
+#[hearth_service::boxed]
+pub async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    TcpListener::bind(address).await
+}
+
+async fn begin(
+    stream: TcpStream,
+    tls: Option<&ServerTls>,
+    shared: &ServerContext,
+    (peer, place): (SocketAddr, Place),
+) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    let Some(tls) = tls else {
+        return converse(stream, shared, Client::new(peer, Protocol::Tcp), place).await;
+    };
+    let mut tls = (*tls.config()).clone();
+    tls.alpn_protocols = vec![ALPN.to_vec()];
+    let made = timeout(HANDSHAKE, TlsAcceptor::from(Arc::new(tls)).accept(stream)).await;
+    let stream = made.map_err(|_| io::ErrorKind::TimedOut)??;
+    shared.metrics.tls_sessions.inc();
+    converse(stream, shared, Client::new(peer, Protocol::Dot), place).await
+}
+
+/// Reads the header by which a node says for which guest it asks, if there is one. What came behind it stays in `input`.
+async fn origin(
+    stream: &mut (impl AsyncRead + Unpin),
+    input: &mut Vec<u8>,
+    deadline: Instant,
+) -> io::Result<Option<Origin>> {
+    loop {
+        match Origin::read(input) {
+            Ok(None) => return Ok(None),
+            Ok(Some((origin, length))) => {
+                input.drain(..length);
+                return Ok(Some(origin));
+            }
+            Err(HeaderError::Short) => {}
+            Err(error @ HeaderError::Foreign) => return Err(io::Error::other(error)),
+        }
+        if read(stream, input, deadline).await? == 0 {
+            return Ok(None);
+        }
+    }
+}
+
+async fn read(
+    stream: &mut (impl AsyncRead + Unpin),
+    input: &mut Vec<u8>,
+    deadline: Instant,
+) -> io::Result<usize> {
+    let read = timeout_at(deadline, stream.take(FLUSH_AT as u64).read_buf(input)).await;
+    read.map_err(|_| io::ErrorKind::TimedOut)?
+}
+
+async fn converse<S>(mut stream: S, shared: &ServerContext, client: Client, place: Place) -> io::Result<()>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send,
+{
+    let mut input: Vec<u8> = Vec::with_capacity(512);
+    let (mut output, mut reply) = (Vec::new(), Vec::new());
+    let mut deadline = Instant::now() + IDLE;
+    let node = client.may_be_node();
+    let origin = if node {
+        origin(&mut stream, &mut input, deadline).await?
+    } else {
+        None
+    };
+    let (client, _place) = match origin {
+        Some(origin) => {
+            let guest = client.relayed(&shared.zones.domain, &origin);
+            let place = place.passed_to(guest.address);
+            (
+                guest,
+                place.ok_or_else(|| io::Error::other("the guest has too many connections"))?,
+            )
+        }
+        None => (client, place),
+    };
+    loop {
+        let mut used = 0;
+        let mut is_over = false;
+        while let Some(frame) = frame(input.get(used..).unwrap_or(&[]))? {
+            used += 2 + frame.len();
+            if outbound::is_wanted(frame) {
+                flush(&mut stream, &mut output).await?;
+                let outcome = outbound::serve(&mut stream, shared, frame, client.address).await?;
+                shared.metrics.queries.count(Transport::Tcp, outcome);
+                continue;
+            }
+            shared.note(&client, frame);
+            if is_update(frame) || is_notify(frame) {
+                flush(&mut stream, &mut output).await?;
+                if is_notify(frame) {
+                    secondary::notified(shared, frame, client.address, &mut reply);
+                } else {
+                    update_queue::on_stream(shared, frame, client.address, &mut reply).await;
+                }
+                let length = u16::try_from(reply.len()).map_err(io::Error::other)?;
+                output.extend(length.to_be_bytes());
+                output.extend_from_slice(&reply);
+                continue;
+            }
+            let secrets = shared.cookies.load().at(now_s());
+            let cookies = cookies::for_client(&secrets, client.address);
+            let answered = queries::answer(shared, frame, &client, cookies, &mut reply);
+            let mut outcome = answered.outcome;
+            if !may_be_signed(frame)
+                && let Some(question) = shared.forwarder.admits(outcome, frame, &reply, &client)
+            {
+                flush(&mut stream, &mut output).await?;
+                shared.forwarder.reply(question, frame, &client, &mut reply).await;
+            } else {
+                if let Some((name, rtype)) = answered.wanted {
+                    flush(&mut stream, &mut output).await?;
+                    let addresses = shared.forwarder.addresses(name, rtype, &client).await;
+                    outcome = queries::complete(shared, frame, &client, &addresses, &mut reply);
+                }
+                shared.metrics.queries.count(Transport::Tcp, outcome);
+            }
+            match (outcome, u16::try_from(reply.len())) {
+                (Outcome::Reply { .. }, Ok(length)) => {
+                    shared.note(&client, &reply);
+                    output.extend(length.to_be_bytes());
+                    output.extend_from_slice(&reply);
+                }
+                // Not a query: nothing sensible follows on this connection.
+                _ => {
+                    is_over = true;
+                    break;
+                }
+            }
+            if output.len() >= FLUSH_AT {
+                flush(&mut stream, &mut output).await?;
+            }
+        }
+        if used > 0 {
+            deadline = Instant::now() + IDLE;
+            input.drain(..used);
+        }
+        flush(&mut stream, &mut output).await?;
+        if is_over {
+            return Ok(());
+        }
+        if read(&mut stream, &mut input, deadline).await? == 0 {
+            return Ok(());
+        }
+    }
+}
+
+/// The first complete query in `input`, without its length; an error when it is longer than allowed.
+fn frame(input: &[u8]) -> io::Result<Option<&[u8]>> {
+    let Some((length, rest)) = input.split_first_chunk() else {
+        return Ok(None);
+    };
+    let length = usize::from(u16::from_be_bytes(*length));
+    // Updates may be as long as a frame can be; that it is one stands in its third byte.
+    let is_update = rest.get(2).is_none_or(|flags| flags & 0x78 == 0x28);
+    if length > MAX_QUERY && !is_update {
+        return Err(io::Error::other("a query is longer than allowed"));
+    }
+    Ok(rest.get(..length))
+}
+
+async fn flush(stream: &mut (impl AsyncWrite + Unpin), output: &mut Vec<u8>) -> io::Result<()> {
+    if !output.is_empty() {
+        timeout(WRITE_DEADLINE, write(stream, output))
+            .await
+            .map_err(|_| io::ErrorKind::TimedOut)??;
+        output.clear();
+    }
+    Ok(())
+}
+
+async fn write(stream: &mut (impl AsyncWrite + Unpin), output: &[u8]) -> io::Result<()> {
+    stream.write_all(output).await?;
+    // A TLS session holds back what it can.
+    stream.flush().await
+}

@@ -1,0 +1,169 @@
+//! What a zone holds, whichever way it is stored: the data at each name, and a primary zone's options.
+
+use std::{collections::BTreeMap, net::SocketAddr};
+
+use flashdns_client::zones::Visibility;
+use flashdns_core::{DnsName, RrSet, Rtype};
+use hearth_types::Name;
+use serde::{Deserialize, Serialize};
+
+use crate::network::Network;
+
+/// A comment on a record set.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Comment {
+    pub content: String,
+    pub account: String,
+    pub modified_at_s: u64,
+}
+
+/// What is stored about one type at a name but not served.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Annotation {
+    pub rtype: Rtype,
+    /// TTL of the disabled records.
+    pub ttl_s: u32,
+    /// Data of the disabled records, in wire format.
+    pub disabled: Vec<Box<[u8]>>,
+    pub comments: Vec<Comment>,
+    /// Record data exactly as a client sent it, where that differs from the presentation format.
+    pub spellings: Vec<String>,
+}
+
+/// Keeps a name's A and AAAA records equal to the addresses of a VM, or else a floating IP, in the zone's project.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Follow {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vm: Option<Name>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub floating_ip: Option<Name>,
+    pub ttl_s: u32,
+}
+
+/// Everything stored at one name. The zone's SOA is an ordinary set at the apex.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NameData {
+    pub sets: Vec<RrSet>,
+    pub annotations: Vec<Annotation>,
+    pub follows: Option<Follow>,
+}
+
+pub type Names = BTreeMap<DnsName, NameData>;
+
+impl From<Vec<RrSet>> for NameData {
+    fn from(sets: Vec<RrSet>) -> Self {
+        Self {
+            sets,
+            ..Self::default()
+        }
+    }
+}
+
+impl NameData {
+    pub fn is_empty(&self) -> bool {
+        self.sets.is_empty() && self.is_plain()
+    }
+
+    /// Whether it holds nothing but served records.
+    pub fn is_plain(&self) -> bool {
+        self.annotations.is_empty() && self.follows.is_none()
+    }
+
+    pub fn set(&self, rtype: Rtype) -> Option<&RrSet> {
+        self.sets.iter().find(|set| set.rtype() == rtype)
+    }
+
+    pub fn annotation(&self, rtype: Rtype) -> Option<&Annotation> {
+        self.annotations.iter().find(|note| note.rtype == rtype)
+    }
+
+    /// Adds a set, or replaces the one of its type.
+    pub fn put(&mut self, set: RrSet) {
+        self.remove(set.rtype());
+        self.sets.push(set);
+    }
+
+    pub fn remove(&mut self, rtype: Rtype) {
+        self.sets.retain(|set| set.rtype() != rtype);
+    }
+
+    /// Whether both have the same A and AAAA records.
+    pub fn has_addresses_of(&self, other: &Self) -> bool {
+        self.set(Rtype::A) == other.set(Rtype::A) && self.set(Rtype::AAAA) == other.set(Rtype::AAAA)
+    }
+
+    /// Bytes that it takes when stored, roughly.
+    pub fn size(&self) -> usize {
+        let rdatas = |rdatas: &[Box<[u8]>]| 16 + rdatas.iter().map(|rdata| rdata.len() + 2).sum::<usize>();
+        let note = |note: &Annotation| {
+            let comments = note
+                .comments
+                .iter()
+                .map(|comment| comment.content.len() + comment.account.len() + 64);
+            rdatas(&note.disabled)
+                + comments
+                    .chain(note.spellings.iter().map(|text| text.len() + 4))
+                    .sum::<usize>()
+        };
+        let sets = self.sets.iter().map(|set| rdatas(set.rdatas()));
+        sets.chain(self.annotations.iter().map(note)).sum()
+    }
+
+    /// Sorts by type and drops empty annotations, so that equal data compares equal.
+    pub fn normalize(&mut self) {
+        self.sets.sort_by_key(RrSet::rtype);
+        self.annotations.retain(|note| {
+            let is_spelled =
+                !note.spellings.is_empty() && self.sets.iter().any(|set| set.rtype() == note.rtype);
+            is_spelled || !note.disabled.is_empty() || !note.comments.is_empty()
+        });
+        self.annotations.sort_by_key(|note| note.rtype);
+    }
+
+    /// The types whose records or annotations differ from `other`'s. A followed VM counts as A and AAAA.
+    pub fn differing_types(&self, other: &Self) -> Vec<Rtype> {
+        let sets = self.sets.iter().chain(&other.sets).map(RrSet::rtype);
+        let notes = self.annotations.iter().chain(&other.annotations);
+        let mut types: Vec<Rtype> = sets.chain(notes.map(|note| note.rtype)).collect();
+        types.retain(|&rtype| {
+            self.set(rtype) != other.set(rtype) || self.annotation(rtype) != other.annotation(rtype)
+        });
+        if self.follows != other.follows {
+            types.extend([Rtype::A, Rtype::AAAA]);
+        }
+        types.sort_unstable();
+        types.dedup();
+        types
+    }
+}
+
+/// The change of one name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Edit {
+    pub name: DnsName,
+    pub before: NameData,
+    pub after: NameData,
+}
+
+/// The options of a primary zone.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ZoneOptions {
+    pub visibility: Visibility,
+    /// Clients that use FlashDNS as their resolver get the zone's answers too.
+    pub approved: bool,
+    /// Networks that may transfer the zone without a key.
+    pub allow_transfer: Vec<Network>,
+    /// TSIG keys that may transfer the zone.
+    #[serde(with = "crate::store::serde_names::list")]
+    pub transfer_keys: Vec<DnsName>,
+    /// Secondaries that get a NOTIFY after each change.
+    pub notify: Vec<SocketAddr>,
+    /// The TSIG key that signs NOTIFY messages.
+    #[serde(with = "crate::store::serde_names::optional")]
+    pub notify_key: Option<DnsName>,
+    /// Values that API clients store with the zone. They do not affect answers.
+    pub metadata: BTreeMap<String, Vec<String>>,
+}

@@ -1,0 +1,123 @@
+//! Adds another server's keys to a zone's key set, so that the DS in the parent zone stays valid.
+
+use flashdns_core::{
+    DnsName,
+    dnssec::{
+        keys::{self, dnskey_of},
+        roll::{Phase, Role},
+    },
+};
+use hearth_seal::Sealer;
+
+use super::{DnssecError, StoredKey, StoredPhase, StoredZone, VERSION, pair::Pair};
+
+/// Keys of one zone. Their DNSKEY set must fit in a response.
+pub const MAX_KEYS: usize = 16;
+
+/// A key from another server.
+#[derive(Debug)]
+pub struct ForeignKey {
+    /// Data of its DNSKEY record.
+    pub dnskey: Box<[u8]>,
+    /// `None`: the key is only published.
+    pub pair: Option<Pair>,
+    /// It did not sign on the other server.
+    pub is_inactive: bool,
+}
+
+/// Why keys cannot be imported.
+#[derive(Debug, thiserror::Error)]
+pub enum ImportError {
+    #[error(
+        "the key {0} has algorithm {1}, but the zone's other keys have {2}; all keys need the same algorithm"
+    )]
+    Algorithm(u16, u8, u8),
+    #[error("the key {0} has flags other than 256 and 257")]
+    Flags(u16),
+    #[error("two different keys have the tag {0}")]
+    Tag(u16),
+    #[error("the private key of a KSK is required")]
+    NoKsk,
+    #[error("a zone can have at most {MAX_KEYS} keys")]
+    TooMany,
+    #[error(transparent)]
+    Dnssec(#[from] DnssecError),
+}
+
+impl StoredZone {
+    /// A key set that [`Self::import`] has yet to fill.
+    pub fn empty(now_s: u64) -> Self {
+        Self {
+            version: VERSION,
+            made_s: now_s,
+            keys: Vec::new(),
+            leaving: None,
+            denial: None,
+        }
+    }
+
+    /// Adds keys. Importing a key again changes nothing.
+    pub fn import(
+        &mut self,
+        zone: &DnsName,
+        foreign: &[ForeignKey],
+        sealer: &Sealer,
+        now_s: u64,
+    ) -> Result<(), ImportError> {
+        for key in foreign {
+            let (tag, algorithm) = (keys::tag(&key.dnskey), keys::algorithm(&key.dnskey));
+            let (is_ksk, public) = (keys::is_entry(&key.dnskey), key.dnskey.get(4..).unwrap_or(&[]));
+            if dnskey_of(is_ksk, algorithm, public) != key.dnskey {
+                return Err(ImportError::Flags(tag));
+            }
+            if !self.keys.is_empty() && algorithm != self.algorithm() {
+                return Err(ImportError::Algorithm(tag, algorithm, self.algorithm()));
+            }
+            if let Some(known) = self.keys.iter().find(|known| known.tag == tag) {
+                if known.dnskey()? != key.dnskey {
+                    return Err(ImportError::Tag(tag));
+                }
+                if key.pair.is_none() || !known.private.is_empty() {
+                    continue;
+                }
+            }
+            let role = if is_ksk { Role::Ksk } else { Role::Zsk };
+            let secret = key
+                .pair
+                .as_ref()
+                .map(|pair| pair.to_pkcs8().ok_or(DnssecError::Key(tag)));
+            let mut stored = StoredKey::new(
+                zone,
+                role,
+                Some(algorithm),
+                public,
+                secret.transpose()?.as_deref(),
+                sealer,
+            )?;
+            (stored.phase, stored.since_s) = (self.phase_for(key, role), now_s);
+            self.keys.retain(|known| known.tag != tag);
+            self.keys.push(stored);
+        }
+        self.stamp();
+        if self.keys.len() > MAX_KEYS {
+            return Err(ImportError::TooMany);
+        }
+        let signs_keys = |key: &StoredKey| key.role() == Role::Ksk && !key.private.is_empty();
+        if !self.keys.iter().any(signs_keys) || !self.keys().is_sound() {
+            return Err(ImportError::NoKsk);
+        }
+        Ok(())
+    }
+
+    /// Resolvers already know an imported key, so it may sign at once. A retired key stays published for as long as its
+    /// signatures may be cached.
+    fn phase_for(&self, key: &ForeignKey, role: Role) -> StoredPhase {
+        let is_signing = |known: &StoredKey| known.role() == Role::Zsk && known.phase() == Phase::Active;
+        match role {
+            _ if key.pair.is_none() => StoredPhase::Retired,
+            Role::Ksk => StoredPhase::Active,
+            Role::Zsk if key.is_inactive || self.keys.iter().any(is_signing) => StoredPhase::Retired,
+            Role::Zsk => StoredPhase::Active,
+        }
+    }
+}

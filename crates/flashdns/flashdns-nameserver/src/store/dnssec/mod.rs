@@ -1,0 +1,425 @@
+//! The DNSSEC keys of signed zones, as stored in Chainfire.
+//!
+//! ```text
+//! /flashdns/v1/dnssec/ZONE   JSON: keys with their phases, private parts sealed (StoredZone)
+//! ```
+//! A primary zone has the same record in its head. A zone with such an entry is signed. If the entry is unusable (another seal key, a newer version, corruption), queries with
+//! the DO bit get SERVFAIL, never an unsigned answer.
+
+pub mod import;
+pub mod pair;
+pub mod rollover;
+mod signer;
+
+use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
+use chainfire_client::{Client, Table};
+use flashdns_core::{
+    DnsName,
+    dnssec::{
+        self, ALGORITHM, Denial,
+        keys::{Wanted, dnskey_of, ds, tag},
+        nsec3,
+        roll::{Key, Keys, Leaving, Phase, Role},
+    },
+    rr::RrSetError,
+};
+use hearth_seal::Sealer;
+use hearth_service::format::{Format, VersionError};
+use serde::{Deserialize, Serialize};
+
+use crate::store::record;
+
+use pair::Pair;
+pub(crate) use signer::Cache;
+
+/// Keys begin with this.
+pub(crate) const PREFIX: &str = "/flashdns/v1/dnssec/";
+/// Newest version of [`StoredZone`]. It is written only for imported keys, or for a denial other than compact.
+const VERSION: u32 = 2;
+const FORMAT: Format = Format::new("the DNSSEC key set", VERSION);
+/// Keys made until one has a tag of its own.
+const ATTEMPTS: usize = 16;
+
+/// Why a zone cannot be signed.
+#[derive(Debug, thiserror::Error)]
+pub enum DnssecError {
+    #[error("the entry's key does not name a zone that is served here")]
+    Zone,
+    #[error("the value is not a valid DNSSEC key set")]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Version(#[from] VersionError),
+    #[error("no seal key is configured; set `seal_key_file` to the same key as on the other servers")]
+    NoSealKey,
+    #[error("cannot decrypt the key {0}: wrong seal key, or the entry is corrupt")]
+    Sealed(u16),
+    #[error("the key {0} does not match its tag, or is not a key of its algorithm")]
+    Key(u16),
+    #[error("the zone needs exactly one active ZSK and at least one KSK, with distinct tags")]
+    Unsound,
+    #[error("the NSEC3 parameters are invalid")]
+    Denial,
+    #[error("cannot generate a key: no system randomness")]
+    Randomness,
+    #[error(transparent)]
+    Record(#[from] RrSetError),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum StoredRole {
+    Ksk,
+    Zsk,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum StoredPhase {
+    Published,
+    Ready,
+    Active,
+    Retired,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct StoredKey {
+    tag: u16,
+    role: StoredRole,
+    phase: StoredPhase,
+    since_s: u64,
+    /// As in the DNSKEY record, in hexadecimal digits.
+    public: String,
+    /// Sealed, in hexadecimal digits. Empty: the key is only published.
+    private: String,
+    /// Present: `private` is PKCS #8. Absent: it is the scalar of a P-256 key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    algorithm: Option<u8>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+enum StoredDenial {
+    Nsec,
+    /// The salt is in hexadecimal digits.
+    Nsec3 {
+        iterations: u16,
+        salt: String,
+    },
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct StoredLeaving {
+    #[serde(default)]
+    ds_gone_s: Option<u64>,
+}
+
+/// The data of a key's DNSKEY, and of its DS.
+type Shown = (Box<[u8]>, Box<[u8]>);
+
+/// A signed zone as it is stored.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StoredZone {
+    version: u32,
+    made_s: u64,
+    keys: Vec<StoredKey>,
+    #[serde(default)]
+    leaving: Option<StoredLeaving>,
+    /// Absent: compact denial.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    denial: Option<StoredDenial>,
+}
+
+/// The signed zones by name. Records must be [validated](StoredZone::validated).
+pub fn table(client: &Client) -> Table<StoredZone> {
+    Table::new(client, PREFIX).versioned(FORMAT, "version")
+}
+
+pub fn key(zone: &DnsName) -> String {
+    format!("{PREFIX}{zone}")
+}
+
+/// The zone of an entry.
+pub(crate) fn parse_key(key: &[u8]) -> Option<DnsName> {
+    let text = std::str::from_utf8(key).ok()?;
+    let zone: DnsName = text.strip_prefix(PREFIX)?.parse().ok()?;
+    (self::key(&zone) == text).then_some(zone)
+}
+
+/// What a private key is sealed for: it cannot be moved to another zone or key.
+fn purpose(zone: &DnsName, tag: u16) -> String {
+    format!("flashdns dnssec {zone} {tag}")
+}
+
+impl StoredKey {
+    fn role(&self) -> Role {
+        match self.role {
+            StoredRole::Ksk => Role::Ksk,
+            StoredRole::Zsk => Role::Zsk,
+        }
+    }
+
+    fn phase(&self) -> Phase {
+        match self.phase {
+            StoredPhase::Published => Phase::Published,
+            StoredPhase::Ready => Phase::Ready,
+            StoredPhase::Active => Phase::Active,
+            StoredPhase::Retired => Phase::Retired,
+        }
+    }
+
+    fn dnskey(&self) -> Result<Box<[u8]>, DnssecError> {
+        let public = record::unhex(&self.public).ok_or(DnssecError::Key(self.tag))?;
+        let dnskey = dnskey_of(
+            self.role() == Role::Ksk,
+            self.algorithm.unwrap_or(ALGORITHM),
+            &public,
+        );
+        if tag(&dnskey) == self.tag {
+            Ok(dnskey)
+        } else {
+            Err(DnssecError::Key(self.tag))
+        }
+    }
+
+    fn new(
+        zone: &DnsName,
+        role: Role,
+        algorithm: Option<u8>,
+        public: &[u8],
+        secret: Option<&[u8]>,
+        sealer: &Sealer,
+    ) -> Result<Self, DnssecError> {
+        let tag = tag(&dnskey_of(
+            role == Role::Ksk,
+            algorithm.unwrap_or(ALGORITHM),
+            public,
+        ));
+        let sealed = secret.map_or(Some(Vec::new()), |secret| {
+            sealer.seal(purpose(zone, tag).as_bytes(), secret)
+        });
+        Ok(Self {
+            tag,
+            role: match role {
+                Role::Ksk => StoredRole::Ksk,
+                Role::Zsk => StoredRole::Zsk,
+            },
+            phase: StoredPhase::Published,
+            since_s: 0,
+            public: record::hex(public),
+            private: record::hex(&sealed.ok_or(DnssecError::Randomness)?),
+            algorithm,
+        })
+    }
+
+    fn make(zone: &DnsName, role: Role, algorithm: u8, sealer: &Sealer) -> Result<Self, DnssecError> {
+        let pair = Pair::generate(algorithm).ok_or(DnssecError::Randomness)?;
+        // The first version of the format is kept for the keys that it can hold.
+        let algorithm = Some(algorithm).filter(|algorithm| *algorithm != ALGORITHM);
+        let secret = if algorithm.is_some() {
+            pair.to_pkcs8()
+        } else {
+            pair.scalar()
+        };
+        let secret = secret.ok_or(DnssecError::Randomness)?;
+        Self::new(zone, role, algorithm, &pair.public(), Some(&secret), sealer)
+    }
+
+    fn pair(&self, zone: &DnsName, sealer: &Sealer) -> Result<Pair, DnssecError> {
+        let sealed = record::unhex(&self.private).ok_or(DnssecError::Sealed(self.tag))?;
+        let secret = sealer.open(purpose(zone, self.tag).as_bytes(), &sealed);
+        let secret = secret.ok_or(DnssecError::Sealed(self.tag))?;
+        let public = record::unhex(&self.public).ok_or(DnssecError::Key(self.tag))?;
+        let pair = match self.algorithm {
+            Some(algorithm) => Pair::from_pkcs8(algorithm, &secret),
+            None => {
+                let point = [&[4], &public[..]].concat();
+                let pair = EcdsaKeyPair::from_private_key_and_public_key(
+                    &ECDSA_P256_SHA256_FIXED_SIGNING,
+                    &secret,
+                    &point,
+                );
+                pair.ok().map(Pair::from)
+            }
+        };
+        pair.filter(|pair| *pair.public() == *public)
+            .ok_or(DnssecError::Key(self.tag))
+    }
+}
+
+impl StoredZone {
+    /// A zone that is signed from now on, with new keys.
+    pub fn new(zone: &DnsName, sealer: &Sealer, now_s: u64) -> Result<Self, DnssecError> {
+        let mut stored = Self::empty(now_s);
+        let ksk = stored.add(zone, Role::Ksk, sealer)?;
+        let zsk = stored.add(zone, Role::Zsk, sealer)?;
+        stored.set(&Keys::first(ksk, zsk, now_s));
+        Ok(stored)
+    }
+
+    /// The algorithm of all its keys.
+    fn algorithm(&self) -> u8 {
+        self.keys
+            .iter()
+            .find_map(|key| key.algorithm)
+            .unwrap_or(ALGORITHM)
+    }
+
+    /// Sets the lowest version that can hold it.
+    fn stamp(&mut self) {
+        let is_first_version = self.denial.is_none()
+            && self.keys.iter().all(|key| key.algorithm.is_none())
+            && self.keys().keys.iter().any(Keys::signs_data);
+        self.version = if is_first_version { 1 } else { VERSION };
+    }
+
+    pub fn denial(&self) -> Result<Denial, DnssecError> {
+        Ok(match &self.denial {
+            None => Denial::Compact,
+            Some(StoredDenial::Nsec) => Denial::Nsec,
+            Some(StoredDenial::Nsec3 { iterations, salt }) => {
+                let params = record::unhex(salt).and_then(|salt| nsec3::Params::new(*iterations, &salt));
+                Denial::Nsec3(params.ok_or(DnssecError::Denial)?)
+            }
+        })
+    }
+
+    pub fn set_denial(&mut self, denial: &Denial) {
+        self.denial = match denial {
+            Denial::Compact => None,
+            Denial::Nsec => Some(StoredDenial::Nsec),
+            Denial::Nsec3(params) => Some(StoredDenial::Nsec3 {
+                iterations: params.iterations(),
+                salt: record::hex(params.salt()),
+            }),
+        };
+        self.stamp();
+    }
+
+    /// Makes a key with a tag of its own; returns that.
+    pub fn add(&mut self, zone: &DnsName, role: Role, sealer: &Sealer) -> Result<u16, DnssecError> {
+        for _ in 0..ATTEMPTS {
+            let made = StoredKey::make(zone, role, self.algorithm(), sealer)?;
+            if self.keys.iter().all(|key| key.tag != made.tag) {
+                let tag = made.tag;
+                self.keys.push(made);
+                return Ok(tag);
+            }
+        }
+        Err(DnssecError::Randomness)
+    }
+
+    pub fn parse(value: &[u8]) -> Result<Self, DnssecError> {
+        FORMAT.check_json("", "version", value)?;
+        serde_json::from_slice::<Self>(value)?.validated()
+    }
+
+    /// Checks the invariants that decoding does not.
+    pub fn validated(self) -> Result<Self, DnssecError> {
+        if self.keys().is_sound() {
+            Ok(self)
+        } else {
+            Err(DnssecError::Unsound)
+        }
+    }
+
+    pub fn value(&self) -> Result<Vec<u8>, DnssecError> {
+        Ok(serde_json::to_vec(self)?)
+    }
+
+    /// Where the keys stand.
+    pub fn keys(&self) -> Keys {
+        let key = |key: &StoredKey| Key {
+            tag: key.tag,
+            role: key.role(),
+            phase: key.phase(),
+            since_s: key.since_s,
+        };
+        Keys {
+            keys: self.keys.iter().map(key).collect(),
+            leaving: self.leaving.map(|leaving| match leaving.ds_gone_s {
+                None => Leaving::Asked,
+                Some(since_s) => Leaving::DsGone { since_s },
+            }),
+        }
+    }
+
+    /// Takes over where the keys stand; those that are no more go.
+    pub fn set(&mut self, keys: &Keys) {
+        let find = |tag| keys.keys.iter().find(|key| key.tag == tag);
+        self.keys.retain(|key| find(key.tag).is_some());
+        for stored in &mut self.keys {
+            if let Some(key) = find(stored.tag) {
+                stored.since_s = key.since_s;
+                stored.phase = match key.phase {
+                    Phase::Published => StoredPhase::Published,
+                    Phase::Ready => StoredPhase::Ready,
+                    Phase::Active => StoredPhase::Active,
+                    Phase::Retired => StoredPhase::Retired,
+                };
+            }
+        }
+        self.leaving = keys.leaving.map(|leaving| StoredLeaving {
+            ds_gone_s: match leaving {
+                Leaving::Asked => None,
+                Leaving::DsGone { since_s } => Some(since_s),
+            },
+        });
+        self.stamp();
+    }
+
+    /// The data of a key's DNSKEY, and of the DS that the parent would have for it.
+    pub fn shown(&self, zone: &DnsName, tag: u16) -> Result<Shown, DnssecError> {
+        let key = self.keys.iter().find(|key| key.tag == tag);
+        let dnskey = key.ok_or(DnssecError::Key(tag))?.dnskey()?;
+        let ds = ds(zone, &dnskey);
+        Ok((dnskey, ds))
+    }
+
+    /// The zone with its keys unsealed.
+    pub fn zone(
+        &self,
+        zone: &DnsName,
+        sealer: Option<&Sealer>,
+        cache: &Cache,
+    ) -> Result<dnssec::Zone, DnssecError> {
+        let sealer = sealer.ok_or(DnssecError::NoSealKey)?;
+        let state = self.keys();
+        let (mut keys, mut public) = (Vec::with_capacity(self.keys.len()), Vec::new());
+        for (stored, key) in self.keys.iter().zip(&state.keys) {
+            if stored.private.is_empty() {
+                public.push(stored.dnskey()?);
+                continue;
+            }
+            keys.push(dnssec::ZoneKey {
+                dnskey: stored.dnskey()?,
+                signs_keys: key.role == Role::Ksk,
+                signs_data: state.data_signer() == Some(key.tag),
+                signer: cache.signer(stored.pair(zone, sealer)?),
+            });
+        }
+        let wanted = match state.wanted() {
+            None => Wanted::Silence,
+            Some(tags) if tags.is_empty() => Wanted::Nothing,
+            Some(tags) => {
+                let keys = self.keys.iter().filter(|key| tags.contains(&key.tag));
+                Wanted::Keys(keys.map(StoredKey::dnskey).collect::<Result<_, _>>()?)
+            }
+        };
+        let zone = dnssec::Zone::new(zone.clone(), keys, self.made_s, &wanted)?;
+        Ok(zone.with_public_keys(&public)?.with_denial(self.denial()?)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_newer_format_is_refused() {
+        let error = StoredZone::parse(br#"{"version":3}"#).err().unwrap();
+        assert!(error.to_string().contains("has format version 3"), "{error}");
+    }
+}

@@ -1,0 +1,294 @@
+//! Private keys of the DNSSEC algorithms that FlashDNS signs with, and the key files of other servers.
+
+use std::collections::BTreeMap;
+
+use aws_lc_rs::{
+    encoding::{AsBigEndian as _, AsDer as _, EcPrivateKeyBin},
+    rand::SystemRandom,
+    rsa::{self, KeyPairComponents, PublicKeyComponents},
+    signature::{
+        ECDSA_P256_SHA256_FIXED_SIGNING, ECDSA_P384_SHA384_FIXED_SIGNING, EcdsaKeyPair,
+        EcdsaSigningAlgorithm, Ed25519KeyPair, KeyPair as _, RSA_PKCS1_SHA256, RSA_PKCS1_SHA512,
+    },
+};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+
+const RSASHA256: u8 = 8;
+const RSASHA512: u8 = 10;
+const ECDSAP256SHA256: u8 = 13;
+const ECDSAP384SHA384: u8 = 14;
+const ED25519: u8 = 15;
+
+/// Why a key file cannot be used. The messages never quote the file.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum KeyFileError {
+    #[error("this is neither a `.private` key file of BIND or PowerDNS nor an unencrypted PKCS #8 PEM file")]
+    Format,
+    #[error(
+        "algorithm {0} is not supported; use RSASHA256 (8), RSASHA512 (10), ECDSAP256SHA256 (13), ECDSAP384SHA384 (14) or ED25519 (15)"
+    )]
+    Algorithm(u8),
+    #[error("the field `{0}` is missing or is not base64")]
+    Field(&'static str),
+    #[error("RSA keys shorter than 2048 bits cannot sign; import only the DNSKEY of such a ZSK")]
+    ShortRsa,
+    #[error("the private key is invalid")]
+    Invalid,
+}
+
+#[derive(Debug)]
+enum Inner {
+    Rsa(rsa::KeyPair),
+    Ecdsa(EcdsaKeyPair),
+    Ed25519(Ed25519KeyPair),
+}
+
+/// A private key with its DNSSEC algorithm.
+#[derive(Debug)]
+pub struct Pair {
+    algorithm: u8,
+    inner: Inner,
+}
+
+fn curve(algorithm: u8) -> &'static EcdsaSigningAlgorithm {
+    match algorithm {
+        ECDSAP384SHA384 => &ECDSA_P384_SHA384_FIXED_SIGNING,
+        _ => &ECDSA_P256_SHA256_FIXED_SIGNING,
+    }
+}
+
+impl From<EcdsaKeyPair> for Pair {
+    /// For a P-256 key.
+    fn from(pair: EcdsaKeyPair) -> Self {
+        Self {
+            algorithm: ECDSAP256SHA256,
+            inner: Inner::Ecdsa(pair),
+        }
+    }
+}
+
+impl Pair {
+    pub(crate) fn generate(algorithm: u8) -> Option<Self> {
+        let inner = match algorithm {
+            RSASHA256 | RSASHA512 => Inner::Rsa(rsa::KeyPair::generate(rsa::KeySize::Rsa2048).ok()?),
+            ECDSAP256SHA256 | ECDSAP384SHA384 => Inner::Ecdsa(EcdsaKeyPair::generate(curve(algorithm)).ok()?),
+            ED25519 => Inner::Ed25519(Ed25519KeyPair::generate().ok()?),
+            _ => return None,
+        };
+        Some(Self { algorithm, inner })
+    }
+
+    pub(crate) fn from_pkcs8(algorithm: u8, der: &[u8]) -> Option<Self> {
+        let inner = match algorithm {
+            RSASHA256 | RSASHA512 => Inner::Rsa(rsa::KeyPair::from_pkcs8(der).ok()?),
+            ECDSAP256SHA256 | ECDSAP384SHA384 => {
+                Inner::Ecdsa(EcdsaKeyPair::from_pkcs8(curve(algorithm), der).ok()?)
+            }
+            ED25519 => Inner::Ed25519(Ed25519KeyPair::from_pkcs8_maybe_unchecked(der).ok()?),
+            _ => return None,
+        };
+        Some(Self { algorithm, inner })
+    }
+
+    pub(crate) fn to_pkcs8(&self) -> Option<Vec<u8>> {
+        Some(match &self.inner {
+            Inner::Rsa(pair) => pair.as_der().ok()?.as_ref().to_vec(),
+            Inner::Ecdsa(pair) => pair.to_pkcs8v1().ok()?.as_ref().to_vec(),
+            Inner::Ed25519(pair) => pair.to_pkcs8v1().ok()?.as_ref().to_vec(),
+        })
+    }
+
+    /// The secret number of an ECDSA key.
+    pub(crate) fn scalar(&self) -> Option<Vec<u8>> {
+        let Inner::Ecdsa(pair) = &self.inner else {
+            return None;
+        };
+        let scalar: EcPrivateKeyBin<'_> = pair.private_key().as_be_bytes().ok()?;
+        Some(scalar.as_ref().to_vec())
+    }
+
+    pub fn algorithm(&self) -> u8 {
+        self.algorithm
+    }
+
+    /// The public key as a DNSKEY record has it (RFC 3110, RFC 6605, RFC 8080).
+    pub fn public(&self) -> Vec<u8> {
+        match &self.inner {
+            Inner::Rsa(pair) => {
+                let PublicKeyComponents::<Vec<u8>> { n, e } = pair.public_key().into();
+                // The library takes no exponent that needs the long form of the length.
+                [vec![u8::try_from(e.len()).unwrap_or(0)], e, n].concat()
+            }
+            // Without the byte that marks an uncompressed point.
+            Inner::Ecdsa(pair) => pair.public_key().as_ref().iter().skip(1).copied().collect(),
+            Inner::Ed25519(pair) => pair.public_key().as_ref().to_vec(),
+        }
+    }
+
+    pub fn sign(&self, data: &[u8]) -> Option<Vec<u8>> {
+        let random = SystemRandom::new();
+        match &self.inner {
+            Inner::Rsa(pair) => {
+                let padding = if self.algorithm == RSASHA512 {
+                    &RSA_PKCS1_SHA512
+                } else {
+                    &RSA_PKCS1_SHA256
+                };
+                let mut signature = vec![0; pair.public_modulus_len()];
+                pair.sign(padding, &random, data, &mut signature).ok()?;
+                Some(signature)
+            }
+            Inner::Ecdsa(pair) => Some(pair.sign(&random, data).ok()?.as_ref().to_vec()),
+            Inner::Ed25519(pair) => Some(pair.try_sign(data).ok()?.as_ref().to_vec()),
+        }
+    }
+}
+
+/// A private key file.
+#[derive(Debug)]
+pub struct KeyFile {
+    pub pair: Pair,
+    /// BIND's timing metadata says that the key does not sign at this time.
+    pub is_inactive: bool,
+}
+
+impl KeyFile {
+    /// Reads a file. A PEM file does not say which hash an RSA key uses, so `algorithm` does; the default is SHA-256.
+    pub fn read(text: &str, algorithm: Option<u8>, now_s: u64) -> Result<Self, KeyFileError> {
+        let text = text.trim_start_matches('\u{feff}');
+        if let Some((_, rest)) = text.split_once("-----BEGIN PRIVATE KEY-----") {
+            let (body, _) = rest.split_once("-----END").ok_or(KeyFileError::Format)?;
+            let der = base64(body).ok_or(KeyFileError::Format)?;
+            let mut algorithms =
+                algorithm
+                    .into_iter()
+                    .chain([ECDSAP256SHA256, ECDSAP384SHA384, ED25519, RSASHA256]);
+            let pair = algorithms.find_map(|algorithm| Pair::from_pkcs8(algorithm, &der));
+            return Ok(Self {
+                pair: pair.ok_or(KeyFileError::Invalid)?,
+                is_inactive: false,
+            });
+        }
+        let lines = text.split(['\r', '\n']).filter_map(|line| line.split_once(':'));
+        let fields: BTreeMap<String, &str> = lines
+            .map(|(name, value)| (name.trim().to_ascii_lowercase(), value.trim()))
+            .collect();
+        let algorithm = fields
+            .get("algorithm")
+            .and_then(|value| value.split_whitespace().next()?.parse().ok());
+        let algorithm = algorithm.ok_or(KeyFileError::Format)?;
+        let time = |name: &str| fields.get(name).and_then(|value| unix_time(value));
+        Ok(Self {
+            pair: Pair {
+                algorithm,
+                inner: from_fields(algorithm, &fields)?,
+            },
+            is_inactive: time("inactive").is_some_and(|at_s| at_s <= now_s)
+                || time("activate").is_some_and(|at_s| at_s > now_s),
+        })
+    }
+}
+
+fn base64(text: &str) -> Option<Vec<u8>> {
+    STANDARD.decode(text.split_whitespace().collect::<String>()).ok()
+}
+
+/// Reads `YYYYMMDDHHMMSS`.
+fn unix_time(text: &str) -> Option<u64> {
+    let field = |at: usize, digits: usize| text.get(at..at + digits)?.parse::<u8>().ok();
+    let month = time::Month::try_from(field(4, 2)?).ok()?;
+    let date = time::Date::from_calendar_date(text.get(..4)?.parse().ok()?, month, field(6, 2)?).ok()?;
+    let moment = date.with_hms(field(8, 2)?, field(10, 2)?, field(12, 2)?).ok()?;
+    moment.assume_utc().unix_timestamp().try_into().ok()
+}
+
+fn from_fields(algorithm: u8, fields: &BTreeMap<String, &str>) -> Result<Inner, KeyFileError> {
+    let field = |name: &'static str| {
+        let value = fields.get(&name.to_ascii_lowercase());
+        value
+            .and_then(|value| base64(value))
+            .ok_or(KeyFileError::Field(name))
+    };
+    let inner = match algorithm {
+        RSASHA256 | RSASHA512 => {
+            let (n, e) = (field("Modulus")?, field("PublicExponent")?);
+            if n.len() < 256 {
+                return Err(KeyFileError::ShortRsa);
+            }
+            rsa::KeyPair::from_components(&KeyPairComponents {
+                public_key: PublicKeyComponents { n, e },
+                d: field("PrivateExponent")?,
+                p: field("Prime1")?,
+                q: field("Prime2")?,
+                dP: field("Exponent1")?,
+                dQ: field("Exponent2")?,
+                qInv: field("Coefficient")?,
+            })
+            .map(Inner::Rsa)
+        }
+        ECDSAP256SHA256 | ECDSAP384SHA384 => {
+            let length: u8 = if algorithm == ECDSAP256SHA256 { 32 } else { 48 };
+            // BIND drops leading zeros.
+            let scalar = field("PrivateKey")?;
+            let zeros = usize::from(length)
+                .checked_sub(scalar.len())
+                .ok_or(KeyFileError::Invalid)?;
+            // An ECPrivateKey (RFC 5915) with only the version and the scalar; the library derives the public key.
+            let der = [vec![0x30, length + 5, 2, 1, 1, 4, length], vec![0; zeros], scalar].concat();
+            EcdsaKeyPair::from_private_key_der(curve(algorithm), &der).map(Inner::Ecdsa)
+        }
+        ED25519 => Ed25519KeyPair::from_seed_unchecked(&field("PrivateKey")?).map(Inner::Ed25519),
+        other => return Err(KeyFileError::Algorithm(other)),
+    };
+    inner.map_err(|_| KeyFileError::Invalid)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The key of RFC 6605, 6.1.
+    const P256: &str = "Private-key-format: v1.2\nAlgorithm: 13 (ECDSAP256SHA256)\n\
+        PrivateKey: GU6SnQ/Ou+xC5RumuIUIuJZteXT2z0O/ok1s38Et6mQ=\n";
+    const PUBLIC: &str =
+        "GojIhhXUN/u4v54ZQqGSnyhWJwaubCvTmeexv7bR6edbkrSqQpF64cYbcB7wNcP+e+MAnLr+Wi9xMWyQLc8NAA==";
+
+    #[test]
+    fn a_key_file_gives_its_public_key_however_it_was_saved() {
+        let der = KeyFile::read(P256, None, 0).unwrap().pair.to_pkcs8().unwrap();
+        let pem = format!(
+            "-----BEGIN PRIVATE KEY-----\r\n{}\r\n-----END PRIVATE KEY-----",
+            STANDARD.encode(der)
+        );
+        for text in [
+            P256.to_owned(),
+            format!("\u{feff}{}", P256.replace('\n', " \r\n")),
+            P256.replace('\n', "\r"),
+            pem,
+        ] {
+            let file = KeyFile::read(&text, None, 0).unwrap();
+            assert_eq!(STANDARD.encode(file.pair.public()), PUBLIC);
+        }
+    }
+
+    #[test]
+    fn timing_metadata_says_whether_a_key_signs() {
+        let text = format!("{P256}Activate: 19700102000000\nInactive: 19700103000000\n");
+        let states =
+            [86_399, 86_400, 172_800].map(|now_s| KeyFile::read(&text, None, now_s).unwrap().is_inactive);
+        assert_eq!(states, [true, false, true]);
+    }
+
+    #[test]
+    fn unusable_files_are_refused_with_the_cause() {
+        let error = |text: &str| KeyFile::read(text, None, 0).unwrap_err();
+        assert_eq!(error("example. IN DNSKEY 257 3 13 AAAA"), KeyFileError::Format);
+        assert_eq!(error("Algorithm: 5 (RSASHA1)"), KeyFileError::Algorithm(5));
+        assert_eq!(error("Algorithm: 13"), KeyFileError::Field("PrivateKey"));
+        assert_eq!(error("Algorithm: 13\nPrivateKey: AA=="), KeyFileError::Invalid);
+        assert_eq!(
+            error("Algorithm: 8\nModulus: AQAB\nPublicExponent: AQAB"),
+            KeyFileError::ShortRsa
+        );
+    }
+}

@@ -1,0 +1,99 @@
+//! The DNSSEC key rollover task. Every server runs it; compare-and-swap ensures that each step is applied once.
+
+use std::{sync::Arc, time::Duration};
+
+use chainfire_client::{Client, Compare, Op, Txn};
+use flashdns_core::{
+    DnsName,
+    dnssec::roll::{Step, Timing},
+};
+use hearth_seal::Sealer;
+use hearth_service::tasks::{TaskError, Tasks, chain};
+
+use crate::clock::Clock;
+use crate::store::dnssec::{DnssecError, PREFIX, StoredZone, key, parse_key};
+
+/// How often a server looks: keys live for days.
+const LOOK: Duration = Duration::from_secs(60);
+/// Steps carried out at one look; what is left is done at the next.
+const MAX_STEPS: usize = 8;
+
+/// Looks after the keys until the stop.
+#[hearth_service::boxed]
+pub async fn run(
+    client: Client,
+    sealer: Arc<Sealer>,
+    clock: Clock,
+    timing: Timing,
+    tasks: Tasks,
+) -> Result<(), TaskError> {
+    let mut moves = clock.moves();
+    loop {
+        if let Err(error) = look(&client, &sealer, &clock, &timing).await {
+            tracing::debug!(error = %chain(&*error), "the keys of signed zones cannot be looked after");
+        }
+        tokio::select! {
+            () = tasks.stopping() => return Ok(()),
+            _ = moves.changed() => {}
+            () = tokio::time::sleep(LOOK) => {}
+        }
+    }
+}
+
+/// Carries out what is due in all zones now.
+pub(crate) async fn look(
+    client: &Client,
+    sealer: &Sealer,
+    clock: &Clock,
+    timing: &Timing,
+) -> Result<(), TaskError> {
+    for kv in client.list(PREFIX).await?.kvs {
+        // What cannot be read is told by the watch; it is not touched.
+        let (Some(zone), Ok(mut stored)) = (parse_key(&kv.key), StoredZone::parse(&kv.value)) else {
+            continue;
+        };
+        let Some(change) = advance(&zone, &mut stored, sealer, clock.now_s(), timing)? else {
+            continue;
+        };
+        let op = match change {
+            Change::Put => Op::put(key(&zone), stored.value()?),
+            Change::Delete => Op::delete(key(&zone)),
+        };
+        let unchanged = Compare::mod_revision(key(&zone)).equal(kv.mod_revision);
+        // Losing the race is fine: the winner did the same.
+        client.txn(Txn::new().when([unchanged]).then([op])).await?;
+    }
+    Ok(())
+}
+
+pub enum Change {
+    Put,
+    Delete,
+}
+
+/// Carries out what is due in one zone. `None`: nothing is.
+pub fn advance(
+    zone: &DnsName,
+    stored: &mut StoredZone,
+    sealer: &Sealer,
+    now_s: u64,
+    timing: &Timing,
+) -> Result<Option<Change>, DnssecError> {
+    let mut keys = stored.keys();
+    let mut change = None;
+    for _ in 0..MAX_STEPS {
+        let Some(step) = keys.next(now_s, timing) else {
+            break;
+        };
+        tracing::info!(%zone, ?step, "DNSSEC key rollover step");
+        let made = match step {
+            Step::Unsign => return Ok(Some(Change::Delete)),
+            Step::Make(role) => Some(stored.add(zone, role, sealer)?),
+            _ => None,
+        };
+        keys.apply(step, made, now_s);
+        change = Some(Change::Put);
+    }
+    stored.set(&keys);
+    Ok(change)
+}

@@ -1,0 +1,154 @@
+//! Signatures with one key, and the ones that were made before.
+//!
+//! A signature is found again under a digest of everything that it depends on, so none is ever wrong; the cache only has
+//! to be bounded. It has two generations: when the newer is full it becomes the older, and what is asked for again moves
+//! over. Names that nobody asks for twice push out nothing that is asked for often.
+
+use std::{
+    collections::HashMap,
+    fmt,
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use aws_lc_rs::digest::{Context, SHA256};
+use flashdns_core::dnssec::Signer;
+
+use super::pair::Pair;
+use crate::metrics::Metrics;
+
+/// Parts of the cache, each with its own lock.
+const PARTS: usize = 16;
+/// Signatures in each generation of a part: 64 thousand in all, about 8 MiB with P-256.
+const MAX_SIGNATURES: usize = 2048;
+
+/// What a signature is found under.
+type Name = [u8; 16];
+type Generation = HashMap<Name, Vec<u8>>;
+
+/// Signatures that were made lately, of all zones and keys.
+#[derive(Clone)]
+pub struct Cache {
+    parts: Arc<[Mutex<(Generation, Generation)>]>,
+    metrics: Metrics,
+}
+
+impl fmt::Debug for Cache {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Cache(..)")
+    }
+}
+
+impl Cache {
+    pub fn new(metrics: Metrics) -> Self {
+        Self {
+            parts: (0..PARTS).map(|_| Mutex::default()).collect(),
+            metrics,
+        }
+    }
+
+    /// What signs with a key.
+    pub fn signer(&self, pair: Pair) -> Arc<dyn Signer> {
+        Arc::new(Online {
+            identity: [vec![pair.algorithm()], pair.public()].concat(),
+            pair,
+            cache: self.clone(),
+        })
+    }
+
+    fn part(&self, name: &Name) -> Option<&Mutex<(Generation, Generation)>> {
+        self.parts.get(usize::from(name[0]) % PARTS)
+    }
+
+    fn find(&self, name: &Name) -> Option<Vec<u8>> {
+        let mut part = self.part(name)?.lock().unwrap_or_else(PoisonError::into_inner);
+        let (newer, older) = &mut *part;
+        if let Some(found) = newer.get(name) {
+            return Some(found.clone());
+        }
+        let found = older.remove(name)?;
+        keep(newer, older, *name, found.clone());
+        Some(found)
+    }
+
+    fn keep(&self, name: Name, signature: Vec<u8>) {
+        if let Some(part) = self.part(&name) {
+            let (newer, older) = &mut *part.lock().unwrap_or_else(PoisonError::into_inner);
+            keep(newer, older, name, signature);
+        }
+    }
+}
+
+fn keep(newer: &mut Generation, older: &mut Generation, name: Name, signature: Vec<u8>) {
+    if newer.len() >= MAX_SIGNATURES {
+        *older = std::mem::take(newer);
+    }
+    newer.insert(name, signature);
+}
+
+struct Online {
+    pair: Pair,
+    /// Algorithm and public key.
+    identity: Vec<u8>,
+    cache: Cache,
+}
+
+impl fmt::Debug for Online {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Online(..)")
+    }
+}
+
+impl Signer for Online {
+    fn sign(&self, data: &[u8]) -> Option<Vec<u8>> {
+        let mut context = Context::new(&SHA256);
+        context.update(&self.identity);
+        context.update(data);
+        let name: Name = *context.finish().as_ref().first_chunk()?;
+        if let Some(found) = self.cache.find(&name) {
+            self.cache.metrics.signatures_found.inc();
+            return Some(found);
+        }
+        let signature = self.pair.sign(data)?;
+        self.cache.metrics.signatures_made.inc();
+        self.cache.keep(name, signature.clone());
+        Some(signature)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED, UnparsedPublicKey};
+
+    #[test]
+    fn what_is_asked_for_stays_and_the_rest_is_bounded() {
+        let metrics = Metrics::default();
+        let cache = Cache::new(metrics.clone());
+        let pair = Pair::generate(flashdns_core::dnssec::ALGORITHM).unwrap();
+        let public = [vec![4], pair.public()].concat();
+        let signer = cache.signer(pair);
+        let often = signer.sign(b"often").unwrap();
+        let public = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, public);
+        public.verify(b"often", &often).unwrap();
+        for number in 0..3 * PARTS * MAX_SIGNATURES {
+            let mut name = [0; 16];
+            name[..8].copy_from_slice(&number.to_be_bytes());
+            name[0] = u8::try_from(number % PARTS).unwrap();
+            cache.keep(name, vec![0; 64]);
+            if number % 1000 == 0 {
+                // Made anew each time it would be other bytes.
+                assert_eq!(signer.sign(b"often").unwrap(), often);
+            }
+        }
+        assert_eq!(metrics.signatures_made.get(), 1);
+        let held: usize = cache
+            .parts
+            .iter()
+            .map(|part| {
+                let (newer, older) = &*part.lock().unwrap();
+                newer.len() + older.len()
+            })
+            .sum();
+        assert!(held <= 2 * PARTS * MAX_SIGNATURES, "{held}");
+    }
+}

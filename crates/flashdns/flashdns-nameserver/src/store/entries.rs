@@ -1,0 +1,278 @@
+//! FlashDNS's entries in Chainfire as a packed, ordered map: about fifty bytes per entry, and clones share their pages.
+//!
+//! ```text
+//!   first key ──> page: row, row, ...      a row has of key and value only what differs from the row before
+//! ```
+//! An edit rewrites one page. Pages are saved to disk unchanged (see `persist`).
+
+use std::{
+    collections::BTreeMap,
+    ops::Bound::{Included, Unbounded},
+};
+
+use bytes::Bytes;
+use prost::Message;
+
+/// Entries of a page that is filled in order. One that is edited is cut in two at twice as many.
+const PAGE_ENTRIES: usize = 32;
+/// The same for bytes of values.
+const PAGE_BYTES: usize = 16 << 10;
+
+/// A pair as it stands in the store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry {
+    pub key: Bytes,
+    pub value: Bytes,
+    pub mod_revision: i64,
+}
+
+#[derive(Message)]
+struct Page {
+    /// Four for each row: bytes that its key shares with the key before, bytes of its own, and the same for its value.
+    #[prost(uint64, repeated, tag = "1")]
+    lengths: Vec<u64>,
+    #[prost(int64, repeated, tag = "2")]
+    revisions: Vec<i64>,
+    /// The rows' own bytes.
+    #[prost(bytes = "vec", tag = "3")]
+    text: Vec<u8>,
+}
+
+fn pack(entries: &[Entry]) -> Bytes {
+    let mut page = Page::default();
+    let mut before: [&[u8]; 2] = [&[]; 2];
+    for entry in entries {
+        for (before, now) in before.iter_mut().zip([&entry.key, &entry.value]) {
+            let shared = before.iter().zip(now.iter()).take_while(|(a, b)| a == b).count();
+            let (_, own) = now.split_at(shared);
+            page.lengths.extend([shared as u64, own.len() as u64]);
+            page.text.extend_from_slice(own);
+            *before = now;
+        }
+        page.revisions.push(entry.mod_revision);
+    }
+    page.encode_to_vec().into()
+}
+
+/// The first entries of a page, which share one buffer; `None`: it is no page.
+fn unpack(page: &[u8], limit: usize) -> Option<Vec<Entry>> {
+    let page = Page::decode(page).ok()?;
+    let mut text = page.text.as_slice();
+    let (mut whole, mut places) = (Vec::with_capacity(4 * text.len()), Vec::new());
+    let mut before = [0..0, 0..0];
+    for row in page.lengths.chunks_exact(4).take(limit) {
+        for (before, [shared, own]) in before.iter_mut().zip(row.as_chunks().0) {
+            let shared = usize::try_from(*shared)
+                .ok()
+                .filter(|shared| *shared <= before.len())?;
+            let start = whole.len();
+            whole.extend_from_within(before.start..before.start + shared);
+            whole.extend_from_slice(text.split_off(..usize::try_from(*own).ok()?)?);
+            *before = start..whole.len();
+        }
+        places.push(before.clone());
+    }
+    let whole = Bytes::from(whole);
+    let rows = places.into_iter().zip(page.revisions);
+    let entries = rows.map(|([key, value], mod_revision)| Entry {
+        key: whole.slice(key),
+        value: whole.slice(value),
+        mod_revision,
+    });
+    Some(entries.collect())
+}
+
+/// A page in memory was packed here, or came from a file with a checksum.
+fn entries_of(page: &Bytes) -> Vec<Entry> {
+    unpack(page, usize::MAX).unwrap_or_default()
+}
+
+/// Whether entries are enough for so many pages.
+fn fill(entries: &[Entry], pages: usize) -> bool {
+    let bytes: usize = entries.iter().map(|entry| entry.value.len()).sum();
+    entries.len() >= pages * PAGE_ENTRIES || bytes >= pages * PAGE_BYTES
+}
+
+/// Entries in the order of their keys.
+#[derive(Clone, Default)]
+pub struct Entries(BTreeMap<Bytes, Bytes>);
+
+impl Entries {
+    /// Takes back what [`Entries::pages`] gave; `None`: that is something else.
+    pub(crate) fn of_pages(pages: Vec<Bytes>) -> Option<Self> {
+        let keyed = |page: Bytes| Some((Bytes::copy_from_slice(&unpack(&page, 1)?.first()?.key), page));
+        pages.into_iter().map(keyed).collect::<Option<_>>().map(Self)
+    }
+
+    pub(crate) fn pages(&self) -> impl ExactSizeIterator<Item = &Bytes> {
+        self.0.values()
+    }
+
+    /// The page in which a key is or would be, under its first key.
+    fn page_of(&self, key: &[u8]) -> Option<(&Bytes, &Bytes)> {
+        let mut before = self.0.range::<[u8], _>((Unbounded, Included(key)));
+        before.next_back().or_else(|| self.0.first_key_value())
+    }
+
+    pub fn get(&self, key: &[u8]) -> Option<Entry> {
+        self.within(key).next().filter(|entry| *entry.key == *key)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = Entry> {
+        self.0.values().flat_map(entries_of)
+    }
+
+    /// Those whose keys begin with a prefix.
+    pub(crate) fn within(&self, prefix: &[u8]) -> impl Iterator<Item = Entry> {
+        let first = self.page_of(prefix).map_or(prefix, |(first, _)| first);
+        let pages = self.0.range::<[u8], _>((Included(first), Unbounded));
+        pages
+            .flat_map(|(_, page)| entries_of(page))
+            .skip_while(|entry| *entry.key < *prefix)
+            .take_while(|entry| entry.key.starts_with(prefix))
+    }
+
+    /// All others. Pages that lie wholly within the prefix are not unpacked.
+    pub(crate) fn outside(&self, prefix: &[u8]) -> impl Iterator<Item = Entry> {
+        let is_next_within = self
+            .0
+            .keys()
+            .skip(1)
+            .map(|next| next.starts_with(prefix))
+            .chain([false]);
+        self.0
+            .iter()
+            .zip(is_next_within)
+            .filter(|((first, _), is_next_within)| !(first.starts_with(prefix) && *is_next_within))
+            .flat_map(|((_, page), _)| entries_of(page))
+            .filter(|entry| !entry.key.starts_with(prefix))
+    }
+
+    pub fn insert(&mut self, entry: Entry) {
+        self.replace(&entry.key.clone(), Some(entry));
+    }
+
+    /// Puts an entry, or none, at its key; the one that was there.
+    pub fn replace(&mut self, key: &[u8], entry: Option<Entry>) -> Option<Entry> {
+        let first = self.page_of(key).map(|(first, _)| first.clone());
+        let page = first.and_then(|first| self.0.remove(&first));
+        let mut entries = page.as_ref().map(entries_of).unwrap_or_default();
+        let start = entries.partition_point(|entry| *entry.key < *key);
+        let end = entries.partition_point(|entry| *entry.key <= *key);
+        let old = entries.splice(start..end, entry).next();
+        let middle = if fill(&entries, 2) { entries.len() / 2 } else { 0 };
+        let (left, right) = entries.split_at(middle);
+        self.add_page(left);
+        self.add_page(right);
+        old
+    }
+
+    fn add_page(&mut self, entries: &[Entry]) {
+        if let Some(first) = entries.first() {
+            // A copy: the key may be a slice of a whole answer of the store.
+            self.0.insert(Bytes::copy_from_slice(&first.key), pack(entries));
+        }
+    }
+}
+
+impl Extend<Entry> for Entries {
+    /// Quick for entries that come in order, behind all that are there.
+    fn extend<I: IntoIterator<Item = Entry>>(&mut self, entries: I) {
+        let last = self
+            .0
+            .values()
+            .next_back()
+            .and_then(|page| entries_of(page).pop());
+        let (mut last, mut page) = (last.map(|entry| entry.key), Vec::new());
+        for entry in entries {
+            let is_behind = last.as_ref().is_none_or(|last| *last < entry.key);
+            if !is_behind || fill(&page, 1) {
+                self.add_page(&page);
+                page.clear();
+            }
+            if is_behind {
+                last = Some(entry.key.clone());
+                page.push(entry);
+            } else {
+                self.insert(entry);
+            }
+        }
+        self.add_page(&page);
+    }
+}
+
+impl FromIterator<Entry> for Entries {
+    fn from_iter<I: IntoIterator<Item = Entry>>(entries: I) -> Self {
+        let mut all = Self::default();
+        all.extend(entries);
+        all
+    }
+}
+
+impl PartialEq for Entries {
+    fn eq(&self, other: &Self) -> bool {
+        self.iter().eq(other.iter())
+    }
+}
+
+impl std::fmt::Debug for Entries {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_list().entries(self.iter()).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, option, prelude::*};
+
+    use super::*;
+
+    fn entry(key: &str, length: usize) -> Entry {
+        Entry {
+            key: key.to_owned().into(),
+            value: key.repeat(length).into(),
+            mod_revision: length.try_into().unwrap(),
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+
+        #[test]
+        fn it_is_a_map_whose_clones_stay_as_they_were(
+            mut first in vec("[a-d]{0,5}", 0..200),
+            is_sorted: bool,
+            edits in vec(("[a-d]{0,5}", option::of(prop_oneof![30 => 0..9_usize, 1 => Just(5000)])), 0..300),
+        ) {
+            if is_sorted {
+                first.sort();
+            }
+            let mut model: BTreeMap<_, _> = first.iter().map(|key| (key.clone(), entry(key, 1))).collect();
+            let mut entries: Entries = first.iter().map(|key| entry(key, 1)).collect();
+            let (clone, then) = (entries.clone(), model.clone());
+            for (key, length) in edits {
+                let new = length.map(|length| entry(&key, length));
+                prop_assert_eq!(entries.replace(key.as_bytes(), new.clone()), model.remove(&key));
+                prop_assert_eq!(&entries.get(key.as_bytes()), &new);
+                model.extend(new.map(|new| (key.clone(), new)));
+                let within = model.values().filter(|entry| entry.key.starts_with(key.as_bytes()));
+                prop_assert!(entries.within(key.as_bytes()).eq(within.cloned()));
+            }
+            prop_assert!(Entries::of_pages(entries.pages().cloned().collect()).unwrap().iter().eq(model.into_values()));
+            prop_assert!(clone.iter().eq(then.into_values()));
+        }
+    }
+
+    #[test]
+    fn a_stored_name_takes_less_than_sixty_bytes() {
+        let name = |n: i64| Entry {
+            key: format!("/flashdns/v1/zones/shop.hearth.internal./names/h{n:05}.shop.hearth.internal.")
+                .into(),
+            value: format!(r#"{{"version":1,"sets":[{{"type":1,"ttl_s":300,"data":["{n:08x}"]}}]}}"#).into(),
+            mod_revision: 1_000_000 + n,
+        };
+        let entries: Entries = (0..10_000).map(name).collect();
+        let bytes: usize = entries.0.iter().map(|(key, page)| key.len() + page.len()).sum();
+        assert!(bytes < 60 * 10_000, "{bytes}");
+    }
+}

@@ -1,0 +1,338 @@
+//! The change history of each zone: who changed which records, when, and the previous values. An entry is written in the
+//! same transaction as its change.
+//!
+//! ```text
+//! /flashdns/history/v1/ZONE/ID   JSON (StoredChange); ID: milliseconds since 1970, then chance, in hexadecimal digits
+//! ```
+//! ZONE is the zone's name, or a primary zone's ID. The history is outside the watched prefix. The last [`KEPT`] changes of each zone are retained.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use aws_lc_rs::rand;
+use chainfire_client::{
+    Client, Op,
+    wire::etcdserverpb::{
+        RangeRequest,
+        range_request::{SortOrder, SortTarget},
+    },
+};
+use hearth_service::clock::now_ms;
+use hearth_service::format::{Format, VersionError};
+use hearth_service::tasks::{TaskError, Tasks, chain};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    model::{Edit, NameData},
+    store::record::{self, RecordError},
+};
+
+pub const PREFIX: &str = "/flashdns/history/v1/";
+const VERSION: u32 = 1;
+const FORMAT: Format = Format::new("the zone history entry", VERSION);
+/// Changes of one zone that are kept; older ones go.
+const KEPT: usize = 1000;
+/// Longest entry, in bytes; a larger change is kept without what stood there, and cannot be undone.
+const MAX_ENTRY: usize = 256 * 1024;
+/// How often a server looks for entries that are too many.
+const LOOK: Duration = Duration::from_secs(3600);
+/// Entries deleted in one transaction.
+const MAX_DELETED: usize = 100;
+
+/// Who changes something, and how.
+#[derive(Clone, Debug)]
+pub struct Author {
+    /// Name of the principal.
+    pub actor: String,
+    /// The request in the log, or the key that signed it.
+    pub request: String,
+    /// What was done, in a few words.
+    pub what: &'static str,
+    /// The change that this one undoes.
+    pub undoes: Option<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct StoredEdit {
+    name: String,
+    /// Values as they stand under the name's own key; none: nothing stood there.
+    before: Option<serde_json::Value>,
+    after: Option<serde_json::Value>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct StoredChange {
+    version: u32,
+    when_ms: u64,
+    actor: String,
+    request: String,
+    what: String,
+    #[serde(default)]
+    undoes: Option<String>,
+    /// How many names; `edits` may be left out.
+    names: usize,
+    #[serde(default)]
+    edits: Vec<StoredEdit>,
+}
+
+/// A change as it was noted.
+#[derive(Clone, Debug)]
+pub struct Change {
+    pub id: String,
+    pub when_ms: u64,
+    pub actor: String,
+    pub request: String,
+    pub what: String,
+    pub undoes: Option<String>,
+    pub names: usize,
+    /// `None`: too much was changed for it to be kept.
+    pub edits: Option<Vec<Edit>>,
+}
+
+/// Why an entry cannot be read or written.
+#[derive(Debug, thiserror::Error)]
+pub enum HistoryError {
+    #[error("the history entry is invalid")]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Version(#[from] VersionError),
+    #[error(transparent)]
+    Record(#[from] RecordError),
+    #[error("the history entry has an invalid name")]
+    Name(#[from] flashdns_core::name::NameError),
+    #[error("no system randomness")]
+    Randomness,
+    #[error("the history entry has an invalid key")]
+    Key,
+}
+
+pub fn prefix(zone: &str) -> String {
+    format!("{PREFIX}{zone}/")
+}
+
+fn pack(data: &NameData) -> Result<Option<serde_json::Value>, HistoryError> {
+    if data.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(serde_json::from_slice(&record::value(data)?)?))
+}
+
+fn unpack(value: Option<&serde_json::Value>) -> Result<NameData, HistoryError> {
+    match value {
+        Some(value) => Ok(record::parse_value(&serde_json::to_vec(value)?)?),
+        None => Ok(NameData::default()),
+    }
+}
+
+/// The operations that note a change, one for each zone that it touches, for the change's own transaction; and its ID.
+pub fn note<'a>(
+    zones: impl IntoIterator<Item = (&'a str, &'a [Edit])>,
+    author: &Author,
+) -> Result<(Vec<Op>, String), HistoryError> {
+    let when_ms = now_ms();
+    let mut chance = [0; 4];
+    rand::fill(&mut chance).map_err(|_| HistoryError::Randomness)?;
+    let id = format!("{when_ms:012x}{}", record::hex(&chance));
+    let mut ops = Vec::new();
+    for (zone, edits) in zones {
+        let mut stored = StoredChange {
+            version: VERSION,
+            when_ms,
+            actor: author.actor.clone(),
+            request: author.request.clone(),
+            what: author.what.to_owned(),
+            undoes: author.undoes.clone(),
+            names: edits.len(),
+            edits: Vec::new(),
+        };
+        // So many names cannot fit, whatever they hold.
+        for edit in edits.iter().filter(|_| edits.len() < MAX_ENTRY / 64) {
+            stored.edits.push(StoredEdit {
+                name: edit.name.to_string(),
+                before: pack(&edit.before)?,
+                after: pack(&edit.after)?,
+            });
+        }
+        let mut value = serde_json::to_vec(&stored)?;
+        if value.len() > MAX_ENTRY {
+            stored.edits.clear();
+            value = serde_json::to_vec(&stored)?;
+        }
+        ops.push(Op::put(format!("{}{id}", prefix(zone)), value));
+    }
+    Ok((ops, id))
+}
+
+fn read(zone: &str, key: &[u8], value: &[u8]) -> Result<Change, HistoryError> {
+    let id = key.strip_prefix(prefix(zone).as_bytes());
+    let id = id.and_then(|id| std::str::from_utf8(id).ok());
+    FORMAT.check_json("", "version", value)?;
+    let stored: StoredChange = serde_json::from_slice(value)?;
+    let mut edits = Vec::with_capacity(stored.edits.len());
+    for edit in &stored.edits {
+        edits.push(Edit {
+            name: edit.name.parse()?,
+            before: unpack(edit.before.as_ref())?,
+            after: unpack(edit.after.as_ref())?,
+        });
+    }
+    Ok(Change {
+        id: id.ok_or(HistoryError::Key)?.to_owned(),
+        when_ms: stored.when_ms,
+        actor: stored.actor,
+        request: stored.request,
+        what: stored.what,
+        undoes: stored.undoes,
+        names: stored.names,
+        edits: (stored.names == edits.len()).then_some(edits),
+    })
+}
+
+/// Changes of a zone, newest first, older than `before`. Unreadable entries are logged and skipped. If more
+/// follow, also returns the ID to continue from.
+#[hearth_service::boxed]
+pub async fn list(
+    client: &Client,
+    zone: &str,
+    before: Option<&str>,
+    limit: usize,
+) -> Result<(Vec<Change>, Option<String>), chainfire_client::Error> {
+    let start = prefix(zone);
+    let end = before.map_or_else(
+        || chainfire_client::prefix_end(start.as_bytes()),
+        |before| format!("{start}{before}").into(),
+    );
+    let request = RangeRequest {
+        key: start.into(),
+        range_end: end,
+        limit: i64::try_from(limit).unwrap_or(i64::MAX),
+        sort_order: SortOrder::Descend.into(),
+        sort_target: SortTarget::Key.into(),
+        ..RangeRequest::default()
+    };
+    let reply = client.range(request).await?;
+    let change = |kv: &chainfire_client::wire::mvccpb::KeyValue| match read(zone, &kv.key, &kv.value) {
+        Ok(change) => Some(change),
+        Err(error) => {
+            let key = String::from_utf8_lossy(&kv.key);
+            tracing::warn!(%key, error = %chain(&error), "cannot read a history entry");
+            None
+        }
+    };
+    let last = reply.kvs.last().filter(|_| reply.more);
+    let last = last.and_then(|kv| {
+        std::str::from_utf8(&kv.key)
+            .ok()?
+            .rsplit('/')
+            .next()
+            .map(str::to_owned)
+    });
+    Ok((reply.kvs.iter().filter_map(change).collect(), last))
+}
+
+/// One change of a zone.
+#[hearth_service::boxed]
+pub async fn find(
+    client: &Client,
+    zone: &str,
+    id: &str,
+) -> Result<Option<Result<Change, HistoryError>>, chainfire_client::Error> {
+    let key = format!("{}{id}", prefix(zone));
+    let found = client.get(&key).await?;
+    Ok(found.map(|kv| read(zone, &kv.key, &kv.value)))
+}
+
+/// Keeps the history short until the stop.
+#[hearth_service::boxed]
+pub async fn keep(client: Client, tasks: Tasks) -> Result<(), TaskError> {
+    loop {
+        tokio::select! {
+            () = tasks.stopping() => return Ok(()),
+            () = tokio::time::sleep(LOOK) => {}
+        }
+        if let Err(error) = trim(&client, KEPT).await {
+            tracing::debug!(error = %chain(&error), "the history cannot be kept short");
+        }
+    }
+}
+
+/// Deletes what is more than `kept` entries of a zone, oldest first.
+async fn trim(client: &Client, kept: usize) -> Result<(), chainfire_client::Error> {
+    let request = RangeRequest {
+        key: PREFIX.into(),
+        range_end: chainfire_client::prefix_end(PREFIX.as_bytes()),
+        keys_only: true,
+        ..RangeRequest::default()
+    };
+    let reply = client.range(request).await?;
+    let mut zones: BTreeMap<&[u8], Vec<&[u8]>> = BTreeMap::new();
+    for kv in &reply.kvs {
+        let end = kv.key.iter().rposition(|byte| *byte == b'/').unwrap_or(0);
+        zones
+            .entry(kv.key.get(..end).unwrap_or(&[]))
+            .or_default()
+            .push(&kv.key);
+    }
+    // Keys come in their order, oldest first within a zone.
+    let gone = zones.values().flat_map(|keys| {
+        let end = keys.len().saturating_sub(kept);
+        keys.get(..end).unwrap_or(&[])
+    });
+    let gone: Vec<&&[u8]> = gone.collect();
+    for some in gone.chunks(MAX_DELETED) {
+        let deletes = some.iter().map(Op::delete);
+        client.txn(chainfire_client::Txn::new().then(deletes)).await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use flashdns_core::{RrSet, Rtype};
+
+    #[test]
+    fn changes_read_back() {
+        let zone = "p.h.i.";
+        let set = RrSet::new(Rtype::A, 60, vec![[192, 0, 2, 1].into()]).unwrap();
+        let edit = Edit {
+            name: "www.p.h.i".parse().unwrap(),
+            before: NameData::default(),
+            after: vec![set].into(),
+        };
+        let author = Author {
+            actor: "root".to_owned(),
+            request: "r-1".to_owned(),
+            what: "record added",
+            undoes: None,
+        };
+        let stored = StoredChange {
+            version: VERSION,
+            when_ms: 5,
+            actor: author.actor.clone(),
+            request: author.request.clone(),
+            what: author.what.to_owned(),
+            undoes: None,
+            names: 1,
+            edits: vec![StoredEdit {
+                name: edit.name.to_string(),
+                before: pack(&edit.before).unwrap(),
+                after: pack(&edit.after).unwrap(),
+            }],
+        };
+        let value = serde_json::to_vec(&stored).unwrap();
+        let key = format!("{}000000000005aabbccdd", prefix(zone));
+        let change = read(zone, key.as_bytes(), &value).unwrap();
+        assert_eq!((change.id.as_str(), change.when_ms), ("000000000005aabbccdd", 5));
+        assert_eq!(change.edits, Some(vec![edit.clone()]));
+        let (ops, id) = note([(zone, &[edit][..])], &author).unwrap();
+        assert_eq!((ops.len(), id.len()), (1, 20));
+    }
+
+    #[test]
+    fn a_newer_format_is_refused() {
+        let error = read("a.test.", b"", br#"{"version":2}"#).err().unwrap();
+        assert!(error.to_string().contains("has format version 2"), "{error}");
+    }
+}

@@ -1,0 +1,107 @@
+//! The limits of a TSIG key, within the permissions of its owner.
+
+use flashdns_core::{DnsName, Rtype};
+use hearth_types::{Name, ProjectId};
+use serde::{Deserialize, Serialize};
+
+/// What a key is limited to. An empty list sets no limit.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct KeyScope {
+    pub project: Option<ProjectId>,
+    pub project_name: Option<Name>,
+    /// Zones as the API names them.
+    pub zones: Vec<String>,
+    /// Patterns, see [`matches`].
+    #[serde(with = "crate::store::serde_names::list")]
+    pub names: Vec<DnsName>,
+    pub types: Vec<u16>,
+}
+
+/// The kind of zone metadata that lists keys for dynamic updates, as in PowerDNS.
+pub const UPDATE_KEYS: &str = "TSIG-ALLOW-DNSUPDATE";
+/// Stands in `zones` for those that list the key. No zone can have this name.
+const LISTING_ZONES: &str = "(zones that list the key)";
+
+impl KeyScope {
+    /// The limits of a key made through the PowerDNS API. Such keys are handed to secondaries and DHCP servers, so they reach
+    /// nothing until a zone lists them.
+    pub fn of_listing_zones() -> Self {
+        Self {
+            zones: vec![LISTING_ZONES.to_owned()],
+            ..Self::default()
+        }
+    }
+
+    pub fn is_unlimited(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Whether the key may only change records, and not manage zones or keys.
+    pub fn limits_records(&self) -> bool {
+        !self.zones.is_empty() || !self.names.is_empty() || !self.types.is_empty()
+    }
+
+    /// Whether the key may act on what a project owns, or (`None`) the cluster.
+    pub fn allows_owner(&self, owner: Option<ProjectId>) -> bool {
+        self.project.is_none_or(|project| owner == Some(project))
+    }
+
+    pub fn allows_zone(&self, reference: &str) -> bool {
+        self.zones.is_empty() || self.zones.iter().any(|zone| zone == reference)
+    }
+
+    /// Whether the key may change some name in a zone.
+    pub fn touches(&self, zone: &DnsName) -> bool {
+        let touches = |pattern: &DnsName| {
+            let below_star =
+                std::iter::successors(Some(pattern.clone()), DnsName::parent).find(DnsName::is_wildcard);
+            pattern.is_within(zone)
+                || below_star
+                    .and_then(|star| star.parent())
+                    .is_some_and(|base| zone.is_within(&base))
+        };
+        self.names.is_empty() || self.names.iter().any(touches)
+    }
+
+    pub fn allows_name(&self, name: &DnsName) -> bool {
+        self.names.is_empty() || self.names.iter().any(|pattern| matches(pattern, name))
+    }
+
+    pub fn allows_type(&self, rtype: Rtype) -> bool {
+        self.types.is_empty() || self.types.contains(&rtype.0)
+    }
+}
+
+/// A `*` label stands for any number of labels; at the start of a pattern, for at least one.
+fn matches(pattern: &DnsName, name: &DnsName) -> bool {
+    let (pattern, name): (Vec<&[u8]>, Vec<&[u8]>) = (pattern.labels().collect(), name.labels().collect());
+    let Some(star) = pattern.iter().position(|label| *label == b"*") else {
+        return pattern == name;
+    };
+    let (before, after) = (&pattern[..star], &pattern[star + 1..]);
+    name.len() >= before.len().max(1) + after.len() && name.starts_with(before) && name.ends_with(after)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_match_whole_labels() {
+        for (pattern, name, expected) in [
+            ("www.z", "WWW.z", true),
+            ("www.z", "a.www.z", false),
+            ("*.z", "z", false),
+            ("*.z", "a.b.z", true),
+            ("*.z", "a.zz", false),
+            ("_acme-challenge.*.z", "_acme-challenge.z", true),
+            ("_acme-challenge.*.z", "_acme-challenge.a.b.z", true),
+            ("_acme-challenge.*.z", "a._acme-challenge.z", false),
+            ("a.*.a", "a", false),
+        ] {
+            let matched = matches(&pattern.parse().unwrap(), &name.parse().unwrap());
+            assert_eq!(matched, expected, "{pattern} {name}");
+        }
+    }
+}

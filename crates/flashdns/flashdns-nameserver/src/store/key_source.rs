@@ -1,0 +1,80 @@
+//! The credential that a TSIG key was created with, which limits the key and ends it.
+//!
+//! ```text
+//! /flashdns/v1/keysources/NAME   JSON (KeySource). Separate from the key, so that earlier releases still read that
+//! ```
+
+use flashdns_core::DnsName;
+use iam_client::{Actor, AuthnError, Authorizer, Delegation, ResourceRef, Subject};
+use serde::{Deserialize, Serialize};
+
+use super::keys::{Keyring, KnownKey};
+
+pub(crate) const PREFIX: &str = "/flashdns/v1/keysources/";
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct KeySource {
+    /// The [`KnownKey::id`] that this is about. An earlier release may have replaced the key.
+    pub key: String,
+    pub delegation: Delegation,
+    /// The ID of the TSIG key that created it through the PowerDNS API.
+    pub parent: Option<String>,
+}
+
+pub fn key(name: &DnsName) -> String {
+    format!("{PREFIX}{name}")
+}
+
+/// Gives the keys their sources. `stored` returns the value of a key in Chainfire.
+pub(crate) fn attach(ring: &Keyring, stored: impl Fn(&str) -> Option<bytes::Bytes>) -> Keyring {
+    let mut attached = ring.clone();
+    for (name, known) in &mut attached {
+        match stored(&key(name)).map(|value| serde_json::from_slice::<KeySource>(&value)) {
+            Some(Ok(source)) if source.key == known.id => {
+                known.delegation = Some(source.delegation.into());
+                known.is_orphaned = source
+                    .parent
+                    .is_some_and(|parent| ring.values().all(|other| other.id != parent));
+            }
+            Some(Err(error)) => {
+                tracing::error!(%name, %error, "cannot read the source of the TSIG key; the key grants nothing");
+                known.is_orphaned = true;
+            }
+            Some(Ok(_)) | None => {}
+        }
+    }
+    attached
+}
+
+impl KnownKey {
+    fn inherited(&self) -> Result<Delegation, AuthnError> {
+        if self.is_orphaned {
+            return Err(AuthnError::Key);
+        }
+        Ok(self.delegation.as_deref().copied().unwrap_or_default())
+    }
+
+    /// The caller that the key stands for.
+    pub fn actor(&self, authorizer: &Authorizer) -> Result<Actor, AuthnError> {
+        authorizer.delegate(&self.owner, &self.inherited()?)
+    }
+
+    /// Whether the key's owner may read the records of a project or of the cluster. The last known policy decides, so that
+    /// secondaries keep their zones through an outage of Chainfire.
+    pub(crate) fn may_read(&self, authorizer: &Authorizer, resource: &ResourceRef) -> bool {
+        // A certificate's identity has no account that could end.
+        if matches!(self.owner, Subject::Workload(_)) {
+            return true;
+        }
+        let actor = self
+            .inherited()
+            .and_then(|inherited| authorizer.last_known_delegate(&self.owner, &inherited));
+        actor.is_ok_and(|actor| {
+            authorizer
+                .explain(&self.owner, "dns.record.list", resource, actor.context())
+                .decision
+                .allowed
+        })
+    }
+}

@@ -1,0 +1,24 @@
+//! What FlashDNS stores in Chainfire, and the snapshot built from it.
+//!
+//! ```text
+//!   Chainfire ── feed (watch) ──> state_task ──> state ──> snapshot for the listeners
+//!                                     └──> persist, parse_cache: the saved state on disk
+//! ```
+
+pub mod cookies;
+pub mod dnssec;
+pub(crate) mod entries;
+pub mod feed;
+pub mod history;
+pub mod key_scope;
+pub mod key_source;
+pub mod keys;
+pub mod parse_cache;
+pub mod persist;
+pub mod primary;
+pub mod record;
+pub(crate) mod replay;
+pub mod secondary;
+pub(crate) mod serde_names;
+pub mod state;
+pub mod state_task;

@@ -1,0 +1,191 @@
+//! The saved state on disk, which a server answers from when it restarts without Chainfire.
+//!
+//! ```text
+//! flashdns-state 2 CRC32 LENGTH\n      eight hexadecimal digits; decimal
+//! SavedRecord (protobuf)               LENGTH bytes that have this CRC32
+//! ```
+//! Secondary zones are saved in the same format (see `transfer::secondary`). Files are replaced atomically.
+
+use std::{
+    fs::{self, File},
+    io::{self, Write},
+    path::Path,
+};
+
+use bytes::Bytes;
+use prost::Message;
+use serde::Deserialize;
+
+use crate::store::entries::{Entries, Entry};
+
+/// Name of the file in the data folder.
+pub(crate) const FILE: &str = "state";
+const MAGIC: &str = "flashdns-state 2";
+/// Of a file that holds [`SavedAsJson`].
+const JSON_MAGIC: &str = "flashdns-state 1";
+
+/// What is kept.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Saved {
+    /// Chainfire's cluster id: revisions of another cluster mean nothing here.
+    pub cluster: u64,
+    /// Revision that the serial has reached.
+    pub serial_revision: i64,
+    pub entries: Entries,
+}
+
+#[derive(Message)]
+struct SavedRecord {
+    #[prost(uint64, tag = "1")]
+    cluster: u64,
+    #[prost(int64, tag = "2")]
+    serial_revision: i64,
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pages: Vec<Bytes>,
+}
+
+impl SavedRecord {
+    fn read(body: Vec<u8>) -> Option<Saved> {
+        let record = Self::decode(Bytes::from(body)).ok()?;
+        Some(Saved {
+            cluster: record.cluster,
+            serial_revision: record.serial_revision,
+            entries: Entries::of_pages(record.pages)?,
+        })
+    }
+}
+
+/// What earlier releases kept.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SavedAsJson {
+    cluster: u64,
+    serial_revision: i64,
+    entries: Vec<(String, String, i64)>,
+}
+
+impl SavedAsJson {
+    fn read(body: Vec<u8>) -> Option<Saved> {
+        let record: Self = serde_json::from_slice(&body).ok()?;
+        let entries = record
+            .entries
+            .into_iter()
+            .map(|(key, value, mod_revision)| Entry {
+                key: key.into(),
+                value: value.into(),
+                mod_revision,
+            });
+        Some(Saved {
+            cluster: record.cluster,
+            serial_revision: record.serial_revision,
+            entries: entries.collect(),
+        })
+    }
+}
+
+/// Why there is no saved state.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    #[error("cannot read the state file")]
+    Read(#[source] io::Error),
+    #[error("the state file is corrupt ({0})")]
+    Damaged(&'static str),
+    #[error("the state file was written by another version")]
+    Foreign,
+}
+
+/// Reads the saved state; `None` when there never was one.
+pub fn load(folder: &Path) -> Result<Option<Saved>, LoadError> {
+    let path = folder.join(FILE);
+    let saved = match read(&path, MAGIC) {
+        Err(LoadError::Damaged(_)) => read(&path, JSON_MAGIC)?.map(SavedAsJson::read),
+        body => body?.map(SavedRecord::read),
+    };
+    saved.map(|saved| saved.ok_or(LoadError::Foreign)).transpose()
+}
+
+/// The body of a file that [`write`] made; `None`: there is none.
+pub(crate) fn read(path: &Path, magic: &str) -> Result<Option<Vec<u8>>, LoadError> {
+    let mut bytes = match fs::read(path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(LoadError::Read(error)),
+    };
+    let end = bytes
+        .iter()
+        .position(|byte| *byte == b'\n')
+        .ok_or(LoadError::Damaged("no header"))?;
+    let (header, body) = bytes.split_at(end);
+    let body = body.get(1..).unwrap_or(&[]);
+    if header != header_of(magic, body).as_bytes() {
+        return Err(LoadError::Damaged("length or checksum do not match"));
+    }
+    bytes.drain(..=end);
+    Ok(Some(bytes))
+}
+
+fn header_of(magic: &str, body: &[u8]) -> String {
+    format!("{magic} {:08x} {}", crc32fast::hash(body), body.len())
+}
+
+/// Replaces the saved state.
+pub(crate) fn store(folder: &Path, saved: &Saved) -> io::Result<()> {
+    let record = SavedRecord {
+        cluster: saved.cluster,
+        serial_revision: saved.serial_revision,
+        pages: saved.entries.pages().cloned().collect(),
+    };
+    write(&folder.join(FILE), MAGIC, &record.encode_to_vec())
+}
+
+/// Replaces a file, whose name has no extension.
+pub(crate) fn write(path: &Path, magic: &str, body: &[u8]) -> io::Result<()> {
+    // Written in parts: joining them would hold the body, which can be hundreds of MiB, in memory twice.
+    let fresh = path.with_extension("new");
+    let mut file = File::create(&fresh)?;
+    writeln!(file, "{}", header_of(magic, body))?;
+    file.write_all(body)?;
+    file.sync_all()?;
+    hearth_service::fs::rename_durably(&fresh, path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_was_stored_is_loaded_and_damage_is_noticed() {
+        let folder = tempfile::tempdir().unwrap();
+        assert!(load(folder.path()).unwrap().is_none());
+        let entries = Entries::from_iter([Entry {
+            key: "/k".into(),
+            value: "v".into(),
+            mod_revision: 7,
+        }]);
+        let saved = Saved {
+            cluster: u64::MAX,
+            serial_revision: 9,
+            entries,
+        };
+        store(folder.path(), &saved).unwrap();
+        assert_eq!(load(folder.path()).unwrap(), Some(saved.clone()));
+        let path = folder.path().join(FILE);
+        let whole = fs::read(&path).unwrap();
+        for at in 0..whole.len() {
+            let mut damaged = whole.clone();
+            damaged[at] ^= 1;
+            fs::write(&path, damaged).unwrap();
+            assert!(
+                load(folder.path()).is_err(),
+                "a flipped bit at {at} went unnoticed"
+            );
+            fs::write(&path, &whole[..at]).unwrap();
+            assert!(load(folder.path()).is_err(), "a cut at {at} went unnoticed");
+        }
+        store(folder.path(), &saved).unwrap();
+        assert_eq!(load(folder.path()).unwrap(), Some(saved.clone()));
+        let earlier = br#"{"cluster":18446744073709551615,"serial_revision":9,"entries":[["/k","v",7]]}"#;
+        write(&path, "flashdns-state 1", earlier).unwrap();
+        assert_eq!(load(folder.path()).unwrap(), Some(saved));
+    }
+}

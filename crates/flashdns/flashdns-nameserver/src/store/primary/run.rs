@@ -1,0 +1,127 @@
+//! The stored form of a run: protobuf parts, each a list of names with their data.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use flashdns_core::{DnsName, RrSet, Rtype, rr::RrSetError, serial};
+use prost::Message;
+
+use super::PrimaryError;
+use crate::{model::NameData, store::record::Extras};
+
+/// A part is closed when it has this many bytes. With one more name it still fits in a request to Chainfire.
+const PART_BYTES: usize = 256 << 10;
+
+/// Encoded data by name, without the zone's name at its end. Empty data deletes the name.
+pub type Rows = BTreeMap<Bytes, Bytes>;
+
+#[derive(Message)]
+struct Part {
+    #[prost(message, repeated, tag = "1")]
+    rows: Vec<Row>,
+}
+
+#[derive(Message)]
+struct Row {
+    #[prost(bytes = "bytes", tag = "1")]
+    name: Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    data: Bytes,
+}
+
+#[derive(Message)]
+struct Data {
+    #[prost(message, repeated, tag = "1")]
+    sets: Vec<Set>,
+    /// JSON of [`Extras`], if there are any.
+    #[prost(bytes = "vec", tag = "2")]
+    extras: Vec<u8>,
+}
+
+#[derive(Message)]
+struct Set {
+    #[prost(uint32, tag = "1")]
+    rtype: u32,
+    #[prost(uint32, tag = "2")]
+    ttl_s: u32,
+    #[prost(bytes = "vec", repeated, tag = "3")]
+    rdatas: Vec<Vec<u8>>,
+}
+
+/// Whether the encoded data is that of a name which follows a floating IP.
+pub(crate) fn follows_floating_ip(data: &Bytes) -> bool {
+    let extras = Data::decode(data.clone())
+        .map(|data| data.extras)
+        .unwrap_or_default();
+    !extras.is_empty()
+        && serde_json::from_slice::<Extras>(&extras).is_ok_and(|extras| extras.follows_floating_ip())
+}
+
+/// Encodes names of the zone `apex`. The SOA is stored with serial 0, because the head has the serial.
+pub fn encode<'a>(
+    apex: &DnsName,
+    names: impl Iterator<Item = (&'a DnsName, &'a NameData)>,
+) -> Result<Rows, PrimaryError> {
+    let set = |set: &RrSet| Set {
+        rtype: set.rtype().0.into(),
+        ttl_s: set.ttl_s(),
+        rdatas: serial::with_serial(set, 0)
+            .rdatas()
+            .iter()
+            .map(|rdata| rdata.to_vec())
+            .collect(),
+    };
+    let row = |(name, data): (&DnsName, &NameData)| {
+        let extras = Extras::of(data).map(|extras| serde_json::to_vec(&extras));
+        let data = Data {
+            sets: data.sets.iter().map(set).collect(),
+            extras: extras.transpose()?.unwrap_or_default(),
+        };
+        let relative = name.wire().strip_suffix(apex.wire()).unwrap_or_default();
+        Ok((Bytes::copy_from_slice(relative), data.encode_to_vec().into()))
+    };
+    names.map(row).collect()
+}
+
+pub(super) fn decode(apex: &DnsName, name: &[u8], data: &[u8]) -> Result<(DnsName, NameData), PrimaryError> {
+    let stored = Data::decode(data)?;
+    let set = |set: Set| {
+        let rtype = u16::try_from(set.rtype).map_err(|_| RrSetError::Type)?;
+        RrSet::new(
+            Rtype(rtype),
+            set.ttl_s,
+            set.rdatas.into_iter().map(Into::into).collect(),
+        )
+    };
+    let mut data = NameData::from(stored.sets.into_iter().map(set).collect::<Result<Vec<_>, _>>()?);
+    if !stored.extras.is_empty() {
+        serde_json::from_slice::<Extras>(&stored.extras)?.add_to(&mut data)?;
+    }
+    Ok((DnsName::from_wire(&[name, apex.wire()].concat())?, data))
+}
+
+/// The names and data in a part.
+pub(super) fn read_part(part: Bytes) -> Result<impl Iterator<Item = (Bytes, Bytes)>, PrimaryError> {
+    Ok(Part::decode(part)?
+        .rows
+        .into_iter()
+        .map(|row| (row.name, row.data)))
+}
+
+/// Bytes that rows take in their parts, roughly.
+pub(super) fn size(rows: &Rows) -> usize {
+    rows.iter().map(|(name, data)| name.len() + data.len() + 6).sum()
+}
+
+/// Cuts rows into parts.
+pub(super) fn parts(rows: Rows) -> Vec<Vec<u8>> {
+    let (mut parts, mut open) = (Vec::new(), Vec::new());
+    for (name, data) in rows {
+        prost::encoding::message::encode(1, &Row { name, data }, &mut open);
+        if open.len() >= PART_BYTES {
+            parts.push(std::mem::take(&mut open));
+        }
+    }
+    parts.extend((!open.is_empty()).then_some(open));
+    parts
+}

@@ -1,0 +1,169 @@
+//! Commits a change of a primary zone, and removes the runs of changes that never committed.
+
+use std::collections::BTreeSet;
+
+use chainfire_client::{Client, Compare, Op, Txn, wire::etcdserverpb::RangeRequest};
+
+use super::{
+    Head, PrimaryError, RUNS, Run, head_key, new_id,
+    run::{self, Rows},
+    run_prefix,
+};
+
+/// A run up to this size is always absorbed by the next one.
+const SMALL_RUN: usize = 1024;
+/// A run that no head names is removed at this age, in milliseconds. No change takes that long.
+const ORPHAN_AGE_MS: u64 = 3_600_000;
+
+/// A new state of a zone.
+#[derive(Debug)]
+pub struct Commit {
+    pub id: String,
+    /// The revision of the head that this one replaces; 0 creates the zone.
+    pub base: i64,
+    pub head: Head,
+    /// The names that change.
+    pub rows: Rows,
+    /// More conditions and operations of the same transaction.
+    pub when: Vec<Compare>,
+    pub then: Vec<Op>,
+}
+
+/// Takes the runs off the end that a new run of `bytes` absorbs, newest first. Each run that stays is more than twice as
+/// large as the next.
+fn take_absorbed(runs: &mut Vec<Run>, mut bytes: usize) -> Vec<Run> {
+    let mut absorbed = Vec::new();
+    while let Some(last) = runs.pop_if(|last| last.bytes <= SMALL_RUN.max(2 * bytes)) {
+        bytes += last.bytes;
+        absorbed.push(last);
+    }
+    absorbed
+}
+
+impl Commit {
+    /// Returns the revision of the change. `None`: a condition failed, and nothing changed.
+    #[hearth_service::boxed]
+    pub async fn run(mut self, client: &Client) -> Result<Option<i64>, PrimaryError> {
+        let mut staged = None;
+        if self.rows.values().any(run::follows_floating_ip) {
+            self.head.version = super::FLOATING_IP_VERSION;
+        }
+        if !self.rows.is_empty() {
+            if !self.absorb(client).await? {
+                return Ok(None);
+            }
+            staged = self.stage(client).await?;
+        }
+        let key = head_key(&self.id);
+        self.when.push(Compare::mod_revision(&key).equal(self.base));
+        // Last, so that a watcher has the run when it sees the head.
+        self.then.push(Op::put(&key, serde_json::to_vec(&self.head)?));
+        let txn = Txn::new().when(self.when).then(self.then);
+        let done = client.txn(txn.otherwise(staged.map(Op::delete_prefix))).await?;
+        Ok(done.succeeded.then_some(done.revision))
+    }
+
+    /// Merges older runs into the rows. `false`: another change has removed one of them.
+    async fn absorb(&mut self, client: &Client) -> Result<bool, PrimaryError> {
+        for old in take_absorbed(&mut self.head.runs, run::size(&self.rows)) {
+            let prefix = run_prefix(&self.id, &old.id);
+            let parts = client.list(&prefix).await?.kvs;
+            if parts.len() != old.parts {
+                return Ok(false);
+            }
+            for part in parts {
+                for (name, data) in run::read_part(part.value)? {
+                    self.rows.entry(name).or_insert(data);
+                }
+            }
+            self.then.push(Op::delete_prefix(prefix));
+        }
+        if self.head.runs.is_empty() {
+            self.rows.retain(|_, data| !data.is_empty());
+        }
+        Ok(true)
+    }
+
+    /// Writes all parts but the last, which goes with the head. Returns the run's prefix if anything was written.
+    async fn stage(&mut self, client: &Client) -> Result<Option<String>, PrimaryError> {
+        let bytes = run::size(&self.rows);
+        let parts = run::parts(std::mem::take(&mut self.rows));
+        let (id, count) = (new_id()?, parts.len());
+        let prefix = run_prefix(&self.id, &id);
+        let key = |index: usize| format!("{prefix}{index:06}");
+        for (index, part) in parts.into_iter().enumerate() {
+            if index + 1 < count {
+                client.put(key(index), part).await?;
+            } else {
+                self.then.push(Op::put(key(index), part));
+            }
+        }
+        if count > 1 {
+            // Gone if the run was taken for an orphan meanwhile.
+            self.when.push(Compare::exists(key(0)));
+        }
+        self.head.runs.push(Run {
+            id,
+            parts: count,
+            bytes,
+        });
+        Ok((count > 1).then_some(prefix))
+    }
+}
+
+/// Deletes old runs that no head names: their writer failed or was killed before it committed.
+#[hearth_service::boxed]
+pub async fn remove_orphans(client: &Client, now_ms: u64) -> Result<(), chainfire_client::Error> {
+    let request = RangeRequest {
+        key: RUNS.into(),
+        range_end: chainfire_client::prefix_end(RUNS.as_bytes()),
+        keys_only: true,
+        ..RangeRequest::default()
+    };
+    let reply = client.range(request).await?;
+    let runs = reply.kvs.iter().filter_map(|kv| {
+        let mut path = std::str::from_utf8(&kv.key).ok()?.strip_prefix(RUNS)?.split('/');
+        let (zone, run) = (path.next()?, path.next()?);
+        let written_ms = u64::from_str_radix(run.get(..12)?, 16).ok()?;
+        (written_ms + ORPHAN_AGE_MS < now_ms).then_some((zone, run))
+    });
+    for (zone, run) in runs.collect::<BTreeSet<_>>() {
+        let found = client.get(head_key(zone)).await?;
+        // A head in a newer format keeps all its runs.
+        let is_named = |value: &[u8]| {
+            Head::parse(value).map_or(true, |head| head.runs.iter().any(|known| known.id == run))
+        };
+        if found.as_ref().is_some_and(|kv| is_named(&kv.value)) {
+            continue;
+        }
+        let unchanged = Compare::mod_revision(head_key(zone)).equal(found.map_or(0, |kv| kv.mod_revision));
+        let delete = Op::delete_prefix(run_prefix(zone, run));
+        client.txn(Txn::new().when([unchanged]).then([delete])).await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn runs_stay_few_and_small_changes_rewrite_little() {
+        let (mut runs, mut written) = (Vec::new(), 0);
+        for _ in 0..100_000 {
+            let bytes = 40
+                + take_absorbed(&mut runs, 40)
+                    .iter()
+                    .map(|run| run.bytes)
+                    .sum::<usize>();
+            written += bytes;
+            runs.push(Run {
+                id: String::new(),
+                parts: 1,
+                bytes,
+            });
+            assert!(runs.len() <= 14, "{runs:?}");
+        }
+        assert!(written / 100_000 < 2048, "{written}");
+    }
+}

@@ -1,0 +1,317 @@
+//! Primary zones in memory, built from Chainfire's entries. No I/O.
+
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::{Arc, OnceLock},
+};
+
+use flashdns_client::zones::Visibility;
+use flashdns_core::{
+    Catalog, DnsName, Rtype, Snapshot, dnssec,
+    journal::Journal,
+    limits::MAX_IXFR_RECORDS,
+    primary::{Audience, Primary},
+    serial,
+};
+use hearth_seal::Sealer;
+
+use super::{Head, PrimaryError, run, run_prefix};
+use crate::{
+    model::{Follow, NameData, Names, ZoneOptions},
+    store::{
+        dnssec::{Cache, DnssecError},
+        entries::Entries,
+        keys::KnownKey,
+    },
+};
+
+/// All primary zones that this server serves.
+#[derive(Clone, Debug, Default)]
+pub struct PrimaryZones {
+    /// Chainfire's cluster ID.
+    pub cluster: u64,
+    pub by_id: BTreeMap<String, Arc<PrimaryZone>>,
+}
+
+impl PrimaryZones {
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<PrimaryZone>> {
+        self.by_id.values()
+    }
+
+    /// The zones of a name: at most one that is public, and one private zone for each project.
+    pub fn named<'a>(&'a self, name: &'a DnsName) -> impl Iterator<Item = &'a Arc<PrimaryZone>> {
+        self.iter().filter(move |zone| zone.head.name == *name)
+    }
+}
+
+/// A zone's records.
+#[derive(Clone, Debug)]
+struct Contents {
+    catalog: Catalog,
+    /// Annotations and followed VMs, for the names that have any.
+    extras: Arc<Names>,
+    names: usize,
+}
+
+/// One version of a primary zone. Versions share what has not changed.
+#[derive(Debug)]
+pub struct PrimaryZone {
+    pub id: String,
+    pub head: Head,
+    /// The head's revision.
+    pub revision: i64,
+    pub served: Arc<Primary>,
+    /// Recent changes, for IXFR. Its revisions are the zone's serials.
+    pub journal: Journal,
+    /// Why the zone cannot be signed although it should be.
+    pub(crate) unsignable: Option<DnssecError>,
+    contents: Contents,
+    /// The names as text, in order. Built when someone lists them.
+    sorted: OnceLock<Vec<Box<str>>>,
+}
+
+/// What building a zone needs.
+#[derive(Clone, Copy)]
+pub(crate) struct Builder<'a> {
+    pub(crate) entries: &'a Entries,
+    pub(crate) domain: &'a DnsName,
+    pub(crate) sealer: Option<&'a Sealer>,
+    pub(crate) signatures: &'a Cache,
+    /// Each head follows the previous version directly, so its new runs include all names of the runs that they absorbed.
+    pub(crate) is_in_order: bool,
+}
+
+impl Contents {
+    fn get(&self, name: &DnsName) -> NameData {
+        NameData {
+            sets: self.catalog.stored(name),
+            ..self.extras.get(name).cloned().unwrap_or_default()
+        }
+    }
+
+    /// Returns whether anything changed.
+    fn put(&mut self, name: &DnsName, mut data: NameData) -> Result<bool, PrimaryError> {
+        let old = self.get(name);
+        if old == data {
+            return Ok(false);
+        }
+        self.names = self.names + usize::from(!data.is_empty()) - usize::from(!old.is_empty());
+        if let Some(soa) = data.set(Rtype::SOA) {
+            self.catalog.add_zone_records(name, soa, Vec::new())?;
+        }
+        self.catalog.set_records(name, std::mem::take(&mut data.sets));
+        if !data.is_plain() {
+            Arc::make_mut(&mut self.extras).insert(name.clone(), data);
+        } else if !old.is_plain() {
+            Arc::make_mut(&mut self.extras).remove(name);
+        }
+        Ok(true)
+    }
+
+    /// All names, in no order.
+    fn all(&self, apex: &DnsName) -> Vec<DnsName> {
+        let mut names = self.catalog.snapshot(0).names_within(apex);
+        let unserved = self
+            .extras
+            .keys()
+            .filter(|name| self.catalog.served(name).is_empty());
+        names.extend(unserved.cloned());
+        names
+    }
+}
+
+impl Builder<'_> {
+    /// The zone that a head describes, built on an earlier version where there is one.
+    pub(crate) fn build(
+        self,
+        id: &str,
+        head: Head,
+        revision: i64,
+        old: Option<&PrimaryZone>,
+    ) -> Result<PrimaryZone, PrimaryError> {
+        let mut contents = old.map_or_else(
+            || Contents {
+                catalog: Catalog::small(),
+                extras: Arc::default(),
+                names: 0,
+            },
+            |old| old.contents.clone(),
+        );
+        let apex = &head.name;
+        let soa = |contents: &Contents| contents.get(apex).set(Rtype::SOA).cloned();
+        // After a jump, a secondary may hold a serial in the gap from another primary; it must get the whole zone. So must
+        // all when the SOA or the signatures change, because steps hold neither.
+        let previous = old.filter(|old| {
+            self.is_in_order
+                && matches!(head.serial.checked_sub(old.head.serial), Some(0 | 1))
+                && old.head.dnssec.is_none()
+                && head.dnssec.is_none()
+        });
+        contents.catalog.note_changes(previous.is_some());
+        let changed = self.apply(id, &head, old, &mut contents)?;
+        let new_soa = soa(&contents).ok_or(PrimaryError::NoSoa)?;
+        let position = i64::try_from(head.serial).unwrap_or(i64::MAX);
+        let mut journal = Journal::default();
+        match previous.filter(|old| changed <= MAX_IXFR_RECORDS && soa(&old.contents) == Some(new_soa)) {
+            Some(old) => {
+                journal.clone_from(&old.journal);
+                journal.push(contents.catalog.take_changes(position));
+            }
+            None => journal.restart(Some(position)),
+        }
+        contents.catalog.note_changes(false);
+        let (signing, unsignable) = match head
+            .dnssec
+            .as_ref()
+            .map(|keys| keys.zone(apex, self.sealer, self.signatures))
+        {
+            None => (None, None),
+            Some(Ok(signing)) => (Some(signing), None),
+            Some(Err(error)) => (Some(dnssec::Zone::broken(apex.clone())), Some(error)),
+        };
+        contents.catalog.set_signing(apex, signing);
+        let served = Primary {
+            apex: apex.clone(),
+            owner: self.domain.child(head.project_name.as_str())?,
+            audience: audience(&head.options),
+            tree: contents.catalog.snapshot(head.soa_serial()),
+        };
+        Ok(PrimaryZone {
+            id: id.to_owned(),
+            head,
+            revision,
+            served: Arc::new(served),
+            journal,
+            unsignable,
+            contents,
+            sorted: OnceLock::new(),
+        })
+    }
+
+    /// Applies the runs that `old` does not have. Returns the number of names that changed.
+    fn apply(
+        self,
+        id: &str,
+        head: &Head,
+        old: Option<&PrimaryZone>,
+        contents: &mut Contents,
+    ) -> Result<usize, PrimaryError> {
+        let old_runs = old.map_or(&[][..], |old| &old.head.runs);
+        let common = head
+            .runs
+            .iter()
+            .zip(old_runs)
+            .take_while(|(new, old)| new == old)
+            .count();
+        let known = if self.is_in_order || common == old_runs.len() {
+            common
+        } else {
+            0
+        };
+        // The first run has no deletions: when it is new, a name that no run mentions is gone.
+        let mut unseen: HashSet<DnsName> = HashSet::new();
+        if known == 0 {
+            unseen.extend(contents.all(&head.name));
+        }
+        let mut changed = 0;
+        let mut put = |name: &DnsName, data| {
+            changed += usize::from(contents.put(name, data)?);
+            if changed > MAX_IXFR_RECORDS {
+                contents.catalog.note_changes(false);
+            }
+            Ok::<(), PrimaryError>(())
+        };
+        for run in &head.runs[known..] {
+            let (prefix, mut parts) = (run_prefix(id, &run.id), 0);
+            for part in self.entries.within(prefix.as_bytes()) {
+                parts += 1;
+                for (name, data) in run::read_part(part.value)? {
+                    let (name, data) = run::decode(&head.name, &name, &data)?;
+                    unseen.remove(&name);
+                    put(&name, data)?;
+                }
+            }
+            if parts != run.parts {
+                return Err(PrimaryError::Missing);
+            }
+        }
+        unseen
+            .iter()
+            .try_for_each(|name| put(name, NameData::default()))?;
+        Ok(changed)
+    }
+}
+
+fn audience(options: &ZoneOptions) -> Audience {
+    match options.visibility {
+        Visibility::Shared => Audience::Everyone,
+        Visibility::Public if options.approved => Audience::Recursive,
+        Visibility::Public => Audience::Direct,
+        _ => Audience::Owner,
+    }
+}
+
+impl PrimaryZone {
+    pub fn options(&self) -> &ZoneOptions {
+        &self.head.options
+    }
+
+    pub fn serial(&self) -> u32 {
+        self.head.soa_serial()
+    }
+
+    pub fn is_private(&self) -> bool {
+        self.served.audience == Audience::Owner
+    }
+
+    pub fn tree(&self) -> &Snapshot {
+        &self.served.tree
+    }
+
+    /// What selects the zone in the API.
+    pub fn reference(&self) -> String {
+        if self.is_private() {
+            format!("{}@{}", self.head.name, self.head.project_name)
+        } else {
+            self.head.name.to_string()
+        }
+    }
+
+    /// Whether a key is the one that the zone's options meant by its name.
+    pub(crate) fn trusts(&self, key: &KnownKey) -> bool {
+        self.head.key_owners.contains(&key.owner)
+    }
+
+    pub fn name_count(&self) -> usize {
+        self.contents.names
+    }
+
+    /// The data at a name; the SOA has the zone's serial.
+    pub fn get(&self, name: &DnsName) -> NameData {
+        let mut data = self.contents.get(name);
+        for set in data.sets.iter_mut().filter(|set| set.rtype() == Rtype::SOA) {
+            *set = serial::with_serial(set, self.serial());
+        }
+        data
+    }
+
+    /// All names, in no order.
+    pub fn names(&self) -> Vec<DnsName> {
+        self.contents.all(&self.head.name)
+    }
+
+    /// All names in the order of their text.
+    pub fn sorted_names(&self) -> &[Box<str>] {
+        self.sorted.get_or_init(|| {
+            let mut names: Vec<Box<str>> = self.names().iter().map(|name| name.to_string().into()).collect();
+            names.sort_unstable();
+            names
+        })
+    }
+
+    /// The names that follow a VM.
+    pub fn followers(&self) -> impl Iterator<Item = (&DnsName, &Follow)> {
+        let extras = self.contents.extras.iter();
+        extras.filter_map(|(name, data)| Some((name, data.follows.as_ref()?)))
+    }
+}

@@ -1,0 +1,287 @@
+//! FlashDNS's key layout in Chainfire, and the stored form of records.
+//!
+//! ```text
+//! /flashdns/v1/zones/ZONE/names/NAME   JSON of all record sets at NAME (StoredName)
+//! /flashdns/v1/serial                  decimal: revision that the serial has reached (see `state`)
+//! /flashdns/v1/settle                  empty: its revision ends a moment in which servers may differ (see `state`)
+//! /flashdns/v1/served                  JSON: names of the zones of the configuration; its revision is when they changed
+//! /flashdns/v1/cookies                 secrets of DNS cookies (see `cookies`)
+//! /flashdns/v1/keys/NAME               a TSIG key (see `keys`)
+//! /flashdns/v1/dnssec/ZONE             keys of a signed zone (see `dnssec`)
+//! /flashdns/v1/secondary/ZONE          where a zone is kept that is copied here (see `secondary`)
+//! /flashdns/v1/primaries/, runs/       projects' primary zones (see `primary`)
+//! /flashdns/requests/v1/...            idempotency records and locks of the API (see `hearth_api::RequestStore`)
+//! ```
+//! ZONE and NAME are in presentation format with the last dot; a slash inside a label is escaped, so keys
+//! split at slashes. All sets of a name are one value: "nothing stands beside a CNAME" is then a matter of
+//! one compare-and-swap.
+
+use flashdns_core::{DnsName, RrSet, Rtype, name::NameError, rr::RrSetError};
+use hearth_service::format::{Format, VersionError};
+use serde::{Deserialize, Serialize};
+
+use crate::model::{Annotation, Comment, Follow, NameData};
+
+/// Everything below it belongs to FlashDNS.
+pub(crate) const PREFIX: &str = "/flashdns/v1/";
+/// The high-water mark of the serial.
+pub(crate) const SERIAL_KEY: &str = "/flashdns/v1/serial";
+/// Written when changes came out of their order.
+pub(crate) const SETTLE_KEY: &str = "/flashdns/v1/settle";
+/// Written when the configuration has other zones than before.
+pub(crate) const SERVED_KEY: &str = "/flashdns/v1/served";
+/// Keys of names begin with this.
+pub const ZONES: &str = "/flashdns/v1/zones/";
+/// Newest version of [`StoredName`]. It is written only for an SOA or extras, which version 1 would ignore or drop.
+const VERSION: u32 = 2;
+const FORMAT: Format = Format::new("the DNS record", VERSION);
+
+/// The key of a name's records.
+pub fn key(zone: &DnsName, name: &DnsName) -> String {
+    format!("{}{name}", zone_prefix(zone))
+}
+
+/// Keys of a zone's names begin with this.
+pub fn zone_prefix(zone: &DnsName) -> String {
+    format!("{ZONES}{zone}/names/")
+}
+
+/// Why a stored key or value cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum RecordError {
+    #[error("the key does not have the form `{ZONES}ZONE/names/NAME`")]
+    Key,
+    #[error("the key holds no domain name")]
+    Name(#[from] NameError),
+    #[error("the value is not a stored name")]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Version(#[from] VersionError),
+    #[error("the value is not hexadecimal")]
+    Hex,
+    #[error("the value holds an invalid record set")]
+    Set(#[from] RrSetError),
+    #[error("the value holds a type twice, or a CNAME beside other records")]
+    Together,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct StoredName {
+    version: u32,
+    sets: Vec<StoredSet>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    extras: Option<Extras>,
+}
+
+/// What a name holds beside its served records.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Extras {
+    annotations: Vec<StoredAnnotation>,
+    follows: Option<Follow>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct StoredAnnotation {
+    disabled: StoredSet,
+    comments: Vec<Comment>,
+    spellings: Vec<String>,
+}
+
+impl Extras {
+    pub(crate) fn of(data: &NameData) -> Option<Self> {
+        let stored = |note: &Annotation| StoredAnnotation {
+            disabled: StoredSet::new(note.rtype, note.ttl_s, &note.disabled),
+            comments: note.comments.clone(),
+            spellings: note.spellings.clone(),
+        };
+        (!data.is_plain()).then(|| Self {
+            annotations: data.annotations.iter().map(stored).collect(),
+            follows: data.follows.clone(),
+        })
+    }
+
+    pub(crate) fn follows_floating_ip(&self) -> bool {
+        self.follows
+            .as_ref()
+            .is_some_and(|follow| follow.floating_ip.is_some())
+    }
+
+    pub(crate) fn add_to(self, data: &mut NameData) -> Result<(), RecordError> {
+        data.follows = self.follows;
+        for note in self.annotations {
+            data.annotations.push(Annotation {
+                rtype: Rtype(note.disabled.rtype),
+                ttl_s: note.disabled.ttl_s,
+                disabled: note.disabled.rdatas()?,
+                comments: note.comments,
+                spellings: note.spellings,
+            });
+        }
+        Ok(())
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct StoredSet {
+    #[serde(rename = "type")]
+    rtype: u16,
+    ttl_s: u32,
+    /// Wire form of each record's data, in hexadecimal digits.
+    data: Vec<String>,
+}
+
+impl StoredSet {
+    fn new(rtype: Rtype, ttl_s: u32, rdatas: &[Box<[u8]>]) -> Self {
+        Self {
+            rtype: rtype.0,
+            ttl_s,
+            data: rdatas.iter().map(|rdata| hex(rdata)).collect(),
+        }
+    }
+
+    fn rdatas(&self) -> Result<Vec<Box<[u8]>>, RecordError> {
+        self.data
+            .iter()
+            .map(|text| unhex(text).ok_or(RecordError::Hex))
+            .collect()
+    }
+}
+
+/// Zone and name of a key.
+pub fn parse_key(key: &[u8]) -> Result<(DnsName, DnsName), RecordError> {
+    let text = std::str::from_utf8(key).map_err(|_| RecordError::Key)?;
+    let rest = text.strip_prefix(ZONES).ok_or(RecordError::Key)?;
+    let (zone, rest) = rest.split_once('/').ok_or(RecordError::Key)?;
+    let name = rest.strip_prefix("names/").ok_or(RecordError::Key)?;
+    let parsed: (DnsName, DnsName) = (zone.parse()?, name.parse()?);
+    // One spelling per name, or two keys could claim it.
+    if !is_spelling(zone, &parsed.0) || !is_spelling(name, &parsed.1) {
+        return Err(RecordError::Key);
+    }
+    Ok(parsed)
+}
+
+/// Whether the text that a name was read from is the one that is written for it.
+fn is_spelling(text: &str, name: &DnsName) -> bool {
+    let is_plain = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.');
+    (text.ends_with('.') && text.bytes().all(is_plain)) || name.to_string() == text
+}
+
+/// The data in a value.
+pub fn parse_value(value: &[u8]) -> Result<NameData, RecordError> {
+    FORMAT.check_json("", "version", value)?;
+    let stored: StoredName = serde_json::from_slice(value)?;
+    let mut sets: Vec<RrSet> = Vec::with_capacity(stored.sets.len());
+    for set in stored.sets {
+        let set = RrSet::new(Rtype(set.rtype), set.ttl_s, set.rdatas()?)?;
+        if sets.iter().any(|other| other.rtype() == set.rtype()) {
+            return Err(RecordError::Together);
+        }
+        sets.push(set);
+    }
+    if sets.len() > 1 && sets.iter().any(|set| set.rtype() == Rtype::CNAME) {
+        return Err(RecordError::Together);
+    }
+    let mut data = NameData::from(sets);
+    stored
+        .extras
+        .into_iter()
+        .try_for_each(|extras| extras.add_to(&mut data))?;
+    Ok(data)
+}
+
+/// The value for this data.
+pub fn value(data: &NameData) -> Result<Vec<u8>, serde_json::Error> {
+    let sets = data.sets.iter();
+    let is_first_version = data.is_plain() && data.set(Rtype::SOA).is_none();
+    serde_json::to_vec(&StoredName {
+        version: if is_first_version { 1 } else { VERSION },
+        sets: sets
+            .map(|set| StoredSet::new(set.rtype(), set.ttl_s(), set.rdatas()))
+            .collect(),
+        extras: Extras::of(data),
+    })
+}
+
+pub fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+pub fn unhex(text: &str) -> Option<Box<[u8]>> {
+    if !text.len().is_multiple_of(2) || !text.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        return None;
+    }
+    let pair = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
+    text.as_bytes().chunks(2).map(pair).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_round_trip() {
+        let sets = vec![
+            RrSet::new(Rtype::A, 60, vec![[192, 0, 2, 1].into()]).unwrap(),
+            RrSet::new(Rtype::TXT, 5, vec![b"\x01a".as_slice().into()]).unwrap(),
+        ];
+        let mut data = NameData::from(sets);
+        assert!(value(&data).unwrap().starts_with(br#"{"version":1,"#));
+        assert_eq!(parse_value(&value(&data).unwrap()).unwrap(), data);
+        data.annotations.push(Annotation {
+            rtype: Rtype::A,
+            ttl_s: 9,
+            disabled: vec![[192, 0, 2, 2].into()],
+            comments: Vec::new(),
+            spellings: vec!["x".to_owned()],
+        });
+        assert!(value(&data).unwrap().starts_with(br#"{"version":2,"#));
+        assert_eq!(parse_value(&value(&data).unwrap()).unwrap(), data);
+    }
+
+    #[test]
+    fn keys_round_trip_and_have_one_spelling() {
+        let (zone, name): (DnsName, DnsName) = ("d".parse().unwrap(), "a\\/names\\/b.d".parse().unwrap());
+        let text = key(&zone, &name);
+        assert_eq!(text, "/flashdns/v1/zones/d./names/a\\047names\\047b.d.");
+        assert_eq!(parse_key(text.as_bytes()).unwrap(), (zone, name));
+        for text in [
+            "/flashdns/v1/zones/d./names/A.d.",
+            "/flashdns/v1/zones/d/names/a.d.",
+            "/x",
+            SERIAL_KEY,
+        ] {
+            assert!(
+                matches!(parse_key(text.as_bytes()), Err(RecordError::Key)),
+                "{text}"
+            );
+        }
+    }
+
+    #[test]
+    fn refuses_values_that_are_not_ours() {
+        let refused = |text: &str| parse_value(text.as_bytes()).unwrap_err();
+        assert!(matches!(refused("{"), RecordError::Json(_)));
+        assert!(matches!(
+            refused(r#"{"version":3,"sets":[],"added":1}"#),
+            RecordError::Version(VersionError::Newer { found: 3, .. })
+        ));
+        let set = |data: &str| format!(r#"{{"version":1,"sets":[{data}]}}"#);
+        let a = r#"{"type":1,"ttl_s":1,"data":["01020304"]}"#;
+        let cname = r#"{"type":5,"ttl_s":1,"data":["0000"]}"#;
+        assert!(matches!(
+            refused(&set(&format!("{a},{a}"))),
+            RecordError::Together
+        ));
+        assert!(matches!(refused(&set(&a.replace("01", "+1"))), RecordError::Hex));
+        assert!(matches!(
+            refused(&set(&a.replace("01020304", "0102"))),
+            RecordError::Set(_)
+        ));
+        assert!(matches!(refused(&set(cname)), RecordError::Set(_)));
+    }
+}

@@ -1,0 +1,1359 @@
+//! The DNS entries of Chainfire and the catalog built from them. No I/O: the feed pushes entries in, and
+//! snapshots come out.
+//!
+//! The serial is a Chainfire revision, and all servers must come to the same one. A server goes through the store's last
+//! hour when it starts ([anew](State::anew), changes, then [in place](State::replace) of the state before), so it has the
+//! serials and the journal of one that was there all the time. What came before that hour shows in the newest revision
+//! among the entries and in the mark at [`record::SERIAL_KEY`]: deletions leave no entry, so whoever sees one is
+//! [due](State::mark_due) to write its revision into the mark.
+//!
+//! When one source is silent for long, a change may come after a newer one of the other. Then the records
+//! are right but the serial was already told without them: the server is [unsettled](State::take_unsettled) and writes
+//! [`record::SETTLE_KEY`], whose revision becomes everybody's next serial. Between, and whenever the serial moves
+//! other than by a change seen in its order, the journal knows nothing and secondaries get whole zones.
+
+mod primaries;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use bytes::Bytes;
+use flashdns_core::{
+    Catalog, CopyRows, DnsName, Host, RrSet, Rtype, Snapshot, incoming, journal::Journal, primary::Primaries,
+    serial,
+};
+use hearth_seal::Sealer;
+use hearth_service::tasks::chain;
+use plasmavmc_dns::{
+    addresses::{AddressName, published_address},
+    names,
+};
+
+use crate::{
+    config::Zones,
+    metrics::Metrics,
+    model::NameData,
+    store::{
+        cookies::{self, Secrets, SecretsError},
+        dnssec::{self, DnssecError, StoredZone},
+        entries::{Entries, Entry},
+        key_source,
+        keys::{self, KeyError, Keyring},
+        parse_cache::{self, Parsed},
+        persist::Saved,
+        primary::{self, PrimaryZones},
+        record::{self, RecordError},
+        secondary::{self, DesiredZones, MAX_ZONES, SecondaryConfig, SecondaryConfigs, SecondaryError},
+    },
+    zones::ZoneError,
+};
+
+/// What is watched.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Source {
+    /// Our own zones and records.
+    Zones,
+    /// Names of running VMs.
+    Names,
+}
+
+impl Source {
+    pub(crate) const ALL: [Self; 2] = [Self::Zones, Self::Names];
+
+    pub(crate) const fn prefix(self) -> &'static str {
+        match self {
+            Self::Zones => record::PREFIX,
+            Self::Names => names::PREFIX,
+        }
+    }
+
+    pub(crate) fn of(key: &[u8]) -> Option<Self> {
+        Self::ALL
+            .into_iter()
+            .find(|source| key.starts_with(source.prefix().as_bytes()))
+    }
+}
+
+/// One change of the store.
+#[derive(Clone, Debug)]
+pub enum Change {
+    Put(Entry),
+    Delete { key: Bytes, mod_revision: i64 },
+}
+
+impl Change {
+    pub fn revision(&self) -> i64 {
+        match self {
+            Self::Put(entry) => entry.mod_revision,
+            Self::Delete { mod_revision, .. } => *mod_revision,
+        }
+    }
+}
+
+/// A copy of a zone that is kept elsewhere.
+#[derive(Debug)]
+pub enum SecondaryData {
+    /// What a primary sent: the zone, or what changed in it.
+    Transferred(incoming::ZoneCopy),
+    /// What this server had before it was started.
+    Loaded(CopyRows),
+}
+
+#[derive(Debug)]
+pub struct State {
+    zones: Arc<Zones>,
+    /// Keys of the domain's own names begin with this.
+    domain_prefix: String,
+    catalog: Catalog,
+    primaries: PrimaryZones,
+    primaries_changed: bool,
+    /// The primary zones as queries find them.
+    served_primaries: Arc<Primaries>,
+    /// Names below a label that could be a project's, which the domain holds.
+    common: BTreeSet<DnsName>,
+    /// Rises whenever a copy of a zone comes, changes or goes.
+    copies_version: u64,
+    entries: Entries,
+    cluster: u64,
+    /// The serial as a revision: never falls while the cluster stays the same.
+    serial_revision: i64,
+    /// The serial that a server which lists now would come to.
+    shown: i64,
+    /// Revision up to which the store is known; 0: it never was.
+    revision: i64,
+    restored: bool,
+    metrics: Metrics,
+    sealer: Option<Arc<Sealer>>,
+    keys: Keyring,
+    keys_changed: bool,
+    secrets: Option<Secrets>,
+    /// Zones that are kept elsewhere, as somebody asked for them.
+    secondaries: SecondaryConfigs,
+    /// Zones that catalogs among these list, by catalog.
+    members: BTreeMap<DnsName, SecondaryConfigs>,
+    /// Of both, those that are copied.
+    wanted: SecondaryConfigs,
+    secondaries_changed: bool,
+    journal: Arc<Mutex<Journal>>,
+    /// The serial moved without a change that was seen.
+    jumped: bool,
+    unsettled: bool,
+    signatures: dnssec::Cache,
+    /// Zones that ought to be signed and cannot be.
+    unsignable: BTreeSet<DnsName>,
+    /// Entries of the past that cannot be read, and why: they may have been mended since.
+    unread: Option<BTreeMap<Bytes, String>>,
+}
+
+/// A name with its records.
+#[derive(Debug)]
+pub struct Listed {
+    pub name: DnsName,
+    pub data: NameData,
+    /// The records of a running VM rather than stored ones.
+    pub is_vm: bool,
+}
+
+/// Some names of a zone.
+#[derive(Debug)]
+pub struct NamePage {
+    pub names: Vec<Listed>,
+    /// There are names behind the last one.
+    pub more: bool,
+    /// Names stored in the whole zone.
+    pub stored: usize,
+}
+
+/// A key or value that has to be passed over.
+#[derive(Debug, thiserror::Error)]
+enum EntryError {
+    #[error(transparent)]
+    Record(#[from] RecordError),
+    #[error(transparent)]
+    Name(#[from] names::NameError),
+    #[error("the value is not a published external address")]
+    Address(#[source] serde_json::Error),
+    #[error("the name does not fit below the domain")]
+    Long(#[from] flashdns_core::name::NameError),
+    #[error("the name does not belong to the zone in its key")]
+    Zone,
+    #[error("the cookie secrets cannot be used")]
+    Secrets(#[from] SecretsError),
+    #[error("the TSIG key cannot be used")]
+    Key(#[from] KeyError),
+    #[error("cannot sign the zone; queries with DO set get SERVFAIL")]
+    Dnssec(#[from] DnssecError),
+    #[error("the secondary zone is ignored")]
+    Secondary(#[from] SecondaryError),
+    #[error("the primary zone is not served")]
+    Primary(#[from] primary::PrimaryError),
+    #[error("the serial marker is not a revision")]
+    Mark,
+    #[error("unknown key prefix")]
+    Prefix,
+}
+
+impl State {
+    pub fn new(zones: Arc<Zones>, metrics: Metrics, sealer: Option<Arc<Sealer>>) -> Result<Self, ZoneError> {
+        let mut catalog = Catalog::new();
+        zones.add_to(&mut catalog)?;
+        let signatures = dnssec::Cache::new(metrics.clone());
+        Ok(Self::around(catalog, zones, metrics, sealer, signatures))
+    }
+
+    fn around(
+        catalog: Catalog,
+        zones: Arc<Zones>,
+        metrics: Metrics,
+        sealer: Option<Arc<Sealer>>,
+        signatures: dnssec::Cache,
+    ) -> Self {
+        Self {
+            signatures,
+            unsignable: BTreeSet::new(),
+            unread: None,
+            domain_prefix: record::zone_prefix(&zones.domain),
+            zones,
+            catalog,
+            primaries: PrimaryZones::default(),
+            primaries_changed: true,
+            served_primaries: Arc::default(),
+            common: BTreeSet::new(),
+            copies_version: 0,
+            entries: Entries::default(),
+            cluster: 0,
+            serial_revision: 0,
+            shown: 0,
+            revision: 0,
+            restored: false,
+            metrics,
+            sealer,
+            keys: Keyring::new(),
+            keys_changed: false,
+            secrets: None,
+            secondaries: SecondaryConfigs::new(),
+            members: BTreeMap::new(),
+            wanted: SecondaryConfigs::new(),
+            secondaries_changed: true,
+            journal: Arc::default(),
+            jumped: false,
+            unsettled: false,
+        }
+    }
+
+    /// What changed lately; shared with whoever serves transfers.
+    pub fn journal(&self) -> Arc<Mutex<Journal>> {
+        self.journal.clone()
+    }
+
+    /// The keys, when they changed since the last look.
+    pub(crate) fn take_keys(&mut self) -> Option<Keyring> {
+        let stored = |key: &str| self.entries.get(key.as_bytes()).map(|entry| entry.value);
+        std::mem::take(&mut self.keys_changed).then(|| key_source::attach(&self.keys, stored))
+    }
+
+    /// The secrets of cookies, when they changed since the last look.
+    pub(crate) fn take_secrets(&mut self) -> Option<Secrets> {
+        self.secrets.take()
+    }
+
+    /// The zones to be copied, when they changed since the last look. Copies that nobody wants any more go.
+    pub(crate) fn take_secondaries(&mut self) -> Option<DesiredZones> {
+        let is_member_promoted =
+            self.primaries_changed && !self.members.is_empty() && self.find_wanted() != self.wanted;
+        if !std::mem::take(&mut self.secondaries_changed) && !is_member_promoted {
+            return None;
+        }
+        self.wanted = self.find_wanted();
+        for copy in self.catalog.copies() {
+            if !self.wanted.contains_key(&copy) {
+                self.remove_copy(&copy);
+            }
+        }
+        let mut catalogs = self.secondaries.iter().filter(|(_, asked)| asked.is_catalog);
+        Some(DesiredZones {
+            is_whole: catalogs.all(|(zone, _)| self.members.contains_key(zone)),
+            zones: self.wanted.clone(),
+        })
+    }
+
+    fn find_wanted(&self) -> SecondaryConfigs {
+        let mut all = self.secondaries.clone();
+        // A promoted member stays a primary zone although its catalog still lists it.
+        let approved = self
+            .primaries
+            .iter()
+            .filter(|zone| !zone.is_private() && zone.options().approved);
+        let promoted: BTreeSet<&DnsName> = approved.map(|zone| &zone.head.name).collect();
+        for (zone, definition) in self
+            .members
+            .values()
+            .flatten()
+            .filter(|(zone, _)| !promoted.contains(zone))
+        {
+            // Who asked for a zone by its name said where it is: a catalog brings neither that one nor one around it.
+            let is_asked = || self.secondaries.keys().any(|asked| asked.is_within(zone));
+            if all.len() < MAX_ZONES && !all.contains_key(zone) && !is_asked() {
+                let mut member = definition.clone();
+                if let Some(catalog) = definition
+                    .catalog
+                    .as_ref()
+                    .and_then(|name| self.secondaries.get(name))
+                {
+                    (member.primaries, member.key) = (catalog.primaries.clone(), catalog.key.clone());
+                }
+                all.insert(zone.clone(), member);
+            }
+        }
+        // Of zones within one another the topmost is copied, whichever came first: so all servers do the same.
+        let is_top = |zone: &DnsName| {
+            let mut above = std::iter::successors(zone.parent(), DnsName::parent);
+            !above.any(|above| all.contains_key(&above))
+        };
+        let top = all.iter().filter(|(zone, _)| is_top(zone));
+        top.map(|(zone, definition)| (zone.clone(), definition.clone()))
+            .collect()
+    }
+
+    /// Puts a zone's copy in place, or the changes to it, or (`None`) takes it away. `false`: nobody wants it; `since` tells which
+    /// settings it was transferred with.
+    pub(crate) fn set_copy(&mut self, zone: &DnsName, since: i64, copy: Option<SecondaryData>) -> bool {
+        let wanted = self.wanted.get(zone).filter(|wanted| wanted.since == since);
+        let Some(wanted) = wanted.cloned() else {
+            return false;
+        };
+        let Some(copy) = copy else {
+            self.remove_copy(zone);
+            return true;
+        };
+        self.copies_version += 1;
+        let done = match copy {
+            SecondaryData::Transferred(copy) => self.catalog.set_copy(zone, copy),
+            SecondaryData::Loaded(copy) => self.catalog.put_copy(zone, &copy),
+        };
+        if let Err(error) = &done {
+            tracing::error!(%zone, %error, "the secondary zone's data is unusable");
+        }
+        if wanted.is_catalog {
+            self.follow_catalog(zone, &wanted);
+        }
+        done.is_ok()
+    }
+
+    /// Takes over which zones a catalog lists.
+    fn follow_catalog(&mut self, catalog: &DnsName, definition: &SecondaryConfig) {
+        let Some(copy) = self.catalog.copy(catalog) else {
+            return;
+        };
+        let listed = match incoming::members(catalog, &copy) {
+            Ok(listed) => listed,
+            Err(error) => {
+                tracing::error!(%catalog, %error, "cannot process the catalog zone; keeping its previous members");
+                return;
+            }
+        };
+        let is_elsewhere = |zone: &DnsName| {
+            self.zones.overlap(zone).is_none() && !zone.is_within(catalog) && !catalog.is_within(zone)
+        };
+        let members = listed.into_iter().filter(|(zone, _)| is_elsewhere(zone));
+        let members: SecondaryConfigs = members
+            .map(|(zone, node)| (zone, definition.member(catalog, &node)))
+            .collect();
+        self.secondaries_changed |= self.members.get(catalog) != Some(&members);
+        self.members.insert(catalog.clone(), members);
+    }
+
+    /// Takes a copy away. Reverse names of VMs that it hid come back.
+    fn remove_copy(&mut self, zone: &DnsName) {
+        self.copies_version += 1;
+        self.catalog.remove_copy(zone);
+        if !zone.is_reverse() {
+            return;
+        }
+        let vms: Vec<Entry> = self.entries.within(names::PREFIX.as_bytes()).collect();
+        self.catalog.note_changes(false);
+        for Entry { key, value, .. } in vms {
+            self.withdraw(&key);
+            // What cannot be read was reported when it came.
+            let _ = self.take(&key, &value);
+        }
+        self.catalog.note_changes(true);
+    }
+
+    /// Whether the serial was told without a change that it should have had.
+    pub(crate) fn take_unsettled(&mut self) -> bool {
+        std::mem::take(&mut self.unsettled)
+    }
+
+    /// Takes over what was saved before the restart; `parsed` has the stored records of its entries already.
+    pub fn restore(&mut self, saved: Saved, parsed: Option<Catalog>) {
+        self.cluster = saved.cluster;
+        if let Some(parsed) = parsed {
+            self.catalog = parsed;
+            self.reach(saved.serial_revision);
+            saved
+                .entries
+                .outside(record::ZONES.as_bytes())
+                .for_each(|entry| self.put(&entry));
+            for entry in saved.entries.within(self.domain_prefix.clone().as_bytes()) {
+                self.note_common(&entry.key, true);
+            }
+        } else {
+            saved.entries.iter().for_each(|entry| self.put(&entry));
+        }
+        self.entries = saved.entries;
+        self.load_primaries();
+        self.serial_revision = self.serial_revision.max(saved.serial_revision);
+        self.restored = true;
+    }
+
+    /// What to save.
+    pub(crate) fn saved(&self) -> Saved {
+        Saved {
+            cluster: self.cluster,
+            serial_revision: self.serial_revision,
+            entries: self.entries.clone(),
+        }
+    }
+
+    /// What to save beside it.
+    pub(crate) fn parsed(&self) -> Option<Parsed> {
+        parse_cache::is_worthwhile(&self.entries).then(|| Parsed {
+            zones: self.zones.clone(),
+            catalog: self.catalog.clone(),
+        })
+    }
+
+    /// Whether there is anything to answer from.
+    pub(crate) fn is_filled(&self) -> bool {
+        self.restored || self.revision > 0
+    }
+
+    /// The revision up to which the store is known.
+    pub fn revision(&self) -> i64 {
+        self.revision
+    }
+
+    pub(crate) fn snapshot(&self) -> Snapshot {
+        let revision = u64::try_from(self.serial_revision).unwrap_or(0);
+        let snapshot = self.catalog.snapshot(serial::from_revision(revision));
+        snapshot.with_primaries(self.served_primaries.clone())
+    }
+
+    /// The mark that has to be written for other servers to come to our serial.
+    pub(crate) fn mark_due(&self) -> Option<i64> {
+        (self.serial_revision > self.shown).then_some(self.serial_revision)
+    }
+
+    /// What names would answer with if these records were stored at them.
+    pub(crate) fn answers(&self, stored: Vec<(DnsName, Vec<RrSet>)>) -> BTreeMap<DnsName, Vec<RrSet>> {
+        let answer =
+            |(name, stored): (DnsName, Vec<RrSet>)| (name.clone(), self.catalog.served_with(&name, stored));
+        stored.into_iter().map(answer).collect()
+    }
+
+    /// Names of a zone in the order of their text, behind `after`: those stored and, in a project's zone,
+    /// those of its running VMs.
+    pub fn list(&self, zone: &DnsName, after: Option<&str>, limit: usize) -> NamePage {
+        let prefix = record::zone_prefix(zone);
+        let is_behind = |name: &DnsName| after.is_none_or(|after| *name.to_string() > *after);
+        let mut names: Vec<Listed> = self
+            .entries
+            .within(prefix.as_bytes())
+            .filter_map(|entry| Some((self.record_name(&entry.key).ok().filter(is_behind)?, entry.value)))
+            .take(limit.saturating_add(1))
+            .map(|(name, value)| Listed {
+                data: record::parse_value(&value).unwrap_or_default(),
+                name,
+                is_vm: false,
+            })
+            .collect();
+        if let Some(project) = self.zones.project_of_zone(zone) {
+            let prefix = format!("{}{project}/", names::PREFIX);
+            let running = self.entries.within(prefix.as_bytes());
+            let running = running.filter_map(|entry| self.read(&entry.key, &entry.value).ok());
+            names.extend(running.filter_map(|content| match content {
+                Content::Host(name, hosts) => Some(Listed {
+                    data: hosts.first().map(Host::records).unwrap_or_default().into(),
+                    name,
+                    is_vm: true,
+                }),
+                Content::Records(..) => None,
+            }));
+            names.retain(|listed| is_behind(&listed.name));
+            names.sort_by_cached_key(|listed| (listed.name.to_string(), listed.is_vm));
+        }
+        // A name that is stored and runs is listed twice; a page does not end between the two.
+        let mut end = limit.min(names.len());
+        while end > 0
+            && names
+                .get(end)
+                .is_some_and(|next| names.get(end - 1).is_some_and(|at| at.name == next.name))
+        {
+            end += 1;
+        }
+        let more = names.len() > end;
+        names.truncate(end);
+        NamePage {
+            names,
+            more,
+            stored: self.entries.within(prefix.as_bytes()).count(),
+        }
+    }
+
+    /// What the store held at a revision, as a state of its own. The changes since then are for it; then it
+    /// [replaces](Self::replace) this one. Both share the names that they have in common, and the copies of zones.
+    pub(crate) fn anew(&self, cluster: u64, revision: i64, entries: Entries) -> Self {
+        let is_same_cluster = self.cluster == cluster;
+        if self.cluster != 0 && !is_same_cluster {
+            tracing::warn!("Chainfire's cluster ID changed; serials restart from its revisions");
+        }
+        let mut next = Self {
+            cluster,
+            revision,
+            keys_changed: true,
+            unread: Some(BTreeMap::new()),
+            copies_version: self.copies_version,
+            primaries: self.primaries.clone(),
+            common: self.common.clone(),
+            ..Self::around(
+                self.catalog.clone(),
+                self.zones.clone(),
+                self.metrics.clone(),
+                self.sealer.clone(),
+                self.signatures.clone(),
+            )
+        };
+        next.catalog.note_changes(false);
+        let is_same = next.turn(&self.entries, &entries);
+        next.entries = entries;
+        next.load_primaries();
+        // What was told here before that revision, and is now known from here only.
+        let told = self.serial_revision;
+        if is_same_cluster && told <= revision && next.serial_revision <= told {
+            // Something may have gone while nobody looked; no entry and no mark tells when.
+            next.serial_revision = if is_same { told } else { revision };
+        } else if !is_same_cluster && self.cluster != 0 && told < revision {
+            // The entries of a restored backup have old revisions, but secondaries only follow a serial that rises.
+            next.serial_revision = revision;
+        }
+        next.catalog.note_changes(true);
+        next.jumped = false;
+        lock(&next.journal).restart(Some(next.serial_revision));
+        next
+    }
+
+    /// Takes the `new` entries into a state that has only the catalog of the `old`. Whether both are the same but for the mark.
+    fn turn(&mut self, old: &Entries, new: &Entries) -> bool {
+        let is_mark = |entry: &Entry| *entry.key == *record::SERIAL_KEY.as_bytes();
+        let (mut old, mut is_same) = (old.iter().peekable(), true);
+        // Behind the last one, all that is left of the old is gone.
+        for entry in new.iter().map(Some).chain([None]) {
+            while let Some(gone) = old.next_if(|old| entry.as_ref().is_none_or(|new| old.key < new.key)) {
+                is_same &= is_mark(&gone);
+                self.withdraw(&gone.key);
+            }
+            let Some(entry) = entry else { break };
+            let is_known = old
+                .next_if(|old| old.key == entry.key)
+                .is_some_and(|old| old == entry);
+            is_same &= is_known || is_mark(&entry);
+            if is_known && is_of_name(&entry.key) {
+                self.reach(entry.mod_revision);
+            } else {
+                self.put(&entry);
+            }
+        }
+        is_same
+    }
+
+    /// Gives way to a state that has caught up.
+    pub fn replace(&mut self, mut next: Self) {
+        for (key, why) in next.unread.take().unwrap_or_default() {
+            if next.entries.get(&key) != self.entries.get(&key) {
+                next.report(&key, &why);
+            }
+        }
+        next.count_unsignable();
+        let catalogs = self.members.iter();
+        let same = catalogs.filter(|(zone, _)| {
+            next.secondaries
+                .get(*zone)
+                .is_some_and(|config| config.is_catalog)
+        });
+        next.members = same
+            .map(|(zone, members)| (zone.clone(), members.clone()))
+            .collect();
+        next.wanted = next.find_wanted();
+        next.take_copies(self);
+        // Others hold this journal.
+        let journal = std::mem::take(&mut *lock(&next.journal));
+        *lock(&self.journal) = journal;
+        next.journal = self.journal.clone();
+        *self = next;
+    }
+
+    /// Sees to it that it has those copies of the state before that are still wanted, and no others.
+    fn take_copies(&mut self, before: &Self) {
+        let is_current = self.copies_version == before.copies_version;
+        for zone in self.catalog.copies() {
+            if !is_current || !self.wanted.contains_key(&zone) {
+                self.remove_copy(&zone);
+            }
+        }
+        if is_current {
+            return;
+        }
+        let snapshot = before.catalog.snapshot(0);
+        for (zone, definition) in &self.wanted.clone() {
+            if let Some(copy) = CopyRows::of(&snapshot, zone) {
+                self.set_copy(zone, definition.since, Some(SecondaryData::Loaded(copy)));
+            }
+        }
+    }
+
+    /// Notes what changed at one revision, for incremental transfers.
+    fn close_step(&mut self, before: i64) {
+        let step = self.catalog.take_changes(self.serial_revision);
+        let jumped = std::mem::take(&mut self.jumped);
+        let mut journal = lock(&self.journal);
+        if self.serial_revision <= before {
+            if !step.is_empty() {
+                journal.restart(None);
+                self.unsettled = true;
+            }
+        } else if jumped || !journal.is_running() {
+            journal.restart(self.is_filled().then_some(self.serial_revision));
+        } else {
+            journal.push(step);
+        }
+    }
+
+    /// Applies changes in order; the store is known up to `revision` then.
+    pub fn changed(&mut self, revision: i64, changes: Vec<Change>) {
+        let (mut before, mut step) = (self.serial_revision, None);
+        for change in changes {
+            let at = change.revision();
+            if step.is_some_and(|step| step != at) {
+                self.close_step(before);
+                before = self.serial_revision;
+            }
+            step = Some(at);
+            match change {
+                Change::Put(entry) => {
+                    self.put(&entry);
+                    self.entries.insert(entry.clone());
+                    self.load_primary(&entry, true);
+                }
+                Change::Delete { key, mod_revision } => {
+                    self.entries.replace(&key, None);
+                    if let Some(unread) = &mut self.unread {
+                        unread.remove(&key);
+                    }
+                    self.withdraw(&key);
+                    if *key != *record::SERIAL_KEY.as_bytes() {
+                        self.serial_revision = self.serial_revision.max(mod_revision);
+                    }
+                }
+            }
+        }
+        if step.is_some() {
+            self.close_step(before);
+        }
+        self.revision = self.revision.max(revision);
+    }
+
+    /// Does what an entry says.
+    fn put(&mut self, entry: &Entry) {
+        let (key, value, mod_revision) = (&entry.key, &entry.value, entry.mod_revision);
+        let (outcome, reached) = if *key == *record::SERIAL_KEY.as_bytes() {
+            match mark(value) {
+                Ok(mark) => {
+                    self.jumped |= mark > self.serial_revision;
+                    (Ok(()), mark)
+                }
+                Err(error) => (Err(error), 0),
+            }
+        } else if *key == *record::SETTLE_KEY.as_bytes() || *key == *record::SERVED_KEY.as_bytes() {
+            self.jumped = true;
+            (Ok(()), mod_revision)
+        } else if *key == *cookies::KEY.as_bytes() {
+            let read = Secrets::parse(self.sealer.as_deref(), value);
+            let read = read.map(|secrets| self.secrets = Some(secrets));
+            (read.map_err(EntryError::from), mod_revision)
+        } else if key.starts_with(keys::PREFIX.as_bytes()) {
+            (self.take_key(key, value), mod_revision)
+        } else if key.starts_with(key_source::PREFIX.as_bytes()) {
+            self.keys_changed = true;
+            (Ok(()), mod_revision)
+        } else if key.starts_with(dnssec::PREFIX.as_bytes()) {
+            (self.take_signing(key, value), mod_revision)
+        } else if key.starts_with(secondary::PREFIX.as_bytes()) {
+            let taken = self.take_secondary(key, value, mod_revision);
+            (taken.map_err(EntryError::from), mod_revision)
+        } else if primary::is_key(key) {
+            // A head is loaded once its runs are among the entries.
+            (Ok(()), mod_revision)
+        } else {
+            (self.take(key, value), mod_revision)
+        };
+        self.note_outcome(key, outcome);
+        self.reach(reached);
+    }
+
+    fn note_outcome(&mut self, key: &Bytes, outcome: Result<(), EntryError>) {
+        match (outcome, &mut self.unread) {
+            (Ok(()), None) => {}
+            (Ok(()), Some(unread)) => drop(unread.remove(key)),
+            (Err(error), Some(unread)) => drop(unread.insert(key.clone(), chain(&error).to_string())),
+            (Err(error), None) => self.report(key, &chain(&error).to_string()),
+        }
+    }
+
+    /// Replaces the stored records of a name.
+    fn set_records(&mut self, key: &[u8], name: &DnsName, sets: Vec<RrSet>) {
+        if self.zones.has_apex(name) {
+            // Steps hold no SOA, and a new one may move the serial.
+            let soa = |sets: &[RrSet]| sets.iter().find(|set| set.rtype() == Rtype::SOA).cloned();
+            self.jumped |= soa(&self.catalog.stored(name)) != soa(&sets);
+        }
+        self.note_common(key, !sets.is_empty());
+        self.catalog.set_records(name, sets);
+    }
+
+    /// Guests see all names of the domain, also those that look like another project's.
+    fn note_common(&mut self, key: &[u8], exists: bool) {
+        let domain = &self.zones.domain;
+        if !key.starts_with(self.domain_prefix.as_bytes()) {
+            return;
+        }
+        let name = record::parse_key(key).ok().map(|(_, name)| name);
+        let Some(name) = name.filter(|name| self.zones.zone_of(name).is_some_and(|zone| zone != *domain))
+        else {
+            return;
+        };
+        let is_news = if exists {
+            self.common.insert(name.clone())
+        } else {
+            self.common.remove(&name)
+        };
+        if is_news {
+            self.catalog.set_common(&name, domain, exists);
+        }
+    }
+
+    /// The values of some keys.
+    pub fn values(&self, keys: &[String]) -> Vec<Option<Bytes>> {
+        let value = |key: &String| self.entries.get(key.as_bytes()).map(|entry| entry.value);
+        keys.iter().map(value).collect()
+    }
+
+    /// The serial is at least this, for every server that lists.
+    fn reach(&mut self, reached: i64) {
+        self.shown = self.shown.max(reached);
+        self.serial_revision = self.serial_revision.max(reached);
+    }
+
+    fn report(&self, key: &[u8], why: &str) {
+        self.metrics.bad_entries.inc();
+        let key = String::from_utf8_lossy(key);
+        tracing::error!(%key, error = why, "skipping an unreadable entry in Chainfire");
+    }
+
+    fn take_key(&mut self, key: &[u8], value: &[u8]) -> Result<(), EntryError> {
+        let name = keys::parse_key(key)?;
+        self.keys_changed = true;
+        match keys::parse(self.sealer.as_deref(), &name, value) {
+            Ok(known) => {
+                self.keys.insert(name, known);
+                Ok(())
+            }
+            Err(error) => {
+                self.keys.remove(&name);
+                Err(error.into())
+            }
+        }
+    }
+
+    fn take_signing(&mut self, key: &[u8], value: &[u8]) -> Result<(), EntryError> {
+        let zone = dnssec::parse_key(key).filter(|zone| self.zones.has_apex(zone));
+        let zone = zone.ok_or(DnssecError::Zone)?;
+        let signing = StoredZone::parse(value)
+            .and_then(|stored| stored.zone(&zone, self.sealer.as_deref(), &self.signatures));
+        let broken = || flashdns_core::dnssec::Zone::broken(zone.clone());
+        let (signing, error) = match signing {
+            Ok(signing) => (signing, None),
+            Err(error) => (broken(), Some(error)),
+        };
+        self.catalog.set_signing(&zone, Some(signing));
+        // Signatures stand in no step: who has the zone with or without them needs it whole.
+        self.jumped = true;
+        match error {
+            None => self.unsignable.remove(&zone),
+            Some(_) => self.unsignable.insert(zone),
+        };
+        self.count_unsignable();
+        error.map_or(Ok(()), |error| Err(error.into()))
+    }
+
+    fn take_secondary(&mut self, key: &[u8], value: &[u8], revision: i64) -> Result<(), SecondaryError> {
+        let zone = secondary::parse_key(key).ok_or(SecondaryError::Name)?;
+        self.secondaries_changed = true;
+        // One that cannot be read is one that is not there.
+        let members = self.members.remove(&zone);
+        self.drop_secondary(&zone);
+        let definition = SecondaryConfig::parse(value, revision)?;
+        if self.zones.overlap(&zone).is_some() {
+            return Err(SecondaryError::Overlap);
+        }
+        if let Some(members) = members.filter(|_| definition.is_catalog) {
+            self.members.insert(zone.clone(), members);
+        }
+        self.secondaries.insert(zone, definition);
+        Ok(())
+    }
+
+    /// Forgets a zone that is kept elsewhere, and those that it lists.
+    fn drop_secondary(&mut self, zone: &DnsName) {
+        if self.secondaries.remove(zone).is_some() {
+            self.secondaries_changed = true;
+            self.members.remove(zone);
+        }
+    }
+
+    fn count_unsignable(&self) {
+        let count = self
+            .primaries
+            .iter()
+            .filter(|zone| zone.unsignable.is_some())
+            .count();
+        let count = i64::try_from(count + self.unsignable.len()).unwrap_or(i64::MAX);
+        self.metrics.unsignable.set(count);
+    }
+
+    /// Puts an entry's records in place. One that cannot be read counts as absent, on every server alike.
+    fn take(&mut self, key: &Bytes, value: &Bytes) -> Result<(), EntryError> {
+        let read = self.read(key, value);
+        match read {
+            Ok(Content::Records(name, sets)) => self.set_records(key, &name, sets),
+            Ok(Content::Host(name, hosts)) => self.catalog.set_hosts(&name, hosts),
+            Err(error) => {
+                self.withdraw(key);
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    fn read(&self, key: &[u8], value: &[u8]) -> Result<Content, EntryError> {
+        match Source::of(key).ok_or(EntryError::Prefix)? {
+            Source::Zones => {
+                let name = self.record_name(key)?;
+                Ok(Content::Records(name, record::parse_value(value)?.sets))
+            }
+            Source::Names => {
+                if let Some(name) = AddressName::from_key(key) {
+                    let host = Host {
+                        addresses: vec![published_address(value).map_err(EntryError::Address)?],
+                        ttl_s: names::DEFAULT_TTL_S,
+                        network: 0,
+                    };
+                    return Ok(Content::Host(self.address_name(&name)?, vec![host]));
+                }
+                let published = names::parse(key, value)?;
+                let name = self.host_name(&published.project, &published.name)?;
+                let host = Host {
+                    addresses: published.addresses,
+                    ttl_s: published.ttl_s,
+                    network: published.network,
+                };
+                let secondary = names::secondary_nics(value).into_iter().map(|nic| Host {
+                    addresses: nic.addresses,
+                    ttl_s: published.ttl_s,
+                    network: nic.network,
+                });
+                Ok(Content::Host(
+                    name,
+                    std::iter::once(host).chain(secondary).collect(),
+                ))
+            }
+        }
+    }
+
+    /// Takes away what a key stood for.
+    fn withdraw(&mut self, key: &[u8]) {
+        if let Ok(name) = keys::parse_key(key) {
+            self.keys_changed |= self.keys.remove(&name).is_some();
+            return;
+        }
+        if key.starts_with(key_source::PREFIX.as_bytes()) {
+            self.keys_changed = true;
+            return;
+        }
+        if let Some(id) = primary::parse_head_key(key) {
+            self.primaries_changed |= self.primaries.by_id.remove(id).is_some();
+            return;
+        }
+        if let Some(zone) = secondary::parse_key(key) {
+            self.drop_secondary(&zone);
+            return;
+        }
+        if let Some(zone) = dnssec::parse_key(key) {
+            if self.zones.has_apex(&zone) {
+                self.catalog.set_signing(&zone, None);
+                self.jumped = true;
+                self.unsignable.remove(&zone);
+                self.count_unsignable();
+            }
+            return;
+        }
+        match Source::of(key) {
+            Some(Source::Zones) => {
+                if let Ok(name) = self.record_name(key) {
+                    self.set_records(key, &name, Vec::new());
+                }
+            }
+            Some(Source::Names) => {
+                if let Some(Ok(name)) = AddressName::from_key(key).map(|name| self.address_name(&name)) {
+                    self.catalog.set_host(&name, None);
+                }
+                let parsed = names::parse_key(key).ok();
+                if let Some(Ok(name)) = parsed.map(|(project, name)| self.host_name(&project, &name)) {
+                    self.catalog.set_host(&name, None);
+                }
+            }
+            None => {}
+        }
+    }
+
+    fn record_name(&self, key: &[u8]) -> Result<DnsName, EntryError> {
+        let (zone, name) = record::parse_key(key)?;
+        if self.zones.zone_of(&name).as_ref() != Some(&zone) && !self.zones.holders(&name).contains(&zone) {
+            return Err(EntryError::Zone);
+        }
+        Ok(name)
+    }
+
+    /// The DNS name of a floating IP or load balancer.
+    fn address_name(&self, name: &AddressName) -> Result<DnsName, EntryError> {
+        let parent = self.zones.project_zone(&name.project)?.child(name.kind.label())?;
+        Ok(parent.child(name.name.as_str())?)
+    }
+
+    fn host_name(
+        &self,
+        project: &hearth_types::Name,
+        name: &hearth_types::Name,
+    ) -> Result<DnsName, EntryError> {
+        Ok(self.zones.project_zone(project)?.child(name.as_str())?)
+    }
+}
+
+/// Whether all that a key's entry says stands in the catalog.
+fn is_of_name(key: &[u8]) -> bool {
+    key.starts_with(record::ZONES.as_bytes()) || Source::of(key) == Some(Source::Names)
+}
+
+fn lock(journal: &Mutex<Journal>) -> MutexGuard<'_, Journal> {
+    journal.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+enum Content {
+    Records(DnsName, Vec<RrSet>),
+    Host(DnsName, Vec<Host>),
+}
+
+fn mark(value: &[u8]) -> Result<i64, EntryError> {
+    std::str::from_utf8(value)
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .ok_or(EntryError::Mark)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn state() -> State {
+        let zones = Zones {
+            domain: "h.i".parse().unwrap(),
+            reverse: vec!["77.10.in-addr.arpa".parse().unwrap()],
+            servers: vec!["127.0.0.1".parse().unwrap()],
+            catalog: None,
+        };
+        State::new(Arc::new(zones), Metrics::default(), None).unwrap()
+    }
+
+    /// The store holds this at a revision, and nothing came since.
+    fn list(state: &mut State, revision: i64, entries: Vec<Entry>) {
+        let next = state.anew(state.cluster, revision, Entries::from_iter(entries));
+        state.replace(next);
+    }
+
+    fn vm(name: &str, address: &str, mod_revision: i64) -> Entry {
+        let published = names::PublishedName {
+            project: "p".parse().unwrap(),
+            name: name.parse().unwrap(),
+            vm: "0190d0c0-0000-7000-8000-000000000001".parse().unwrap(),
+            addresses: vec![address.parse().unwrap()],
+            ttl_s: 30,
+            network: 0,
+        };
+        Entry {
+            key: published.key().into(),
+            value: published.value().unwrap().into(),
+            mod_revision,
+        }
+    }
+
+    fn gone(name: &str, mod_revision: i64) -> Change {
+        Change::Delete {
+            key: format!("{}p/{name}", names::PREFIX).into(),
+            mod_revision,
+        }
+    }
+
+    fn served(state: &State, name: &str) -> Vec<Rtype> {
+        state
+            .catalog
+            .served(&name.parse().unwrap())
+            .iter()
+            .map(RrSet::rtype)
+            .collect()
+    }
+
+    #[test]
+    fn vms_appear_and_vanish_with_their_reverse_names() {
+        let mut state = state();
+        assert!(!state.is_filled());
+        list(&mut state, 10, vec![vm("web", "10.77.0.5", 8)]);
+        assert!(state.is_filled());
+        assert_eq!(served(&state, "web.p.h.i"), [Rtype::A]);
+        assert_eq!(served(&state, "5.0.77.10.in-addr.arpa"), [Rtype::PTR]);
+        assert_eq!(state.snapshot().serial(), 8);
+        state.changed(12, vec![gone("web", 12)]);
+        assert!(served(&state, "web.p.h.i").is_empty());
+        assert!(served(&state, "5.0.77.10.in-addr.arpa").is_empty());
+        assert_eq!(state.snapshot().serial(), 12);
+    }
+
+    #[test]
+    fn a_catalog_takes_the_place_of_no_zone_that_was_asked_for() {
+        let mut state = state();
+        let name = |text: &str| -> DnsName { text.parse().unwrap() };
+        let definition = |since| SecondaryConfig {
+            since,
+            primaries: Vec::new(),
+            key: None,
+            is_catalog: false,
+            catalog: None,
+        };
+        state.secondaries.insert(name("office.example"), definition(1));
+        let listed = ["example", "office.example", "shop.test", "a.shop.test"];
+        let listed = listed.map(|zone| (name(zone), definition(2)));
+        state
+            .members
+            .insert(name("catalog.test"), SecondaryConfigs::from(listed));
+        let expected = [
+            (name("office.example"), definition(1)),
+            (name("shop.test"), definition(2)),
+        ];
+        assert_eq!(state.find_wanted(), SecondaryConfigs::from(expected));
+    }
+
+    #[test]
+    fn a_new_list_keeps_the_copies_that_are_still_wanted_as_they_are_last() {
+        let zone: DnsName = "office.example".parse().unwrap();
+        let asked = |mod_revision| Entry {
+            key: secondary::key(&zone).into(),
+            value: r#"{"version":1,"primaries":[],"key":null}"#.into(),
+            mod_revision,
+        };
+        let send = |state: &mut State, serial| {
+            let copy = incoming::ZoneCopy {
+                soa: state.zones.settings(&zone).unwrap().soa(serial).unwrap(),
+                names: flashdns_core::NameRows::default(),
+                is_whole: true,
+            };
+            assert!(state.set_copy(&zone, 5, Some(SecondaryData::Transferred(copy))));
+        };
+        // When the listed zone was last changed, what is sent while the list catches up, and what is served then.
+        for (made, meanwhile, served) in [
+            (Some(5), None, Some(1)),
+            (Some(5), Some(2), Some(2)),
+            (Some(15), None, Some(1)),
+            (Some(15), Some(2), Some(2)),
+            (None, None, None),
+        ] {
+            let mut state = state();
+            list(&mut state, 10, vec![asked(5)]);
+            send(&mut state, 1);
+            let next = state.anew(0, 20, made.map(asked).into_iter().collect());
+            meanwhile.into_iter().for_each(|serial| send(&mut state, serial));
+            state.replace(next);
+            assert_eq!(
+                state.snapshot().copy_serial(&zone),
+                served,
+                "{made:?} {meanwhile:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_fresh_server_comes_to_the_same_serial() {
+        let mut old = state();
+        list(
+            &mut old,
+            10,
+            vec![vm("a", "10.77.0.1", 5), vm("b", "10.77.0.2", 9)],
+        );
+        assert_eq!(old.mark_due(), None);
+        old.changed(11, vec![gone("b", 11)]);
+        assert_eq!(old.mark_due(), Some(11));
+        let mark = |mod_revision| Entry {
+            key: record::SERIAL_KEY.into(),
+            value: "11".into(),
+            mod_revision,
+        };
+        old.changed(12, vec![Change::Put(mark(12))]);
+        assert_eq!(old.mark_due(), None);
+        let mut fresh = state();
+        list(&mut fresh, 15, vec![vm("a", "10.77.0.1", 5), mark(12)]);
+        assert_eq!((old.snapshot().serial(), fresh.snapshot().serial()), (11, 11));
+        assert_eq!(fresh.mark_due(), None);
+    }
+
+    #[test]
+    fn what_went_while_nobody_looked_still_raises_the_serial() {
+        let mut state = state();
+        list(
+            &mut state,
+            10,
+            vec![vm("a", "10.77.0.1", 5), vm("b", "10.77.0.2", 9)],
+        );
+        list(&mut state, 20, vec![vm("a", "10.77.0.1", 5)]);
+        assert_eq!(state.snapshot().serial(), 20);
+        assert_eq!(state.mark_due(), Some(20));
+    }
+
+    #[test]
+    fn parsed_records_stand_for_the_entries_that_they_were_made_from_and_no_others() {
+        let stored = |zone: &str, name: String| Entry {
+            key: record::key(&zone.parse().unwrap(), &name.parse().unwrap()).into(),
+            value: r#"{"version":1,"sets":[{"type":16,"ttl_s":9,"data":["0178"]}]}"#.into(),
+            mod_revision: 6,
+        };
+        let mut entries: Vec<Entry> = (0..10_000)
+            .map(|n| stored("p.h.i", format!("n{n}.p.h.i")))
+            .collect();
+        entries.extend([
+            stored("h.i", "h.i".into()),
+            vm("n1", "10.77.0.1", 5),
+            vm("b", "10.77.0.2", 5),
+        ]);
+        entries.sort_by_key(|entry| entry.key.clone());
+        let (mut before, mut after, folder) = (state(), state(), tempfile::tempdir().unwrap());
+        list(&mut before, 10, entries);
+        parse_cache::store(folder.path(), &before.entries, before.parsed()).unwrap();
+        let load = |zones: &Zones, state: &State| parse_cache::load(folder.path(), zones, &state.entries);
+        after.restore(before.saved(), Some(load(&before.zones, &before).unwrap()));
+        let other_zones = Zones {
+            reverse: Vec::new(),
+            ..Zones::clone(&before.zones)
+        };
+        assert!(load(&other_zones, &before).is_none());
+        let file = std::fs::File::options()
+            .write(true)
+            .open(folder.path().join("parsed"))
+            .unwrap();
+        // Its end is lost, then zeros stand there.
+        let whole = file.metadata().unwrap().len();
+        for length in [whole - 8, whole] {
+            file.set_len(length).unwrap();
+            assert!(load(&before.zones, &before).is_none());
+        }
+        parse_cache::store(folder.path(), &before.entries, before.parsed()).unwrap();
+        let all = |state: &State| -> BTreeMap<_, _> {
+            let names = state.snapshot().names_within(&DnsName::root()).into_iter();
+            names
+                .map(|name| (name.clone(), state.catalog.served(&name)))
+                .collect()
+        };
+        assert!(all(&after) == all(&before));
+        // What stood there for VMs has not become stored.
+        for state in [&mut before, &mut after] {
+            state.changed(11, vec![gone("n1", 11), gone("b", 11)]);
+        }
+        assert!(all(&after) == all(&before));
+        assert!(load(&before.zones, &before).is_none());
+    }
+
+    #[test]
+    fn a_restart_without_the_store_answers_the_same() {
+        let mut before = state();
+        let entries = vec![vm("a", "10.77.0.1", 5), vm("b", "10.77.0.2", 9)];
+        before.replace(before.anew(7, 10, Entries::from_iter(entries)));
+        before.changed(11, vec![gone("b", 11)]);
+        let mut after = state();
+        after.restore(before.saved(), None);
+        assert!(after.is_filled());
+        assert_eq!(served(&after, "a.p.h.i"), [Rtype::A]);
+        assert!(served(&after, "b.p.h.i").is_empty());
+        assert_eq!(after.snapshot().serial(), 11);
+        assert_eq!(after.saved(), before.saved());
+        after.replace(after.anew(8, 3, Entries::from_iter([vm("c", "10.77.0.3", 2)])));
+        assert_eq!(after.snapshot().serial(), 2);
+        assert!(served(&after, "a.p.h.i").is_empty());
+    }
+
+    #[test]
+    fn the_serial_rises_when_the_store_is_restored_from_a_backup() {
+        let mut state = state();
+        let backup = || Entries::from_iter([vm("a", "10.77.0.1", 5)]);
+        state.replace(state.anew(7, 10, backup()));
+        state.changed(11, vec![Change::Put(vm("b", "10.77.0.2", 11))]);
+        state.replace(state.anew(8, 1_000_010, backup()));
+        assert_eq!(state.snapshot().serial(), 1_000_010);
+        assert!(served(&state, "b.p.h.i").is_empty());
+    }
+
+    #[test]
+    fn a_restarted_server_knows_the_steps_of_the_store_and_not_its_own() {
+        let put = |name: &str, address: &str, revision| Change::Put(vm(name, address, revision));
+        let steps = |state: &State, from: u32, to: u32| {
+            let steps = lock(&state.journal).between(from, to);
+            steps.map(|steps| steps.iter().map(|step| step.revision).collect::<Vec<_>>())
+        };
+        let changes = || {
+            vec![
+                put("b", "10.77.0.2", 12),
+                gone("a", 15),
+                put("c", "10.77.0.3", 17),
+            ]
+        };
+        let mut old = state();
+        list(&mut old, 10, vec![vm("a", "10.77.0.1", 5)]);
+        old.changed(18, changes());
+        let mut restarted = state();
+        restarted.restore(old.saved(), None);
+        let held = restarted.journal();
+        assert_eq!(steps(&restarted, 17, 17), None);
+        let mut next = restarted.anew(0, 10, Entries::from_iter([vm("a", "10.77.0.1", 5)]));
+        next.changed(18, changes());
+        // Meanwhile the last state is answered from.
+        assert_eq!(served(&restarted, "c.p.h.i"), [Rtype::A]);
+        restarted.replace(next);
+        for state in [&old, &restarted] {
+            assert_eq!(state.snapshot().serial(), 17);
+            assert_eq!(steps(state, 5, 17), Some(vec![12, 15, 17]));
+            assert_eq!(steps(state, 12, 15), Some(vec![15]));
+        }
+        assert!(Arc::ptr_eq(&held, &restarted.journal));
+        // An entry that was bad and is not any more is no news; one that still is, is.
+        let bad = |mod_revision| Entry {
+            value: "{".into(),
+            ..vm("d", "10.77.0.4", mod_revision)
+        };
+        for (last, count) in [(put("d", "10.77.0.4", 20), 0), (Change::Put(bad(20)), 1)] {
+            let mut next = restarted.anew(0, 19, Entries::from_iter([bad(19)]));
+            next.changed(20, vec![last]);
+            restarted.replace(next);
+            assert_eq!(restarted.metrics.bad_entries.get(), count);
+        }
+    }
+
+    #[test]
+    fn the_journal_follows_changes_in_their_order_only() {
+        let mut state = state();
+        let journal = state.journal();
+        let steps = |from: u32, to: u32| {
+            let steps = lock(&journal).between(from, to);
+            steps.map(|steps| steps.iter().map(|step| step.revision).collect::<Vec<_>>())
+        };
+        let put = |name: &str, address: &str, revision| Change::Put(vm(name, address, revision));
+        assert_eq!(steps(0, 0), None);
+        list(&mut state, 10, vec![vm("a", "10.77.0.1", 5)]);
+        assert_eq!(steps(5, 5), Some(vec![]));
+        let changes = vec![
+            put("b", "10.77.0.2", 11),
+            put("c", "10.77.0.3", 12),
+            gone("b", 13),
+        ];
+        state.changed(13, changes);
+        assert_eq!(steps(5, 13), Some(vec![11, 12, 13]));
+        assert_eq!(steps(11, 13), Some(vec![12, 13]));
+        assert_eq!(steps(4, 13), None);
+        // The mark that its own deletion made due tells nothing new.
+        let mark = |value: &'static str, mod_revision| {
+            Change::Put(Entry {
+                key: record::SERIAL_KEY.into(),
+                value: value.into(),
+                mod_revision,
+            })
+        };
+        state.changed(14, vec![mark("13", 14)]);
+        assert_eq!(steps(5, 13), Some(vec![11, 12, 13]));
+        // One that raises the serial does: another server saw what this one did not.
+        state.changed(16, vec![mark("15", 16)]);
+        assert_eq!((steps(13, 15), steps(15, 15)), (None, Some(vec![])));
+        // A change that comes late has no serial of its own until all have settled.
+        let entry = |key: &'static str, value: &'static str, mod_revision| {
+            Change::Put(Entry {
+                key: key.into(),
+                value: value.into(),
+                mod_revision,
+            })
+        };
+        state.changed(20, vec![put("d", "10.77.0.4", 20)]);
+        assert!(!state.take_unsettled());
+        let late = r#"{"version":1,"sets":[{"type":1,"ttl_s":1,"data":["01020304"]}]}"#;
+        state.changed(
+            19,
+            vec![entry("/flashdns/v1/zones/h.i./names/late.h.i.", late, 19)],
+        );
+        assert!(state.take_unsettled());
+        assert_eq!((state.snapshot().serial(), steps(20, 20)), (20, None));
+        state.changed(21, vec![entry(record::SETTLE_KEY, "", 21)]);
+        assert_eq!(state.snapshot().serial(), 21);
+        assert_eq!((steps(20, 21), steps(21, 21)), (None, Some(vec![])));
+        assert_eq!(state.metrics.bad_entries.get(), 0);
+    }
+
+    #[test]
+    fn entries_that_cannot_be_read_are_passed_over() {
+        let mut state = state();
+        list(&mut state, 10, vec![vm("web", "10.77.0.5", 8)]);
+        let Entry { key, .. } = vm("web", "10.77.0.5", 8);
+        state.changed(
+            11,
+            vec![Change::Put(Entry {
+                key,
+                value: "{".into(),
+                mod_revision: 11,
+            })],
+        );
+        assert!(served(&state, "web.p.h.i").is_empty());
+        assert_eq!(state.metrics.bad_entries.get(), 1);
+        let stray = |key: &'static str| Entry {
+            key: key.into(),
+            value: r#"{"version":1,"sets":[]}"#.into(),
+            mod_revision: 12,
+        };
+        for (count, key) in [
+            (2, "/flashdns/v1/zones/q.h.i./names/web.p.h.i."),
+            (3, "/flashdns/v1/zones/ns.h.i./names/ns.h.i."),
+            (4, "/flashdns/v1/zones/example./names/a.example."),
+            (5, "/flashdns/v1/else"),
+        ] {
+            state.changed(12, vec![Change::Put(stray(key))]);
+            assert_eq!(state.metrics.bad_entries.get(), count, "{key}");
+        }
+        state.changed(
+            12,
+            vec![Change::Put(stray("/flashdns/v1/zones/p.h.i./names/web.p.h.i."))],
+        );
+        assert_eq!(state.metrics.bad_entries.get(), 5);
+    }
+}

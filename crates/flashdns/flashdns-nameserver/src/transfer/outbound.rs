@@ -1,0 +1,199 @@
+//! Outbound zone transfers (AXFR, IXFR): access control and the message stream.
+
+use std::{io, net::IpAddr, time::Duration};
+
+use flashdns_core::{
+    Outcome, Rtype,
+    limits::MAX_TCP_REPLY,
+    transfer::{self, Asked, Kind, Transfer},
+    tsig::Signer,
+};
+use hearth_service::clock::now_s;
+use tokio::{
+    io::{AsyncWrite, AsyncWriteExt},
+    time::timeout,
+};
+
+use super::source;
+use crate::{
+    context::ServerContext,
+    metrics::TransferLabels,
+    store::keys::KnownKey,
+    tsig::{self, TsigCheck},
+};
+
+/// Transfers that run at once; further ones wait for a place as long as their connection lives.
+pub const MAX_TRANSFERS: usize = 8;
+/// A client that does not take a message for this long is dropped.
+const WRITE_DEADLINE: Duration = Duration::from_secs(30);
+const NOTAUTH: u16 = 9;
+const SERVFAIL: u16 = 2;
+const REFUSED: u16 = 5;
+const FORMERR: u16 = 1;
+
+fn count(shared: &ServerContext, key: Option<&KnownKey>, outcome: &'static str) {
+    let key = key.map(|key| key.key.name().to_string()).unwrap_or_default();
+    let labels = TransferLabels { key, outcome };
+    shared.metrics.transfers.get_or_create(&labels).inc();
+}
+
+/// Whether a query asks for a transfer: a cheap look.
+pub(crate) fn is_wanted(query: &[u8]) -> bool {
+    transfer::may_ask(query)
+}
+
+/// Starts what a query asks for, or writes the refusal into `out`.
+fn begin(
+    shared: &ServerContext,
+    query: &[u8],
+    asked: Result<Asked, u16>,
+    key: Option<&KnownKey>,
+    client: IpAddr,
+    out: &mut Vec<u8>,
+) -> Option<(Transfer, Option<transfer::Changes>)> {
+    let asked = match asked {
+        Ok(asked) => asked,
+        Err(rcode) => {
+            count(shared, key, "refused");
+            transfer::refuse(query, rcode, out);
+            return None;
+        }
+    };
+    let (snapshot, steps) = match source::find(shared, &asked, key, client) {
+        Ok(source) => source,
+        Err(rcode) => {
+            count(shared, key, "refused");
+            tracing::info!(%client, zone = %asked.zone, key = ?key.map(|key| key.key.name()), "zone transfer refused");
+            transfer::refuse(query, rcode, out);
+            return None;
+        }
+    };
+    let begun = match Transfer::start(snapshot, &asked, steps, query, shared.clock.now_s()) {
+        Ok(begun) => begun,
+        Err(error) => {
+            count(shared, key, "refused");
+            tracing::warn!(zone = %asked.zone, %error, "zone transfer refused");
+            transfer::refuse(query, SERVFAIL, out);
+            return None;
+        }
+    };
+    match &begun {
+        None => {
+            count(shared, key, "refused");
+            transfer::refuse(query, NOTAUTH, out);
+        }
+        Some((transfer, _)) => count(
+            shared,
+            key,
+            match transfer.kind() {
+                Kind::Whole => "whole",
+                Kind::Changes => "changes",
+                Kind::Current => "current",
+            },
+        ),
+    }
+    begun
+}
+
+/// Answers a query for a transfer on a stream.
+pub(crate) async fn serve(
+    stream: &mut (impl AsyncWrite + Unpin),
+    shared: &ServerContext,
+    query: &[u8],
+    client: IpAddr,
+) -> io::Result<Outcome> {
+    let mut message = Vec::new();
+    let (key, mut signer) = match tsig::check(shared, query, &mut message) {
+        TsigCheck::Unsigned => (None, None),
+        TsigCheck::Good(key, signer) => (Some(key), Some(signer)),
+        TsigCheck::Refused => {
+            count(shared, None, "refused");
+            write(stream, &message).await?;
+            return Ok(outcome(&message));
+        }
+    };
+    let asked = transfer::asked(query).unwrap_or(Err(FORMERR));
+    let is_primary = |asked: &Asked| shared.primaries.load().named(&asked.zone).next().is_some();
+    let slots = if asked.as_ref().is_ok_and(is_primary) {
+        &shared.primary_transfers
+    } else {
+        &shared.transfers
+    };
+    let slot = slots.acquire().await;
+    let _slot = slot.map_err(io::Error::other)?;
+    let Some((mut transfer, mut changes)) = begin(shared, query, asked, key.as_ref(), client, &mut message)
+    else {
+        let refused = outcome(&message);
+        sign(&mut message, signer.as_mut());
+        write(stream, &message).await?;
+        return Ok(refused);
+    };
+    let room = key.as_ref().map_or(0, |key| key.key.room());
+    while transfer.next(&mut changes, MAX_TCP_REPLY - room, &mut message) {
+        sign(&mut message, signer.as_mut());
+        write(stream, &message).await?;
+    }
+    Ok(outcome(&message))
+}
+
+/// What is counted for a reply.
+fn outcome(message: &[u8]) -> Outcome {
+    Outcome::Reply {
+        rcode: message.get(3).map_or(0, |flags| u16::from(flags & 0xf)),
+        rtype: Some(Rtype::AXFR),
+    }
+}
+
+fn sign(message: &mut Vec<u8>, signer: Option<&mut Signer>) {
+    if let Some(signer) = signer {
+        signer.sign(message, now_s());
+    }
+}
+
+async fn write(stream: &mut (impl AsyncWrite + Unpin), message: &[u8]) -> io::Result<()> {
+    let length = u16::try_from(message.len()).map_err(io::Error::other)?;
+    let framed = [&length.to_be_bytes(), message].concat();
+    let sent = timeout(WRITE_DEADLINE, async {
+        stream.write_all(&framed).await?;
+        stream.flush().await
+    });
+    sent.await.map_err(|_| io::ErrorKind::TimedOut)?
+}
+
+/// The reply to a query for changes over UDP: the SOA alone, which tells the other side to come over TCP
+/// (RFC 1995, 2). A query for a whole zone is refused: RFC 5936 has it over TCP only.
+pub(crate) fn over_udp(
+    shared: &ServerContext,
+    query: &[u8],
+    key: Option<&KnownKey>,
+    client: IpAddr,
+    out: &mut Vec<u8>,
+) {
+    let asked = match transfer::asked(query) {
+        Some(Ok(asked)) if asked.from.is_some() => asked,
+        _ => {
+            transfer::refuse(query, REFUSED, out);
+            return;
+        }
+    };
+    let snapshot = match source::find(shared, &asked, key, client) {
+        Ok((snapshot, _)) => snapshot,
+        Err(rcode) => {
+            count(shared, key, "refused");
+            transfer::refuse(query, rcode, out);
+            return;
+        }
+    };
+    // From its own serial everybody has everything: the SOA alone.
+    let current = Asked {
+        from: Some(snapshot.zone_serial(&asked.zone)),
+        ..asked
+    };
+    match Transfer::start(snapshot, &current, None, query, shared.clock.now_s()) {
+        Ok(Some((mut transfer, mut changes))) => {
+            transfer.next(&mut changes, flashdns_core::limits::PLAIN_UDP_REPLY, out);
+        }
+        Ok(None) => transfer::refuse(query, NOTAUTH, out),
+        Err(_) => transfer::refuse(query, SERVFAIL, out),
+    }
+}

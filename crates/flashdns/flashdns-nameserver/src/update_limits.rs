@@ -1,0 +1,127 @@
+//! What each TSIG key may take of the update machinery. The limits are per key, so one key cannot exhaust them for others.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use flashdns_core::DnsName;
+use tokio::sync::Semaphore;
+
+/// Updates of one key that are worked on at once.
+const MAX_RUNNING: usize = 8;
+/// Updates of one key that are worked on or wait for that.
+const MAX_PENDING: usize = 128;
+/// Signatures that are remembered for one key: over 400 updates a second.
+const MAX_SEEN: usize = 1 << 18;
+/// How long they are remembered: as long as the clocks of both sides may differ, twice.
+const SEEN_S: u64 = 600;
+
+/// The start of a signature. It is keyed, so nobody else can choose it.
+type Fingerprint = [u8; 16];
+
+fn fingerprint(mac: &[u8]) -> Fingerprint {
+    mac.first_chunk().copied().unwrap_or_default()
+}
+
+/// The responses to a key's recent messages, so that a retransmitted or replayed one is not applied again.
+#[derive(Debug, Default)]
+struct Seen {
+    codes: HashMap<Fingerprint, u16>,
+    order: VecDeque<(u64, Fingerprint)>,
+}
+
+impl Seen {
+    fn expire(&mut self, now_s: u64) {
+        while let Some((_, old)) = self.order.pop_front_if(|(at_s, _)| *at_s + SEEN_S < now_s) {
+            self.codes.remove(&old);
+        }
+    }
+}
+
+/// What is known about a message.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Memory {
+    New,
+    /// It was answered with this response code.
+    Answered(u16),
+    /// It is new, but could not be remembered.
+    Full,
+}
+
+/// The share of one key.
+#[derive(Debug)]
+pub struct KeyShare {
+    pub pending: Arc<Semaphore>,
+    pub running: Semaphore,
+    seen: Mutex<Seen>,
+}
+
+impl KeyShare {
+    fn seen(&self) -> MutexGuard<'_, Seen> {
+        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn recall(&self, mac: &[u8], now_s: u64) -> Memory {
+        let mut seen = self.seen();
+        seen.expire(now_s);
+        match seen.codes.get(&fingerprint(mac)) {
+            Some(code) => Memory::Answered(*code),
+            None if seen.order.len() >= MAX_SEEN => Memory::Full,
+            None => Memory::New,
+        }
+    }
+
+    pub fn remember(&self, mac: &[u8], now_s: u64, code: u16) {
+        let mut seen = self.seen();
+        if seen.codes.insert(fingerprint(mac), code).is_none() {
+            seen.order.push_back((now_s, fingerprint(mac)));
+        }
+    }
+}
+
+/// The shares of the keys that were used lately.
+#[derive(Debug, Default)]
+pub struct KeyShares(HashMap<DnsName, Arc<KeyShare>>);
+
+impl KeyShares {
+    pub fn of(&mut self, key: &DnsName, now_s: u64) -> Arc<KeyShare> {
+        if !self.0.contains_key(key) {
+            self.0.retain(|_, share| {
+                let mut seen = share.seen();
+                seen.expire(now_s);
+                !seen.order.is_empty() || Arc::strong_count(share) > 1
+            });
+        }
+        let share = self.0.entry(key.clone()).or_insert_with(|| {
+            Arc::new(KeyShare {
+                pending: Arc::new(Semaphore::new(MAX_PENDING)),
+                running: Semaphore::new(MAX_RUNNING),
+                seen: Mutex::default(),
+            })
+        });
+        share.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_that_fills_its_memory_affects_no_other() {
+        let mut shares = KeyShares::default();
+        let busy = shares.of(&"busy".parse().unwrap(), 0);
+        for number in 0..MAX_SEEN as u128 {
+            busy.remember(&number.to_be_bytes(), 0, 6);
+        }
+        let new = [0xff; 16];
+        assert_eq!(busy.recall(&[0; 16], SEEN_S), Memory::Answered(6));
+        assert_eq!(busy.recall(&new, SEEN_S), Memory::Full);
+        assert_eq!(
+            shares.of(&"other".parse().unwrap(), 1).recall(&new, 1),
+            Memory::New
+        );
+        assert_eq!(busy.recall(&[0; 16], SEEN_S + 1), Memory::New);
+    }
+}

@@ -1,0 +1,219 @@
+//! Which zones there are and which one a name belongs to.
+//!
+//! The domain is one zone on the wire. Names at or below `PROJECT.DOMAIN` may belong to that project; all others belong to the
+//! root of the hierarchy (see `api::builtin`). Projects' primary zones are in `store::primary`.
+
+use aws_lc_rs::digest::{SHA256, digest};
+use flashdns_core::{Catalog, DnsName, RrSet, Rtype, ZoneSettings, name::NameError, rr::RrSetError};
+use hearth_types::Name;
+
+use crate::config::Zones;
+
+/// The name server's label below the domain.
+const SERVER: &str = "ns";
+/// Time to live of SOA, NS and the name server's addresses, in seconds.
+const ZONE_TTL_S: u32 = 3600;
+/// How long "does not exist" may be remembered, in seconds: short, since VMs come at any moment.
+const NEGATIVE_TTL_S: u32 = 5;
+const REFRESH_S: u32 = 3600;
+const RETRY_S: u32 = 600;
+const EXPIRE_S: u32 = 7 * 86_400;
+
+/// Why the automatic zones could not be made.
+#[derive(Debug, thiserror::Error)]
+pub enum ZoneError {
+    /// A name derived from the domain is too long.
+    #[error("the domain is too long for the names below it")]
+    Name(#[from] NameError),
+    /// A record of a zone is not allowed; the settings are constants, so this is a defect.
+    #[error("cannot create the zone's SOA and NS records")]
+    Record(#[from] RrSetError),
+}
+
+impl Zones {
+    /// Name of the zones' name server.
+    pub fn server(&self) -> Result<DnsName, NameError> {
+        self.domain.child(SERVER)
+    }
+
+    /// Whether a name is that of the zones' name server.
+    pub fn is_server(&self, name: &DnsName) -> bool {
+        name.labels()
+            .eq(std::iter::once(SERVER.as_bytes()).chain(self.domain.labels()))
+    }
+
+    /// What the server itself puts at a zone's top.
+    pub fn settings(&self, apex: &DnsName) -> Result<ZoneSettings, NameError> {
+        let server = self.server()?;
+        Ok(ZoneSettings {
+            apex: apex.clone(),
+            primary: server.clone(),
+            mailbox: self.domain.child("hostmaster")?,
+            servers: vec![server],
+            ttl_s: ZONE_TTL_S,
+            refresh_s: REFRESH_S,
+            retry_s: RETRY_S,
+            expire_s: EXPIRE_S,
+            negative_ttl_s: NEGATIVE_TTL_S,
+        })
+    }
+
+    /// Whether a zone is one on the wire, with a top of its own; a project's is a part of the domain.
+    pub fn has_apex(&self, name: &DnsName) -> bool {
+        *name == self.domain || self.reverse.contains(name)
+    }
+
+    /// The zone of ours that lies within another one, or around it.
+    pub fn overlap(&self, other: &DnsName) -> Option<&DnsName> {
+        let mut ours = std::iter::once(&self.domain)
+            .chain(&self.reverse)
+            .chain(&self.catalog);
+        ours.find(|zone| zone.is_within(other) || other.is_within(zone))
+    }
+
+    /// The default SOA, with serial 0, and NS of a zone.
+    pub fn apex_records(&self, apex: &DnsName) -> Result<Vec<RrSet>, ZoneError> {
+        let settings = self.settings(apex)?;
+        Ok(vec![settings.soa(0)?, settings.ns()?])
+    }
+
+    /// Adds the domain and the reverse zones with their SOA and NS to an empty catalog.
+    pub(crate) fn add_to(&self, catalog: &mut Catalog) -> Result<(), ZoneError> {
+        for apex in std::iter::once(&self.domain).chain(&self.reverse) {
+            catalog.add_zone(&self.settings(apex)?)?;
+        }
+        catalog.set_defaults(&self.server()?, self.server_addresses()?);
+        match &self.catalog {
+            Some(apex) => self.add_list(apex, catalog),
+            None => Ok(()),
+        }
+    }
+
+    /// The zones that secondaries may have, the one that lists them included.
+    pub fn all(&self) -> Vec<DnsName> {
+        let members = std::iter::once(&self.domain).chain(&self.reverse);
+        members.chain(&self.catalog).cloned().collect()
+    }
+
+    /// Adds the zone that lists the others (RFC 9432, 4). Its names are for servers, not for questions.
+    fn add_list(&self, apex: &DnsName, catalog: &mut Catalog) -> Result<(), ZoneError> {
+        const VERSION: &[u8] = b"\x012";
+        let nobody = DnsName::root().child("invalid")?;
+        catalog.add_zone(&ZoneSettings {
+            apex: apex.clone(),
+            primary: nobody.clone(),
+            mailbox: nobody.clone(),
+            servers: vec![nobody],
+            ..self.settings(apex)?
+        })?;
+        let version = RrSet::new(Rtype::TXT, 0, vec![VERSION.into()])?;
+        catalog.set_records(&apex.child("version")?, vec![version]);
+        let members = apex.child("zones")?;
+        for zone in std::iter::once(&self.domain).chain(&self.reverse) {
+            // The same zone has the same label on every server, and after every restart.
+            let hash = digest(&SHA256, zone.wire());
+            let label = hex::encode(hash.as_ref().get(..16).unwrap_or(&[]));
+            let member = RrSet::new(Rtype::PTR, 0, vec![zone.wire().into()])?;
+            catalog.set_records(&members.child(&label)?, vec![member]);
+        }
+        Ok(())
+    }
+
+    /// The name server's A and AAAA.
+    pub fn server_addresses(&self) -> Result<Vec<RrSet>, RrSetError> {
+        let (mut v4, mut v6) = (Vec::new(), Vec::new());
+        for address in &self.servers {
+            match address {
+                std::net::IpAddr::V4(address) => v4.push(Box::from(address.octets())),
+                std::net::IpAddr::V6(address) => v6.push(Box::from(address.octets())),
+            }
+        }
+        let mut addresses = Vec::new();
+        for (rtype, rdatas) in [(Rtype::A, v4), (Rtype::AAAA, v6)] {
+            if !rdatas.is_empty() {
+                addresses.push(RrSet::new(rtype, ZONE_TTL_S, rdatas)?);
+            }
+        }
+        Ok(addresses)
+    }
+
+    /// The project that a zone name `PROJECT.domain` belongs to.
+    pub fn project_of_zone(&self, zone: &DnsName) -> Option<Name> {
+        (zone.parent()? == self.domain).then(|| first_label(zone))?
+    }
+
+    /// Name of a project's zone.
+    pub fn project_zone(&self, project: &Name) -> Result<DnsName, NameError> {
+        self.domain.child(project.as_str())
+    }
+
+    /// The zone `PROJECT.domain` that a name is at or below, whether or not that project exists.
+    pub fn project_zone_of(&self, name: &DnsName) -> Option<DnsName> {
+        let mut ancestors = std::iter::successors(Some(name.clone()), DnsName::parent);
+        let top = ancestors.find(|ancestor| self.project_of_zone(ancestor).is_some());
+        top.filter(|_| !self.is_server(name))
+    }
+
+    /// The zones under which a name may be stored.
+    pub fn holders(&self, name: &DnsName) -> Vec<DnsName> {
+        match self.project_zone_of(name) {
+            Some(project) => vec![project, self.domain.clone()],
+            None => self.zone_of(name).into_iter().collect(),
+        }
+    }
+
+    /// The zone under which a name is usually stored; `None` for names outside the built-in zones.
+    pub fn zone_of(&self, name: &DnsName) -> Option<DnsName> {
+        if !name.is_within(&self.domain) {
+            let around = self.reverse.iter().filter(|zone| name.is_within(zone));
+            return around.max_by_key(|zone| zone.wire().len()).cloned();
+        }
+        let depth = name.labels().count() - self.domain.labels().count();
+        let mut above = std::iter::successors(name.parent(), DnsName::parent);
+        let project = depth.checked_sub(2).and_then(|steps| above.nth(steps));
+        let project = project.filter(|zone| first_label(zone).is_some());
+        project.or_else(|| Some(self.domain.clone()))
+    }
+}
+
+fn first_label(name: &DnsName) -> Option<Name> {
+    std::str::from_utf8(name.labels().next()?).ok()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_name_has_one_zone() {
+        let name = |text: &str| -> DnsName { text.parse().unwrap() };
+        let zones = Zones {
+            domain: name("h.i"),
+            reverse: vec![name("10.in-addr.arpa"), name("77.10.in-addr.arpa")],
+            servers: vec![],
+            catalog: None,
+        };
+        for (text, zone) in [
+            ("h.i", Some("h.i.")),
+            ("www.h.i", Some("h.i.")),
+            ("*.h.i", Some("h.i.")),
+            ("web.p.h.i", Some("p.h.i.")),
+            ("*.web.p.h.i", Some("p.h.i.")),
+            ("_sip._tcp.h.i", Some("h.i.")),
+            ("i", None),
+            ("example", None),
+            ("1.0.77.10.in-addr.arpa", Some("77.10.in-addr.arpa.")),
+            ("1.0.78.10.in-addr.arpa", Some("10.in-addr.arpa.")),
+            ("1.0.78.11.in-addr.arpa", None),
+        ] {
+            assert_eq!(
+                zones.zone_of(&name(text)).map(|zone| zone.to_string()).as_deref(),
+                zone,
+                "{text}"
+            );
+        }
+        assert_eq!(zones.project_of_zone(&name("p.h.i")).unwrap().to_string(), "p");
+        assert_eq!(zones.project_of_zone(&name("_p.h.i")), None);
+        assert_eq!(zones.project_of_zone(&name("h.i")), None);
+    }
+}
