@@ -1,6 +1,6 @@
 //! Invariants 1 to 3 as far as the dependency graph tells: who may depend on whom.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use anyhow::Result;
@@ -83,6 +83,24 @@ const TABLE: &[(&str, Layer, &str)] = &[
     ("xtask", Layer::Top, ""),
 ];
 
+/// Servers that consist of several crates. The parts have their server's layer and may link each other; otherwise only
+/// that server, its simulation and the programs link them. Together they are one link of a chain.
+const PARTS: &[(&str, &[&str])] = &[
+    ("chainfire-server", &["chainfire-member"]),
+    ("flashdns-server", &["flashdns-nameserver"]),
+    ("iam-server", &["iam-app"]),
+    (
+        "plasmavmc-server",
+        &[
+            "plasmavmc-store",
+            "plasmavmc-hub",
+            "plasmavmc-vms",
+            "plasmavmc-networks",
+            "plasmavmc-backups",
+        ],
+    ),
+];
+
 /// The simulation of a server: it links that server and testkit, and only xtask links it.
 const SIMULATIONS: &[(&str, &str)] = &[
     ("chainfire-sim", "chainfire-server"),
@@ -156,10 +174,16 @@ pub(crate) fn is_pure_core(name: &str) -> bool {
     matches!(place(name), Some((Layer::Types | Layer::Core, _)))
 }
 
+/// The server that a crate is a part of, or else the crate itself.
+fn whole(name: &str) -> &str {
+    let found = PARTS.iter().find(|(_, parts)| parts.contains(&name));
+    found.map_or(name, |(server, _)| server)
+}
+
 fn place(name: &str) -> Option<(Layer, &'static str)> {
     TABLE
         .iter()
-        .find(|(n, ..)| *n == name)
+        .find(|(n, ..)| *n == whole(name))
         .map(|(_, layer, service)| (*layer, *service))
 }
 
@@ -227,7 +251,7 @@ fn edge(name: &str, from: (Layer, &str), dependency: &str, to: (Layer, &str)) ->
         ));
     }
     // One server never links another, not even of its own service: each is a process.
-    let own = simulated.is_some_and(|(_, server)| *server == dependency);
+    let own = whole(dependency) == simulated.map_or(whole(name), |(_, server)| server);
     if from.0 == Layer::Server && to.0 == Layer::Server && !own {
         findings.push(format!(
             "`{name}` -> `{dependency}`: servers are processes, not libraries"
@@ -243,10 +267,13 @@ fn edge(name: &str, from: (Layer, &str), dependency: &str, to: (Layer, &str)) ->
 }
 
 fn longest_chain(packages: &[Package]) -> Option<Finding> {
-    let graph: BTreeMap<&str, Vec<&str>> = packages
-        .iter()
-        .map(|p| (p.name.as_str(), p.built_on().collect()))
-        .collect();
+    let mut graph: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for package in packages {
+        graph
+            .entry(whole(&package.name))
+            .or_default()
+            .extend(package.built_on().map(whole));
+    }
     let mut longest: Vec<&str> = vec![];
     for name in graph.keys() {
         let chain = chain_from(name, &graph, &mut vec![]);
@@ -263,10 +290,10 @@ fn longest_chain(packages: &[Package]) -> Option<Finding> {
     })
 }
 
-/// The graph is small (tens of crates): plain recursion; `path` guards against a cycle in a fixture.
+/// The graph is small (tens of crates): plain recursion; `path` guards against a cycle, such as a server's link to its parts.
 fn chain_from<'a>(
     name: &'a str,
-    graph: &BTreeMap<&'a str, Vec<&'a str>>,
+    graph: &BTreeMap<&'a str, BTreeSet<&'a str>>,
     path: &mut Vec<&'a str>,
 ) -> Vec<&'a str> {
     if path.contains(&name) {

@@ -32,7 +32,7 @@ pub(crate) fn run() -> Result<ExitCode> {
     for package in &packages {
         let text = fs::read_to_string(&package.manifest)?;
         findings.extend(manifests::check(&package.name, &text)?);
-        check_sources(package, &root, &mut findings)?;
+        check_sources(package, &text, &root, &mut findings)?;
     }
     sizes::print(&rust_files(&root)?, &root)?;
     for finding in &findings {
@@ -46,7 +46,12 @@ pub(crate) fn run() -> Result<ExitCode> {
     })
 }
 
-fn check_sources(package: &layers::Package, root: &Path, findings: &mut Vec<Finding>) -> Result<()> {
+fn check_sources(
+    package: &layers::Package,
+    manifest: &str,
+    root: &Path,
+    findings: &mut Vec<Finding>,
+) -> Result<()> {
     let folder = package.manifest.parent().context("a manifest lies in a folder")?;
     let lib = folder.join("src/lib.rs");
     if lib.exists() {
@@ -57,6 +62,9 @@ fn check_sources(package: &layers::Package, root: &Path, findings: &mut Vec<Find
         let shown = path.strip_prefix(root).unwrap_or(&path).display().to_string();
         findings.extend(sources::unowned(&shown, &text));
         let in_src = path.starts_with(folder.join("src"));
+        if in_src {
+            findings.extend(sources::unrun_test(&shown, &text, manifest));
+        }
         if layers::is_pure_core(&package.name) && in_src && !sources::is_test_file(&path) {
             findings.extend(sources::impure(&shown, &text));
         }

@@ -77,6 +77,18 @@ pub(crate) fn is_test_file(path: &Path) -> bool {
     })
 }
 
+/// Cargo silently ignores the unit tests of a crate with `test = false`.
+pub(crate) fn unrun_test(shown: &str, text: &str, manifest: &str) -> Option<Finding> {
+    let is_test = |line: &str| line == "#[test]" || line.starts_with("#[tokio::test");
+    (manifest.lines().any(|line| line == "test = false") && text.lines().map(str::trim).any(is_test)).then(
+        || {
+            format!(
+                "{shown}: its tests never run; move them to tests/, or remove `test = false` from Cargo.toml"
+            )
+        },
+    )
+}
+
 /// lib.rs opens with: what it is, what it does not know, entry points, invariants.
 pub(crate) fn header(name: &str, lib: &str) -> Vec<Finding> {
     let text: String = lib

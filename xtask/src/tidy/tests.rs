@@ -136,6 +136,42 @@ fn invariant_3_a_service_on_anothers_inside() {
     breaks("hearth", "plasmavmc-server", "clients only");
 }
 
+/// The findings for crates that each depend on the next.
+fn findings_of_chain(chain: &str) -> String {
+    let names = Vec::from_iter(chain.split(' '));
+    let packages = names.iter().enumerate().map(|(index, name)| {
+        let next = Vec::from_iter(names.get(index + 1).map(|name| serde_json::json!({"name": name})));
+        serde_json::json!({"name": name, "manifest_path": "/x", "dependencies": next})
+    });
+    let metadata = serde_json::json!({"packages": Vec::from_iter(packages)});
+    layers::check(&layers::parse(&metadata.to_string()).unwrap()).join("\n")
+}
+
+#[test]
+fn a_servers_parts_are_private_and_one_link_of_a_chain() {
+    let seven = "hearthd plasmavmc-server plasmavmc-vms plasmavmc-store iam-client chainfire-client \
+                 hearth-node hearth-service hearth-macros";
+    assert_eq!(findings_of_chain(seven), "");
+    assert!(findings_of_chain(&format!("{seven} hearth-types")).contains("chain of 8"));
+    assert_eq!(findings_of_chain("hearthd plasmavmc-hub"), "");
+    assert_eq!(findings_of_chain("chainfire-sim chainfire-member"), "");
+    for user in ["plasmavmc-agent", "plasmavmc-client", "iam-app", "hearth"] {
+        assert_ne!(
+            findings_of_chain(&format!("{user} plasmavmc-store")),
+            "",
+            "{user}"
+        );
+    }
+}
+
+#[test]
+fn a_unit_test_that_would_never_run() {
+    for source in ["    #[test]\n", "#[tokio::test(start_paused = true)]\n"] {
+        assert!(sources::unrun_test("a.rs", source, "[lib]\ntest = false\n").is_some());
+        assert!(sources::unrun_test("a.rs", source, "[lib]\ndoctest = false\n").is_none());
+    }
+}
+
 #[test]
 fn a_simulation_is_for_xtask() {
     breaks("hearthd", "chainfire-sim", "for xtask only");

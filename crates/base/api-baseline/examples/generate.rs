@@ -25,7 +25,19 @@ fn main() -> Result<()> {
     write("grpc", grpc::describe(&sources.join("proto"))?)?;
     write("clients", rust_api::describe(sources, &rust_api::CLIENTS)?)?;
     for (name, paths) in unlisted::AREAS {
-        let paths = Vec::from_iter(paths.iter().copied().filter(|path| sources.join(path).exists()));
+        // In the first releases, each server was one crate.
+        let former = |path: &&str| {
+            path.replace("-member/", "-server/")
+                .replace("-nameserver/", "-server/")
+        };
+        let former = Vec::from_iter(paths.iter().map(former));
+        let existing = |(path, former)| {
+            [path, former]
+                .into_iter()
+                .find(|path: &&str| sources.join(path).exists())
+        };
+        let paths = paths.iter().copied().zip(former.iter().map(String::as_str));
+        let paths = Vec::from_iter(paths.filter_map(existing));
         write(name, unlisted::describe(sources, &paths)?)?;
     }
     let schemas = serde_json::from_slice(&fs::read(programs.join("terraform.json"))?)?;

@@ -22,7 +22,7 @@ pub const AREAS: [(&str, &[&str]); 5] = [
         "powerdns",
         &[
             "crates/flashdns/flashdns-server/src/api",
-            "crates/flashdns/flashdns-server/src/listener/doh.rs",
+            "crates/flashdns/flashdns-nameserver/src/listener/doh.rs",
         ],
     ),
     (
@@ -36,7 +36,7 @@ pub const AREAS: [(&str, &[&str]); 5] = [
         "etcd-http",
         &[
             "crates/chainfire/chainfire-server/src/probes.rs",
-            "crates/chainfire/chainfire-server/src/gateway",
+            "crates/chainfire/chainfire-member/src/gateway",
         ],
     ),
     (
