@@ -19,7 +19,7 @@ pub struct Sender {
     /// The random number of its log.
     #[prost(fixed64, tag = "3")]
     pub disk: u64,
-    /// What it understands (chainfire-server/src/state/members.rs, LEVEL).
+    /// What it understands (chainfire-member/src/state/members.rs, LEVEL).
     #[prost(uint32, tag = "4")]
     pub level: u32,
     /// Where it is reached, for members that have not heard of it yet.

@@ -1,7 +1,7 @@
 //! The sockets of a standalone member: TCP or Unix, with TLS, plain text or both.
 
 use std::{
-    fmt, io,
+    io,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     path::PathBuf,
     sync::Arc,

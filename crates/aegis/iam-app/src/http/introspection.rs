@@ -4,7 +4,7 @@ use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use hearth_api::{Form, Json};
 use hearth_service::error::{ApiError, ErrorKind};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::oauth::{Credentials, Given, OAuthRefusal, no_store};

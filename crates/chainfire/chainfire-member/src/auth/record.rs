@@ -232,7 +232,7 @@ pub(crate) fn stored(auth: &Auth, change: &AuthChange) -> Option<(Vec<u8>, Optio
 }
 
 /// Auth from all records of the keyspace; `None` when one cannot be read.
-pub(crate) fn restore(records: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<Auth> {
+pub fn restore(records: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<Auth> {
     let mut settings = SettingsRecord {
         enabled: false,
         revision: 1,

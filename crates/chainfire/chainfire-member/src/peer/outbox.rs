@@ -250,7 +250,7 @@ impl Peers {
     }
 
     /// Keeps the ways in step with Raft's configuration until the stop.
-    pub async fn follow(
+    pub(crate) async fn follow(
         &self,
         mut changes: watch::Receiver<Membership>,
         raft: &HostHandle,

@@ -319,7 +319,7 @@ pub struct MetaRecord {
     pub digest: u64,
     /// Log index after which the running hash began; hashes are comparable only where this is the same.
     #[prost(uint64, tag = "7")]
-    pub(crate) digest_since: u64,
+    pub digest_since: u64,
     #[prost(message, repeated, tag = "8")]
     pub alarms: Vec<AlarmRecord>,
 }

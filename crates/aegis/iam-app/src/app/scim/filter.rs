@@ -12,7 +12,7 @@ const OPERATORS: [&str; 9] = ["eq", "ne", "co", "sw", "ew", "gt", "ge", "lt", "l
 
 /// `attribute[filter].sub`, with canonical names.
 #[derive(Debug)]
-pub struct Path {
+pub(super) struct Path {
     pub(super) attribute: String,
     pub(super) filter: Option<Box<Filter>>,
     pub(super) sub: Option<String>,
