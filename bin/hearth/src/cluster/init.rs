@@ -19,6 +19,7 @@ use rand::distr::{Alphanumeric, SampleString};
 use super::layout::Layout;
 use crate::cli::ClusterOptions;
 use crate::failure::fail;
+use crate::processes::holder_of;
 
 const DEFAULT_NAME: &str = "node01";
 /// Agents use the directory of shared volumes only while it contains this file.

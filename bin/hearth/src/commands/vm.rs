@@ -14,7 +14,7 @@ use plasmavmc_client::types::{
 use plasmavmc_client::update::VmReboot;
 
 use super::{Env, console, guest_data, op, tunnels, vm_backup};
-use crate::cli::{BootWait, Wait, WaitFor, vm_settings};
+use crate::cli::{BootWait, Vm as Command, VmCreate as CreateArgs, Wait, WaitFor, vm_settings};
 use crate::failure::fail;
 use crate::output::{Format, Progress, Row, bytes, note};
 use crate::vm_wait::{POLL, wait_settled};
