@@ -19,7 +19,6 @@ use rand::distr::{Alphanumeric, SampleString};
 use super::layout::Layout;
 use crate::cli::ClusterOptions;
 use crate::failure::fail;
-use crate::processes::holder_of;
 
 const DEFAULT_NAME: &str = "node01";
 /// Agents use the directory of shared volumes only while it contains this file.
@@ -227,6 +226,7 @@ mod tests {
     use hearth_service::tls::Identity;
 
     use super::*;
+    use crate::processes::holder_of;
 
     fn folder_state(data: &Path) -> Vec<(String, Vec<u8>)> {
         let mut all = vec![];
