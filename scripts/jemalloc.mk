@@ -2,5 +2,7 @@
 
 # Rust links only the position-independent objects.
 override C_OBJS :=
-# These are compiled only for their lists of symbols.
-src/%.sym.o: CFLAGS += -O0
+# Another pass only lists the internal symbols, to give them a prefix. They are hidden, and nothing else links a jemalloc.
+override C_SYMS :=
+# The pass's script would read standard input if it had no file.
+include/jemalloc/internal/private_namespace.gen.h: /dev/null
