@@ -7,7 +7,7 @@
 //! ```
 //! The second counts once auth is switched on, and not for Hearth's own identities unless they send a token: then the
 //! call has what both allow. A [`Caller`] is both together, judged by the auth state of one moment; who reads asks
-//! afterwards whether auth is [`Caller::unchanged`]. A write is judged again by the state machine when it is applied, so
+//! afterwards whether auth is `Caller::unchanged`. A write is judged again by the state machine when it is applied, so
 //! before it is proposed only the fixed table is asked: this member's users may be older than the log
 //! ([`crate::node::Node::propose_for`]).
 

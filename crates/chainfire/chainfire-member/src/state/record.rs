@@ -43,7 +43,7 @@ pub enum LogBody {
     Members(MembersEntry),
     #[prost(message, tag = "9")]
     Auth(AuthRecord),
-    /// The running hash begins anew here on every member (see [`crate::peer::consistency`]).
+    /// The running hash begins anew here on every member (see `crate::peer::consistency`).
     #[prost(message, tag = "12")]
     RestartDigest(RestartDigest),
 }
@@ -167,7 +167,7 @@ impl ReplyBody {
     }
 }
 
-/// One change, in keyspace `revisions`, under [`point_key`].
+/// One change, in keyspace `revisions`, under `point_key`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct EventRecord {
     #[prost(bytes = "bytes", tag = "1")]
@@ -299,7 +299,7 @@ impl HistoryRecord {
     }
 }
 
-/// Everything that is not a change or a lease, in keyspace `meta` under [`META_KEY`], written with every batch.
+/// Everything that is not a change or a lease, in keyspace `meta` under `META_KEY`, written with every batch.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct MetaRecord {
     #[prost(uint64, tag = "1")]
@@ -311,7 +311,7 @@ pub struct MetaRecord {
     /// Which keyspaces are complete; see [`crate::state::migrate::LAYOUT`].
     #[prost(uint32, tag = "4")]
     pub layout: u32,
-    /// Logical bytes of all events ever stored; those of [`ReclaimRecord::freed_bytes`] are gone again.
+    /// Logical bytes of all events ever stored; those of `ReclaimRecord::freed_bytes` are gone again.
     #[prost(uint64, tag = "5")]
     pub stored_bytes: u64,
     /// Running hash after `applied`.

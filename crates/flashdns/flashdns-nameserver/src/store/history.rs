@@ -4,7 +4,7 @@
 //! ```text
 //! /flashdns/history/v1/ZONE/ID   JSON (StoredChange); ID: milliseconds since 1970, then chance, in hexadecimal digits
 //! ```
-//! ZONE is the zone's name, or a primary zone's ID. The history is outside the watched prefix. The last [`KEPT`] changes of each zone are retained.
+//! ZONE is the zone's name, or a primary zone's ID. The history is outside the watched prefix. The last `KEPT` changes of each zone are retained.
 
 use std::{collections::BTreeMap, time::Duration};
 
