@@ -166,7 +166,11 @@ impl Catalog {
         actions: &[&'static str],
         name: &str,
     ) -> Result<Opened, ApiError> {
-        let entries = self.entries(ctx, MAX_AGE).await?;
+        let mut entries = self.entries(ctx, MAX_AGE).await?;
+        if permitted(ctx, actions, &entries, name).is_err() {
+            // It may have been created, or given to the caller's project, a moment ago.
+            entries = self.entries(ctx, Duration::ZERO).await?;
+        }
         let entry = permitted(ctx, actions, &entries, name)?;
         let slot = entry.slots.clone().try_acquire_owned().map_err(|_| {
             let message = format!("the database `{name}` already has {MAX_AT_ONCE} requests in progress");
