@@ -5,7 +5,7 @@
 //!
 //! Entry points: [`Platform`] (a whole platform in a sandbox of its own), [`machines::Machines`] (a cluster
 //! of several machines), [`booted::Booted`] (a machine that systemd has started), [`Sandbox`] (an empty one), [`Cmd`]
-//! (a program run under a time limit), [`wait::until`], [`guest::Console`].
+//! (a program run under a time limit), [`wait::until`], [`guest::Console`], [`soak::run`].
 //!
 //! Invariants: every wait has a limit; each test has its own network namespace (so the default ports are free),
 //! mount namespace, data folder and sign-in file; whatever was started is killed when the sandbox is dropped, also
@@ -27,6 +27,7 @@ pub mod metal;
 mod platform;
 mod repeat;
 mod sandbox;
+pub mod soak;
 pub mod store;
 pub mod wait;
 pub mod workload;

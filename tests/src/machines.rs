@@ -1,16 +1,20 @@
 //! Several machines on one link: each has a network namespace, an address and a data folder of its own.
 
 use std::fs;
+use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
+use nix::sched::{CloneFlags, setns};
 
 use crate::sandbox::{QEMU, is_running, send};
 use crate::{Cmd, Need, Output, Sandbox, kvm_verdict, program, tiny_image, wait};
 
 /// Lines of each log that a failed test shows.
 const TAIL_LINES: usize = 12;
+/// The size of each file system of [`Machines::scenario_in_memory`].
+pub(crate) const MEMORY_DISK_BYTES: u64 = 8 << 30;
 
 /// The machines of a test.
 #[derive(Debug)]
@@ -40,6 +44,34 @@ impl Machines {
     /// # Errors
     /// The scenario's own.
     pub fn scenario(count: u8, needs: &[Need], scenario: impl FnOnce(&Machines) -> Result<()>) -> Result<()> {
+        Self::run(count, needs, None, scenario)
+    }
+
+    /// The same with each machine's files on a tmpfs of its own. The calling thread is on the link too.
+    pub(crate) fn scenario_in_memory(
+        count: u8,
+        needs: &[Need],
+        scenario: impl FnOnce(&Machines) -> Result<()>,
+    ) -> Result<()> {
+        // Hearth refuses shared volumes and backups in memory, where /tmp may be.
+        let storage = tempfile::tempdir_in(crate::target_dir()?)?;
+        Self::run(count, needs, Some(storage.path()), |machines| {
+            Cmd::new("ip").words("address add 10.90.0.254/24 dev lan").ok()?;
+            scenario(machines)
+        })
+    }
+
+    /// A mount that all machines of [`Machines::scenario_in_memory`] share, as of a NAS.
+    pub(crate) fn storage(&self) -> PathBuf {
+        self.path().join("storage")
+    }
+
+    fn run(
+        count: u8,
+        needs: &[Need],
+        storage: Option<&Path>,
+        scenario: impl FnOnce(&Machines) -> Result<()>,
+    ) -> Result<()> {
         let hearth = program("hearth")?;
         program("hearthd")?;
         let image = tiny_image()?;
@@ -51,6 +83,16 @@ impl Machines {
         let Some(sandbox) = Sandbox::enter(&needs)? else {
             return Ok(());
         };
+        if let Some(storage) = storage {
+            Cmd::new("mount")
+                .words("--bind -o X-mount.mkdir")
+                .arg(storage)
+                .arg(sandbox.path().join("storage"))
+                .ok()?;
+            for number in 1..=count {
+                sandbox.mount_small(&sandbox.path().join(format!("m{number}")), MEMORY_DISK_BYTES)?;
+            }
+        }
         Cmd::new("ip").words("link add lan type bridge").ok()?;
         Cmd::new("ip").words("link set lan up").ok()?;
         let machines = (1..=count)
@@ -143,6 +185,27 @@ impl Machine {
         Cmd::new("nsenter")
             .words(&format!("--target {} --net --mount --", self.holder.id()))
             .arg(program.as_ref())
+    }
+
+    /// A socket in this machine's network namespace.
+    pub(crate) fn udp_socket(&self) -> Result<UdpSocket> {
+        let namespace = fs::File::open(format!("/proc/{}/ns/net", self.holder.id()))?;
+        let thread = std::thread::spawn(move || {
+            setns(namespace, CloneFlags::CLONE_NEWNET)?;
+            Ok(UdpSocket::bind("0.0.0.0:0")?)
+        });
+        thread
+            .join()
+            .map_err(|_| anyhow!("cannot open a socket on {}", self.address))?
+    }
+
+    /// Resizes the file system of a machine of [`Machines::scenario_in_memory`].
+    pub(crate) fn resize_disk(&self, bytes: u64) -> Result<()> {
+        self.run("mount")
+            .words(&format!("-o remount,size={bytes}"))
+            .arg(&self.home)
+            .ok()
+            .map(drop)
     }
 
     /// `hearth` on this machine, as its root.

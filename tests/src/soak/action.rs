@@ -1,0 +1,205 @@
+//! What the soak can do to a VM and its volumes, and the route of each action.
+
+use clap::ValueEnum;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub(super) enum Action {
+    Start,
+    Stop,
+    ForceStop,
+    Pause,
+    Resume,
+    Reboot,
+    Reset,
+    Rescue,
+    Unrescue,
+    Migrate,
+    Snapshot,
+    DeleteSnapshot,
+    Rollback,
+    Clone,
+    CloneSnapshot,
+    Backup,
+    VerifyBackup,
+    DeleteBackup,
+    /// Restore a backup as a new VM
+    Restore,
+    /// Restore a backup in place
+    Overwrite,
+    /// Create an image from the root disk
+    Image,
+    /// Enlarge the root disk
+    Grow,
+    Rename,
+    AddNic,
+    RemoveNic,
+    /// Open or close a port by changing the security group
+    Secure,
+    Delete,
+    /// Restore the VM from the trash
+    Undelete,
+    CreateVolume,
+    Attach,
+    Detach,
+    Resize,
+    Upload,
+    Download,
+    CopyVolume,
+    DeleteVolume,
+    UndeleteVolume,
+    /// Cancel the operation that it overlaps
+    Cancel,
+}
+
+use Action::*;
+
+impl Action {
+    /// One action for each kind of work on a VM's process or disks. The others are variants of these, or change only records.
+    #[rustfmt::skip]
+    pub(super) const MAIN: &[Action] = &[
+        Start, Stop, Pause, Resume, Reboot, Migrate, Snapshot, DeleteSnapshot, Rollback, Clone, Backup, Overwrite, Image, Grow,
+        Delete, Attach, Detach, Resize, Upload, Download, CopyVolume, Cancel,
+    ];
+
+    /// The method, and the path below the project as the OpenAPI document has it.
+    pub(super) fn route(self) -> (&'static str, &'static str) {
+        match self {
+            Start => ("POST", "vms/{vm}/start"),
+            Stop | ForceStop => ("POST", "vms/{vm}/stop"),
+            Pause => ("POST", "vms/{vm}/pause"),
+            Resume => ("POST", "vms/{vm}/resume"),
+            Reboot => ("POST", "vms/{vm}/reboot"),
+            Reset => ("POST", "vms/{vm}/reset"),
+            Rescue => ("POST", "vms/{vm}/rescue"),
+            Unrescue => ("POST", "vms/{vm}/unrescue"),
+            Migrate => ("POST", "vms/{vm}/migrate"),
+            Snapshot => ("POST", "vms/{vm}/snapshots"),
+            DeleteSnapshot => ("DELETE", "vms/{vm}/snapshots/{snapshot}"),
+            Rollback => ("POST", "vms/{vm}/snapshots/{snapshot}/rollback"),
+            Clone | CloneSnapshot => ("POST", "vms/{vm}/clone"),
+            Backup => ("POST", "backups"),
+            VerifyBackup => ("POST", "backups/{backup}/verify"),
+            DeleteBackup => ("DELETE", "backups/{backup}"),
+            Restore | Overwrite => ("POST", "backups/{backup}/restore"),
+            Image => ("POST", "images"),
+            Grow | Rename => ("PATCH", "vms/{vm}"),
+            AddNic => ("POST", "vms/{vm}/nics"),
+            RemoveNic => ("DELETE", "vms/{vm}/nics/{index}"),
+            Secure => ("PUT", "vms/{vm}/security-groups"),
+            Delete => ("DELETE", "vms/{vm}"),
+            Undelete | UndeleteVolume => ("POST", "trash/{item}/restore"),
+            CreateVolume | CopyVolume => ("POST", "volumes"),
+            Attach => ("POST", "volumes/{volume}/attach"),
+            Detach => ("POST", "volumes/{volume}/detach"),
+            Resize => ("POST", "volumes/{volume}/resize"),
+            Upload => ("PUT", "volumes/{volume}/contents"),
+            Download => ("GET", "volumes/{volume}/contents"),
+            DeleteVolume => ("DELETE", "volumes/{volume}"),
+            Cancel => ("POST", "operations/{operation}/cancel"),
+        }
+    }
+
+    pub(super) fn is_power(self) -> bool {
+        matches!(
+            self,
+            Start | Stop | ForceStop | Pause | Resume | Reboot | Reset | Rescue | Unrescue
+        )
+    }
+
+    /// Whether accepting this may make the unfinished operation of `earlier` fail.
+    pub(super) fn may_end(self, earlier: Action) -> bool {
+        match (earlier, self) {
+            (_, Cancel) => true,
+            // A paused guest cannot release a device.
+            (Detach | RemoveNic, Pause) => true,
+            (Download | Image, _) => self.is_power(),
+            (_, Rollback | Overwrite) => earlier.is_power(),
+            _ => (self.is_power() || self == Delete) && (earlier.is_power() || earlier == Migrate),
+        }
+    }
+
+    /// Whether the guest can write meanwhile, with one possible result.
+    pub(super) fn allows_writes(self) -> bool {
+        matches!(
+            self,
+            Migrate | DeleteSnapshot | CloneSnapshot | Grow | Resize | Attach | AddNic | Rename | Cancel
+        )
+    }
+
+    /// The actions, besides those on power and attachment, that may have to come before this one.
+    pub(super) fn prerequisites(self) -> &'static [Action] {
+        match self {
+            DeleteSnapshot | Rollback | CloneSnapshot => &[Snapshot],
+            VerifyBackup | DeleteBackup | Restore | Overwrite => &[Backup],
+            Unrescue => &[Rescue],
+            AddNic => &[RemoveNic],
+            RemoveNic => &[AddNic],
+            Undelete => &[Delete],
+            Attach | Detach | DeleteVolume => &[DeleteSnapshot, Detach],
+            UndeleteVolume => &[DeleteSnapshot, Detach, DeleteVolume],
+            _ => &[],
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use clap::ValueEnum;
+
+    use super::Action;
+
+    /// The routes that have no action, and why.
+    #[rustfmt::skip]
+    const EXEMPT: &[(&str, &str)] = &[
+        ("POST vms", "every lane starts with it"),
+        ("DELETE trash/{item}", "every lane ends with it"),
+        ("POST backup-jobs/{operation}/cancel", "an older path of `cancel`"),
+        ("POST vms/{vm}/exec", "needs a guest agent, and changes nothing outside the guest"),
+        ("DELETE vms/{vm}/exec/{pid}", "needs a guest agent, and changes nothing outside the guest"),
+        ("PUT vms/{vm}/file", "needs a guest agent; to the cluster it is a write by the guest"),
+        ("PUT vms/{vm}/cdroms/{drive}", "a CD is read-only, and the guest has no driver to check it"),
+        ("DELETE vms/{vm}/cdroms/{drive}", "a CD is read-only, and the guest has no driver to check it"),
+        ("PATCH vms/{vm}/nics/{index}", "changes only the node's filters and rate limits, as `secure` does"),
+    ];
+
+    #[test]
+    fn every_mutating_vm_or_volume_route_has_an_action_or_a_reason() {
+        let document = std::fs::read(crate::root().join("openapi/plasmavmc.json")).unwrap();
+        let document: serde_json::Value = serde_json::from_slice(&document).unwrap();
+        let mut routes = BTreeSet::new();
+        for (path, methods) in document["paths"].as_object().unwrap() {
+            let path = path.trim_start_matches("/v1/projects/{project}/");
+            routes.extend(
+                methods
+                    .as_object()
+                    .unwrap()
+                    .keys()
+                    .map(|method| format!("{} {path}", method.to_uppercase())),
+            );
+        }
+        let actions = Action::value_variants().iter().map(|action| action.route());
+        let mut known: BTreeSet<_> = actions.map(|(method, path)| format!("{method} {path}")).collect();
+        for (route, _) in EXEMPT {
+            assert!(
+                known.insert((*route).to_owned()),
+                "`{route}` has an action; remove it from EXEMPT"
+            );
+        }
+        let unknown = Vec::from_iter(routes.difference(&known).filter(|route| {
+            let segments = Vec::from_iter(route.split([' ', '/']));
+            let is_relevant = ["backups", "backup-jobs", "trash", "operations"].contains(&segments[1])
+                || segments
+                    .iter()
+                    .any(|segment| ["vms", "volumes"].contains(segment));
+            is_relevant && segments[0] != "GET"
+        }));
+        assert!(
+            unknown.is_empty(),
+            "give these an action, or a reason in EXEMPT: {unknown:?}"
+        );
+        let stale = Vec::from_iter(known.difference(&routes));
+        assert!(stale.is_empty(), "the API has no such routes: {stale:?}");
+    }
+}

@@ -1,0 +1,269 @@
+//! A blocking REST client. Unlike the product's, it never repeats a request, and it tells when a transfer has been accepted.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use serde_json::Value;
+
+use super::{LIMIT_S, lock};
+
+/// An older connection is not reused, because the server may be closing it.
+const MAX_IDLE: Duration = Duration::from_secs(2);
+
+type Stream = BufReader<StreamOwned<ClientConnection, TcpStream>>;
+
+#[derive(Clone)]
+pub(super) struct Credentials {
+    tls: Arc<ClientConfig>,
+    key: String,
+}
+
+impl Credentials {
+    pub(super) fn new(ca: &Path, key: String) -> Result<Credentials> {
+        let mut roots = RootCertStore::empty();
+        roots.add(CertificateDer::from_pem_file(ca)?)?;
+        let tls = ClientConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into())
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(roots)
+            .with_no_client_auth();
+        Ok(Credentials { tls: tls.into(), key })
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Response {
+    pub(super) status: u16,
+    pub(super) body: Vec<u8>,
+    request: String,
+}
+
+impl Response {
+    pub(super) fn bytes(self) -> Result<Vec<u8>> {
+        ensure!(self.status / 100 == 2, "{}", self.error());
+        Ok(self.body)
+    }
+
+    pub(super) fn json(self) -> Result<Value> {
+        let body = self.bytes()?;
+        Ok(if body.is_empty() {
+            Value::Null
+        } else {
+            serde_json::from_slice(&body)?
+        })
+    }
+
+    pub(super) fn error(&self) -> String {
+        let body: Value = serde_json::from_slice(&self.body).unwrap_or_default();
+        format!(
+            "{}: {} {}",
+            self.request,
+            self.status,
+            text(&body["error"]["message"])
+        )
+    }
+}
+
+/// The routes below one prefix on one server.
+#[derive(Clone)]
+pub(super) struct Api {
+    credentials: Credentials,
+    server: SocketAddr,
+    prefix: String,
+    idle: Arc<Mutex<Option<(Stream, Instant)>>>,
+}
+
+impl Api {
+    pub(super) fn new(credentials: &Credentials, server: SocketAddr, prefix: &str) -> Api {
+        Api {
+            credentials: credentials.clone(),
+            server,
+            prefix: prefix.to_owned(),
+            idle: Arc::default(),
+        }
+    }
+
+    pub(super) fn get(&self, path: &str) -> Result<Value> {
+        self.call("GET", path, &Value::Null)?.json()
+    }
+
+    pub(super) fn post(&self, path: &str, body: &Value) -> Result<Value> {
+        self.call("POST", path, body)?.json()
+    }
+
+    pub(super) fn delete(&self, path: &str) -> Result<Value> {
+        self.call("DELETE", path, &Value::Null)?.json()
+    }
+
+    pub(super) fn list(&self, path: &str) -> Result<Vec<Value>> {
+        Ok(serde_json::from_value(
+            self.get(&format!("{path}?limit=1000"))?["items"].take(),
+        )?)
+    }
+
+    pub(super) fn put_bytes(&self, path: &str, bytes: &[u8]) -> Result<Value> {
+        let exchange = self.send(
+            "PUT",
+            path,
+            "Content-Type: application/octet-stream\r\n",
+            bytes.len(),
+            bytes,
+        )?;
+        exchange.finish()?.json()
+    }
+
+    pub(super) fn call(&self, method: &str, path: &str, body: &Value) -> Result<Response> {
+        self.begin(method, path, body)?.finish()
+    }
+
+    /// Sends a request without waiting for its response.
+    pub(super) fn begin(&self, method: &str, path: &str, body: &Value) -> Result<Exchange> {
+        if body.is_null() {
+            return self.send(method, path, "", 0, &[]);
+        }
+        let body = body.to_string();
+        self.send(
+            method,
+            path,
+            "Content-Type: application/json\r\n",
+            body.len(),
+            body.as_bytes(),
+        )
+    }
+
+    /// Announces an upload. The server responds with 100 when it wants the body.
+    pub(super) fn begin_upload(&self, path: &str, length: usize) -> Result<Exchange> {
+        let headers = "Content-Type: application/octet-stream\r\nExpect: 100-continue\r\n";
+        let own_connection = Api::new(&self.credentials, self.server, &self.prefix);
+        own_connection.send("PUT", path, headers, length, &[])
+    }
+
+    fn send(&self, method: &str, path: &str, headers: &str, length: usize, body: &[u8]) -> Result<Exchange> {
+        let request = format!("{method} {path}");
+        let idle = lock(&self.idle)
+            .take()
+            .filter(|(_, since)| since.elapsed() < MAX_IDLE);
+        let stream = match idle {
+            Some((stream, _)) => stream,
+            None => self
+                .connect()
+                .with_context(|| format!("cannot connect to {}", self.server))?,
+        };
+        let head = format!(
+            "{method} {}/{path} HTTP/1.1\r\nHost: {}\r\nAuthorization: Bearer {}\r\n{headers}Content-Length: {length}\r\n\r\n",
+            self.prefix, self.server, self.credentials.key
+        );
+        let mut exchange = Exchange {
+            api: self.clone(),
+            stream,
+            request,
+            status: 0,
+            length: None,
+        };
+        exchange.write(&[head.as_bytes(), body].concat())?;
+        Ok(exchange)
+    }
+
+    fn connect(&self) -> Result<Stream> {
+        let socket = TcpStream::connect(self.server)?;
+        socket.set_nodelay(true)?;
+        socket.set_read_timeout(Some(Duration::from_secs(LIMIT_S)))?;
+        socket.set_write_timeout(Some(Duration::from_secs(LIMIT_S)))?;
+        let tls = ClientConnection::new(self.credentials.tls.clone(), self.server.ip().into())?;
+        Ok(BufReader::new(StreamOwned::new(tls, socket)))
+    }
+}
+
+/// A request whose response has not been read to its end.
+pub(super) struct Exchange {
+    api: Api,
+    stream: Stream,
+    request: String,
+    status: u16,
+    /// `None` for a chunked body.
+    length: Option<usize>,
+}
+
+impl Exchange {
+    pub(super) fn write(&mut self, bytes: &[u8]) -> Result<()> {
+        let stream = self.stream.get_mut();
+        stream
+            .write_all(bytes)
+            .and_then(|()| stream.flush())
+            .with_context(|| self.request.clone())
+    }
+
+    /// Waits for the next status line and its headers.
+    pub(super) fn read_head(&mut self) -> Result<u16> {
+        self.status = self.line()?.split(' ').nth(1).context("no status")?.parse()?;
+        self.length = Some(0);
+        while let Some((name, value)) = self.line()?.to_ascii_lowercase().split_once(": ") {
+            match name {
+                "content-length" => self.length = Some(value.parse()?),
+                "transfer-encoding" => self.length = None,
+                _ => {}
+            }
+        }
+        Ok(self.status)
+    }
+
+    pub(super) fn finish(mut self) -> Result<Response> {
+        while self.status < 200 {
+            self.read_head()?;
+        }
+        let body = match self.length {
+            Some(length) => self.read(length)?,
+            None => self.read_chunks()?,
+        };
+        // After an error, the server may not have read the request's body.
+        if self.status / 100 == 2 {
+            *lock(&self.api.idle) = Some((self.stream, Instant::now()));
+        }
+        Ok(Response {
+            status: self.status,
+            body,
+            request: self.request,
+        })
+    }
+
+    fn read_chunks(&mut self) -> Result<Vec<u8>> {
+        let mut body = vec![];
+        loop {
+            let length = usize::from_str_radix(&self.line()?, 16)?;
+            body.append(&mut self.read(length)?);
+            self.line()?;
+            if length == 0 {
+                return Ok(body);
+            }
+        }
+    }
+
+    fn read(&mut self, length: usize) -> Result<Vec<u8>> {
+        let mut bytes = vec![0; length];
+        self.stream
+            .read_exact(&mut bytes)
+            .with_context(|| format!("{}: the response broke off", self.request))?;
+        Ok(bytes)
+    }
+
+    fn line(&mut self) -> Result<String> {
+        let mut line = String::new();
+        let length = self
+            .stream
+            .read_line(&mut line)
+            .with_context(|| format!("{}: no response", self.request))?;
+        ensure!(length > 0, "{}: the server closed the connection", self.request);
+        Ok(line.trim_end_matches(['\r', '\n']).to_owned())
+    }
+}
+
+/// A JSON string, or else the empty string.
+pub(super) fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}

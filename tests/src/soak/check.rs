@@ -1,0 +1,319 @@
+//! Compares a project with its model: what the API shows, what guests see, and every disk's bytes.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+use super::api::{Api, text};
+use super::disk::Disk;
+use super::guest::Guest;
+use super::model::{Model, Power, Storage, Vm};
+use super::project::Project;
+use super::records::resolve;
+use super::{LIMIT_S, poll};
+use crate::machines::Machine;
+
+/// How long a file that a merge is changing may be unreadable from outside.
+const MERGE_S: u64 = 15;
+
+/// A project's VMs and volumes, as the API shows them.
+#[derive(Default)]
+pub(super) struct Listing {
+    pub(super) vms: Vec<Value>,
+    volumes: Vec<Value>,
+}
+
+fn named<'a>(all: &'a [Value], name: &str) -> &'a Value {
+    all.iter().find(|one| one["name"] == name).unwrap_or(&Value::Null)
+}
+
+impl Listing {
+    pub(super) fn read(api: &Api) -> Result<Listing> {
+        Ok(Listing {
+            vms: api.list("vms")?,
+            volumes: api.list("volumes")?,
+        })
+    }
+
+    pub(super) fn vm(&self, name: &str) -> &Value {
+        named(&self.vms, name)
+    }
+
+    pub(super) fn volume(&self, name: &str) -> &Value {
+        named(&self.volumes, name)
+    }
+
+    pub(super) fn check(&self, model: &Model) -> Result<()> {
+        let (mut expected, mut seen) = (BTreeSet::new(), BTreeSet::new());
+        let vm_line = |name: &str, state: &str, is_rescue: bool, size: Value| {
+            format!(
+                "VM {name} {state}{} with {size} bytes",
+                if is_rescue { " in rescue mode" } else { "" }
+            )
+        };
+        for vm in model.vms() {
+            expected.insert(vm_line(
+                &vm.name,
+                &super::script::name(&vm.power),
+                vm.is_rescue,
+                vm.root.size().into(),
+            ));
+        }
+        for vm in &self.vms {
+            let state = if vm["paused"] == true {
+                "paused"
+            } else {
+                text(&vm["state"])
+            };
+            let size = vm["boot_volume"]
+                .as_str()
+                .map_or(&vm["disk_bytes"], |name| &self.volume(name)["size_bytes"]);
+            seen.insert(vm_line(
+                text(&vm["name"]),
+                state,
+                !vm["rescue_image"].is_null(),
+                size.clone(),
+            ));
+        }
+        for volume in model.volumes() {
+            let holder = model
+                .vms()
+                .find(|vm| vm.attached().any(|own| own.name == volume.name));
+            let (state, vm) = holder.map_or(("available", ""), |vm| ("attached", &vm.name));
+            expected.insert(format!(
+                "volume {} {state} {vm} with {} bytes",
+                volume.name,
+                volume.disk.size()
+            ));
+        }
+        for volume in &self.volumes {
+            let [name, state, vm] = ["name", "state", "vm"].map(|field| text(&volume[field]));
+            // A boot volume is deleted after its VM.
+            let is_root = self.vms.iter().any(|vm| vm["boot_volume"] == name)
+                || (model.storage == Storage::Shared && state == "deleting");
+            if !is_root {
+                seen.insert(format!(
+                    "volume {name} {state} {vm} with {} bytes",
+                    volume["size_bytes"]
+                ));
+            }
+        }
+        let reasons = self
+            .vms
+            .iter()
+            .chain(&self.volumes)
+            .filter_map(|one| one["state_reason"].as_str());
+        ensure!(
+            seen == expected,
+            "wrong state: {:?} instead of {:?} {}",
+            &seen - &expected,
+            &expected - &seen,
+            Vec::from_iter(reasons).join("; ")
+        );
+        Ok(())
+    }
+}
+
+pub(super) fn download(api: &Api, volume: &str) -> Result<Disk> {
+    Ok(Disk::from_bytes(
+        &api.call("GET", &format!("volumes/{volume}/contents"), &Value::Null)?
+            .bytes()?,
+    ))
+}
+
+/// Reads the disk in `directory` without taking its lock, and without the product noticing.
+pub(super) fn read_file(machine: &Machine, directory: &Path) -> Result<Disk> {
+    let raw = tempfile::NamedTempFile::new_in("/dev/shm")?;
+    let convert = machine
+        .run("qemu-img")
+        .words("convert -U -f qcow2 -O raw")
+        .arg(directory.join("disk.qcow2"));
+    let output = convert.arg(raw.path()).into_command().output()?;
+    ensure!(
+        output.status.success(),
+        "cannot read a disk: {}",
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
+    Ok(Disk::from_bytes(&fs::read(raw.path())?))
+}
+
+impl Project<'_> {
+    pub(super) fn guest(&self, vm: &Vm) -> Result<Guest> {
+        let seen = self.listing.vm(&vm.name);
+        let socket = self.cluster.machine_of(text(&seen["node"]))?.udp_socket()?;
+        Guest::new(
+            socket,
+            text(&seen["address"]).parse().context("the VM has no address")?,
+        )
+    }
+
+    /// Waits until the API shows what the model has, then checks the contents.
+    pub(super) fn check(&mut self) -> Result<()> {
+        poll(LIMIT_S, || {
+            self.listing = Listing::read(&self.api)?;
+            self.listing.check(&self.model)
+        })?;
+        self.check_contents()
+    }
+
+    pub(super) fn check_contents(&mut self) -> Result<()> {
+        for vm in self.model.copies.iter_mut().chain([&mut self.model.vm]) {
+            let seen = self.listing.vm(&vm.name);
+            let node = text(&seen["node"]);
+            let last = self.hosts.insert(
+                text(&seen["id"]).to_owned(),
+                (node.to_owned(), self.cluster.boots(node)),
+            );
+            if last.is_none() && !vm.is_deleted {
+                // A copy has its source's settings as of some moment during the copying.
+                vm.has_second_nic = !seen["nics"][1].is_null();
+                vm.is_port_open = seen["security_groups"][0] == "open";
+            }
+            if last.is_some_and(|(node, boots)| self.cluster.boots(&node) != boots) {
+                vm.has_booted = None;
+            }
+        }
+        for vm in self.model.vms().filter(|vm| vm.power == Power::Running) {
+            self.check_guest(vm)?;
+        }
+        poll(MERGE_S, || self.check_files())?;
+        poll(LIMIT_S, || self.check_name(&self.model.vm))?;
+        for vm in self
+            .model
+            .copies
+            .iter_mut()
+            .chain([&mut self.model.vm])
+            .filter(|vm| vm.power == Power::Running)
+        {
+            vm.has_booted = Some(false);
+        }
+        Ok(())
+    }
+
+    fn check_guest(&self, vm: &Vm) -> Result<()> {
+        let mut guest = self.guest(vm)?;
+        let expected = (
+            vm.is_rescue,
+            vm.attached().count(),
+            1 + usize::from(vm.has_second_nic),
+            vm.is_port_open,
+        );
+        let info = poll(LIMIT_S, || {
+            let info = guest.info()?;
+            let seen = (info.is_rescue, info.volumes, info.nics, info.is_port_open);
+            ensure!(
+                seen == expected,
+                "wrong devices or ports: {info:?} instead of {expected:?}"
+            );
+            Ok(info)
+        })?;
+        self.check_disks(vm, &mut guest)?;
+        if info.is_marked {
+            ensure!(vm.has_booted != Some(true), "the guest was not restarted");
+            return Ok(());
+        }
+        ensure!(vm.has_booted != Some(false), "the guest has lost its memory");
+        guest.mark()
+    }
+
+    fn check_disks(&self, vm: &Vm, guest: &mut Guest) -> Result<()> {
+        let volumes = vm.attached().map(|volume| {
+            (
+                "a volume",
+                text(&self.listing.volume(&volume.name)["serial"]),
+                &volume.disk,
+            )
+        });
+        for (what, serial, disk) in [("a root disk", "", &vm.root)].into_iter().chain(volumes) {
+            let seen = guest.read(serial)?;
+            disk.check(&seen, what)?;
+            ensure!(
+                seen.size() == disk.size(),
+                "wrong size of {what}: the guest sees {} of {} bytes",
+                seen.size(),
+                disk.size()
+            );
+        }
+        Ok(())
+    }
+
+    /// The disks that no running guest can read.
+    fn check_files(&self) -> Result<()> {
+        let is_read = |name: &String| {
+            self.model
+                .vms()
+                .any(|vm| vm.power == Power::Running && vm.attached().any(|own| own.name == *name))
+        };
+        for volume in self.model.volumes().filter(|volume| !is_read(&volume.name)) {
+            volume.disk.check(
+                &self.read_disk("volumes", self.listing.volume(&volume.name))?,
+                "a volume",
+            )?;
+        }
+        for vm in self.model.vms().filter(|vm| vm.power != Power::Running) {
+            let seen = self.listing.vm(&vm.name);
+            let disk = match seen["boot_volume"].as_str() {
+                Some(name) => self.read_disk("volumes", self.listing.volume(name))?,
+                None => self.read_disk("vms", seen)?,
+            };
+            vm.root.check(&disk, "a root disk")?;
+        }
+        Ok(())
+    }
+
+    fn read_disk(&self, collection: &str, resource: &Value) -> Result<Disk> {
+        let (storage, node) = (self.cluster.machines.storage(), text(&resource["node"]));
+        let (machine, parent) = if resource["class"] == "shared" {
+            (self.cluster.server(0)?, storage.join("shared"))
+        } else {
+            (
+                self.cluster.machine_of(node)?,
+                self.cluster.agent_directory(node)?,
+            )
+        };
+        read_file(machine, &parent.join(collection).join(text(&resource["id"])))
+    }
+
+    /// A VM has a DNS record unless it is off.
+    fn check_name(&self, vm: &Vm) -> Result<()> {
+        let seen = resolve(
+            self.cluster.server(self.number)?,
+            &format!("{}.p{}.hearth.internal", vm.name, self.number),
+        )?;
+        let address = text(&self.listing.vm(&vm.name)["address"])
+            .parse()
+            .ok()
+            .filter(|_| vm.power != Power::Stopped);
+        ensure!(
+            seen == address,
+            "wrong DNS record of a VM: {seen:?} instead of {address:?}"
+        );
+        Ok(())
+    }
+
+    /// During a fault: whether every guest replies and every disk is there. A guest that replies must have the right bytes, and one
+    /// that does not must be shown as failed.
+    pub(super) fn probe(&mut self) -> Result<Result<()>> {
+        self.reconnect()?;
+        let mut verdict = Ok(());
+        for vm in Vec::from_iter(self.model.vms().filter(|vm| vm.power != Power::Stopped).cloned()) {
+            let is_up = poll(LIMIT_S, || {
+                self.listing = Listing::read(&self.api)?;
+                let seen = self.listing.vm(&vm.name);
+                if seen["state"] != "failed" && seen["paused"] != true {
+                    self.guest(&vm)?.info()?;
+                }
+                Ok(seen["state"] != "failed")
+            })?;
+            if !is_up {
+                verdict = Err(anyhow::anyhow!("VM {} has failed", vm.name));
+            } else if vm.power == Power::Running {
+                self.check_disks(&vm, &mut self.guest(&vm)?)?;
+            }
+        }
+        Ok(verdict.and_then(|()| self.check_files()))
+    }
+}

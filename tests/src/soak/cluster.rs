@@ -1,0 +1,268 @@
+//! The machines of a run, and which of them are members of the cluster.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::json;
+
+use super::api::{Api, Credentials, text};
+use super::disk::Disk;
+use super::report::Journal;
+use super::{LIMIT_S, guest, lock, poll};
+use crate::machines::{Machine, Machines};
+
+pub(super) const PROXY: u16 = 8440;
+pub(super) const PLASMAVMC: u16 = 8444;
+pub(super) const IMAGE: &str = "soak";
+
+pub(super) struct Cluster<'a> {
+    pub(super) machines: &'a Machines,
+    pub(super) image: Disk,
+    pub(super) journal: Journal,
+    /// Whether each member is a control-plane node.
+    members: Mutex<BTreeMap<usize, bool>>,
+    /// How often each machine has been started again.
+    boots: Mutex<BTreeMap<String, u32>>,
+    projects: AtomicUsize,
+    credentials: Credentials,
+    password: String,
+}
+
+pub(super) fn node_name(machine: usize) -> String {
+    format!("node{machine:02}")
+}
+
+/// Guests are idle and tiny, so a node may have many.
+fn configure(machine: &Machine, storage: &Path) -> Result<()> {
+    let shared = format!("shared_dir {}/shared", storage.display());
+    for setting in ["vcpus 64", "memory_mib 16384", "accelerator tcg", &shared] {
+        machine.done(&format!("config set agent.{setting}"))?;
+    }
+    Ok(())
+}
+
+impl<'a> Cluster<'a> {
+    /// Starts a cluster on the first machine, with the guest's image and a backup target.
+    pub(super) fn start(machines: &'a Machines, journal: Journal) -> Result<Cluster<'a>> {
+        let (first, storage) = (machines.get(1)?, machines.storage());
+        fs::create_dir(storage.join("shared"))?;
+        fs::write(storage.join("shared/.hearth-shared"), "")?;
+        fs::write(storage.join("passphrase"), "a passphrase for tests")?;
+        first.done(&format!("cluster init --address {}", first.address))?;
+        configure(first, &storage)?;
+        first.done("up --no-first-vm")?;
+        let key = first.done("-o json iam key create soak")?.json()?;
+        first.done(&format!(
+            "backup target create nas {}",
+            repository_options(machines)
+        ))?;
+        let image = guest::image(&storage)?;
+        let cluster = Cluster {
+            machines,
+            image: Disk::from_bytes(&image),
+            journal,
+            members: Mutex::new([(1, true)].into()),
+            boots: Mutex::default(),
+            projects: AtomicUsize::new(1),
+            credentials: Credentials::new(&first.data().join("pki/ca.crt"), text(&key["secret"]).to_owned())?,
+            password: first.password()?,
+        };
+        let api = cluster.api(first, PROXY, "/v1")?;
+        poll(LIMIT_S, || api.get("nodes"))?;
+        api.put_bytes(&format!("images/{IMAGE}?format=raw"), &image)?;
+        cluster.wait_for_nodes()?;
+        Ok(cluster)
+    }
+
+    pub(super) fn members(&self) -> Vec<usize> {
+        lock(&self.members).keys().copied().collect()
+    }
+
+    pub(super) fn control_plane(&self) -> Vec<usize> {
+        lock(&self.members)
+            .iter()
+            .filter_map(|(number, is_control)| is_control.then_some(*number))
+            .collect()
+    }
+
+    /// One of the control-plane machines; different numbers spread over all of them.
+    pub(super) fn server(&self, spread: usize) -> Result<&'a Machine> {
+        let all = self.control_plane();
+        self.machines.get(all[spread % all.len()])
+    }
+
+    /// A control-plane machine, another one than `number` if there is one.
+    pub(super) fn server_besides(&self, number: usize) -> Result<&'a Machine> {
+        self.machines.get(
+            self.control_plane()
+                .into_iter()
+                .find(|other| *other != number)
+                .unwrap_or(number),
+        )
+    }
+
+    pub(super) fn number_of(&self, node: &str) -> Result<usize> {
+        let number = self
+            .members()
+            .into_iter()
+            .find(|number| node_name(*number) == node);
+        number.with_context(|| format!("`{node}` is not a member of the cluster"))
+    }
+
+    pub(super) fn machine_of(&self, node: &str) -> Result<&'a Machine> {
+        self.machines.get(self.number_of(node)?)
+    }
+
+    pub(super) fn agent_directory(&self, node: &str) -> Result<PathBuf> {
+        Ok(self.machine_of(node)?.data().join(format!("agent-{node}")))
+    }
+
+    pub(super) fn api(&self, machine: &Machine, port: u16, prefix: &str) -> Result<Api> {
+        Ok(Api::new(
+            &self.credentials,
+            SocketAddr::new(machine.address.parse()?, port),
+            prefix,
+        ))
+    }
+
+    /// Creates the project `pN` and returns N.
+    pub(super) fn create_project(&self) -> Result<usize> {
+        let number = self.projects.fetch_add(1, Ordering::Relaxed);
+        self.api(self.server(number)?, PROXY, "/v1")?
+            .post("projects", &json!({ "name": format!("p{number}") }))?;
+        Ok(number)
+    }
+
+    pub(super) fn join(&self, number: usize, is_control: bool) -> Result<()> {
+        let (machine, server) = (self.machines.get(number)?, self.server(0)?);
+        let roles = if is_control {
+            "control-plane,compute"
+        } else {
+            "compute"
+        };
+        let token = server.done(&format!(
+            "node token create --name {} --roles {roles}",
+            node_name(number)
+        ))?;
+        self.machines.share_kvm_verdict()?;
+        machine.done(&format!(
+            "join {} --token {}",
+            server.address,
+            token.stdout.trim()
+        ))?;
+        configure(machine, &self.machines.storage())?;
+        machine.done("config apply")?;
+        if is_control {
+            machine
+                .hearth("login --username admin --password-stdin")
+                .stdin(self.password.as_str())
+                .ok()?;
+        }
+        lock(&self.members).insert(number, is_control);
+        self.wait_for_nodes()
+    }
+
+    pub(super) fn remove(&self, number: usize) -> Result<()> {
+        let server = self.server_besides(number)?;
+        server.done(&format!("node drain {} --wait", node_name(number)))?;
+        server.done(&format!("node remove {}", node_name(number)))?;
+        lock(&self.members).remove(&number);
+        self.machines.get(number)?.done("reset --yes")?;
+        self.wait_for_nodes()
+    }
+
+    /// Starts a machine that was shut down or lost its power.
+    pub(super) fn boot(&self, number: usize) -> Result<()> {
+        *lock(&self.boots).entry(node_name(number)).or_default() += 1;
+        self.machines.get(number)?.done("up --no-first-vm")?;
+        self.wait_for_nodes()
+    }
+
+    pub(super) fn boots(&self, node: &str) -> u32 {
+        lock(&self.boots).get(node).copied().unwrap_or(0)
+    }
+
+    fn wait_for_nodes(&self) -> Result<()> {
+        poll(LIMIT_S, || {
+            for server in self.control_plane() {
+                let nodes = self
+                    .api(self.machines.get(server)?, PLASMAVMC, "/v1")?
+                    .list("nodes")?;
+                let is_ready = |node: &&serde_json::Value| {
+                    node["state"] == "ready" && node["vcpus"].as_u64() >= Some(64)
+                };
+                ensure!(
+                    nodes.iter().filter(is_ready).count() == self.members().len(),
+                    "not all nodes are ready: {nodes:?}"
+                );
+            }
+            Ok(())
+        })
+    }
+
+    /// Fails unless `hearth status` finds no problem.
+    pub(super) fn status(&self, on: &Machine) -> Result<()> {
+        let output = on.ask("status")?;
+        let findings = output
+            .stdout
+            .lines()
+            .filter(|line| line.starts_with("critical") || line.starts_with("warning"));
+        let is_green = output.code == Some(0) && output.says(&["no problems found"]).is_ok();
+        ensure!(
+            is_green,
+            "status is not green: {} {}",
+            Vec::from_iter(findings).join("; "),
+            output.stderr.trim()
+        );
+        Ok(())
+    }
+
+    /// With every project emptied, nothing of a VM or volume may be left on any machine or in Chainfire.
+    pub(super) fn check_leaks(&self) -> Result<()> {
+        const FILES: &str = r#"ip -brief link | grep -E '^hv[0-9a-f]{8}' || true
+            find "$HEARTH_DATA_DIR"/agent-* "$STORAGE/shared" -regextype egrep -regex '.*/(vms|volumes|imports|shared|\.trash)/[0-9a-f]{8}-[^/]*'"#;
+        const KEYS: &str = "vms observed assign evicted addresses networkaddresses macs snapshots volumes volumework vmnames \
+            volumenames names trash orphans backups/jobs images-by-project";
+        poll(LIMIT_S, || {
+            let mut left = Vec::from_iter(self.machines.processes().into_iter().map(|(_, line)| line));
+            left.retain(|line| line.contains("qemu-"));
+            for number in self.members() {
+                let found = self
+                    .machines
+                    .get(number)?
+                    .shell(FILES)
+                    .env("STORAGE", self.machines.storage())
+                    .ok()?;
+                left.extend(found.stdout.lines().map(str::to_owned));
+            }
+            let keys = self
+                .server(0)?
+                .run("etcdctl")
+                .words("get --prefix --keys-only /plasmavmc/v1/")
+                .ok()?
+                .stdout;
+            for prefix in KEYS.split(' ').map(|part| format!("/plasmavmc/v1/{part}/")) {
+                left.extend(
+                    keys.lines()
+                        .filter(|key| key.starts_with(&prefix))
+                        .map(str::to_owned),
+                );
+            }
+            ensure!(left.is_empty(), "leaked: {}", left.join("\n"));
+            Ok(())
+        })
+    }
+}
+
+/// The CLI's options for the backup repository.
+pub(super) fn repository_options(machines: &Machines) -> String {
+    format!(
+        "--directory {0}/nas --passphrase-file {0}/passphrase",
+        machines.storage().display()
+    )
+}

@@ -1,0 +1,132 @@
+//! The contents of a disk, as one word for each block. The soak fills a block by repeating that word.
+
+use std::ops::Range;
+
+use anyhow::{Result, bail};
+use rand::RngExt;
+
+use super::Rng;
+
+pub(super) const MIB: usize = 1 << 20;
+/// A quarter of a qcow2 cluster, so that most writes need copy-on-write.
+pub(super) const BLOCK: usize = 16 << 10;
+const CLUSTER_BLOCKS: usize = 4;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Disk(pub(super) Vec<u32>);
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Fill {
+    Data(u32),
+    Zero,
+    Trim,
+}
+
+#[derive(Debug)]
+pub(super) struct Write {
+    pub(super) blocks: Range<usize>,
+    pub(super) fill: Fill,
+}
+
+impl Disk {
+    pub(super) fn zeros(bytes: usize) -> Disk {
+        Disk(vec![0; bytes / BLOCK])
+    }
+
+    pub(super) fn from_bytes(bytes: &[u8]) -> Disk {
+        Disk(bytes.chunks(BLOCK).map(digest).collect())
+    }
+
+    pub(super) fn to_bytes(&self) -> Vec<u8> {
+        Vec::from_iter(self.0.iter().map(|word| word.to_le_bytes().repeat(BLOCK / 4))).concat()
+    }
+
+    pub(super) fn size(&self) -> usize {
+        self.0.len() * BLOCK
+    }
+
+    pub(super) fn grow_to(&mut self, bytes: usize) {
+        self.0.resize(self.0.len().max(bytes / BLOCK), 0);
+    }
+
+    /// A disk never shrinks: what `contents` does not cover becomes zero.
+    pub(super) fn replace(&mut self, contents: &Disk) {
+        let size = self.size();
+        self.clone_from(contents);
+        self.grow_to(size);
+    }
+
+    /// Writes that zero or trim one range and fill another. The first cluster has the guest's program.
+    pub(super) fn random_writes(&self, rng: &mut Rng) -> [Write; 2] {
+        let clear = [Fill::Zero, Fill::Trim, Fill::Trim, Fill::Data(0)][rng.random_range(0..4)];
+        [clear, Fill::Data(rng.random())].map(|fill| {
+            let (unit, count) = match fill {
+                // qcow2 ignores a discard of less than a cluster.
+                Fill::Trim => (CLUSTER_BLOCKS, rng.random_range(2..6)),
+                Fill::Zero | Fill::Data(0) => (1, rng.random_range(8..24)),
+                Fill::Data(_) => (1, rng.random_range(1..8)),
+            };
+            let first = rng.random_range(CLUSTER_BLOCKS / unit..self.0.len() / unit) * unit;
+            let blocks = first..self.0.len().min(first + count * unit);
+            Write { blocks, fill }
+        })
+    }
+
+    pub(super) fn apply(&mut self, write: &Write) {
+        let word = if let Fill::Data(word) = write.fill {
+            word
+        } else {
+            0
+        };
+        self.0[write.blocks.clone()].fill(word);
+    }
+
+    /// Compares the contents. Zeros at the end do not count, because the file of a stopped VM grows only at its next start.
+    pub(super) fn check(&self, seen: &Disk, what: &str) -> Result<()> {
+        let word = |disk: &Disk, block: usize| disk.0.get(block).copied().unwrap_or(0);
+        let mut wrong =
+            (0..self.0.len().max(seen.0.len())).filter(|block| word(self, *block) != word(seen, *block));
+        let Some(first) = wrong.next() else { return Ok(()) };
+        bail!(
+            "wrong bytes in {what}: {} blocks differ; offset {:#x} holds {:#010x} instead of {:#010x}",
+            wrong.count() + 1,
+            first * BLOCK,
+            word(seen, first),
+            word(self, first)
+        )
+    }
+}
+
+pub(super) fn words(bytes: &[u8]) -> impl Iterator<Item = u32> {
+    bytes.as_chunks().0.iter().copied().map(u32::from_le_bytes)
+}
+
+/// The word that a block repeats, or else a hash of it.
+fn digest(block: &[u8]) -> u32 {
+    let first = words(block).next().unwrap_or(0);
+    if block.get(4..).is_some_and(|rest| block.starts_with(rest)) {
+        return first;
+    }
+    let sum = words(block).fold(0_u32, |sum, word| {
+        sum.rotate_left(5)
+            .wrapping_mul(0x9e37_79b1)
+            .wrapping_add(word ^ first)
+    });
+    first.wrapping_add(sum)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_changed_byte_is_noticed() {
+        let disk = Disk(vec![7, 0]);
+        assert_eq!(Disk::from_bytes(&disk.to_bytes()), disk);
+        for offset in [0, 3, 4, BLOCK - 1, BLOCK, 2 * BLOCK - 1] {
+            let mut bytes = disk.to_bytes();
+            bytes[offset] ^= 1;
+            assert!(disk.check(&Disk::from_bytes(&bytes), "").is_err(), "{offset}");
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! What happens to machines, and the check that `hearth status` is green exactly when the probes succeed.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use clap::ValueEnum;
+use nix::sys::statvfs::statvfs;
+
+use super::action::Action;
+use super::api::text;
+use super::check::{Listing, download, read_file};
+use super::cluster::{PLASMAVMC, PROXY, node_name, repository_options};
+use super::model::Storage;
+use super::runner::Runner;
+use super::script::Step;
+use super::{LIMIT_S, poll};
+use crate::machines::MEMORY_DISK_BYTES;
+
+/// The machine that drills restore onto.
+pub(super) const SPARE: u8 = 4;
+
+/// Each fault is repaired before the next line. An event that does not apply to its machine does nothing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum Event {
+    Join,
+    JoinCompute,
+    Remove,
+    Reboot,
+    PowerCut,
+    MissingMount,
+    FullDisk,
+    Drill,
+}
+
+impl Event {
+    pub(super) fn is_join(self) -> bool {
+        matches!(self, Event::Join | Event::JoinCompute)
+    }
+}
+
+impl Runner<'_> {
+    pub(super) fn run_event(&mut self, event: Event, number: usize) -> Result<()> {
+        let cluster = self.cluster;
+        let is_last = event == Event::Remove && cluster.control_plane() == [number];
+        if cluster.members().contains(&number) == event.is_join() || is_last {
+            return Ok(());
+        }
+        let machine = cluster.machines.get(number)?;
+        self.records
+            .change(&cluster.api(cluster.server(number)?, PROXY, "/v1")?)?;
+        match event {
+            Event::Join | Event::JoinCompute => cluster.join(number, event == Event::Join)?,
+            Event::Remove => {
+                self.make_movable()?;
+                cluster.remove(number)?;
+            }
+            Event::Reboot => {
+                machine.done("down")?;
+                self.check_status(number)?;
+                cluster.boot(number)?;
+            }
+            Event::PowerCut => {
+                machine.cut_power(cluster.machines)?;
+                self.check_status(number)?;
+                cluster.boot(number)?;
+            }
+            Event::MissingMount => {
+                // Only this machine's mount namespace sees the empty directory.
+                let directory = cluster.agent_directory(&node_name(number))?;
+                machine.done("down")?;
+                machine
+                    .run("mount")
+                    .words("-t tmpfs -o mode=700 empty")
+                    .arg(&directory)
+                    .ok()?;
+                cluster.boot(number)?;
+                self.check_status(number)?;
+                machine.done("down")?;
+                machine.run("umount").arg(&directory).ok()?;
+                cluster.boot(number)?;
+            }
+            Event::FullDisk => {
+                let disk = statvfs(machine.data())?;
+                machine
+                    .resize_disk((disk.blocks() - disk.blocks_free()) * disk.fragment_size() + (32 << 20))?;
+                let filler = machine.data().with_file_name("filler");
+                ensure!(
+                    fs::write(&filler, vec![1; 256 << 20]).is_err(),
+                    "the disk did not fill up"
+                );
+                self.check_status(number)?;
+                fs::remove_file(filler)?;
+                machine.resize_disk(MEMORY_DISK_BYTES)?;
+            }
+            Event::Drill => self.drill(number).context("in a restore drill")?,
+        }
+        cluster.journal.count("events");
+        self.check_recovered()
+    }
+
+    /// Without a fault, everything must be as the models say, and `status` green.
+    pub(super) fn check_recovered(&mut self) -> Result<()> {
+        let cluster = self.cluster;
+        for number in cluster.control_plane() {
+            let machine = cluster.machines.get(number)?;
+            self.records
+                .check(&cluster.api(machine, PROXY, "/v1")?, machine)?;
+        }
+        for project in self.projects.values_mut() {
+            project.reconnect()?;
+            project
+                .check()
+                .map_err(|error| anyhow::anyhow!("{error:#}: in project p{}", project.number))?;
+        }
+        poll(LIMIT_S, || cluster.status(cluster.server(0)?))
+    }
+
+    /// During a fault of that machine.
+    fn check_status(&mut self, number: usize) -> Result<()> {
+        let mut probes = self.probe_machines();
+        if probes.is_ok() {
+            for project in self.projects.values_mut() {
+                probes = probes.and(project.probe()?);
+            }
+        }
+        let observer = self.cluster.server_besides(number)?;
+        poll(LIMIT_S, || match (&probes, self.cluster.status(observer)) {
+            (Err(why), Ok(())) => anyhow::bail!("status is green although a probe fails: {why:#}"),
+            (Err(_), Err(_)) => Ok(()),
+            (Ok(()), status) => status,
+        })
+    }
+
+    /// Every member must serve the API, itself or through its relay, and have room for data.
+    fn probe_machines(&self) -> Result<()> {
+        for number in self.cluster.members() {
+            let machine = self.cluster.machines.get(number)?;
+            let probe = format!(
+                r#": </dev/tcp/127.0.0.1/{PLASMAVMC}; fallocate -l 64M "$HOME/probe"; rm "$HOME/probe""#
+            );
+            machine.shell(&probe).ok()?;
+        }
+        Ok(())
+    }
+
+    /// What an operator must do before a drain: local volumes, the trash and VMs in rescue mode do not move.
+    fn make_movable(&mut self) -> Result<()> {
+        for project in self.projects.values_mut() {
+            if project.model.storage == Storage::Local {
+                project.finish()?;
+            } else {
+                project.run(&Step::Prune)?;
+                project.run_if_allowed(&[Action::UndeleteVolume, Action::Undelete, Action::Unrescue])?;
+                project.empty_trash()?;
+                project.model.vm.deleted_volume = None;
+            }
+        }
+        self.projects
+            .retain(|_, project| project.model.storage != Storage::Local);
+        Ok(())
+    }
+
+    /// Backs the cluster up, restores it beside the original, and compares that copy with the models.
+    fn drill(&self, number: usize) -> Result<()> {
+        let (cluster, machines) = (self.cluster, self.cluster.machines);
+        let spare = machines.get(SPARE.into())?;
+        cluster
+            .server(number)?
+            .done("cluster backup create --disks --wait")?;
+        machines.share_kvm_verdict()?;
+        spare.done(&format!(
+            "cluster restore --drill --address {} {}",
+            spare.address,
+            repository_options(machines)
+        ))?;
+        self.records.check(&cluster.api(spare, PROXY, "/v1")?, spare)?;
+        for project in self.projects.values() {
+            let api = cluster.api(spare, PLASMAVMC, &format!("/v1/projects/p{}", project.number))?;
+            let listing = Listing::read(&api)?;
+            for volume in project.model.volumes() {
+                volume.disk.check(&download(&api, &volume.name)?, "a volume")?;
+            }
+            for vm in project.model.vms() {
+                let seen = listing.vm(&vm.name);
+                let directory =
+                    spare
+                        .data()
+                        .join(format!("agent-{}/vms/{}", text(&seen["node"]), text(&seen["id"])));
+                let disk = match seen["boot_volume"].as_str() {
+                    Some(volume) => download(&api, volume)?,
+                    None => read_file(spare, &directory)?,
+                };
+                vm.root.check(&disk, "a root disk")?;
+            }
+        }
+        spare.done("reset --yes").map(drop)
+    }
+}

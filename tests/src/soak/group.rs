@@ -1,0 +1,235 @@
+//! Runs overlapping requests and holds their outcomes to the contract of operations.
+//!
+//! A refused or failed request changes no data, and one that is done has happened. Accepted requests take effect in order, and
+//! fail only if an earlier one has made them impossible or a later one may end them.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::json;
+
+use super::action::Action;
+use super::api::text;
+use super::check::{Listing, download};
+use super::disk::Disk;
+use super::model::{Model, Request};
+use super::project::Project;
+use super::requests::{Outcome, Pending};
+use super::script::{Item, name};
+use super::{LIMIT_S, poll};
+
+impl Project<'_> {
+    pub(super) fn run_group(&mut self, items: &[Item]) -> Result<()> {
+        let node = text(&self.listing.vm(&self.model.vm.name)["node"]).to_owned();
+        let crashes = items.contains(&Item::Crash);
+        let submitted = self.submit_all(items, &node)?;
+        let writes = !crashes
+            && submitted
+                .iter()
+                .all(|(request, _)| request.action.allows_writes());
+        let mut results = vec![];
+        for (request, pending) in submitted {
+            let outcome = self.outcome(pending, writes)?;
+            self.cluster.journal.count(match outcome {
+                Outcome::Done(_) => "requests done",
+                Outcome::Refused(_) => "requests refused",
+                Outcome::Failed(_) => "requests failed",
+            });
+            results.push((request, outcome));
+        }
+        self.judge(&results, &node, crashes).map_err(|error| {
+            let outcomes = results.iter().map(|(request, outcome)| match outcome {
+                Outcome::Done(_) => format!("{}: done", name(&request.action)),
+                Outcome::Refused(why) => format!("{}: refused, {why}", name(&request.action)),
+                Outcome::Failed(why) => format!("{}: failed, {why}", name(&request.action)),
+            });
+            anyhow::anyhow!("{error:#}: [{}]", Vec::from_iter(outcomes).join("; "))
+        })
+    }
+
+    fn submit_all(&mut self, items: &[Item], node: &str) -> Result<Vec<(Request, Pending)>> {
+        // Later requests refer to what earlier ones will create.
+        let mut expected = self.model.clone();
+        let mut submitted: Vec<(Request, Pending)> = vec![];
+        for item in items {
+            match *item {
+                Item::SleepMs(ms) => std::thread::sleep(Duration::from_millis(ms.into())),
+                Item::Crash => {
+                    let number = self.cluster.number_of(node).unwrap_or(self.cluster.members()[0]);
+                    self.cluster
+                        .machines
+                        .get(number)?
+                        .cut_power(self.cluster.machines)?;
+                    self.cluster.boot(number)?;
+                    self.reconnect()?;
+                }
+                Item::Request(action, choice) => {
+                    let request = expected.request(action, choice, self.next_serial());
+                    let previous = submitted.last().map(|(_, pending)| pending);
+                    let pending = self.submit(&request, previous)?;
+                    if previous.map_or(Ok(false), |previous| self.is_unfinished(previous))? {
+                        self.cluster.journal.count("requests answered during another");
+                    }
+                    if !matches!(pending, Pending::Ended(Outcome::Refused(_))) {
+                        expected.apply(&request);
+                    }
+                    submitted.push((request, pending));
+                }
+            }
+        }
+        Ok(submitted)
+    }
+
+    fn judge(&mut self, results: &[(Request, Outcome)], node: &str, crashed: bool) -> Result<()> {
+        let mut roots = vec![self.model.vm.root.clone()];
+        let mut candidates = vec![self.model.clone()];
+        for (index, (request, outcome)) in results.iter().enumerate() {
+            let (action, shown) = (request.action, name(&request.action));
+            let must_succeed = !crashed
+                && candidates.iter().all(|model| model.allows(request))
+                && (action != Action::Migrate || self.cluster.members().len() > 1);
+            let mut later = results[index + 1..]
+                .iter()
+                .filter(|(_, outcome)| !matches!(outcome, Outcome::Refused(_)));
+            // Nothing tells when an image's request is accepted, so a later one may have overtaken it.
+            let may_end = later.any(|(later, _)| {
+                later.action.may_end(action) || (action, later.action) == (Action::Image, Action::Delete)
+            });
+            match outcome {
+                Outcome::Refused(_) if must_succeed && index == 0 && !may_end => {
+                    bail!("`{shown}` was refused")
+                }
+                Outcome::Failed(_) if must_succeed && !may_end => {
+                    bail!("`{shown}` was accepted and then failed")
+                }
+                Outcome::Failed(_) if action.is_power() => {
+                    // A superseded power request may have been carried out in part.
+                    let carried_out = candidates
+                        .clone()
+                        .into_iter()
+                        .filter_map(|mut model| model.apply(request).map(|()| model));
+                    candidates.extend(carried_out);
+                    candidates.iter_mut().for_each(|model| model.vm.has_booted = None);
+                }
+                // It shuts the guest down before it writes anything.
+                Outcome::Failed(_) if action == Action::Overwrite => {
+                    candidates.iter_mut().for_each(|model| model.vm.has_booted = None)
+                }
+                Outcome::Refused(_) | Outcome::Failed(_) => {}
+                Outcome::Done(body) => {
+                    candidates.retain_mut(|model| model.apply(request).is_some());
+                    let model = candidates
+                        .first()
+                        .with_context(|| format!("`{shown}` is reported as done, but was impossible"))?;
+                    if action == Action::Download {
+                        let volume = model
+                            .vm
+                            .volume(&request.volume)
+                            .context("a deleted volume was downloaded")?;
+                        volume.disk.check(&Disk::from_bytes(body), "a download")?;
+                    }
+                }
+            }
+            roots.push(candidates[0].vm.root.clone());
+        }
+        if crashed {
+            candidates.iter_mut().for_each(|model| model.vm.has_booted = None);
+        }
+        // These end when the data is back, and do not wait for the node to report the VM's state.
+        let restores = results.iter().any(|(request, _)| {
+            matches!(
+                request.action,
+                Action::Overwrite | Action::Undelete | Action::UndeleteVolume
+            )
+        });
+        poll(if crashed || restores { LIMIT_S } else { 0 }, || {
+            self.adopt(&candidates)
+        })?;
+        self.check_node(results, node)?;
+        self.check_contents()?;
+        self.check_saved(results, &roots)
+    }
+
+    /// Goes on with the first model that matches what the API shows.
+    fn adopt(&mut self, candidates: &[Model]) -> Result<()> {
+        self.listing = Listing::read(&self.api)?;
+        let matching = candidates.iter().find(|model| self.listing.check(model).is_ok());
+        self.model = matching.unwrap_or(&candidates[0]).clone();
+        matching.map_or_else(|| self.listing.check(&self.model), |_| Ok(()))
+    }
+
+    fn check_node(&self, results: &[(Request, Outcome)], before: &str) -> Result<()> {
+        let is_move = |(request, outcome): &&(Request, Outcome)| {
+            request.action == Action::Migrate && matches!(outcome, Outcome::Done(_))
+        };
+        let moves = results.iter().filter(is_move).count();
+        let now = text(&self.listing.vm(&self.model.vm.name)["node"]);
+        let is_unknown = before.is_empty() || now.is_empty() || moves > 1;
+        ensure!(
+            is_unknown || (now != before) == (moves == 1),
+            "wrong node: {now}, after {moves} migrations from {before}"
+        );
+        Ok(())
+    }
+
+    /// Checks images, and the lists of snapshots and backups. `roots` has the root disk before each request, and at the end.
+    fn check_saved(&self, results: &[(Request, Outcome)], roots: &[Disk]) -> Result<()> {
+        for (index, (request, outcome)) in results.iter().enumerate() {
+            let image = &request.new_name;
+            if request.action == Action::Image && matches!(outcome, Outcome::Done(_)) {
+                self.complete(&self.api.post(
+                    "volumes",
+                    &json!({ "name": image, "image": image, "class": "shared" }),
+                )?)?;
+                let seen = download(&self.api, image)?;
+                let root = roots[index..].iter().find(|root| root.check(&seen, "").is_ok());
+                root.unwrap_or(&roots[index]).check(&seen, "an image")?;
+                self.purge("volumes", image)?;
+                self.api.delete(&format!("images/{image}"))?;
+            }
+        }
+        let uses = |word| {
+            results
+                .iter()
+                .any(|(request, _)| request.action.route().1.contains(word))
+        };
+        let vm = &self.model.vm;
+        if !vm.is_deleted && (uses("snapshots") || !vm.snapshots.is_empty()) {
+            let listed = self.api.list(&format!("vms/{}/snapshots", vm.name))?;
+            let is_ready = |name: &String| {
+                listed
+                    .iter()
+                    .any(|seen| seen["name"] == *name && seen["state"] == "ready")
+            };
+            let names = Vec::from_iter(vm.snapshots.iter().map(|saved| &saved.name));
+            ensure!(
+                listed.len() == names.len() && names.iter().copied().all(is_ready),
+                "wrong snapshots: {} instead of {names:?}",
+                json!(listed)
+            );
+        }
+        for (request, _) in results {
+            let backup = match request.action {
+                Action::Backup => &request.new_name,
+                Action::DeleteBackup => &request.backup,
+                _ => continue,
+            };
+            if let Some(id) = self.backup_ids.get(backup) {
+                let status = self
+                    .api
+                    .call("GET", &format!("backups/{id}"), &json!(null))?
+                    .status;
+                let expected = if vm.backups.iter().any(|saved| saved.name == *backup) {
+                    200
+                } else {
+                    404
+                };
+                ensure!(
+                    status == expected,
+                    "wrong backups: {status} instead of {expected} for {id}"
+                );
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,160 @@
+//! Builds the guest of `guest.c`, and sends it requests.
+
+use std::fs;
+use std::net::{Ipv4Addr, UdpSocket};
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+
+use super::disk::{BLOCK, Disk, Fill, Write, words};
+use super::{LIMIT_S, poll};
+use crate::Cmd;
+
+/// Every security group of the soak allows this port.
+pub(super) const CONTROL_PORT: u16 = 7000;
+/// Only the group `open` allows this one.
+pub(super) const SERVICE_PORT: u16 = 7001;
+
+const INFO: u32 = 0;
+const MARK: u32 = 1;
+const READ: u32 = 2;
+const HEADER_WORDS: usize = 11;
+const REPLY_BLOCKS: usize = 256;
+const DATAGRAM_BYTES: usize = 4 * (HEADER_WORDS + 1 + REPLY_BLOCKS);
+const RESEND: Duration = Duration::from_millis(400);
+
+/// A raw image of 1 MiB: the program, and then data in every block, so that a hole that wrongly shows the image is noticed.
+pub(super) fn image(scratch: &Path) -> Result<Vec<u8>> {
+    fs::write(scratch.join("guest.c"), include_str!("guest.c"))?;
+    fs::write(scratch.join("guest.ld"), include_str!("guest.ld"))?;
+    Cmd::new("gcc")
+        .words("-m16 -march=i486 -Os -ffreestanding -fno-pie -fno-stack-protector -fcf-protection=none -c guest.c")
+        .dir(scratch)
+        .ok()?;
+    Cmd::new("ld")
+        .words("-m elf_i386 -T guest.ld -o guest.bin guest.o")
+        .dir(scratch)
+        .ok()?;
+    let program = fs::read(scratch.join("guest.bin"))?;
+    ensure!(program.len() <= BLOCK, "the guest is larger than one block");
+    let mut image = Disk((0x1111_0000..0x1111_0040).collect()).to_bytes();
+    image[..program.len()].copy_from_slice(&program);
+    Ok(image)
+}
+
+/// What a guest sees.
+#[derive(Debug)]
+pub(super) struct Info {
+    /// The guest was marked since it booted.
+    pub(super) is_marked: bool,
+    pub(super) is_rescue: bool,
+    pub(super) volumes: usize,
+    pub(super) nics: usize,
+    pub(super) is_port_open: bool,
+}
+
+/// A client of one guest. Disks are named by their serial numbers; the root disk's is empty.
+pub(super) struct Guest {
+    socket: UdpSocket,
+    address: Ipv4Addr,
+    sequence: u32,
+    service_replied: bool,
+}
+
+impl Guest {
+    pub(super) fn new(socket: UdpSocket, address: Ipv4Addr) -> Result<Guest> {
+        socket.set_read_timeout(Some(RESEND))?;
+        Ok(Guest {
+            socket,
+            address,
+            sequence: 0,
+            service_replied: false,
+        })
+    }
+
+    /// Asks once. The guest replies in order, so a closed port is recognised without a timeout.
+    pub(super) fn info(&mut self) -> Result<Info> {
+        self.sequence += 1;
+        self.service_replied = false;
+        // The node's own firewall makes this call fail when it drops the packet.
+        let _ = self.send(SERVICE_PORT, [INFO, 0, 0, 0], "");
+        let reply = self.exchange([INFO, 0, 0, 0], "")??;
+        Ok(Info {
+            is_marked: reply[0] != 0,
+            is_rescue: reply[1] != 0,
+            volumes: reply[2].saturating_sub(1 + reply[1]) as usize,
+            nics: reply[3] as usize,
+            is_port_open: self.service_replied,
+        })
+    }
+
+    /// Leaves a mark in the guest's memory.
+    pub(super) fn mark(&mut self) -> Result<()> {
+        self.call([MARK, 0, 0, 1], "").map(drop)
+    }
+
+    pub(super) fn read(&mut self, serial: &str) -> Result<Disk> {
+        let mut blocks = vec![];
+        loop {
+            let reply = self.call([READ, blocks.len().try_into()?, 0, 0], serial)?;
+            blocks.extend(&reply[1..]);
+            if blocks.len() >= reply[0] as usize {
+                blocks.truncate(reply[0] as usize);
+                return Ok(Disk(blocks));
+            }
+        }
+    }
+
+    /// Returns once the guest has flushed the write.
+    pub(super) fn write(&mut self, serial: &str, write: &Write) -> Result<()> {
+        let (command, value) = match write.fill {
+            Fill::Data(value) => (3, value),
+            Fill::Zero => (4, 0),
+            Fill::Trim => (5, 0),
+        };
+        let (first, count) = (write.blocks.start.try_into()?, write.blocks.len().try_into()?);
+        self.call([command, first, count, value], serial).map(drop)
+    }
+
+    /// Requests are idempotent, and are sent again because a migration drops packets.
+    fn call(&mut self, request: [u32; 4], serial: &str) -> Result<Vec<u32>> {
+        self.sequence += 1;
+        poll(LIMIT_S, || self.exchange(request, serial))?
+    }
+
+    /// The inner error is final.
+    fn exchange(&mut self, request: [u32; 4], serial: &str) -> Result<Result<Vec<u32>>> {
+        self.send(CONTROL_PORT, request, serial)?;
+        let mut datagram = [0; DATAGRAM_BYTES];
+        loop {
+            let (_, from) = self
+                .socket
+                .recv_from(&mut datagram)
+                .context("the guest does not reply")?;
+            let mut reply: Vec<u32> = words(&datagram).collect();
+            match reply[HEADER_WORDS - 1] {
+                _ if reply[0] != self.sequence => {}
+                _ if from.port() == SERVICE_PORT => self.service_replied = true,
+                0 => return Ok(Ok(reply.split_off(HEADER_WORDS))),
+                1 => bail!("the guest has no disk `{serial}`"),
+                _ => {
+                    return Ok(Err(anyhow::anyhow!(
+                        "the guest got an I/O error on disk `{serial}`"
+                    )));
+                }
+            }
+        }
+    }
+
+    fn send(&self, port: u16, request: [u32; 4], serial: &str) -> Result<()> {
+        let mut datagram = self.sequence.to_le_bytes().to_vec();
+        datagram.extend(request.iter().flat_map(|word| word.to_le_bytes()));
+        datagram.extend(serial.bytes());
+        datagram.resize(DATAGRAM_BYTES, 0);
+        self.socket
+            .send_to(&datagram, (self.address, port))
+            .context("cannot send to the guest")?;
+        Ok(())
+    }
+}

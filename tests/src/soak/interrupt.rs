@@ -1,0 +1,24 @@
+//! Ctrl-C ends a run early instead of killing it, which would leave its machines running.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use anyhow::Result;
+
+static IS_REQUESTED: AtomicBool = AtomicBool::new(false);
+
+pub(super) fn listen() -> Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_io()
+        .build()?;
+    std::thread::spawn(move || {
+        IS_REQUESTED.store(
+            runtime.block_on(tokio::signal::ctrl_c()).is_ok(),
+            Ordering::Relaxed,
+        )
+    });
+    Ok(())
+}
+
+pub(super) fn is_requested() -> bool {
+    IS_REQUESTED.load(Ordering::Relaxed)
+}

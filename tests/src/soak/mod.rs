@@ -1,0 +1,279 @@
+//! The soak: combinations of requests and faults on a real cluster, checked against a model (`docs/guides/soak.md`).
+//!
+//! ```text
+//!  pairs, random ──script──> runner ──steps──> project ──> group ──requests──> the API
+//!                              └──> events                   └──> check: model == API, guest, files, DNS
+//! ```
+
+mod action;
+mod api;
+mod check;
+mod cluster;
+mod disk;
+mod events;
+mod group;
+mod guest;
+mod interrupt;
+mod model;
+mod pairs;
+mod project;
+mod random;
+mod records;
+mod report;
+mod requests;
+mod runner;
+mod script;
+mod shorten;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use clap::{Parser, Subcommand};
+
+use self::cluster::Cluster;
+use self::events::{Event, SPARE};
+use self::report::{Failure, Journal};
+use self::runner::Runner;
+use self::script::{Line, Step};
+use crate::machines::Machines;
+use crate::{Cmd, Need, store};
+
+type Rng = rand_chacha::ChaCha8Rng;
+
+/// The shortest pause between two polls. They are a large part of what a run costs.
+const POLL: Duration = Duration::from_millis(200);
+/// Only a hang reaches this limit.
+const LIMIT_S: u64 = 50;
+
+/// The soak's command line.
+#[derive(Debug, Parser)]
+pub struct Args {
+    #[command(subcommand)]
+    mode: Mode,
+    /// How many lanes run at once
+    #[arg(long, global = true, default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..))]
+    workers: u16,
+    /// Seconds to spend on shortening the scripts of failures
+    #[arg(long, global = true, default_value_t = 180, value_name = "SECONDS")]
+    shorten: u64,
+    /// Print every step
+    #[arg(long, global = true)]
+    verbose: bool,
+}
+
+#[derive(Debug, Subcommand)]
+enum Mode {
+    /// Run every ordered pair of actions, one after the other and overlapping
+    Pairs(pairs::Selection),
+    /// Run random requests between reboots, power cuts and other events
+    Random {
+        /// The first seed (default: a new one)
+        #[arg(long)]
+        seed: Option<u64>,
+        /// Go on with further seeds until this time has passed
+        #[arg(long, default_value_t = 0)]
+        minutes: u64,
+        /// Leave out the events and crashes
+        #[arg(long)]
+        no_events: bool,
+    },
+    /// Run a script, such as that of a failure
+    Replay { script: PathBuf },
+}
+
+/// Runs the soak with these command-line arguments.
+///
+/// # Errors
+/// As [`run`].
+pub fn run_with<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<()> {
+    run(&Args::try_parse_from(["soak"].into_iter().chain(arguments))?)
+}
+
+/// Runs the soak, and prints each failure with its script.
+///
+/// # Errors
+/// If there was a failure.
+pub fn run(args: &Args) -> Result<()> {
+    interrupt::listen()?;
+    let output = crate::target_dir()?.join(format!("soak-{}", std::process::id()));
+    let mut failures = vec![];
+    match &args.mode {
+        Mode::Pairs(selection) => {
+            // One control-plane node does a third of the work of three.
+            let mut script = vec![
+                Line::Event(Event::JoinCompute, 2),
+                Line::Event(Event::JoinCompute, 3),
+            ];
+            let batches = selection.batches();
+            ensure!(
+                !batches.is_empty(),
+                "no pair matches; choose other actions or states"
+            );
+            println!("{} pairs", batches.concat().len());
+            for (index, batch) in batches.into_iter().enumerate() {
+                let steps = [Step::Create(selection.storage)]
+                    .into_iter()
+                    .chain(batch.into_iter().map(Step::Pair));
+                // Lanes start in the order of their names. This one mixes the actions that run at the same time.
+                script.extend(steps.map(|step| Line::Lane(format!("{}-{index}", index % 7), step)));
+            }
+            failures = args.execute(&script, Some(&output))?;
+        }
+        Mode::Random {
+            seed,
+            minutes,
+            no_events,
+        } => {
+            let end = Instant::now() + Duration::from_secs(60 * minutes);
+            for seed in seed.unwrap_or_else(|| rand::random::<u32>().into()).. {
+                println!("seed {seed}");
+                let found = args.execute(
+                    &random::script(seed, !no_events),
+                    Some(&output.join(seed.to_string())),
+                )?;
+                failures.extend(found.into_iter().map(|failure| Failure {
+                    step: format!("seed {seed}, {}", failure.step),
+                    ..failure
+                }));
+                if is_over(end) {
+                    break;
+                }
+            }
+        }
+        Mode::Replay { script } => {
+            let text =
+                fs::read_to_string(script).with_context(|| format!("cannot read {}", script.display()))?;
+            failures = args.execute(&script::parse(&text)?, Some(&output))?;
+        }
+    }
+    args.report(&failures, &output)
+}
+
+impl Args {
+    /// Runs `body` on a new cluster. It has a thread of its own, because it enters new namespaces.
+    fn with_cluster(&self, body: impl FnOnce(&mut Runner<'_>) -> Result<()> + Send) -> Result<()> {
+        let scenario = |machines: &Machines| {
+            let cluster = Cluster::start(machines, Journal::new(self.verbose))?;
+            body(&mut Runner::new(&cluster, self.workers.into())?)
+        };
+        let needs = [store::NEED, Need::Program("gcc", "build-essential")];
+        let outcome = std::thread::scope(|scope| {
+            scope
+                .spawn(|| Machines::scenario_in_memory(SPARE, &needs, scenario))
+                .join()
+        });
+        outcome.map_err(|_| anyhow!("the soak panicked"))?
+    }
+
+    /// Runs a script on a new cluster. After a failure, the machines' logs are copied to `logs`.
+    fn execute(&self, script: &[Line], logs: Option<&Path>) -> Result<Vec<Failure>> {
+        let mut failures = vec![];
+        self.with_cluster(|runner| {
+            let cluster = runner.cluster;
+            let mut outcome = runner.run(script);
+            failures = cluster.journal.take_failures();
+            if failures.is_empty() {
+                outcome = outcome
+                    .and_then(|()| runner.check_recovered())
+                    .and_then(|()| cluster.check_leaks());
+            }
+            if let Err(error) = outcome {
+                cluster.journal.fail(None, "the cluster", &error);
+                failures.extend(cluster.journal.take_failures());
+            }
+            cluster.journal.print_counts();
+            if let Some(logs) = logs.filter(|_| !failures.is_empty()) {
+                fs::create_dir_all(logs)?;
+                let copy = Cmd::new("sh").arg("-c").arg(r#"cp -r --parents m*/d/log "$0""#);
+                copy.arg(logs).dir(cluster.machines.path()).ok()?;
+            }
+            Ok(())
+        })?;
+        Ok(failures)
+    }
+
+    fn report(&self, failures: &[Failure], output: &Path) -> Result<()> {
+        let end = Instant::now() + Duration::from_secs(self.shorten);
+        let mut report = String::new();
+        for (index, failure) in failures.iter().enumerate() {
+            let script = script::print(&self.shortened(failure, end)?);
+            let file = output.join(format!("{}.soak", index + 1));
+            fs::write(&file, format!("# {}\n{script}", failure.step))?;
+            report += &format!(
+                "\n{}: {}\n{script}cargo xtask soak replay {}\n",
+                failure.step,
+                failure.message,
+                file.display()
+            );
+        }
+        print!("{report}");
+        ensure!(
+            failures.is_empty(),
+            "{} failures; their scripts and the logs are in {}",
+            failures.len(),
+            output.display()
+        );
+        ensure!(!interrupt::is_requested(), "interrupted");
+        Ok(())
+    }
+
+    fn shortened(&self, failure: &Failure, end: Instant) -> Result<Vec<Line>> {
+        if is_over(end) {
+            return Ok(failure.script.clone());
+        }
+        println!("shortening the script of: {}", failure.step);
+        let recurs = |found: Vec<Failure>| found.iter().any(|other| other.kind() == failure.kind());
+        let joins = failure
+            .script
+            .iter()
+            .take_while(|line| matches!(line, Line::Event(event, _) if event.is_join()));
+        let (joins, rest) = failure.script.split_at(joins.count());
+        let mut rest = rest.to_vec();
+        // Requests alone leave the cluster as it was, so their attempts share one.
+        let mut requests = rest.clone();
+        requests.retain(|line| matches!(line, Line::Lane(_, step) if !step.crashes()));
+        let mut needs_events = true;
+        if requests.last() == rest.last() {
+            self.with_cluster(|runner| {
+                runner.run(joins)?;
+                let mut fails = |lines: &[Line]| {
+                    (!is_over(end) && runner.run(lines).is_ok())
+                        .then(|| recurs(runner.cluster.journal.take_failures()))
+                };
+                if requests == rest || fails(&requests) == Some(true) {
+                    (rest, needs_events) = (shorten::shorten(requests, fails), false);
+                }
+                Ok(())
+            })?;
+        }
+        if needs_events {
+            let attempt = |lines: &[Line]| self.execute(&[joins, lines].concat(), None).is_ok_and(recurs);
+            rest = shorten::shorten(rest, |lines| (!is_over(end)).then(|| attempt(lines)));
+        }
+        Ok([joins, &rest].concat())
+    }
+}
+
+/// Repeats `attempt`, ever more slowly, until it succeeds. At the limit it returns the last error unchanged.
+fn poll<T>(limit_s: u64, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    let start = Instant::now();
+    loop {
+        match attempt() {
+            Err(_) if !is_over(start + Duration::from_secs(limit_s)) => {
+                std::thread::sleep((start.elapsed() / 2).clamp(POLL, Duration::from_secs(1)));
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+fn is_over(end: Instant) -> bool {
+    Instant::now() >= end || interrupt::is_requested()
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

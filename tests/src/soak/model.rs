@@ -1,0 +1,368 @@
+//! What a project must contain after each action. It is written from the guides and does no I/O.
+
+use clap::ValueEnum;
+use rand::SeedableRng;
+
+use super::Rng;
+use super::action::Action;
+use super::disk::{Disk, MIB};
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub(super) enum Power {
+    Running,
+    Paused,
+    #[default]
+    Stopped,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+pub(super) enum Storage {
+    /// A local root disk on the image, and shared volumes
+    #[default]
+    Mixed,
+    /// Only shared disks
+    Shared,
+    /// Only local disks
+    Local,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Volume {
+    pub(super) name: String,
+    /// The name of the first volume that had its serial number.
+    origin: String,
+    pub(super) disk: Disk,
+    pub(super) is_attached: bool,
+}
+
+/// A snapshot or a backup.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Saved {
+    pub(super) name: String,
+    pub(super) root: Disk,
+    volumes: Vec<Volume>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Vm {
+    pub(super) name: String,
+    pub(super) power: Power,
+    pub(super) is_deleted: bool,
+    pub(super) is_rescue: bool,
+    pub(super) has_second_nic: bool,
+    pub(super) is_port_open: bool,
+    /// Whether the guest has booted since it was last checked; `None` if it may have.
+    pub(super) has_booted: Option<bool>,
+    pub(super) root: Disk,
+    /// Detached ones too.
+    pub(super) volumes: Vec<Volume>,
+    /// The volumes that it had when it was deleted.
+    former_volumes: Vec<String>,
+    pub(super) deleted_volume: Option<Volume>,
+    pub(super) snapshots: Vec<Saved>,
+    pub(super) backups: Vec<Saved>,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Model {
+    pub(super) storage: Storage,
+    /// The VM that actions apply to.
+    pub(super) vm: Vm,
+    /// Clones and restored VMs.
+    pub(super) copies: Vec<Vm>,
+    pub(super) volume_copies: Vec<Volume>,
+}
+
+/// An action with its arguments.
+#[derive(Debug, Clone)]
+pub(super) struct Request {
+    pub(super) action: Action,
+    pub(super) vm: String,
+    pub(super) volume: String,
+    pub(super) snapshot: String,
+    pub(super) backup: String,
+    /// For whatever it creates.
+    pub(super) new_name: String,
+    pub(super) size: usize,
+    pub(super) opens_port: bool,
+    pub(super) upload: Disk,
+}
+
+impl Vm {
+    pub(super) fn attached(&self) -> impl Iterator<Item = &Volume> {
+        self.volumes.iter().filter(|volume| volume.is_attached)
+    }
+
+    pub(super) fn volume(&self, name: &str) -> Option<&Volume> {
+        self.volumes.iter().find(|volume| volume.name == name)
+    }
+
+    pub(super) fn is_in_snapshot(&self, volume: &Volume) -> bool {
+        self.snapshots
+            .iter()
+            .flat_map(|saved| &saved.volumes)
+            .any(|saved| saved.name == volume.name)
+    }
+
+    fn save(&self, name: &str) -> Saved {
+        Saved {
+            name: name.to_owned(),
+            root: self.root.clone(),
+            volumes: self.attached().cloned().collect(),
+        }
+    }
+
+    fn power_off(&mut self) {
+        (self.power, self.has_booted) = (Power::Stopped, Some(true));
+    }
+
+    fn boot(&mut self) {
+        (self.power, self.has_booted) = (Power::Running, Some(true));
+    }
+
+    fn restart_if_on(&mut self) {
+        if self.power != Power::Stopped {
+            self.boot();
+        }
+    }
+}
+
+fn find(all: &[Saved], name: &str) -> Option<Saved> {
+    all.iter().find(|saved| saved.name == name).cloned()
+}
+
+impl Model {
+    /// A VM that was just created from `image`.
+    pub(super) fn new(storage: Storage, image: &Disk) -> Model {
+        let mut vm = Vm {
+            name: "vm".to_owned(),
+            root: image.clone(),
+            ..Vm::default()
+        };
+        vm.boot();
+        Model {
+            storage,
+            vm,
+            ..Model::default()
+        }
+    }
+
+    /// What a lane starts with, for planning steps without running them.
+    pub(super) fn planned(storage: Storage) -> Model {
+        let mut model = Model::new(storage, &Disk::zeros(MIB));
+        for action in [Action::CreateVolume, Action::Attach] {
+            model.apply(&model.request(action, 0, 0));
+        }
+        model
+    }
+
+    /// The VMs outside the trash.
+    pub(super) fn vms(&self) -> impl Iterator<Item = &Vm> {
+        self.copies.iter().chain([&self.vm]).filter(|vm| !vm.is_deleted)
+    }
+
+    pub(super) fn volumes(&self) -> impl Iterator<Item = &Volume> {
+        self.copies
+            .iter()
+            .chain([&self.vm])
+            .flat_map(|vm| &vm.volumes)
+            .chain(&self.volume_copies)
+    }
+
+    /// `choice` counts from the newest snapshot, backup or volume. `serial` makes the name of what is created.
+    pub(super) fn request(&self, action: Action, choice: u32, serial: u32) -> Request {
+        fn choose<T>(all: &[T], choice: u32) -> Option<&T> {
+            all.iter().rev().nth(choice as usize % all.len().max(1))
+        }
+        let vm = &self.vm;
+        let name = |name: Option<&String>| name.map_or("none", String::as_str).to_owned();
+        let volume = match action {
+            Action::UndeleteVolume => vm.deleted_volume.as_ref(),
+            _ => choose(&vm.volumes, choice),
+        };
+        let size = match action {
+            Action::Grow => vm.root.size(),
+            Action::Resize => volume.map_or(0, |volume| volume.disk.size()),
+            _ => 0,
+        };
+        let mut upload = Disk::default();
+        if action == Action::Upload {
+            upload.grow_to(MIB / 2);
+            for write in upload.random_writes(&mut Rng::seed_from_u64(serial.into())) {
+                upload.apply(&write);
+            }
+        }
+        Request {
+            action,
+            vm: vm.name.clone(),
+            volume: name(volume.map(|volume| &volume.name)),
+            snapshot: name(choose(&vm.snapshots, choice).map(|saved| &saved.name)),
+            backup: name(choose(&vm.backups, choice).map(|saved| &saved.name)),
+            new_name: format!("n{serial}"),
+            // A backup's chunks have 4 MiB.
+            size: size + if choice == 3 { 4 * MIB } else { MIB },
+            opens_port: !vm.is_port_open,
+            upload,
+        }
+    }
+
+    /// Whether the request must succeed when nothing else is going on. Any other may be refused, fail or succeed.
+    pub(super) fn allows(&self, request: &Request) -> bool {
+        use Action::*;
+        let vm = &self.vm;
+        let volume = vm.volume(&request.volume);
+        let is_detached = volume.is_some_and(|volume| !volume.is_attached);
+        let has_backup = vm.backups.iter().any(|saved| saved.name == request.backup);
+        match request.action {
+            Cancel => false,
+            CreateVolume => true,
+            VerifyBackup | DeleteBackup | Restore => has_backup,
+            Resize | Download | CopyVolume => volume.is_some(),
+            Upload => is_detached || (volume.is_some() && vm.power == Power::Stopped),
+            DeleteVolume => is_detached,
+            UndeleteVolume => {
+                vm.deleted_volume.is_some() && self.volumes().all(|volume| volume.name != request.volume)
+            }
+            Undelete => vm.is_deleted,
+            _ if vm.is_deleted || vm.name != request.vm => false,
+            Start => vm.power == Power::Stopped,
+            Stop | ForceStop | Reboot | Reset => vm.power != Power::Stopped,
+            Pause => vm.power == Power::Running,
+            Resume => vm.power == Power::Paused,
+            Rescue => !vm.is_rescue,
+            Unrescue => vm.is_rescue,
+            Migrate => !vm.is_rescue && self.storage != Storage::Local,
+            DeleteSnapshot | Rollback | CloneSnapshot => {
+                vm.snapshots.iter().any(|saved| saved.name == request.snapshot)
+            }
+            Overwrite => has_backup,
+            AddNic => !vm.has_second_nic,
+            RemoveNic => vm.has_second_nic && vm.power != Power::Paused,
+            Attach => is_detached,
+            Detach => {
+                vm.power != Power::Paused
+                    && volume.is_some_and(|volume| volume.is_attached && !vm.is_in_snapshot(volume))
+            }
+            Snapshot | Clone | Backup | Image | Grow | Rename | Secure | Delete => true,
+        }
+    }
+
+    /// The model after an action that must succeed.
+    pub(super) fn after(&self, action: Action, choice: u32, serial: u32) -> Option<Model> {
+        let request = self.request(action, choice, serial);
+        let mut next = self.allows(&request).then(|| self.clone())?;
+        next.apply(&request)?;
+        Some(next)
+    }
+
+    /// Applies a request that is reported as done. `None`: it cannot have been done.
+    pub(super) fn apply(&mut self, request: &Request) -> Option<()> {
+        use Action::*;
+        let (vm, name) = (&mut self.vm, &request.new_name);
+        let volume = vm.volumes.iter().position(|volume| volume.name == request.volume);
+        let new_volume = |disk| Volume {
+            name: name.clone(),
+            origin: name.clone(),
+            disk,
+            is_attached: false,
+        };
+        match request.action {
+            Cancel | VerifyBackup | Download | Image => {}
+            CreateVolume => vm.volumes.push(new_volume(Disk::zeros(request.size))),
+            CopyVolume => self
+                .volume_copies
+                .push(new_volume(vm.volumes[volume?].disk.clone())),
+            Detach => {
+                vm.volumes[volume?].is_attached = false;
+                vm.former_volumes.retain(|name| *name != request.volume);
+            }
+            Resize => vm.volumes[volume?].disk.grow_to(request.size),
+            Upload => vm.volumes[volume?].disk.replace(&request.upload),
+            DeleteVolume => vm.deleted_volume = Some(vm.volumes.remove(volume?)),
+            UndeleteVolume => vm.volumes.push(vm.deleted_volume.take()?),
+            DeleteBackup => vm.backups.retain(|saved| saved.name != request.backup),
+            Restore => self.add_copy(name, find(&self.vm.backups, &request.backup)?),
+            Delete | Stop | ForceStop | Unrescue if vm.is_deleted => {}
+            Resume if vm.power == Power::Stopped => {}
+            Undelete => {
+                vm.is_deleted = false;
+                for volume in &mut vm.volumes {
+                    volume.is_attached = vm.former_volumes.contains(&volume.name);
+                }
+            }
+            _ if vm.is_deleted => return None,
+            Delete => {
+                vm.power_off();
+                (vm.is_deleted, vm.is_rescue) = (true, false);
+                vm.former_volumes = vm.attached().map(|volume| volume.name.clone()).collect();
+                vm.volumes
+                    .iter_mut()
+                    .for_each(|volume| volume.is_attached = false);
+            }
+            Start | Resume => vm.power = Power::Running,
+            Stop | ForceStop => vm.power_off(),
+            Pause => vm.power = Power::Paused,
+            Reboot | Reset => vm.boot(),
+            Rescue | Unrescue if vm.is_rescue == (request.action == Rescue) => {}
+            Rescue | Unrescue => {
+                vm.is_rescue = request.action == Rescue;
+                vm.boot();
+            }
+            Migrate => {}
+            Snapshot => vm.snapshots.push(vm.save(name)),
+            Backup => vm.backups.push(vm.save(name)),
+            DeleteSnapshot => vm.snapshots.retain(|saved| saved.name != request.snapshot),
+            Rollback => self.revert(find(&self.vm.snapshots, &request.snapshot)?),
+            Overwrite => self.revert(find(&self.vm.backups, &request.backup)?),
+            Clone => self.add_copy(name, self.vm.save(name)),
+            CloneSnapshot => self.add_copy(name, find(&self.vm.snapshots, &request.snapshot)?),
+            Grow => vm.root.grow_to(request.size),
+            Rename => vm.name.clone_from(name),
+            AddNic | RemoveNic => vm.has_second_nic = request.action == AddNic,
+            Secure => vm.is_port_open = request.opens_port,
+            Attach => vm.volumes[volume?].is_attached = true,
+        }
+        Some(())
+    }
+
+    fn revert(&mut self, saved: Saved) {
+        self.vm.restart_if_on();
+        self.vm.root.replace(&saved.root);
+        for old in saved.volumes {
+            let position = |is_same: &dyn Fn(&Volume) -> bool| {
+                self.vm
+                    .volumes
+                    .iter()
+                    .position(|now| now.is_attached && is_same(now))
+            };
+            match position(&|now| now.name == old.name).or_else(|| position(&|now| now.origin == old.origin))
+            {
+                Some(index) => self.vm.volumes[index].disk.replace(&old.disk),
+                None => self.vm.volumes.push(self.recreated(&self.vm.name, old)),
+            }
+        }
+    }
+
+    fn add_copy(&mut self, name: &str, saved: Saved) {
+        self.copies.push(Vm {
+            name: name.to_owned(),
+            root: saved.root,
+            volumes: saved
+                .volumes
+                .into_iter()
+                .map(|volume| self.recreated(name, volume))
+                .collect(),
+
+            has_booted: Some(true),
+            ..Vm::default()
+        });
+    }
+
+    /// A volume whose name is taken is named after its VM.
+    fn recreated(&self, vm: &str, mut volume: Volume) -> Volume {
+        if self.volumes().any(|other| other.name == volume.name) {
+            volume.name = format!("{vm}-{}", volume.name);
+        }
+        volume
+    }
+}

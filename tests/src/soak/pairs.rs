@@ -1,0 +1,260 @@
+//! Every ordered pair of actions, and the steps that bring a VM into the state that a pair needs.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use anyhow::{Context, Result, ensure};
+use clap::ValueEnum;
+
+use super::action::Action;
+use super::model::{Model, Power, Storage};
+use super::project::Project;
+use super::script::{Item, Pair, Step};
+
+/// Pairs that share a VM. More would save little, and lengthen the script of a failure.
+const BATCH: usize = 24;
+/// Higher than the serial number of any real name.
+const PLANNED: u32 = 1 << 30;
+
+/// Which pairs to run.
+#[derive(Debug, clap::Args)]
+pub(super) struct Selection {
+    /// Only pairs that start with one of these actions
+    #[arg(long, value_delimiter = ',')]
+    first: Vec<Action>,
+    /// Only pairs that end with one of these actions
+    #[arg(long, value_delimiter = ',', hide_possible_values = true)]
+    second: Vec<Action>,
+    /// Pair all actions, not only the main ones
+    #[arg(long)]
+    all_actions: bool,
+    /// Only on VMs in these states
+    #[arg(long, value_delimiter = ',', default_value = "running,paused,stopped")]
+    state: Vec<Power>,
+    /// Only overlapping pairs, or only the others
+    #[arg(long)]
+    overlap: Option<bool>,
+    /// Where the disks are
+    #[arg(long, default_value = "mixed")]
+    pub(super) storage: Storage,
+    /// Only the Kth of N equal shares
+    #[arg(long, value_name = "K/N", default_value = "1/1", value_parser = shard)]
+    shard: (usize, usize),
+}
+
+fn shard(text: &str) -> Result<(usize, usize)> {
+    let (index, count) = text.split_once('/').context("expected K/N")?;
+    let (index, count) = (index.parse()?, count.parse()?);
+    ensure!((1..=count).contains(&index), "K must be from 1 to N");
+    Ok((index, count))
+}
+
+impl Selection {
+    /// A pair is left out only if its first action has no effect in its state, or there is nothing to cancel.
+    pub(super) fn batches(&self) -> Vec<Vec<Pair>> {
+        let default = if self.all_actions {
+            Action::value_variants()
+        } else {
+            Action::MAIN
+        };
+        let [firsts, seconds] =
+            [&self.first, &self.second].map(|given| if given.is_empty() { default } else { given });
+        let fresh = Model::planned(self.storage);
+        let mut pairs = vec![];
+        for (&first, &power) in firsts
+            .iter()
+            .flat_map(|first| self.state.iter().map(move |power| (first, power)))
+        {
+            let pair = |second, overlaps| Pair {
+                power,
+                first,
+                second,
+                overlaps,
+            };
+            if preparation(&fresh, pair(first, false)).is_some() {
+                pairs.extend(
+                    seconds
+                        .iter()
+                        .flat_map(|&second| [pair(second, false), pair(second, true)]),
+                );
+            }
+        }
+        pairs.retain(|pair| pair.overlaps || pair.second != Action::Cancel);
+        pairs.retain(|pair| self.overlap.is_none_or(|overlaps| overlaps == pair.overlaps));
+        let size = BATCH.min(pairs.len().div_ceil(8)).max(1);
+        pairs
+            .chunks(size)
+            .skip(self.shard.0 - 1)
+            .step_by(self.shard.1)
+            .map(<[Pair]>::to_vec)
+            .collect()
+    }
+}
+
+/// The fewest actions after which the pair's first action must succeed. If possible its second must too, and a volume is attached.
+fn preparation(model: &Model, pair: Pair) -> Option<Vec<Action>> {
+    use Action::{Attach, CreateVolume, ForceStop, Pause, Resume, Start, Undelete, Unrescue};
+    let common = [
+        Undelete,
+        Unrescue,
+        CreateVolume,
+        Attach,
+        Resume,
+        Start,
+        Pause,
+        ForceStop,
+    ];
+    let moves = [pair.first.prerequisites(), pair.second.prerequisites(), &common].concat();
+    let mut queue = VecDeque::from([(model.clone(), vec![], PLANNED + 2)]);
+    let (mut visited, mut best) = (BTreeSet::new(), None);
+    while let Some((model, path, serial)) = queue.pop_front() {
+        let vm = &model.vm;
+        let volume = vm
+            .volumes
+            .last()
+            .map(|volume| (volume.is_attached, vm.is_in_snapshot(volume)));
+        let flags = [
+            vm.is_deleted,
+            vm.is_rescue,
+            vm.has_second_nic,
+            vm.deleted_volume.is_some(),
+        ];
+        if !visited.insert((
+            vm.power,
+            flags,
+            volume,
+            vm.snapshots.len().min(6),
+            vm.backups.len().min(2),
+        )) {
+            continue;
+        }
+        if let Some(next) = model
+            .after(pair.first, 0, PLANNED)
+            .filter(|_| vm.power == pair.power)
+        {
+            let allows_second = next.after(pair.second, 0, PLANNED + 1).is_some();
+            let score = [
+                allows_second,
+                !vm.is_deleted,
+                !vm.is_rescue,
+                volume.is_some_and(|(is_attached, _)| is_attached),
+            ];
+            if score == [true; 4] {
+                return Some(path);
+            }
+            if best.as_ref().is_none_or(|(best, _)| score > *best) {
+                best = Some((score, path.clone()));
+            }
+        }
+        for &action in moves
+            .iter()
+            .filter(|action| **action != CreateVolume || volume.is_none())
+        {
+            queue.extend(
+                model
+                    .after(action, 0, serial)
+                    .map(|next| (next, [&path[..], &[action]].concat(), serial + 1)),
+            );
+        }
+    }
+    best.map(|(_, path)| path)
+}
+
+impl Project<'_> {
+    pub(super) fn run_pair(&mut self, pair: Pair) -> Result<()> {
+        let Pair { first, second, .. } = pair;
+        self.prepare(pair)?;
+        // A return to saved contents shows only if the disks have changed since.
+        let vm = &self.model.vm;
+        let is_unchanged = |action| match action {
+            Action::Rollback => vm.snapshots.last().is_some_and(|saved| saved.root == vm.root),
+            Action::Overwrite => vm.backups.last().is_some_and(|saved| saved.root == vm.root),
+            _ => false,
+        };
+        if vm.power != Power::Running && (is_unchanged(first) || is_unchanged(second)) {
+            self.run_if_allowed(&[Action::Start, Action::Resume])?;
+            self.write_if_running()?;
+            self.prepare(pair)?;
+        }
+        if pair.overlaps {
+            self.run(&Step::Group(vec![
+                Item::Request(first, 0),
+                Item::Request(second, 0),
+            ]))?;
+        } else {
+            self.run(&first.into())?;
+            self.write_if_running()?;
+            self.run(&second.into())?;
+        }
+        // What is in the trash, a paused guest's memory, a snapshot or a backup is checked by using it.
+        self.run_if_allowed(&[Action::UndeleteVolume, Action::Undelete, Action::Resume])?;
+        for (saves, reads) in [
+            (Action::Snapshot, Action::CloneSnapshot),
+            (Action::Backup, Action::Restore),
+        ] {
+            if first == saves || second == saves {
+                self.run_if_allowed(&[reads])?;
+            }
+        }
+        if !self.model.copies.is_empty() || !self.model.volume_copies.is_empty() {
+            self.run(&Step::Prune)?;
+        }
+        while self.model.vm.snapshots.len() > 3 {
+            self.run(&Step::Group(vec![Item::Request(Action::DeleteSnapshot, 2)]))?;
+        }
+        Ok(())
+    }
+
+    fn prepare(&mut self, pair: Pair) -> Result<()> {
+        for action in
+            preparation(&self.model, pair).context("the first action is not possible in that state")?
+        {
+            self.write_if_running()?;
+            self.run(&action.into())?;
+        }
+        self.write_if_running()
+    }
+
+    fn write_if_running(&mut self) -> Result<()> {
+        if self.model.vm.power != Power::Running {
+            return Ok(());
+        }
+        let seed = self.next_serial();
+        self.run(&Step::Write(seed))
+    }
+
+    pub(super) fn run_if_allowed(&mut self, actions: &[Action]) -> Result<()> {
+        for &action in actions {
+            if self.model.after(action, 0, PLANNED).is_some() {
+                self.run(&action.into())?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_action_can_be_prepared() {
+        let fresh = Model::planned(Storage::Mixed);
+        for &first in Action::value_variants()
+            .iter()
+            .filter(|action| **action != Action::Cancel)
+        {
+            let pair = |&power| Pair {
+                power,
+                first,
+                second: first,
+                overlaps: false,
+            };
+            assert!(
+                Power::value_variants()
+                    .iter()
+                    .any(|power| preparation(&fresh, pair(power)).is_some()),
+                "{first:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,242 @@
+//! A project with one VM under test, from its creation to the check that nothing of it is left.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Result, ensure};
+use rand::SeedableRng;
+use serde_json::{Value, json};
+
+use super::action::Action;
+use super::api::{Api, text};
+use super::check::Listing;
+use super::cluster::{Cluster, IMAGE, PLASMAVMC};
+use super::disk::{Fill, MIB};
+use super::guest::{CONTROL_PORT, SERVICE_PORT};
+use super::model::{Model, Power, Storage};
+use super::script::{Item, Line, Step};
+use super::{LIMIT_S, Rng, poll};
+
+pub(super) struct Project<'a> {
+    pub(super) cluster: &'a Cluster<'a>,
+    pub(super) number: usize,
+    pub(super) api: Api,
+    pub(super) model: Model,
+    /// What the API showed at the last check.
+    pub(super) listing: Listing,
+    /// The node of each guest at its last check, and how often that had booted.
+    pub(super) hosts: BTreeMap<String, (String, u32)>,
+    /// By their names in the model.
+    pub(super) backup_ids: BTreeMap<String, String>,
+    lane: String,
+    serial: u32,
+}
+
+fn connect(cluster: &Cluster<'_>, number: usize) -> Result<Api> {
+    cluster.api(
+        cluster.server(number)?,
+        PLASMAVMC,
+        &format!("/v1/projects/p{number}"),
+    )
+}
+
+impl<'a> Project<'a> {
+    /// An empty project. Its first step must be [`Step::Create`].
+    pub(super) fn new(cluster: &'a Cluster<'a>, lane: &str) -> Result<Project<'a>> {
+        let number = cluster.create_project()?;
+        Ok(Project {
+            cluster,
+            number,
+            api: connect(cluster, number)?,
+            model: Model::default(),
+            listing: Listing::default(),
+            hosts: BTreeMap::new(),
+            backup_ids: BTreeMap::new(),
+            lane: lane.to_owned(),
+            serial: 0,
+        })
+    }
+
+    /// Call this when a server may have gone.
+    pub(super) fn reconnect(&mut self) -> Result<()> {
+        self.api = connect(self.cluster, self.number)?;
+        Ok(())
+    }
+
+    pub(super) fn next_serial(&mut self) -> u32 {
+        self.serial += 1;
+        self.serial
+    }
+
+    pub(super) fn run(&mut self, step: &Step) -> Result<()> {
+        if !matches!(step, Step::Pair(_)) {
+            self.cluster
+                .journal
+                .record(Some(self.number), Line::Lane(self.lane.clone(), step.clone()));
+        }
+        match step {
+            Step::Create(storage) => self.create(*storage),
+            Step::Write(seed) => self.write(*seed),
+            Step::Switch => {
+                if let Some(copy) = self.model.copies.last_mut() {
+                    std::mem::swap(copy, &mut self.model.vm);
+                }
+                Ok(())
+            }
+            Step::Prune => self.prune(),
+            Step::Group(items) => self.run_group(items),
+            Step::Pair(pair) => self.run_pair(*pair),
+        }
+    }
+
+    fn create(&mut self, storage: Storage) -> Result<()> {
+        // Servers learn of a new project by a watch.
+        poll(LIMIT_S, || self.api.get("quota"))?;
+        for (group, last) in [("closed", CONTROL_PORT), ("open", SERVICE_PORT)] {
+            let rule =
+                |port| json!({ "direction": "ingress", "peer": "anyone", "traffic": format!("udp:{port}") });
+            let rules = Vec::from_iter((CONTROL_PORT..=last).map(rule));
+            self.api
+                .post("security-groups", &json!({ "name": group, "rules": rules }))?;
+        }
+        self.api
+            .post("networks", &json!({ "name": "back", "subnet": "172.20.0.0/24" }))?;
+        self.model = Model::new(storage, &self.cluster.image);
+        let vm = json!({
+            "name": self.model.vm.name, "image": IMAGE, "memory_bytes": 64 * MIB, "disk_bytes": self.cluster.image.size(),
+            "security_groups": ["closed"], "volume_class": (storage == Storage::Shared).then_some("shared"),
+        });
+        self.complete(&self.api.post("vms", &vm)?)?;
+        self.listing = Listing::read(&self.api)?;
+        for action in [Action::CreateVolume, Action::Attach] {
+            self.run_group(&[Item::Request(action, 0)])?;
+        }
+        self.write(0)
+    }
+
+    /// Does nothing unless the guest runs.
+    pub(super) fn write(&mut self, seed: u32) -> Result<()> {
+        if self.model.vm.power != Power::Running {
+            return Ok(());
+        }
+        let (mut guest, mut rng) = (self.guest(&self.model.vm)?, Rng::seed_from_u64(seed.into()));
+        let vm = &mut self.model.vm;
+        let volumes = vm.volumes.iter_mut().filter(|volume| volume.is_attached);
+        let volumes = volumes.map(|volume| {
+            (
+                text(&self.listing.volume(&volume.name)["serial"]),
+                &mut volume.disk,
+            )
+        });
+        for (serial, disk) in [("", &mut vm.root)].into_iter().chain(volumes) {
+            for write in disk.random_writes(&mut rng) {
+                guest.write(serial, &write)?;
+                // A trim is advice, which QEMU ignores while it mirrors a disk. What the guest reads next must stay.
+                let is_ignored =
+                    matches!(write.fill, Fill::Trim) && disk.check(&guest.read(serial)?, "").is_ok();
+                if !is_ignored {
+                    disk.apply(&write);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The operation, once it has ended.
+    pub(super) fn ended(&self, id: &str) -> Result<Option<Value>> {
+        let operation = self.api.get(&format!("operations/{id}"))?;
+        Ok(matches!(text(&operation["state"]), "done" | "failed").then_some(operation))
+    }
+
+    /// Waits for the operation in a response, which must succeed.
+    pub(super) fn complete(&self, response: &Value) -> Result<()> {
+        let id = text(&response["operation"]);
+        let operation = poll(LIMIT_S, || {
+            self.ended(id)
+                .transpose()
+                .ok_or_else(|| anyhow::anyhow!("an operation does not end: {response}"))
+        })??;
+        ensure!(
+            operation["state"] == "done",
+            "`{}` failed: {}",
+            text(&operation["kind"]),
+            text(&operation["error"])
+        );
+        Ok(())
+    }
+
+    pub(super) fn purge(&self, collection: &str, name: &str) -> Result<()> {
+        self.complete(&self.api.delete(&format!("{collection}/{name}?purge=true"))?)
+    }
+
+    fn prune(&mut self) -> Result<()> {
+        let mut volumes = std::mem::take(&mut self.model.volume_copies);
+        for copy in std::mem::take(&mut self.model.copies) {
+            if !copy.is_deleted {
+                self.purge("vms", &copy.name)?;
+            }
+            volumes.extend(copy.volumes);
+        }
+        volumes
+            .iter()
+            .try_for_each(|volume| self.purge("volumes", &volume.name))
+    }
+
+    pub(super) fn empty_trash(&self) -> Result<()> {
+        poll(LIMIT_S, || {
+            let items = self.api.list("trash")?;
+            for item in &items {
+                self.api.delete(&format!("trash/{}", text(&item["id"])))?;
+            }
+            ensure!(items.is_empty(), "the trash keeps items: {items:?}");
+            Ok(())
+        })
+    }
+
+    /// Lets the guest read its disks once more, and deletes everything.
+    pub(super) fn finish(&mut self) -> Result<()> {
+        self.run_if_allowed(&[Action::Undelete, Action::Start, Action::Resume])?;
+        self.check()?;
+        self.clear()?;
+        let quota = self.api.get("quota")?;
+        let mut fields = quota.as_object().into_iter().flatten();
+        ensure!(
+            fields.all(|(name, value)| !name.ends_with("_used") || value == 0),
+            "an empty project uses quota: {quota}"
+        );
+        let mut operations = self.api.list("operations")?;
+        operations.retain(|operation| operation["ended_at"].is_null());
+        ensure!(
+            operations.is_empty(),
+            "an empty project has unfinished operations: {operations:?}"
+        );
+        Ok(())
+    }
+
+    /// Deletes what the API lists, whatever the model says.
+    pub(super) fn clear(&self) -> Result<()> {
+        for vm in self.api.list("vms")? {
+            self.purge("vms", text(&vm["name"]))?;
+        }
+        for volume in self
+            .api
+            .list("volumes")?
+            .iter()
+            .filter(|volume| volume["state"] != "deleting")
+        {
+            self.purge("volumes", text(&volume["name"]))?;
+        }
+        poll(LIMIT_S, || {
+            let volumes = self.api.list("volumes")?;
+            ensure!(volumes.is_empty(), "deleted volumes stay: {volumes:?}");
+            Ok(())
+        })?;
+        for backup in self.api.list("backups")? {
+            self.api.delete(&format!("backups/{}", text(&backup["id"])))?;
+        }
+        self.empty_trash()?;
+        for path in ["networks/back", "security-groups/open", "security-groups/closed"] {
+            self.api.delete(path)?;
+        }
+        Ok(())
+    }
+}

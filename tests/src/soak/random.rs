@@ -1,0 +1,145 @@
+//! Random scripts: a few lanes of requests, between the events of an operator's life.
+
+use clap::ValueEnum;
+use rand::seq::SliceRandom;
+use rand::{RngExt, SeedableRng};
+
+use super::Rng;
+use super::action::Action;
+use super::events::Event;
+use super::model::{Model, Power, Storage};
+use super::script::{Item, Line, Step};
+
+const LANES: [(&str, Storage); 4] = [
+    ("a", Storage::Mixed),
+    ("b", Storage::Mixed),
+    ("c", Storage::Shared),
+    ("d", Storage::Local),
+];
+/// Of each lane, between two events.
+const STEPS: usize = 5;
+
+/// One script has every event: the cluster grows to three machines, suffers each fault, shrinks to one machine and grows again.
+pub(super) fn script(seed: u64, has_events: bool) -> Vec<Line> {
+    let mut generator = Generator {
+        rng: Rng::seed_from_u64(seed),
+        serial: 0,
+    };
+    let mut script = vec![Line::Event(Event::Join, 2), Line::Event(Event::Join, 3)];
+    let mut models = [const { None }; LANES.len()];
+    for event in generator.events() {
+        for ((lane, storage), model) in LANES.iter().zip(&mut models) {
+            let mut steps = Vec::from_iter(model.is_none().then_some(Step::Create(*storage)));
+            let model = model.get_or_insert_with(|| Model::planned(*storage));
+            for _ in 0..STEPS {
+                steps.push(generator.step(model));
+                steps.extend(
+                    (model.vm.power == Power::Running)
+                        .then(|| Step::Write(generator.rng.random_range(0..100_000))),
+                );
+            }
+            script.extend(steps.into_iter().map(|step| Line::Lane((*lane).to_owned(), step)));
+        }
+        let lane = generator.rng.random_range(0..LANES.len());
+        match (event, &mut models[lane]) {
+            _ if !has_events => {}
+            (Some((event, machine)), _) => {
+                script.push(Line::Event(event, machine));
+                for model in &mut models {
+                    model.take_if(|model| event == Event::Remove && model.storage == Storage::Local);
+                }
+            }
+            (None, Some(model)) => script.push(Line::Lane(LANES[lane].0.to_owned(), generator.crash(model))),
+            (None, None) => {}
+        }
+    }
+    script
+}
+
+/// It assumes that every request succeeds. Where one does not, some later ones are refused, which tests that too.
+struct Generator {
+    rng: Rng,
+    serial: u32,
+}
+
+impl Generator {
+    /// `None` is a crash during a request.
+    fn events(&mut self) -> Vec<Option<(Event, usize)>> {
+        let mut machines = [1, 2, 3];
+        machines.shuffle(&mut self.rng);
+        let [a, b, _] = machines;
+        let membership = [
+            (Event::Remove, a),
+            (Event::Remove, b),
+            (Event::Join, a),
+            (Event::Join, b),
+        ];
+        let mut episodes = vec![membership.map(Some).to_vec(), vec![None], vec![None]];
+        for fault in [
+            Event::Reboot,
+            Event::PowerCut,
+            Event::MissingMount,
+            Event::FullDisk,
+            Event::Drill,
+        ] {
+            episodes.push(vec![Some((fault, self.rng.random_range(1..=3)))]);
+        }
+        episodes.shuffle(&mut self.rng);
+        episodes.concat()
+    }
+
+    fn step(&mut self, model: &mut Model) -> Step {
+        if model.copies.len() + model.volume_copies.len() > 2 {
+            model.copies.clear();
+            model.volume_copies.clear();
+            return Step::Prune;
+        }
+        if let Some(copy) = model.copies.last_mut().filter(|_| self.rng.random_ratio(1, 12)) {
+            std::mem::swap(copy, &mut model.vm);
+            return Step::Switch;
+        }
+        let mut items = vec![self.request(model, &[])];
+        while items.len() < 4 && self.rng.random_ratio(1, 3) {
+            if self.rng.random() {
+                items.push(Item::SleepMs(self.rng.random_range(0..400)));
+            }
+            let cancels = self.rng.random_ratio(1, 10);
+            items.push(if cancels {
+                Item::Request(Action::Cancel, 0)
+            } else {
+                self.request(model, &[])
+            });
+        }
+        Step::Group(items)
+    }
+
+    fn crash(&mut self, model: &mut Model) -> Step {
+        // The outcome of these is in a response, which the crash may lose.
+        let request = self.request(model, &[Action::Upload, Action::Image]);
+        Step::Group(vec![
+            request,
+            Item::SleepMs(self.rng.random_range(0..400)),
+            Item::Crash,
+        ])
+    }
+
+    /// The main actions are twice as likely, and a VM is mostly running.
+    fn request(&mut self, model: &mut Model, except: &[Action]) -> Item {
+        let recoveries = [Action::Start, Action::Resume, Action::Undelete, Action::Unrescue].repeat(6);
+        let actions = [Action::value_variants(), Action::MAIN, &recoveries].concat();
+        self.serial += 1;
+        loop {
+            let (action, choice) = (
+                actions[self.rng.random_range(0..actions.len())],
+                self.rng.random_range(0..4),
+            );
+            let next = model.after(action, choice, self.serial);
+            if let Some(next) = next.filter(|next| {
+                next.vm.volumes.len() <= model.vm.volumes.len().max(3) && !except.contains(&action)
+            }) {
+                *model = next;
+                return Item::Request(action, choice);
+            }
+        }
+    }
+}

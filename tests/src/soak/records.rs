@@ -1,0 +1,118 @@
+//! The model of database keys and DNS records.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+
+use super::api::Api;
+use super::{LIMIT_S, poll};
+use crate::machines::Machine;
+
+const ZONE: &str = "soak.test";
+/// Each database and mode has regions of its own, which FlareDB spreads over its stores.
+const DATABASES: [&str; 2] = ["soak-a", "soak-b"];
+
+/// `None` stands for what was deleted.
+#[derive(Default)]
+pub(super) struct Records {
+    round: u32,
+    keys: BTreeMap<String, Option<String>>,
+    addresses: BTreeMap<String, Option<Ipv4Addr>>,
+}
+
+impl Records {
+    pub(super) fn create(api: &Api) -> Result<Records> {
+        api.post("zones", &json!({ "name": ZONE, "project": "default" }))?;
+        for name in DATABASES {
+            api.post("databases", &json!({ "name": name, "project": "default" }))?;
+        }
+        api.get("databases")?; // TEMP
+        Ok(Records::default())
+    }
+
+    /// Adds, overwrites and deletes some.
+    pub(super) fn change(&mut self, api: &Api) -> Result<()> {
+        self.round += 1;
+        let round = self.round;
+        let deleted = round.is_multiple_of(3).then(|| round - 1);
+        for (database, mode) in DATABASES.iter().flat_map(|name| [(name, "raw"), (name, "txn")]) {
+            let path = |key| format!("databases/{database}/keys/k{key}?mode={mode}");
+            for path in [0, round].map(path) {
+                api.put_bytes(&path, round.to_string().as_bytes())?;
+                self.keys.insert(path, Some(round.to_string()));
+            }
+            if let Some(path) = deleted.map(path) {
+                api.delete(&path)?;
+                self.keys.insert(path, None);
+            }
+        }
+        let address = Ipv4Addr::from(0xc612_0000 + round);
+        api.post(
+            &format!("zones/{ZONE}/records"),
+            &json!({ "name": format!("r{round}.{ZONE}"), "type": "A", "data": address }),
+        )?;
+        self.addresses.insert(format!("r{round}.{ZONE}"), Some(address));
+        if let Some(old) = deleted {
+            api.delete(&format!("zones/{ZONE}/records/r{old}.{ZONE}/A"))?;
+            self.addresses.insert(format!("r{old}.{ZONE}"), None);
+        }
+        Ok(())
+    }
+
+    /// Waits while the database is unavailable, but not for a wrong value to change.
+    pub(super) fn check(&self, api: &Api, name_server: &Machine) -> Result<()> {
+        for (path, expected) in &self.keys {
+            let seen = poll(LIMIT_S, || {
+                let response = api.call("GET", path, &Value::Null)?;
+                Ok(if response.status == 404 {
+                    None
+                } else {
+                    Some(String::from_utf8(response.bytes()?)?)
+                })
+            });
+            let seen = seen.context("a database key cannot be read")?;
+            ensure!(
+                seen == *expected,
+                "wrong database key: {path} is {seen:?} instead of {expected:?}"
+            );
+        }
+        self.addresses.iter().try_for_each(|(name, expected)| {
+            poll(LIMIT_S, || {
+                let seen = resolve(name_server, name)?;
+                ensure!(
+                    seen == *expected,
+                    "wrong DNS record: {name} is {seen:?} instead of {expected:?}"
+                );
+                Ok(())
+            })
+        })
+    }
+}
+
+/// The first A record of a name, from a machine's own name server. `dig` would cost more than the step that is checked.
+pub(super) fn resolve(machine: &Machine, name: &str) -> Result<Option<Ipv4Addr>> {
+    let mut query = vec![0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+    for label in name.split('.') {
+        query.push(label.len().try_into()?);
+        query.extend(label.bytes());
+    }
+    query.extend([0, 0, 1, 0, 1]);
+    let socket = machine.udp_socket()?;
+    socket.set_read_timeout(Some(Duration::from_secs(2)))?;
+    socket.send_to(&query, (Ipv4Addr::LOCALHOST, 5300))?;
+    let mut response = [0; 512];
+    socket
+        .recv(&mut response)
+        .context("the name server does not respond")?;
+    let (code, answers) = (response[3] & 15, response[7]);
+    ensure!(
+        code == 0 || code == 3,
+        "the name server fails: code {code} for {name}"
+    );
+    // RFC 1035, 4.1.3: a compressed name, the type, class, TTL and length come before the address.
+    let address: [u8; 4] = response[query.len() + 12..][..4].try_into()?;
+    Ok((answers > 0).then(|| address.into()))
+}

@@ -1,0 +1,97 @@
+//! What a run has done and found.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::Instant;
+
+use super::lock;
+use super::script::Line;
+
+#[derive(Debug, Clone)]
+pub(super) struct Failure {
+    pub(super) step: String,
+    pub(super) message: String,
+    /// What led to it.
+    pub(super) script: Vec<Line>,
+}
+
+impl Failure {
+    /// A message starts with what is wrong, and has names and numbers only after a colon.
+    pub(super) fn kind(&self) -> &str {
+        self.message.split(':').next().unwrap_or_default()
+    }
+}
+
+pub(super) struct Journal {
+    start: Instant,
+    is_verbose: bool,
+    /// With the project of each.
+    lines: Mutex<Vec<(Option<usize>, Line)>>,
+    counts: Mutex<BTreeMap<&'static str, usize>>,
+    failures: Mutex<Vec<Failure>>,
+}
+
+impl Journal {
+    pub(super) fn new(is_verbose: bool) -> Journal {
+        Journal {
+            start: Instant::now(),
+            is_verbose,
+            lines: Mutex::default(),
+            counts: Mutex::default(),
+            failures: Mutex::default(),
+        }
+    }
+
+    fn print(&self, project: Option<usize>, text: &str) {
+        let project = project.map(|number| format!("p{number} ")).unwrap_or_default();
+        println!("{:7.1} s  {project}{text}", self.start.elapsed().as_secs_f64());
+    }
+
+    pub(super) fn record(&self, project: Option<usize>, line: Line) {
+        if self.is_verbose || project.is_none() {
+            self.print(project, &line.to_string());
+        }
+        lock(&self.lines).push((project, line));
+    }
+
+    pub(super) fn count(&self, what: &'static str) {
+        let count = *lock(&self.counts)
+            .entry(what)
+            .and_modify(|count| *count += 1)
+            .or_insert(1);
+        if what == "pairs" && count.is_multiple_of(100) {
+            self.print_counts();
+        }
+    }
+
+    pub(super) fn print_counts(&self) {
+        let counts = Vec::from_iter(
+            lock(&self.counts)
+                .iter()
+                .map(|(what, count)| format!("{count} {what}")),
+        );
+        self.print(None, &counts.join(", "));
+    }
+
+    /// The script of a project's failure leaves out the other projects.
+    pub(super) fn fail(&self, project: Option<usize>, step: &str, error: &anyhow::Error) {
+        if super::interrupt::is_requested() {
+            return;
+        }
+        self.print(project, &format!("FAILED {step}: {error:#}"));
+        let lines = lock(&self.lines);
+        let own = lines
+            .iter()
+            .filter(|(owner, _)| owner.is_none() || project.is_none() || *owner == project);
+        let script = own.map(|(_, line)| line.clone()).collect();
+        lock(&self.failures).push(Failure {
+            step: step.to_owned(),
+            message: format!("{error:#}"),
+            script,
+        });
+    }
+
+    pub(super) fn take_failures(&self) -> Vec<Failure> {
+        std::mem::take(&mut lock(&self.failures))
+    }
+}

@@ -1,0 +1,209 @@
+//! Sends a request, and waits for its reported outcome.
+
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, bail};
+use serde_json::{Value, json};
+
+use super::action::Action;
+use super::api::{Response, text};
+use super::cluster::IMAGE;
+use super::model::{Request, Storage};
+use super::project::Project;
+use super::{LIMIT_S, POLL, poll};
+
+/// How long an upload holds back its body, and the head start of an image: the next request arrives while they run.
+const OVERLAP: Duration = Duration::from_millis(100);
+/// How often a guest writes during one operation.
+const WRITE_ROUNDS: u32 = 4;
+const NO_ID: &str = "00000000-0000-7000-8000-000000000000";
+
+pub(super) enum Pending {
+    Ended(Outcome),
+    Operation(String),
+    /// The work is done within the HTTP request.
+    Transfer(JoinHandle<Result<Response>>),
+}
+
+#[derive(Debug)]
+pub(super) enum Outcome {
+    Refused(String),
+    Failed(String),
+    /// With the body of a transfer's response.
+    Done(Vec<u8>),
+}
+
+impl Project<'_> {
+    /// Returns once the request is accepted or refused. `previous` is what `cancel` applies to.
+    pub(super) fn submit(&mut self, request: &Request, previous: Option<&Pending>) -> Result<Pending> {
+        let (method, path, body) = (
+            request.action.route().0,
+            self.path(request, previous)?,
+            self.body(request),
+        );
+        let response = match request.action {
+            Action::Upload => {
+                let bytes = request.upload.to_bytes();
+                let mut exchange = self.api.begin_upload(&format!("{path}?raw=true"), bytes.len())?;
+                if exchange.read_head()? == 100 {
+                    return Ok(Pending::Transfer(thread::spawn(move || {
+                        thread::sleep(OVERLAP);
+                        exchange.write(&bytes)?;
+                        exchange.finish()
+                    })));
+                }
+                exchange.finish()?
+            }
+            Action::Download => {
+                let mut exchange = self.api.begin(method, &path, &body)?;
+                if exchange.read_head()? == 200 {
+                    return Ok(Pending::Transfer(thread::spawn(|| exchange.finish())));
+                }
+                exchange.finish()?
+            }
+            Action::Image => {
+                let exchange = self.api.begin(method, &path, &body)?;
+                thread::sleep(OVERLAP);
+                return Ok(Pending::Transfer(thread::spawn(|| exchange.finish())));
+            }
+            _ => self.api.call(method, &path, &body)?,
+        };
+        let status = response.status;
+        // A transfer cannot be queued, and tells its client to try again.
+        let is_busy = status == 503 && matches!(request.action, Action::Upload | Action::Download);
+        if status / 100 == 4 || is_busy {
+            return Ok(Pending::Ended(Outcome::Refused(response.error())));
+        }
+        let accepted = response.json()?;
+        if request.action == Action::Backup {
+            self.backup_ids
+                .insert(request.new_name.clone(), text(&accepted["id"]).to_owned());
+        }
+        Ok(match accepted["operation"].as_str() {
+            Some(id) if status == 202 => Pending::Operation(id.to_owned()),
+            _ => Pending::Ended(Outcome::Done(vec![])),
+        })
+    }
+
+    pub(super) fn is_unfinished(&self, pending: &Pending) -> Result<bool> {
+        Ok(match pending {
+            Pending::Ended(_) => false,
+            Pending::Operation(id) => self.ended(id)?.is_none(),
+            Pending::Transfer(thread) => !thread.is_finished(),
+        })
+    }
+
+    /// With `writes`, the guest keeps writing meanwhile.
+    pub(super) fn outcome(&mut self, pending: Pending, writes: bool) -> Result<Outcome> {
+        let id = match pending {
+            Pending::Ended(outcome) => return Ok(outcome),
+            Pending::Operation(id) => id,
+            Pending::Transfer(thread) => {
+                return Ok(match thread.join().map_err(|_| anyhow!("a transfer panicked"))? {
+                    Ok(response) if response.status / 100 == 2 => Outcome::Done(response.body),
+                    Ok(response) if matches!(response.status, 400..500 | 503) => {
+                        Outcome::Refused(response.error())
+                    }
+                    Ok(response) => Outcome::Failed(response.error()),
+                    Err(error) => Outcome::Failed(format!("{error:#}")),
+                });
+            }
+        };
+        let mut rounds = 0..if writes { WRITE_ROUNDS } else { 0 };
+        thread::sleep(POLL);
+        let mut step = || {
+            if rounds.next().is_some() {
+                let seed = self.next_serial();
+                self.write(seed)?;
+            }
+            self.ended(&id)
+        };
+        let Ok(operation) = poll(LIMIT_S, || step().transpose().context("unfinished")) else {
+            bail!(
+                "an operation does not end: {}",
+                self.api.get(&format!("operations/{id}"))?
+            );
+        };
+        let operation = operation?;
+        Ok(match text(&operation["state"]) {
+            "done" => Outcome::Done(vec![]),
+            _ => Outcome::Failed(text(&operation["error"]).to_owned()),
+        })
+    }
+
+    fn path(&self, request: &Request, previous: Option<&Pending>) -> Result<String> {
+        let segments = request.action.route().1.split('/').map(|segment| {
+            let value = match (segment, previous) {
+                ("{vm}", _) => &request.vm,
+                ("{volume}", _) => &request.volume,
+                ("{snapshot}", _) => &request.snapshot,
+                ("{backup}", _) => self.backup_ids.get(&request.backup).map_or(NO_ID, String::as_str),
+                ("{index}", _) => "1",
+                ("{item}", _) => return self.trash_item(request),
+                ("{operation}", Some(Pending::Operation(id))) => id,
+                ("{operation}", _) => return self.unfinished_operation(),
+                _ => segment,
+            };
+            Ok(value.to_owned())
+        });
+        Ok(segments.collect::<Result<Vec<_>>>()?.join("/"))
+    }
+
+    fn unfinished_operation(&self) -> Result<String> {
+        let operations = self.api.list("operations")?;
+        let found = operations
+            .iter()
+            .find(|operation| operation["ended_at"].is_null());
+        Ok(found.map_or(NO_ID, |operation| text(&operation["id"])).to_owned())
+    }
+
+    fn trash_item(&self, request: &Request) -> Result<String> {
+        let name = if request.action == Action::Undelete {
+            &request.vm
+        } else {
+            &request.volume
+        };
+        let items = self.api.list("trash")?;
+        let matching = items
+            .iter()
+            .filter(|item| item["name"] == *name && item["reason"] == "deleted");
+        Ok(matching
+            .map(|item| text(&item["id"]))
+            .max()
+            .unwrap_or(NO_ID)
+            .to_owned())
+    }
+
+    fn body(&self, request: &Request) -> Value {
+        use Action::*;
+        let Request {
+            vm,
+            new_name: name,
+            size,
+            ..
+        } = request;
+        match request.action {
+            Stop | Reboot | Migrate | VerifyBackup | Undelete | UndeleteVolume => json!({}),
+            ForceStop => json!({ "force": true }),
+            Rescue => json!({ "image": IMAGE }),
+            Snapshot | Restore | Rename => json!({ "name": name }),
+            Clone => json!({ "name": name, "start": false }),
+            CloneSnapshot => json!({ "name": name, "start": false, "snapshot": request.snapshot }),
+            Backup | Attach => json!({ "vm": vm }),
+            Overwrite => json!({ "name": vm, "overwrite": true }),
+            Image => json!({ "name": name, "vm": vm }),
+            Grow => json!({ "disk_bytes": size }),
+            AddNic => json!({ "network": "back", "index": 1, "security_groups": ["closed"] }),
+            Secure => json!({ "groups": [if request.opens_port { "open" } else { "closed" }] }),
+            CreateVolume if self.model.storage == Storage::Local => {
+                json!({ "name": name, "size_bytes": size, "node": self.listing.vm(&self.model.vm.name)["node"] })
+            }
+            CreateVolume => json!({ "name": name, "size_bytes": size, "class": "shared" }),
+            CopyVolume => json!({ "name": name, "source": request.volume, "snapshot": true }),
+            Resize => json!({ "size_bytes": size }),
+            Start | Pause | Resume | Reset | Unrescue | DeleteSnapshot | Rollback | DeleteBackup
+            | RemoveNic | Delete | Detach | Upload | Download | DeleteVolume | Cancel => Value::Null,
+        }
+    }
+}

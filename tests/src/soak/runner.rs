@@ -1,0 +1,140 @@
+//! Runs scripts. Lanes work side by side, each in its own project; an event or a crash waits for all of them.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+use anyhow::Result;
+
+use super::cluster::{Cluster, PROXY};
+use super::model::Storage;
+use super::project::Project;
+use super::records::Records;
+use super::script::{Line, Step};
+use super::{interrupt, lock};
+
+pub(super) struct Runner<'a> {
+    pub(super) cluster: &'a Cluster<'a>,
+    /// By lane.
+    pub(super) projects: BTreeMap<String, Project<'a>>,
+    pub(super) records: Records,
+    workers: usize,
+}
+
+/// The steps that a lane has before the next event.
+struct Lane<'a> {
+    name: String,
+    project: Option<Project<'a>>,
+    steps: Vec<Step>,
+    is_last: bool,
+}
+
+impl<'a> Runner<'a> {
+    pub(super) fn new(cluster: &'a Cluster<'a>, workers: usize) -> Result<Runner<'a>> {
+        let records = Records::create(&cluster.api(cluster.server(0)?, PROXY, "/v1")?)?;
+        Ok(Runner {
+            cluster,
+            projects: BTreeMap::new(),
+            records,
+            workers,
+        })
+    }
+
+    /// A lane's failure is recorded, and the lane goes on in a new project. Any other failure ends the run.
+    pub(super) fn run(&mut self, script: &[Line]) -> Result<()> {
+        let mut steps = BTreeMap::<String, Vec<Step>>::new();
+        for line in script.iter().take_while(|_| !interrupt::is_requested()) {
+            match line {
+                Line::Lane(lane, step) if step.crashes() => {
+                    self.run_lanes(std::mem::take(&mut steps), false);
+                    self.run_lanes([(lane.clone(), vec![step.clone()])].into(), false);
+                    self.check_recovered()?;
+                }
+                Line::Lane(lane, step) => steps.entry(lane.clone()).or_default().push(step.clone()),
+                Line::Event(event, machine) => {
+                    self.run_lanes(std::mem::take(&mut steps), false);
+                    self.cluster.journal.record(None, line.clone());
+                    self.run_event(*event, *machine)?;
+                }
+            }
+        }
+        for lane in self.projects.keys() {
+            steps.entry(lane.clone()).or_default();
+        }
+        self.run_lanes(steps, true);
+        Ok(())
+    }
+
+    fn run_lanes(&mut self, steps: BTreeMap<String, Vec<Step>>, is_last: bool) {
+        let lane = |(name, steps)| Lane {
+            project: self.projects.remove(&name),
+            name,
+            steps,
+            is_last,
+        };
+        let mut lanes = Vec::from_iter(steps.into_iter().map(lane));
+        let queue = Mutex::new(lanes.iter_mut());
+        let next = || lock(&queue).next();
+        std::thread::scope(|scope| {
+            for _ in 0..self.workers {
+                scope.spawn(|| std::iter::from_fn(next).for_each(|lane| lane.run(self.cluster)));
+            }
+        });
+        self.projects.extend(
+            lanes
+                .into_iter()
+                .filter_map(|lane| Some((lane.name, lane.project?))),
+        );
+    }
+}
+
+impl<'a> Lane<'a> {
+    fn run(&mut self, cluster: &'a Cluster<'a>) {
+        let mut storage = Storage::default();
+        for step in std::mem::take(&mut self.steps) {
+            if interrupt::is_requested() {
+                return;
+            }
+            if let Step::Create(chosen) = step {
+                storage = chosen;
+                self.finish(cluster);
+            }
+            if let Err(error) = self.run_step(cluster, storage, &step) {
+                self.fail(cluster, &step.to_string(), &error);
+            }
+            if matches!(step, Step::Pair(_)) {
+                cluster.journal.count("pairs");
+            }
+        }
+        if self.is_last {
+            self.finish(cluster);
+        }
+    }
+
+    fn run_step(&mut self, cluster: &'a Cluster<'a>, storage: Storage, step: &Step) -> Result<()> {
+        if let Some(project) = &mut self.project {
+            return project.run(step);
+        }
+        let project = self.project.insert(Project::new(cluster, &self.name)?);
+        if !matches!(step, Step::Create(_)) {
+            project.run(&Step::Create(storage))?;
+        }
+        project.run(step)
+    }
+
+    fn finish(&mut self, cluster: &Cluster<'_>) {
+        if let Some(Err(error)) = self.project.as_mut().map(Project::finish) {
+            self.fail(cluster, "the last check", &error);
+        }
+        self.project = None;
+    }
+
+    fn fail(&mut self, cluster: &Cluster<'_>, step: &str, error: &anyhow::Error) {
+        let project = self.project.take();
+        cluster
+            .journal
+            .fail(project.as_ref().map(|project| project.number), step, error);
+        if let Some(Err(error)) = project.map(|project| project.clear()) {
+            println!("  cannot clean up after `{step}`: {error:#}");
+        }
+    }
+}

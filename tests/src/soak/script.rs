@@ -1,0 +1,183 @@
+//! The text form of a run. Every sequence of lines is a valid script, so any of them can be left out to shorten it.
+
+use std::fmt::{self, Display};
+use std::str::FromStr;
+
+use anyhow::{Context, Error, Result, anyhow, bail};
+use clap::ValueEnum;
+
+use super::action::Action;
+use super::events::Event;
+use super::model::{Power, Storage};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Line {
+    /// `power-cut 2`
+    Event(Event, usize),
+    /// `a: backup & delete`
+    Lane(String, Step),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Step {
+    /// Ends the lane's project, if it has one, and starts another with a running VM and a volume.
+    Create(Storage),
+    /// The guest changes each of its disks; the number is a seed.
+    Write(u32),
+    /// Goes on with the newest clone or restored VM.
+    Switch,
+    /// Deletes the copies of the VM and of its volumes.
+    Prune,
+    /// Each item starts without waiting for the end of those before it.
+    Group(Vec<Item>),
+    /// Stands for the steps that prepare, run and check a pair.
+    Pair(Pair),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Item {
+    /// The number chooses among snapshots, backups, volumes and sizes.
+    Request(Action, u32),
+    SleepMs(u32),
+    /// Cuts the power of the VM's machine and starts it again.
+    Crash,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Pair {
+    pub(super) power: Power,
+    pub(super) first: Action,
+    pub(super) second: Action,
+    pub(super) overlaps: bool,
+}
+
+impl From<Action> for Step {
+    fn from(action: Action) -> Step {
+        Step::Group(vec![Item::Request(action, 0)])
+    }
+}
+
+impl Step {
+    pub(super) fn crashes(&self) -> bool {
+        matches!(self, Step::Group(items) if items.contains(&Item::Crash))
+    }
+}
+
+pub(super) fn parse(script: &str) -> Result<Vec<Line>> {
+    let lines = script
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.is_empty() && !line.starts_with('#'));
+    lines
+        .map(|line| {
+            line.parse()
+                .with_context(|| format!("cannot read `{line}`; see docs/guides/soak.md"))
+        })
+        .collect()
+}
+
+pub(super) fn print(lines: &[Line]) -> String {
+    lines.iter().map(|line| line.to_string() + "\n").collect()
+}
+
+pub(super) fn name(value: &impl ValueEnum) -> String {
+    value
+        .to_possible_value()
+        .map(|value| value.get_name().to_owned())
+        .unwrap_or_default()
+}
+
+fn named<T: ValueEnum>(word: &str) -> Result<T> {
+    T::from_str(word, false).map_err(|_| anyhow!("unknown word `{word}`"))
+}
+
+/// A word and its number, which defaults to 0.
+fn numbered(text: &str) -> Result<(&str, u32)> {
+    let (word, number) = text.trim().split_once(' ').unwrap_or((text.trim(), "0"));
+    Ok((word, number.parse()?))
+}
+
+impl FromStr for Line {
+    type Err = Error;
+
+    fn from_str(line: &str) -> Result<Line> {
+        let Some((lane, step)) = line.split_once(':') else {
+            let (event, machine) = numbered(line)?;
+            if !(1..=3).contains(&machine) {
+                bail!("an event needs a machine from 1 to 3");
+            }
+            return Ok(Line::Event(named(event)?, machine as usize));
+        };
+        let item = |text| {
+            Ok(match numbered(text)? {
+                ("sleep", ms) => Item::SleepMs(ms),
+                ("crash", _) => Item::Crash,
+                (action, choice) => Item::Request(named(action)?, choice),
+            })
+        };
+        let step = match Vec::from_iter(step.split_whitespace())[..] {
+            ["create", storage] => Step::Create(named(storage)?),
+            ["write", seed] => Step::Write(seed.parse()?),
+            ["switch"] => Step::Switch,
+            ["prune"] => Step::Prune,
+            ["pair", power, first, order @ ("&" | "then"), second] => Step::Pair(Pair {
+                power: named(power)?,
+                first: named(first)?,
+                second: named(second)?,
+                overlaps: order == "&",
+            }),
+            _ => Step::Group(step.split('&').map(item).collect::<Result<_>>()?),
+        };
+        Ok(Line::Lane(lane.to_owned(), step))
+    }
+}
+
+impl Display for Line {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Line::Event(event, machine) => write!(f, "{} {machine}", name(event)),
+            Line::Lane(lane, step) => write!(f, "{lane}: {step}"),
+        }
+    }
+}
+
+impl Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let item = |item: &Item| match item {
+            Item::Request(action, 0) => name(action),
+            Item::Request(action, choice) => format!("{} {choice}", name(action)),
+            Item::SleepMs(ms) => format!("sleep {ms}"),
+            Item::Crash => "crash".to_owned(),
+        };
+        match self {
+            Step::Create(storage) => write!(f, "create {}", name(storage)),
+            Step::Write(seed) => write!(f, "write {seed}"),
+            Step::Switch => f.write_str("switch"),
+            Step::Prune => f.write_str("prune"),
+            Step::Group(items) => f.write_str(&Vec::from_iter(items.iter().map(item)).join(" & ")),
+            Step::Pair(pair) => {
+                let order = if pair.overlaps { "&" } else { "then" };
+                write!(
+                    f,
+                    "pair {} {} {order} {}",
+                    name(&pair.power),
+                    name(&pair.first),
+                    name(&pair.second)
+                )
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_script_is_printed_as_it_was_read() {
+        let script = "join-compute 2\na: create shared\na: write 7\nb: rollback 1 & sleep 20 & force-stop & crash\n\
+            a: switch\na: prune\nb: pair paused backup & delete\nb: pair stopped grow then clone\n";
+        assert_eq!(super::print(&super::parse(script).unwrap()), script);
+        for wrong in ["reboot 4", "a: fly", "a: start &"] {
+            assert!(super::parse(wrong).is_err(), "{wrong}");
+        }
+    }
+}
