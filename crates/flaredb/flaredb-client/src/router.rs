@@ -160,7 +160,9 @@ impl Router {
         let Some(store) = route.leader.or(first) else {
             return Err(Failed::Moved("the region has no replicas".to_owned()));
         };
-        let (connection, batcher) = self.store(store).await.map_err(moved)?;
+        // A cached route may name a store that has been removed since.
+        let found = self.store(store).await.inspect_err(|_| self.forget(&route));
+        let (connection, batcher) = found.map_err(moved)?;
         let context = kv::Context {
             region_id: route.region.id,
             region_epoch: Some(metapb::RegionEpoch {
