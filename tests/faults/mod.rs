@@ -9,5 +9,6 @@ pub(crate) mod installation;
 pub(crate) mod kill_nine;
 pub(crate) mod migration;
 mod rolling_restart;
+mod soak;
 pub(crate) mod ticks;
 pub(crate) mod vm_data;

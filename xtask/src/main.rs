@@ -1,4 +1,4 @@
-//! The project's own tools: `cargo xtask ci|tidy|sim|bench|mutants|attacks`.
+//! The project's own tools: `cargo xtask ci|tidy|sim|soak|bench|mutants|attacks`.
 //!
 //! What it is: the checks and measurements that need more than `cargo test`. `./test` runs most of them.
 //! Does not know: which of them make up a test level; that is `hearth-ci` (`xtask/ci`).
@@ -16,6 +16,7 @@ mod attacks;
 mod bench;
 mod mutants;
 mod sim;
+mod soak;
 mod tidy;
 
 #[derive(Parser)]
@@ -35,6 +36,8 @@ enum Command {
     },
     /// The consensus simulation: 500 seeds and every planted bug, or one seed with `--seed N`.
     Sim(sim::Args),
+    /// Pairs of VM operations, and random ones between faults, on a real cluster and against a model.
+    Soak(hearth_tests::soak::Args),
     /// Chainfire beside Debian's etcd, FlareDB beside etcd and PostgreSQL, or the scheduler's decisions a second.
     Bench(bench::BenchArgs),
     /// Bugs planted in FlashDNS's answers, each of which the comparison with NSD, Knot and BIND must find.
@@ -52,6 +55,7 @@ fn main() -> Result<std::process::ExitCode> {
             .exec()
             .into()),
         Command::Sim(args) => sim::run(&args).map(|()| std::process::ExitCode::SUCCESS),
+        Command::Soak(args) => soak::run(&args).map(|()| std::process::ExitCode::SUCCESS),
         Command::Bench(args) => bench::run(&args).map(|()| std::process::ExitCode::SUCCESS),
         Command::Mutants => mutants::run().map(|()| std::process::ExitCode::SUCCESS),
         Command::Attacks => attacks::run().map(|()| std::process::ExitCode::SUCCESS),

@@ -107,7 +107,8 @@ impl Generator {
             items.push(if cancels {
                 Item::Request(Action::Cancel, 0)
             } else {
-                self.request(model, &[])
+                // A refusal of this would leave the lane without a VM.
+                self.request(model, &[Action::Undelete])
             });
         }
         Step::Group(items)

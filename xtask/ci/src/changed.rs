@@ -16,7 +16,7 @@ const SERVICES: [(&str, &[&str], &str); 7] = [
     ("flashdns", &[], "functional::(main_job|single_service)"),
     ("kindling", &[], "security::kindling|functional::(bmc|machines|upgrade)"),
     ("monitor", &[], "functional::health"),
-    ("plasmavmc", &["sim-fence"], "faults::(fencing|migration|vm_data|fail_points)|security::isolation|functional::life_cycle"),
+    ("plasmavmc", &["sim-fence"], "faults::(fencing|migration|vm_data|fail_points|soak)|security::isolation|functional::life_cycle"),
 ];
 
 /// These read sources and documents all over the repository.

@@ -243,6 +243,7 @@ static void handle_acpi(void) {
 
 void run(void) {
     struct queue *receive = devices[NIC_BUS].queues, *transmit = receive + 1;
+    out8(0x3f8, '\n'); /* Output on the console tells the agent that the firmware is through. */
     out16(PM_ENABLE, POWER_BUTTON);
     start_device(NIC_BUS, 2, 1 << 5); /* MAC address */
     receive->descriptors[0] = (struct descriptor){(u32)&frame, 0, sizeof frame, WRITABLE, 0};

@@ -1,0 +1,31 @@
+//! The soak (`docs/guides/soak.md`): a fixed script in every run, all pairs and new seeds in `--full`.
+
+use anyhow::Result;
+use hearth_tests::{root, soak};
+
+fn run_in_full(arguments: &str) -> Result<()> {
+    if test_env::requires_full("the long soak") {
+        return Ok(());
+    }
+    soak::run_with(arguments.split(' '))
+}
+
+#[test]
+fn fixed_script() -> Result<()> {
+    soak::run_with(["replay", &root().join("tests/faults/soak.txt").to_string_lossy()])
+}
+
+#[test]
+fn pairs_in_sequence() -> Result<()> {
+    run_in_full("pairs --overlap false")
+}
+
+#[test]
+fn pairs_overlapping() -> Result<()> {
+    run_in_full("pairs --overlap true")
+}
+
+#[test]
+fn new_seeds() -> Result<()> {
+    run_in_full(&format!("random --minutes 30 --seed {}", test_env::seed(1)))
+}
