@@ -120,6 +120,23 @@ async fn a_running_guest_gets_a_volume_sees_it_grow_and_lets_go() {
 }
 
 #[tokio::test]
+async fn a_paused_guest_is_not_asked_to_release_a_volume() {
+    let Some(world) = World::new().await.filter(|_| !no_qemu_img()) else {
+        return;
+    };
+    let paused = |generation, volumes| Assignment {
+        paused: true,
+        ..having(generation, Power::On, volumes)
+    };
+    world.assign(paused(1, vec![volume(2, 1)])).unwrap();
+    told(&world, 1, |seen| seen.paused).await;
+    world.assign(paused(2, Vec::new())).unwrap();
+    told(&world, 2, |seen| seen.volumes.iter().all(|v| v.kept)).await;
+    assert_eq!(world.host.disks(&id()), [disk()]);
+    world.stop_agent().await;
+}
+
+#[tokio::test]
 async fn the_volume_of_a_stopped_vm_grows() {
     let Some(mut world) = World::new().await.filter(|_| !no_qemu_img()) else {
         return;

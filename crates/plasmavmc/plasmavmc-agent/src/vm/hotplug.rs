@@ -190,7 +190,7 @@ impl Hotplug {
             .collect();
         self.unplugging.retain(|id, _| leaving.contains(id));
         for id in &leaving {
-            self.request_unplug(node, machine, id).await?;
+            self.request_unplug(node, machine, id, wanted.paused).await?;
         }
         attached = machine.disks().await?;
         self.seen = self.observe(node, &volumes, &attached, &errors);
@@ -222,6 +222,7 @@ impl Hotplug {
         node: &Node,
         machine: &mut dyn Machine,
         id: &DiskId,
+        is_paused: bool,
     ) -> Result<(), VmError> {
         let now = Instant::now();
         let unplugging = self.unplugging.entry(id.clone()).or_insert(PendingUnplug {
@@ -233,8 +234,9 @@ impl Hotplug {
             .await?
             .iter()
             .any(|disk| disk.id == *id && disk.in_guest);
-        // A file that the guest has released is always closed.
-        if !in_guest || (now < unplugging.until && now >= unplugging.again_at) {
+        // A file that the guest has released is always closed. A request cannot be withdrawn, so a paused guest gets none:
+        // it would drop the disk when it resumes, long after the detach has failed.
+        if !in_guest || (!is_paused && now < unplugging.until && now >= unplugging.again_at) {
             unplugging.again_at = now + UNPLUG_RETRY;
             machine.unplug(id).await?;
             node.fail_points.reach("agent.volume.unplugging").await;
