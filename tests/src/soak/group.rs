@@ -111,6 +111,7 @@ impl Project<'_> {
                     candidates.extend(carried_out);
                     candidates.iter_mut().for_each(|model| model.vm.has_booted = None);
                 }
+                Outcome::Failed(_) if action == Action::Detach && may_end => self.may_drop_volume = true,
                 // It shuts the guest down before it writes anything.
                 Outcome::Failed(_) if action == Action::Overwrite => {
                     candidates.iter_mut().for_each(|model| model.vm.has_booted = None)
@@ -142,9 +143,14 @@ impl Project<'_> {
                 Action::Overwrite | Action::Undelete | Action::UndeleteVolume
             )
         });
-        poll(if crashed || restores { LIMIT_S } else { 0 }, || {
-            self.adopt(&candidates)
-        })?;
+        poll(
+            if crashed || restores || self.may_drop_volume {
+                LIMIT_S
+            } else {
+                0
+            },
+            || self.adopt(&candidates),
+        )?;
         self.check_node(results, node)?;
         self.check_contents()?;
         self.check_saved(results, &roots)

@@ -315,7 +315,15 @@ impl Model {
             Rollback => self.revert(find(&self.vm.snapshots, &request.snapshot)?),
             Overwrite => self.revert(find(&self.vm.backups, &request.backup)?),
             Clone => self.add_copy(name, self.vm.save(name)),
-            CloneSnapshot => self.add_copy(name, find(&self.vm.snapshots, &request.snapshot)?),
+            CloneSnapshot => {
+                // As in a rollback, the disks keep their present sizes.
+                let mut saved = find(&vm.snapshots, &request.snapshot)?;
+                saved.root.grow_to(vm.root.size());
+                for volume in &mut saved.volumes {
+                    volume.disk.grow_to(vm.volume(&volume.name)?.disk.size());
+                }
+                self.add_copy(name, saved);
+            }
             Grow => vm.root.grow_to(request.size),
             Rename => vm.name.clone_from(name),
             AddNic | RemoveNic => vm.has_second_nic = request.action == AddNic,

@@ -27,6 +27,8 @@ pub(super) struct Project<'a> {
     pub(super) hosts: BTreeMap<String, (String, u32)>,
     /// By their names in the model.
     pub(super) backup_ids: BTreeMap<String, String>,
+    /// The guest was paused during a detach, which failed. It may still drop the volume, which its agent then attaches again.
+    pub(super) may_drop_volume: bool,
     lane: String,
     serial: u32,
 }
@@ -53,6 +55,7 @@ impl<'a> Project<'a> {
             backup_ids: BTreeMap::new(),
             lane: lane.to_owned(),
             serial: 0,
+            may_drop_volume: false,
         })
     }
 
