@@ -187,16 +187,19 @@ impl Machine {
             .arg(program.as_ref())
     }
 
-    /// A socket in this machine's network namespace.
-    pub(crate) fn udp_socket(&self) -> Result<UdpSocket> {
+    /// Runs `work` on a thread in this machine's network namespace.
+    pub(crate) fn within<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         let namespace = fs::File::open(format!("/proc/{}/ns/net", self.holder.id()))?;
-        let thread = std::thread::spawn(move || {
+        let entered = || {
             setns(namespace, CloneFlags::CLONE_NEWNET)?;
-            Ok(UdpSocket::bind("0.0.0.0:0")?)
-        });
-        thread
-            .join()
-            .map_err(|_| anyhow!("cannot open a socket on {}", self.address))?
+            work()
+        };
+        std::thread::scope(|scope| scope.spawn(entered).join())
+            .map_err(|_| anyhow!("a thread on {} panicked", self.address))?
+    }
+
+    pub(crate) fn udp_socket(&self) -> Result<UdpSocket> {
+        self.within(|| Ok(UdpSocket::bind("0.0.0.0:0")?))
     }
 
     /// Resizes the file system of a machine of [`Machines::scenario_in_memory`].

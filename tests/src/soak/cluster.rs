@@ -130,6 +130,11 @@ impl<'a> Cluster<'a> {
         ))
     }
 
+    /// For a thread [within](Machine::within) a machine.
+    pub(super) fn loopback_api(&self, prefix: &str) -> Api {
+        Api::new(&self.credentials, ([127, 0, 0, 1], PROXY).into(), prefix)
+    }
+
     /// Creates the project `pN` and returns N.
     pub(super) fn create_project(&self) -> Result<usize> {
         let number = self.projects.fetch_add(1, Ordering::Relaxed);

@@ -14,7 +14,7 @@ use super::model::Storage;
 use super::runner::Runner;
 use super::script::Step;
 use super::{LIMIT_S, poll};
-use crate::machines::MEMORY_DISK_BYTES;
+use crate::machines::{MEMORY_DISK_BYTES, Machine};
 
 /// The machine that drills restore onto.
 pub(super) const SPARE: u8 = 4;
@@ -169,13 +169,19 @@ impl Runner<'_> {
             .done("cluster backup create --disks --wait")?;
         machines.share_kvm_verdict()?;
         spare.done(&format!(
-            "cluster restore --drill --address {} {}",
-            spare.address,
+            "cluster restore --drill {}",
             repository_options(machines)
         ))?;
-        self.records.check(&cluster.api(spare, PROXY, "/v1")?, spare)?;
+        spare.within(|| self.check_restored(spare))?;
+        spare.done("reset --yes").map(drop)
+    }
+
+    fn check_restored(&self, spare: &Machine) -> Result<()> {
+        self.records.check(&self.cluster.loopback_api("/v1"), spare)?;
         for project in self.projects.values() {
-            let api = cluster.api(spare, PLASMAVMC, &format!("/v1/projects/p{}", project.number))?;
+            let api = self
+                .cluster
+                .loopback_api(&format!("/v1/projects/p{}", project.number));
             let listing = Listing::read(&api)?;
             for volume in project.model.volumes() {
                 volume.disk.check(&download(&api, &volume.name)?, "a volume")?;
@@ -193,6 +199,6 @@ impl Runner<'_> {
                 vm.root.check(&disk, "a root disk")?;
             }
         }
-        spare.done("reset --yes").map(drop)
+        Ok(())
     }
 }

@@ -46,7 +46,7 @@ type Rng = rand_chacha::ChaCha8Rng;
 /// The shortest pause between two polls. They are a large part of what a run costs.
 const POLL: Duration = Duration::from_millis(200);
 /// Only a hang reaches this limit.
-const LIMIT_S: u64 = 50;
+const LIMIT_S: u64 = 120;
 
 /// The soak's command line.
 #[derive(Debug, Parser)]

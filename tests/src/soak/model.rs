@@ -302,7 +302,8 @@ impl Model {
             Start | Resume => vm.power = Power::Running,
             Stop | ForceStop => vm.power_off(),
             Pause => vm.power = Power::Paused,
-            Reboot | Reset => vm.boot(),
+            Reboot => vm.boot(),
+            Reset => vm.has_booted = Some(true),
             Rescue | Unrescue if vm.is_rescue == (request.action == Rescue) => {}
             Rescue | Unrescue => {
                 vm.is_rescue = request.action == Rescue;

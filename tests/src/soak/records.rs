@@ -29,7 +29,6 @@ impl Records {
         for name in DATABASES {
             api.post("databases", &json!({ "name": name, "project": "default" }))?;
         }
-        api.get("databases")?; // TEMP
         Ok(Records::default())
     }
 
