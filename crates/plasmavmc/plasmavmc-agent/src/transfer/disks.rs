@@ -121,6 +121,12 @@ impl Disk {
             Some(rbd) => rbd.blockdev("disk", None)?,
             None => layers::blockdev("disk", &self.path(), image)?,
         };
+        // A root disk that was enlarged while its VM was stopped has not grown yet. The size of an image need not be whole sectors.
+        if let Some(size_bytes) = root.map(|root| root.size_bytes.next_multiple_of(512))
+            && layers::Chain::read(&self.path())?.size_bytes < size_bytes
+        {
+            volume_file::grow(Path::new(&format!("json:{graph}")), size_bytes).await?;
+        }
         Ok(DiskReader::open(graph, &super::staging::imports(node)?).await?)
     }
 
