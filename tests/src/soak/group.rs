@@ -81,7 +81,7 @@ impl Project<'_> {
     }
 
     fn judge(&mut self, results: &[(Request, Outcome)], node: &str, crashed: bool) -> Result<()> {
-        let mut roots = vec![self.model.vm.root.clone()];
+        let mut roots = vec![];
         let mut candidates = vec![self.model.clone()];
         for (index, (request, outcome)) in results.iter().enumerate() {
             let (action, shown) = (request.action, name(&request.action));
@@ -91,10 +91,7 @@ impl Project<'_> {
             let mut later = results[index + 1..]
                 .iter()
                 .filter(|(_, outcome)| !matches!(outcome, Outcome::Refused(_)));
-            // Nothing tells when an image's request is accepted, so a later one may have overtaken it.
-            let may_end = later.any(|(later, _)| {
-                later.action.may_end(action) || (action, later.action) == (Action::Image, Action::Delete)
-            });
+            let may_end = later.any(|(later, _)| later.action.may_end(action));
             match outcome {
                 Outcome::Refused(_) if must_succeed && index == 0 && !may_end => {
                     bail!("`{shown}` was refused")
@@ -178,18 +175,16 @@ impl Project<'_> {
         Ok(())
     }
 
-    /// Checks images, and the lists of snapshots and backups. `roots` has the root disk before each request, and at the end.
+    /// Checks images, and the lists of snapshots and backups. `roots` has the root disk after each request.
     fn check_saved(&self, results: &[(Request, Outcome)], roots: &[Disk]) -> Result<()> {
-        for (index, (request, outcome)) in results.iter().enumerate() {
+        for ((request, outcome), root) in results.iter().zip(roots) {
             let image = &request.new_name;
             if request.action == Action::Image && matches!(outcome, Outcome::Done(_)) {
                 self.complete(&self.api.post(
                     "volumes",
                     &json!({ "name": image, "image": image, "class": "shared" }),
                 )?)?;
-                let seen = download(&self.api, image)?;
-                let root = roots[index..].iter().find(|root| root.check(&seen, "").is_ok());
-                root.unwrap_or(&roots[index]).check(&seen, "an image")?;
+                root.check(&download(&self.api, image)?, "an image")?;
                 self.purge("volumes", image)?;
                 self.api.delete(&format!("images/{image}"))?;
             }

@@ -13,7 +13,7 @@ use super::model::{Request, Storage};
 use super::project::Project;
 use super::{LIMIT_S, POLL, poll};
 
-/// How long an upload holds back its body, and the head start of an image: the next request arrives while they run.
+/// How long an upload holds back its body, so that the next request arrives while it runs.
 const OVERLAP: Duration = Duration::from_millis(100);
 /// How often a guest writes during one operation.
 const WRITE_ROUNDS: u32 = 4;
@@ -63,9 +63,22 @@ impl Project<'_> {
                 exchange.finish()?
             }
             Action::Image => {
-                let exchange = self.api.begin(method, &path, &body)?;
-                thread::sleep(OVERLAP);
-                return Ok(Pending::Transfer(thread::spawn(|| exchange.finish())));
+                // The response comes at the end. Only a new operation shows that the request has been accepted.
+                let count = || {
+                    anyhow::Ok(
+                        self.api
+                            .list("operations")?
+                            .iter()
+                            .filter(|operation| text(&operation["kind"]).contains("image"))
+                            .count(),
+                    )
+                };
+                let (before, exchange) = (count()?, self.api.begin(method, &path, &body)?);
+                let transfer = thread::spawn(|| exchange.finish());
+                while !transfer.is_finished() && count()? == before {
+                    thread::sleep(OVERLAP / 4);
+                }
+                return Ok(Pending::Transfer(transfer));
             }
             _ => self.api.call(method, &path, &body)?,
         };
