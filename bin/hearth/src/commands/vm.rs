@@ -396,6 +396,12 @@ async fn delete(client: &PlasmaClient, project: &Name, name: &Name, purge: bool,
     };
     if !wait.wait {
         note(format!("deleting the VM `{name}`"));
+        if let Some(id) = &vm.operation
+            && let Ok(operation) = client.get_operation(project, id).await
+            && let Some(detail) = operation.detail
+        {
+            note(detail);
+        }
         return Ok(());
     }
     let mut progress = Progress::new();

@@ -199,6 +199,7 @@ impl<'a> Catalog<'a> {
     }
 }
 
+#[hearth_service::boxed]
 pub async fn list(
     app: &Backups,
     ctx: &OpContext,
@@ -236,6 +237,7 @@ pub async fn list(
     Ok(all)
 }
 
+#[hearth_service::boxed]
 pub async fn get(
     app: &Backups,
     ctx: &OpContext,

@@ -22,6 +22,7 @@ const LIMIT: Duration = Duration::from_secs(4);
 /// The checks in progress. Reports share them, so that a hung file system holds only one thread.
 pub(super) type Checks = Mutex<BTreeMap<Name, watch::Receiver<Value>>>;
 
+#[hearth_service::boxed]
 pub async fn targets(app: &Backups) -> Result<Vec<Value>, ApiError> {
     // A drill need not reach the original's other targets.
     if app.repositories.is_drill() {

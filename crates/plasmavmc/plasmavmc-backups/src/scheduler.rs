@@ -33,7 +33,7 @@ pub(super) fn named_vm<'a>(vms: &'a [VmRecord], id: VmId, name: &Name) -> Option
 }
 
 /// Schedules are due on full minutes.
-pub const PERIOD: Duration = Duration::from_secs(60);
+pub(crate) const PERIOD: Duration = Duration::from_secs(60);
 
 pub fn task(app: &Backups, term: &Term) -> BackgroundTask {
     BackgroundTask::new(

@@ -181,6 +181,7 @@ async fn write(
         .then_some(answer))
 }
 
+#[hearth_service::boxed]
 pub async fn create(
     app: &Backups,
     ctx: &OpContext,
@@ -228,6 +229,7 @@ pub async fn create(
     .await
 }
 
+#[hearth_service::boxed]
 pub async fn list(app: &Backups, ctx: &OpContext, project: &str) -> Result<Vec<BackupSchedule>, ApiError> {
     let scope = app.in_project(ctx, "vmc.backupschedule.list", project)?;
     let schedules = scope.store.backup_schedules(Some(scope.project.id)).await?;
@@ -238,6 +240,7 @@ pub async fn list(app: &Backups, ctx: &OpContext, project: &str) -> Result<Vec<B
         .collect())
 }
 
+#[hearth_service::boxed]
 pub async fn get(
     app: &Backups,
     ctx: &OpContext,
@@ -285,6 +288,7 @@ pub async fn update(
     .await
 }
 
+#[hearth_service::boxed]
 pub async fn run_now(
     app: &Backups,
     ctx: &OpContext,
@@ -315,6 +319,7 @@ pub async fn run_now(
     .await
 }
 
+#[hearth_service::boxed]
 pub async fn delete(
     app: &Backups,
     ctx: &OpContext,

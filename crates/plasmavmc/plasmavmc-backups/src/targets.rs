@@ -187,6 +187,7 @@ async fn exercise(
     }
 }
 
+#[hearth_service::boxed]
 pub async fn create(
     app: &Backups,
     ctx: &OpContext,
@@ -286,6 +287,7 @@ pub(super) async fn relocate(
     Ok(target.name)
 }
 
+#[hearth_service::boxed]
 pub async fn list(app: &Backups, ctx: &OpContext) -> Result<Vec<BackupTarget>, ApiError> {
     let store = app.in_cluster(ctx, "vmc.backuptarget.list")?;
     let mut shown = Vec::new();
@@ -295,6 +297,7 @@ pub async fn list(app: &Backups, ctx: &OpContext) -> Result<Vec<BackupTarget>, A
     Ok(shown)
 }
 
+#[hearth_service::boxed]
 pub async fn list_in_project(
     app: &Backups,
     ctx: &OpContext,
@@ -315,11 +318,13 @@ pub async fn list_in_project(
     Ok(shown.collect())
 }
 
+#[hearth_service::boxed]
 pub async fn get(app: &Backups, ctx: &OpContext, name: &str) -> Result<BackupTarget, ApiError> {
     let store = app.in_cluster(ctx, "vmc.backuptarget.list")?;
     details(app, store, &find(store, name).await?.value).await
 }
 
+#[hearth_service::boxed]
 pub async fn update(
     app: &Backups,
     ctx: &OpContext,
@@ -407,6 +412,7 @@ async fn new_secrets(
     repositories.seal(&target.name, &secrets).await
 }
 
+#[hearth_service::boxed]
 pub async fn check(app: &Backups, ctx: &OpContext, name: &str) -> Result<BackupTargetCheck, ApiError> {
     let store = app.in_cluster(ctx, MANAGE)?;
     let target = find(store, name).await?.value;
@@ -426,6 +432,7 @@ pub async fn check(app: &Backups, ctx: &OpContext, name: &str) -> Result<BackupT
     .await
 }
 
+#[hearth_service::boxed]
 pub async fn collect_garbage(app: &Backups, ctx: &OpContext, name: &str) -> Result<BackupTarget, ApiError> {
     let store = app.in_cluster(ctx, MANAGE)?;
     let target = find(store, name).await?.value;
@@ -444,6 +451,7 @@ pub async fn collect_garbage(app: &Backups, ctx: &OpContext, name: &str) -> Resu
     details(app, store, &target).await
 }
 
+#[hearth_service::boxed]
 pub async fn delete(
     app: &Backups,
     ctx: &OpContext,

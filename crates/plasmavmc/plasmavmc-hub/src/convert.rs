@@ -40,7 +40,7 @@ pub enum Unusable {
     State(i32),
 }
 
-pub fn node_record(
+pub(crate) fn node_record(
     status: &NodeStatus,
     agent_version: &str,
     boot_id: &str,
@@ -91,7 +91,7 @@ pub fn node_record(
     })
 }
 
-pub fn observed_record(seen: &agent::Observed, reporter: &str) -> Result<ObservedRecord, Unusable> {
+pub(crate) fn observed_record(seen: &agent::Observed, reporter: &str) -> Result<ObservedRecord, Unusable> {
     use agent::VmState;
     let phase = match VmState::try_from(seen.state) {
         Ok(VmState::Preparing) => Phase::Preparing,
@@ -131,7 +131,7 @@ pub fn observed_record(seen: &agent::Observed, reporter: &str) -> Result<Observe
 }
 
 /// What a node is told of a VM that it has, or that is on its way to it.
-pub fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> Assignment {
+pub(crate) fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> Assignment {
     let moving = vm.migration.as_ref();
     let arriving = moving.filter(|moving| moving.to == *node);
     let power = match (vm.desired, vm.forced) {
@@ -177,7 +177,7 @@ pub fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> Assignme
 }
 
 /// What a node is told of an incarnation that is not its own any more.
-pub fn removal(vm: VmId, epoch: u64, evicted: &EvictedRecord) -> Assignment {
+pub(crate) fn removal(vm: VmId, epoch: u64, evicted: &EvictedRecord) -> Assignment {
     Assignment {
         vm_id: vm.to_string(),
         epoch,
@@ -200,7 +200,7 @@ pub fn removal(vm: VmId, epoch: u64, evicted: &EvictedRecord) -> Assignment {
 }
 
 /// What a node says of a migration.
-pub fn migration_report(passage: &agent::Passage) -> PassageReport {
+pub(crate) fn migration_report(passage: &agent::Passage) -> PassageReport {
     PassageReport {
         epoch: passage.epoch,
         address: passage.address.clone(),
@@ -213,7 +213,7 @@ pub fn migration_report(passage: &agent::Passage) -> PassageReport {
 }
 
 /// Splits assignments so that no part is much larger than `max_bytes`.
-pub fn in_parts(assignments: Vec<Assignment>, max_bytes: usize) -> Vec<Vec<Assignment>> {
+pub(crate) fn in_parts(assignments: Vec<Assignment>, max_bytes: usize) -> Vec<Vec<Assignment>> {
     /// What everything but keys and user data takes at most: names are 63 bytes long.
     const SMALL_FIELDS: usize = 4096;
     const SNAPSHOT: usize = 512;
@@ -246,7 +246,7 @@ pub fn in_parts(assignments: Vec<Assignment>, max_bytes: usize) -> Vec<Vec<Assig
 }
 
 /// Splits what is said of security groups so that no part is much larger than `max_bytes`.
-pub fn firewall_parts(all: agent::Firewall, max_bytes: usize) -> Vec<agent::Firewall> {
+pub(crate) fn firewall_parts(all: agent::Firewall, max_bytes: usize) -> Vec<agent::Firewall> {
     /// What they take at most, ids included.
     const GROUP: usize = 128;
     const MEMBER: usize = 41;
@@ -370,7 +370,7 @@ pub fn volume_task(record: &VolumeRecord) -> agent::VolumeTask {
 }
 
 /// What a keeper says.
-pub fn keeper_report(result: &agent::VolumeWorkResult) -> KeeperReport {
+pub(crate) fn keeper_report(result: &agent::VolumeWorkResult) -> KeeperReport {
     KeeperReport {
         epoch: result.epoch,
         generation: result.generation,
@@ -385,7 +385,7 @@ pub fn keeper_report(result: &agent::VolumeWorkResult) -> KeeperReport {
 }
 
 /// What the report of a VM says of its volumes.
-pub fn volumes_seen(seen: &agent::Observed) -> VolumesSeen {
+pub(crate) fn volumes_seen(seen: &agent::Observed) -> VolumesSeen {
     let listed = seen.volumes.iter().take(MAX_VOLUMES_SEEN).filter_map(|volume| {
         let listed = Listed {
             epoch: volume.epoch,

@@ -78,7 +78,7 @@ pub fn ids(project: ProjectId, groups: &BTreeSet<Name>) -> Vec<GroupId> {
 }
 
 /// The groups of a VM, as its agent is told.
-pub fn groups_of(vm: &VmRecord) -> Vec<GroupId> {
+pub(crate) fn groups_of(vm: &VmRecord) -> Vec<GroupId> {
     ids(vm.project_id, &vm.security_groups)
 }
 

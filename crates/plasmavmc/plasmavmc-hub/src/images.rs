@@ -33,7 +33,7 @@ const MAX_CONVERSIONS: usize = 2;
 /// Longest time for unpacking and converting one upload.
 const CONVERSION_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Bytes sent to an agent at once (the protocol allows 1 MiB).
-pub const FETCH_CHUNK: usize = 256 << 10;
+pub(crate) const FETCH_CHUNK: usize = 256 << 10;
 
 /// How long the sender of an upload may be silent.
 pub const MAX_SILENCE: Duration = Duration::from_secs(60);

@@ -293,7 +293,7 @@ impl NodeCache {
     }
 
     /// The nodes whose agent has a feature, and whether each is being drained.
-    pub fn with_feature(&self, feature: &str) -> BTreeMap<Name, bool> {
+    pub(crate) fn with_feature(&self, feature: &str) -> BTreeMap<Name, bool> {
         let inner = self.lock();
         let all = inner.entries.iter();
         let all = all.filter_map(|(name, entry)| Some((name, &entry.info.as_ref()?.value)));

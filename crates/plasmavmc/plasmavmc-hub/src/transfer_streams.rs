@@ -47,7 +47,7 @@ fn unreachable(node: &Name, why: &str) -> ApiError {
 
 impl Hub {
     /// Opens a transfer to a node's agent, wherever it is connected.
-    pub async fn open_transfer(&self, node: &Name) -> Result<Pipe, ApiError> {
+    pub(crate) async fn open_transfer(&self, node: &Name) -> Result<Pipe, ApiError> {
         let known = self.0.store.node(node).await?;
         if known.is_none_or(|known| !known.info.value.features.contains(FEATURE)) {
             let message = format!("the agent of node {node} is too old to transfer disks");

@@ -238,6 +238,7 @@ async fn check_unused(
     }
 }
 
+#[hearth_service::boxed]
 pub async fn create(
     app: &App,
     ctx: &OpContext,
@@ -291,6 +292,7 @@ Ok(write(store, &bridges, change).await?.then_some(answer))
 }).await
 }
 
+#[hearth_service::boxed]
 pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<BridgedNetwork>, ApiError> {
     let store = app.in_cluster(ctx, "vmc.bridge.list")?;
     let (networks, nodes) = (store.bridges().await?.value.networks, store.nodes().await?);
@@ -300,6 +302,7 @@ pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<BridgedNetwork>, Api
         .collect())
 }
 
+#[hearth_service::boxed]
 pub async fn list_in_project(
     app: &App,
     ctx: &OpContext,
@@ -313,6 +316,7 @@ pub async fn list_in_project(
     Ok(offered.map(|(name, bridge)| summary(name, bridge)).collect())
 }
 
+#[hearth_service::boxed]
 pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<BridgedNetwork, ApiError> {
     let store = app.in_cluster(ctx, "vmc.bridge.list")?;
     let (name, bridge) = find(&store.bridges().await?.value, name)?;
@@ -338,6 +342,7 @@ fn moves_ports(old: &BridgeSettings, new: &BridgeSettings) -> bool {
     (&old.interface, old.uplink, old.vlan) != (&new.interface, new.uplink, new.vlan) || !keeps_addresses
 }
 
+#[hearth_service::boxed]
 pub async fn update(
     app: &App,
     ctx: &OpContext,
@@ -368,6 +373,7 @@ pub async fn update(
     .await
 }
 
+#[hearth_service::boxed]
 pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, "vmc.bridge.delete")?;
     let once = Once::new(store, None, key, "delete_bridged_network", &name)?;

@@ -48,6 +48,7 @@ pub(super) fn check_unreserved(app: &App, subnet: Network) -> Result<(), ApiErro
     }
 }
 
+#[hearth_service::boxed]
 pub async fn create(
     app: &App,
     ctx: &OpContext,
@@ -136,6 +137,7 @@ pub async fn create(
     .await
 }
 
+#[hearth_service::boxed]
 pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<Wire>, ApiError> {
     let scope = app.in_project(ctx, "vmc.network.list", project)?;
     let networks = scope.store.networks(scope.project.id).await?.value.networks;
@@ -145,6 +147,7 @@ pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<Wire>
     Ok(items.collect())
 }
 
+#[hearth_service::boxed]
 pub async fn get(app: &App, ctx: &OpContext, project: &str, network: &str) -> Result<Wire, ApiError> {
     let scope = app.in_project(ctx, "vmc.network.list", project)?;
     let networks = scope.store.networks(scope.project.id).await?.value.networks;
@@ -160,6 +163,7 @@ pub async fn get(app: &App, ctx: &OpContext, project: &str, network: &str) -> Re
 }
 
 /// Deletes a network that no VM is in.
+#[hearth_service::boxed]
 pub async fn delete(
     app: &App,
     ctx: &OpContext,

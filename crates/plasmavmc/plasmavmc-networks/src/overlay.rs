@@ -43,11 +43,13 @@ fn overlay(settings: OverlayRecord, nodes: &[NodeSnapshot]) -> Overlay {
     shown
 }
 
+#[hearth_service::boxed]
 pub async fn get(app: &App, ctx: &OpContext) -> Result<Overlay, ApiError> {
     let store = app.in_cluster(ctx, "vmc.overlay.get")?;
     Ok(overlay(store.overlay().await?.value, &store.nodes().await?))
 }
 
+#[hearth_service::boxed]
 pub async fn update(
     app: &App,
     ctx: &OpContext,

@@ -86,6 +86,7 @@ fn not_too_many(rules: &BTreeSet<SecurityRule>) -> Result<(), ApiError> {
     Err(invalid(message).hint(format!("use at most {MAX_RULES}, or split them over two groups")))
 }
 
+#[hearth_service::boxed]
 pub async fn create(
     app: &App,
     ctx: &OpContext,
@@ -164,6 +165,7 @@ pub async fn create(
     )))
 }
 
+#[hearth_service::boxed]
 pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<SecurityGroupList, ApiError> {
     let scope = app.in_project(ctx, "vmc.securitygroup.list", project)?;
     let groups = scope.store.security_groups(scope.project.id).await?;
@@ -190,6 +192,7 @@ fn members(vms: &[VmRecord], group: &Name) -> Vec<String> {
         .collect()
 }
 
+#[hearth_service::boxed]
 pub async fn get(app: &App, ctx: &OpContext, project: &str, group: &str) -> Result<SecurityGroup, ApiError> {
     let scope = app.in_project(ctx, "vmc.securitygroup.list", project)?;
     let group = find(&scope, group).await?.value;
@@ -198,6 +201,7 @@ pub async fn get(app: &App, ctx: &OpContext, project: &str, group: &str) -> Resu
 }
 
 /// Adds rules and takes others away. Nodes follow at once: conversations that are not allowed any more end, others go on.
+#[hearth_service::boxed]
 pub async fn change_rules(
     app: &App,
     ctx: &OpContext,
@@ -230,6 +234,7 @@ pub async fn change_rules(
 }
 
 /// Deletes a group that no VM is in and no other group's rule names.
+#[hearth_service::boxed]
 pub async fn delete(
     app: &App,
     ctx: &OpContext,
@@ -282,6 +287,7 @@ Ok(scope
 }
 
 /// Puts a VM into other groups, while it runs.
+#[hearth_service::boxed]
 pub async fn set_groups(
     app: &App,
     ctx: &OpContext,

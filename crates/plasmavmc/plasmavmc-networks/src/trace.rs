@@ -201,6 +201,7 @@ fn refused(error: &impl std::error::Error) -> ApiError {
     }
 }
 
+#[hearth_service::boxed]
 pub async fn trace(
     app: &App,
     ctx: &OpContext,

@@ -124,7 +124,7 @@ impl Store {
     }
 
     /// Completes the records of VMs whose disks an older release has created. Runs before the node gets its assignments.
-    pub async fn infer_disks(&self, node: &Name, held: &Holdings) -> Result<(), StoreError> {
+    pub(crate) async fn infer_disks(&self, node: &Name, held: &Holdings) -> Result<(), StoreError> {
         const DOING: &str = "recording the disks of an older VM";
         for vm in self.assignments(node).await?.vms {
             let is_known = (vm.disks.has_root() || vm.boot_volume().is_some())

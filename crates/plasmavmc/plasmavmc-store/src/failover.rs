@@ -44,7 +44,7 @@ pub struct Move<'a> {
 
 impl VmRecord {
     /// Whether its directory on its node has UEFI variables or TPM state.
-    pub fn has_firmware_state(&self) -> bool {
+    pub(crate) fn has_firmware_state(&self) -> bool {
         self.settings.has_uefi() || self.settings.tpm == Some(true)
     }
 

@@ -8,43 +8,43 @@ use uuid::Uuid;
 
 pub const VMS: &str = "/plasmavmc/v1/vms/";
 pub const OBSERVED: &str = "/plasmavmc/v1/observed/";
-pub const ASSIGN: &str = "/plasmavmc/v1/assign/";
+pub(crate) const ASSIGN: &str = "/plasmavmc/v1/assign/";
 pub const NODES: &str = "/plasmavmc/v1/nodes/";
 pub const MAINTENANCE: &str = "/plasmavmc/v1/maintenance/";
 pub const SESSIONS: &str = "/plasmavmc/v1/sessions/";
 pub const ADDRESSES: &str = "/plasmavmc/v1/addresses/";
 /// Chosen MAC addresses, by network number.
 pub const MACS: &str = "/plasmavmc/v1/macs/";
-pub const VM_NAMES: &str = "/plasmavmc/v1/vmnames/";
-pub const IDEMPOTENCY: &str = "/plasmavmc/v1/idempotency/";
+pub(crate) const VM_NAMES: &str = "/plasmavmc/v1/vmnames/";
+pub(crate) const IDEMPOTENCY: &str = "/plasmavmc/v1/idempotency/";
 pub const REQUESTS: &str = "/plasmavmc/v1/requests/";
-pub const OPERATIONS: &str = "/plasmavmc/v1/operations/";
+pub(crate) const OPERATIONS: &str = "/plasmavmc/v1/operations/";
 /// What VMs have taken, those too that are gone.
 pub const USAGE: &str = "/plasmavmc/v1/usage/";
 /// What has changed last in a project.
 pub const CHANGES: &str = "/plasmavmc/v1/changes/";
 pub const IMAGES: &str = "/plasmavmc/v1/images/";
-pub const IMAGE_NAMES: &str = "/plasmavmc/v1/imagenames/";
+pub(crate) const IMAGE_NAMES: &str = "/plasmavmc/v1/imagenames/";
 /// Private images have keys of their own: servers that predate them treat everything under [`IMAGES`] as public.
 pub const PROJECT_IMAGES: &str = "/plasmavmc/v1/images-by-project/";
-pub const PROJECT_IMAGE_NAMES: &str = "/plasmavmc/v1/imagenames-by-project/";
+pub(crate) const PROJECT_IMAGE_NAMES: &str = "/plasmavmc/v1/imagenames-by-project/";
 /// Covers [`IMAGES`] and [`PROJECT_IMAGES`], so that one read or watch sees an image that moves between them.
 pub const ALL_IMAGES: &str = "/plasmavmc/v1/images";
-pub const QUOTAS: &str = "/plasmavmc/v1/quotas/";
-pub const GROUPS: &str = "/plasmavmc/v1/groups/";
+pub(crate) const QUOTAS: &str = "/plasmavmc/v1/quotas/";
+pub(crate) const GROUPS: &str = "/plasmavmc/v1/groups/";
 pub const NETWORKS: &str = "/plasmavmc/v1/networks/";
 /// Numbers of networks that are taken.
-pub const NETWORK_NUMBERS: &str = "/plasmavmc/v1/networknumbers/";
+pub(crate) const NETWORK_NUMBERS: &str = "/plasmavmc/v1/networknumbers/";
 /// Addresses that are taken in projects' networks, by the networks' numbers.
 pub const NETWORK_ADDRESSES: &str = "/plasmavmc/v1/networkaddresses/";
 pub const SECURITY_GROUPS: &str = "/plasmavmc/v1/securitygroups/";
-pub const EVICTED: &str = "/plasmavmc/v1/evicted/";
+pub(crate) const EVICTED: &str = "/plasmavmc/v1/evicted/";
 pub const VOLUMES: &str = "/plasmavmc/v1/volumes/";
-pub const VOLUME_NAMES: &str = "/plasmavmc/v1/volumenames/";
+pub(crate) const VOLUME_NAMES: &str = "/plasmavmc/v1/volumenames/";
 /// What nodes are to do about volumes that no VM has.
-pub const VOLUME_WORK: &str = "/plasmavmc/v1/volumework/";
+pub(crate) const VOLUME_WORK: &str = "/plasmavmc/v1/volumework/";
 /// Servers that run, each under its lease.
-pub const SERVERS: &str = "/plasmavmc/v1/servers/";
+pub(crate) const SERVERS: &str = "/plasmavmc/v1/servers/";
 
 pub fn vm(project: ProjectId, vm: VmId) -> String {
     format!("{VMS}{project}/{vm}")
@@ -66,7 +66,7 @@ pub fn evicted(node: &Name, vm: VmId) -> String {
     format!("{EVICTED}{node}/{vm}")
 }
 
-pub fn evicted_from(node: &Name) -> String {
+pub(crate) fn evicted_from(node: &Name) -> String {
     format!("{EVICTED}{node}/")
 }
 
@@ -100,7 +100,7 @@ pub fn session(node: &Name) -> String {
 }
 
 /// The claims of addresses in a project's network, or in those that all projects share.
-pub fn addresses_of(network: Option<u16>) -> String {
+pub(crate) fn addresses_of(network: Option<u16>) -> String {
     match network {
         Some(number) => format!("{NETWORK_ADDRESSES}{number}/"),
         None => ADDRESSES.to_owned(),
@@ -143,7 +143,7 @@ pub fn changes(project: ProjectId) -> String {
     format!("{CHANGES}{project}")
 }
 
-pub fn usage_of(project: ProjectId) -> String {
+pub(crate) fn usage_of(project: ProjectId) -> String {
     format!("{USAGE}{project}/")
 }
 
@@ -171,7 +171,7 @@ pub fn network_number(number: u16) -> String {
     format!("{NETWORK_NUMBERS}{number}")
 }
 
-pub fn security_groups_of(project: ProjectId) -> String {
+pub(crate) fn security_groups_of(project: ProjectId) -> String {
     format!("{SECURITY_GROUPS}{project}/")
 }
 
@@ -201,7 +201,7 @@ pub fn volumes_of(project: ProjectId) -> String {
     format!("{VOLUMES}{project}/")
 }
 
-pub fn volume_name(project: ProjectId, name: &Name) -> String {
+pub(crate) fn volume_name(project: ProjectId, name: &Name) -> String {
     format!("{VOLUME_NAMES}{project}/{name}")
 }
 

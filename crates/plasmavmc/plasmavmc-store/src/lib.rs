@@ -263,7 +263,7 @@ pub fn unchanged(key: &str, revision: i64) -> Compare {
 }
 
 /// The pairs read by operation number `index`.
-pub fn pairs(outcome: &TxnOutcome, index: usize) -> &[KeyValue] {
+pub(crate) fn pairs(outcome: &TxnOutcome, index: usize) -> &[KeyValue] {
     match outcome.responses.get(index) {
         Some(OpOutcome::Get { kvs }) => kvs,
         _ => &[],

@@ -181,7 +181,7 @@ impl OperationRecord {
     }
 
     /// As it stands after a change of its volume.
-    pub fn after_volume(&self, volume: &Volume, now_ms: i64) -> Self {
+    pub(crate) fn after_volume(&self, volume: &Volume, now_ms: i64) -> Self {
         let Some(aim) = &self.volume else {
             return self.clone();
         };
@@ -249,7 +249,7 @@ impl Store {
     }
 
     /// What goes into the transaction that frees a VM.
-    pub async fn completing(&self, vm: &VmRecord, now_ms: i64) -> Result<WriteSet, StoreError> {
+    pub(crate) async fn completing(&self, vm: &VmRecord, now_ms: i64) -> Result<WriteSet, StoreError> {
         self.changing_operations(vm.project_id, vm.operation, |open| open.clone().end(None, now_ms))
             .await
     }

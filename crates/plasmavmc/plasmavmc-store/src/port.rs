@@ -93,7 +93,7 @@ impl Port {
     }
 
     /// The network in which its DNS records are visible; 0 for everywhere.
-    pub fn dns_network(&self) -> u16 {
+    pub(crate) fn dns_network(&self) -> u16 {
         let private = self.network_number().filter(|_| self.bridge().is_none());
         private.unwrap_or(0)
     }
@@ -123,7 +123,7 @@ impl Port {
     }
 
     /// The request that creates a NIC like this one, less its network and security groups. `None` if that is a plain NIC 0.
-    pub fn options_request(&self) -> Option<NicCreate> {
+    pub(crate) fn options_request(&self) -> Option<NicCreate> {
         let (options, mut request) = (&self.options, NicCreate::default());
         request.address = options.fixed_address.then_some(self.address);
         request.mac = options.mac.map(String::from);
@@ -192,7 +192,7 @@ impl VmRecord {
     }
 
     /// The `nics` of the request that creates a VM like this one.
-    pub fn nic_requests(&self) -> Vec<NicCreate> {
+    pub(crate) fn nic_requests(&self) -> Vec<NicCreate> {
         let secondary = self.nics.secondary.iter().filter_map(|port| {
             let mut request = port.options_request()?;
             request.network = port.network.as_ref().map(|network| network.name.to_string());

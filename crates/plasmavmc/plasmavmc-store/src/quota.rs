@@ -68,7 +68,11 @@ impl Store {
     }
 
     /// Counts what a project uses and writes it where it is not what stands there; true when it was written.
-    pub async fn recount_quota(&self, project: ProjectId, leader: &Compare) -> Result<bool, StoreError> {
+    pub(crate) async fn recount_quota(
+        &self,
+        project: ProjectId,
+        leader: &Compare,
+    ) -> Result<bool, StoreError> {
         let known = self
             .get::<QuotaRecord>(&keys::quota(project))
             .await?
@@ -180,7 +184,7 @@ impl Store {
 }
 
 /// No limits, nothing used.
-pub fn no_quota() -> Stored<QuotaRecord> {
+pub(crate) fn no_quota() -> Stored<QuotaRecord> {
     Stored {
         value: QuotaRecord {
             version: VERSION,

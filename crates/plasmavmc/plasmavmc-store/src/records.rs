@@ -26,9 +26,9 @@ use crate::update::{RunningRecord, UpdateState};
 /// The version of a record that every build reads.
 pub const VERSION: u32 = 1;
 /// The version of a record that the first release would misread.
-pub const VERSION_2: u32 = 2;
+pub(crate) const VERSION_2: u32 = 2;
 /// The version of a record that needs a build with several NICs per VM, and the newest that this build reads.
-pub const NEWEST_VERSION: u32 = 3;
+pub(crate) const NEWEST_VERSION: u32 = 3;
 
 const fn base_version() -> u32 {
     VERSION
@@ -198,7 +198,7 @@ impl VmRecord {
     }
 
     /// Where a node stands in the VM's migration, if it has anything to do with the VM.
-    pub fn side_of(&self, node: &Name) -> Option<Side> {
+    pub(crate) fn side_of(&self, node: &Name) -> Option<Side> {
         if self.placed.node == *node {
             return Some(Side::Source);
         }

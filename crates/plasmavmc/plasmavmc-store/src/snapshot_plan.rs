@@ -43,7 +43,7 @@ impl Snapshots {
 
     /// After a restore of Chainfire: the snapshots are those of the node's last assignment, since the node has their data.
     /// Work that the backup had pending is over by now.
-    pub fn recovered(&self, plan: Option<&SnapshotPlan>) -> Self {
+    pub(crate) fn recovered(&self, plan: Option<&SnapshotPlan>) -> Self {
         let entry = |spec: &SnapshotSpec| {
             let id = spec.id.parse().ok()?;
             Some(SnapshotEntry {

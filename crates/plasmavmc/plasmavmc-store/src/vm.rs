@@ -16,7 +16,7 @@ use crate::security::{claim_address, present};
 use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, power, unchanged, while_doing};
 
 /// Most records read in one transaction (etcd allows 128 operations).
-pub const READ_BATCH: usize = 100;
+pub(crate) const READ_BATCH: usize = 100;
 
 /// A VM with what is known of it.
 #[derive(Clone, Debug)]
@@ -216,7 +216,7 @@ impl Store {
     }
 
     /// Frees everything of a VM, if it is as it was read. False when it is not. `meter`: what its guest's counters showed last.
-    pub async fn release_vm(
+    pub(crate) async fn release_vm(
         &self,
         vm: &Stored<VmRecord>,
         leader: Option<Compare>,
@@ -290,7 +290,7 @@ impl Store {
 }
 
 /// Claims that are empty are not kept: after the last VM nothing is left.
-pub fn alloc_op(key: &str, alloc: &AllocRecord) -> Result<Op, StoreError> {
+pub(crate) fn alloc_op(key: &str, alloc: &AllocRecord) -> Result<Op, StoreError> {
     if alloc.alloc.is_empty() {
         Ok(Op::delete(key))
     } else {
@@ -299,7 +299,7 @@ pub fn alloc_op(key: &str, alloc: &AllocRecord) -> Result<Op, StoreError> {
 }
 
 /// True when a write may or may not have been applied.
-pub fn is_unknown(error: &StoreError) -> bool {
+pub(crate) fn is_unknown(error: &StoreError) -> bool {
     matches!(
         error,
         StoreError::Chainfire {

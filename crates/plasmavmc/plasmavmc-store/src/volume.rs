@@ -155,7 +155,7 @@ fn work_writes(before: Option<&VolumeRecord>, after: Option<&VolumeRecord>) -> R
     Ok(writes)
 }
 
-pub fn work_of(record: &VolumeRecord) -> VolumeWorkRecord {
+pub(crate) fn work_of(record: &VolumeRecord) -> VolumeWorkRecord {
     VolumeWorkRecord {
         version: VERSION,
         project_id: record.project_id,
@@ -245,7 +245,7 @@ impl Store {
     }
 
     /// What follows for a VM's volumes from a report that has been accepted of it.
-    pub async fn volumes_observed(
+    pub(crate) async fn volumes_observed(
         &self,
         vm: &VmRecord,
         seen: &ObservedRecord,
@@ -305,7 +305,7 @@ impl Store {
     }
 
     /// What goes into the transaction that frees a VM: its volumes stay, and are free; a disk of its own goes.
-    pub async fn volumes_freed(&self, vm: &VmRecord, now_ms: i64) -> Result<WriteSet, StoreError> {
+    pub(crate) async fn volumes_freed(&self, vm: &VmRecord, now_ms: i64) -> Result<WriteSet, StoreError> {
         let mut write_set = WriteSet::default();
         for stored in self.volumes_of_vm(vm).await? {
             if stored.value.volume.vm() == Some(vm.id) {
@@ -330,7 +330,7 @@ impl Store {
 
     /// What goes into the transaction that gives a VM to another node: its volumes in higher epochs. `None`: one of
     /// them cannot go.
-    pub async fn volumes_moved(&self, vm: &mut VmRecord) -> Result<Option<WriteSet>, StoreError> {
+    pub(crate) async fn volumes_moved(&self, vm: &mut VmRecord) -> Result<Option<WriteSet>, StoreError> {
         let mut write_set = WriteSet::default();
         for stored in self.volumes_of_vm(vm).await? {
             let Some(volume) = stored.value.volume.moved(vm.placed.node.as_str()) else {
@@ -488,7 +488,7 @@ impl Store {
     }
 
     /// Brings an open operation on a volume to where it stands; true when it was changed.
-    pub async fn settle_volume(
+    pub(crate) async fn settle_volume(
         &self,
         open: &Stored<OperationRecord>,
         leader: &Compare,

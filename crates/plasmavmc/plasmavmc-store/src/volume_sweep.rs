@@ -56,7 +56,7 @@ pub fn keeper_for(record: &VolumeRecord, nodes: &[NodeSnapshot]) -> Option<Strin
 
 impl Store {
     /// Names and work first, volumes last.
-    pub async fn volume_picture(&self) -> Result<VolumeSnapshot, StoreError> {
+    pub(crate) async fn volume_picture(&self) -> Result<VolumeSnapshot, StoreError> {
         let list = async |prefix: &str| {
             let listing = self.client().list(prefix).await;
             listing
@@ -81,7 +81,7 @@ impl Store {
     }
 
     /// Makes everything about volumes agree; how many records were deleted, and how much work was given out.
-    pub async fn sweep_volumes(
+    pub(crate) async fn sweep_volumes(
         &self,
         picture: &VolumeSnapshot,
         leader: &Compare,
@@ -187,7 +187,7 @@ impl Store {
     }
 
     /// Makes the claims of volumes on a node those that there are; how many were wrong.
-    pub async fn trim_volume_claims(
+    pub(crate) async fn trim_volume_claims(
         &self,
         key: &str,
         alloc: &Stored<AllocRecord>,

@@ -42,7 +42,7 @@ pub struct Plan<'a> {
     pub notes: Vec<String>,
 }
 
-pub fn over_quota(over: &OverQuota) -> ApiError {
+pub(crate) fn over_quota(over: &OverQuota) -> ApiError {
     ApiError::new(ErrorKind::ResourceExhausted, over.to_string())
         .hint("delete unused resources, or raise the quota with `hearth quota set`")
 }
@@ -66,7 +66,7 @@ impl<'a> Plan<'a> {
     }
 
     /// A plan for orphans that are to be deleted.
-    pub async fn for_deletion(store: &'a Store) -> Result<Self, ApiError> {
+    pub(crate) async fn for_deletion(store: &'a Store) -> Result<Self, ApiError> {
         Self::new(store, NO_PROJECT, default_name("orphans", NO_PROJECT.as_uuid())).await
     }
 
@@ -82,13 +82,13 @@ impl<'a> Plan<'a> {
         self.change = std::mem::take(&mut self.change).and(more);
     }
 
-    pub fn name_taken(&self, kind: &str, name: &Name) -> ApiError {
+    pub(crate) fn name_taken(&self, kind: &str, name: &Name) -> ApiError {
         let message = format!("project `{}` already has a {kind} named `{name}`", self.project);
         ApiError::new(ErrorKind::AlreadyExists, message).hint("give it another name with `--name`")
     }
 
     /// Adopts a volume that is attached to nothing; returns its name.
-    pub async fn adopt_volume(
+    pub(crate) async fn adopt_volume(
         &mut self,
         orphan: &Stored<OrphanVolume>,
         name: Option<Name>,
@@ -137,7 +137,7 @@ impl<'a> Plan<'a> {
         self.add_volume(record).await
     }
 
-    pub async fn add_volume(&mut self, record: &VolumeRecord) -> Result<(), ApiError> {
+    pub(crate) async fn add_volume(&mut self, record: &VolumeRecord) -> Result<(), ApiError> {
         if self
             .store
             .volume_by_name(self.project_id, &record.name)
@@ -160,7 +160,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Adopts a VM with its volumes; returns its name.
-    pub async fn adopt_vm(
+    pub(crate) async fn adopt_vm(
         &mut self,
         orphan: &Stored<OrphanVm>,
         name: Option<Name>,
@@ -191,7 +191,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Claims the VM's name and quota.
-    pub async fn admit_vm(&mut self, vm: &VmRecord) -> Result<(), ApiError> {
+    pub(crate) async fn admit_vm(&mut self, vm: &VmRecord) -> Result<(), ApiError> {
         if self.store.vm_by_name(self.project_id, &vm.name).await?.is_some() {
             return Err(self.name_taken("VM", &vm.name));
         }
@@ -238,7 +238,7 @@ impl<'a> Plan<'a> {
         self.add_vm(vm)
     }
 
-    pub fn add_vm(&mut self, vm: &VmRecord) -> Result<(), ApiError> {
+    pub(crate) fn add_vm(&mut self, vm: &VmRecord) -> Result<(), ApiError> {
         self.add(creating(&keys::vm(vm.project_id, vm.id), vm)?);
         let assign = encode(&keys::assign(&vm.placed.node, vm.id), &assignment_of(vm))?;
         self.change.writes.push(assign);
@@ -289,7 +289,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Finds the VM's private network in the project, or creates it there.
-    pub async fn join_network(&mut self, vm: &mut VmRecord, conflict: bool) -> Result<(), ApiError> {
+    pub(crate) async fn join_network(&mut self, vm: &mut VmRecord, conflict: bool) -> Result<(), ApiError> {
         let Some(held) = vm.network.clone() else {
             return Ok(());
         };
@@ -414,7 +414,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Groups whose rules are lost come back without any: the VM must not end up more open than it was.
-    pub async fn join_security_groups(&mut self, vm: &VmRecord) -> Result<(), ApiError> {
+    pub(crate) async fn join_security_groups(&mut self, vm: &VmRecord) -> Result<(), ApiError> {
         for name in &vm.security_groups {
             let key = keys::security_group(self.project_id, name);
             if let Some(group) = self.store.security_group(self.project_id, name).await? {
@@ -436,7 +436,11 @@ impl<'a> Plan<'a> {
     }
 
     /// Keeps the VM's address unless another VM has it.
-    pub async fn claim_address(&mut self, vm: &mut VmRecord, config: &PlasmaConfig) -> Result<(), ApiError> {
+    pub(crate) async fn claim_address(
+        &mut self,
+        vm: &mut VmRecord,
+        config: &PlasmaConfig,
+    ) -> Result<(), ApiError> {
         let number = vm.network_number();
         let holder = self
             .store

@@ -14,7 +14,11 @@ use crate::vm::invalid;
 use crate::{App, Scope, update};
 
 /// The image of that name, if it is a CD.
-pub async fn usable_iso(app: &App, scope: &Scope<'_>, name: &str) -> Result<Stored<ImageRecord>, ApiError> {
+pub(crate) async fn usable_iso(
+    app: &App,
+    scope: &Scope<'_>,
+    name: &str,
+) -> Result<Stored<ImageRecord>, ApiError> {
     let image = usable_image(scope, name).await?;
     // Earlier releases recorded no kind.
     if image.value.kind == ImageKind::Disk
@@ -30,7 +34,7 @@ pub async fn usable_iso(app: &App, scope: &Scope<'_>, name: &str) -> Result<Stor
 }
 
 /// The image of that name, unless it is a CD that cannot boot as a disk.
-pub async fn usable_disk(scope: &Scope<'_>, name: &str) -> Result<Stored<ImageRecord>, ApiError> {
+pub(crate) async fn usable_disk(scope: &Scope<'_>, name: &str) -> Result<Stored<ImageRecord>, ApiError> {
     let image = usable_image(scope, name).await?;
     if image.value.kind == ImageKind::Iso {
         return Err(invalid(format!(

@@ -331,13 +331,13 @@ impl Placing<'_> {
     }
 }
 
-pub fn note_created(app: &App, vm: &VmRecord) {
+pub(crate) fn note_created(app: &App, vm: &VmRecord) {
     app.metrics().vms_created.inc();
     tracing::info!(vm = %vm.id, name = %vm.name, node = %vm.placed.node, address = %vm.placed.address, "VM placed");
 }
 
 /// The request, checked.
-pub fn validated(app: &App, request: &VmConfig, root: &Root) -> Result<VmRequest, ApiError> {
+pub(crate) fn validated(app: &App, request: &VmConfig, root: &Root) -> Result<VmRequest, ApiError> {
     let restart = request.restart.unwrap_or_default();
     check_restart_policy(request.ha, restart)?;
     let mut valid = validate(&raw_request(request, root.least_bytes), &app.config().limits())
@@ -351,7 +351,7 @@ pub fn validated(app: &App, request: &VmConfig, root: &Root) -> Result<VmRequest
     Ok(valid)
 }
 
-pub fn check_restart_policy(ha: bool, restart: RestartPolicy) -> Result<(), ApiError> {
+pub(crate) fn check_restart_policy(ha: bool, restart: RestartPolicy) -> Result<(), ApiError> {
     if ha && restart == RestartPolicy::Never {
         return Err(
             invalid("a VM with the restart policy `never` cannot be highly available")
@@ -362,7 +362,7 @@ pub fn check_restart_policy(ha: bool, restart: RestartPolicy) -> Result<(), ApiE
 }
 
 /// What is asked of the scheduler.
-pub fn wishes(
+pub(crate) fn wishes(
     scope: &Scope<'_>,
     request: &VmConfig,
     valid: &VmRequest,
@@ -398,7 +398,7 @@ fn ungrouped(request: &VmConfig, valid: &VmRequest, image: Option<&ImageUse>) ->
 }
 
 /// An address of a project's network, or of the one that all projects share on such nodes.
-pub fn choose_address(
+pub(crate) fn choose_address(
     app: &App,
     own: Option<Network>,
     mode: NetworkMode,
@@ -417,7 +417,7 @@ pub fn choose_address(
     })
 }
 
-pub fn name_taken(name: &Name, project: &Name, holder: VmId) -> ApiError {
+pub(crate) fn name_taken(name: &Name, project: &Name, holder: VmId) -> ApiError {
     let message = format!("VM `{name}` already exists in project `{project}` ({holder})");
     ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another name, or delete that VM first")
 }
@@ -443,7 +443,7 @@ async fn created_by_an_older_server(
     Ok(view.map(|view| wire::vm(&view, &app.config().domain)))
 }
 
-pub async fn usable_image(scope: &Scope<'_>, name: &str) -> Result<Stored<ImageRecord>, ApiError> {
+pub(crate) async fn usable_image(scope: &Scope<'_>, name: &str) -> Result<Stored<ImageRecord>, ApiError> {
     let missing =
         || invalid(format!("image `{name}` not found")).hint("list images with `hearth image list`");
     let image = crate::image::resolve(scope, name).await?.ok_or_else(missing)?;
@@ -457,7 +457,7 @@ pub async fn usable_image(scope: &Scope<'_>, name: &str) -> Result<Stored<ImageR
     Ok(image)
 }
 
-pub fn raw_request(request: &VmConfig, image_disk_bytes: u64) -> RawRequest {
+pub(crate) fn raw_request(request: &VmConfig, image_disk_bytes: u64) -> RawRequest {
     RawRequest {
         name: request.name.clone(),
         vcpus: request.vcpus,
@@ -476,7 +476,7 @@ pub fn raw_request(request: &VmConfig, image_disk_bytes: u64) -> RawRequest {
     }
 }
 
-pub fn new_record(
+pub(crate) fn new_record(
     scope: &Scope<'_>,
     id: VmId,
     request: &VmConfig,

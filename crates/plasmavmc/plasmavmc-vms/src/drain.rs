@@ -28,7 +28,7 @@ const AT_ONCE: usize = 2;
 const PAUSE_MS: i64 = 30_000;
 
 /// Who requests the migrations.
-pub const ACTOR: &str = "drain";
+pub(crate) const ACTOR: &str = "drain";
 
 fn migrator(app: &App) -> Migrator<'_> {
     Migrator {

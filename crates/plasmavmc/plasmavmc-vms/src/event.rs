@@ -19,7 +19,7 @@ use crate::vm::invalid;
 use crate::{App, wire};
 
 /// Streams of events at once.
-pub const MAX_FOLLOWERS: usize = 1000;
+pub(crate) const MAX_FOLLOWERS: usize = 1000;
 /// A stream ends after this, and whoever comes again is asked again who he is.
 const MAX_LENGTH: Duration = Duration::from_secs(600);
 /// Batches of events that wait to be read. The stream of a slower reader ends, and he goes on after the last id.

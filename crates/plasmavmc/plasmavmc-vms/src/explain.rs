@@ -70,7 +70,7 @@ pub async fn vm(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<E
     Ok(explanation)
 }
 
-pub fn placement_of(record: &VmRecord) -> Placement {
+pub(crate) fn placement_of(record: &VmRecord) -> Placement {
     let wishes = &record.wishes;
     Placement {
         resources: record.claim(),

@@ -225,7 +225,7 @@ fn wanted(record: &VmRecord) -> Placement {
 }
 
 /// What stands in the way of a restart elsewhere, for people. None: it has no such policy.
-pub fn explained(record: &VmRecord, guard: Option<&GuardView>, planned_shutdown: bool) -> String {
+pub(crate) fn explained(record: &VmRecord, guard: Option<&GuardView>, planned_shutdown: bool) -> String {
     if let Some(why) = record.waits_for_node(planned_shutdown).filter(|_| record.ha) {
         return format!("it waits for its node: {why}");
     }

@@ -101,7 +101,7 @@ fn completed(mut request: VmConfig, of_image: &ImageDefaults) -> VmConfig {
     request
 }
 
-pub fn validate(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError> {
+pub(crate) fn validate(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError> {
     if settings.has_custom_hardware() && vm.hypervisor != Hypervisor::KVM {
         let message = format!(
             "a VM on {} cannot have UEFI, a TPM, CD-ROM drives, a boot order, SATA, e1000 or Windows",

@@ -127,7 +127,7 @@ impl<'a> Once<'a> {
             .map_or_else(|| Ok(WriteSet::default()), |keyed| keyed.write_set(answer))
     }
 
-    pub fn keyed(&self) -> Option<Keyed> {
+    pub(crate) fn keyed(&self) -> Option<Keyed> {
         self.keyed.clone()
     }
 
@@ -148,12 +148,12 @@ impl<'a> Once<'a> {
 }
 
 /// The answer to a key that is spent.
-pub fn other_request(call: &str) -> ApiError {
+pub(crate) fn other_request(call: &str) -> ApiError {
     let message = format!("this idempotency key was already used for a different request ({call})");
     ApiError::new(ErrorKind::Conflict, message).hint("use a new key for a new request")
 }
 
-pub fn sha256_of(what: &impl Serialize) -> Result<String, ApiError> {
+pub(crate) fn sha256_of(what: &impl Serialize) -> Result<String, ApiError> {
     let bytes = serde_json::to_vec(what).map_err(|error| ApiError::internal("reading the request", error))?;
     Ok(hex::encode(Sha256::digest(bytes)))
 }

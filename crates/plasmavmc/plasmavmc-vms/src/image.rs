@@ -19,7 +19,7 @@ fn no_image(name: &str) -> ApiError {
         .hint("list images with `hearth image list`")
 }
 
-pub fn project_image(record: &ImageRecord) -> ProjectImage {
+pub(crate) fn project_image(record: &ImageRecord) -> ProjectImage {
     ProjectImage {
         name: record
             .dotted_name
@@ -39,7 +39,7 @@ pub fn project_image(record: &ImageRecord) -> ProjectImage {
 
 /// The project, for a caller with `action` there or with `cluster_action` on the root. The latter keeps custom roles
 /// working that were written to manage images before projects had any.
-pub fn project_scope<'a>(
+pub(crate) fn project_scope<'a>(
     app: &'a App,
     ctx: &OpContext,
     project: &str,

@@ -28,7 +28,7 @@ fn defaults(needs: &Requirements) -> ImageDefaults {
 }
 
 /// The defaults of an image of a VM's root disk: the firmware and devices that its system was installed on.
-pub fn defaults_of_vm(settings: &VmSettings) -> ImageDefaults {
+pub(crate) fn defaults_of_vm(settings: &VmSettings) -> ImageDefaults {
     let mut of_vm = defaults(&Requirements {
         uefi: settings.has_uefi(),
         secure_boot: settings.has_secure_boot(),
@@ -85,7 +85,10 @@ pub fn describe(record: &mut ImageRecord, inspected: &Inspected) -> Result<Vec<I
 }
 
 /// The error for a data disk whose name another image has, if there is one.
-pub async fn name_conflict(store: &Store, data_disks: &[ImageRecord]) -> Result<Option<ApiError>, ApiError> {
+pub(crate) async fn name_conflict(
+    store: &Store,
+    data_disks: &[ImageRecord],
+) -> Result<Option<ApiError>, ApiError> {
     for disk in data_disks {
         if store.image_by_name(disk.project, &disk.name).await?.is_some() {
             let message = format!(
@@ -100,7 +103,10 @@ pub async fn name_conflict(store: &Store, data_disks: &[ImageRecord]) -> Result<
 }
 
 /// The error that keeps a data disk from being deleted before its appliance.
-pub async fn part_of_appliance(store: &Store, image: &ImageRecord) -> Result<Option<ApiError>, ApiError> {
+pub(crate) async fn part_of_appliance(
+    store: &Store,
+    image: &ImageRecord,
+) -> Result<Option<ApiError>, ApiError> {
     let is_this = |disk: &DataDisk| {
         disk.image
             .as_ref()

@@ -260,7 +260,7 @@ pub async fn register<T: Serialize + DeserializeOwned>(
         .hint("choose another name, or delete that image first"))
 }
 
-pub fn new_record(
+pub(crate) fn new_record(
     name: &ImageName,
     project: Option<ProjectId>,
     upload_sha256: &str,

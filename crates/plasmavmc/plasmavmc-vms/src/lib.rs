@@ -188,12 +188,12 @@ impl App {
         &self.0.tasks
     }
 
-    pub fn project_locks(&self) -> &ProjectLocks {
+    pub(crate) fn project_locks(&self) -> &ProjectLocks {
         &self.0.project_locks
     }
 
     /// One of them is held by each stream of events.
-    pub fn followers(&self) -> &Arc<Semaphore> {
+    pub(crate) fn followers(&self) -> &Arc<Semaphore> {
         &self.0.followers
     }
 

@@ -25,7 +25,7 @@ use crate::volume::{new_id, refused};
 use crate::{App, Scope};
 
 /// The name of a data disk's volume or image. The root disk counts as the first.
-pub fn data_disk_name(owner: &str, index: usize) -> String {
+pub(crate) fn data_disk_name(owner: &str, index: usize) -> String {
     format!("{owner}-disk{}", index + 2)
 }
 

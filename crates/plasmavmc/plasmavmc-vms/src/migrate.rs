@@ -357,7 +357,11 @@ impl Migrator<'_> {
     }
 
     /// Why a VM does not leave its node now, if anything stands in its way.
-    pub async fn obstacle(&self, view: &VmView, source: &NodeSnapshot) -> Result<Option<String>, ApiError> {
+    pub(crate) async fn obstacle(
+        &self,
+        view: &VmView,
+        source: &NodeSnapshot,
+    ) -> Result<Option<String>, ApiError> {
         let record = &view.record.value;
         if let Some((why, hint)) = hindrance(view, source) {
             return Ok(Some(format!("{why}; {hint}")));

@@ -35,7 +35,7 @@ pub fn begin_with_id(
 }
 
 /// A new operation, as the last one of its volume. `vm` is the one that it is attached to or detached from.
-pub fn begin_on_volume(
+pub(crate) fn begin_on_volume(
     cx: &Context<'_>,
     kind: OperationKind,
     record: &mut VolumeRecord,

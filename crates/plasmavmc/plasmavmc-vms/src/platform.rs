@@ -26,7 +26,7 @@ fn hosts(nodes: &[NodeSnapshot]) -> Vec<&Host> {
 }
 
 /// Checks the form of the names. Whether a node has them is the scheduler's question.
-pub fn validate(settings: &VmSettings, hypervisor: &Hypervisor) -> Result<(), ApiError> {
+pub(crate) fn validate(settings: &VmSettings, hypervisor: &Hypervisor) -> Result<(), ApiError> {
     let kind = hypervisor.as_str();
     let names = [
         (
@@ -97,17 +97,17 @@ pub async fn resolve(store: &Store, settings: &mut VmSettings) -> Result<(), Api
 }
 
 /// What a node needs to boot a new VM with these settings.
-pub fn to_create(settings: &VmSettings) -> Requirement {
+pub(crate) fn to_create(settings: &VmSettings) -> Requirement {
     Requirement::to_boot(settings.cpu_model.as_deref(), settings.machine_type.as_deref())
 }
 
 /// What a node needs to boot the VM.
-pub fn to_boot(vm: &VmRecord) -> Requirement {
+pub(crate) fn to_boot(vm: &VmRecord) -> Requirement {
     Requirement::to_boot(vm.settings.cpu_model.as_deref(), machine_type(vm))
 }
 
 /// What a node needs to take over the running VM.
-pub fn to_migrate(view: &VmView, source: &NodeSnapshot) -> Requirement {
+pub(crate) fn to_migrate(view: &VmView, source: &NodeSnapshot) -> Requirement {
     let node = &source.info.value;
     // A guest that started before its node's KVM probe succeeded does not see the node's CPU.
     let sees_cpu = view
@@ -121,7 +121,7 @@ pub fn to_migrate(view: &VmView, source: &NodeSnapshot) -> Requirement {
 }
 
 /// Refuses a change to a CPU model or machine type with which the VM would not start again on its node.
-pub fn check_change(before: &VmRecord, after: &VmRecord, node: &NodeSnapshot) -> Result<(), ApiError> {
+pub(crate) fn check_change(before: &VmRecord, after: &VmRecord, node: &NodeSnapshot) -> Result<(), ApiError> {
     let needed = to_boot(after);
     let mismatches = needed.mismatches(node.info.value.host.as_ref());
     match mismatches.first().filter(|_| needed != to_boot(before)) {

@@ -15,7 +15,7 @@ use crate::{App, Scope, volume};
 const MAX_HOTPLUG_MEMORY_BYTES: u64 = 512 << 30;
 
 /// Checks the limits of hot-plug. One that is below the VM's size is valid, and leaves no room.
-pub fn validate_limits(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError> {
+pub(crate) fn validate_limits(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError> {
     let (vcpus, memory) = (settings.max_vcpus, settings.max_memory_bytes);
     if (vcpus.is_some() || memory.is_some()) && vm.hypervisor != Hypervisor::KVM {
         let message = format!("{} cannot hot-plug CPUs or memory", vm.hypervisor.as_str());
@@ -39,7 +39,7 @@ pub fn validate_limits(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiE
 }
 
 /// What goes into the transaction that replaces `before` with `after`.
-pub async fn charge(
+pub(crate) async fn charge(
     app: &App,
     scope: &Scope<'_>,
     before: &VmRecord,

@@ -6,7 +6,7 @@ use plasmavmc_core::VmRequest;
 use plasmavmc_store::records::VmRecord;
 
 /// Checks the settings against the rest of the VM.
-pub fn validate(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError> {
+pub(crate) fn validate(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError> {
     crate::hardware::validate(settings, vm)?;
     crate::resize::validate_limits(settings, vm)?;
     crate::platform::validate(settings, &vm.hypervisor)?;

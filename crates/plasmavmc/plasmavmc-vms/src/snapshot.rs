@@ -62,7 +62,7 @@ pub fn ready<'a>(vm: &'a VmRecord, name: &str) -> Result<&'a SnapshotEntry, ApiE
 }
 
 /// Refuses a VM whose node cannot work on its disks now.
-pub async fn check_capable(scope: &Scope<'_>, view: &VmView) -> Result<(), ApiError> {
+pub(crate) async fn check_capable(scope: &Scope<'_>, view: &VmView) -> Result<(), ApiError> {
     let vm = &view.record.value;
 
     if vm.hypervisor != Hypervisor::KVM {
@@ -146,7 +146,7 @@ pub async fn get(
     ))
 }
 
-pub async fn plan_create(
+pub(crate) async fn plan_create(
     cx: &Context<'_>,
     before: &VmView,
     request: &VmSnapshotCreate,
@@ -223,7 +223,7 @@ pub async fn plan_create(
     })
 }
 
-pub async fn plan_delete(cx: &Context<'_>, before: &VmView, name: &str) -> Result<Planned, ApiError> {
+pub(crate) async fn plan_delete(cx: &Context<'_>, before: &VmView, name: &str) -> Result<Planned, ApiError> {
     let (scope, old) = (cx.scope, &before.record.value);
     let mut entry = entry(old, name)?.clone();
 
@@ -271,7 +271,11 @@ pub async fn plan_delete(cx: &Context<'_>, before: &VmView, name: &str) -> Resul
     })
 }
 
-pub async fn plan_rollback(cx: &Context<'_>, before: &VmView, name: &str) -> Result<Planned, ApiError> {
+pub(crate) async fn plan_rollback(
+    cx: &Context<'_>,
+    before: &VmView,
+    name: &str,
+) -> Result<Planned, ApiError> {
     let (app, scope) = (cx.app, cx.scope);
     let old = &before.record.value;
     let snapshot = ready(old, name)?.id;

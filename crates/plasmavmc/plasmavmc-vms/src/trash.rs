@@ -109,7 +109,7 @@ fn not_found(id: &str) -> ApiError {
 }
 
 /// The refusal of `purge` for something that is on its way into the trash.
-pub fn already_deleting(name: &Name) -> ApiError {
+pub(crate) fn already_deleting(name: &Name) -> ApiError {
     ApiError::new(
         ErrorKind::FailedPrecondition,
         format!("`{name}` is already being moved to the trash"),
@@ -231,7 +231,7 @@ pub async fn restore(
 }
 
 /// What can be restored of an item now. Of one whose node was removed, that is its shared volumes.
-pub async fn reachable(store: &Store, item: &TrashRecord) -> Result<TrashRecord, ApiError> {
+pub(crate) async fn reachable(store: &Store, item: &TrashRecord) -> Result<TrashRecord, ApiError> {
     let mut item = item.clone();
     if let Some(name) = item.node().cloned() {
         let refused = |why: &str, hint: &'static str| {
@@ -308,7 +308,7 @@ async fn find_kept(scope: &Scope<'_>, id: &str) -> Result<Stored<TrashRecord>, A
 }
 
 #[hearth_service::boxed]
-pub async fn plan_overwrite(cx: &Context<'_>, id: &str, ids: SubjectIds) -> Result<Planned, ApiError> {
+pub(crate) async fn plan_overwrite(cx: &Context<'_>, id: &str, ids: SubjectIds) -> Result<Planned, ApiError> {
     let (Scope { store, project }, now) = (cx.scope, now_ms());
     let stored = find_kept(cx.scope, id).await?;
     let mut plan = Plan::new(store, project.id, project.name.clone()).await?;

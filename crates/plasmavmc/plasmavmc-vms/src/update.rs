@@ -89,7 +89,7 @@ pub async fn reconfigure(
 
 /// Checks `vm` with the changes of `request` as a new VM would be checked. Stored keys and user data are not checked again,
 /// because older servers accepted more.
-pub fn validated(app: &App, vm: &VmRecord, request: &VmUpdate) -> Result<VmRequest, ApiError> {
+pub(crate) fn validated(app: &App, vm: &VmRecord, request: &VmUpdate) -> Result<VmRequest, ApiError> {
     let mut raw = raw_request(&vm.config(), 0);
     raw.name = request.name.clone().unwrap_or(raw.name);
     raw.vcpus = request.vcpus.unwrap_or(raw.vcpus);

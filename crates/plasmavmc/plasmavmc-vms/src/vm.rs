@@ -10,8 +10,8 @@ use plasmavmc_store::vm::VmView;
 
 use crate::{App, Scope, wire};
 
-pub const DEFAULT_PAGE: u32 = 100;
-pub const DEFAULT_STOP_TIMEOUT_S: u32 = 60;
+pub(crate) const DEFAULT_PAGE: u32 = 100;
+pub(crate) const DEFAULT_STOP_TIMEOUT_S: u32 = 60;
 pub const MAX_STOP_TIMEOUT_S: u32 = 3600;
 
 pub fn invalid(message: impl Into<String>) -> ApiError {

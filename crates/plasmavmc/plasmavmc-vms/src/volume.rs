@@ -269,7 +269,7 @@ pub async fn claimed(
 }
 
 /// The claims of a node with a volume's in them, if there is room.
-pub fn claim_on(app: &App, node: &NodeSnapshot, record: &VolumeRecord) -> Option<AllocRecord> {
+pub(crate) fn claim_on(app: &App, node: &NodeSnapshot, record: &VolumeRecord) -> Option<AllocRecord> {
     let room = app.config().policy().room(node.info.value.capacity);
     let mut alloc = node.alloc.value.clone();
     alloc
@@ -330,7 +330,7 @@ pub async fn keeper(scope: &Scope<'_>, record: &VolumeRecord) -> Result<String, 
     keeper_for(record, &nodes).ok_or_else(|| no_keeper(record.volume.class))
 }
 
-pub fn no_keeper(class: StorageClass) -> ApiError {
+pub(crate) fn no_keeper(class: StorageClass) -> ApiError {
     let message = format!("no reachable node has `{}` storage", class.as_str());
     let hint = match class {
         StorageClass::Local => "check `hearth node list`; older agents do not support volumes",
@@ -343,7 +343,7 @@ pub fn no_keeper(class: StorageClass) -> ApiError {
 }
 
 /// The nodes that can keep a new volume, the emptiest first.
-pub fn able(app: &App, nodes: Vec<NodeSnapshot>, class: StorageClass) -> Vec<NodeSnapshot> {
+pub(crate) fn able(app: &App, nodes: Vec<NodeSnapshot>, class: StorageClass) -> Vec<NodeSnapshot> {
     let mut able: Vec<NodeSnapshot> = nodes
         .into_iter()
         .filter(|node| can_keep(node, class) && node.info.value.schedulable)

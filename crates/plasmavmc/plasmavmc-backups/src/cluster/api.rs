@@ -78,6 +78,7 @@ async fn start(store: &Store, run: Run) -> Result<ClusterBackupRun, ApiError> {
     Ok(run.wire())
 }
 
+#[hearth_service::boxed]
 pub async fn create(
     app: &Backups,
     ctx: &OpContext,
@@ -100,6 +101,7 @@ pub async fn create(
     start(store, Run::new(target, task, ctx.actor().name())).await
 }
 
+#[hearth_service::boxed]
 pub async fn verify(app: &Backups, ctx: &OpContext, id: &str) -> Result<ClusterBackupRun, ApiError> {
     let store = app.in_cluster(ctx, CREATE)?;
     let (target, ..) = locate(app, id).await?;
@@ -116,6 +118,7 @@ pub async fn verify(app: &Backups, ctx: &OpContext, id: &str) -> Result<ClusterB
     .await
 }
 
+#[hearth_service::boxed]
 pub async fn cancel(app: &Backups, ctx: &OpContext) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, CREATE)?;
     let reason = format!("cancelled by {}", ctx.actor().name());
@@ -133,6 +136,7 @@ pub async fn cancel(app: &Backups, ctx: &OpContext) -> Result<(), ApiError> {
     .map(drop)
 }
 
+#[hearth_service::boxed]
 pub async fn list(app: &Backups, ctx: &OpContext) -> Result<ClusterBackupList, ApiError> {
     let store = app.in_cluster(ctx, LIST)?;
     let mut list = ClusterBackupList::default();
@@ -164,6 +168,7 @@ pub async fn list(app: &Backups, ctx: &OpContext) -> Result<ClusterBackupList, A
     Ok(list)
 }
 
+#[hearth_service::boxed]
 pub async fn get(app: &Backups, ctx: &OpContext, id: &str) -> Result<ClusterBackup, ApiError> {
     app.in_cluster(ctx, LIST)?;
     let (target, repository, namespace) = locate(app, id).await?;
@@ -173,6 +178,7 @@ pub async fn get(app: &Backups, ctx: &OpContext, id: &str) -> Result<ClusterBack
     summary(&target, &backup.await?)
 }
 
+#[hearth_service::boxed]
 pub async fn delete(app: &Backups, ctx: &OpContext, id: &str) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, DELETE)?;
     let (target, repository, namespace) = locate(app, id).await?;
@@ -196,10 +202,12 @@ pub async fn delete(app: &Backups, ctx: &OpContext, id: &str) -> Result<(), ApiE
     Ok(store.note_garbage(&target, &namespace).await?)
 }
 
+#[hearth_service::boxed]
 pub async fn status(app: &Backups, ctx: &OpContext) -> Result<ClusterBackupStatus, ApiError> {
     super::status(app.in_cluster(ctx, LIST)?).await
 }
 
+#[hearth_service::boxed]
 pub async fn set_schedule(
     app: &Backups,
     ctx: &OpContext,
@@ -239,6 +247,7 @@ pub async fn set_schedule(
     super::status(store).await
 }
 
+#[hearth_service::boxed]
 pub async fn delete_schedule(app: &Backups, ctx: &OpContext) -> Result<(), ApiError> {
     let missing = || ApiError::new(ErrorKind::NotFound, "the cluster has no backup schedule");
     state::update(app.in_cluster(ctx, SET)?, None, &|state| {
@@ -249,7 +258,7 @@ pub async fn delete_schedule(app: &Backups, ctx: &OpContext) -> Result<(), ApiEr
 }
 
 /// Fails if the schedule, a run or an unfinished restore needs `target`.
-pub async fn check_unused(store: &Store, target: &Name) -> Result<(), ApiError> {
+pub(crate) async fn check_unused(store: &Store, target: &Name) -> Result<(), ApiError> {
     let mut state = super::load(store).await?.value;
     let users = [
         state.active().map(|run| run.target.clone()),

@@ -255,6 +255,7 @@ impl StateRecord {
     }
 }
 
+#[hearth_service::boxed]
 pub async fn load(store: &Store) -> Result<Stored<StateRecord>, ApiError> {
     let empty = || Stored {
         value: StateRecord {
@@ -299,6 +300,7 @@ pub(super) async fn update(
     .await
 }
 
+#[hearth_service::boxed]
 pub async fn status(store: &Store) -> Result<ClusterBackupStatus, ApiError> {
     let state = load(store).await?.value;
     let mut status = ClusterBackupStatus::default();

@@ -72,7 +72,7 @@ impl Job {
         Ok(change)
     }
 
-    pub async fn repository(&self) -> Result<Repository, ApiError> {
+    pub(crate) async fn repository(&self) -> Result<Repository, ApiError> {
         let target = targets::find(self.store(), self.target.as_str()).await?;
         self.app.repositories.open(&target.value).await
     }

@@ -77,6 +77,7 @@ pub(super) async fn check_queue(scope: &Scope<'_>) -> Result<(), ApiError> {
         .hint("wait for them; `hearth op list` shows them"))
 }
 
+#[hearth_service::boxed]
 pub async fn create_backup(
     app: &Backups,
     ctx: &OpContext,

@@ -73,6 +73,7 @@ pub(super) async fn run(job: &Job) -> Result<String, ApiError> {
 }
 
 /// Fails if the backup is corrupt.
+#[hearth_service::boxed]
 pub async fn check(job: &Job, repository: &Repository, backup: &Manifest) -> Result<String, ApiError> {
     job.step("verifying", None).await?;
     let report = repository.verify(backup).await.map_err(api_error)?;

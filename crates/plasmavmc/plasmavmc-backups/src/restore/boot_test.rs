@@ -44,7 +44,7 @@ fn name_after(id: Uuid) -> Result<Name, ApiError> {
 }
 
 impl Request<'_> {
-    pub async fn boot_test(&self, timeout_s: u32) -> Result<BackupJob, ApiError> {
+    pub(crate) async fn boot_test(&self, timeout_s: u32) -> Result<BackupJob, ApiError> {
         let (name, local) = (name_after(Uuid::now_v7())?, Some(StorageClass::Local));
         let mut config = self.empty_vm(&name, local)?;
         // Nothing may take the copy for the original: no label selects it, and no group has it as a member.

@@ -30,6 +30,7 @@ use crate::{precondition, size_text};
 
 pub(super) const POLL: Duration = Duration::from_millis(250);
 
+#[hearth_service::boxed]
 pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
     let (repository, backup) = job.backup().await?;
     if task.stage != Stage::Committed {

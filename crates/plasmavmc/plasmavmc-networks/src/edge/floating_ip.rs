@@ -128,6 +128,7 @@ impl Project {
     }
 }
 
+#[hearth_service::boxed]
 pub async fn create(
     app: &App,
     ctx: &OpContext,
@@ -171,6 +172,7 @@ pub async fn create(
     change.commit(edit).await
 }
 
+#[hearth_service::boxed]
 pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<Wire>, ApiError> {
     let project = Project::read(&app.in_project(ctx, "vmc.floatingip.list", project)?).await?;
     let ips = project.record.floating_ips.iter();
@@ -179,6 +181,7 @@ pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<Wire>
         .collect())
 }
 
+#[hearth_service::boxed]
 pub async fn get(app: &App, ctx: &OpContext, project: &str, name: &str) -> Result<Wire, ApiError> {
     let project = Project::read(&app.in_project(ctx, "vmc.floatingip.list", project)?).await?;
     let (name, ip) = project.floating_ip(name)?;

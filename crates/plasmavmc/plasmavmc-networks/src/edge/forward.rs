@@ -102,6 +102,7 @@ pub async fn create(
     change.commit(edit).await
 }
 
+#[hearth_service::boxed]
 pub async fn list(
     app: &App,
     ctx: &OpContext,

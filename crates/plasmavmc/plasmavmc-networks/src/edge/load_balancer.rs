@@ -95,6 +95,7 @@ impl Project {
     }
 }
 
+#[hearth_service::boxed]
 pub async fn create(
     app: &App,
     ctx: &OpContext,
@@ -142,6 +143,7 @@ pub async fn create(
     change.commit(edit).await
 }
 
+#[hearth_service::boxed]
 pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<Wire>, ApiError> {
     let project = Project::read(&app.in_project(ctx, "vmc.loadbalancer.list", project)?).await?;
     let balancers = project.record.load_balancers.iter();
@@ -150,6 +152,7 @@ pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<Wire>
         .collect())
 }
 
+#[hearth_service::boxed]
 pub async fn get(app: &App, ctx: &OpContext, project: &str, name: &str) -> Result<Wire, ApiError> {
     let project = Project::read(&app.in_project(ctx, "vmc.loadbalancer.list", project)?).await?;
     let (name, balancer) = project.load_balancer(name)?;

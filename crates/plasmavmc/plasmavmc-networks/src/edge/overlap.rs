@@ -23,7 +23,7 @@ fn overlap(network: &NetworkRecord, ranges: &[PoolRange]) -> Option<(String, Poo
 }
 
 /// Refuses a new network that overlaps a pool. Returns the guard that no pool has changed since.
-pub async fn check_network(store: &Store, network: &NetworkRecord) -> Result<Compare, ApiError> {
+pub(crate) async fn check_network(store: &Store, network: &NetworkRecord) -> Result<Compare, ApiError> {
     let stored = store.get::<PoolsRecord>(POOLS).await?;
     let mut pools = stored.iter().flat_map(|stored| stored.value.pools.values());
     // The pool is not named: it may be offered to other projects only.

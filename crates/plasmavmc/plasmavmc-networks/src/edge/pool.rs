@@ -238,6 +238,7 @@ where
     .await
 }
 
+#[hearth_service::boxed]
 pub async fn create(
     app: &App,
     ctx: &OpContext,
@@ -280,6 +281,7 @@ pub async fn create(
     .await
 }
 
+#[hearth_service::boxed]
 pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<IpPool>, ApiError> {
     let snapshot = app.in_cluster(ctx, "vmc.ippool.list")?.edge(None).await?;
     let show = |(name, pool): (&Name, &Pool)| {
@@ -291,6 +293,7 @@ pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<IpPool>, ApiError> {
 }
 
 /// The pools that a project may allocate from, without anything about other projects.
+#[hearth_service::boxed]
 pub async fn list_offered(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<IpPool>, ApiError> {
     let scope = app.in_project(ctx, "vmc.ippool.list", project)?;
     let snapshot = scope.store.edge(None).await?;
@@ -307,12 +310,14 @@ pub async fn list_offered(app: &App, ctx: &OpContext, project: &str) -> Result<V
         .collect())
 }
 
+#[hearth_service::boxed]
 pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<IpPool, ApiError> {
     let snapshot = app.in_cluster(ctx, "vmc.ippool.list")?.edge(None).await?;
     let (name, pool) = find_pool(&snapshot, name)?;
     Ok(show_pool(&snapshot, &name, &pool))
 }
 
+#[hearth_service::boxed]
 pub async fn update(
     app: &App,
     ctx: &OpContext,
@@ -345,6 +350,7 @@ pub async fn update(
     .await
 }
 
+#[hearth_service::boxed]
 pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, "vmc.ippool.delete")?;
     let edit = |snapshot: &mut EdgeSnapshot| {

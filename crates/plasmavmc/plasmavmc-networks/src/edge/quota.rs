@@ -18,6 +18,7 @@ fn show(record: &EdgeRecord) -> NetworkQuota {
     quota
 }
 
+#[hearth_service::boxed]
 pub async fn get(app: &App, ctx: &OpContext, project: &str) -> Result<NetworkQuota, ApiError> {
     let scope = app.in_project(ctx, "vmc.quota.get", project)?;
     let snapshot = scope.store.edge(Some(scope.project.id)).await?;
@@ -25,6 +26,7 @@ pub async fn get(app: &App, ctx: &OpContext, project: &str) -> Result<NetworkQuo
     Ok(record.map(|record| show(&record.value)).unwrap_or_default())
 }
 
+#[hearth_service::boxed]
 pub async fn set(
     app: &App,
     ctx: &OpContext,

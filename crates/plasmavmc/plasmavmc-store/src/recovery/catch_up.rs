@@ -87,7 +87,7 @@ fn volume_after(volume: &Volume, held: &HeldVolume) -> Option<Volume> {
 }
 
 impl Store {
-    pub async fn catch_up_vm(
+    pub(crate) async fn catch_up_vm(
         &self,
         node: &Name,
         record: &VmRecord,
@@ -163,7 +163,11 @@ Ok(None)
     }
 
     /// The sweep corrects the quota and the node's claims for a volume that has grown.
-    pub async fn catch_up_volume(&self, record: &VolumeRecord, held: &HeldVolume) -> Result<(), StoreError> {
+    pub(crate) async fn catch_up_volume(
+        &self,
+        record: &VolumeRecord,
+        held: &HeldVolume,
+    ) -> Result<(), StoreError> {
         if volume_after(&record.volume, held).is_none() {
             return Ok(());
         }

@@ -172,7 +172,11 @@ impl Store {
     }
 
     /// The change that records an orphaned VM with its claims, and whether it is in conflict. `revision` is that of its record so far.
-    pub async fn recording_vm(&self, vm: &VmRecord, revision: i64) -> Result<(WriteSet, bool), StoreError> {
+    pub(crate) async fn recording_vm(
+        &self,
+        vm: &VmRecord,
+        revision: i64,
+    ) -> Result<(WriteSet, bool), StoreError> {
         let address_key = keys::address(vm.network_number(), vm.placed.address);
         let holder = self.get::<ClaimRecord>(&address_key).await?;
         let mut conflict = holder.as_ref().is_some_and(|holder| holder.value.vm != vm.id);
@@ -219,7 +223,7 @@ impl Store {
     }
 
     /// The change that records an orphaned volume with its claim.
-    pub async fn recording_volume(
+    pub(crate) async fn recording_volume(
         &self,
         volume: &OrphanVolume,
         revision: i64,
@@ -237,7 +241,7 @@ impl Store {
     }
 
     /// Forgets the orphans of a node that it no longer has; the sweep frees their claims.
-    pub async fn forget_vanished(&self, node: &Name, held: &BTreeSet<&str>) -> Result<(), StoreError> {
+    pub(crate) async fn forget_vanished(&self, node: &Name, held: &BTreeSet<&str>) -> Result<(), StoreError> {
         let vms = self.orphan_vms().await?.into_iter().filter(|orphan| {
             let vm = &orphan.value.vm;
             vm.placed.node == *node && !held.contains(vm.id.to_string().as_str())

@@ -220,7 +220,7 @@ impl Store {
     }
 
     /// The write that records a deleted VM with its own root volume, unless its data was destroyed.
-    pub async fn trashing_vm(&self, vm: &VmRecord) -> Result<Option<Op>, StoreError> {
+    pub(crate) async fn trashing_vm(&self, vm: &VmRecord) -> Result<Option<Op>, StoreError> {
         let Some(id) = vm.disks.trash_item else {
             return Ok(None);
         };
@@ -238,7 +238,7 @@ impl Store {
     }
 
     /// The change that records a deleted volume, unless its data was destroyed.
-    pub async fn trashing_volume(&self, record: &VolumeRecord) -> Result<WriteSet, StoreError> {
+    pub(crate) async fn trashing_volume(&self, record: &VolumeRecord) -> Result<WriteSet, StoreError> {
         let (volume, mut change) = (&record.volume, WriteSet::default());
         let id = volume.trash_item.as_ref().and_then(|id| id.parse().ok());
         let Some((id, node)) = id.zip(volume.keeper().and_then(|node| node.parse::<Name>().ok())) else {
@@ -292,7 +292,7 @@ impl Store {
     }
 
     /// Writes an item if it is as it was read. One without entries is deleted.
-    pub async fn changing_trash(
+    pub(crate) async fn changing_trash(
         &self,
         before: &Stored<TrashRecord>,
         after: &TrashRecord,

@@ -41,7 +41,7 @@ impl Context<'_> {
     }
 
     /// A change that writes the VM's record and tells its node.
-    pub fn rewrite(
+    pub(crate) fn rewrite(
         &self,
         activity: Activity,
         operation: OperationRecord,

@@ -152,7 +152,7 @@ fn describe(busy: &Busy) -> String {
 /// What any job waits for, in words that follow "waiting for"; `None` if it may start. A job waits only for `earlier` jobs and
 /// for work that is already on the node, so no two wait for each other.
 #[hearth_service::boxed]
-pub async fn obstacle(
+pub(crate) async fn obstacle(
     store: &Store,
     job: &JobRecord,
     earlier: &[&JobRecord],

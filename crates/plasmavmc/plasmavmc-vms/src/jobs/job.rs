@@ -164,7 +164,7 @@ impl Job {
     }
 
     /// Records that the commit was refused and has changed nothing.
-    pub async fn abandon_commit(&self) -> Result<(), ApiError> {
+    pub(crate) async fn abandon_commit(&self) -> Result<(), ApiError> {
         self.update(WriteSet::default(), &|job, _| job.committing = false)
             .await
             .map(drop)

@@ -11,7 +11,7 @@ use super::draft::{self, Draft};
 use crate::{App, Scope};
 
 /// The same NICs in the same networks, but with new addresses and MAC addresses, and without allowed addresses.
-pub async fn for_clone(app: &App, scope: &Scope<'_>, source: &VmRecord) -> Result<Draft, ApiError> {
+pub(crate) async fn for_clone(app: &App, scope: &Scope<'_>, source: &VmRecord) -> Result<Draft, ApiError> {
     let mut config = source.config();
     config.nics = config.nics.iter().map(without_identity).collect();
     Draft::of_vm(app, scope, &config).await

@@ -110,13 +110,14 @@ pub(super) async fn needed_backup(store: &Store) -> Result<Option<(Name, String)
 }
 
 /// A backup of a VM that still waits for its disks would be empty, and would displace good ones.
-pub fn check_has_disks(vm: &VmRecord) -> Result<(), ApiError> {
+pub(crate) fn check_has_disks(vm: &VmRecord) -> Result<(), ApiError> {
     match &vm.hold {
         Some(hold) if hold.id == HOLD => Err(precondition(format!("the VM is {}", hold.reason))),
         _ => Ok(()),
     }
 }
 
+#[hearth_service::boxed]
 pub async fn get(app: &Backups, ctx: &OpContext) -> Result<ClusterRestore, ApiError> {
     // `hearth cluster restore` follows the progress before anybody has signed in.
     if ctx.actor().workload().is_none() || ctx.actor().name() != OPERATOR {

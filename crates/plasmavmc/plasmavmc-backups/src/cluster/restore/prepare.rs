@@ -29,6 +29,7 @@ const MIB: u64 = 1 << 20;
 const INTERRUPTED: &str = "interrupted by a cluster restore";
 
 /// Does nothing unless `hearth cluster restore` has left its handover in `data_dir`.
+#[hearth_service::boxed]
 pub async fn prepare(store: &Store, repositories: &Repositories, data_dir: &Path) -> Result<(), ApiError> {
     let path = data_dir.join(HANDOVER_FILE);
     let unusable =
