@@ -69,7 +69,9 @@ impl OperationRecord {
             end(Some(next.superseding()))
         } else if (self.goal.desired, self.goal.paused) == (next.goal.desired, next.goal.paused) {
             self.clone()
-        } else if self.is_power_change() || (deletes && self.kind == OperationKind::Create) {
+        } else if self.is_power_change()
+            || (deletes && (self.kind == OperationKind::Create || self.error.is_some()))
+        {
             end(Some(next.superseding()))
         } else if deletes {
             end(None)

@@ -25,7 +25,9 @@ use crate::{Scope, nic, snapshot, wire};
 
 pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmClone) -> Result<Planned, ApiError> {
     let (clone, volumes) = describe(cx, before, request).await?;
-    if let Some(caller) = cx.caller.filter(|_| !volumes.is_empty()) {
+    // A volume that is being detached may still be there when a queued clone runs.
+    let has_volumes = !volumes.is_empty() || before.record.value.volumes.iter().any(|volume| volume.leaving);
+    if let Some(caller) = cx.caller.filter(|_| has_volumes) {
         cx.app
             .in_project(caller, "vmc.volume.create", cx.scope.project.name.as_str())?;
     }

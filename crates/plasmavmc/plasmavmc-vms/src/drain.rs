@@ -128,7 +128,7 @@ pub async fn run(job: &Job, name: &Name) -> Result<String, ApiError> {
             }
             let begun = match mover.obstacle(view, &node).await? {
                 Some(why) => Err(precondition(why)),
-                None => mover.begin(view, &node, None, vec![job.leader.clone()]).await,
+                None => mover.begin(view, &node, None, job.guards().await?).await,
             };
             match begun {
                 Ok(begun) => underway += usize::from(begun),

@@ -65,6 +65,7 @@ pub async fn run(job: &Job, request: &ImageCreate, key: &str) -> Result<String, 
     if let Some(earlier) = once.earlier().await? {
         return Ok(image_job::result(&earlier));
     }
+    job.abandon_commit().await?;
     let vm = job.vm().await?.record.value;
     let options = ExportOptions {
         only: Some(Item::Root),

@@ -82,6 +82,7 @@ pub async fn run(job: &Job, request: &ImageDownload, key: &str) -> Result<String
     if let Some(earlier) = once.earlier().await? {
         return Ok(image_job::result(&earlier));
     }
+    job.abandon_commit().await?;
     let (url, checksum) = locate(request)?;
     job.step("downloading", None).await?;
     let checksum = match checksum {

@@ -56,6 +56,10 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, action: &PowerAction) -> Re
             (OperationKind::Start, Activity::Pause)
         }
         PowerAction::Start => (OperationKind::Start, Activity::Start),
+        // It only shortens the shutdown that a restore is waiting for.
+        PowerAction::Stop(how) if how.force && old.hold.is_some() && before.phase() == Phase::Stopping => {
+            (OperationKind::Stop, Activity::Metadata)
+        }
         PowerAction::Stop(_) => (OperationKind::Stop, Activity::Stop),
         PowerAction::Pause => (OperationKind::Pause, Activity::Pause),
         PowerAction::Resume => (OperationKind::Resume, Activity::Pause),

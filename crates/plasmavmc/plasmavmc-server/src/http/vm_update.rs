@@ -11,7 +11,7 @@ use plasmavmc_client::update::{VmReboot, VmUpdate};
 use plasmavmc_vms::App;
 use plasmavmc_vms::change::{self, Change};
 use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::power_actions::{self, PowerAction};
+use plasmavmc_vms::power_actions::PowerAction;
 
 use super::idempotency::KeyHeader;
 use super::vm_create::decode_user_data;

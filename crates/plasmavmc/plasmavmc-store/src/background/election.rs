@@ -81,13 +81,14 @@ impl Candidate {
     }
 
     /// A leader with this server's address is dead, because this process has its port. Nobody need wait for its lease.
+    /// Only the first campaign assumes so, or two servers on the same wildcard address would depose each other forever.
     async fn replace_lease(&mut self) -> Result<Lease, Error> {
         let mut stale = Vec::from_iter(self.lease);
         for key in [KEY, Lock::Backups.key()] {
             let holder = self.client.get(key).await?;
             stale.extend(
                 holder
-                    .filter(|holder| holder.value == self.address)
+                    .filter(|holder| self.lease.is_none() && holder.value == self.address)
                     .map(|holder| holder.lease),
             );
         }

@@ -1,11 +1,9 @@
 //! Gathers the activities of a VM and its volumes from their records, operations and jobs, and applies the admission table.
 
-use super::Subject;
-use super::queue::QueuedRequest;
-use super::subject::volume_guard;
 use chainfire_client::Compare;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::ProjectId;
+use plasmavmc_core::Phase;
 use plasmavmc_core::admission::{Activity, Verdict, admit};
 use plasmavmc_store::activity::Busy;
 use plasmavmc_store::backups::Purpose;
@@ -17,6 +15,10 @@ use plasmavmc_store::vm::VmView;
 use plasmavmc_store::{Store, keys};
 use uuid::Uuid;
 
+use super::Subject;
+use super::queue::QueuedRequest;
+use super::subject::volume_guard;
+
 pub struct Admission {
     pub(super) requested: Activity,
     pub(super) current: Vec<Busy>,
@@ -26,7 +28,7 @@ pub struct Admission {
     pub guards: Vec<Compare>,
 }
 
-pub(super) fn activity_of(job: &JobRecord) -> Option<Activity> {
+pub(crate) fn activity_of(job: &JobRecord) -> Option<Activity> {
     match &job.task {
         Task::Backup(_)
         | Task::CreateImage { .. }
@@ -81,6 +83,14 @@ impl Admission {
             };
             let mut busy = Busy::new(&name, activity, Some(job.id));
             if let Task::Request { kind, .. } = &job.task {
+                // These commute, and the queue may not move for hours.
+                if matches!(
+                    (activity, requested),
+                    (Activity::Delete, Activity::Stop)
+                        | (Activity::Resize, Activity::Start | Activity::Pause)
+                ) {
+                    continue;
+                }
                 busy.message = format!("{name} has a queued `{kind}`");
                 admission.current.push(Busy {
                     activity: Activity::Queued,
@@ -97,7 +107,11 @@ impl Admission {
         for mut busy in vm.activities() {
             if let (Activity::Snapshot | Activity::Rollback, Some(id)) = (busy.activity, busy.operation) {
                 let operation = store.operation(vm.project_id, id).await?;
-                if !view.node_alive || operation.is_none_or(|operation| operation.value.error.is_some()) {
+                let is_failing = busy.activity == Activity::Snapshot && view.phase() == Phase::Failed;
+                if !view.node_alive
+                    || is_failing
+                    || operation.is_none_or(|operation| operation.value.error.is_some())
+                {
                     busy.activity = Activity::Stalled;
                 }
             }
@@ -145,6 +159,7 @@ impl Admission {
                 && !record.volume.made
                 && !record.volume.deleting
                 && !ids.contains(&record.id)
+                && (record.volume.trouble.is_none() || self.requested == Activity::DeleteVolume)
             {
                 let message = format!("{name} is still being copied from it");
                 self.current.push(Busy {

@@ -83,7 +83,7 @@ async fn submit(
         admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
         let (mut write_set, is_queued) = match admission.first(Verdict::Queue) {
             Some(obstacle) => (
-                queue::enqueue(&cx, change, (ids, subject), &earlier, &mut planned, obstacle)?,
+                queue::enqueue(&cx, change, (ids, subject), &earlier, &mut planned, obstacle).await?,
                 true,
             ),
             None => (admission.cancelling(&jobs, operation)?, false),

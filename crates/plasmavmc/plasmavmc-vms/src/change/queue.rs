@@ -24,8 +24,10 @@ pub(super) struct QueuedRequest {
     pub(super) activity: Activity,
     change: Change,
     ids: SubjectIds,
-    /// The backups that must succeed first, because the change destroys data.
-    backups: Vec<Uuid>,
+    /// Chainfire's cluster id, which a restore changes.
+    chainfire: u64,
+    /// The exports that must succeed first, because the change destroys data.
+    exports: Vec<Uuid>,
 }
 
 impl QueuedRequest {
@@ -73,12 +75,16 @@ fn destroys_data(planned: &Planned) -> bool {
             .vm
             .as_ref()
             .is_some_and(|vm| vm.disks.trash_item.is_none()),
+        Activity::DeleteVolume => planned
+            .volume
+            .as_ref()
+            .is_some_and(|record| record.volume.trash_item.is_none()),
         other => other == Activity::Rollback,
     }
 }
 
 /// The writes that queue a request. Its response gets a warning, where it has a place for one.
-pub(super) fn enqueue(
+pub(super) async fn enqueue(
     cx: &Context<'_>,
     change: &Change,
     (ids, subject): (SubjectIds, &Subject),
@@ -89,6 +95,7 @@ pub(super) fn enqueue(
     let Some(begun) = &planned.operation else {
         return Ok(WriteSet::default());
     };
+    let chainfire = cx.scope.store.cluster(None).await?.chainfire;
     let earlier = || jobs.iter().filter(|job| subject.is_used_by(job));
     if earlier()
         .filter(|job| matches!(job.task, Task::Request { .. }))
@@ -99,13 +106,17 @@ pub(super) fn enqueue(
         return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
             .hint("wait for them, or cancel some with `hearth op cancel`"));
     }
-    let backups = earlier()
-        .filter(|job| matches!(job.task, Task::Backup(_)) && job.outcome.is_none() && destroys_data(planned));
+    let exports = earlier().filter(|job| {
+        activity_of(job) == Some(Activity::Export)
+            && (job.outcome.is_none() || job.error.is_some())
+            && destroys_data(planned)
+    });
     let request = QueuedRequest {
         activity: planned.activity,
         change: change.clone(),
+        chainfire,
         ids,
-        backups: backups.map(|job| job.id).collect(),
+        exports: exports.map(|job| job.id).collect(),
     };
     let task = Task::Request {
         kind: begun.kind_name().to_owned(),
@@ -195,13 +206,20 @@ pub async fn run(job: &Job) -> Result<Option<Success>, ApiError> {
     let (store, scope, record) = (job.store(), job.scope(), &job.record);
     let request = QueuedRequest::of(record)
         .ok_or_else(|| precondition("a newer release queued this request").hint("repeat it"))?;
-    for id in &request.backups {
+    if store.cluster(None).await?.chainfire != request.chainfire {
+        // It may have run or been cancelled since the backup.
+        return Err(
+            precondition("Chainfire was restored after the request was queued")
+                .hint("repeat it if it is still needed"),
+        );
+    }
+    for id in &request.exports {
         let backup = store.operation(record.project_id, *id).await?;
         if backup.is_none_or(|backup| backup.value.state != OperationState::Done) {
             return Err(precondition(format!(
-                "the backup that it waited for has failed (operation {id})"
+                "the backup or export that it waited for has failed (operation {id})"
             ))
-            .hint("take another backup, or repeat the request to discard the data without one"));
+            .hint("repeat that first, or repeat this request to discard the data without a copy"));
         }
     }
     let cx = Context {

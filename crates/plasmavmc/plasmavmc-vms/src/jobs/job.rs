@@ -7,7 +7,7 @@ use chainfire_client::{Compare, Op};
 use hearth_service::error::ApiError;
 use iam_client::ProjectRef;
 use plasmavmc_core::{Desired, OperationState};
-use plasmavmc_store::jobs::{JobRecord, Outcome};
+use plasmavmc_store::jobs::{JobRecord, Outcome, Task};
 use plasmavmc_store::operation::{OperationRecord, beginning, replacing};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
@@ -106,7 +106,12 @@ impl Job {
     pub async fn update(&self, extra: WriteSet, change: &Update<'_>) -> Result<JobRecord, ApiError> {
         let (before, operation) = self.records().await?;
         let (mut job, mut next) = (before.value.clone(), operation.value.clone());
-        if !next.is_open() {
+        if !next.is_open() && matches!(job.task, Task::Request { .. }) {
+            // The user was told that it has ended, so it must not run later.
+            job.outcome = Some(Err(
+                "an older server ended the queued request; repeat it".to_owned()
+            ));
+        } else if !next.is_open() {
             // An older server has given up on an operation that it does not know.
             (next.state, next.error, next.ended_at_ms) = (OperationState::Pending, None, None);
         }

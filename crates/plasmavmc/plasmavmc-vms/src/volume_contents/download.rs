@@ -1,5 +1,7 @@
 //! A volume's contents at one point in time, as a response body.
 
+use std::time::Duration;
+
 use axum::body::Body;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -15,6 +17,9 @@ use super::{Opener, begin_transfer, open};
 use crate::App;
 use crate::jobs::{Job, precondition, size_text};
 use crate::volume::find;
+
+/// How long a client may stop reading, because other requests wait for its download.
+const MAX_STALL: Duration = Duration::from_secs(600);
 
 /// Zeros that are sent at once.
 const ZERO_BYTES: usize = 1 << 20;
@@ -88,8 +93,9 @@ impl Download {
         let mut last = None;
         while let Some(next) = self.next().await? {
             if let Some(chunk) = last.replace(next) {
-                out.send(chunk)
+                tokio::time::timeout(MAX_STALL, out.send(chunk))
                     .await
+                    .map_err(|_| precondition("the client stopped reading"))?
                     .map_err(|_| precondition("the client disconnected"))?;
             }
         }

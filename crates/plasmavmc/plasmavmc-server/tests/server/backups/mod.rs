@@ -4,6 +4,7 @@ mod crash;
 mod identity;
 mod jobs;
 mod loss;
+mod queue;
 mod restore;
 mod schedules;
 mod targets;

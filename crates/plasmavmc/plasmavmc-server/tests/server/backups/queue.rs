@@ -1,0 +1,149 @@
+//! Requests that arrive during a backup.
+
+use hearth_types::ErrorKind;
+use iam_client::{Node, Role};
+use plasmavmc_client::snapshots::VmSnapshotCreate;
+use plasmavmc_client::types::OperationState::{Done, Failed, Pending};
+use plasmavmc_client::types::{Operation, VmState, VmStop};
+use serde_json::json;
+use tokio::time::timeout;
+
+use super::{Fixture, MIB, body, refused};
+use crate::crash::insist;
+use crate::harness::{PATIENCE, name, until};
+
+/// The VM `web` with the snapshot `s`, and the operation of its backup, which hangs before it commits.
+async fn backing_up() -> (Fixture, String) {
+    let it = Fixture::start().await;
+    it.vm(json!({"name": "web"}), 1).await;
+    let snapshot = it
+        .client
+        .create_vm_snapshot(&it.project, &name("web"), &VmSnapshotCreate::new("s"))
+        .await;
+    assert_eq!(ended(&it, &snapshot.unwrap().operation).await.state, Done);
+    let reached = it.server.fail_points.arm("job.copied");
+    let backup = it
+        .client
+        .create_backup(&it.project, &body(json!({"vm": "web"})))
+        .await
+        .unwrap();
+    timeout(PATIENCE, reached).await.unwrap().unwrap();
+    (it, backup.operation)
+}
+
+async fn operation(it: &Fixture, id: &Option<String>) -> Operation {
+    insist("reading", async || {
+        it.client.get_operation(&it.project, id.as_ref().unwrap()).await
+    })
+    .await
+}
+
+async fn ended(it: &Fixture, id: &Option<String>) -> Operation {
+    until("the operation ends", async || {
+        Some(operation(it, id).await).filter(|it| it.ended_at.is_some())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn queued_requests_survive_their_server_and_run_in_order() {
+    let ((mut it, backup), web) = (backing_up().await, name("web"));
+    let grow = body(json!({"disk_bytes": 3 * MIB}));
+    let grown = it.client.update_vm(&it.project, &web, &grow, None).await.unwrap();
+    assert!(
+        grown.warnings.iter().any(|warning| warning.contains("queued")),
+        "{grown:?}"
+    );
+    let less = body(json!({"disk_bytes": 2 * MIB}));
+    refused(
+        it.client.update_vm(&it.project, &web, &less, None).await,
+        "cannot shrink",
+    );
+    let rolled_back = it
+        .client
+        .roll_back_vm(&it.project, &web, &name("s"))
+        .await
+        .unwrap();
+    let deleted = it.client.purge_vm(&it.project, &web).await.unwrap();
+    assert_eq!(
+        it.client.purge_vm(&it.project, &web).await.unwrap().operation,
+        deleted.operation
+    );
+    refused(
+        it.client.start_vm(&it.project, &web).await,
+        "has a queued `delete`",
+    );
+    let waiting = operation(&it, &deleted.operation).await;
+    assert!(
+        waiting.state == Pending && waiting.detail.as_ref().unwrap().contains(&backup),
+        "{waiting:?}"
+    );
+    let now = it.client.get_vm(&it.project, &web).await.unwrap();
+    assert_eq!((now.state, now.disk_bytes), (VmState::Running, MIB as u64));
+
+    it.server = it.cluster.replace(it.server, "vmc-1", it.config.clone()).await;
+    for id in [
+        &Some(backup),
+        &grown.operation,
+        &rolled_back.operation,
+        &deleted.operation,
+    ] {
+        let ended = ended(&it, id).await;
+        assert_eq!((ended.state, ended.who.as_str()), (Done, "root"), "{ended:?}");
+    }
+    it.done(&it.restore(&it.backups().await[0].id, json!({})).await.unwrap())
+        .await;
+    assert_eq!(it.root_filling("web").await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_data_is_discarded_after_a_failed_backup() {
+    let ((it, backup), web) = (backing_up().await, name("web"));
+    let rolled_back = it
+        .client
+        .roll_back_vm(&it.project, &web, &name("s"))
+        .await
+        .unwrap();
+    let purged = it.client.purge_vm(&it.project, &web).await.unwrap();
+    it.client
+        .cancel_operation(Some(&it.project), &backup)
+        .await
+        .unwrap();
+    for id in [&rolled_back.operation, &purged.operation] {
+        let ended = ended(&it, id).await;
+        assert_eq!(
+            (ended.state, ended.detail.as_deref()),
+            (Failed, Some("nothing was changed"))
+        );
+        assert!(ended.error.unwrap().contains(&backup));
+    }
+    assert_eq!(it.root_filling("web").await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stop_goes_first_and_a_queued_request_is_cancelled_with_its_permission() {
+    let ((it, _), web) = (backing_up().await, name("web"));
+    let deleted = it.client.delete_vm(&it.project, &web).await.unwrap();
+    let stopped = it
+        .client
+        .stop_vm(&it.project, &web, &VmStop::default())
+        .await
+        .unwrap();
+    assert_eq!(ended(&it, &stopped.operation).await.state, Done);
+
+    let id = deleted.operation.as_ref().unwrap();
+    let viewer = it
+        .cluster
+        .client(&it.server, &it.cluster.user("vera", Role::Viewer, Node::Root));
+    let denied = viewer.cancel_operation(Some(&it.project), id).await.unwrap_err();
+    assert_eq!(denied.kind(), Some(ErrorKind::PermissionDenied));
+    it.client.cancel_operation(Some(&it.project), id).await.unwrap();
+    assert_eq!(
+        ended(&it, &deleted.operation).await.error.unwrap(),
+        "cancelled by root"
+    );
+    assert_eq!(
+        it.client.get_vm(&it.project, &web).await.unwrap().state,
+        VmState::Stopped
+    );
+}
