@@ -188,6 +188,14 @@ impl OperationRecord {
         let mut next = self.clone();
         match volume_progress(aim.goal, volume) {
             Ok(None) => next = next.end(None, now_ms),
+            Err(_)
+                if matches!(aim.goal, VolumeGoal::Attached(_))
+                    && self.error.is_none()
+                    && volume.trouble.is_none() =>
+            {
+                next.detail = Some("a later request is detaching it again".to_owned());
+                next = next.end(None, now_ms);
+            }
             Err(why) => next = next.end(Some(why), now_ms),
             Ok(Some(why)) if why.is_empty() => next.error = None,
             Ok(Some(why)) => {

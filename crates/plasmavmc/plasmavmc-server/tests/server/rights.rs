@@ -423,7 +423,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         update_nic       401         401         403         404-vm      404-vm      404-project 404-vm
         pause_vm         401         401         403         404-vm      404-vm      404-project 404-vm
         reboot_vm        401         401         403         404-vm      404-vm      404-project 404-vm
-        rescue_vm        401         401         403         400         400         404-project 400
+        rescue_vm        401         401         403         404-vm      404-vm      404-project 404-vm
         reset_vm         401         401         403         404-vm      404-vm      404-project 404-vm
         resume_vm        401         401         403         404-vm      404-vm      404-project 404-vm
         set_vm_security_groups 401         401         403         404-vm      404-vm      404-project 404-vm

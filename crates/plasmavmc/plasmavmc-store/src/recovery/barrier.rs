@@ -21,7 +21,7 @@ const KEY: &str = "/plasmavmc/v1/cluster/info";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterRecord {
     version: u32,
-    chainfire: u64,
+    pub chainfire: u64,
     /// The records may come from a backup.
     pub restored: bool,
     /// Nodes that have not connected since.
