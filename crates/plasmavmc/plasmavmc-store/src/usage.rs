@@ -72,11 +72,14 @@ impl Store {
         seen: &ObservedRecord,
     ) -> Result<WriteSet, StoreError> {
         let same_meter = before.and_then(|before| before.meter) == seen.meter;
-        if before.is_some_and(is_on) == is_on(seen) && same_meter {
+        // A stopped VM also reports `Stopping` while it is deleted.
+        let was_on = before.is_some_and(is_on);
+        let on = is_on(seen) && (was_on || vm.desired != plasmavmc_core::Desired::Deleted);
+        if was_on == on && same_meter {
             return Ok(WriteSet::default());
         }
         self.charged(vm, |usage| {
-            usage.account.advance(seen.accepted_at_ms, is_on(seen));
+            usage.account.advance(seen.accepted_at_ms, on);
             if let Some(reading) = seen.meter {
                 usage.account.read(reading);
             }
