@@ -84,11 +84,7 @@ impl Machines {
             return Ok(());
         };
         if let Some(storage) = storage {
-            Cmd::new("mount")
-                .words("--bind -o X-mount.mkdir")
-                .arg(storage)
-                .arg(sandbox.path().join("storage"))
-                .ok()?;
+            mount_storage(storage, &sandbox.path().join("storage"))?;
             for number in 1..=count {
                 sandbox.mount_small(&sandbox.path().join(format!("m{number}")), MEMORY_DISK_BYTES)?;
             }
@@ -135,6 +131,28 @@ impl Machines {
     pub fn processes(&self) -> Vec<(u32, String)> {
         self.sandbox.processes()
     }
+}
+
+/// Where there are loop devices it is a file system of its own: agents purge their trash on one that is 95 % full.
+fn mount_storage(directory: &Path, at: &Path) -> Result<()> {
+    let image = directory.join("ext4");
+    fs::create_dir(at)?;
+    Cmd::new("mkfs.ext4")
+        .words("-q -O ^has_journal")
+        .arg(&image)
+        .arg("8G")
+        .ok()?;
+    if Cmd::new("mount")
+        .words("-o loop,nobarrier,noinit_itable")
+        .arg(&image)
+        .arg(at)
+        .run()?
+        .code
+        != Some(0)
+    {
+        Cmd::new("mount").arg("--bind").arg(directory).arg(at).ok()?;
+    }
+    Ok(())
 }
 
 impl Machine {

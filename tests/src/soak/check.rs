@@ -215,8 +215,24 @@ impl Project<'_> {
             ensure!(vm.has_booted != Some(true), "the guest was not restarted");
             return Ok(());
         }
-        ensure!(vm.has_booted != Some(false), "the guest has lost its memory");
+        ensure!(
+            vm.has_booted != Some(false),
+            "the guest has lost its memory: {}",
+            self.crash_log(vm)?
+        );
         guest.mark()
+    }
+
+    fn crash_log(&self, vm: &Vm) -> Result<String> {
+        let seen = self.listing.vm(&vm.name);
+        let file = self
+            .cluster
+            .agent_directory(text(&seen["node"]))?
+            .join(format!("vms/{}/qemu-crash.log", text(&seen["id"])));
+        Ok(fs::read_to_string(file)
+            .unwrap_or_default()
+            .trim()
+            .replace('\n', "; "))
     }
 
     fn check_disks(&self, vm: &Vm, guest: &mut Guest) -> Result<()> {

@@ -91,7 +91,7 @@ impl Project<'_> {
             let mut later = results[index + 1..]
                 .iter()
                 .filter(|(_, outcome)| !matches!(outcome, Outcome::Refused(_)));
-            let may_end = later.any(|(later, _)| later.action.may_end(action));
+            let may_end = later.any(|(later, _)| later.may_end(request));
             match outcome {
                 Outcome::Refused(_) if must_succeed && index == 0 && !may_end => {
                     bail!("`{shown}` was refused")
@@ -109,9 +109,12 @@ impl Project<'_> {
                     candidates.iter_mut().for_each(|model| model.vm.has_booted = None);
                 }
                 Outcome::Failed(_) if action == Action::Detach && may_end => self.may_drop_volume = true,
-                // It shuts the guest down before it writes anything.
+                // It shuts the guest down before it writes anything, and then starts it again.
                 Outcome::Failed(_) if action == Action::Overwrite => {
-                    candidates.iter_mut().for_each(|model| model.vm.has_booted = None)
+                    let mut restarted = candidates.clone();
+                    restarted.iter_mut().for_each(|model| model.vm.restart_if_on());
+                    candidates.extend(restarted);
+                    candidates.iter_mut().for_each(|model| model.vm.has_booted = None);
                 }
                 Outcome::Refused(_) | Outcome::Failed(_) => {}
                 Outcome::Done(body) => {
@@ -176,7 +179,7 @@ impl Project<'_> {
     }
 
     /// Checks images, and the lists of snapshots and backups. `roots` has the root disk after each request.
-    fn check_saved(&self, results: &[(Request, Outcome)], roots: &[Disk]) -> Result<()> {
+    fn check_saved(&mut self, results: &[(Request, Outcome)], roots: &[Disk]) -> Result<()> {
         for ((request, outcome), root) in results.iter().zip(roots) {
             let image = &request.new_name;
             if request.action == Action::Image && matches!(outcome, Outcome::Done(_)) {
@@ -194,9 +197,19 @@ impl Project<'_> {
                 .iter()
                 .any(|(request, _)| request.action.route().1.contains(word))
         };
-        let vm = &self.model.vm;
+        let vm = &mut self.model.vm;
         if !vm.is_deleted && (uses("snapshots") || !vm.snapshots.is_empty()) {
             let listed = self.api.list(&format!("vms/{}/snapshots", vm.name))?;
+            for volume in std::mem::take(&mut vm.changed_in_trash) {
+                for saved in &mut vm.snapshots {
+                    let seen = listed
+                        .iter()
+                        .find(|seen| seen["name"] == saved.name)
+                        .and_then(|seen| seen["volumes"].as_array());
+                    let is_kept = seen.is_some_and(|seen| seen.contains(&json!(volume)));
+                    saved.volumes.retain(|old| old.name != volume || is_kept);
+                }
+            }
             let is_ready = |name: &String| {
                 listed
                     .iter()

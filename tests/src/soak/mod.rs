@@ -159,7 +159,11 @@ impl Args {
             let cluster = Cluster::start(machines, Journal::new(self.verbose))?;
             body(&mut Runner::new(&cluster, self.workers.into())?)
         };
-        let needs = [store::NEED, Need::Program("gcc", "build-essential")];
+        let needs = [
+            store::NEED,
+            Need::Program("mkfs.ext4", "e2fsprogs"),
+            Need::Program("gcc", "build-essential"),
+        ];
         let outcome = std::thread::scope(|scope| {
             scope
                 .spawn(|| Machines::scenario_in_memory(SPARE, &needs, scenario))

@@ -40,7 +40,7 @@ pub(super) struct Volume {
 pub(super) struct Saved {
     pub(super) name: String,
     pub(super) root: Disk,
-    volumes: Vec<Volume>,
+    pub(super) volumes: Vec<Volume>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -58,6 +58,8 @@ pub(super) struct Vm {
     pub(super) volumes: Vec<Volume>,
     /// The volumes that it had when it was deleted.
     former_volumes: Vec<String>,
+    /// Those that were changed while it was in the trash. Its snapshots may have lost them.
+    pub(super) changed_in_trash: Vec<String>,
     pub(super) deleted_volume: Option<Volume>,
     pub(super) snapshots: Vec<Saved>,
     pub(super) backups: Vec<Saved>,
@@ -86,6 +88,14 @@ pub(super) struct Request {
     pub(super) size: usize,
     pub(super) opens_port: bool,
     pub(super) upload: Disk,
+}
+
+impl Request {
+    /// As [`Action::may_end`]. Deleting an unfinished snapshot cancels it.
+    pub(super) fn may_end(&self, earlier: &Request) -> bool {
+        self.action.may_end(earlier.action)
+            || (self.action == Action::DeleteSnapshot && self.snapshot == earlier.new_name)
+    }
 }
 
 impl Vm {
@@ -120,7 +130,7 @@ impl Vm {
         (self.power, self.has_booted) = (Power::Running, Some(true));
     }
 
-    fn restart_if_on(&mut self) {
+    pub(super) fn restart_if_on(&mut self) {
         if self.power != Power::Stopped {
             self.boot();
         }
@@ -266,6 +276,9 @@ impl Model {
             disk,
             is_attached: false,
         };
+        if vm.is_deleted && matches!(request.action, Detach | Resize | Upload | DeleteVolume) {
+            vm.changed_in_trash.push(request.volume.clone());
+        }
         match request.action {
             Cancel | VerifyBackup | Download | Image => {}
             CreateVolume => vm.volumes.push(new_volume(Disk::zeros(request.size))),

@@ -99,7 +99,13 @@ impl Generator {
             return Step::Switch;
         }
         let mut items = vec![self.request(model, &[])];
-        while items.len() < 4 && self.rng.random_ratio(1, 3) {
+        // What a VM's snapshots include after the trash is read from the API, before the next step.
+        let most = if matches!(items[0], Item::Request(Action::Undelete, _)) {
+            1
+        } else {
+            4
+        };
+        while items.len() < most && self.rng.random_ratio(1, 3) {
             if self.rng.random() {
                 items.push(Item::SleepMs(self.rng.random_range(0..400)));
             }
