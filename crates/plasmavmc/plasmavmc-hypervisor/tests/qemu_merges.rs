@@ -271,6 +271,34 @@ async fn a_crash_at_any_stage_of_an_active_commit_loses_no_write() {
 }
 
 #[tokio::test]
+async fn a_guest_can_be_paused_while_a_commit_ends() {
+    let mut vm = Fixture::start(true).await;
+    vm.write(0, 60, 2);
+    vm.snapshot(0).await;
+    for round in 1..6_u8 {
+        vm.write(1, 20, 2 + round);
+        vm.snapshot(round.into()).await;
+        vm.unpin(0);
+        let (mut machine, step) = (vm.adopt().await, vm.disk.tree().unwrap().next_step().unwrap());
+        assert!(
+            machine
+                .layers()
+                .unwrap()
+                .begin_merge(&vm.disk, &step)
+                .await
+                .unwrap()
+        );
+        for _ in 0..20 {
+            machine.pause().await.unwrap();
+            machine.resume().await.unwrap();
+        }
+        drop(machine);
+        vm.merge().await;
+    }
+    vm.check();
+}
+
+#[tokio::test]
 async fn random_merges_keep_every_byte() {
     for seed in 1..=test_env::size(2_u64, 40) {
         let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);

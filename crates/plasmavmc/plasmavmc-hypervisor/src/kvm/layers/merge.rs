@@ -64,6 +64,7 @@ impl KvmMachine {
             reserve,
         } = disk.plan(step, true).await?;
         let top = child.as_ref().map_or(Ok(0), index)?;
+        // QEMU 7.2 aborts if a commit finalizes itself while the guest is being paused.
         let mut job =
             json!({ "job-id": JOB, "device": active, "auto-finalize": false, "auto-dismiss": false });
         let mut merge = Merge {
@@ -93,7 +94,6 @@ impl KvmMachine {
                 job["top-node"] = nodes[top].name.as_str().into();
                 job["base-node"] = nodes[index(parent)?].name.as_str().into();
                 job["backing-file"] = child.as_str().into();
-                job["auto-finalize"] = true.into();
                 merge.commit = Some((parent.clone(), child.clone()));
                 // QEMU also rewrites the header of the layer above the child, with the same name.
                 ("block-commit", [Some(parent), chain.frozen[..top - 1].last()])
@@ -158,6 +158,7 @@ impl KvmMachine {
                 }
                 self.ask("job-finalize", json!({ "id": JOB })).await?;
             }
+            (Some("pending"), None, None) => drop(self.ask("job-finalize", json!({ "id": JOB })).await?),
             _ => self.check_reserve(JOB)?,
         }
         Ok(None)
