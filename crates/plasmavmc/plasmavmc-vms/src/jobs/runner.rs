@@ -26,6 +26,8 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 const MAX_ERRORS: u32 = 10;
 /// Each attempt at a cluster backup copies everything again.
 const MAX_CLUSTER_BACKUP_ERRORS: u32 = 6;
+/// Half a minute of pauses, because a request waits for the image.
+const MAX_IMAGE_ERRORS: u32 = 6;
 /// Backups that run at once. As many restores and verifications run beside them, so neither kind waits for the other.
 const MAX_RUNNING: usize = 3;
 
@@ -228,7 +230,8 @@ fn retry_after(job: &JobRecord, error: ErrorKind, errors: &mut u32) -> Option<Du
             return Some(RETRY);
         }
         // A request is waiting for the response.
-        Task::CreateImage { .. } | Task::DownloadImage { .. } if job.attempts == 1 => return None,
+        Task::DownloadImage { .. } if job.attempts == 1 => return None,
+        Task::CreateImage { .. } => MAX_IMAGE_ERRORS,
         Task::ClusterBackup { .. } => MAX_CLUSTER_BACKUP_ERRORS,
         _ => MAX_ERRORS,
     };
