@@ -55,6 +55,8 @@ const FEATURES: &[&str] = &[
 const STATUS_EVERY: Duration = Duration::from_secs(10);
 /// Messages waiting for the stream; a hub that does not read them loses the stream.
 const MAX_QUEUED: usize = 64;
+/// A compute-only node's relay gives each connection to the next server, and only the session's server expects a transfer.
+const MAX_ATTACH_ATTEMPTS: usize = 32;
 /// Longest wait for the first look at every VM.
 const OWNERS_LIMIT: Duration = Duration::from_secs(10);
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
@@ -403,10 +405,17 @@ async fn act(side: Side, action: Action) {
 }
 
 async fn transfer(side: Side, id: String) {
-    // Not on the session's connection, which it would congest.
-    match dial(&side.hub, side.identity.as_ref()) {
-        Ok(channel) => Box::pin(crate::transfer::serve(&side.node, channel, id)).await,
-        Err(error) => tracing::warn!(%error, "cannot connect for a disk transfer"),
+    for attempt in 1..=MAX_ATTACH_ATTEMPTS {
+        // Not on the session's connection, which it would congest.
+        let channel = match dial(&side.hub, side.identity.as_ref()) {
+            Ok(channel) => channel,
+            Err(error) => return tracing::warn!(%error, "cannot connect for a disk transfer"),
+        };
+        match Box::pin(crate::transfer::serve(&side.node, channel, id.clone())).await {
+            Ok(()) => return,
+            Err(status) if status.code() == tonic::Code::NotFound && attempt < MAX_ATTACH_ATTEMPTS => {}
+            Err(status) => return tracing::warn!(%status, "the control plane refused a disk transfer"),
+        }
     }
 }
 

@@ -93,16 +93,15 @@ async fn out_of_space(node: &Node, directories: Vec<PathBuf>) -> TransferError {
     ))
 }
 
-/// Serves one transfer until it ends.
-pub(crate) async fn serve(node: &Node, channel: Channel, id: String) {
+/// Serves one transfer until it ends. Fails if the server does not accept the connection.
+pub(crate) async fn serve(node: &Node, channel: Channel, id: String) -> Result<(), tonic::Status> {
     let (out, queue) = mpsc::channel(QUEUE);
     let out = Sender(out);
     let mut client = DiskTransferClient::new(channel.clone()).max_decoding_message_size(MAX_FRAME_BYTES);
     // The queue is empty and its receiver is held here.
     let _ = out.send(Frame::Attach(id)).await;
-    let Ok(Ok(response)) = timeout(HUB_LIMIT, client.attach(ReceiverStream::new(queue))).await else {
-        return tracing::warn!("the control plane did not accept the connection for a disk transfer");
-    };
+    let attached = timeout(HUB_LIMIT, client.attach(ReceiverStream::new(queue))).await;
+    let response = attached.map_err(|_| tonic::Status::deadline_exceeded("no response"))??;
     let mut inbound = response.into_inner();
     let work = async {
         match receive(&mut inbound).await? {
@@ -132,6 +131,7 @@ pub(crate) async fn serve(node: &Node, channel: Channel, id: String) {
         // Closing the connection first would discard what is still on its way.
         let _late = timeout(SILENCE_LIMIT, closed(&mut inbound)).await;
     }
+    Ok(())
 }
 
 /// Reports the replaced disks before the import ends, while the control plane still has the VM's settings that go with them.
