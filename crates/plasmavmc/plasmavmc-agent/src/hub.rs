@@ -17,6 +17,8 @@ use plasmavmc_hypervisor::{MachineId, host_boot_id};
 use tokio::sync::{Semaphore, broadcast, mpsc};
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::{ReceiverStream, WatchStream};
+use tonic::Status;
+use tonic::transport::Channel;
 
 use crate::hub_client::{CurrentHub, HUB_LIMIT, HubAddressError, dial};
 use crate::net::Edge;
@@ -55,7 +57,7 @@ const FEATURES: &[&str] = &[
 const STATUS_EVERY: Duration = Duration::from_secs(10);
 /// Messages waiting for the stream; a hub that does not read them loses the stream.
 const MAX_QUEUED: usize = 64;
-/// A compute-only node's relay gives each connection to the next server, and only the session's server expects a transfer.
+/// A compute-only node's relay gives each connection to the next server, and only the session's server expects it.
 const MAX_ATTACH_ATTEMPTS: usize = 32;
 /// Longest wait for the first look at every VM.
 const OWNERS_LIMIT: Duration = Duration::from_secs(10);
@@ -404,54 +406,68 @@ async fn act(side: Side, action: Action) {
     }
 }
 
-async fn transfer(side: Side, id: String) {
-    for attempt in 1..=MAX_ATTACH_ATTEMPTS {
-        // Not on the session's connection, which it would congest.
-        let channel = match dial(&side.hub, side.identity.as_ref()) {
-            Ok(channel) => channel,
-            Err(error) => return tracing::warn!(%error, "cannot connect for a disk transfer"),
-        };
-        match Box::pin(crate::transfer::serve(&side.node, channel, id.clone())).await {
-            Ok(()) => return,
-            Err(status) if status.code() == tonic::Code::NotFound && attempt < MAX_ATTACH_ATTEMPTS => {}
-            Err(status) => return tracing::warn!(%status, "the control plane refused a disk transfer"),
+/// Makes a call on a connection of its own, because it could congest the session's, to the server that expects it.
+async fn attach<T, F>(side: &Side, call: impl Fn(Channel) -> F) -> Result<T, Status>
+where
+    F: Future<Output = Result<T, Status>>,
+{
+    let mut attempts = 1;
+    loop {
+        let channel = dial(&side.hub, side.identity.as_ref())
+            .map_err(|error| Status::unavailable(error.to_string()))?;
+        match call(channel).await {
+            Err(status) if status.code() == tonic::Code::NotFound && attempts < MAX_ATTACH_ATTEMPTS => {
+                attempts += 1
+            }
+            result => return result,
         }
+    }
+}
+
+async fn transfer(side: Side, id: String) {
+    if let Err(status) = attach(&side, |channel| {
+        Box::pin(crate::transfer::serve(&side.node, channel, id.clone()))
+    })
+    .await
+    {
+        tracing::warn!(%status, "the control plane refused a disk transfer");
     }
 }
 
 /// Bridges one viewer and the guest until either goes.
 async fn view(side: Side, open: OpenConsole) {
-    // Not on the session's connection: a viewer who does not read would in the end stop that one.
-    let mut client = match dial(&side.hub, side.identity.as_ref()) {
-        Ok(channel) => AgentHubClient::new(channel),
-        Err(error) => return tracing::warn!(%error, "cannot connect for a console"),
-    };
-    if let Some(tunnel) = &open.tunnel {
-        if let Err(why) = crate::tunnel::serve(&side.node, client, &open, tunnel).await {
-            tracing::info!(vm = open.vm_id, why, "VNC or backup stream interrupted");
-        }
-        return;
-    }
     let chunk = |data: Bytes, error: String| ConsoleChunk {
         console_id: open.console_id.clone(),
         data: data.into(),
         error,
     };
-    let viewer = side.node.vms.console(&open.vm_id);
-    let (out, queue) = mpsc::channel(CONSOLE_QUEUE);
+    let viewer = open.tunnel.is_none().then(|| side.node.vms.console(&open.vm_id));
     let first = match &viewer {
-        Ok(viewer) => chunk(viewer.history.clone(), String::new()),
-        Err(error) => chunk(Bytes::new(), error.to_string()),
+        Some(Ok(viewer)) => chunk(viewer.history.clone(), String::new()),
+        Some(Err(error)) => chunk(Bytes::new(), error.to_string()),
+        None => chunk(Bytes::new(), String::new()),
     };
-    // The queue is empty: there is room.
-    let _ = out.send(first).await;
-    let attached = timeout(HUB_LIMIT, client.console_attach(ReceiverStream::new(queue))).await;
-    let mut inbound = match (attached, &viewer) {
-        (Ok(Ok(answer)), Ok(_)) => answer.into_inner(),
-        (Ok(Err(status)), _) => return tracing::warn!(%status, "the control plane refused a console"),
-        _ => return,
+    let attached = attach(&side, |channel| async {
+        let (mut client, (out, queue)) = (AgentHubClient::new(channel), mpsc::channel(CONSOLE_QUEUE));
+        // The queue is empty: there is room.
+        let _ = out.send(first.clone()).await;
+        let response = timeout(HUB_LIMIT, client.console_attach(ReceiverStream::new(queue))).await;
+        let inbound = response
+            .map_err(|_| Status::deadline_exceeded("no response"))??
+            .into_inner();
+        Ok((client, out, inbound))
+    });
+    let (_client, out, mut inbound) = match attached.await {
+        Ok(stream) => stream,
+        Err(status) => return tracing::warn!(%status, "the control plane refused a console"),
     };
-    let Ok(mut viewer) = viewer else { return };
+    if let Some(tunnel) = &open.tunnel {
+        if let Err(why) = crate::tunnel::serve(&side.node, out, inbound, &open, tunnel).await {
+            tracing::info!(vm = open.vm_id, why, "VNC or backup stream interrupted");
+        }
+        return;
+    }
+    let Some(Ok(mut viewer)) = viewer else { return };
     let to_hub = async {
         loop {
             let data = match viewer.output.recv().await {

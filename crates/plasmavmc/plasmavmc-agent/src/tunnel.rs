@@ -3,22 +3,18 @@
 use std::time::Duration;
 
 use hearth_service::tasks::chain;
-use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
 use plasmavmc_client::agent::open_console::Tunnel;
 use plasmavmc_client::agent::{Backup, ConsoleChunk, OpenConsole};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
-use tonic::transport::Channel;
 
 use crate::node::Node;
 use crate::transfer::export_to_file;
 
 /// Bytes in one chunk, and chunks that wait for the hub.
 const PIECE: usize = 64 << 10;
-const QUEUE: usize = 16;
 /// So long may the other side take nothing.
 const SILENCE: Duration = Duration::from_secs(120);
 
@@ -52,19 +48,12 @@ impl Out<'_> {
 /// Serves one until either side ends.
 pub(crate) async fn serve(
     node: &Node,
-    mut hub: AgentHubClient<Channel>,
+    out: mpsc::Sender<ConsoleChunk>,
+    mut inbound: Streaming<ConsoleChunk>,
     open: &OpenConsole,
     tunnel: &Tunnel,
 ) -> Result<(), String> {
-    let (out, queue) = mpsc::channel(QUEUE);
     let out = Out(out, &open.console_id);
-    out.send(Vec::new(), String::new()).await?;
-    let attached = timeout(SILENCE, hub.console_attach(ReceiverStream::new(queue)))
-        .await
-        .map_err(|e| e.to_string())?;
-    let mut inbound = attached
-        .map_err(|status| status.message().to_owned())?
-        .into_inner();
     let outcome = match tunnel {
         Tunnel::Screen(_) => screen(node, &open.vm_id, &out, &mut inbound).await,
         Tunnel::Backup(wanted) => back_up(node, open, wanted, &out, &mut inbound).await,
