@@ -165,7 +165,7 @@ impl Store {
         Self {
             reads: Arc::new(reads::Reads::new(client.clone(), tasks)),
             client,
-            freeing: Arc::new(ProjectLocks::new()),
+            freeing: Arc::new(ProjectLocks::default()),
             fail_points,
         }
     }

@@ -1,8 +1,7 @@
-//! Whose turn it is to place VMs, or to free them.
+//! Per-project locks for placing and freeing VMs.
 //!
-//! Everything that makes or frees a VM writes its project's quota, so of those at once only one can win in the store:
-//! within one server they take turns, and only servers race. Turns are given in the order of asking. Placing and
-//! freeing have turns of their own, so that a node's reports do not wait behind a crowd of creations.
+//! Both write the project's quota, so concurrent transactions would conflict. Within one server they take a fair lock instead.
+//! Placing and freeing have separate locks, so that a node's reports do not wait behind many creations.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -29,14 +28,16 @@ pub struct ProjectLock {
     _all: OwnedSemaphorePermit,
 }
 
-impl ProjectLocks {
-    pub fn new() -> Self {
+impl Default for ProjectLocks {
+    fn default() -> Self {
         Self {
             all: Arc::new(Semaphore::new(MAX_TURNS)),
             projects: Mutex::default(),
         }
     }
+}
 
+impl ProjectLocks {
     /// Waits for a turn. The project's first: who waits for it keeps nobody else waiting.
     pub async fn take(&self, project: ProjectId) -> Result<ProjectLock, AcquireError> {
         let project = self.project(project).acquire_owned().await?;
@@ -76,7 +77,7 @@ mod tests {
 
     #[tokio::test]
     async fn one_turn_for_a_project_and_some_for_all() {
-        let project_locks = ProjectLocks::new();
+        let project_locks = ProjectLocks::default();
         let project = |n| ProjectId::from_uuid(uuid::Uuid::from_u128(n));
         let soon = |n| tokio::time::timeout(Duration::from_millis(50), project_locks.take(project(n)));
         let first = project_locks.take(project(0)).await.unwrap();

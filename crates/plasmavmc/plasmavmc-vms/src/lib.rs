@@ -129,7 +129,7 @@ impl App {
             metrics,
             tasks,
             nodes,
-            project_locks: ProjectLocks::new(),
+            project_locks: ProjectLocks::default(),
             creations: create_batch::Queues::default(),
             followers: Arc::new(Semaphore::new(event::MAX_FOLLOWERS)),
         }))

@@ -81,7 +81,7 @@ impl EdgeState {
 }
 
 impl EdgeCache {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             state: Arc::default(),
             changes: watch::Sender::new(false),

@@ -39,6 +39,7 @@ pub enum Extent {
 }
 
 impl Extent {
+    #[expect(clippy::len_without_is_empty, reason = "a length in bytes")]
     pub fn len(&self) -> u64 {
         match self {
             Self::Data(data) => data.len() as u64,
