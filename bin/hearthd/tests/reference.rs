@@ -270,6 +270,13 @@ fn config_of<'a>(sources: &'a Sources, role: &Role) -> (&'a Path, &'a Item) {
         .unwrap();
     let mut path = module.split("::");
     let source = sources.crate_source(path.next().unwrap());
+    // A server may re-export the configuration of one of its parts.
+    let lib = fs::read_to_string(source.join("lib.rs")).unwrap();
+    let part = lib
+        .lines()
+        .find_map(|line| line.strip_prefix("pub use ")?.split_once("::config::{Config"))
+        .filter(|(part, _)| part.contains('_'));
+    let source = part.map_or(source, |(part, _)| sources.crate_source(part));
     sources
         .find("Config", &path.fold(source, |path, part| path.join(part)))
         .unwrap()
