@@ -428,7 +428,7 @@ async fn of_many_that_want_a_volume_at_once_one_gets_it_and_the_quota_is_exact()
 async fn snapshots_and_copies_are_made_where_the_volume_is_and_hold_it() {
     let cluster = Cluster::start().await;
     let (server, client, project) = cluster.ready().await;
-    let _one = SimAgent::start(&cluster, "node1", vec![server.endpoint()], KEEPS).await;
+    let one = SimAgent::start(&cluster, "node1", vec![server.endpoint()], KEEPS).await;
     let two = SimAgent::start(&cluster, "node2", vec![server.endpoint()], KEEPS).await;
     until("the nodes are there", async || {
         (client.list_nodes().await.unwrap().items.len() == 2).then_some(())
@@ -453,15 +453,21 @@ async fn snapshots_and_copies_are_made_where_the_volume_is_and_hold_it() {
     };
     two.memory.lock().unwrap().lazy = true;
     client.create_volume(&project, &snapshot).await.unwrap();
-    let refused = client.delete_vm(&project, &name("a")).await;
-    assert!(refused.is_ok());
-    gone(&client, &project, "a").await;
-    let refused = client.delete_volume(&project, &name("data")).await.unwrap_err();
-    assert!(
-        refused.to_string().contains("still being copied from it"),
-        "{refused}"
-    );
+    let queued = client
+        .delete_vm(&project, &name("a"))
+        .await
+        .unwrap()
+        .operation
+        .unwrap();
+    let waiting = client
+        .get_operation(&project, &queued)
+        .await
+        .unwrap()
+        .detail
+        .unwrap();
+    assert!(waiting.contains("`monday` is still being copied"), "{waiting}");
     two.work_now().await;
+    gone(&client, &project, "a").await;
     let monday = is(&client, &project, "monday", VolumeState::Available).await;
     assert_eq!(
         (monday.snapshot, monday.source.as_deref(), monday.size_bytes),
@@ -489,7 +495,17 @@ async fn snapshots_and_copies_are_made_where_the_volume_is_and_hold_it() {
         source: Some("monday".to_owned()),
         ..wanted("back", "", 6)
     };
+    for agent in [&one, &two] {
+        agent.memory.lock().unwrap().lazy = true;
+    }
     client.create_volume(&project, &back).await.unwrap();
+    let refused = client.delete_volume(&project, &name("monday")).await.unwrap_err();
+    assert!(
+        refused.to_string().contains("still being copied from it"),
+        "{refused}"
+    );
+    one.work_now().await;
+    two.work_now().await;
     let back = is(&client, &project, "back", VolumeState::Available).await;
     assert_eq!(
         (back.snapshot, back.size_bytes, back.class.as_str()),
