@@ -81,7 +81,7 @@ enum SessionError {
     #[error("the control plane speaks protocol {0}, this agent {PROTOCOL}")]
     Protocol(u32),
     #[error(transparent)]
-    Status(#[from] tonic::Status),
+    Status(#[from] Status),
 }
 
 /// Keeps a stream open until the agent stops.

@@ -264,11 +264,16 @@ impl SimAgent {
             memory.lazy = false;
             let waiting = std::mem::take(&mut memory.waiting);
             let results: Vec<_> = waiting.iter().map(|task| work_on(&mut memory, task)).collect();
-            (results, memory.late.clone().unwrap())
+            (results, memory.late.clone())
         };
         for result in results {
             let kind = Some(agent_message::Kind::VolumeResult(result));
-            to_hub.send(AgentMessage { kind }).await.unwrap();
+            to_hub
+                .as_ref()
+                .unwrap()
+                .send(AgentMessage { kind })
+                .await
+                .unwrap();
         }
     }
 
