@@ -522,7 +522,7 @@ async fn a_drain_is_an_operation_that_can_be_cancelled_and_outlives_its_server()
     .await;
 
     // What a node carries out cannot be cancelled.
-    b.memory.lock().unwrap().mood = Mood::Silent;
+    b.hang_up().await;
     let pause = client
         .pause_vm(&project, &name("web"))
         .await
