@@ -232,7 +232,7 @@ impl<'a> Cluster<'a> {
         const FILES: &str = r#"ip -brief link | grep -E '^hv[0-9a-f]{8}' || true
             find "$HEARTH_DATA_DIR"/agent-* "$STORAGE/shared" -regextype egrep -regex '.*/(vms|volumes|imports|shared|\.trash)/[0-9a-f]{8}-[^/]*'"#;
         const KEYS: &str = "vms observed assign evicted addresses networkaddresses macs snapshots volumes volumework vmnames \
-            volumenames names trash orphans backups/jobs images-by-project";
+            volumenames names trash orphans backups/jobs jobs jobowners images-by-project";
         poll(LIMIT_S, || {
             let mut left = Vec::from_iter(self.machines.processes().into_iter().map(|(_, line)| line));
             left.retain(|line| line.contains("qemu-"));

@@ -82,10 +82,7 @@ impl Project<'_> {
             }
             _ => self.api.call(method, &path, &body)?,
         };
-        let status = response.status;
-        // A transfer cannot be queued, and tells its client to try again.
-        let is_busy = status == 503 && matches!(request.action, Action::Upload | Action::Download);
-        if status / 100 == 4 || is_busy {
+        if response.status / 100 == 4 {
             return Ok(Pending::Ended(Outcome::Refused(response.error())));
         }
         let accepted = response.json()?;
@@ -115,9 +112,7 @@ impl Project<'_> {
             Pending::Transfer(thread) => {
                 return Ok(match thread.join().map_err(|_| anyhow!("a transfer panicked"))? {
                     Ok(response) if response.status / 100 == 2 => Outcome::Done(response.body),
-                    Ok(response) if matches!(response.status, 400..500 | 503) => {
-                        Outcome::Refused(response.error())
-                    }
+                    Ok(response) if response.status / 100 == 4 => Outcome::Refused(response.error()),
                     Ok(response) => Outcome::Failed(response.error()),
                     Err(error) => Outcome::Failed(format!("{error:#}")),
                 });

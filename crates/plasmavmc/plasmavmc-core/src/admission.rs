@@ -50,8 +50,6 @@ pub enum Activity {
     Hold,
     /// A snapshot or rollback that its node cannot finish now.
     Stalled,
-    /// Any queued request, in addition to its own activity.
-    Queued,
 }
 
 impl Activity {
@@ -78,6 +76,15 @@ impl Activity {
         Self::DeleteVolume,
     ];
 
+    /// Whether it reads or changes disks. If not, work on a volume's record never holds it up.
+    #[must_use]
+    pub const fn uses_disks(self) -> bool {
+        !matches!(
+            self,
+            Self::Start | Self::Stop | Self::Pause | Self::Metadata | Self::Update
+        )
+    }
+
     /// Completes "the VM is ..." and "the volume is ...".
     #[must_use]
     pub const fn describe(self) -> &'static str {
@@ -101,7 +108,6 @@ impl Activity {
             Self::Copy => "being copied",
             Self::Provision | Self::Hold => "still receiving its disks",
             Self::Stalled => "waiting for its node to finish a snapshot or rollback",
-            Self::Queued => "waiting for an earlier request",
         }
     }
 }
@@ -199,10 +205,18 @@ pub const fn admit(current: Activity, requested: Activity) -> Verdict {
             Snapshot | Clone | Migrate | Restore | Detach => Refuse,
             _ => Run,
         },
-        Queued => match requested {
-            Stop => Run,
-            _ => Queue,
-        },
+    }
+}
+
+/// The verdict on `requested` while the request `queued` has not begun.
+#[must_use]
+pub fn admit_behind(queued: Activity, requested: Activity) -> Verdict {
+    use Activity::*;
+    match (queued, requested) {
+        // These commute, and the queue may not move for hours.
+        (Delete, Stop) | (Resize, Start | Pause) => Verdict::Run,
+        (_, Stop) => admit(queued, Stop),
+        _ => admit(queued, requested).max(Verdict::Queue),
     }
 }
 

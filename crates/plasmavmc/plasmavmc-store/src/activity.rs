@@ -22,6 +22,8 @@ pub struct Hold {
 #[derive(Clone, Debug)]
 pub struct Busy {
     pub activity: Activity,
+    /// It is a request that has not begun.
+    pub is_queued: bool,
     pub operation: Option<Uuid>,
     /// Such as "VM `web` is migrating".
     pub message: String,
@@ -31,6 +33,7 @@ impl Busy {
     pub fn new(subject: &str, activity: Activity, operation: Option<Uuid>) -> Self {
         Self {
             activity,
+            is_queued: false,
             operation,
             message: format!("{subject} is {}", activity.describe()),
         }

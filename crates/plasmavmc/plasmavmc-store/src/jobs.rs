@@ -253,7 +253,12 @@ impl JobRecord {
 
     /// The writes that queue it and begin its operation.
     pub fn queue(&self, subject: &Name) -> Result<WriteSet, StoreError> {
-        let mut change = beginning(&self.operation(subject))?;
+        self.queue_as(&self.operation(subject))
+    }
+
+    /// [`Self::queue`] with an amended operation.
+    pub fn queue_as(&self, operation: &OperationRecord) -> Result<WriteSet, StoreError> {
+        let mut change = beginning(operation)?;
         change.guards.push(Compare::absent(self.key()));
         change.writes.push(encode(&self.key(), self)?);
         Ok(change)

@@ -103,11 +103,6 @@ pub async fn delete(app: &App, ctx: &OpContext, node: &str, key: &IdempotencyKey
     .await
 }
 
-pub fn contended(node: &str) -> ApiError {
-    let message = format!("too many concurrent changes to node `{node}`");
-    ApiError::new(ErrorKind::Unavailable, message).hint("try again")
-}
-
 /// The VMs of a node, and why those stay that cannot leave it.
 pub async fn vms(app: &App, ctx: &OpContext, node: &str) -> Result<NodeVmList, ApiError> {
     let store = app.in_cluster(ctx, "vmc.node.list")?;

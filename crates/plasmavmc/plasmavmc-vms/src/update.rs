@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::error::ApiError;
 use hearth_types::Labels;
 use plasmavmc_client::settings::{VmConfig, VmSettings};
 use plasmavmc_client::types::RestartPolicy;
@@ -20,6 +20,7 @@ use plasmavmc_store::vm_config::required_features;
 
 use crate::change::{Context, Planned};
 use crate::create::{check_restart_policy, name_taken, raw_request, refused};
+use crate::jobs::precondition;
 use crate::vm::invalid;
 use crate::{App, Scope, resize, settings, volume};
 
@@ -186,10 +187,6 @@ pub async fn prepare(
         write_set = write_set.and(renaming(before, &after)?);
     }
     Ok((DesiredState::now(&after).of(&after), write_set))
-}
-
-fn precondition(message: String) -> ApiError {
-    ApiError::new(ErrorKind::FailedPrecondition, message)
 }
 
 /// Whether more has changed than what only the control plane uses.

@@ -16,7 +16,6 @@ use crate::repositories::api_error;
 use crate::retention::{Candidate, expired, file_names};
 use crate::{Backups, precondition, scheduler, targets};
 
-const MAX_ATTEMPTS: u32 = 6;
 /// Bounds a message in the state record.
 const MAX_MESSAGE_CHARS: usize = 4000;
 
@@ -125,9 +124,6 @@ impl Attempt<'_> {
 
     /// Returns what a new backup omits.
     async fn execute(&self) -> Result<Vec<String>, ApiError> {
-        if self.job.record.attempts > MAX_ATTEMPTS {
-            return Err(precondition("the run was interrupted too often").hint("see PlasmaVMC's log"));
-        }
         let repositories = &self.app.repositories;
         let target = targets::find(self.app.store(), self.run.target.as_str()).await?;
         let (repository, namespace) = (
@@ -168,7 +164,7 @@ impl Attempt<'_> {
 
     async fn verify(&self, repository: &Repository, backup: &Manifest) -> Result<(), ApiError> {
         api::metadata(backup)?;
-        self.step("verifying").await?;
+        self.step(state::VERIFYING).await?;
         let problems = repository.verify(backup).await.map_err(api_error)?.problems;
         let mut metadata = backup.metadata.clone();
         metadata["verification"] = serde_json::json!((now_ms(), problems.is_empty()));

@@ -17,6 +17,10 @@ use uuid::Uuid;
 use crate::{precondition, schedules};
 
 pub(super) const KEY: &str = "/plasmavmc/v1/backups/cluster";
+/// The step of a run whose backup is stored.
+pub(super) const VERIFYING: &str = "verifying";
+/// The step of the run whose backup this cluster was restored from.
+pub(super) const RESTORED: &str = "restored";
 const MAX_RUNS: usize = 10;
 /// How long after its time a scheduled backup may still be missing.
 const GRACE_MS: i64 = 6 * 3_600_000;
@@ -168,6 +172,12 @@ impl StateRecord {
     pub(super) fn outcome_of(&self, id: Uuid) -> Option<jobs::Outcome> {
         let run = self.runs.iter().find(|run| run.id == id)?;
         Some(match run.outcome.clone()? {
+            Outcome::Succeeded if run.step == RESTORED => {
+                Ok(format!("this cluster was restored from backup {id}"))
+            }
+            Outcome::Failed(why) if run.step == VERIFYING && matches!(run.task, Task::Backup { .. }) => Err(
+                format!("{why}; backup {id} is stored, and `hearth cluster backup verify` checks it"),
+            ),
             Outcome::Succeeded => Ok(format!(
                 "backup {} on target `{}` is intact",
                 run.backup_id(),
@@ -375,6 +385,25 @@ mod tests {
             assert!(is_failed_after("nas", false) && is_failed_after("other", true));
         }
         assert!(!is_failed_after("nas", true));
+    }
+
+    #[test]
+    fn a_result_says_what_became_of_the_backup() {
+        let cancelled = || Outcome::Failed("cancelled".to_owned());
+        for (step, outcome, expected) in [
+            ("queued", cancelled(), r#"Err("cancelled")"#),
+            (VERIFYING, cancelled(), "is stored"),
+            (VERIFYING, Outcome::Succeeded, "is intact"),
+            (RESTORED, Outcome::Succeeded, "was restored from"),
+        ] {
+            let mut state = daily(1);
+            state.advance(DAY_MS).unwrap();
+            let id = state.runs[0].id;
+            state.runs[0].step = step.to_owned();
+            state.finish(id, outcome);
+            let result = format!("{:?}", state.outcome_of(id).unwrap());
+            assert!(result.contains(expected), "{result}");
+        }
     }
 
     #[test]

@@ -15,13 +15,14 @@ use plasmavmc_client::types::RestartPolicy;
 use plasmavmc_core::{Desired, NetworkMode, Phase, StorageClass};
 use plasmavmc_store::Stored;
 use plasmavmc_store::backups::Purpose;
+use plasmavmc_store::disks::rewriting;
 use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::records::{SecurityGroupRecord, VERSION};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
 use uuid::Uuid;
 
-use super::job::{replace, start};
+use super::job::start;
 use super::{Plan, Request};
 use crate::jobs::attempt::Job;
 use crate::metadata::Verification;
@@ -78,7 +79,7 @@ pub(super) async fn run(
     let view = job.vm().await?;
     if view.record.value.desired != Desired::Running {
         let mut vm = view.record.value.clone();
-        let change = start(job, &mut vm)?.and(replace(&view.record, &vm)?);
+        let change = start(job, &mut vm)?.and(rewriting(&view.record, &vm)?);
         job.update(change, &|_, _| {}).await?;
     }
     job.step("booting", None).await?;

@@ -3,9 +3,10 @@
 use hearth_service::error::ApiError;
 use plasmavmc_core::{Desired, OperationKind};
 use plasmavmc_store::backups::{Purpose, RestoreTask, Stage};
+use plasmavmc_store::disks::rewriting;
 use plasmavmc_store::requests::WriteSet;
 
-use super::job::{POLL, replace, request_power, start};
+use super::job::{POLL, request_power, start};
 use super::{boot_test, volumes};
 use crate::jobs::attempt::Job;
 
@@ -71,7 +72,7 @@ async fn settle_vm(job: &Job, task: &RestoreTask) -> Result<bool, ApiError> {
     job.store()
         .commit(
             "cleaning up after a restore",
-            change.and(replace(&view.record, &vm)?),
+            change.and(rewriting(&view.record, &vm)?),
         )
         .await?;
     Ok(false)

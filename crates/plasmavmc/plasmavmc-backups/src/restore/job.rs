@@ -8,14 +8,14 @@ use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_core::{Desired, OperationKind, Phase};
 use plasmavmc_hub::transfer::Item;
 use plasmavmc_store::backups::{Purpose, RestoreTask, Stage};
+use plasmavmc_store::disks::rewriting;
 use plasmavmc_store::jobs::Task;
 use plasmavmc_store::operation::beginning;
-use plasmavmc_store::power::{DesiredState, assignment_of};
+use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
-use plasmavmc_store::{Stored, encode, keys, unchanged};
 use plasmavmc_vms::identity;
 use plasmavmc_vms::jobs::Success;
 use plasmavmc_vms::operation::begin;
@@ -68,7 +68,7 @@ pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
         "restored {size} from backup {}; VM `{}` is {state}",
         backup.id, vm.name
     );
-    Ok((result, change.and(replace(&view.record, &vm)?)))
+    Ok((result, change.and(rewriting(&view.record, &vm)?)))
 }
 
 /// The VM with the settings that it gets once its disks are restored.
@@ -121,18 +121,6 @@ pub(super) fn request_power(
         vm,
         now_ms(),
     ))?)
-}
-
-/// Writes a VM and tells its node, if the VM is as it was read.
-pub(super) fn replace(before: &Stored<VmRecord>, vm: &VmRecord) -> Result<WriteSet, ApiError> {
-    let key = keys::vm(vm.project_id, vm.id);
-    Ok(WriteSet {
-        guards: vec![unchanged(&key, before.revision)],
-        writes: vec![
-            encode(&key, vm)?,
-            encode(&keys::assign(&vm.placed.node, vm.id), &assignment_of(vm))?,
-        ],
-    })
 }
 
 /// The node powers the guest off after the VM's stop timeout, so this ends while the node is reachable.

@@ -1,10 +1,8 @@
 use super::Activity::*;
-use super::{Activity, Verdict, admit};
+use super::{Activity, Verdict, admit, admit_behind};
 
 fn all() -> impl Iterator<Item = Activity> {
-    Activity::REQUESTS
-        .into_iter()
-        .chain([Provision, Hold, Stalled, Queued])
+    Activity::REQUESTS.into_iter().chain([Provision, Hold, Stalled])
 }
 
 #[test]
@@ -43,6 +41,19 @@ fn a_guest_can_always_be_stopped_and_a_stuck_vm_deleted() {
 }
 
 #[test]
+fn work_on_a_volume_holds_up_only_requests_that_use_disks() {
+    for requested in all().filter(|requested| !requested.uses_disks()) {
+        for current in [Resize, Attach, Detach, Copy, DeleteVolume] {
+            assert_eq!(
+                admit(current, requested),
+                Verdict::Run,
+                "{requested:?} during {current:?}"
+            );
+        }
+    }
+}
+
+#[test]
 fn the_guide_prints_the_table() {
     let name = |activity| serde_json::json!(activity).as_str().unwrap().replace('_', " ");
     let mut table =
@@ -57,6 +68,22 @@ fn the_guide_prints_the_table() {
         });
         table += &format!("| **{}** | {} |\n", name(current), cells.join(" | "));
     }
+    for queued in Activity::REQUESTS {
+        let passes = |requested: &Activity| admit_behind(queued, *requested) < Verdict::Queue;
+        let passing = Vec::from_iter(Activity::REQUESTS.into_iter().filter(passes).map(name));
+        if passing != ["stop"] {
+            let except = if passing.is_empty() {
+                String::new()
+            } else {
+                format!(" except {}", passing.join(", "))
+            };
+            table += &format!(
+                "| **a queued {}** |  | all{except} | as in its row |\n",
+                name(queued)
+            );
+        }
+    }
+    table += "| **any other queued request** |  | all except stop | as in its row, but never stop |\n";
     let path = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../../../docs/guides/vm-operations.md"

@@ -4,7 +4,7 @@ use chainfire_client::Compare;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::ProjectId;
 use plasmavmc_core::Phase;
-use plasmavmc_core::admission::{Activity, Verdict, admit};
+use plasmavmc_core::admission::{Activity, Verdict, admit, admit_behind};
 use plasmavmc_store::activity::Busy;
 use plasmavmc_store::backups::Purpose;
 use plasmavmc_store::jobs::{JobRecord, Jobs, Task, TransferKind, stopping};
@@ -70,11 +70,8 @@ impl Admission {
         if let Some(view) = &subject.vm {
             admission.add_vm(store, view, &name).await?;
         }
-        // Listing the volumes is the expensive part, and their activities never hold these up.
-        if !matches!(
-            requested,
-            Activity::Start | Activity::Stop | Activity::Pause | Activity::Metadata | Activity::Update
-        ) {
+        // Listing the volumes is the expensive part.
+        if requested.uses_disks() {
             admission.add_volumes(store, project, subject).await?;
         }
         for job in earlier.iter().filter(|job| subject.is_used_by(job)) {
@@ -83,19 +80,8 @@ impl Admission {
             };
             let mut busy = Busy::new(&name, activity, Some(job.id));
             if let Task::Request { kind, .. } = &job.task {
-                // These commute, and the queue may not move for hours.
-                if matches!(
-                    (activity, requested),
-                    (Activity::Delete, Activity::Stop)
-                        | (Activity::Resize, Activity::Start | Activity::Pause)
-                ) {
-                    continue;
-                }
+                busy.is_queued = true;
                 busy.message = format!("{name} has a queued `{kind}`");
-                admission.current.push(Busy {
-                    activity: Activity::Queued,
-                    ..busy.clone()
-                });
             }
             admission.current.push(busy);
         }
@@ -163,9 +149,8 @@ impl Admission {
             {
                 let message = format!("{name} is still being copied from it");
                 self.current.push(Busy {
-                    activity: Activity::Copy,
-                    operation,
                     message,
+                    ..Busy::new(&name, Activity::Copy, operation)
                 });
             }
         }
@@ -196,9 +181,10 @@ impl Admission {
     }
 
     pub(super) fn with(&self, verdict: Verdict) -> impl Iterator<Item = &Busy> {
-        self.current
-            .iter()
-            .filter(move |busy| admit(busy.activity, self.requested) == verdict)
+        self.current.iter().filter(move |busy| {
+            let table = if busy.is_queued { admit_behind } else { admit };
+            table(busy.activity, self.requested) == verdict
+        })
     }
 
     /// The first activity that gives `verdict`.
@@ -224,10 +210,10 @@ impl Admission {
             .iter()
             .filter(|job| matches!(job.value.task, Task::Request { .. }))
         {
-            if self
-                .with(Verdict::Supersede)
-                .any(|busy| busy.operation == Some(job.value.id))
-            {
+            if self.current.iter().any(|busy| {
+                busy.operation == Some(job.value.id)
+                    && admit(busy.activity, self.requested) == Verdict::Supersede
+            }) {
                 write_set = write_set.and(stopping(job, Err(by.superseding()))?);
             }
         }

@@ -3,15 +3,14 @@
 use super::admission::{Admission, activity_of};
 use super::{Change, Context, Planned, Subject, SubjectIds, apply};
 use crate::jobs::{Job, Success, new_job, precondition};
-use chainfire_client::{Compare, Op};
+use chainfire_client::Op;
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_core::OperationState;
 use plasmavmc_core::admission::{Activity, Verdict};
 use plasmavmc_store::activity::Busy;
 use plasmavmc_store::jobs::{JobRecord, Task};
-use plasmavmc_store::operation::beginning;
 use plasmavmc_store::requests::WriteSet;
-use plasmavmc_store::{Store, encode, retry};
+use plasmavmc_store::{Store, retry};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use uuid::Uuid;
@@ -145,11 +144,7 @@ pub(super) async fn enqueue(
     {
         list.push(warning.into());
     }
-    let queued = WriteSet {
-        guards: vec![Compare::absent(job.key())],
-        writes: vec![encode(&job.key(), &job)?],
-    };
-    Ok(queued.and(beginning(&operation)?))
+    Ok(job.queue_as(&operation)?)
 }
 
 /// Completes "waiting for ...".
@@ -183,10 +178,11 @@ pub(crate) async fn obstacle(
     let admission = Admission::decide(store, &subject, earlier, activity).await?;
     // Waiting for these would not help: the job starts, and fails with the reason.
     let is_final = |busy: &&Busy| {
-        matches!(
-            busy.activity,
-            Activity::Delete | Activity::DeleteVolume | Activity::Hold | Activity::Stalled
-        )
+        !busy.is_queued
+            && matches!(
+                busy.activity,
+                Activity::Delete | Activity::DeleteVolume | Activity::Hold | Activity::Stalled
+            )
     };
     let obstacle = admission
         .first(Verdict::Queue)

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use uuid::Uuid;
 
-use super::{Job, Success, describe, transfer};
+use super::{Job, Success, describe, precondition, transfer};
 use crate::App;
 use crate::change::queue;
 
@@ -28,6 +28,8 @@ const MAX_ERRORS: u32 = 10;
 const MAX_CLUSTER_BACKUP_ERRORS: u32 = 6;
 /// Half a minute of pauses, because a request waits for the image.
 const MAX_IMAGE_ERRORS: u32 = 6;
+/// Starts of a job that copies everything again each time, and may be what stops its server.
+const MAX_STARTS: u32 = 6;
 /// Backups that run at once. As many restores and verifications run beside them, so neither kind waits for the other.
 const MAX_RUNNING: usize = 3;
 
@@ -129,7 +131,11 @@ impl Runner {
             && !record.has_started()
             && let Some(obstacle) = queue::obstacle(job.store(), record, &jobs.before(record)).await?
         {
-            return job.report_obstacle(&obstacle).await.map(|()| true);
+            return match job.report_obstacle(&obstacle).await {
+                // It was cancelled meanwhile, which wakes the runner.
+                Err(error) if error.kind == ErrorKind::FailedPrecondition => Ok(false),
+                reported => reported.map(|()| true),
+            };
         }
         self.spawn(job);
         Ok(false)
@@ -201,6 +207,13 @@ impl Shared {
     }
 
     async fn attempt(&self, job: &mut Job, attempts: u32) -> Result<(), ApiError> {
+        let starts_over = matches!(
+            job.record.task,
+            Task::CreateImage { .. } | Task::DownloadImage { .. } | Task::ClusterBackup { .. }
+        );
+        if starts_over && attempts > MAX_STARTS {
+            return Err(precondition("the job was interrupted too often").hint("see PlasmaVMC's log"));
+        }
         let slots = match job.record.task {
             Task::Backup(_) => Some(&self.backups),
             Task::Verify | Task::Restore(_) | Task::ClusterRestore { .. } => Some(&self.restores),

@@ -13,7 +13,7 @@ use plasmavmc_core::OperationState;
 use plasmavmc_store::jobs::JobRecord;
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::while_doing;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{Job, contended, describe, wait};
@@ -93,10 +93,17 @@ impl Transfer {
         Err(error)
     }
 
+    /// Outlasts an election in Chainfire, after which a finished transfer would otherwise count as interrupted.
     #[hearth_service::boxed]
     pub async fn end(&self, outcome: Result<String, String>) {
-        if let Err(error) = self.job.finish(outcome, WriteSet::default()).await {
-            tracing::warn!(operation = %self.job.record.id, error = %chain(&error), "cannot record the end of a transfer");
+        let deadline = Instant::now() + Duration::from_secs(LEASE_S.unsigned_abs());
+        while let Err(error) = self.job.finish(outcome.clone(), WriteSet::default()).await {
+            if !matches!(error.kind, ErrorKind::Unavailable | ErrorKind::DeadlineExceeded)
+                || Instant::now() > deadline
+            {
+                return tracing::warn!(operation = %self.job.record.id, error = %chain(&error), "cannot record the end of a transfer");
+            }
+            sleep(QUEUE_POLL).await;
         }
     }
 }

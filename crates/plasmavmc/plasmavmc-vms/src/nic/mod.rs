@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use self::draft::Draft;
 use crate::change::{Context, Planned};
+use crate::jobs::precondition;
 use crate::vm::{find, invalid};
 use crate::{App, Scope, update, wire};
 
@@ -174,10 +175,6 @@ fn retire(vm: &mut VmRecord, old: Option<Port>) -> Result<(), ApiError> {
         return Err(precondition(message).hint("wait for the node, or stop the VM"));
     }
     Ok(())
-}
-
-fn precondition(message: String) -> ApiError {
-    ApiError::new(ErrorKind::FailedPrecondition, message)
 }
 
 /// Refuses a port that the VM's node would ignore.

@@ -164,7 +164,7 @@ impl Restore<'_> {
         state::update(self.store, None, &|state| {
             if let Some(run) = state.active() {
                 run.outcome = Some(Outcome::Succeeded);
-                "restored".clone_into(&mut run.step);
+                state::RESTORED.clone_into(&mut run.step);
             }
             state.schedule_met_at_ms = None;
             state.last_success_at_ms = Some(self.handover.created_at_ms);
