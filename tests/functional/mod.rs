@@ -34,6 +34,7 @@ pub(crate) mod restore;
 mod server_hardware;
 pub(crate) mod single_service;
 pub(crate) mod snapshots;
+mod store_reserve;
 mod stores;
 mod suspend;
 mod terraform;

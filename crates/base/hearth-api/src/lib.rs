@@ -36,6 +36,7 @@ mod idempotency;
 mod lint;
 mod paging;
 mod request_store;
+mod reserve;
 mod routes;
 
 pub use api::Api;
@@ -47,6 +48,7 @@ pub use idempotency::IdempotencyKey;
 pub use lint::lint;
 pub use paging::{ListQuery, NoFilter, PageAlias, PageSizeAlias, Pagination};
 pub use request_store::RequestStore;
+pub use reserve::protect_reserve;
 
 /// The pattern of a [`hearth_types::Name`], for schemas.
 pub const NAME_PATTERN: &str = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$";

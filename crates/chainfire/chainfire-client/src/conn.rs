@@ -262,6 +262,11 @@ pub(crate) fn request<T>(message: T) -> Request<T> {
     request
         .metadata_mut()
         .insert("hasleader", MetadataValue::from_static("true"));
+    if crate::reserve::is_outside() {
+        request
+            .metadata_mut()
+            .insert(crate::OUTSIDE_RESERVE_KEY, MetadataValue::from_static("true"));
+    }
     request
 }
 

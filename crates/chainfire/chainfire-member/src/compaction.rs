@@ -1,7 +1,7 @@
 //! Automatic compaction, and the task that reclaims space afterwards. Without it storage would grow with every write.
 //!
 //! The leader samples the current revision periodically and compacts what is beyond the [`Retention`]. A new leader starts
-//! sampling again, so history is kept for at least that long.
+//! sampling again, so history is kept for at least that long, unless Hearth's services need the space.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -19,6 +19,8 @@ use crate::{
 /// How often the newest revision is noted, unless the retention is short.
 const STEP: Duration = Duration::from_secs(300);
 const MIN_STEP: Duration = Duration::from_millis(100);
+/// The history that an early compaction leaves to paginated lists and lagging watches.
+const SHORTEST_RETENTION: Duration = Duration::from_secs(5);
 
 /// How much history stays readable at least.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,11 +81,28 @@ impl Notes {
     }
 }
 
-/// Compacts whenever this member leads; never returns.
+/// Never returns.
 pub(crate) async fn run(node: &Node) {
     let Ok(Some(retention)) = Retention::of(&node.config) else {
         return std::future::pending().await;
     };
+    tokio::join!(by_retention(node, retention), on_demand(node));
+}
+
+/// No tenant's quota bounds history: rewriting one record often enough would fill the store.
+async fn on_demand(node: &Node) {
+    loop {
+        node.needs_space.notified().await;
+        // Includes the write that asked.
+        tokio::time::sleep(MIN_STEP).await;
+        let revision = node.shared.store().revision();
+        tokio::time::sleep(SHORTEST_RETENTION).await;
+        compact(node, revision).await;
+    }
+}
+
+/// Compacts whenever this member leads.
+async fn by_retention(node: &Node, retention: Retention) {
     let mut notes = Notes::default();
     let mut steps = interval(retention.step());
     steps.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -93,16 +112,15 @@ pub(crate) async fn run(node: &Node) {
             notes = Notes::default();
             continue;
         }
-        let (newest, compacted) = {
-            let store = node.shared.store();
-            (store.revision(), store.compacted())
-        };
-        let Some(revision) = notes
-            .note(now, newest, retention)
-            .filter(|revision| *revision > compacted)
-        else {
-            continue;
-        };
+        let newest = node.shared.store().revision();
+        if let Some(revision) = notes.note(now, newest, retention) {
+            compact(node, revision).await;
+        }
+    }
+}
+
+async fn compact(node: &Node, revision: i64) {
+    if revision > node.shared.store().compacted() {
         let command = LogBody::Compact(CompactionRequest {
             revision,
             physical: false,

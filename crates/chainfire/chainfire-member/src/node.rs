@@ -72,6 +72,8 @@ pub struct NodeInner {
     /// What serves clients. Raft and the way to the peers are in its foundation: they end when no client is left.
     pub tasks: Tasks,
     pub(crate) no_space: AtomicBool,
+    /// Asks for an early compaction.
+    pub(crate) needs_space: tokio::sync::Notify,
     pub(crate) proposals: Proposals,
     pub(crate) continuations: Continuations,
 }

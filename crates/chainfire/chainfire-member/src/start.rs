@@ -183,6 +183,7 @@ async fn open_node(
         peers,
         tasks: tasks.clone(),
         no_space: false.into(),
+        needs_space: tokio::sync::Notify::new(),
         proposals: Proposals::default(),
         continuations: Continuations::default(),
     });

@@ -62,7 +62,7 @@ pub(crate) async fn run(
         let (app, shared) = (app.clone(), shared.clone());
         tasks.spawn("dns-update", Kind::Background, async move {
             let _turn = share.running.acquire().await?;
-            finish(&app, &shared, &share, job).await;
+            chainfire_client::outside_reserve(finish(&app, &shared, &share, job)).await;
             drop(place);
             Ok(())
         });

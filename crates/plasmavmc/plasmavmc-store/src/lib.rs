@@ -100,11 +100,14 @@ impl From<StoreError> for ApiError {
                 )
                 .hint("retry it with the same idempotency key; `hearth status` shows the cluster's health")
                 .source(error),
-                kind @ ErrorKind::ResourceExhausted => {
-                    Self::new(kind, format!("Chainfire is rejecting writes: {source}"))
-                        .hint("if its disk is full, add space to Chainfire's data directories, then retry")
-                        .source(error)
-                }
+                kind @ ErrorKind::ResourceExhausted => Self::new(
+                    kind,
+                    format!("Chainfire is rejecting writes: {source}"),
+                )
+                .hint(
+                    "delete what you no longer need; `hearth status` tells an administrator how to add space",
+                )
+                .source(error),
                 _ => Self::internal("accessing Chainfire", error),
             },
             StoreError::Damaged { .. } => {

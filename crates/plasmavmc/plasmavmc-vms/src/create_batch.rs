@@ -124,7 +124,7 @@ pub async fn create(app: &App, store: &Store, prepared: Prepared) -> Outcome {
                 let Some(batch) = own.0.creations.take(project) else {
                     return Ok(());
                 };
-                Box::pin(commit(&own, &store, project, batch)).await;
+                chainfire_client::outside_reserve(Box::pin(commit(&own, &store, project, batch))).await;
             }
         });
     }

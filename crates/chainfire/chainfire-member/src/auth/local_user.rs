@@ -13,7 +13,7 @@ use crate::node::Node;
 /// The lowest 16 bits of the lease ids that the server chooses for local users, and for nobody else.
 const LOCAL_USER_TAG: i64 = 0x10ca;
 const TAG_MASK: i64 = 0xffff;
-/// Local users cannot write into the last fifth of the quota, so they cannot raise the NOSPACE alarm for everybody.
+/// Local users and tenants' requests cannot write into the last fifth of the quota, so they cannot raise the NOSPACE alarm for everybody.
 const RESERVED_QUOTA_DIVISOR: u64 = 5;
 
 fn has_tag(id: i64) -> bool {
@@ -79,15 +79,16 @@ impl Node {
         Ok(())
     }
 
-    /// [`Node::check_space`] before a write of `bytes`, with a lower limit for local users.
+    /// [`Node::check_space`] before a write of `bytes`, with a lower limit for callers outside the reserve.
     pub(crate) fn check_space_for(&self, credential: &Credential, bytes: usize) -> Result<(), OpError> {
-        self.check_space(
-            matches!(credential.rights, Rights::Service { .. } | Rights::Node { .. }),
-            bytes,
-        )?;
-        let quota = self.config.quota_bytes;
-        if credential.rights == Rights::LocalUser
-            && self.shared.live_bytes() + bytes as u64 > quota - quota / RESERVED_QUOTA_DIVISOR
+        let is_service = matches!(credential.rights, Rights::Service { .. } | Rights::Node { .. });
+        let (quota, after) = (self.config.quota_bytes, self.shared.live_bytes() + bytes as u64);
+        if is_service && after > quota / 2 {
+            self.needs_space.notify_one();
+        }
+        self.check_space(is_service, bytes)?;
+        if (credential.rights == Rights::LocalUser || credential.is_outside_reserve)
+            && after > quota - quota / RESERVED_QUOTA_DIVISOR
         {
             return Err(OpError::SpaceReserved);
         }

@@ -50,6 +50,8 @@ pub struct Credential {
     rights: Rights,
     token: Option<String>,
     common_name: Option<String>,
+    /// The caller asks to be kept out of the quota's reserve.
+    is_outside_reserve: bool,
 }
 
 impl Credential {
@@ -67,6 +69,7 @@ impl Credential {
                 token.strip_prefix(BEARER).unwrap_or(token).to_owned()
             }),
             common_name: extensions.get::<CommonName>().map(|name| name.0.clone()),
+            is_outside_reserve: metadata.contains_key(chainfire_client::OUTSIDE_RESERVE_KEY),
         }
     }
 

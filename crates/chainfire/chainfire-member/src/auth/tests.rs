@@ -78,6 +78,7 @@ fn caller(rights: &Rights, user: Option<&str>, state: &Arc<AuthState>) -> Caller
     };
     Caller {
         credential: Credential {
+            is_outside_reserve: false,
             rights: rights.clone(),
             token: None,
             common_name: None,

@@ -9,7 +9,7 @@ use crate::checks::{
 };
 use crate::facts::{ClusterFacts, Contact, MemberFacts};
 
-const QUOTA_WARNING_PERCENT: u64 = 80;
+const QUOTA_WARNING_PERCENT: u64 = 70;
 
 /// Whether nodes that could know have tried a read, and none of them succeeded.
 pub(super) fn lost_quorum(facts: &ClusterFacts) -> bool {

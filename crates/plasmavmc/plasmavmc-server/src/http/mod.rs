@@ -128,11 +128,33 @@ fn routes() -> OpenApiRouter<Backups> {
         .merge(backup_schedules::routes())
 }
 
+/// What works in a nearly full store: administration, power requests, and whatever may have to precede a deletion.
+fn is_essential(path: &str) -> bool {
+    let endings = [
+        "/start",
+        "/stop",
+        "/reboot",
+        "/reset",
+        "/resume",
+        "/migrate",
+        "/cancel",
+        "/detach",
+        "/unpublish",
+        "quota",
+        "/vms/{vm}",
+    ];
+    !path.starts_with("/v1/projects/") || endings.iter().any(|ending| path.ends_with(ending))
+}
+
 fn api() -> Api<Backups> {
     let description = "Virtual machines, images, volumes, networks and nodes.";
-    Api::new("PlasmaVMC", description, routes())
-        .body_limit(MAX_JSON_BYTES)
-        .edit_document(document::complete)
+    Api::new(
+        "PlasmaVMC",
+        description,
+        hearth_api::protect_reserve(routes(), is_essential),
+    )
+    .body_limit(MAX_JSON_BYTES)
+    .edit_document(document::complete)
 }
 
 /// All routes of the REST API, and `others` beside them.

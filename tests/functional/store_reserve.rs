@@ -1,0 +1,76 @@
+//! Chainfire's quota is used up through the API.
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Platform, wait};
+
+#[test]
+fn an_administrator_signs_in_disables_and_deletes_in_a_full_store() -> Result<()> {
+    Platform::light_scenario(&[], |platform| {
+        platform.up("--nodes 1")?;
+        platform.hearth("config set chainfire.quota_bytes=2000000").ok()?;
+        platform.hearth("down").ok()?;
+        platform.up("")?;
+        let password = "correct horse battery staple";
+        platform
+            .hearth("iam user create ann --password-stdin")
+            .stdin(password)
+            .ok()?;
+        platform.hearth("volume create data --size 1M --wait").ok()?;
+
+        let (file, mut zones) = (platform.data().join("filler.zone"), 0..200);
+        let mut import = |records: usize| {
+            let zone = format!("z{}.test", zones.next().context("the store never fills")?);
+            let mut text =
+                "$TTL 60\n@ SOA ns.example.org. root 1 60 60 60 60\n@ NS ns.example.org.\n".to_owned();
+            text.extend((0..records).map(|record| format!("r{record} TXT {record:0250}\n")));
+            std::fs::write(&file, text)?;
+            platform
+                .hearth(&format!("dns zone import {zone} {}", file.display()))
+                .run()
+        };
+        for records in [1000, 100, 10, 1] {
+            let refused = loop {
+                let output = import(records)?;
+                if output.code != Some(0) {
+                    break output;
+                }
+            };
+            refused.says(&["reserved"])?;
+        }
+        std::fs::write(
+            platform.data().join("user-data"),
+            format!("#!/bin/sh\n#{}", "x".repeat(15_000)),
+        )?;
+        let mut creations = (0..20).map(|number| {
+            let user_data = platform.data().join("user-data");
+            platform
+                .hearth(&format!(
+                    "vm create v{number} --image tiny --stopped --user-data {}",
+                    user_data.display()
+                ))
+                .run()
+        });
+        let refused = creations.find(|output| !output.as_ref().is_ok_and(|output| output.code == Some(0)));
+        refused
+            .context("VMs are created in the reserve")??
+            .says(&["reserved"])?;
+        platform.hearth("status").run()?.says(&["chainfire-quota"])?;
+
+        let ca = platform.data().join("pki/ca.crt");
+        let login = format!(
+            "login --url https://127.0.0.1:8440 --ca {} --username ann --password-stdin",
+            ca.display()
+        );
+        platform.hearth_as("ann", &login).stdin(password).ok()?;
+        platform.hearth("iam user disable ann").ok()?;
+        platform.hearth("volume delete data --wait").ok()?;
+        platform.hearth("dns zone delete z0.test --yes").ok()?;
+        wait::until("the deleted zone's space is free", 60, || {
+            std::thread::sleep(std::time::Duration::from_millis(500));
+            Ok((import(300)?.code == Some(0)).then_some(()))
+        })?;
+        let alarms = platform.hearth("status").run()?.stdout;
+        ensure!(!alarms.contains("NOSPACE"), "{alarms}");
+        Ok(())
+    })
+}
