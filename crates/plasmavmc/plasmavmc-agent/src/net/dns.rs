@@ -93,6 +93,8 @@ pub(super) fn bind(kind: Type, tap: &str, address: Ipv4Addr) -> io::Result<Socke
     };
     let socket = Socket::new(Domain::IPV4, kind, Some(protocol))?;
     socket.set_nonblocking(true)?;
+    // A private network's gateway is not in the table `local`.
+    socket.set_freebind_v4(true)?;
     socket.bind_device(Some(tap.as_bytes()))?;
     socket.bind(&SocketAddr::from((address, 0)).into())?;
     Ok(socket)

@@ -8,6 +8,7 @@ mod dhcp;
 mod dns;
 mod edge;
 mod error;
+mod gateway;
 mod groups;
 mod guest;
 mod host;

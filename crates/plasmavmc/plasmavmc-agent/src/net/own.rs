@@ -22,8 +22,7 @@ fn overlap((one, prefix): layout::Subnet, (other, other_prefix): layout::Subnet)
     layout::network(one, wider) == layout::network(other, wider)
 }
 
-/// Fails when this machine has neighbours with addresses of the network. Its gateway's address becomes this machine's own with
-/// the first guest: whoever has it in truth, perhaps another machine of the cluster, could not be reached any more.
+/// Fails if the subnet overlaps one of the host's: the host's own addresses are local for every packet, also for a guest's.
 pub(super) fn check_addresses(subnet: layout::Subnet) -> Result<(), NetError> {
     overlap_with_host(subnet)?.map_or(Ok(()), |overlap| {
         Err(NetError::Invalid(format!("{overlap}; use other addresses")))

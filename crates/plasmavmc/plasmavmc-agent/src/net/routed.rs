@@ -7,7 +7,7 @@ mod host_networks;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::{Arc, Mutex as StdMutex, PoisonError};
 use std::time::Duration;
@@ -38,7 +38,7 @@ use super::rules::GuestRules;
 use super::sysctl::write_sysctl;
 use super::table::{self, Drops, Part, Table};
 use super::tunnel::{self, Tunnels};
-use super::{announce, dhcp, dns, identity, lan, layout, metadata, own, seed};
+use super::{announce, dhcp, dns, gateway, identity, lan, layout, metadata, own, seed};
 use host_networks::HostState;
 
 /// Waiting connections of a guest's own services.
@@ -460,6 +460,11 @@ impl Routed {
         self.make_tap(&tap, guest.multiqueue).await?;
         let made = async {
             state.host.forward_for_guests().await?;
+            if guest.network > 0 {
+                state.routing.set(&[guest.network].into(), true).await?;
+                // The gateway's replies to pings must find the network's table too.
+                state.host.set("net/ipv4/fwmark_reflect", "1")?;
+            }
             let link = state.tunnels.as_ref().map(Tunnels::link);
             let mtu = lan::guest_mtu(link, guest.network, guest.options.mtu);
             self.configure(&tap, guest, mtu).await?;
@@ -623,11 +628,7 @@ impl Routed {
             .execute()
             .await
             .map_err(tap_error("bring up", tap))?;
-        self.netlink
-            .address()
-            .add(index, IpAddr::V4(guest.gateway), 32)
-            .replace()
-            .execute()
+        gateway::assign(&self.netlink, index, guest.network, guest.gateway)
             .await
             .map_err(tap_error("assign the gateway's address to", tap))?;
         if guest.standby {

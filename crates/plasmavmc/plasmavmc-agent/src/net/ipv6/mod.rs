@@ -56,7 +56,7 @@ const fn table_of(network: u16) -> u32 {
     }
 }
 
-/// Fails if the host has an address in a guest's subnet, whose gateway would hide one of the host's neighbors.
+/// Fails if the host has an address in a guest's subnet.
 pub(super) fn check_addresses(address: Ipv6Addr) -> Result<(), NetError> {
     let subnet = Subnet6::of(address);
     let all = getifaddrs().map_err(failed("list this machine's addresses"))?;
@@ -135,14 +135,20 @@ impl Ipv6 {
         enable_device(tap, "1")?;
         forwarding::enable_on(host, tap)?;
         let index = index_of(tap)?;
-        for (own, prefix) in [(ROUTER, 64), (Subnet6::of(address).gateway(), 128)] {
-            let mut request = self.netlink.address().add(index, own.into(), prefix).replace();
-            request.message_mut().header.flags = AddressHeaderFlags::Nodad;
-            request
-                .execute()
-                .await
-                .map_err(failed("assign the gateway's IPv6 address"))?;
-        }
+        let mut request = self.netlink.address().add(index, ROUTER.into(), 64).replace();
+        request.message_mut().header.flags = AddressHeaderFlags::Nodad;
+        request
+            .execute()
+            .await
+            .map_err(failed("assign the router's IPv6 address"))?;
+        super::gateway::assign6(
+            &self.netlink,
+            index,
+            guest.network,
+            Subnet6::of(address).gateway(),
+        )
+        .await
+        .map_err(failed("assign the gateway's IPv6 address"))?;
         let port = Port {
             network: guest.network,
             address,
@@ -325,6 +331,7 @@ impl Settings {
         let socket = Socket::new(Domain::IPV6, kind, None)?;
         socket.set_nonblocking(true)?;
         socket.set_mark(self.mark)?;
+        socket.set_freebind_v6(true)?;
         socket.bind_device(Some(self.tap.as_bytes()))?;
         socket.bind(&SocketAddr::from((self.subnet().gateway(), 0)).into())?;
         Ok(socket)

@@ -107,11 +107,13 @@ pub(super) async fn serve(socket: UdpSocket, settings: Settings) -> io::Result<(
     }
 }
 
-/// The neighbor that a message asks for. The kernel answers for the gateway.
+/// The neighbor that a message asks for. The kernel answers for the shared network's gateway.
 fn solicited_neighbor(message: &[u8], settings: &Settings) -> Option<Ipv6Addr> {
     let target = Ipv6Addr::from(*message.get(8..)?.first_chunk::<16>()?);
     let subnet = settings.subnet();
-    let is_neighbor = subnet.contains(target) && target != subnet.gateway() && target != settings.address;
+    let is_neighbor = subnet.contains(target)
+        && (target != subnet.gateway() || settings.mark != 0)
+        && target != settings.address;
     (message.first() == Some(&NEIGHBOR_SOLICITATION) && is_neighbor).then_some(target)
 }
 

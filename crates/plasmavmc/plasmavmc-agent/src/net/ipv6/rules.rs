@@ -57,6 +57,7 @@ impl Rules6 {
             .map(|mac| format!("@th,208,48 != 0x{} ", hex::encode(mac)))
             .collect();
         let other_mac = other_mac.concat();
+        let unless_gateway = if network > 0 { "" } else { "@th,128,64 != 1 " };
         let [ec2, gce] = FOREIGN_METADATA;
         format!(
             "exthdr rt exists counter name {tap}_ipv6 drop\n\
@@ -72,7 +73,7 @@ impl Rules6 {
              icmpv6 type 135-136 @th,192,8 1-2 {other_mac}counter name {tap}_ndp drop\n\
              ip6 saddr {ROUTER} counter name {tap}_source drop\n\
              {marked}\
-             icmpv6 type nd-neighbor-solicit ip6 saddr != :: @th,64,64 {prefix:#x} @th,128,64 != 1 ip6 daddr set ff02::1 accept\n\
+             icmpv6 type nd-neighbor-solicit ip6 saddr != :: @th,64,64 {prefix:#x} {unless_gateway}ip6 daddr set ff02::1 accept\n\
              ip6 saddr :: ip6 daddr ff02::/16 accept\n\
              ip6 saddr fe80::/64 ip6 daddr ff02::/16 accept\n\
              ip6 saddr fe80::/64 ip6 daddr {ROUTER} accept\n\

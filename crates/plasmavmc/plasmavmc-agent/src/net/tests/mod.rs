@@ -4,6 +4,7 @@
 mod bench;
 mod bridged;
 mod dual_stack;
+mod gateway;
 mod overlay;
 pub(super) mod packets;
 mod trace;

@@ -1,0 +1,74 @@
+//! The gateway's address on a tap.
+//!
+//! A project chooses its network's addresses, and a real host may have the same. So a private network's gateway is local only in
+//! that network's routing table, and never in the kernel's table `local`, which every packet consults first.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use nix::errno::Errno;
+use rtnetlink::packet_route::address::AddressHeaderFlags;
+use rtnetlink::packet_route::route::{RouteMessage, RouteProtocol, RouteScope, RouteType};
+use rtnetlink::{Error, Handle, RouteMessageBuilder};
+
+use super::layout::mark;
+
+const LOCAL_TABLE: u32 = 255;
+
+/// The network's routing rule must exist: without any rule, the kernel treats `local` and `main` as one table.
+pub(super) async fn assign(netlink: &Handle, tap: u32, network: u16, gateway: Ipv4Addr) -> Result<(), Error> {
+    let address = netlink.address().add(tap, IpAddr::V4(gateway), 32).replace();
+    if network == 0 {
+        return address.execute().await;
+    }
+    let route = || RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(gateway, 32);
+    let private = local(route(), tap).table_id(mark(network)).priority(tap);
+    netlink.route().add(private.build()).replace().execute().await?;
+    // ARP, DHCP and NAT need the address on the tap, and the kernel then appends a local route. Until that is deleted, a `throw`
+    // route hides it.
+    let hiding = route().kind(RouteType::Throw).table_id(LOCAL_TABLE).build();
+    ignoring(Errno::EEXIST, netlink.route().add(hiding.clone()).execute().await)?;
+    let assigned = address.execute().await;
+    let appended = local(route(), tap)
+        .table_id(LOCAL_TABLE)
+        .protocol(RouteProtocol::Kernel);
+    delete(netlink, appended.build()).await?;
+    delete(netlink, hiding).await.and(assigned)
+}
+
+/// A private network's gateway is only a route; the agent answers neighbor solicitations for it.
+pub(super) async fn assign6(
+    netlink: &Handle,
+    tap: u32,
+    network: u16,
+    gateway: Ipv6Addr,
+) -> Result<(), Error> {
+    let mut address = netlink.address().add(tap, gateway.into(), 128).replace();
+    address.message_mut().header.flags = AddressHeaderFlags::Nodad;
+    if network == 0 {
+        return address.execute().await;
+    }
+    let route = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(gateway, 128);
+    let private = local(route, tap).table_id(mark(network)).priority(tap);
+    netlink.route().add(private.build()).replace().execute().await?;
+    // An older agent has assigned it to the taps of running guests.
+    let deletion = netlink.address().del(address.message_mut().clone());
+    ignoring(Errno::EADDRNOTAVAIL, deletion.execute().await)
+}
+
+fn local<T>(route: RouteMessageBuilder<T>, tap: u32) -> RouteMessageBuilder<T> {
+    route
+        .kind(RouteType::Local)
+        .scope(RouteScope::Host)
+        .output_interface(tap)
+}
+
+async fn delete(netlink: &Handle, route: RouteMessage) -> Result<(), Error> {
+    ignoring(Errno::ESRCH, netlink.route().del(route).execute().await)
+}
+
+fn ignoring(errno: Errno, result: Result<(), Error>) -> Result<(), Error> {
+    match result {
+        Err(Error::NetlinkError(error)) if Errno::from_raw(-error.raw_code()) == errno => Ok(()),
+        other => other,
+    }
+}
