@@ -518,6 +518,8 @@ fn flashdns(layout: &Layout, process: &Process) -> Value {
     let networks = [spec.networks.routed, spec.networks.user];
     let reverse = networks.into_iter().flat_map(zones).map(|zone| zone.to_string());
     let reverse6 = spec.networks.routed6.map(|network| network.to_string());
+    // Guests' queries come from their node's agent, on loopback. Without guests, a local proxy's clients would get recursion instead.
+    let forwarded = Vec::from_iter((spec.runs("plasmavmc") || spec.runs("agent")).then_some("127.0.0.0/8"));
     json!({
         "listen_dns": process.listen(1).into_iter().chain(outside).collect::<Vec<_>>(),
         "listen_api": process.listen(0),
@@ -525,8 +527,7 @@ fn flashdns(layout: &Layout, process: &Process) -> Value {
         "reverse_networks": reverse.chain(reverse6).collect::<Vec<_>>(),
         "aegis_url": layout.issuer(),
         "seal_key_file": layout.pki("dns-seal.key"),
-        // Guests send all queries through their node's agent, which asks on loopback.
-        "forward": { "networks": ["127.0.0.0/8"] },
+        "forward": { "networks": forwarded },
     })
 }
 

@@ -7,7 +7,9 @@ use std::{
 };
 
 use flashdns_core::{DnsName, Guest, Transport};
-use plasmavmc_dns::relay::Origin;
+use plasmavmc_dns::relay::{HeaderError, Origin, read_proxied};
+
+use crate::network::Network;
 
 /// Label of the zone of guests whose project is not known: no project can have that name.
 const NOBODY: &str = "-";
@@ -53,13 +55,39 @@ impl Client {
         }
     }
 
-    /// Whether it is believed to ask for a guest. Nodes ask the name server of their own machine.
-    pub(crate) fn may_be_node(&self) -> bool {
-        matches!(self.protocol, Protocol::Udp | Protocol::Tcp) && self.peer.ip().is_loopback()
+    /// The client that a PROXY header at the start of `bytes` names, and the header's length. Only this machine's agents may name a
+    /// guest, and only `proxies` any other client.
+    pub(crate) fn behind_header(
+        &self,
+        bytes: &[u8],
+        domain: &DnsName,
+        proxies: &[Network],
+    ) -> Result<Option<(Self, usize)>, HeaderError> {
+        let is_local = self.peer.ip().is_loopback();
+        let is_proxy = proxies.iter().any(|proxy| proxy.contains(self.peer.ip()));
+        if !matches!(self.protocol, Protocol::Udp | Protocol::Tcp) || !(is_local || is_proxy) {
+            return Ok(None);
+        }
+        match Origin::read(bytes) {
+            Ok(None) => Ok(None),
+            Ok(Some((origin, length))) if is_local => {
+                Ok(Some((self.clone().relayed(domain, &origin), length)))
+            }
+            Err(error) if !is_proxy => Err(error),
+            _ => read_proxied(bytes).map(|(address, length)| {
+                Some((
+                    Self {
+                        address,
+                        ..self.clone()
+                    },
+                    length,
+                ))
+            }),
+        }
     }
 
     /// The guest for whom a node asks.
-    pub(crate) fn relayed(self, domain: &DnsName, origin: &Origin) -> Self {
+    fn relayed(self, domain: &DnsName, origin: &Origin) -> Self {
         let [a, b, c, d] = origin.guest.ip().octets();
         let [high, low] = [[a, b], [c, d]].map(u16::from_be_bytes);
         let project = origin.project.as_ref().map_or(NOBODY, |name| name.as_str());
@@ -81,13 +109,14 @@ impl Client {
         peer: SocketAddr,
         datagram: &'q [u8],
         domain: &DnsName,
+        proxies: &[Network],
     ) -> Option<(Self, &'q [u8])> {
         let client = Self::new(peer, Protocol::Udp);
-        if datagram.first() != Some(&b'\r') || !client.may_be_node() {
+        if datagram.first() != Some(&b'\r') {
             return Some((client, datagram));
         }
-        match Origin::read(datagram) {
-            Ok(Some((origin, length))) => Some((client.relayed(domain, &origin), datagram.get(length..)?)),
+        match client.behind_header(datagram, domain, proxies) {
+            Ok(Some((client, length))) => Some((client, datagram.get(length..)?)),
             Ok(None) => Some((client, datagram)),
             Err(_) => None,
         }
@@ -170,7 +199,7 @@ mod tests {
         let mut datagram = origin.header(false);
         let length = datagram.len();
         datagram.extend(b"question");
-        let read = |peer: &str, datagram| Client::of_datagram(peer.parse().unwrap(), datagram, &domain);
+        let read = |peer: &str, datagram| Client::of_datagram(peer.parse().unwrap(), datagram, &domain, &[]);
         let (client, question) = read("127.0.0.1:9", &datagram).unwrap();
         let guest = client.guest.unwrap();
         assert_eq!((guest.zone.to_string().as_str(), guest.network), ("shop.h.i.", 7));

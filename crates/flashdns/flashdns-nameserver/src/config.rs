@@ -79,6 +79,9 @@ pub struct FlashDnsConfig {
     /// Unix socket of a dnstap receiver. Default: no query logging.
     #[serde(default)]
     pub dnstap_socket: Option<PathBuf>,
+    /// Networks of proxies, such as dnsdist, that may name their clients with the PROXY protocol, version 2.
+    #[serde(default)]
+    pub proxy_networks: Vec<Network>,
     /// Response rate limiting for UDP.
     #[serde(default)]
     pub response_rate: ResponseRateConfig,

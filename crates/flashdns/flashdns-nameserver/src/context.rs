@@ -43,6 +43,8 @@ pub struct ServerContext {
     pub response_rate: Option<Limits>,
     /// Networks exempt from rate limiting.
     pub exempt_networks: Vec<Network>,
+    /// Proxies that may name their clients.
+    pub proxy_networks: Vec<Network>,
     /// Recent changes, for IXFR.
     pub journal: Arc<Mutex<Journal>>,
     /// Networks that may transfer zones without a key.

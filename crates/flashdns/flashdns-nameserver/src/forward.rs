@@ -234,7 +234,12 @@ impl Forwarder {
 
     /// Whether a client may have its questions passed on.
     pub(crate) fn serves(&self, client: &Client) -> bool {
-        let address = client.peer.ip();
+        // A guest counts as its node.
+        let address = if client.guest.is_some() {
+            client.peer.ip()
+        } else {
+            client.address
+        };
         self.networks.iter().any(|network| network.contains(address))
     }
 

@@ -38,4 +38,5 @@ pub mod transfer;
 mod tsig;
 pub mod update_limits;
 pub mod update_queue;
+pub mod update_sources;
 pub mod zones;

@@ -64,6 +64,10 @@ impl fmt::Display for Network {
 }
 
 impl Network {
+    pub(crate) fn prefix_len(self) -> u8 {
+        self.0.prefix_len()
+    }
+
     pub fn contains(self, address: IpAddr) -> bool {
         self.0.contains(&address.to_canonical())
     }

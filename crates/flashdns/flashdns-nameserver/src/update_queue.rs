@@ -1,7 +1,7 @@
 //! Dynamic updates (RFC 2136) at a listener: checks the signature, and queues them to be applied.
 
 use std::{
-    net::{IpAddr, SocketAddr, UdpSocket},
+    net::{IpAddr, UdpSocket},
     sync::Arc,
 };
 
@@ -9,6 +9,7 @@ use flashdns_core::{transfer, tsig::Signer, update::rcode};
 use tokio::sync::oneshot;
 
 use crate::{
+    client::Client,
     context::{ReplyTo, ServerContext, UpdateJob},
     metrics::UpdateLabels,
     store::keys::KnownKey,
@@ -33,7 +34,7 @@ pub(crate) fn datagram(
     shared: &ServerContext,
     message: &[u8],
     socket: &Arc<UdpSocket>,
-    client: SocketAddr,
+    client: &Client,
     out: &mut Vec<u8>,
 ) -> UpdateOutcome {
     let Some((known, signer)) = admit(shared, message, out) else {
@@ -41,10 +42,10 @@ pub(crate) fn datagram(
     };
     let job = UpdateJob {
         message: message.to_vec(),
-        client: client.ip(),
+        client: client.address,
         known,
         signer,
-        reply_to: ReplyTo::Datagram(socket.clone(), client),
+        reply_to: ReplyTo::Datagram(socket.clone(), client.peer),
     };
     match shared.updates.try_send(job) {
         Ok(()) => UpdateOutcome::Queued,

@@ -225,6 +225,7 @@ impl Server {
                 per_second: rate.per_second,
                 slip: rate.slip,
             }),
+            proxy_networks: config.flashdns.proxy_networks.clone(),
             exempt_networks: rate.exempt().map_err(SettingsError::from)?,
             journal: state.journal(),
             transfer_networks,

@@ -30,6 +30,7 @@ use flashdns_nameserver::{
     },
     update_limits::{KeyShare, KeyShares, Memory},
     update_queue::count,
+    update_sources::{self, UPDATE_SOURCES},
 };
 use hearth_service::SyncArc;
 use hearth_service::clock::now_s;
@@ -187,6 +188,14 @@ impl App {
             self.authorizer.clone(),
         );
         let zone = self.zone_of_update(&ctx, job, update.zone())?;
+        if zone
+            .primary()
+            .is_some_and(|zone| !update_sources::admits(zone.options(), job.client))
+        {
+            return Err(refused(format!(
+                "the client's address is not in the zone's {UPDATE_SOURCES}"
+            )));
+        }
         let mut types = update.changes().iter().filter_map(|change| change.rtype());
         if !types.all(|rtype| job.known.scope.allows_type(rtype)) {
             return Err(refused("the key may not change records of this type".to_owned()));

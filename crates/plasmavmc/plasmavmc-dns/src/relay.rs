@@ -8,7 +8,7 @@
 //! What the guest itself has sent stands behind the header, so no guest can say that it is another one.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 
 use hearth_types::Name;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
@@ -17,14 +17,18 @@ use tokio::net::{TcpStream, UdpSocket};
 const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
 /// Version 2, a connection made for somebody else.
 const PROXY: u8 = 0x21;
+/// Version 2, a proxy's own message, such as a health check.
+const LOCAL: u8 = 0x20;
+const TCP_OVER_IPV6: u8 = 0x21;
+const UDP_OVER_IPV6: u8 = 0x22;
 const TCP_OVER_IPV4: u8 = 0x11;
 const UDP_OVER_IPV4: u8 = 0x12;
 /// Type of our own value, one of those that are free for use.
 const GUEST: u8 = 0xe0;
 /// Signature, version, family and length.
 const FIXED: usize = 16;
-/// Longest rest: addresses, ports, and a value with a name of 63 letters.
-const MAX_REST: usize = 12 + 3 + 2 + 63;
+/// The limit on a header's addresses, ports and values.
+const MAX_REST: usize = 512;
 
 /// A guest that asks by its node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,7 +59,7 @@ impl Origin {
     #[must_use]
     pub fn header(&self, is_connection: bool) -> Vec<u8> {
         let name = self.project.as_ref().map_or("", Name::as_str);
-        let mut rest = Vec::with_capacity(MAX_REST);
+        let mut rest = Vec::with_capacity(17 + name.len());
         rest.extend(self.guest.ip().octets());
         rest.extend(self.gateway.octets());
         rest.extend(self.guest.port().to_be_bytes());
@@ -84,18 +88,14 @@ impl Origin {
     /// # Errors
     /// [`HeaderError`].
     pub fn read(bytes: &[u8]) -> Result<Option<(Self, usize)>, HeaderError> {
-        if !bytes.iter().zip(&SIGNATURE).all(|(byte, known)| byte == known) {
+        let Some((command, family, rest)) = split_header(bytes)? else {
             return Ok(None);
-        }
-        let (fixed, behind) = bytes.split_first_chunk::<FIXED>().ok_or(HeaderError::Short)?;
-        let [.., version, family, high, low] = *fixed;
-        let length = usize::from(u16::from_be_bytes([high, low]));
-        if version != PROXY || !matches!(family, TCP_OVER_IPV4 | UDP_OVER_IPV4) || length > MAX_REST {
+        };
+        if command != PROXY || !matches!(family, TCP_OVER_IPV4 | UDP_OVER_IPV4) {
             return Err(HeaderError::Foreign);
         }
-        let rest = behind.get(..length).ok_or(HeaderError::Short)?;
         let origin = Self::read_rest(rest).ok_or(HeaderError::Foreign)?;
-        Ok(Some((origin, FIXED + length)))
+        Ok(Some((origin, FIXED + rest.len())))
     }
 
     fn read_rest(rest: &[u8]) -> Option<Self> {
@@ -120,6 +120,49 @@ impl Origin {
             gateway: (*gateway).into(),
         })
     }
+}
+
+/// A header's command, address family and remaining bytes.
+type Parts<'a> = (u8, u8, &'a [u8]);
+
+fn split_header(bytes: &[u8]) -> Result<Option<Parts<'_>>, HeaderError> {
+    if !bytes.iter().zip(&SIGNATURE).all(|(byte, known)| byte == known) {
+        return Ok(None);
+    }
+    let (fixed, behind) = bytes.split_first_chunk::<FIXED>().ok_or(HeaderError::Short)?;
+    let [.., command, family, high, low] = *fixed;
+    let length = usize::from(u16::from_be_bytes([high, low]));
+    if length > MAX_REST {
+        return Err(HeaderError::Foreign);
+    }
+    Ok(Some((
+        command,
+        family,
+        behind.get(..length).ok_or(HeaderError::Short)?,
+    )))
+}
+
+/// Reads a standard proxy's header: the client's address and the header's length. The proxy's own messages have the unspecified
+/// address.
+///
+/// # Errors
+/// [`HeaderError`].
+pub fn read_proxied(bytes: &[u8]) -> Result<(IpAddr, usize), HeaderError> {
+    let (command, family, rest) = split_header(bytes)?.ok_or(HeaderError::Foreign)?;
+    let client = match (command, family, rest.len()) {
+        (LOCAL, ..) => Some(Ipv4Addr::UNSPECIFIED.into()),
+        (PROXY, TCP_OVER_IPV4 | UDP_OVER_IPV4, 12..) => {
+            rest.first_chunk::<4>().map(|octets| IpAddr::from(*octets))
+        }
+        (PROXY, TCP_OVER_IPV6 | UDP_OVER_IPV6, 36..) => {
+            rest.first_chunk::<16>().map(|octets| IpAddr::from(*octets))
+        }
+        _ => None,
+    };
+    Ok((
+        client.ok_or(HeaderError::Foreign)?.to_canonical(),
+        FIXED + rest.len(),
+    ))
 }
 
 /// Sends a header and a query to the name server at a loopback address and returns its response. Over TCP, query and response

@@ -7,7 +7,7 @@ use flashdns_core::{Outcome, Transport, tsig::may_be_signed, update::is_update};
 use hearth_service::SyncArc;
 use hearth_service::clock::now_s;
 use hearth_service::tasks::{Kind, TaskError, Tasks};
-use plasmavmc_dns::relay::{HeaderError, Origin};
+use plasmavmc_dns::relay::HeaderError;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -115,14 +115,16 @@ async fn begin(
     converse(stream, shared, Client::new(peer, Protocol::Dot), place).await
 }
 
-/// Reads the header by which a node says for which guest it asks, if there is one. What came behind it stays in `input`.
+/// Reads the PROXY header of an agent or a proxy, if there is one. What came behind it stays in `input`.
 async fn origin(
     stream: &mut (impl AsyncRead + Unpin),
     input: &mut Vec<u8>,
     deadline: Instant,
-) -> io::Result<Option<Origin>> {
+    shared: &ServerContext,
+    peer: &Client,
+) -> io::Result<Option<Client>> {
     loop {
-        match Origin::read(input) {
+        match peer.behind_header(input, &shared.zones.domain, &shared.proxy_networks) {
             Ok(None) => return Ok(None),
             Ok(Some((origin, length))) => {
                 input.drain(..length);
@@ -153,19 +155,12 @@ where
     let mut input: Vec<u8> = Vec::with_capacity(512);
     let (mut output, mut reply) = (Vec::new(), Vec::new());
     let mut deadline = Instant::now() + IDLE;
-    let node = client.may_be_node();
-    let origin = if node {
-        origin(&mut stream, &mut input, deadline).await?
-    } else {
-        None
-    };
-    let (client, _place) = match origin {
-        Some(origin) => {
-            let guest = client.relayed(&shared.zones.domain, &origin);
-            let place = place.passed_to(guest.address);
+    let (client, _place) = match origin(&mut stream, &mut input, deadline, shared, &client).await? {
+        Some(client) => {
+            let place = place.passed_to(client.address);
             (
-                guest,
-                place.ok_or_else(|| io::Error::other("the guest has too many connections"))?,
+                client,
+                place.ok_or_else(|| io::Error::other("the client has too many connections"))?,
             )
         }
         None => (client, place),

@@ -156,7 +156,12 @@ struct Batch<'b> {
 impl Batch<'_> {
     /// Writes the reply to a datagram; `false`: there is none, or not yet.
     fn reply(&self, from: SocketAddr, datagram: &[u8], gate: &mut Option<Gate>, reply: &mut Vec<u8>) -> bool {
-        let Some((client, query)) = Client::of_datagram(from, datagram, &self.shared.zones.domain) else {
+        let Some((client, query)) = Client::of_datagram(
+            from,
+            datagram,
+            &self.shared.zones.domain,
+            &self.shared.proxy_networks,
+        ) else {
             return false;
         };
         if self.shared.tap.is_none() {
@@ -174,7 +179,7 @@ impl Batch<'_> {
         let Self { shared, socket, .. } = self;
         if is_update(query) {
             return matches!(
-                update_queue::datagram(shared, query, socket, client.peer, reply),
+                update_queue::datagram(shared, query, socket, &client, reply),
                 UpdateOutcome::Replied
             );
         }

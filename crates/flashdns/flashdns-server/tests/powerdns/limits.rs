@@ -132,5 +132,20 @@ async fn a_key_does_no_more_than_its_owner_and_its_limits_allow() {
         world.server.dig(&["pc.example.org", "+short"]).text,
         "192.0.2.7\n"
     );
+    let path = format!("{ZONE}/metadata/ALLOW-DNSUPDATE-FROM");
+    for (sources, status, is_applied) in [
+        (json!(["192.0.2.0/24"]), 200, false),
+        (json!(["the office"]), 422, false),
+        (json!(["192.0.2.0/24", "127.0.0.1/8"]), 200, true),
+        (json!(["0.0.0.0/0", "!127.0.0.0/8"]), 200, false),
+        (json!([]), 200, true),
+    ] {
+        let (found, _) = call(&world, &world.owner, "PUT", &path, json!({"metadata": sources})).await;
+        assert_eq!(
+            (found, updates(&world, secret)),
+            (status, is_applied),
+            "{sources}"
+        );
+    }
     world.server.stop().await;
 }

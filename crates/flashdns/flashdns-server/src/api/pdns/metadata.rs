@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use axum::{Json, body::Body, http::StatusCode};
 use flashdns_client::zones::ZoneUpdate;
+use flashdns_nameserver::update_sources::{self, UPDATE_SOURCES};
 use flashdns_nameserver::{model::ZoneOptions, store::key_scope::UPDATE_KEYS};
 use hearth_service::error::ApiError;
 
@@ -30,7 +31,7 @@ const WRITABLE: &[&str] = &[
     ALLOW_AXFR_FROM,
     ALSO_NOTIFY,
     SOA_EDIT,
-    "ALLOW-DNSUPDATE-FROM",
+    UPDATE_SOURCES,
     "AXFR-SOURCE",
     "FORWARD-DNSUPDATE",
     "GSS-ACCEPTOR-PRINCIPAL",
@@ -137,6 +138,11 @@ async fn write(
 ) -> Result<PowerDnsMetadata, ApiError> {
     if !is_writable(kind) {
         return Err(unsupported(kind));
+    }
+    if kind == UPDATE_SOURCES
+        && let Some(error) = values.iter().find_map(|value| update_sources::parse(value).err())
+    {
+        return Err(invalid(error.to_string()));
     }
     let zone = target
         .zone
