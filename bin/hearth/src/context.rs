@@ -5,6 +5,7 @@
 
 mod discovery;
 mod endpoints;
+mod environment;
 mod refresh;
 
 use std::collections::BTreeMap;
@@ -32,6 +33,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::discovery::{Discovery, discover, system_trust_store};
 use self::endpoints::Endpoints;
 pub(crate) use self::endpoints::Service;
+use self::environment::Environment;
 use crate::failure::fail;
 
 const FORMAT: Format = Format::new("the context file", 1);
@@ -77,6 +79,7 @@ pub(crate) struct Settings {
 pub(crate) struct Context {
     path: PathBuf,
     name: Option<String>,
+    environment: Environment,
     idempotency_key: Option<String>,
     turn: Arc<tokio::sync::Mutex<()>>,
     /// Resolved once per command.
@@ -88,6 +91,7 @@ impl Context {
         Context {
             path: config_path(),
             name,
+            environment: Environment::default(),
             idempotency_key: None,
             turn: Arc::default(),
             endpoints: Arc::default(),
@@ -98,6 +102,14 @@ impl Context {
     pub(crate) fn with_idempotency_key(self, idempotency_key: Option<String>) -> Context {
         Context {
             idempotency_key,
+            ..self
+        }
+    }
+
+    /// A context that HEARTH_URL, HEARTH_API_KEY and HEARTH_CA_FILE override.
+    pub(crate) fn with_environment(self) -> Context {
+        Context {
+            environment: Environment::read(self.name.as_deref()),
             ..self
         }
     }
@@ -175,6 +187,10 @@ impl Context {
     }
 
     pub(crate) fn settings(&self) -> Result<Settings> {
+        self.environment.apply(|| self.saved())
+    }
+
+    fn saved(&self) -> Result<Settings> {
         let file = self.read()?;
         let name = self.chosen(&file);
         file.contexts.get(&name).cloned().ok_or_else(|| {
@@ -194,6 +210,9 @@ impl Context {
 
     /// Has the next request renew the access token, since it is void.
     pub(crate) fn forget_access_token(&self) -> Result<()> {
+        if self.environment.api_key.is_some() {
+            return Ok(());
+        }
         let _lock = self.lock()?;
         let mut settings = self.settings()?;
         // An API key stands there without one, and stays good.
@@ -209,7 +228,15 @@ impl Context {
     fn store(&self, settings: &Settings) -> Result<()> {
         let mut file = self.read()?;
         let name = self.chosen(&file);
-        file.contexts.insert(name.clone(), settings.clone());
+        let mut settings = settings.clone();
+        if let Some(saved) = file
+            .contexts
+            .get(&name)
+            .filter(|_| self.environment.ca_file.is_some())
+        {
+            settings.ca.clone_from(&saved.ca);
+        }
+        file.contexts.insert(name.clone(), settings);
         file.current.get_or_insert(name);
         self.write(&file)
     }
@@ -294,7 +321,10 @@ impl Context {
     /// An access token that makes lasting credentials; `None` when the sign-in is too old for one. An API key is taken as
     /// it is: it is lasting itself.
     pub(crate) async fn credentials_token(&self, audience: &str) -> Result<Option<String>> {
-        self.access_token().await?;
+        let token = self.access_token().await?;
+        if self.environment.api_key.is_some() {
+            return Ok(Some(token));
+        }
         let _turn = self.turn.lock().await;
         let _lock = self.lock()?;
         let mut settings = self.settings()?;
@@ -365,7 +395,7 @@ impl Context {
 
     /// Whether the user chose the context.
     pub(crate) const fn is_named(&self) -> bool {
-        self.name.is_some()
+        self.name.is_some() || self.environment.url.is_some()
     }
 
     /// Kindling, as the signed-in user.
@@ -388,7 +418,10 @@ impl Context {
 
     /// A file of this context, next to the context file.
     fn sibling_file(&self, kind: &str) -> Result<PathBuf> {
-        let name = self.chosen(&self.read()?);
+        let name = match &self.environment.url {
+            Some(url) => url.clone(),
+            None => self.chosen(&self.read()?),
+        };
         let plain = |c: char| if c.is_alphanumeric() { c } else { '-' };
         let name: String = name.chars().map(plain).collect();
         Ok(self.path.with_file_name(format!("{kind}-{name}")))
@@ -413,6 +446,25 @@ struct Tokens(Context);
 impl TokenProvider for Tokens {
     fn token(&self) -> BoxFuture<'_, std::result::Result<String, String>> {
         async { self.0.access_token().await.map_err(|error| format!("{error:#}")) }.boxed()
+    }
+}
+
+pub(crate) fn base_url(text: &str) -> Result<String> {
+    let text = text.trim().trim_end_matches('/');
+    let url = if text.contains("://") {
+        text.to_owned()
+    } else {
+        format!("https://{text}")
+    };
+    match reqwest::Url::parse(&url) {
+        Ok(parsed) if parsed.scheme() == "https" && !url.contains([',', '?', '#']) => {
+            Ok(parsed.as_str().trim_end_matches('/').to_owned())
+        }
+        _ => Err(fail(
+            ErrorKind::InvalidArgument,
+            format!("`{text}` is not an HTTPS base URL"),
+            "use the cluster's API address, such as https://cloud.example.com:8440",
+        )),
     }
 }
 

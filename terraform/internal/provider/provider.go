@@ -96,6 +96,10 @@ func connect(given settings) (*cluster, error) {
 		return nil, errors.New("set either `ca_file` or `ca_certificate`")
 	}
 	key := strings.TrimSpace(cmp.Or(value(given.APIKey), os.Getenv("HEARTH_API_KEY")))
+	if _, isSet := os.LookupEnv("HEARTH_API_KEY"); key == "" && (isSet || given.APIKey != nil) {
+		// A missing secret must not turn into the CLI's session, which may have more permissions.
+		return nil, errors.New("`api_key` or HEARTH_API_KEY is empty; set it to a key, or unset it to use the CLI's session")
+	}
 	caFile := cmp.Or(value(given.CAFile), os.Getenv("HEARTH_CA_FILE"))
 	project := cmp.Or(value(given.Project), os.Getenv("HEARTH_PROJECT"))
 	client := &api.Client{URLs: api.URLsAt(address), Token: func(context.Context) (string, error) { return key, nil }}

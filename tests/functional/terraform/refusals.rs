@@ -19,6 +19,8 @@ pub(super) fn are_clear(platform: &Platform, mirror: &Path) -> Result<()> {
             .env("HEARTH_PROJECT", "shop")
     };
     apply().refused()?.says(&["`url` needs `api_key`"])?;
+    apply().env("HEARTH_API_KEY", "").refused()?.says(&["is empty"])?;
+    the_cli_reads_the_same_variables(platform, secret)?;
     let mut output = apply().env("HEARTH_API_KEY", secret).refused()?;
     // OpenTofu wraps the lines of a diagnostic.
     output.stderr = output.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -31,5 +33,35 @@ pub(super) fn are_clear(platform: &Platform, mirror: &Path) -> Result<()> {
     ])?;
     let state = tofu.json("show -json")?;
     ensure!(state["values"]["root_module"]["resources"].is_null(), "{state}");
+    Ok(())
+}
+
+/// The saved context is the administrator's.
+fn the_cli_reads_the_same_variables(platform: &Platform, key: &str) -> Result<()> {
+    let (url, raise) = ("https://127.0.0.1:8440", "quota set --project shop --vms 99");
+    let by_url = |command: hearth_tests::Cmd| {
+        command
+            .env("HEARTH_URL", url)
+            .env("HEARTH_CA_FILE", platform.data().join("pki/ca.crt"))
+    };
+    for command in [platform.hearth(raise), by_url(platform.hearth(raise))] {
+        command
+            .env("HEARTH_API_KEY", key)
+            .refused()?
+            .says(&["vmc.quota.set"])?;
+    }
+    by_url(platform.hearth(raise))
+        .refused()?
+        .says(&["needs HEARTH_API_KEY"])?;
+    platform
+        .hearth(raise)
+        .env("HEARTH_API_KEY", "")
+        .refused()?
+        .says(&["is empty"])?;
+    for list in ["vm list --project shop", "dns zone list --project shop"] {
+        by_url(platform.hearth_as("no-context", list))
+            .env("HEARTH_API_KEY", format!("{key}\r\n"))
+            .ok()?;
+    }
     Ok(())
 }

@@ -83,11 +83,27 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
     // These commands make many unrelated changes, and are safe to repeat without a key.
     let is_setup = matches!(cli.command, Command::Up(_) | Command::Join(_));
     let idempotency_key = cli.global.idempotency_key.clone().filter(|_| !is_setup);
+    let context = Context::new(cli.global.context.clone()).with_idempotency_key(idempotency_key);
+    let edits_context = is_setup
+        || matches!(
+            cli.command,
+            Command::Login(_)
+                | Command::Logout
+                | Command::Reset { .. }
+                | Command::Cluster(Cluster::Restore(_))
+        );
+    if edits_context && std::env::var_os("HEARTH_API_KEY").is_some() {
+        note("this command uses the saved context; the others use HEARTH_API_KEY while it is set");
+    }
     let env = Env {
         out: Output {
             format: cli.global.output,
         },
-        context: Context::new(cli.global.context.clone()).with_idempotency_key(idempotency_key),
+        context: if edits_context {
+            context
+        } else {
+            context.with_environment()
+        },
         global: cli.global,
     };
     let data = data_dir(&env.global);

@@ -10,7 +10,7 @@ use iam_client::{AegisClient, DeviceWait, Session};
 
 use super::{Env, secret_from_stdin};
 use crate::cli::Login;
-use crate::context::{Discovery, Service, Settings, discover, system_trust_store};
+use crate::context::{Discovery, Service, Settings, base_url, discover, system_trust_store};
 use crate::failure::fail;
 use crate::output::note;
 
@@ -83,25 +83,6 @@ async fn new_context(url: &str, login: &Login) -> Result<(Settings, Option<Disco
         session: None,
     };
     Ok((settings, discovery))
-}
-
-fn base_url(text: &str) -> Result<String> {
-    let text = text.trim().trim_end_matches('/');
-    let url = if text.contains("://") {
-        text.to_owned()
-    } else {
-        format!("https://{text}")
-    };
-    match reqwest::Url::parse(&url) {
-        Ok(parsed) if parsed.scheme() == "https" && !url.contains([',', '?', '#']) => {
-            Ok(parsed.as_str().trim_end_matches('/').to_owned())
-        }
-        _ => Err(fail(
-            ErrorKind::InvalidArgument,
-            format!("`{text}` is not an HTTPS base URL"),
-            "use the cluster's API address, such as https://cloud.example.com:8440",
-        )),
-    }
 }
 
 fn password(login: &Login) -> Result<String> {

@@ -1,0 +1,61 @@
+//! The address and credentials in the environment, which the Terraform provider reads too. They override the context, and are
+//! never saved.
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+use hearth_types::ErrorKind;
+use iam_client::Session;
+
+use super::{Settings, base_url, system_trust_store};
+use crate::failure::fail;
+
+#[derive(Clone, Default)]
+pub(super) struct Environment {
+    pub(super) url: Option<String>,
+    pub(super) api_key: Option<String>,
+    pub(super) ca_file: Option<PathBuf>,
+}
+
+impl Environment {
+    /// `--context` wins over HEARTH_URL, and that over HEARTH_CONTEXT.
+    pub(super) fn read(context: Option<&str>) -> Self {
+        let text = |name| Some(std::env::var_os(name)?.to_string_lossy().into_owned());
+        let has_flag = context.is_some() && context != text("HEARTH_CONTEXT").as_deref();
+        Self {
+            url: text("HEARTH_URL").filter(|url| !url.is_empty() && !has_flag),
+            api_key: text("HEARTH_API_KEY").map(|key| key.trim_start_matches('\u{feff}').trim().to_owned()),
+            ca_file: std::env::var_os("HEARTH_CA_FILE")
+                .filter(|path| !path.is_empty())
+                .map(PathBuf::from),
+        }
+    }
+
+    /// With a URL, the `saved` context is not read: its session is never sent to another address.
+    pub(super) fn apply(&self, saved: impl FnOnce() -> Result<Settings>) -> Result<Settings> {
+        let unusable = |message, variable| {
+            let hint = format!(
+                "set it to a key from `hearth iam key create`, or unset {variable} to use the saved context"
+            );
+            Err(fail(ErrorKind::Unauthenticated, message, hint))
+        };
+        let mut settings = match (&self.url, self.api_key.as_deref()) {
+            // What a pipeline's missing secret expands to.
+            (_, Some("")) => return unusable("HEARTH_API_KEY is empty", "it"),
+            (Some(_), None) => return unusable("HEARTH_URL needs HEARTH_API_KEY", "HEARTH_URL"),
+            (Some(url), Some(_)) => Settings {
+                aegis: base_url(url)?,
+                plasmavmc: base_url(url)?,
+                flashdns: None,
+                flaredb: None,
+                ca: self.ca_file.clone().map_or_else(system_trust_store, Ok)?,
+                project: "default".to_owned(),
+                session: None,
+            },
+            (None, _) => saved()?,
+        };
+        settings.ca = self.ca_file.clone().unwrap_or(settings.ca);
+        settings.session = self.api_key.clone().map(Session::of_api_key).or(settings.session);
+        Ok(settings)
+    }
+}
