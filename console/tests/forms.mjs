@@ -1,5 +1,6 @@
 // Using the console's menus and dialogs by their labels, as a person does.
 import assert from 'node:assert/strict';
+import { differences } from './terraform.mjs';
 
 const exact = true;
 
@@ -57,7 +58,12 @@ export function forms(t, page = t.page) {
       return (await outcome.jsonValue()).error;
     },
 
-    submit: async (label, fields) => assert.equal(await ui.attempt(label, fields), undefined),
+    async submit(label, fields) {
+      await ui.fill(fields ?? {});
+      const [block] = await dialog.locator('[data-equivalent=terraform]').allTextContents();
+      assert.equal(await ui.attempt(label), undefined);
+      if (block) t.findings.push(...(await differences(t, block)));
+    },
 
     /** Opens a dialog with a button and submits it. `label` is needed if the two buttons differ. */
     async create(button, fields, label = button) {

@@ -38,13 +38,17 @@ fn run(node: Cmd, scratch: &Path, scenario: &str, limit_s: u64) -> Result<()> {
     Ok(())
 }
 
-fn browse(platform: &Platform, scenario: &str, limit_s: u64) -> Result<()> {
+fn browse(platform: &Platform, scenario: &str, limit_s: u64, mirror: Option<&Path>) -> Result<()> {
     let scratch = platform.sandbox().path();
     let node = Cmd::new("node")
         .env("CONSOLE_URL", "https://127.0.0.1:8440")
         .env("HEARTH_CONFIG", scratch.join("root.toml"))
         .env("HEARTH_DATA_DIR", platform.data())
         .env("HEARTH_TINY_IMAGE", platform.image())
+        .env(
+            "CONSOLE_TERRAFORM_MIRROR",
+            mirror.map(Path::as_os_str).unwrap_or_default(),
+        )
         .env("HOME", scratch);
     run(node, scratch, scenario, limit_s)
 }
@@ -54,9 +58,15 @@ fn the_console_works_in_a_browser() -> Result<()> {
     if !has_playwright() {
         return Ok(());
     }
+    let mirror = super::terraform::tofu::install("console")?;
     Platform::scenario(NEEDS, |platform| {
         platform.up("--nodes 2 --no-first-vm")?;
-        browse(platform, "acceptance", test_env::size(1100, 3600))
+        browse(
+            platform,
+            "acceptance",
+            test_env::size(1100, 3600),
+            mirror.as_deref(),
+        )
     })
 }
 
@@ -68,7 +78,7 @@ fn a_list_of_5000_vms_stays_usable() -> Result<()> {
     Platform::scenario(&[NEEDS, &[store::NEED]].concat(), |platform| {
         platform.up("--nodes 1 --no-first-vm")?;
         copies::fill_project(platform, 5000)?;
-        browse(platform, "scale", 1800)
+        browse(platform, "scale", 1800, None)
     })
 }
 

@@ -74,7 +74,10 @@ fn rules_change_while_guests_run(platform: &Platform, eve: &mut Console, bob: &s
         .hearth("security-group revoke open --ingress tcp:7")
         .ok()?;
     reaches(eve, bob, false).context("a stranger who is allowed no more")?;
-    platform.hearth("vm secure bob").ok()?;
+    platform
+        .hearth("vm secure bob")
+        .ok()?
+        .says(&["joins `default`"])?;
     platform.hearth("security-group delete open").ok().map(drop)
 }
 

@@ -146,9 +146,18 @@ export function CheckboxGroup({
   value,
   onChange,
   options,
-}: FieldProps<string[]> & { options: readonly Option[] }) {
+  required,
+}: FieldProps<string[]> & {
+  options: readonly Option[];
+  /** The error when nothing is selected. */
+  required?: string;
+}) {
+  const error = value.length === 0 ? required : undefined;
   return (
-    <fieldset className="field">
+    <fieldset
+      className="field"
+      ref={(group) => group?.querySelectorAll('input').forEach((input) => input.setCustomValidity(error ?? ''))}
+    >
       <legend>{label}</legend>
       <div className="checkbox-group">
         {options.map(expand).map((option) => (

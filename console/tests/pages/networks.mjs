@@ -5,8 +5,23 @@ import { MARKUP } from '../harness.mjs';
 const PROJECT = '/projects/default';
 
 export async function run(t) {
+  await staysClosed(t, forms(t));
   if (!t.full) return;
   for (const flows of [networks, securityGroups, edge, hosts]) await flows(t, forms(t));
+}
+
+async function staysClosed(t, ui) {
+  await t.step('an unticked box opens nothing', async () => {
+    await t.open(`${PROJECT}/security-groups`);
+    await ui.create('Create security group', { Name: 'closed', 'Allow all outgoing traffic': false });
+    await ui.create('Add ingress rule', { Ports: '22' }, 'Add rule');
+    assert.equal((await t.json('security-group', 'show', 'closed')).rules.length, 1);
+    await t.hearth('security-group', 'delete', 'closed');
+    await t.open(`${PROJECT}/vms/web?tab=nics`);
+    await ui.choose('Edit', 'NIC 0');
+    assert.match(await ui.attempt('Save', { default: false }), /Select a security group/);
+    await ui.press('Cancel');
+  });
 }
 
 async function networks(t, ui) {

@@ -18,7 +18,7 @@ var loadBalancers = &kind[loadBalancer, *loadBalancer]{
 		"pool":            poolAttribute,
 		"address":         externalAddressAttribute,
 		"selector":        textMap(required, "The project's VMs that have all of these labels are the backends."),
-		"allowed_sources": textSet(optional, "IPv4 networks that may connect. Default: all."),
+		"allowed_sources": allowList("IPv4 networks that may connect.", "all"),
 		"dns_name":        computed("The DNS name that resolves to it.", stable),
 		"listeners": schema.SetNestedAttribute{Required: true, Description: "Its ports.", NestedObject: schema.NestedAttributeObject{
 			Attributes: attributes{

@@ -20,7 +20,7 @@ var roleBindings = &kind[roleBinding, *roleBinding]{
 		"condition": schema.SingleNestedAttribute{
 			Optional: true, Description: "Tests that must all hold.", PlanModifiers: []planmodifier.Object{modifier(replaces)},
 			Attributes: attributes{
-				"networks":     textSet(optional, "Networks, one of which must contain the client's address."),
+				"networks":     allowList("Networks, one of which must contain the client's address.", "any"),
 				"name_prefix":  text(optional, "Prefix of the resource's name."),
 				"tags":         textMap(optional, "Tags that the resource must have."),
 				"not_tags":     textMap(optional, "Tags that the resource must not have."),

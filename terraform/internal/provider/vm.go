@@ -26,7 +26,7 @@ var vms = &kind[vm, *vm]{
 		"volume_class":     oneOf(text(optional, "`shared` or `rbd` puts the root disk on a volume.", replacesUnlessImported), "shared", "rbd"),
 		"cdroms":           textList(optional, "Names of the ISO images in the CD-ROM drives."),
 		"network":          text(optional, "Its network. Default: the one shared by all projects.", replaces),
-		"security_groups":  textSet(optional, "Security groups. Default: the project's `default` group."),
+		"security_groups":  allowList("Security groups.", "the project's `default` group"),
 		"placement_groups": textSet(optional, "Placement groups.", replaces),
 		"node_selector":    textMap(optional, "Labels that its node must have.", replacesUnlessImported),
 		"hypervisor":       text(chosen, "Hypervisor. Default: `kvm`.", replaces),

@@ -23,7 +23,7 @@ var vmNics = &kind[vmNic, *vmNic]{
 		"network":                 text(optional, "Its network. Default: the one shared by all projects.", replaces),
 		"address":                 text(chosen, "IPv4 address. Default: a free one.", replaces),
 		"mac":                     text(chosen, "MAC address. Default: a generated one.", equivalent(strings.ToLower), replaces),
-		"security_groups":         textSet(optional, "Security groups. Default: the project's `default` group."),
+		"security_groups":         allowList("Security groups.", "the project's `default` group"),
 		"mtu":                     number(optional, "The MTU that DHCP announces. Default: that of its network."),
 		"ingress_bits_per_second": number(optional, "Limit of the traffic to the guest."),
 		"egress_bits_per_second":  number(optional, "Limit of the traffic from the guest."),

@@ -3,7 +3,7 @@
 mod ansible;
 mod lan;
 mod refusals;
-mod tofu;
+pub(super) mod tofu;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -58,7 +58,7 @@ fn the_providers_unit_tests_pass() -> Result<()> {
 
 #[test]
 fn opentofu_applies_changes_repairs_imports_and_destroys() -> Result<()> {
-    let Some(mirror) = tofu::install()? else {
+    let Some(mirror) = tofu::install("terraform")? else {
         return Ok(());
     };
     Platform::light_scenario(&[store::NEED], |platform| {

@@ -33,6 +33,13 @@ pub(super) fn are_clear(platform: &Platform, mirror: &Path) -> Result<()> {
     ])?;
     let state = tofu.json("show -json")?;
     ensure!(state["values"]["root_module"]["resources"].is_null(), "{state}");
+    tofu.write(
+        "open.tf",
+        "resource \"hearth_vm\" \"open\" {\nname = \"open\"\nsecurity_groups = []\n}\n",
+    )?;
+    tofu.command("validate")
+        .ok()?
+        .says(&["An empty list does not deny access"])?;
     Ok(())
 }
 

@@ -8,8 +8,8 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Platform, root};
 use serde_json::Value;
 
-/// Builds the provider into a mirror. This needs the machine's network, so it comes before the sandbox.
-pub(super) fn install() -> Result<Option<PathBuf>> {
+/// Builds the provider into a mirror for one test. This needs the machine's network, so it comes before the sandbox.
+pub(crate) fn install(test: &str) -> Result<Option<PathBuf>> {
     if Cmd::new("tofu").arg("-version").run().is_err() {
         test_env::skip("`tofu` is not on PATH; ./test installs it with micromamba");
         return Ok(None);
@@ -17,7 +17,7 @@ pub(super) fn install() -> Result<Option<PathBuf>> {
     if !has_go() {
         return Ok(None);
     }
-    let mirror = Path::new(env!("CARGO_TARGET_TMPDIR")).join("terraform-mirror");
+    let mirror = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{test}-mirror"));
     let script = Cmd::new(root().join("terraform/install.sh"));
     script.arg(&mirror).limit_s(1100).ok()?;
     Ok(Some(mirror))

@@ -158,6 +158,11 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Restore(args) => super::backup::restore(env, &client, &project, *args).await,
         Command::Explain { name } => explained(env, &client.explain_vm(&project, &existing(&name)?).await?),
         Command::Secure { name, groups } => {
+            if groups.is_empty() {
+                note(
+                    "warning: no group was given, so the VM joins `default`; to admit nothing, use a group without ingress rules",
+                );
+            }
             let groups = VmSecurityGroups { groups };
             show(
                 env,

@@ -93,12 +93,14 @@ export function AddImage({ project, onClose }: { project: string } & Closable) {
           flag('project', project),
           operands(origin),
         );
+  // The provider verifies only a SHA-256.
+  const hasBlock = (source === 'upload' || source === 'url') && /^([0-9a-f]{64})?$/i.test(checksum);
   const block = terraform('hearth_image', name, {
     project,
     name,
     source_file: source === 'upload' ? origin : undefined,
     source_url: source === 'url' ? url : undefined,
-    sha256: /^[0-9a-f]{64}$/i.test(checksum) ? checksum : undefined,
+    sha256: checksum,
   });
   return (
     <FormDialog
@@ -106,7 +108,7 @@ export function AddImage({ project, onClose }: { project: string } & Closable) {
       submitLabel="Import image"
       onClose={onClose}
       cli={command}
-      terraform={source === 'upload' || source === 'url' ? block : undefined}
+      terraform={hasBlock ? block : undefined}
       onSubmit={async () => toast.success(`Imported image ${name}`, (await importImage()).warnings?.join('; '))}
     >
       <RadioGroup label="Source" options={SOURCES} {...bind('source')} />

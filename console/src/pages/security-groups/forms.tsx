@@ -73,7 +73,6 @@ export function CreateSecurityGroup({ project, onClose }: { project: string } & 
   const { values, bind } = useForm({ name: '', traffic: [] as string[], peer: 'anyone', egress: true });
   const { name, peer, egress } = values;
   const rules = values.traffic.map((traffic) => ({ direction: 'ingress', traffic, peer }));
-  const allEgress = egress ? [{ direction: 'egress', traffic: 'any', peer: 'anyone' }] : [];
   return (
     <FormDialog
       title="Create security group"
@@ -87,7 +86,12 @@ export function CreateSecurityGroup({ project, onClose }: { project: string } & 
         flag('closed-egress', !egress),
         flag('project', project),
       )}
-      terraform={terraform('hearth_security_group', name, { project, name, rules: [...rules, ...allEgress] })}
+      terraform={terraform('hearth_security_group', name, {
+        project,
+        name,
+        rules,
+        closed_egress: !egress || undefined,
+      })}
       onSubmit={async () => {
         await vmc.POST('/v1/projects/{project}/security-groups', {
           params: inPath(project),
@@ -124,6 +128,7 @@ export function AddRule({
     traffic,
     peer,
   }));
+  const rules = [...group.rules, ...add];
   return (
     <FormDialog
       title={`Add rule to ${group.name}`}
@@ -133,7 +138,8 @@ export function AddRule({
       terraform={terraform('hearth_security_group', group.name, {
         project,
         name: group.name,
-        rules: [...group.rules, ...add],
+        rules,
+        closed_egress: rules.every((rule) => rule.direction !== 'egress') || undefined,
       })}
       onSubmit={() => changeRules(project, group.name, { add })}
     >

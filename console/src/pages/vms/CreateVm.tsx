@@ -35,7 +35,15 @@ import { formatBytes, MIB } from '../../lib/format';
 import { Placement } from './Placement';
 import { imagesQuery, isIso, names, networksQuery, placementGroupsQuery, useSecurityGroups } from './queries';
 import { track, vmPage } from './vm';
-import { createRequest, equivalents, HA_HINT, RESTART_POLICIES, suggestedSize, type VmForm } from './vmForm';
+import {
+  createRequest,
+  equivalents,
+  GROUP_REQUIRED,
+  HA_HINT,
+  RESTART_POLICIES,
+  suggestedSize,
+  type VmForm,
+} from './vmForm';
 
 const SIZES = [
   [1, 1024],
@@ -186,7 +194,12 @@ function CreateForm({
         </Card>
         <Card title="Network and access">
           <SelectField label="Network" placeholder="Shared network" options={names(networks)} {...bind('network')} />
-          <CheckboxGroup label="Security groups" options={useSecurityGroups(project)} {...bind('securityGroups')} />
+          <CheckboxGroup
+            label="Security groups"
+            required={GROUP_REQUIRED}
+            options={useSecurityGroups(project)}
+            {...bind('securityGroups')}
+          />
           <TextArea
             label="SSH public keys"
             rows={2}
@@ -202,7 +215,7 @@ function CreateForm({
       </div>
       <div className="stack create-vm-summary">
         <PlacementPreview project={project} request={body} />
-        <Equivalent {...equivalents(project, body, profileKeys)} />
+        <Equivalent {...(values.securityGroups.length > 0 && equivalents(project, body, profileKeys))} />
         <ErrorNotice error={error} reveal />
         <Button type="submit" variant="primary" busy={busy} permission="vmc.vm.create">
           Create VM

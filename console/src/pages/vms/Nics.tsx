@@ -22,6 +22,7 @@ import { flag } from '../../lib/command';
 import type { VmDialogProps } from './dialogs';
 import { names, networksQuery, useSecurityGroups } from './queries';
 import { about, command, track, type Vm } from './vm';
+import { GROUP_REQUIRED } from './vmForm';
 
 type Nic = Vmc['Nic'];
 
@@ -120,7 +121,7 @@ type Options = ReturnType<typeof optionsOf>;
 function changes(next: Options, old: Options) {
   const changed = (key: 'mtu' | 'ingress' | 'egress', unit: number) =>
     next[key] === old[key] ? undefined : Math.round((next[key] ?? 0) * unit);
-  const groups = next.groups.length > 0 ? next.groups : ['default'];
+  const { groups } = next;
   const body = {
     security_groups: groups.join() === old.groups.join() ? undefined : groups,
     mtu: changed('mtu', 1),
@@ -140,7 +141,12 @@ function changes(next: Options, old: Options) {
 function OptionFields({ project, form: { bind } }: { project: string; form: FormState<Options> }) {
   return (
     <>
-      <CheckboxGroup label="Security groups" options={useSecurityGroups(project)} {...bind('groups')} />
+      <CheckboxGroup
+        label="Security groups"
+        required={GROUP_REQUIRED}
+        options={useSecurityGroups(project)}
+        {...bind('groups')}
+      />
       <FieldRow>
         <NumberField label="Inbound" unit="Mbit/s" step="any" placeholder="No limit" {...bind('ingress')} />
         <NumberField label="Outbound" unit="Mbit/s" step="any" placeholder="No limit" {...bind('egress')} />
@@ -209,7 +215,7 @@ function EditDialog({ vm, nic, onClose }: VmDialogProps & { nic: Nic }) {
     <FormDialog
       title={`Edit NIC ${nic.index} of ${vm.name}`}
       submitLabel="Save"
-      disabled={flags.flat().length === 0}
+      disabled={Object.values(body).every((value) => value === undefined)}
       cli={command(vm, 'vm', 'nic', 'update', vm.name, nic.index, flags)}
       onSubmit={() =>
         track(

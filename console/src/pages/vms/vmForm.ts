@@ -7,6 +7,7 @@ import { command } from './vm';
 
 export const RESTART_POLICIES = ['on-failure', 'always', 'never'] as const;
 export const HA_HINT = 'Restart on another node if its node fails. A local root disk is then recreated from the image.';
+export const GROUP_REQUIRED = 'Select a security group. To admit nothing, use a group without ingress rules.';
 
 export const wholeMib = (bytes: number) => Math.ceil(bytes / MIB) * MIB;
 

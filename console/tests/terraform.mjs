@@ -1,0 +1,59 @@
+// A form's Terraform block must describe what its button did: applied to that resource, it changes nothing.
+import assert from 'node:assert/strict';
+import { execFile } from 'node:child_process';
+import { mkdtemp, writeFile } from 'node:fs/promises';
+import { join } from 'node:path';
+import { promisify } from 'node:util';
+
+const PROVIDER = 'terraform {\nrequired_providers {\nhearth = { source = "hearth.internal/hearth/hearth" }\n}\n}';
+const IN_PROJECT = ['project', 'name'];
+
+/** The attributes that make each resource's import ID, or the reason why it is not compared. */
+const IMPORT_IDS = {
+  bridged_network: ['name'],
+  database: ['name'],
+  dns_record: ['zone', 'name', 'type'],
+  dns_zone: ['name'],
+  floating_ip: IN_PROJECT,
+  image: 'its source is only in the browser',
+  ip_pool: ['name'],
+  load_balancer: IN_PROJECT,
+  network: IN_PROJECT,
+  placement_group: IN_PROJECT,
+  port_forward: ['project', 'floating_ip', 'protocol', 'port'],
+  project: ['name'],
+  quota: ['project'],
+  role_binding: 'the server chooses its ID',
+  security_group: IN_PROJECT,
+  vm: 'the API does not return its keys and user data',
+  volume: IN_PROJECT,
+  volume_attachment: ['project', 'volume'],
+};
+
+/** Imports the resource with OpenTofu and applies the block. Returns a finding if the resource then reads differently. */
+export async function differences(t, block) {
+  const [, type, label] = /^resource "hearth_(\w+)" "([^"]+)"/.exec(block);
+  const [mirror, parts] = [process.env.CONSOLE_TERRAFORM_MIRROR, IMPORT_IDS[type]];
+  assert(parts, `add hearth_${type} to IMPORT_IDS`);
+  if (!mirror || typeof parts === 'string') return [];
+  const attribute = (name) => new RegExp(`^ {2}${name} += "?([^"\\n]*)`, 'm').exec(block)?.[1];
+  const id = parts.map(attribute).join('/') + (attribute('visibility') === 'private' ? `@${attribute('project')}` : '');
+  const cwd = await mkdtemp(join(t.scratch, 'tofu-'));
+  const tofu = async (...words) => (await promisify(execFile)('tofu', words, { cwd })).stdout;
+  await writeFile(
+    join(cwd, 'main.tf'),
+    `${PROVIDER}\n${block}\nimport {\nto = hearth_${type}.${label}\nid = "${id}"\n}\n`,
+  );
+  await tofu('init', `-plugin-dir=${mirror}`);
+  const plan = async () => {
+    await tofu('plan', '-input=false', '-out=plan');
+    return JSON.parse(await tofu('show', '-json', 'plan')).resource_changes[0].change;
+  };
+  const { actions, before } = await plan();
+  if (actions[0] === 'no-op') return [];
+  if (actions[0] !== 'update') return [`${block}\nreplaces ${JSON.stringify(before)}`];
+  // The update may only record another spelling. Its state goes elsewhere, so that the next plan imports again.
+  await tofu('apply', '-state-out=applied.tfstate', 'plan');
+  const [old, now] = [before, (await plan()).before].map((resource) => JSON.stringify(resource));
+  return old === now ? [] : [`${block}\nchanges ${old}\nto ${now}`];
+}
