@@ -1,6 +1,7 @@
 //! `hearth up --only dns`, and `hearth config` on that running node.
 
 mod dns_import;
+mod dns_proxy;
 
 use std::fs;
 
@@ -15,6 +16,7 @@ fn a_dns_only_node_serves_a_zone_and_is_reconfigured_live() -> Result<()> {
         &[
             Need::Program("dig", "bind9-dnsutils"),
             Need::Program("named", "bind9"),
+            Need::Program("dnsdist", "dnsdist"),
         ],
         |platform| {
             let summary = platform.up_command("--only dns --name ns1").ok()?;
@@ -35,6 +37,8 @@ fn a_dns_only_node_serves_a_zone_and_is_reconfigured_live() -> Result<()> {
             resolves(5300)?;
             refused_changes(platform).context("invalid changes")?;
             dns_import::a_zone_moves_in(platform).context("importing a zone")?;
+
+            dns_proxy::clients_keep_their_own_access(platform).context("behind dnsdist")?;
 
             let aegis = platform.pid("aegis")?;
             own_zone(platform).context("a primary zone")?;

@@ -6,10 +6,9 @@ use hearth_tests::{Platform, wait};
 #[test]
 fn an_administrator_signs_in_disables_and_deletes_in_a_full_store() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
-        platform.up("--nodes 1")?;
-        platform.hearth("config set chainfire.quota_bytes=2000000").ok()?;
-        platform.hearth("down").ok()?;
-        platform.up("")?;
+        platform.hearth("cluster init --nodes 1").ok()?;
+        platform.hearth("config set chainfire.quota_bytes 2000000").ok()?;
+        platform.up("--no-first-vm")?;
         let password = "correct horse battery staple";
         platform
             .hearth("iam user create ann --password-stdin")
@@ -39,13 +38,13 @@ fn an_administrator_signs_in_disables_and_deletes_in_a_full_store() -> Result<()
         }
         std::fs::write(
             platform.data().join("user-data"),
-            format!("#!/bin/sh\n#{}", "x".repeat(15_000)),
+            format!("#!/bin/sh\n#{}", "x".repeat(60_000)),
         )?;
         let mut creations = (0..20).map(|number| {
             let user_data = platform.data().join("user-data");
             platform
                 .hearth(&format!(
-                    "vm create v{number} --image tiny --stopped --user-data {}",
+                    "vm create v{number} --image tiny --memory 64MiB --user-data {}",
                     user_data.display()
                 ))
                 .run()
@@ -64,7 +63,7 @@ fn an_administrator_signs_in_disables_and_deletes_in_a_full_store() -> Result<()
         platform.hearth_as("ann", &login).stdin(password).ok()?;
         platform.hearth("iam user disable ann").ok()?;
         platform.hearth("volume delete data --wait").ok()?;
-        platform.hearth("dns zone delete z0.test --yes").ok()?;
+        platform.hearth("dns zone delete z0.test --force").ok()?;
         wait::until("the deleted zone's space is free", 60, || {
             std::thread::sleep(std::time::Duration::from_millis(500));
             Ok((import(300)?.code == Some(0)).then_some(()))

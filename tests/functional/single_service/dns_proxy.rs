@@ -1,0 +1,62 @@
+//! FlashDNS behind a dnsdist on the same machine.
+
+use std::process::Stdio;
+
+use anyhow::{Context, Result};
+use hearth_tests::{Cmd, Platform, wait};
+
+use super::{ZONE, resolves};
+
+/// Port 5301 forwards plainly, and 5302 with the PROXY protocol.
+const CONFIGURATION: &str = r#"setSecurityPollSuffix("")
+addLocal("127.0.0.1:5301")
+addLocal("127.0.0.1:5302")
+newServer({address="127.0.0.1:5300", checkName="hearth.internal.", checkType="SOA"})
+newServer({address="127.0.0.1:5300", checkName="hearth.internal.", checkType="SOA", useProxyProtocol=true, pool="named"})
+addAction(DSTPortRule(5302), PoolAction("named"))
+"#;
+
+pub(super) fn clients_keep_their_own_access(platform: &Platform) -> Result<()> {
+    let file = platform.sandbox().path().join("dnsdist.conf");
+    std::fs::write(&file, CONFIGURATION)?;
+    let mut dnsdist = Cmd::new("dnsdist")
+        .words("--supervised --disable-syslog -C")
+        .arg(file)
+        .into_command();
+    let mut dnsdist = dnsdist
+        .stdout(Stdio::null())
+        .spawn()
+        .context("starting dnsdist")?;
+    let checked = check(platform);
+    dnsdist.kill()?;
+    dnsdist.wait()?;
+    checked
+}
+
+fn check(platform: &Platform) -> Result<()> {
+    let dig = |words: &str| Cmd::new("dig").words("@127.0.0.1").words(words);
+    resolves(5301)?;
+    dig("-p 5301 foreign.test").ok()?.says(&["REFUSED"])?;
+    dig(&format!("-p 5302 +time=1 +tries=1 www.{ZONE}"))
+        .refused()
+        .context("an unlisted proxy")?;
+    for setting in [
+        "forward.upstreams 127.0.0.1:1",
+        "forward.networks 127.0.0.0/30",
+        "proxy_networks 127.0.0.1 --restart",
+    ] {
+        platform.hearth(&format!("config set flashdns.{setting}")).ok()?;
+    }
+    for transport in ["+notcp", "+tcp"] {
+        let from = |client: &str, name: &str| dig(&format!("-p 5302 {transport} -b {client} {name}")).ok();
+        wait::until_ok("dnsdist's health check passes", 30, || {
+            from("127.0.0.9", &format!("+time=1 www.{ZONE}"))?
+                .says(&["192.0.2.7"])
+                .map(drop)
+        })?;
+        from("127.0.0.9", "foreign.test")?.says(&["REFUSED"])?;
+        // Forwarded, to an upstream that does not exist.
+        from("127.0.0.2", "foreign.test")?.says(&["SERVFAIL"])?;
+    }
+    Ok(())
+}
