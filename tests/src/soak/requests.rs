@@ -82,7 +82,8 @@ impl Project<'_> {
             }
             _ => self.api.call(method, &path, &body)?,
         };
-        if response.status / 100 == 4 {
+        let status = response.status;
+        if status / 100 == 4 {
             return Ok(Pending::Ended(Outcome::Refused(response.error())));
         }
         let accepted = response.json()?;
