@@ -38,7 +38,8 @@ fn check(platform: &Platform) -> Result<()> {
     resolves(5301)?;
     dig("-p 5301 foreign.test").ok()?.says(&["REFUSED"])?;
     dig(&format!("-p 5302 +time=1 +tries=1 www.{ZONE}"))
-        .refused()
+        .run()?
+        .says(&["timed out"])
         .context("an unlisted proxy")?;
     for setting in [
         "forward.upstreams 127.0.0.1:1",

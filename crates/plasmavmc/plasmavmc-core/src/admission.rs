@@ -50,6 +50,8 @@ pub enum Activity {
     Hold,
     /// A snapshot or rollback that its node cannot finish now.
     Stalled,
+    /// A copy of a volume that has failed and will be retried.
+    FailingCopy,
 }
 
 impl Activity {
@@ -105,7 +107,7 @@ impl Activity {
             Self::Restore => "being restored",
             Self::Attach => "being attached",
             Self::Detach => "being detached",
-            Self::Copy => "being copied",
+            Self::Copy | Self::FailingCopy => "being copied",
             Self::Provision | Self::Hold => "still receiving its disks",
             Self::Stalled => "waiting for its node to finish a snapshot or rollback",
         }
@@ -183,6 +185,12 @@ pub const fn admit(current: Activity, requested: Activity) -> Verdict {
         Copy => match requested {
             DeleteVolume => Refuse,
             Delete | Resize | Migrate | Rollback | Import | Restore | Attach | Detach => Queue,
+            _ => Run,
+        },
+        // The next attempt must find the same contents. The other requests may be the remedy.
+        FailingCopy => match requested {
+            DeleteVolume => Refuse,
+            Resize | Rollback | Import | Restore | Attach => Queue,
             _ => Run,
         },
         DeleteVolume => match requested {

@@ -78,7 +78,7 @@ fn api() -> Api<App> {
         .routes(routes!(import::import_zone_files));
     let description = "DNS zones, records, TSIG keys and DNSSEC. The paths under `/api` implement the \
         PowerDNS API, with its authentication and its error format.";
-    let routes = hearth_api::protect_reserve(routes, |path| path.ends_with("quota"));
+    let routes = hearth_api::protect_reserve(routes, |_| false);
     Api::new("FlashDNS", description, routes)
         .body_limit(import::MAX_REQUEST_BYTES)
         .protocol(pdns::PREFIX)

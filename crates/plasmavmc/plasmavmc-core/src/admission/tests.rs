@@ -2,7 +2,9 @@ use super::Activity::*;
 use super::{Activity, Verdict, admit, admit_behind};
 
 fn all() -> impl Iterator<Item = Activity> {
-    Activity::REQUESTS.into_iter().chain([Provision, Hold, Stalled])
+    Activity::REQUESTS
+        .into_iter()
+        .chain([Provision, Hold, Stalled, FailingCopy])
 }
 
 #[test]
@@ -43,7 +45,7 @@ fn a_guest_can_always_be_stopped_and_a_stuck_vm_deleted() {
 #[test]
 fn work_on_a_volume_holds_up_only_requests_that_use_disks() {
     for requested in all().filter(|requested| !requested.uses_disks()) {
-        for current in [Resize, Attach, Detach, Copy, DeleteVolume] {
+        for current in [Resize, Attach, Detach, Copy, FailingCopy, DeleteVolume] {
             assert_eq!(
                 admit(current, requested),
                 Verdict::Run,

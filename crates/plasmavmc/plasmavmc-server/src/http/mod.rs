@@ -141,6 +141,7 @@ fn is_essential(path: &str) -> bool {
         "/detach",
         "/unpublish",
         "quota",
+        "quotas",
         "/vms/{vm}",
     ];
     !path.starts_with("/v1/projects/") || endings.iter().any(|ending| path.ends_with(ending))

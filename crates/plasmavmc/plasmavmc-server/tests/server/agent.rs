@@ -257,6 +257,21 @@ impl SimAgent {
         assert!(self.tasks.finished(crate::harness::PATIENCE).await);
     }
 
+    /// Reports an error for the first volume task that waits; `None` if none does.
+    pub(crate) async fn fail_work(&self, error: &str) -> Option<()> {
+        let (task, to_hub) = {
+            let memory = self.memory.lock().unwrap();
+            (memory.waiting.first()?.clone(), memory.late.clone()?)
+        };
+        let result = VolumeWorkResult {
+            trouble: error.to_owned(),
+            size_bytes: 0,
+            ..work_on(&mut Memory::default(), &task)
+        };
+        let kind = Some(agent_message::Kind::VolumeResult(result));
+        to_hub.send(AgentMessage { kind }).await.ok()
+    }
+
     /// Does the work that waits.
     pub(crate) async fn work_now(&self) {
         let (results, to_hub) = {

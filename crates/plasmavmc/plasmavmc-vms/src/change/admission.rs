@@ -145,12 +145,15 @@ impl Admission {
                 && !record.volume.made
                 && !record.volume.deleting
                 && !ids.contains(&record.id)
-                && (record.volume.trouble.is_none() || self.requested == Activity::DeleteVolume)
             {
-                let message = format!("{name} is still being copied from it");
+                let mut message = format!("{name} is still being copied from it");
+                let activity = record.volume.trouble.as_ref().map_or(Activity::Copy, |error| {
+                    message += &format!(" (retrying after: {error}; delete that volume to give up)");
+                    Activity::FailingCopy
+                });
                 self.current.push(Busy {
                     message,
-                    ..Busy::new(&name, Activity::Copy, operation)
+                    ..Busy::new(&name, activity, operation)
                 });
             }
         }

@@ -10,7 +10,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
 use plasmavmc_core::admission::Activity;
-use plasmavmc_core::{Holder, VolumeRefused};
+use plasmavmc_core::{Desired, Holder, VolumeRefused};
 use plasmavmc_store::jobs::{JobRecord, Task, TransferKind};
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
 use plasmavmc_store::requests::WriteSet;
@@ -75,7 +75,9 @@ async fn try_open(scope: &Scope<'_>, name: &str) -> Result<Option<(VolumeRecord,
         Holder::Vm {
             vm, leaving: false, ..
         } => {
-            let Some(view) = scope.store.vm(scope.project.id, vm).await? else {
+            // A deletion detaches the volume.
+            let view = scope.store.vm(scope.project.id, vm).await?;
+            let Some(view) = view.filter(|view| view.record.value.desired != Desired::Deleted) else {
                 return Ok(None);
             };
             // A restore that was accepted later waits for this transfer.

@@ -32,7 +32,7 @@ async fn inside() {
 
     let route = shell(&format!("ip route get {real}"));
     assert!(route.contains("dev out0"), "{route}");
-    let packet = udp((shared.address, 1000), (real, 2049), "for the real host");
+    let packet = udp((shared.address, 999), (real, 2049), "for the real host");
     shared
         .arrives(&shared.frame(&packet), &router, b"for the real host")
         .await;

@@ -147,3 +147,29 @@ async fn a_stop_goes_first_and_a_queued_request_is_cancelled_with_its_permission
         VmState::Stopped
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_waits_for_a_copy_that_its_stop_has_interrupted() {
+    let it = Fixture::start().await;
+    it.vm(json!({"name": "web"}), 1).await;
+    it.volume("web", "data", 2).await;
+    let backup = it.back_up("web").await;
+    it.agent.memory.lock().unwrap().lazy = true;
+    let copy = body(json!({"name": "copy", "source": "data"}));
+    it.client.create_volume(&it.project, &copy).await.unwrap();
+    let restore = it.restore(&backup, json!({"overwrite": true})).await.unwrap();
+    until("the copy begins", async || {
+        it.agent.fail_work("the guest stopped").await
+    })
+    .await;
+    until("the restore waits for the next attempt", async || {
+        let operation = operation(&it, &Some(restore.operation.clone())).await;
+        assert_eq!(operation.state, Pending, "{operation:?}");
+        operation
+            .detail
+            .filter(|detail| detail.contains("the guest stopped"))
+    })
+    .await;
+    it.agent.work_now().await;
+    it.done(&restore).await;
+}
