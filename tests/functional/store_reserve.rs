@@ -64,7 +64,7 @@ fn an_administrator_signs_in_disables_and_deletes_in_a_full_store() -> Result<()
         platform.hearth("iam user disable ann").ok()?;
         platform.hearth("volume delete data --wait").ok()?;
         platform.hearth("dns zone delete z0.test --force").ok()?;
-        wait::until("the deleted zone's space is free", 60, || {
+        wait::until("the deleted zone's space is free", 120, || {
             std::thread::sleep(std::time::Duration::from_millis(500));
             Ok((import(300)?.code == Some(0)).then_some(()))
         })?;

@@ -109,7 +109,7 @@ impl Context {
     /// A context that HEARTH_URL, HEARTH_API_KEY and HEARTH_CA_FILE override.
     pub(crate) fn with_environment(self) -> Context {
         Context {
-            environment: Environment::read(self.name.as_deref()),
+            environment: Environment::read(),
             ..self
         }
     }

@@ -19,9 +19,10 @@ pub(super) struct Environment {
 
 impl Environment {
     /// `--context` wins over HEARTH_URL, and that over HEARTH_CONTEXT.
-    pub(super) fn read(context: Option<&str>) -> Self {
+    pub(super) fn read() -> Self {
         let text = |name| Some(std::env::var_os(name)?.to_string_lossy().into_owned());
-        let has_flag = context.is_some() && context != text("HEARTH_CONTEXT").as_deref();
+        let mut options = std::env::args_os().take_while(|word| word != "--");
+        let has_flag = options.any(|word| word.to_string_lossy().split('=').next() == Some("--context"));
         Self {
             url: text("HEARTH_URL").filter(|url| !url.is_empty() && !has_flag),
             api_key: text("HEARTH_API_KEY").map(|key| key.trim_start_matches('\u{feff}').trim().to_owned()),

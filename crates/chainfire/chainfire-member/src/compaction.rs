@@ -90,14 +90,28 @@ pub(crate) async fn run(node: &Node) {
 }
 
 /// No tenant's quota bounds history: rewriting one record often enough would fill the store.
+///
+/// Each compaction restarts slow listings, so it takes real growth. In a nearly full store, deletions may have left space to reclaim
+/// without growth; attempts that free nothing are spaced out.
 async fn on_demand(node: &Node) {
+    let quota = node.config.quota_bytes;
+    let (mut floor, mut pause, mut last) = (0, Duration::ZERO, Instant::now());
     loop {
         node.needs_space.notified().await;
-        // Includes the write that asked.
-        tokio::time::sleep(MIN_STEP).await;
-        let revision = node.shared.store().revision();
-        tokio::time::sleep(SHORTEST_RETENTION).await;
-        compact(node, revision).await;
+        let stored = node.shared.live_bytes();
+        if stored + quota / 100 < floor {
+            (floor, pause) = (stored, Duration::ZERO);
+        }
+        if stored > floor + quota / 20 || (stored > quota / 10 * 7 && last.elapsed() >= pause) {
+            let revision = node.shared.store().revision();
+            tokio::time::sleep(SHORTEST_RETENTION).await;
+            compact(node, revision).await;
+            (floor, pause, last) = (
+                stored,
+                (pause * 2).clamp(SHORTEST_RETENTION, STEP),
+                Instant::now(),
+            );
+        }
     }
 }
 

@@ -33,7 +33,7 @@ async fn copy_volume(node: &Node, volume: &Volume) -> Result<(), VmError> {
         Some(commands) => {
             let (done, answer) = oneshot::channel();
             let (source, to) = (copying.source.clone(), copying.part.clone());
-            let gone = |_| VmError::Spec("the agent is stopping".to_owned());
+            let gone = |_| VmError::Spec("the guest stopped during the copy".to_owned());
             let asked = commands.send(Command::Copy { source, to, done }).await;
             asked.map_err(|_| {
                 VmError::Spec("the VM that uses the source volume is being deleted".to_owned())

@@ -91,7 +91,7 @@ fn alarms(members: &BTreeMap<&str, &MemberFacts>, findings: &mut Vec<Finding>) {
     } else if quota > 0 && used > quota / 100 * QUOTA_WARNING_PERCENT {
         findings.push(QUOTA.finding(
             "",
-            format!("Chainfire will soon refuse writes: {usage}"),
+            format!("Chainfire is nearly full, and refuses new resources as soon as 80 % are used: {usage}"),
             make_room,
         ));
     }

@@ -6,7 +6,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use nix::errno::Errno;
-use rtnetlink::packet_route::address::AddressHeaderFlags;
+use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressHeaderFlags};
 use rtnetlink::packet_route::route::{RouteMessage, RouteProtocol, RouteScope, RouteType};
 use rtnetlink::{Error, Handle, RouteMessageBuilder};
 
@@ -16,10 +16,15 @@ const LOCAL_TABLE: u32 = 255;
 
 /// The network's routing rule must exist: without any rule, the kernel treats `local` and `main` as one table.
 pub(super) async fn assign(netlink: &Handle, tap: u32, network: u16, gateway: Ipv4Addr) -> Result<(), Error> {
-    let address = netlink.address().add(tap, IpAddr::V4(gateway), 32).replace();
+    let [mut plain, mut address] =
+        [32, 31].map(|prefix| netlink.address().add(tap, IpAddr::V4(gateway), prefix).replace());
     if network == 0 {
-        return address.execute().await;
+        return plain.execute().await;
     }
+    // Older agents assign a /32. After a rollback that must be a new address, or they would not get their local route back.
+    let attributes = &mut address.message_mut().attributes;
+    attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
+    attributes.push(AddressAttribute::Flags(AddressFlags::Noprefixroute));
     let route = || RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(gateway, 32);
     let private = local(route(), tap).table_id(mark(network)).priority(tap);
     netlink.route().add(private.build()).replace().execute().await?;
@@ -27,7 +32,12 @@ pub(super) async fn assign(netlink: &Handle, tap: u32, network: u16, gateway: Ip
     // route hides it.
     let hiding = route().kind(RouteType::Throw).table_id(LOCAL_TABLE).build();
     ignoring(Errno::EEXIST, netlink.route().add(hiding.clone()).execute().await)?;
-    let assigned = address.execute().await;
+    let assigned = async {
+        address.execute().await?;
+        let deletion = netlink.address().del(plain.message_mut().clone());
+        ignoring(Errno::EADDRNOTAVAIL, deletion.execute().await)
+    }
+    .await;
     let appended = local(route(), tap)
         .table_id(LOCAL_TABLE)
         .protocol(RouteProtocol::Kernel);

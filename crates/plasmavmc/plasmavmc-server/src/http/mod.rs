@@ -128,14 +128,22 @@ fn routes() -> OpenApiRouter<Backups> {
         .merge(backup_schedules::routes())
 }
 
-/// What works in a nearly full store: administration, power requests, and whatever may have to precede a deletion.
+/// What works in a nearly full store: administration, power requests, access rules, and whatever precedes or undoes a deletion.
 fn is_essential(path: &str) -> bool {
     let endings = [
         "/start",
         "/stop",
         "/reboot",
         "/reset",
+        "/pause",
         "/resume",
+        "rescue",
+        "/rules",
+        "/{vm}/security-groups",
+        "/nics/{index}",
+        "/{load_balancer}",
+        "/cdroms/{drive}",
+        "/trash/{item}/restore",
         "/migrate",
         "/cancel",
         "/detach",

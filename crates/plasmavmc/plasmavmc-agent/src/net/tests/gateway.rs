@@ -57,6 +57,12 @@ async fn inside() {
         .arrives(&member.frame(&ping), &member, b"for the gateway")
         .await;
     assert!(!router.has_heard(b"for the gateway"));
+    // What an older agent does after a rollback.
+    shell(&format!(
+        "ip address replace {real} dev {} nodad",
+        tap_name(&member.guest.id)
+    ));
+    UdpSocket::bind((real, 0)).unwrap();
     node.routed.detach(&member.guest.id).await.unwrap();
     let routes = shell("ip route show table all");
     assert_eq!(routes.matches(&format!("{real} ")).count(), 1, "{routes}");
