@@ -1,11 +1,11 @@
 //! Chainfire's quota is used up through the API.
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Platform, wait};
+use hearth_tests::{Cmd, Need, Platform, wait};
 
 #[test]
 fn an_administrator_signs_in_disables_and_deletes_in_a_full_store() -> Result<()> {
-    Platform::light_scenario(&[], |platform| {
+    Platform::light_scenario(&[Need::Program("curl", "curl")], |platform| {
         platform.hearth("cluster init --nodes 1").ok()?;
         platform.hearth("config set chainfire.quota_bytes 2000000").ok()?;
         platform.up("--no-first-vm")?;
@@ -56,6 +56,13 @@ fn an_administrator_signs_in_disables_and_deletes_in_a_full_store() -> Result<()
         platform.hearth("status").run()?.says(&["chainfire-quota"])?;
 
         let ca = platform.data().join("pki/ca.crt");
+        let text =
+            String::from_iter((0..1000).map(|record| format!("r{record}.pdns.test. 60 TXT {record:0250}\n")));
+        Cmd::new("curl").words("-sS --json @- https://127.0.0.1:8081/api/v1/servers/localhost/zones --cacert").arg(&ca)
+            .arg("-H").arg(format!("X-API-Key: {}", platform.access_token()?))
+            .stdin(serde_json::json!({"name": "pdns.test.", "kind": "Native", "nameservers": ["ns.example.org."], "zone": text}).to_string())
+            .ok()?.says(&["reserved"])?;
+        platform.hearth("dns record delete z1.test r0 TXT").ok()?;
         let login = format!(
             "login --url https://127.0.0.1:8440 --ca {} --username ann --password-stdin",
             ca.display()

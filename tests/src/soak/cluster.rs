@@ -28,6 +28,8 @@ pub(super) struct Cluster<'a> {
     members: Mutex<BTreeMap<usize, bool>>,
     /// How often each machine has been started again.
     boots: Mutex<BTreeMap<String, u32>>,
+    /// A control-plane machine has left with the cluster's keys.
+    has_exposed_keys: Mutex<bool>,
     projects: AtomicUsize,
     credentials: Credentials,
     password: String,
@@ -68,6 +70,7 @@ impl<'a> Cluster<'a> {
             journal,
             members: Mutex::new([(1, true)].into()),
             boots: Mutex::default(),
+            has_exposed_keys: Mutex::default(),
             projects: AtomicUsize::new(1),
             credentials: Credentials::new(&first.data().join("pki/ca.crt"), text(&key["secret"]).to_owned())?,
             password: first.password()?,
@@ -176,7 +179,8 @@ impl<'a> Cluster<'a> {
         let server = self.server_besides(number)?;
         server.done(&format!("node drain {} --wait", node_name(number)))?;
         server.done(&format!("node remove {}", node_name(number)))?;
-        lock(&self.members).remove(&number);
+        let was_control_plane = lock(&self.members).remove(&number) == Some(true);
+        *lock(&self.has_exposed_keys) |= was_control_plane;
         self.machines.get(number)?.done("reset --yes")?;
         self.wait_for_nodes()
     }
@@ -210,14 +214,20 @@ impl<'a> Cluster<'a> {
         })
     }
 
-    /// Fails unless `hearth status` finds no problem.
+    /// Fails unless `hearth status` finds no problem, or only the exposed keys that it must then report.
     pub(super) fn status(&self, on: &Machine) -> Result<()> {
         let output = on.ask("status")?;
         let findings = output
             .stdout
             .lines()
             .filter(|line| line.starts_with("critical") || line.starts_with("warning"));
-        let is_green = output.code == Some(0) && output.says(&["no problems found"]).is_ok();
+        let (count, expected) = if *lock(&self.has_exposed_keys) {
+            (1, "warning: keys-exposed")
+        } else {
+            (0, "no problems found")
+        };
+        let is_green =
+            output.code == Some(0) && findings.clone().count() == count && output.says(&[expected]).is_ok();
         ensure!(
             is_green,
             "status is not green: {} {}",

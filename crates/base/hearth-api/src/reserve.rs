@@ -12,11 +12,9 @@ pub fn protect_reserve<S: Clone + Send + Sync + 'static>(
 ) -> OpenApiRouter<S> {
     routes.route_layer(from_fn(
         move |path: MatchedPath, request: Request, next: Next| async move {
-            if matches!(*request.method(), Method::GET | Method::DELETE) || essential(path.as_str()) {
-                next.run(request).await
-            } else {
-                chainfire_client::outside_reserve(next.run(request)).await
-            }
+            let is_allowed =
+                matches!(*request.method(), Method::GET | Method::DELETE) || essential(path.as_str());
+            chainfire_client::with_reserve(is_allowed, next.run(request)).await
         },
     ))
 }

@@ -43,7 +43,7 @@ pub use leaders::LeaderAnswer;
 pub use lease::{KeepAlive, Lease, LeaseState};
 pub use list_watch::{ListWatch, ListWatchUpdate, WatchCache};
 pub use maintenance::{Alarm, SnapshotPieces, StateHash};
-pub use reserve::{OUTSIDE_RESERVE_KEY, outside_reserve};
+pub use reserve::{OUTSIDE_RESERVE_KEY, with_reserve};
 pub use retry::{ContendedError, Retry};
 pub use table::{Stored, Table, TableError, Update};
 pub use txn::{Compare, CompareTarget, Op, OpOutcome, Txn, TxnOutcome};

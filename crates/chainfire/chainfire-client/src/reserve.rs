@@ -4,14 +4,16 @@
 pub const OUTSIDE_RESERVE_KEY: &str = "hearth-outside-reserve";
 
 tokio::task_local! {
-    static OUTSIDE_RESERVE: ();
+    static MAY_USE_RESERVE: bool;
 }
 
-/// Runs `work` so that its writes fail instead of using the reserve. Tasks that it spawns are not covered.
-pub fn outside_reserve<F: Future>(work: F) -> impl Future<Output = F::Output> {
-    OUTSIDE_RESERVE.scope((), work)
+/// Runs `work` with or without access to the reserve. The innermost call decides; without any, as in a spawned task, there is access.
+pub fn with_reserve<F: Future>(is_allowed: bool, work: F) -> impl Future<Output = F::Output> {
+    MAY_USE_RESERVE.scope(is_allowed, work)
 }
 
 pub(crate) fn is_outside() -> bool {
-    OUTSIDE_RESERVE.try_with(|()| ()).is_ok()
+    MAY_USE_RESERVE
+        .try_with(|is_allowed| !is_allowed)
+        .unwrap_or(false)
 }

@@ -63,7 +63,7 @@ pub(crate) async fn run(
         let (app, shared) = (app.clone(), shared.clone());
         tasks.spawn("dns-update", Kind::Background, async move {
             let _turn = share.running.acquire().await?;
-            chainfire_client::outside_reserve(finish(&app, &shared, &share, job)).await;
+            finish(&app, &shared, &share, job).await;
             drop(place);
             Ok(())
         });
@@ -218,9 +218,13 @@ impl App {
                 ApiError::new(ErrorKind::FailedPrecondition, "the update does not apply")
             })
         };
-        let done = self
-            .change_names(&editor, &zone, &names.cloned().collect(), &edit)
-            .await;
+        let (names, only_deletes) = (
+            names.cloned().collect(),
+            !update.changes().iter().any(|change| change.adds()),
+        );
+        let done =
+            chainfire_client::with_reserve(only_deletes, self.change_names(&editor, &zone, &names, &edit))
+                .await;
         match (done, code.load(Relaxed)) {
             (Ok(_), _) => Ok(()),
             (Err(error), rcode::NOERROR) => Err(failure(job, &error)),

@@ -124,7 +124,7 @@ pub async fn create(app: &App, store: &Store, prepared: Prepared) -> Outcome {
                 let Some(batch) = own.0.creations.take(project) else {
                     return Ok(());
                 };
-                chainfire_client::outside_reserve(Box::pin(commit(&own, &store, project, batch))).await;
+                chainfire_client::with_reserve(false, Box::pin(commit(&own, &store, project, batch))).await;
             }
         });
     }

@@ -32,15 +32,17 @@ pub(super) enum Part {
 pub(super) fn run(args: &BenchArgs) -> Result<()> {
     let mut programs = super::programs(args)?;
     let tools = args.dir.canonicalize()?.join("etcd");
-    let built = Command::new("go")
-        .args(["build", "-gcflags=all=", "-o"])
-        .arg(tools.join(""))
-        .arg("tool")
-        .current_dir(hearth_tests::root().join("tests/compat/etcd"))
-        .status();
-    let built = built.context("cannot run Go, which builds etcd; `./test` installs it")?;
-    ensure!(built.success(), "building etcd ended with {built}");
-    programs.etcd = tools.join("server");
+    if args.part != [Part::Cloud] {
+        let built = Command::new("go")
+            .args(["build", "-gcflags=all=", "-o"])
+            .arg(tools.join(""))
+            .arg("tool")
+            .current_dir(hearth_tests::root().join("tests/compat/etcd"))
+            .status();
+        let built = built.context("cannot run Go, which builds etcd; `./test` installs it")?;
+        ensure!(built.success(), "building etcd ended with {built}");
+        programs.etcd = tools.join("server");
+    }
 
     let (rounds, length) = (args.rounds(), Duration::from_secs(args.seconds()));
     let mut table = Table::default();

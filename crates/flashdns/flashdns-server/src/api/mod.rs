@@ -78,7 +78,7 @@ fn api() -> Api<App> {
         .routes(routes!(import::import_zone_files));
     let description = "DNS zones, records, TSIG keys and DNSSEC. The paths under `/api` implement the \
         PowerDNS API, with its authentication and its error format.";
-    let routes = hearth_api::protect_reserve(routes, |_| false);
+    let routes = hearth_api::protect_reserve(routes, |path| path == "/v1/zones/{zone}");
     Api::new("FlashDNS", description, routes)
         .body_limit(import::MAX_REQUEST_BYTES)
         .protocol(pdns::PREFIX)
@@ -100,7 +100,10 @@ pub(crate) fn router(app: App, tasks: &Tasks, others: Router) -> Router {
     if let Some(sealer) = &app.sealer {
         requests = requests.sealed(&sealer.derive_key("flashdns requests"));
     }
-    let others = others.merge(pdns::router(app.clone()));
+    let others = others.merge(hearth_api::protect_reserve(
+        pdns::router(app.clone()).into(),
+        |_| false,
+    ));
     api().into_router(app, requests, others)
 }
 

@@ -3,7 +3,7 @@
 use axum::extract::{DefaultBodyLimit, State};
 use flashdns_client::{
     dnssec::{Denial, DnssecStatus, ImportKeys},
-    records::{ChangeResult, RecordChanges},
+    records::{ChangeResult, RecordAction, RecordChanges},
     zones::{PromoteZone, ZoneDetails, ZoneUpdate},
 };
 use hearth_api::routes;
@@ -83,7 +83,13 @@ async fn change_records(
     PathParams(zone): PathParams<String>,
     Json(changes): Json<RecordChanges>,
 ) -> Result<Json<ChangeResult>, ApiError> {
-    app.change_records(&ctx, &zone, changes.changes).await.map(Json)
+    let only_deletes = changes
+        .changes
+        .iter()
+        .all(|change| change.action == RecordAction::Delete);
+    chainfire_client::with_reserve(only_deletes, app.change_records(&ctx, &zone, changes.changes))
+        .await
+        .map(Json)
 }
 
 /// Import DNSSEC keys
