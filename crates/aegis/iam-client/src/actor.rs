@@ -10,6 +10,8 @@ use iam_authn::{WorkloadKind, WorkloadPath};
 use iam_authz::{AuthenticatedBy, Cap, Context, Subject};
 use uuid::Uuid;
 
+use crate::Credential;
+
 /// An authenticated caller. Only [`crate::Authorizer`] makes one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Actor {
@@ -29,6 +31,7 @@ pub struct Actor {
     pub(crate) expires_s: Option<u64>,
     /// Where its connection comes from.
     pub(crate) source: Option<IpAddr>,
+    pub(crate) credential: Credential,
 }
 
 impl Actor {
@@ -42,6 +45,12 @@ impl Actor {
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    /// What [`crate::Authorizer::check_credential`] needs to find out later whether it was revoked.
+    #[must_use]
+    pub const fn credential(&self) -> Credential {
+        self.credential
     }
 
     /// Token or certificate.
@@ -150,7 +159,7 @@ pub enum AuthnError {
     /// The token is not accepted.
     #[error(transparent)]
     Token(#[from] TokenError),
-    /// The principal is gone or disabled, or its tokens were revoked. One answer for all three.
+    /// The principal is gone or disabled, or its session has ended. One answer for all three.
     #[error("the account is disabled or its sessions were revoked")]
     Revoked,
     /// An API key that was revoked, has expired, or never was. One answer for all three.

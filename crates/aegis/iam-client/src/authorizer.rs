@@ -19,7 +19,7 @@ use iam_authz::{
     action, decide, visible,
 };
 
-use crate::{Actor, AuthnError, DNS_KEYS_AUDIENCE, Delegation, Snapshot};
+use crate::{Actor, AuthnError, Credential, DNS_KEYS_AUDIENCE, Delegation, Snapshot, TokenSource};
 
 /// The audience of access tokens unless configured otherwise: the whole cluster.
 pub const DEFAULT_AUDIENCE: &str = "hearth";
@@ -369,13 +369,13 @@ impl Authorizer {
             }
             verified => (verified?, false),
         };
-        let principal = snapshot
-            .world()
-            .principal(claims.sub)
-            .ok_or(AuthnError::Revoked)?;
-        if principal.disabled || claims.epoch < principal.epoch {
-            return Err(AuthnError::Revoked);
-        }
+        let credential = Credential {
+            principal: Some(claims.sub),
+            epoch: claims.epoch,
+            source: TokenSource::from_token_id(&claims.jti),
+            issued_s: claims.iat,
+        };
+        let principal = credential.owner(&snapshot, now_s)?;
         let subject = subject(principal.kind, claims.sub);
         // A scope that cannot be read would be no scope.
         let cap = claims.scope.as_deref().map(str::parse).transpose();
@@ -391,6 +391,7 @@ impl Authorizer {
             for_credentials,
             mfa_at: claims.mfa_at,
             expires_s: Some(claims.exp),
+            credential,
             source: None,
         })
     }
@@ -423,6 +424,7 @@ impl Authorizer {
             for_credentials: false,
             mfa_at: None,
             expires_s: None,
+            credential: Credential::default(),
             source: None,
         })
     }
@@ -632,6 +634,12 @@ fn key_holder(snapshot: &Snapshot, given: &Secret, now_s: u64) -> Result<Actor, 
         for_credentials: false,
         mfa_at: None,
         expires_s: Some(key.expires_s),
+        credential: Credential {
+            principal: Some(key.principal),
+            epoch: key.epoch,
+            source: Some(TokenSource::ApiKey(id)),
+            issued_s: key.created_ms / 1000,
+        },
         source: None,
     })
 }

@@ -6,7 +6,7 @@ use iam_authz::{AuthenticatedBy, Cap, Subject};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{Actor, AuthnError, Authorizer, MAX_STALE_READ};
+use crate::{Actor, AuthnError, Authorizer, Credential, MAX_STALE_READ, TokenSource};
 
 /// The audience of tokens that create TSIG keys. Aegis does not accept them, so FlashDNS cannot turn one into an API key.
 pub const DNS_KEYS_AUDIENCE: &str = "hearth-dns-keys";
@@ -26,11 +26,13 @@ impl Authorizer {
     /// What a credential inherits if this caller creates it now.
     #[must_use]
     pub fn delegation_of(&self, actor: &Actor) -> Delegation {
-        let snapshot = self.snapshot();
-        let owner = actor.subject.id().and_then(|id| snapshot.world().principal(id));
+        let credential = actor.credential;
         Delegation {
-            epoch: owner.map(|owner| owner.epoch),
-            api_key: actor.api_key,
+            epoch: credential.principal.map(|_| credential.epoch),
+            api_key: match credential.source {
+                Some(TokenSource::ApiKey(id)) => Some(id),
+                Some(TokenSource::Session(_)) | None => None,
+            },
             cap: actor.cap,
         }
     }
@@ -56,16 +58,13 @@ impl Authorizer {
         let (Subject::User(id) | Subject::ServiceAccount(id)) = owner else {
             return Err(AuthnError::Peer);
         };
-        let principal = snapshot.world().principal(*id).ok_or(AuthnError::Revoked)?;
-        if principal.disabled || delegation.epoch.is_some_and(|epoch| epoch < principal.epoch) {
-            return Err(AuthnError::Revoked);
-        }
-        if let Some(id) = delegation.api_key {
-            snapshot
-                .api_key(id)
-                .and_then(|key| snapshot.holder(key, now_s()))
-                .ok_or(AuthnError::Key)?;
-        }
+        let credential = Credential {
+            principal: Some(*id),
+            epoch: delegation.epoch.unwrap_or(u64::MAX),
+            source: delegation.api_key.map(TokenSource::ApiKey),
+            issued_s: 0,
+        };
+        let principal = credential.owner(&snapshot, now_s())?;
         Ok(Actor {
             subject: owner.clone(),
             name: principal.name.as_str().into(),
@@ -76,6 +75,7 @@ impl Authorizer {
             for_credentials: false,
             mfa_at: None,
             expires_s: None,
+            credential,
             source: None,
         })
     }

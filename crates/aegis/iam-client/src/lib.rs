@@ -41,6 +41,7 @@ mod http_rights;
 mod http_trust;
 mod profiles;
 pub mod records;
+mod revocation;
 mod snapshot;
 pub mod testing;
 mod watch;
@@ -58,4 +59,5 @@ pub use iam_authn::{WorkloadKind, WorkloadPath, trail};
 pub use iam_authz::{
     Attributes, Cap, Condition, ConditionError, Hours, Network, Node, ResourceRef, Role, RoleRef, Subject,
 };
+pub use revocation::{Credential, REVOCATIONS, RevocationList, TokenSource};
 pub use snapshot::Snapshot;

@@ -14,6 +14,7 @@ use iam_authz::{
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
+use crate::RevocationList;
 use crate::records::{
     APPLICATION_ACTION_PREFIX, ApiKeyRecord, ApplicationRecord, BindingRecord, DenyRecord, FolderRecord,
     GroupRecord, IssuerRecord, OrganisationRecord, PUBLIC_PREFIX, PrincipalRecord, ProfileRecord,
@@ -31,6 +32,7 @@ pub struct Snapshot {
     issuers: BTreeMap<String, Arc<IssuerRecord>>,
     applications: BTreeMap<String, Arc<ApplicationRecord>>,
     profiles: BTreeMap<PrincipalId, Arc<ProfileRecord>>,
+    revocations: BTreeMap<PrincipalId, Arc<RevocationList>>,
     sign_in_settings: SignInSettingsRecord,
     revision: i64,
 }
@@ -91,6 +93,12 @@ impl Snapshot {
         let label = principal.or_else(|| self.world.group(id).map(|group| &group.name))?;
         let name = self.profile(id).and_then(|profile| profile.name.as_deref());
         Some(name.unwrap_or(label.as_str()))
+    }
+
+    /// A principal's recently ended sessions.
+    #[must_use]
+    pub fn revocations(&self, id: PrincipalId) -> Option<&RevocationList> {
+        self.revocations.get(&id).map(Arc::as_ref)
     }
 
     /// The cluster's sign-in settings.
@@ -166,6 +174,7 @@ impl Snapshot {
             "applications" => self.apply_application(id, value),
             "issuers" => self.apply_issuer(id, value),
             "profiles" => self.apply_profile(id, value),
+            "revocations" => self.apply_revocations(id, value),
             "settings" if id == "sign-in" => self.apply_sign_in_settings(value),
             _ => Some(()),
         };
@@ -214,6 +223,17 @@ impl Snapshot {
         let known = record.is_some();
         self.profiles
             .insert(id, Arc::new(record.unwrap_or_else(ProfileRecord::unreadable)));
+        known.then_some(())
+    }
+
+    fn apply_revocations(&mut self, id: &str, value: Option<&[u8]>) -> Option<()> {
+        let id = parse_id(id)?;
+        self.revocations.remove(&id);
+        let Some(value) = value else { return Some(()) };
+        let list = read(value);
+        let known = list.is_some();
+        self.revocations
+            .insert(id, Arc::new(list.unwrap_or_else(RevocationList::unreadable)));
         known.then_some(())
     }
 

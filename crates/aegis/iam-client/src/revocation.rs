@@ -1,0 +1,193 @@
+//! Whether a credential that was once accepted has been revoked since.
+//!
+//! An access token names its source in its `jti` claim, because older servers refuse tokens with unknown claims. Aegis
+//! publishes each ended session for as long as its tokens could live.
+
+use hearth_service::clock::now_s;
+use hearth_types::PrincipalId;
+use iam_authn::token::MAX_LIFETIME_S;
+use iam_authz::Principal;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::records::VERSION;
+use crate::{Actor, AuthnError, Authorizer, Snapshot};
+
+/// One [`RevocationList`] for each principal with recently ended sessions. Older builds ignore this prefix.
+pub const REVOCATIONS: &str = "/aegis/v1/public/revocations/";
+/// A token's lifetime, and half as much for clock skew.
+const RETENTION_S: u64 = MAX_LIFETIME_S * 3 / 2;
+const MAX_ENTRIES: usize = 100;
+
+/// What an access token was obtained with. An exchanged token inherits the source of the original.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TokenSource {
+    /// A session, or a service account's public key. Its end is published in a [`RevocationList`].
+    Session(Uuid),
+    /// An API key.
+    ApiKey(Uuid),
+}
+
+impl TokenSource {
+    /// The `jti` claim of a token from this source.
+    #[must_use]
+    pub fn token_id(source: Option<Self>, unique: Uuid) -> String {
+        match source {
+            None => unique.to_string(),
+            Some(Self::Session(id)) => format!("{unique}.session.{id}"),
+            Some(Self::ApiKey(id)) => format!("{unique}.key.{id}"),
+        }
+    }
+
+    pub(crate) fn from_token_id(jti: &str) -> Option<Self> {
+        match jti.split_once('.')?.1.split_once('.')? {
+            ("session", id) => id.parse().ok().map(Self::Session),
+            ("key", id) => id.parse().ok().map(Self::ApiKey),
+            _ => None,
+        }
+    }
+}
+
+/// Identifies an accepted token or API key without its secret. The default is a certificate, which the policy does not revoke.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Credential {
+    pub(crate) principal: Option<PrincipalId>,
+    pub(crate) epoch: u64,
+    pub(crate) source: Option<TokenSource>,
+    pub(crate) issued_s: u64,
+}
+
+impl Credential {
+    /// The session or API key behind it. Tokens of older servers name none.
+    #[must_use]
+    pub const fn source(&self) -> Option<TokenSource> {
+        self.source
+    }
+
+    /// Its owner's epoch when it was issued.
+    #[must_use]
+    pub const fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    /// Its owner, unless it is revoked.
+    pub(crate) fn owner<'a>(&self, snapshot: &'a Snapshot, now_s: u64) -> Result<&'a Principal, AuthnError> {
+        let id = self.principal.ok_or(AuthnError::Peer)?;
+        let owner = snapshot.world().principal(id).ok_or(AuthnError::Revoked)?;
+        if owner.disabled || self.epoch < owner.epoch {
+            return Err(AuthnError::Revoked);
+        }
+        match self.source {
+            None => Ok(owner),
+            Some(TokenSource::ApiKey(key)) => {
+                let holder = snapshot.api_key(key).and_then(|key| snapshot.holder(key, now_s));
+                holder.ok_or(AuthnError::Key)
+            }
+            Some(TokenSource::Session(session)) => match snapshot.revocations(id) {
+                Some(list) if list.covers(session, self.issued_s) => Err(AuthnError::Revoked),
+                _ => Ok(owner),
+            },
+        }
+    }
+}
+
+/// A principal's recently ended sessions.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RevocationList {
+    v: u32,
+    /// Each with the time of its end, oldest first.
+    sessions: Vec<(Uuid, u64)>,
+    /// Stands in for entries that did not fit: tokens of any session that were issued earlier are refused.
+    not_before_s: u64,
+}
+
+impl Default for RevocationList {
+    fn default() -> Self {
+        Self {
+            v: VERSION,
+            sessions: Vec::new(),
+            not_before_s: 0,
+        }
+    }
+}
+
+impl RevocationList {
+    /// A list that cannot be read revokes every session.
+    pub(crate) fn unreadable() -> Self {
+        Self {
+            not_before_s: u64::MAX,
+            ..Self::default()
+        }
+    }
+
+    /// Adds a session that ends at `now_s`.
+    pub fn add(&mut self, session: Uuid, now_s: u64) {
+        self.sessions.retain(|(_, ended_s)| now_s < ended_s + RETENTION_S);
+        self.sessions.push((session, now_s));
+        let excess = self.sessions.len().saturating_sub(MAX_ENTRIES);
+        for (_, ended_s) in self.sessions.drain(..excess) {
+            self.not_before_s = self.not_before_s.max(ended_s + 1);
+        }
+    }
+
+    /// Whether all tokens that it revokes have expired.
+    #[must_use]
+    pub fn is_expired(&self, now_s: u64) -> bool {
+        self.sessions
+            .iter()
+            .all(|(_, ended_s)| now_s >= ended_s + RETENTION_S)
+    }
+
+    fn covers(&self, session: Uuid, issued_s: u64) -> bool {
+        issued_s < self.not_before_s || self.sessions.iter().any(|(id, _)| *id == session)
+    }
+}
+
+impl Authorizer {
+    /// Checks that an authenticated caller's credential has not been revoked, by the last known policy of any age. An
+    /// access token's expiry does not count; an API key's does.
+    ///
+    /// # Errors
+    /// [`AuthnError::Revoked`] or [`AuthnError::Key`].
+    pub fn revalidate(&self, actor: &Actor) -> Result<(), AuthnError> {
+        self.check_credential(&actor.credential)
+    }
+
+    /// [`Self::revalidate`] for a stored credential. An ended session is remembered for 15 minutes, so check at every
+    /// policy change, or within that time.
+    ///
+    /// # Errors
+    /// [`AuthnError::Revoked`] or [`AuthnError::Key`].
+    pub fn check_credential(&self, credential: &Credential) -> Result<(), AuthnError> {
+        if credential.principal.is_none() {
+            return Ok(());
+        }
+        credential.owner(&self.snapshot(), now_s()).map(drop)
+    }
+
+    /// Waits until the snapshot is newer than `revision`, which is a [`Snapshot::revision`].
+    pub async fn changed_since(&self, revision: i64) {
+        let mut reach = self.inner.reach.subscribe();
+        // It cannot fail: `self` holds the sender.
+        drop(reach.wait_for(|reach| reach.applied > revision).await);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_list_stays_bounded_and_forgets_no_revocation() {
+        let mut list = RevocationList::default();
+        let session = |number: u64| Uuid::from_u64_pair(0, number);
+        for second in 1..=300 {
+            list.add(session(second), second);
+        }
+        assert_eq!(list.sessions.len(), MAX_ENTRIES);
+        assert!((1..=300).all(|second| list.covers(session(second), second)));
+        assert!(!list.covers(session(0), 300));
+        assert!(!list.is_expired(300 + MAX_LIFETIME_S) && list.is_expired(300 + RETENTION_S));
+    }
+}
