@@ -95,6 +95,17 @@ pub(crate) enum Cluster {
     Restore(Box<super::cluster_backup::ClusterRestore>),
     /// Show what a cluster restore still waits for, and what it could not restore
     RestoreStatus,
+    /// Replace the CA, the seal keys and the token signing key, as after the removal of a control-plane node
+    ///
+    /// Run it on a node. The rotation continues if the command is interrupted or a node restarts.
+    RotateKeys {
+        /// Lock out processes that have not accepted the new CA after two minutes
+        #[arg(long)]
+        force: bool,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
     /// Show which build of `hearthd` each machine runs
     Releases,
     /// Upgrade one machine at a time; a machine that fails rolls back and stops the upgrade

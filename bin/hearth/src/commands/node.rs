@@ -170,6 +170,7 @@ async fn remove(env: &Env, client: &PlasmaClient, name: &Name, force: bool) -> R
             "restore or purge them with `hearth trash`; --force abandons the data on that node",
         ));
     }
+    let had_keys = holds_keys(&kindling, name).await;
     let mut progress = Progress::new();
     progress.show(format!("removing `{name}`"));
     loop {
@@ -196,7 +197,17 @@ async fn remove(env: &Env, client: &PlasmaClient, name: &Name, force: bool) -> R
             format!("removed `{name}`; on that machine, run `hearth reset`")
         },
     );
+    if had_keys {
+        note("it still has the CA key and the seal keys; replace them with `hearth cluster rotate-keys`");
+    }
     Ok(())
+}
+
+async fn holds_keys(kindling: &kindling_client::KindlingClient, name: &Name) -> bool {
+    let machines = kindling.machine_details().await.unwrap_or_default();
+    machines
+        .iter()
+        .any(|machine| machine.node == *name && machine.address.is_some() && !machine.compute_only)
 }
 
 /// What a node's trash keeps although no user has deleted it, in the projects that the caller may see.

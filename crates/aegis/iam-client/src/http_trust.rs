@@ -5,6 +5,7 @@ use reqwest::Method;
 
 use crate::AegisClient;
 use crate::http_client::Result;
+use crate::wire::rotation::{RotationRequest, RotationStatus, SealKeyring};
 use crate::wire::{
     Authorities, AuthorityChange, IssuerUrl, IssuerView, Link, NewProvider, NewVmToken, ProviderView,
     Standing, TrustBundle, VmToken,
@@ -33,6 +34,30 @@ impl AegisClient {
     /// [`crate::ClientError`].
     pub async fn report_standing(&self, standing: &Standing) -> Result<TrustBundle> {
         self.post("/v1/authorities/holders", standing).await
+    }
+
+    /// The state of the key rotation.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn key_rotation(&self) -> Result<RotationStatus> {
+        self.get("/v1/key-rotation").await
+    }
+
+    /// Starts a key rotation, unless one is in progress.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn rotate_keys(&self, request: &RotationRequest) -> Result<RotationStatus> {
+        self.post("/v1/key-rotation", request).await
+    }
+
+    /// The server's seal keys. Only for another Aegis server.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn seal_keyring(&self) -> Result<SealKeyring> {
+        self.get("/v1/key-rotation/keyring").await
     }
 
     /// The issuer URLs whose tokens the cluster accepts.

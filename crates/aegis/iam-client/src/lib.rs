@@ -52,7 +52,7 @@ pub use authorizer::{
     Allowed, Authorizer, AuthorizerConfig, CREDENTIALS_AUDIENCE, DEFAULT_AUDIENCE, Denied, Explanation,
     MAX_STALE_MUTATION, MAX_STALE_READ, ProjectRef, StartError,
 };
-pub use delegation::{DNS_KEYS_AUDIENCE, Delegation};
+pub use delegation::{Creator, DNS_KEYS_AUDIENCE, Delegation};
 pub use extract::{Authenticated, OpContext};
 pub use http_client::{AegisClient, CLI_CLIENT, ClientError, DeviceWait, Session};
 pub use iam_authn::{WorkloadKind, WorkloadPath, trail};

@@ -50,6 +50,9 @@ pub struct ProfileRecord {
     /// Whether the directory, and not an administrator, has disabled the user.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub disabled_by_directory: bool,
+    /// When the password was last set there, in the directory's own unit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub directory_password_stamp: Option<u64>,
     /// SCIM's `externalId`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub external_id: Option<String>,

@@ -23,7 +23,7 @@ const MAX_ENTRIES: usize = 100;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TokenSource {
-    /// A session, or a service account's public key. Its end is published in a [`RevocationList`].
+    /// A session, or a service account's public key or federated identity. Its end is published in a [`RevocationList`].
     Session(Uuid),
     /// An API key.
     ApiKey(Uuid),
@@ -129,6 +129,11 @@ impl RevocationList {
         for (_, ended_s) in self.sessions.drain(..excess) {
             self.not_before_s = self.not_before_s.max(ended_s + 1);
         }
+    }
+
+    /// Takes an entry back, for a public key or a federated identity that is added again.
+    pub fn remove(&mut self, session: Uuid) {
+        self.sessions.retain(|(id, _)| *id != session);
     }
 
     /// Whether all tokens that it revokes have expired.

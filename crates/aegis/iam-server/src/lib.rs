@@ -13,6 +13,7 @@
 
 pub mod api;
 mod config;
+mod key_tasks;
 mod server;
 mod user_tasks;
 

@@ -16,7 +16,7 @@ use hearth_service::server::{BindError, Listener, ServeOptions, serve};
 use hearth_service::tasks::{Kind, RoleFuture, Tasks, chain};
 use hearth_service::tls::{ClientAuth, Identity, TlsError};
 use iam_app::{
-    app::{Aegis, Secrets, Settings, SetupError, Witness},
+    app::{Aegis, KeyFiles, Secrets, Settings, SetupError, Witness},
     store::{ChainfireStore, Store, StoreError},
 };
 use iam_authn::token::MAX_LIFETIME_S;
@@ -150,7 +150,9 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         })
         .sealed(&secrets.sealer.derive_key("idempotency records"));
         let store = Store::Chainfire(ChainfireStore::new(client, secrets.sealer.clone()));
+        let key_files = sync_key_files(&config, &identity, &store).await;
         let aegis = open(store, authorizer, settings, &secrets, &tasks).await?;
+        aegis.set_key_files(key_files);
         let aegis = aegis.at(config.service.address);
         let in_files = secrets
             .ca_key
@@ -172,6 +174,11 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         health.register(|registry| aegis.metrics().register(registry));
         watch_readiness(&aegis, &health, &tasks);
         crate::user_tasks::spawn(&aegis, &tasks);
+        crate::key_tasks::spawn(
+            &aegis,
+            hearth_service::grants::revoked_file(&config.tls.ca),
+            &tasks,
+        );
         sweep_forever(&aegis, &tasks);
         // The applications' sessions belong to the original cluster.
         if !identity.is_drill() {
@@ -202,6 +209,23 @@ fn itself(listen: SocketAddr) -> String {
         ip => ip,
     };
     format!("https://{}", SocketAddr::new(ip, listen.port()))
+}
+
+/// Fetches a seal key that was introduced while this node was joining. If one is still missing, opening the store fails.
+async fn sync_key_files(config: &Config, identity: &Identity, store: &Store) -> KeyFiles {
+    let address = config
+        .service
+        .address
+        .map(|ip| SocketAddr::new(ip, config.aegis.listen.port()));
+    let files = KeyFiles {
+        seal_key: config.aegis.seal_key_file.clone(),
+        identity: identity.clone(),
+        url: address.map(|address| format!("https://{address}")),
+    };
+    if let Err(error) = files.sync(store).await {
+        tracing::warn!(error = %chain(&error), "cannot check for a new seal key");
+    }
+    files
 }
 
 /// Opens the store, waiting for Chainfire as long as a cluster may take to elect its first leader.

@@ -1,6 +1,6 @@
 //! Keyed hashes and authenticated encryption of objects.
 
-use hearth_seal::{NONCE_LEN, hmac_sha256};
+use hearth_seal::{Keyring, NONCE_LEN, hmac_sha256};
 
 use crate::error::{BackupError, Result};
 
@@ -56,24 +56,33 @@ impl MasterKey {
 
 /// Encrypts the passphrases and S3 keys of repositories, for callers that store them.
 #[derive(Clone, Debug)]
-pub struct Sealer(MasterKey);
+pub struct Sealer(Keyring);
 
 impl Sealer {
-    /// Derives its own key from `secret`, which must be random and may have other uses.
+    /// Derives its own keys from the cluster's seal keys.
     #[must_use]
-    pub fn new(secret: &[u8]) -> Self {
-        Self(MasterKey(hmac_sha256(secret, b"hearth backup secrets")))
+    pub fn new(keyring: Keyring) -> Self {
+        Self(keyring)
+    }
+
+    fn derive(key: &[u8]) -> MasterKey {
+        MasterKey(hmac_sha256(key, b"hearth backup secrets"))
     }
 
     /// Returns hexadecimal text that opens only under the same `name`.
     pub fn seal(&self, name: &str, contents: &[u8]) -> Result<String> {
-        self.0.seal(name, contents.to_vec()).map(hex::encode)
+        Self::derive(self.0.current())
+            .seal(name, contents.to_vec())
+            .map(hex::encode)
     }
 
     /// Returns `None` for another key or name, and for modified text.
     #[must_use]
     pub fn open(&self, name: &str, sealed: &str) -> Option<Vec<u8>> {
-        self.0.open(name, hex::decode(sealed).ok()?).ok()
+        let sealed = hex::decode(sealed).ok()?;
+        self.0
+            .keys()
+            .find_map(|key| Self::derive(key).open(name, sealed.clone()).ok())
     }
 }
 
@@ -84,6 +93,9 @@ mod tests {
     #[test]
     fn opens_the_released_layout() {
         let sealed = "2df3dd471d8239a036b8f6125d7c2458c26393a45652000102030405060708090a0b";
-        assert_eq!(Sealer::new(&[7; 32]).open("a", sealed).unwrap(), b"secret");
+        assert_eq!(
+            Sealer::new(Keyring::new([7; 32])).open("a", sealed).unwrap(),
+            b"secret"
+        );
     }
 }

@@ -32,6 +32,7 @@ mod writer;
 pub use chunk::CHUNK_BYTES;
 pub use crypto::Sealer;
 pub use error::BackupError;
+pub use hearth_seal::Keyring;
 pub use maintenance::{Collected, Verification};
 pub use manifest::{BackupFile, Listing, Manifest};
 pub use plain::scratch_file;

@@ -1,6 +1,6 @@
 //! What is written comes back.
 
-use hearth_backup::{BackupError, CHUNK_BYTES, Location, Manifest, Repository, Sealer};
+use hearth_backup::{BackupError, CHUNK_BYTES, Keyring, Location, Manifest, Repository, Sealer};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
@@ -153,8 +153,15 @@ async fn garbage_collection_waits_for_writers_and_removes_what_they_leave() {
 
 #[test]
 fn a_sealed_secret_opens_only_with_its_key_and_name() {
-    let sealed = Sealer::new(b"key").seal("target", b"secret").unwrap();
-    assert_eq!(Sealer::new(b"key").open("target", &sealed).unwrap(), b"secret");
-    assert_eq!(Sealer::new(b"key").open("other", &sealed), None);
-    assert_eq!(Sealer::new(b"other").open("target", &sealed), None);
+    let sealed = Sealer::new(Keyring::new([7; 32]))
+        .seal("target", b"secret")
+        .unwrap();
+    assert_eq!(
+        Sealer::new(Keyring::new([7; 32]))
+            .open("target", &sealed)
+            .unwrap(),
+        b"secret"
+    );
+    assert_eq!(Sealer::new(Keyring::new([7; 32])).open("other", &sealed), None);
+    assert_eq!(Sealer::new(Keyring::new([8; 32])).open("target", &sealed), None);
 }

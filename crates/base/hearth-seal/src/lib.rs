@@ -2,16 +2,20 @@
 //!
 //! It does not know what is sealed, or how a caller encodes and stores the result.
 //!
-//! Entry points: [`Sealer`].
+//! Entry points: [`Sealer`], [`Keyring`].
 //!
 //! Invariants: data opens only unmodified, with the key and the context that sealed it; a key is never printed.
 
+mod keyring;
+
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::sync::{PoisonError, RwLock};
 
 pub use aws_lc_rs::aead::NONCE_LEN;
 use aws_lc_rs::aead::{AES_256_GCM, Aad, Nonce, RandomizedNonceKey};
 use aws_lc_rs::hmac;
+pub use keyring::{Key, Keyring};
 
 /// Bytes of a key.
 pub const KEY_LEN: usize = 32;
@@ -22,8 +26,8 @@ pub enum KeyFileError {
     /// It cannot be read.
     #[error("cannot read the seal key `{0}`; `hearth cluster init` creates it")]
     Read(PathBuf, #[source] std::io::Error),
-    /// It has another length than a key.
-    #[error("the seal key `{0}` has {1} bytes; it must be 32 random bytes")]
+    /// It is neither a key nor a keyring.
+    #[error("the seal key `{0}` has {1} bytes; it must be 32 random bytes, or a keyring of format version 2")]
     Length(PathBuf, usize),
 }
 
@@ -34,8 +38,11 @@ pub fn hmac_sha256(key: &[u8], data: &[u8]) -> [u8; KEY_LEN] {
     digest
 }
 
-/// Seals and opens with one key. Sealing fails only if the system has no randomness.
-pub struct Sealer([u8; KEY_LEN]);
+/// Seals and opens with a keyring. Sealing fails only if the system has no randomness.
+pub struct Sealer {
+    keyring: RwLock<Keyring>,
+    file: Option<PathBuf>,
+}
 
 impl fmt::Debug for Sealer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -46,19 +53,41 @@ impl fmt::Debug for Sealer {
 impl Sealer {
     /// `key` must be random, or derived from a random key.
     pub fn new(key: [u8; KEY_LEN]) -> Self {
-        Self(key)
+        Self {
+            keyring: RwLock::new(Keyring::new(key)),
+            file: None,
+        }
     }
 
-    /// Reads the key from a file.
+    /// Reads a seal key file, and follows its rotations.
     pub fn load(path: &Path) -> Result<Self, KeyFileError> {
-        let key = std::fs::read(path).map_err(|source| KeyFileError::Read(path.to_owned(), source))?;
-        let wrong_length = |key: Vec<u8>| KeyFileError::Length(path.to_owned(), key.len());
-        key.try_into().map(Self).map_err(wrong_length)
+        Ok(Self {
+            keyring: RwLock::new(Keyring::load(path)?),
+            file: Some(path.to_owned()),
+        })
     }
 
-    /// Derives a key for another purpose.
+    /// The keys as the file has them now. A file that is unreadable, or has lost a key, is ignored.
+    pub fn keyring(&self) -> Keyring {
+        if let Some(Ok(read)) = self.file.as_deref().map(Keyring::load) {
+            let mut known = self.keyring.write().unwrap_or_else(PoisonError::into_inner);
+            if known.keys().all(|key| read.keys().any(|other| other == key)) {
+                *known = read;
+            }
+        }
+        self.cached()
+    }
+
+    fn cached(&self) -> Keyring {
+        self.keyring
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+
+    /// Derives a key for another purpose. A rotation does not change it.
     pub fn derive_key(&self, label: &str) -> [u8; KEY_LEN] {
-        hmac_sha256(&self.0, label.as_bytes())
+        hmac_sha256(self.cached().first(), label.as_bytes())
     }
 
     /// Returns nonce, ciphertext and tag.
@@ -67,8 +96,19 @@ impl Sealer {
         Some([&nonce[..], &body].concat())
     }
 
-    /// Opens the result of [`Self::seal`].
+    /// Opens the result of [`Self::seal`], whichever key was current then.
     pub fn open(&self, context: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
+        let open = |keyring: Keyring| {
+            keyring
+                .keys()
+                .rev()
+                .find_map(|key| Self::new(*key).open_current(context, sealed))
+        };
+        open(self.cached()).or_else(|| open(self.keyring()))
+    }
+
+    /// Opens only what the current key has sealed: for input from clients, who may have a former key.
+    pub fn open_current(&self, context: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
         let (nonce, body) = sealed.split_at_checked(NONCE_LEN)?;
         self.open_detached(context, nonce, body.to_vec())
     }
@@ -81,7 +121,7 @@ impl Sealer {
         Some((*nonce.ok()?.as_ref(), data))
     }
 
-    /// Opens the result of [`Self::seal_detached`] in place.
+    /// Opens the result of [`Self::seal_detached`] in place, with the current key.
     pub fn open_detached(&self, context: &[u8], nonce: &[u8], mut data: Vec<u8>) -> Option<Vec<u8>> {
         let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
         let plain = self.cipher()?.open_in_place(nonce, Aad::from(context), &mut data);
@@ -91,7 +131,7 @@ impl Sealer {
     }
 
     fn cipher(&self) -> Option<RandomizedNonceKey> {
-        RandomizedNonceKey::new(&AES_256_GCM, &self.0).ok()
+        RandomizedNonceKey::new(&AES_256_GCM, self.keyring().current()).ok()
     }
 }
 
@@ -120,6 +160,29 @@ mod tests {
             assert_eq!(sealer.open(b"a", &sealed[..at]), None, "length {at}");
         }
         assert!(matches!(load(&[7; 31]), Err(KeyFileError::Length(_, 31))));
+    }
+
+    #[test]
+    fn follows_a_rotation_of_its_file_and_still_opens_everything() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut keyring = Keyring::new([7; 32]);
+        std::fs::write(&file, keyring.to_bytes()).unwrap();
+        let [writer, reader] = [(); 2].map(|()| Sealer::load(file.path()).unwrap());
+        let seal_with = |keyring: &Keyring| {
+            std::fs::write(&file, keyring.to_bytes()).unwrap();
+            writer.seal(b"a", b"secret").unwrap()
+        };
+        keyring.add([8; 32]);
+        let before = seal_with(&keyring);
+        keyring.activate(&[8; 32]);
+        keyring.activate(&[7; 32]);
+        let (after, former) = (seal_with(&keyring), Sealer::new([7; 32]));
+        assert!(former.open(b"a", &before).is_some() && former.open(b"a", &after).is_none());
+        assert!(reader.open(b"a", &after).is_some() && reader.open(b"a", &before).is_some());
+        assert_eq!(reader.open_current(b"a", &before), None);
+        assert_eq!(reader.derive_key("a"), former.derive_key("a"));
+        let bytes = keyring.to_bytes();
+        assert!((KEY_LEN + 1..bytes.len()).all(|length| Keyring::parse(&bytes[..length]).is_none()));
     }
 
     #[test]

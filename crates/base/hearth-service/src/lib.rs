@@ -23,6 +23,7 @@ pub mod external_tls;
 pub mod fail_points;
 pub mod format;
 pub mod fs;
+pub mod grants;
 pub mod health;
 pub mod incarnation;
 pub mod machines;

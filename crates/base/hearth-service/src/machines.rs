@@ -76,7 +76,10 @@ pub fn refused_file(ca: &Path) -> PathBuf {
 }
 
 /// The machines in that file; none when there is no file.
-pub(crate) fn refused(ca: &Path) -> std::io::Result<BTreeSet<String>> {
+///
+/// # Errors
+/// When it cannot be read.
+pub fn refused(ca: &Path) -> std::io::Result<BTreeSet<String>> {
     match std::fs::read_to_string(refused_file(ca)) {
         Ok(text) => Ok(text.lines().map(str::trim).map(str::to_owned).collect()),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(BTreeSet::new()),

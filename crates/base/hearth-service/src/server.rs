@@ -382,7 +382,12 @@ async fn accept(
         return drive(stream, remote, peer, router, limits, ending).await;
     };
     let names = names.clone();
+    let grant = crate::grants::of(&names);
+    if grant.is_some_and(|grant| identity.is_grant_revoked(grant)) {
+        return Err(reject("the client's certificate was revoked"));
+    }
     tokio::select! {
+        () = revocation(identity, grant, &chain) => Err("the client's certificate was revoked or has expired".into()),
         ended = drive(stream, remote, peer, router, limits, ending) => ended,
         () = removal(identity, &names) => Err("the client's machine was removed from the cluster".into()),
     }
@@ -398,6 +403,18 @@ async fn retirement(identity: &Identity, mut trusted: Vec<String>, chain: &[Cert
         if before != trusted && !identity.vouches_for(chain, shown) {
             return;
         }
+    }
+}
+
+/// Ends when a user's certificate is revoked or expires; never for peers that name no grant.
+async fn revocation(identity: &Identity, grant: Option<&str>, chain: &[CertificateDer<'_>]) {
+    const PERIOD: Duration = Duration::from_secs(2);
+    let validity = grant.and(chain.first()).and_then(crate::tls::validity);
+    let Some((grant, (_, not_after))) = grant.zip(validity) else {
+        return std::future::pending().await;
+    };
+    while !identity.is_grant_revoked(grant) && std::time::SystemTime::now() <= not_after {
+        crate::clock::next_tick(PERIOD).await;
     }
 }
 

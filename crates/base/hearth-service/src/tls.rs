@@ -20,6 +20,7 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate, X509Name};
 
 use crate::config::TlsConfig;
+use crate::grants::RevokedGrants;
 use crate::incarnation::{Incarnation, SameIncarnation};
 use crate::machines::{self, PeerNames};
 
@@ -100,6 +101,7 @@ struct Shared {
     files: TlsConfig,
     loaded: ArcSwap<Loaded>,
     checked: Mutex<(Instant, Vec<Option<SystemTime>>)>,
+    revoked_grants: RevokedGrants,
 }
 
 #[derive(Debug)]
@@ -129,6 +131,7 @@ impl Identity {
             files: files.clone(),
             loaded: ArcSwap::from_pointee(loaded),
             checked,
+            revoked_grants: RevokedGrants::default(),
         })))
     }
 
@@ -211,6 +214,10 @@ impl Identity {
     pub fn refuses(&self, peer: &PeerNames) -> bool {
         peer.machine()
             .is_some_and(|machine| self.current().refused.contains(machine))
+    }
+
+    pub(crate) fn is_grant_revoked(&self, grant: &str) -> bool {
+        self.0.revoked_grants.contains(&self.0.files.ca, grant)
     }
 
     fn current(&self) -> Arc<Loaded> {
@@ -433,7 +440,7 @@ pub(crate) fn bare_common_name(cert: &CertificateDer<'_>) -> Option<CommonName> 
     if has_uri(cert) { None } else { common_name(cert) }
 }
 
-fn validity(cert: &CertificateDer<'_>) -> Option<(SystemTime, SystemTime)> {
+pub(crate) fn validity(cert: &CertificateDer<'_>) -> Option<(SystemTime, SystemTime)> {
     let (_, parsed) = X509Certificate::from_der(cert).ok()?;
     let instant =
         |seconds: i64| Some(SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).ok()?));

@@ -1,8 +1,9 @@
 //! Replaces a certificate that has expired, is not valid yet, or lacks the machine's address, on a machine without the CA key.
 
 use std::fs;
-use std::time::UNIX_EPOCH;
+use std::time::{SystemTime, UNIX_EPOCH};
 
+use hearth_service::error::ErrorKind;
 use hearth_service::fs::write_atomic;
 use hearth_service::rest::RestError;
 use hearth_service::tls::Identity;
@@ -65,9 +66,28 @@ pub async fn reissue(urls: &str, identity: &Identity) -> Result<(), ReissueError
         valid_at: not_before.as_secs() + 1,
         csr: csr.map_err(std::io::Error::other)?,
     };
-    let rest = KindlingClient::new(urls, &files.ca, None)?.rest;
-    let reissued: ReissuedCertificate = rest
-        .json(rest.request(Method::POST, "/v1/join/reissue").json(&request))
-        .await?;
+    let (not_before, not_after) = identity.validity();
+    let is_valid = (not_before..not_after).contains(&SystemTime::now());
+    // Anonymous first: the handshake fails with a certificate that is not valid by the server's clock.
+    let reissued = match send(KindlingClient::new(urls, &files.ca, None)?, &request).await {
+        Err(error) if is_valid && error.kind() == Some(ErrorKind::PermissionDenied) => {
+            let authenticated = send(KindlingClient::with_identity(urls, identity)?, &request).await;
+            // A removed machine's connection is just closed, so the first refusal says more.
+            authenticated.map_err(|second| {
+                if matches!(second, RestError::Refused(_)) {
+                    second
+                } else {
+                    error
+                }
+            })?
+        }
+        response => response?,
+    };
     Ok(write_atomic(&files.cert, reissued.certificate.as_bytes(), 0o600)?)
+}
+
+async fn send(client: KindlingClient, request: &ReissueRequest) -> Result<ReissuedCertificate, RestError> {
+    let rest = client.rest;
+    rest.json(rest.request(Method::POST, "/v1/join/reissue").json(request))
+        .await
 }

@@ -9,7 +9,7 @@ use hearth_service::clock::now_s;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::wire::IssueRequest;
-use iam_client::{AegisClient, ClientError, OpContext, ResourceRef};
+use iam_client::{AegisClient, ClientError, Creator, OpContext, ResourceRef};
 use kindling_client::Token;
 use kindling_client::types::{
     Certificate, ClusterSettings, JoinAnswer, JoinPlan, JoinPlanRequest, JoinRequest, MadeToken,
@@ -87,8 +87,14 @@ impl App {
             )));
         }
         let roles = Roles::parse(&request.roles)?;
-        self.invite(request.node.as_ref(), &roles, ttl_s, ctx.actor().name())
-            .await
+        self.invite(
+            request.node.as_ref(),
+            &roles,
+            ttl_s,
+            ctx.actor().name(),
+            self.authorizer.creator_of(ctx.actor()),
+        )
+        .await
     }
 
     /// The same for a caller that is already authorized. `by` is for the log.
@@ -98,6 +104,7 @@ impl App {
         roles: &Roles,
         ttl_s: u64,
         by: &str,
+        creator: Option<Creator>,
     ) -> Result<MadeToken, ApiError> {
         let mut retry = Retry::new();
         loop {
@@ -131,6 +138,7 @@ impl App {
                 secret: Some(token_digest(&token.secret, roles)),
                 stage: Stage::Invited { expires_s },
                 roles: roles.clone(),
+                creator: creator.clone(),
             };
             if self
                 .store
@@ -147,11 +155,21 @@ impl App {
         }
     }
 
+    fn check_token(&self, record: &MachineRecord, secret: &str) -> Result<(), ApiError> {
+        record.authenticate(secret, now_s()).map_err(refused)?;
+        match &record.creator {
+            Some(creator) if !self.authorizer.creator_may(creator, "vmc.node.update")? => {
+                Err(refused(Refusal::Revoked))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// What a token grants. The token stays unused.
     pub(crate) async fn join_plan(&self, request: &JoinPlanRequest) -> Result<JoinPlan, ApiError> {
         let stored = self.store.machine(&request.node).await?;
         let record = stored.ok_or_else(|| refused(Refusal::Unknown))?.value;
-        record.authenticate(&request.secret, now_s()).map_err(refused)?;
+        self.check_token(&record, &request.secret)?;
         let processes = record
             .roles
             .processes(&request.node)
@@ -192,7 +210,7 @@ impl App {
                 .await?
                 .ok_or_else(|| refused(Refusal::Unknown))?;
             let record = stored.value;
-            record.authenticate(&request.secret, now_s()).map_err(refused)?;
+            self.check_token(&record, &request.secret)?;
             let requested = signing::check(node, &record.roles, &request.requests)?;
             let shown = Shown {
                 secret: &request.secret,

@@ -7,6 +7,7 @@
 
 use std::net::IpAddr;
 
+use iam_client::Creator;
 use kindling_client::types::{Certificate, MachineState};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -28,6 +29,9 @@ pub(crate) struct MachineRecord {
     pub(crate) stage: Stage,
     #[serde(default, skip_serializing_if = "Roles::is_all")]
     pub(crate) roles: Roles,
+    /// Who created the token, until it is used.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) creator: Option<Creator>,
 }
 
 /// How far it is.
@@ -75,6 +79,8 @@ pub(crate) enum Refusal {
     Unknown,
     #[error("the join token has expired")]
     Expired,
+    #[error("the join token was revoked: its creator's credentials or permissions have ended")]
+    Revoked,
     #[error("the join token was used by another machine, or by this one with different keys")]
     Used,
     #[error("this machine joined with a different address")]
@@ -132,6 +138,7 @@ impl MachineRecord {
     pub(crate) fn at(&self, stage: Stage) -> Self {
         Self {
             stage,
+            creator: None,
             ..self.clone()
         }
     }
@@ -172,6 +179,7 @@ mod tests {
     fn a_token_is_good_for_one_set_of_keys_and_in_time() {
         let invited = MachineRecord {
             v: VERSION,
+            creator: None,
             roles: Roles::default(),
             machine: "node02-1".into(),
             secret: Some(digest("right")),
@@ -211,6 +219,7 @@ mod tests {
     fn the_first_machine_has_no_token_that_fits() {
         let first = MachineRecord {
             v: VERSION,
+            creator: None,
             roles: Roles::default(),
             machine: "node01-1".into(),
             secret: None,
@@ -228,6 +237,7 @@ mod tests {
         let roles = Roles::parse(&["compute".to_owned()]).unwrap();
         let mut record = MachineRecord {
             v: VERSION,
+            creator: None,
             machine: "gpu-1".into(),
             secret: Some(token_digest("right", &roles)),
             stage: Stage::Invited { expires_s: 100 },

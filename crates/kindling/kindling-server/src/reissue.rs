@@ -1,11 +1,14 @@
 //! Certificates for machines that were off until theirs expired, and for compute-only machines that have a new address.
 //!
 //! An expired certificate counts only together with its key, from the recorded address of a machine that is still a member.
+//! A replay of that yields a certificate for a key that the sender lacks. A change of address must not be replayable, so it
+//! requires the certificate in the TLS handshake, where the client signs the server's nonce.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Extension;
 use axum::extract::{ConnectInfo, State};
 use hearth_api::Json;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -32,17 +35,20 @@ fn refused(why: &str) -> ApiError {
 
 /// Reissue certificate
 ///
-/// Replaces the expired certificate of a machine that is still a member. The request must come from the machine's address,
-/// unless the machine is compute-only and its certificate is still valid: then its address is changed.
+/// Replaces the expired node certificate of a machine that is still a member. The request must come from the machine's address,
+/// unless the machine is compute-only and authenticates with a valid client certificate: then its address is changed.
 #[utoipa::path(post, path = "/v1/join/reissue", tag = "joining", request_body = ReissueRequest,
     responses((status = 200, body = ReissuedCertificate), (status = 403, description = "The certificate is not a member's")))]
 pub(crate) async fn reissue_certificate(
     State(app): State<App>,
     ConnectInfo(source): ConnectInfo<SocketAddr>,
+    client: Option<Extension<PeerNames>>,
     Json(request): Json<ReissueRequest>,
 ) -> Result<Json<ReissuedCertificate>, ApiError> {
     let mut reissued = ReissuedCertificate::default();
-    reissued.certificate = app.reissue(request, source.ip().to_canonical()).await?;
+    reissued.certificate = app
+        .reissue(request, source.ip().to_canonical(), &client.unwrap_or_default())
+        .await?;
     Ok(Json(reissued))
 }
 
@@ -57,7 +63,12 @@ impl App {
         verifier.is_some_and(|verifier| verifier.verify_client_cert(certificate, &[], time).is_ok())
     }
 
-    async fn reissue(&self, request: ReissueRequest, source: IpAddr) -> Result<String, ApiError> {
+    async fn reissue(
+        &self,
+        request: ReissueRequest,
+        source: IpAddr,
+        client: &PeerNames,
+    ) -> Result<String, ApiError> {
         let valid_at = UnixTime::since_unix_epoch(Duration::from_secs(request.valid_at));
         let old = CertificateDer::from_pem_slice(request.certificate.as_bytes()).ok();
         let old = old.filter(|old| self.is_valid_at(old, valid_at));
@@ -78,18 +89,21 @@ impl App {
             .find(|(_, stored)| names.machine() == Some(stored.value.machine.as_str()));
         let (node, stored) = member.ok_or_else(|| refused("its machine was removed from the cluster"))?;
         let mut record = stored.value.clone();
-        let granted = record.roles.processes(node);
-        let path = path.filter(|path| {
-            granted
-                .iter()
-                .any(|role| role.identity_on(node.as_str()) == *path)
-        });
-        let path = path.ok_or_else(|| refused("its identity is not one of this machine's"))?;
+        let path =
+            path.filter(|path| *path == format!("node/{node}"))
+                .ok_or_else(|| {
+                    refused("it is not this machine's node certificate")
+                .hint("a control-plane node signs its own; copy pki/ca.key from another one if it is missing")
+                })?;
         if record.address() != Some(source) {
             let may_move = !record.roles.has_control_plane() && self.is_valid_at(&old, UnixTime::now());
             match &mut record.stage {
                 Stage::Joined { address, .. } if may_move => *address = source,
                 _ => return Err(refused("the request does not come from the machine's address")),
+            }
+            if client.machine() != Some(record.machine.as_str()) {
+                return Err(refused("a change of address requires the node's client certificate")
+                    .hint("install the cluster's version of Hearth on the node; see docs/runbooks/address-change.md"));
             }
             self.check_address_is_free(node, source).await?;
             if !self.store.put(node, stored.revision, &record).await? {

@@ -107,6 +107,7 @@ mod tests {
         };
         let record = MachineRecord {
             v: VERSION,
+            creator: None,
             machine: name.to_owned(),
             secret: None,
             roles: crate::roles::Roles::default(),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use chainfire_client::Client;
 use hearth_api::RequestStore;
 use hearth_node::Layout;
+use hearth_seal::{KeyFileError, Sealer};
 use hearth_service::error::ApiError;
 use hearth_service::health::{self, Health};
 use hearth_service::machines::refused_file;
@@ -45,7 +46,7 @@ pub enum RunError {
     Authorizer(#[from] StartError),
     /// The seal key is unreadable.
     #[error("cannot read `kindling.seal_key_file`")]
-    SealKey(#[source] std::io::Error),
+    SealKey(#[source] KeyFileError),
     /// The node spec is unreadable.
     #[error(transparent)]
     Spec(#[from] hearth_node::NodeError),
@@ -78,12 +79,12 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         let authorizer = Authorizer::start(client.clone(), rights, &tasks).await?;
         let store = Store::new(&client);
         // Responses carry join tokens.
-        let seal_key = std::fs::read(&config.kindling.seal_key_file).map_err(RunError::SealKey)?;
+        let sealer = Sealer::load(&config.kindling.seal_key_file).map_err(RunError::SealKey)?;
         let callers = authorizer.clone();
         let requests = RequestStore::new(&client, REQUESTS, &tasks, move |parts| {
             callers.caller_scope(parts)
         })
-        .sealed(&seal_key);
+        .sealed(sealer.keyring().first());
         let layout = config
             .kindling
             .node_dir
@@ -123,7 +124,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
             config: config.kindling,
             releases: config.service.data_dir.join(kindling_client::release::FOLDER),
             hellos: Pace::default(),
-            bmcs: crate::bmc::Bmcs::new(&client, &seal_key, &tasks, identity.is_drill()),
+            bmcs: crate::bmc::Bmcs::new(&client, sealer, &tasks, identity.is_drill()),
         });
         if let Some(entrance) = netboot {
             let (app, stop) = (app.clone(), tasks.clone());
@@ -147,6 +148,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
 async fn register(store: &Store, node: &Name, machine: String, address: IpAddr, roles: Option<Roles>) {
     let first = MachineRecord {
         v: VERSION,
+        creator: None,
         machine,
         secret: None,
         roles: roles.clone().unwrap_or_default(),

@@ -50,6 +50,8 @@ checks! {
     CERTIFICATE_NOT_YET_VALID "certificate-not-yet-valid" Critical;
     CERTIFICATE_UNREADABLE "certificate-unreadable" Critical;
     CERTIFICATE_EXPIRING "certificate-expiring" Warning;
+    KEYS_EXPOSED "keys-exposed" Warning;
+    KEY_ROTATION "key-rotation" Warning;
     DISK_FULL "disk-full" Critical;
     DISK_LOW "disk-low" Warning;
     MERGE_BLOCKED "merge-blocked" Warning;

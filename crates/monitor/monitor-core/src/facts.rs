@@ -77,12 +77,26 @@ pub struct NodeFacts {
     pub flaredb: Option<FlareDbFacts>,
     /// Absent unless its PlasmaVMC server responded.
     pub compute: Option<ComputeFacts>,
+    /// Absent unless its Aegis responded.
+    pub keys: Option<KeyFacts>,
     /// The agents that responded.
     pub agents: Vec<AgentFacts>,
     /// The fencing agents that responded.
     pub guards: Vec<GuardFacts>,
     /// The roles that are ready but did not report their facts, each with the reason.
     pub failed_probes: Vec<(String, String)>,
+}
+
+/// Aegis's report on the rotation of the cluster's keys.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct KeyFacts {
+    /// The current step, or `idle`.
+    pub phase: String,
+    /// The machines or processes that the step waits for.
+    pub waiting_for: Vec<String>,
+    /// The removed control-plane machines whose copies of the keys are still valid.
+    pub exposed_to: Vec<String>,
 }
 
 /// One process.

@@ -164,6 +164,8 @@ impl Probe {
         let path = match process.role.name {
             "plasmavmc" | "flaredb-pd" | "agent" => SERVICE_FACTS,
             "guard" => "/status",
+            // An older Aegis lacks the route, and one that cannot read Chainfire is reported as not ready.
+            "aegis" => return self.ask(process, "/v1/key-rotation").await.ok().map(Ok),
             _ => return None,
         };
         Some(self.ask(process, path).await)
@@ -174,6 +176,7 @@ fn add_report(facts: &mut NodeFacts, process: &Process, body: &str) -> Result<()
     match process.role.name {
         "plasmavmc" => facts.compute = Some(parse(body)?),
         "flaredb-pd" => facts.flaredb = parse(body)?,
+        "aegis" => facts.keys = Some(parse(body)?),
         "agent" => facts.agents.push(parse(body)?),
         _ => {
             let state = parse::<GuardStatus>(body)?.standing;

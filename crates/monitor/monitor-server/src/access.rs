@@ -1,49 +1,63 @@
-//! Who may read health and metrics. These matter most when Chainfire has no quorum, and then no permission can be checked.
+//! Who may read health and metrics. These matter most when Chainfire has no quorum, and then only the last known policy can be checked.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Mutex, PoisonError};
 
-use axum::extract::{ConnectInfo, FromRequestParts};
+use axum::extract::{ConnectInfo, FromRef, FromRequestParts};
 use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
 use hearth_service::clock::now_s;
 use hearth_service::error::{ApiError, ErrorKind};
-use iam_client::{OpContext, ResourceRef};
+use iam_client::{Actor, Authorizer, Denied, OpContext, ResourceRef};
 use sha2::{Digest, Sha256};
 
 use crate::app::App;
 
 /// How long after its last check a credential is accepted without a current policy.
 const GRACE_S: u64 = 24 * 3600;
+const ACTION: &str = "cluster.health.get";
 const MAX_CREDENTIALS: usize = 1024;
 
 /// The digest of a bearer token, and the address that it came from: a grant may depend on that.
 type Credential = ([u8; 32], Option<IpAddr>);
 
-/// The credentials that passed their last check, each with the end of its grace period.
+/// The credentials that passed their last check, each with its caller and the end of its grace period.
 #[derive(Debug, Default)]
-pub(crate) struct Accepted(Mutex<HashMap<Credential, u64>>);
+pub(crate) struct Accepted(Mutex<HashMap<Credential, (Actor, u64)>>);
 
 impl Accepted {
-    /// Records the result of a check, which holds the credential's expiry, and decides.
+    /// Records the result of a check and decides.
     fn decide(
         &self,
+        authorizer: &Authorizer,
         credential: Credential,
-        check: Result<Option<u64>, ApiError>,
+        check: Result<Actor, ApiError>,
         now_s: u64,
     ) -> Result<(), ApiError> {
         let mut accepted = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        accepted.retain(|_, until_s| *until_s > now_s);
+        accepted.retain(|_, (_, until_s)| *until_s > now_s);
         match check {
-            Ok(expires_s) => {
+            Ok(actor) => {
                 if accepted.len() < MAX_CREDENTIALS || accepted.contains_key(&credential) {
-                    accepted.insert(credential, expires_s.unwrap_or(u64::MAX).min(now_s + GRACE_S));
+                    let until_s = actor.expires_s().unwrap_or(u64::MAX).min(now_s + GRACE_S);
+                    accepted.insert(credential, (actor, until_s));
                 }
                 Ok(())
             }
             Err(error) if error.kind == ErrorKind::Unavailable => {
-                accepted.contains_key(&credential).then_some(()).ok_or(error)
+                let (actor, _) = accepted.get(&credential).ok_or(error)?;
+                authorizer.revalidate(actor)?;
+                let last_known =
+                    authorizer.explain(actor.subject(), ACTION, &ResourceRef::Root, actor.context());
+                if last_known.decision.allowed {
+                    Ok(())
+                } else {
+                    Err(Denied::Forbidden {
+                        action: ACTION.to_owned(),
+                    }
+                    .into())
+                }
             }
             Err(error) => {
                 accepted.remove(&credential);
@@ -61,8 +75,8 @@ impl FromRequestParts<App> for HealthReader {
 
     async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Self, ApiError> {
         let check = OpContext::from_request_parts(parts, app).await.and_then(|ctx| {
-            ctx.check("cluster.health.get", &ResourceRef::Root)?;
-            Ok(ctx.actor().expires_s())
+            ctx.check(ACTION, &ResourceRef::Root)?;
+            Ok(ctx.actor().clone())
         });
         let Some(token) = parts.headers.get(AUTHORIZATION) else {
             return check.map(|_| Self);
@@ -72,7 +86,9 @@ impl FromRequestParts<App> for HealthReader {
             Sha256::digest(token.as_bytes()).into(),
             source.map(|peer| peer.0.ip()),
         );
-        app.accepted.decide(credential, check, now_s()).map(|()| Self)
+        app.accepted
+            .decide(&Authorizer::from_ref(app), credential, check, now_s())
+            .map(|()| Self)
     }
 }
 

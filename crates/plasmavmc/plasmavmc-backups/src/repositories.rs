@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use hearth_backup::{BackupError, Location, Repository, S3Location, Sealer};
+use hearth_backup::{BackupError, Keyring, Location, Repository, S3Location, Sealer};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::incarnation::Incarnation;
 use hearth_service::volatile::Volatility;
@@ -21,7 +21,6 @@ use crate::precondition;
 
 const DRILL: &str =
     "this cluster is a restore drill, which writes to no backup repository; use the original cluster";
-const SEAL_KEY_BYTES: usize = 32;
 /// How long a request waits for a repository; clients give up after 30 seconds.
 const REQUEST_LIMIT: Duration = Duration::from_secs(25);
 
@@ -80,7 +79,7 @@ impl Repositories {
         self.address.get_or_init(|| address);
     }
 
-    pub(super) async fn seal_key(&self) -> Result<Vec<u8>, ApiError> {
+    pub(super) async fn seal_key(&self) -> Result<Keyring, ApiError> {
         let hint = "set `plasmavmc.seal_key_file` to a file of 32 random bytes that all control-plane machines share";
         let Some(path) = &self.seal_key_file else {
             return Err(
@@ -88,8 +87,10 @@ impl Repositories {
             );
         };
         let why = match tokio::fs::read(path).await {
-            Ok(key) if key.len() == SEAL_KEY_BYTES => return Ok(key),
-            Ok(key) => format!("it has {} bytes", key.len()),
+            Ok(bytes) => match Keyring::parse(&bytes) {
+                Some(keyring) => return Ok(keyring),
+                None => format!("it has {} bytes", bytes.len()),
+            },
             Err(error) => error.to_string(),
         };
         Err(precondition(format!("cannot use the seal key `{}`: {why}", path.display())).hint(hint))
@@ -97,7 +98,8 @@ impl Repositories {
 
     /// Names this server in repository locks, across restarts. Servers of different clusters can have the same address.
     async fn holder(&self) -> Result<String, ApiError> {
-        let cluster = Sha256::new_with_prefix("backup lock holder").chain_update(self.seal_key().await?);
+        let cluster =
+            Sha256::new_with_prefix("backup lock holder").chain_update(self.seal_key().await?.first());
         let cluster = cluster.chain_update(
             self.incarnation
                 .as_ref()
@@ -111,9 +113,9 @@ impl Repositories {
         ))
     }
 
-    /// The namespace of this cluster's own backups. The seal key outlives restores, and differs between clusters.
+    /// The namespace of this cluster's own backups. The first seal key outlives restores and rotations, and differs between clusters.
     pub(super) async fn cluster_namespace(&self) -> Result<String, ApiError> {
-        let cluster = Sha256::new_with_prefix("cluster backups").chain_update(self.seal_key().await?);
+        let cluster = Sha256::new_with_prefix("cluster backups").chain_update(self.seal_key().await?.first());
         Ok(format!(
             "{NAMESPACE_PREFIX}{:.16}",
             hex::encode(cluster.finalize())
@@ -123,14 +125,14 @@ impl Repositories {
     pub(super) async fn seal(&self, target: &Name, secrets: &Secrets) -> Result<String, ApiError> {
         let json =
             serde_json::to_vec(secrets).map_err(|error| ApiError::internal("sealing secrets", error))?;
-        Sealer::new(&self.seal_key().await?)
+        Sealer::new(self.seal_key().await?)
             .seal(target.as_str(), &json)
             .map_err(api_error)
     }
 
     pub(super) async fn unseal(&self, target: &TargetRecord) -> Result<Secrets, ApiError> {
         let name = &target.name;
-        let json = Sealer::new(&self.seal_key().await?).open(name.as_str(), &target.secrets);
+        let json = Sealer::new(self.seal_key().await?).open(name.as_str(), &target.secrets);
         json.and_then(|json| serde_json::from_slice(&json).ok())
             .ok_or_else(|| {
                 precondition(format!(

@@ -271,7 +271,7 @@ pub(super) async fn relocate(
     context: &str,
     sealed: &str,
 ) -> Result<Name, ApiError> {
-    let opened = Sealer::new(&repositories.seal_key().await?).open(context, sealed);
+    let opened = Sealer::new(repositories.seal_key().await?).open(context, sealed);
     let request: BackupTargetCreate = opened
         .and_then(|json| serde_json::from_slice(&json).ok())
         .ok_or_else(|| precondition("the restore was sealed with another seal key"))?;

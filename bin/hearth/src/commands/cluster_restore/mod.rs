@@ -18,7 +18,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use hearth_backup::Sealer;
+use hearth_backup::{Keyring, Sealer};
 use hearth_node::plan::{RESTORED_FILE, RESTORING_FILE};
 use hearth_node::{pki, roles};
 use hearth_service::fs::rename_durably;
@@ -157,7 +157,7 @@ fn hand_over(
     lost: Vec<String>,
 ) -> Result<()> {
     target.name.clone_from(&source.metadata.target);
-    let sealer = Sealer::new(&fs::read(layout.pki("seal.key")).context("cannot read the seal key")?);
+    let sealer = Sealer::new(Keyring::load(&layout.pki("seal.key"))?);
     let mut handover = Handover::default();
     (handover.version, handover.id, handover.backup) = (VERSION, choices.id.clone(), choices.backup.clone());
     handover.created_at_ms = source.metadata.created_at_ms;

@@ -35,7 +35,7 @@ pub(crate) fn password(prompt: &str) -> Result<String> {
 }
 
 /// Asks a person for confirmation. A script is not asked.
-pub(super) fn confirm(question: &str) -> Result<bool> {
+pub(crate) fn confirm(question: &str) -> Result<bool> {
     Ok(!has_terminal()
         || matches!(
             read_line(&format!("{question} [y/N] "))?.trim(),

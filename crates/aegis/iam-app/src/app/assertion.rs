@@ -111,6 +111,17 @@ impl Aegis {
             v: VERSION,
             keys: checked(wanted)?,
         };
+        self.catch_up().await?;
+        let found = find_account(&self.authorizer().snapshot(), project, account).map(|(id, _)| id);
+        let before = self
+            .account_keys(found.ok_or_else(|| no_such("service account", account))?)
+            .await?;
+        let kept: Vec<&str> = record.keys.iter().map(String::as_str).collect();
+        let removed: Vec<&str> = before
+            .iter()
+            .map(String::as_str)
+            .filter(|key| !kept.contains(key))
+            .collect();
         self.mutate(context, |snapshot| {
             self.checked_project(context, "iam.serviceaccount.update", project)?;
             let found = find_account(snapshot, project, account);
@@ -118,7 +129,9 @@ impl Aegis {
             refuse_acting_as(context, snapshot, &Subject::ServiceAccount(id))?;
             Ok(Plan {
                 value: (),
-                commit: Commit::default().put(account_keys_key(id), &record),
+                commit: Commit::default()
+                    .put(account_keys_key(id), &record)
+                    .revise_sources(snapshot, id, &removed, &kept),
                 action: "iam.serviceaccount.update",
                 target: format!("service-account/{id}"),
                 detail: format!("{account} has {} public keys", record.keys.len()),

@@ -23,6 +23,9 @@ use crate::store::trust_records::{
     AUTHORITIES_KEY, AuthoritiesRecord, AuthorityRecord, HOLDERS, HolderRecord,
 };
 
+pub(super) const ROTATE: &str = "iam.authority.rotate";
+/// Stands for the machine of a single-machine cluster.
+pub(super) const LOCAL_MACHINE: &str = "local";
 /// What the keys are sealed for.
 pub(super) const CA_KEY: &str = "CA key";
 /// Most processes of one identity on one machine.
@@ -57,10 +60,14 @@ impl AuthoritiesRecord {
         }
     }
 
+    /// The trusted CAs, oldest first.
+    pub(super) fn all(&self) -> impl Iterator<Item = &AuthorityRecord> {
+        self.previous.iter().chain([&self.signing]).chain(&self.next)
+    }
+
     fn bundle(&self) -> TrustBundle {
-        let oldest_first = self.previous.iter().chain([&self.signing]).chain(&self.next);
         TrustBundle {
-            certificates: oldest_first.map(|one| one.cert.as_str()).collect(),
+            certificates: self.all().map(|one| one.cert.as_str()).collect(),
             signing: self.signing.name.clone(),
             next: self.next.as_ref().map(|one| one.name.clone()),
             previous: self.previous.as_ref().map(|one| one.name.clone()),
@@ -77,7 +84,7 @@ impl AuthoritiesRecord {
 
 impl Aegis {
     /// With the revision of its last change.
-    async fn authorities_record(&self) -> Result<(AuthoritiesRecord, i64), ApiError> {
+    pub(super) async fn authorities_record(&self) -> Result<(AuthoritiesRecord, i64), ApiError> {
         if let Some(stored) = self.store().get(AUTHORITIES_KEY).await? {
             return Ok((stored.read()?, stored.mod_revision));
         }
@@ -99,14 +106,26 @@ impl Aegis {
         Ok((authority, record.bundle()))
     }
 
-    async fn behind(&self, record: &AuthoritiesRecord) -> Result<Vec<String>, ApiError> {
-        let mut behind = Vec::new();
+    /// The processes that `lags` selects, except those of removed machines.
+    pub(super) async fn processes_where(
+        &self,
+        lags: impl Fn(&HolderRecord) -> bool,
+    ) -> Result<Vec<String>, ApiError> {
+        let (removed, mut behind) = (self.removed_machines()?, Vec::new());
         for stored in self.store().list(HOLDERS).await? {
-            if record.would_shut_out(&stored.read()?) {
-                behind.push(stored.key.trim_start_matches(HOLDERS).to_owned());
+            let process = stored.key.trim_start_matches(HOLDERS);
+            let is_removed = process
+                .split_once('/')
+                .is_some_and(|(machine, _)| removed.contains(machine));
+            if !is_removed && lags(&stored.read()?) {
+                behind.push(process.to_owned());
             }
         }
         Ok(behind)
+    }
+
+    pub(super) async fn behind(&self, record: &AuthoritiesRecord) -> Result<Vec<String>, ApiError> {
+        self.processes_where(|holder| record.would_shut_out(holder)).await
     }
 
     /// How far the replacement is.
@@ -131,10 +150,25 @@ impl Aegis {
         context: &OpContext,
         change: &AuthorityChange,
     ) -> Result<Revised<TrustBundle>, ApiError> {
-        const ACTION: &str = "iam.authority.rotate";
-        context.check(ACTION, &ResourceRef::Root)?;
+        context.check(ROTATE, &ResourceRef::Root)?;
+        self.step_authority(
+            self.authorities_record().await?,
+            change,
+            Commit::default(),
+            &Acting::of(context),
+        )
+        .await
+    }
+
+    /// Takes a step from the record at this revision, in one transaction with `commit`.
+    pub(super) async fn step_authority(
+        &self,
+        (mut record, at): (AuthoritiesRecord, i64),
+        change: &AuthorityChange,
+        commit: Commit,
+        by: &Acting,
+    ) -> Result<Revised<TrustBundle>, ApiError> {
         let refused = |message: String| ApiError::new(ErrorKind::FailedPrecondition, message);
-        let (mut record, at) = self.authorities_record().await?;
         let behind = self.behind(&record).await?;
         let (name, done) = match (change.step, record.next.take(), record.previous.take()) {
             (AuthorityStep::Prepare, None, None) => {
@@ -162,13 +196,11 @@ impl Aegis {
                 ),
             );
         }
-        let mut commit = Commit::default()
-            .guard(AUTHORITIES_KEY, at)
-            .put(AUTHORITIES_KEY, &record);
+        let mut commit = commit.guard(AUTHORITIES_KEY, at).put(AUTHORITIES_KEY, &record);
         for holder in behind.iter().take(MAX_FORGOTTEN) {
             commit = commit.delete(format!("{HOLDERS}{holder}"));
         }
-        let commit = commit.audit(&Acting::of(context), ACTION, &format!("authority/{name}"), done);
+        let commit = commit.audit(by, ROTATE, &format!("authority/{name}"), done);
         Ok(Revised {
             revision: self.commit(commit).await?,
             value: record.bundle(),
@@ -207,7 +239,10 @@ impl Aegis {
                 "a process trusts at most {MAX_TRUSTED} CAs, and names must have 1 to {MAX_NAME} bytes"
             )));
         }
-        let prefix = format!("{HOLDERS}{}/{workload}/", names.machine().unwrap_or("local"));
+        let prefix = format!(
+            "{HOLDERS}{}/{workload}/",
+            names.machine().unwrap_or(LOCAL_MACHINE)
+        );
         let (key, siblings) = (format!("{prefix}{process}"), self.store().list(&prefix).await?);
         let record = HolderRecord {
             v: VERSION,

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use flaredb_client::gateway::client_identity;
 use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::grants;
 use hearth_service::machines::{self, PeerNames};
 use hearth_service::pki::{LEAF_LIFETIME, LeafRequest};
 use hearth_types::Name;
@@ -14,6 +15,8 @@ use iam_client::wire::{IssueRequest, NewDatabaseCertificate, RenewAnswer};
 use iam_client::{Node, OpContext, ResourceRef};
 
 use super::changes::{refuse_ordinary_token, refuse_unless_held};
+use super::grants::DATABASE_ACTIONS;
+use super::rotation::AEGIS;
 use super::{Acting, Aegis, Revised, invalid, now_ms};
 use crate::store::Commit;
 
@@ -97,6 +100,10 @@ impl Aegis {
             ],
             ips: vec![LOCAL_ADDRESS, request.address],
         };
+        if workload.to_string() == AEGIS {
+            // With this certificate, the machine fetches the seal key.
+            self.note_key_holder(machine.as_str()).await?;
+        }
         let incarnation = self.settings().incarnation.as_ref();
         names
             .dns
@@ -135,7 +142,7 @@ impl Aegis {
             self.authorizer().snapshot(),
             project.map_or(Node::Root, Node::Project),
         );
-        refuse_unless_held(context, &snapshot, &["db.key.read", "db.key.write"], place)?;
+        refuse_unless_held(context, &snapshot, &DATABASE_ACTIONS, place)?;
         refuse_ordinary_token(context)?;
         if !(1..=MAX_DAYS).contains(&new.days) {
             return Err(invalid(format!(
@@ -147,17 +154,14 @@ impl Aegis {
         if let Some(end_s) = context.actor().api_key().and(context.actor().expires_s()) {
             life_s = life_s.min(end_s.saturating_sub(now_ms() / 1000));
         }
+        let (lifetime, mut names) = (Duration::from_secs(life_s), PeerNames::default());
+        if context.actor().workload().is_none() {
+            let grant = self.record_grant(context.actor(), project, lifetime).await?;
+            names.dns.push(grants::dns_name(&grant));
+        }
         let project = project.map(|id| id.to_string());
         let path = client_identity(project.as_deref(), new.database.as_str(), new.generation);
-        self.sign(
-            context,
-            ACTION,
-            path,
-            PeerNames::default(),
-            Duration::from_secs(life_s),
-            &new.csr,
-        )
-        .await
+        self.sign(context, ACTION, path, names, lifetime, &new.csr).await
     }
 
     async fn sign(

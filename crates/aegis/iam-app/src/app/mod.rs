@@ -14,6 +14,7 @@ mod directory;
 mod exchange;
 mod factor;
 mod federation;
+mod grants;
 mod groups;
 mod issuers;
 mod keys;
@@ -35,7 +36,9 @@ mod project_deletion;
 mod provision;
 mod refresh;
 mod restore;
+mod revocation;
 mod roles;
+mod rotation;
 pub mod scim;
 mod session;
 mod setup;
@@ -72,6 +75,7 @@ pub use metrics::Metrics;
 pub use mutate::Revised;
 pub use passkeys::{Passkey, ShownPasskey};
 pub use restore::Witness;
+pub use rotation::KeyFiles;
 pub use session::SessionError;
 pub use setup::{Secrets, SetupError};
 pub use sign_in_settings::{Branding, MAX_LOGO_BYTES};
@@ -123,6 +127,8 @@ struct Inner {
     upstream: federation::Upstream,
     openid: openid::State,
     sealer: Arc<Sealer>,
+    /// Unset for a store in memory.
+    key_files: std::sync::OnceLock<KeyFiles>,
     hashing: signin::Hashing,
     failures: limiter::Limiter,
     /// Audit records of failed sign-ins.

@@ -109,6 +109,17 @@ impl Aegis {
         Err(ApiError::new(ErrorKind::Conflict, "too many concurrent policy changes").hint("retry"))
     }
 
+    /// Makes a commit count as a policy change, which wakes every server. For writes that are not planned over the snapshot;
+    /// the caller retries after a conflict.
+    pub(super) async fn announced(&self, commit: Commit) -> Result<Commit, StoreError> {
+        let (generation, at) = self.policy().await?;
+        let next = PolicyRecord {
+            v: VERSION,
+            generation: generation + 1,
+        };
+        Ok(commit.guard(POLICY_KEY, at).put(POLICY_KEY, &next))
+    }
+
     /// Waits until the snapshot has every change that was acknowledged before.
     pub(crate) async fn catch_up(&self) -> Result<(), ApiError> {
         let (_, revision) = self.policy().await?;

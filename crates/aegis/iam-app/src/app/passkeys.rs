@@ -124,7 +124,7 @@ impl Aegis {
     /// Until when it is a challenge for that, in milliseconds since 1970.
     fn opened(&self, challenge: &str, purpose: Purpose<'_>) -> Result<u64, ApiError> {
         let sealed = URL_SAFE_NO_PAD.decode(challenge).unwrap_or_default();
-        let note = self.inner.sealer.open(SEALED_FOR, &sealed);
+        let note = self.inner.sealer.open_current(SEALED_FOR, &sealed);
         let note = note
             .and_then(|note| String::from_utf8(note).ok())
             .unwrap_or_default();

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::authorities::sealed;
+use super::grants::GRANTS;
 use super::mutate::CATCH_UP;
 use super::signing::new_key;
 use super::{Acting, Aegis, SetupError};
@@ -35,8 +36,9 @@ use crate::store::user_records::{DELETED_PROJECTS, DIRECTORIES, LOGO_KEY, SMTP_K
 use crate::store::{Commit, FORMAT, StoreError};
 
 /// What says who somebody is and what they may do. A record of that kind under a new prefix belongs here.
-const LASTING: [&str; 18] = [
+const LASTING: [&str; 19] = [
     PUBLIC_PREFIX,
+    GRANTS,
     DELETED_PROJECTS,
     DIRECTORIES,
     LOGO_KEY,

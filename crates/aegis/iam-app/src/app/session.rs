@@ -17,12 +17,14 @@ use iam_authz::{Cap, Node, Principal, PrincipalKind, Role, Subject, visible};
 use iam_client::wire::{Limit, TokenResponse};
 use iam_client::{
     CREDENTIALS_AUDIENCE, DEFAULT_AUDIENCE, DNS_KEYS_AUDIENCE, MAX_STALE_READ, OpContext, Snapshot,
+    TokenSource,
 };
 use uuid::Uuid;
 
 use super::openid::Browser;
 use super::paths::{no_such, parse_place};
 use super::refresh::{Family, Refreshed};
+use super::revocation::source_id;
 use super::{Acting, Aegis, Caller, ms, now_ms, random};
 use crate::store::records::{AccountSecretRecord, SessionRecord, VERSION, account_secrets, session_key};
 use crate::store::{Commit, StoreError, Stored};
@@ -129,7 +131,6 @@ impl Aegis {
                 })
             }),
         };
-        let epoch = snapshot.world().principal(id).map(|principal| principal.epoch);
         let now = now_ms() / 1000;
         let end = end.min(now + self.inner.settings.access_token_lifetime_s);
         let claims = AccessClaims {
@@ -138,9 +139,9 @@ impl Aegis {
             aud: DEFAULT_AUDIENCE.to_owned(),
             exp: end,
             iat: now,
-            jti: Uuid::now_v7().to_string(),
+            jti: TokenSource::token_id(actor.credential().source(), Uuid::now_v7()),
             client_id: "narrowed".to_owned(),
-            epoch: epoch.ok_or_else(|| no_such("subject", ""))?,
+            epoch: actor.credential().epoch(),
             scope: cap.map(|cap| cap.to_string()),
             mfa_at: actor.mfa_at(),
         };
@@ -200,7 +201,7 @@ impl Aegis {
             mfa_at: None,
             auth_at: None,
         };
-        self.access_token(holder, client_id, DEFAULT_AUDIENCE, at)
+        self.access_token(holder, None, client_id, DEFAULT_AUDIENCE, at)
     }
 
     /// An access token for one request of the web console. After a recent sign-in, one that is `for_aegis` can create
@@ -224,6 +225,7 @@ impl Aegis {
         };
         self.access_token(
             holder,
+            Some(browser.handle()),
             "console",
             audience,
             SystemTime::UNIX_EPOCH + Duration::from_millis(now),
@@ -233,6 +235,7 @@ impl Aegis {
     fn access_token(
         &self,
         holder: Holder,
+        source: Option<&str>,
         client_id: &str,
         audience: &str,
         at: SystemTime,
@@ -248,7 +251,7 @@ impl Aegis {
             aud: audience.to_owned(),
             exp: iat + settings.access_token_lifetime_s,
             iat,
-            jti: Uuid::now_v7().to_string(),
+            jti: TokenSource::token_id(source.map(source_id).map(TokenSource::Session), Uuid::now_v7()),
             client_id: client_id.to_owned(),
             epoch: holder.epoch,
             scope: None,
@@ -289,7 +292,7 @@ impl Aegis {
             how,
         );
         // Signed first: without tokens, what they are given for is not used up.
-        let tokens = self.tokens(holder, client_id, DEFAULT_AUDIENCE, Some(&secret))?;
+        let tokens = self.tokens(holder, &handle, client_id, DEFAULT_AUDIENCE, Some(&secret))?;
         self.commit(commit).await?;
         Ok(tokens)
     }
@@ -297,12 +300,13 @@ impl Aegis {
     fn tokens(
         &self,
         holder: Holder,
+        source: &str,
         client_id: &str,
         audience: &str,
         refresh: Option<&Secret>,
     ) -> Result<TokenResponse, ApiError> {
         Ok(TokenResponse {
-            access_token: self.access_token(holder, client_id, audience, SystemTime::now())?,
+            access_token: self.access_token(holder, Some(source), client_id, audience, SystemTime::now())?,
             token_type: "Bearer".to_owned(),
             expires_in: self.inner.settings.access_token_lifetime_s,
             refresh_token: refresh.map(Secret::reveal),
@@ -372,7 +376,7 @@ impl Aegis {
                 auth_at: record.auth_at,
             };
             // Signed first: when that fails, the caller's refresh token must stay good.
-            let tokens = self.tokens(holder, &record.client_id, audience, Some(&next))?;
+            let tokens = self.tokens(holder, given.handle(), &record.client_id, audience, Some(&next))?;
             if rotation.is_none() {
                 return Ok(tokens);
             }
@@ -401,15 +405,19 @@ impl Aegis {
         record: &SessionRecord,
         act: &'static str,
         caller: &Caller,
-    ) -> Result<(), StoreError> {
+    ) -> Result<(), ApiError> {
         let subject = Subject::User(record.principal);
         let by = Acting::principal(&subject, "", caller);
         let target = stored.key.trim_start_matches(crate::store::records::SESSIONS);
         // Not guarded by the revision: whatever the session has become, it ends.
-        let commit = Commit::default()
-            .delete(&stored.key)
-            .audit(&by, act, &format!("session/{target}"), "");
-        self.commit(commit).await?;
+        let commit = Commit::default().delete(&stored.key);
+        self.revoke_session(
+            (record.principal, target),
+            commit,
+            &by,
+            (act, &format!("session/{target}"), ""),
+        )
+        .await?;
         self.inner.metrics.session_ended(act);
         tracing::warn!(session = target, act, "a session was revoked");
         Ok(())
@@ -419,7 +427,7 @@ impl Aegis {
     ///
     /// # Errors
     /// Only when the store does not answer.
-    pub async fn revoke(&self, token: &str, caller: &Caller) -> Result<(), StoreError> {
+    pub async fn revoke(&self, token: &str, caller: &Caller) -> Result<(), ApiError> {
         let Ok(given) = Secret::parse(SecretKind::Refresh, token) else {
             return Ok(());
         };
@@ -450,7 +458,7 @@ impl Aegis {
         if !record.hash.matches(&given.hash()) {
             return Err(SessionError::Client);
         }
-        self.account_tokens(id, audience)
+        self.account_tokens(id, given.handle(), audience)
     }
 
     /// A service account's access token, for an assertion that it signed.
@@ -465,17 +473,22 @@ impl Aegis {
     ) -> Result<TokenResponse, SessionError> {
         let audience = audience(wanted)?;
         let id: PrincipalId = client_id.parse().map_err(|_| SessionError::Client)?;
-        let keys = self.account_keys(id).await?;
-        if !self.accepts_assertion(&id.to_string(), &keys, assertion).await? {
-            return Err(SessionError::Client);
+        for key in self.account_keys(id).await? {
+            if self
+                .accepts_assertion(&id.to_string(), std::slice::from_ref(&key), assertion)
+                .await?
+            {
+                return self.account_tokens(id, &key, audience);
+            }
         }
-        self.account_tokens(id, audience)
+        Err(SessionError::Client)
     }
 
-    /// For a service account that has proved who it is.
+    /// For a service account that has proved who it is with `source`.
     pub(super) fn account_tokens(
         &self,
         id: PrincipalId,
+        source: &str,
         audience: &str,
     ) -> Result<TokenResponse, SessionError> {
         let snapshot = self.inner.authorizer.snapshot();
@@ -494,6 +507,6 @@ impl Aegis {
             mfa_at: None,
             auth_at: None,
         };
-        Ok(self.tokens(holder, &id.to_string(), audience, None)?)
+        Ok(self.tokens(holder, source, &id.to_string(), audience, None)?)
     }
 }

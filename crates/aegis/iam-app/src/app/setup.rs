@@ -127,6 +127,7 @@ impl Aegis {
                 upstream: super::federation::Upstream::default(),
                 openid: super::openid::State::default(),
                 sealer: secrets.sealer.clone(),
+                key_files: std::sync::OnceLock::new(),
                 hashing: Hashing::default(),
                 failures: limiter::Limiter::default(),
                 failure_records: limiter::Limiter::default(),

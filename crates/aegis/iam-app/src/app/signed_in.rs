@@ -108,7 +108,7 @@ impl Aegis {
         Ok(all)
     }
 
-    /// Ends one of them. Access tokens of the command line go on until they expire, at most ten minutes.
+    /// Ends one of them, with its access tokens.
     ///
     /// # Errors
     /// 403 for somebody else without `iam.user.update`, 404.
@@ -139,9 +139,14 @@ impl Aegis {
         let detail = format!("of user/{person} {}", one.program);
         let commit = self
             .with_logout_of_chain(Commit::default().delete(key), id)
-            .await?
-            .audit(by, "session.end", &format!("session/{id}"), detail.trim_end());
-        self.commit(commit).await?;
+            .await?;
+        self.revoke_session(
+            (person, id),
+            commit,
+            by,
+            ("session.end", &format!("session/{id}"), detail.trim_end()),
+        )
+        .await?;
         self.notify_session_ended();
         self.inner.metrics.session_ended("session.end");
         Ok(())

@@ -130,16 +130,38 @@ impl Aegis {
             let message = "the token signing key is already being rotated";
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("that takes 18 minutes"));
         }
+        let (kid, commit) = self.plan_signing_key((stored, root), at_once)?;
+        let rotated = self
+            .mutate(context, |_| {
+                context.check("iam.signingkey.rotate", &ResourceRef::Root)?;
+                Ok(Plan {
+                    value: (),
+                    commit: commit.clone(),
+                    action: "iam.signingkey.rotate",
+                    target: format!("signing-key/{kid}"),
+                    detail: format!("at once: {at_once}"),
+                })
+            })
+            .await?;
+        self.tend_signing_key().await?;
+        Ok(rotated)
+    }
+
+    /// Creates a key. Returns its ID and the policy change that introduces it.
+    pub(super) fn plan_signing_key(
+        &self,
+        (stored, mut root): (Stored, RootRecord),
+        at_once: bool,
+    ) -> Result<(String, Commit), ApiError> {
         let new = new_key(&self.inner.sealer)
             .ok_or_else(|| ApiError::internal("creating the key", SealError::Seal(SEALED_FOR)))?;
         let mut gone = Vec::new();
-        let mut next = root;
         if at_once {
-            gone.push(std::mem::replace(&mut next.signing_kid, new.kid.clone()));
-            gone.extend(next.next.take().map(|next| next.kid));
-            next.signing_key = new.key;
+            gone.push(std::mem::replace(&mut root.signing_kid, new.kid.clone()));
+            gone.extend(root.next.take().map(|next| next.kid));
+            root.signing_key = new.key;
         } else {
-            next.next = Some(NextKeyRecord {
+            root.next = Some(NextKeyRecord {
                 kid: new.kid.clone(),
                 key: new.key,
                 from_ms: now_ms() + ms(SPREAD),
@@ -149,26 +171,15 @@ impl Aegis {
             v: PUBLIC_VERSION,
             key: new.public,
         };
-        let rotated = self
-            .mutate(context, |_| {
-                context.check("iam.signingkey.rotate", &ResourceRef::Root)?;
-                let commit = Commit::default()
-                    .guard(ROOT_KEY, stored.mod_revision)
-                    .put(ROOT_KEY, &next)
-                    .put(signing_key_key(&new.kid), &public);
-                Ok(Plan {
-                    value: (),
-                    commit: gone
-                        .iter()
-                        .fold(commit, |commit, kid| commit.delete(signing_key_key(kid))),
-                    action: "iam.signingkey.rotate",
-                    target: format!("signing-key/{}", new.kid),
-                    detail: format!("at once: {at_once}"),
-                })
-            })
-            .await?;
-        self.tend_signing_key().await?;
-        Ok(rotated)
+        let commit = Commit::default()
+            .guard(ROOT_KEY, stored.mod_revision)
+            .put(ROOT_KEY, &root)
+            .put(signing_key_key(&new.kid), &public);
+        Ok((
+            new.kid,
+            gone.iter()
+                .fold(commit, |commit, kid| commit.delete(signing_key_key(kid))),
+        ))
     }
 
     /// Reads the keys again, and forgets the old one once all that it signed has expired. Every replica does it.

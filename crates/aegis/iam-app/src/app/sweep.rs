@@ -1,5 +1,8 @@
 //! Takes away what has ended: sessions, devices, browsers, codes and tokens of programs. Level-triggered and idempotent; every replica does it.
 
+use iam_client::{REVOCATIONS, RevocationList};
+
+use super::grants::{GRANTS, GrantRecord};
 use super::{Aegis, now_ms};
 use crate::store::openid_records::{
     BROWSERS, BrowserRecord, CHAINS, CLIENT_DEVICES, CODES, ChainRecord, ClientDeviceRecord, CodeRecord,
@@ -55,6 +58,17 @@ impl Aegis {
         }
         for stored in self.store().list(CODES).await? {
             if now >= stored.read::<CodeRecord>()?.end_ms + CODE_MEMORY_MS {
+                ended(&stored);
+            }
+        }
+        // No decision depends on an expired list, so its removal is no policy change.
+        for stored in self.store().list(REVOCATIONS).await? {
+            if stored.read::<RevocationList>()?.is_expired(now / 1000) {
+                ended(&stored);
+            }
+        }
+        for stored in self.store().list(GRANTS).await? {
+            if now >= stored.read::<GrantRecord>()?.end_ms + CLOCKS_MS {
                 ended(&stored);
             }
         }

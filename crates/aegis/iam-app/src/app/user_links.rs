@@ -10,7 +10,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::chain;
 use hearth_types::PrincipalId;
 use iam_authn::{Secret, SecretKind};
-use iam_authz::{ResourceRef, Subject};
+use iam_authz::{Asker, ResourceRef, Subject, refuse_stronger};
 use iam_client::wire::people::{NewPasswordLink, PasswordLink};
 use iam_client::{OpContext, Snapshot};
 use tokio::sync::{Mutex, mpsc};
@@ -88,6 +88,7 @@ impl NewLink {
             email: email.map(str::to_owned),
             created_ms: now,
             end_ms: now + lifetime_s * 1000,
+            creator: None,
         };
         Ok(Self {
             token,
@@ -224,7 +225,8 @@ impl Aegis {
             return Err(unusable("has no verified email address")
                 .hint("set one with `hearth iam user update NAME --email ADDRESS`"));
         }
-        let link = NewLink::new(id, user.epoch, Purpose::Administrator, email, lifetime_s)?;
+        let mut link = NewLink::new(id, user.epoch, Purpose::Administrator, email, lifetime_s)?;
+        link.record.creator = self.authorizer().creator_of(context.actor());
         let (action, subject, reason) = if is_invitation {
             (
                 "user.invite",
@@ -408,6 +410,19 @@ impl Aegis {
         }
         // Another replica may have created the user a moment ago.
         self.catch_up().await?;
+        if let Some(creator) = &record.creator {
+            let asker = Asker {
+                subject: creator.subject(),
+                context: creator.context(),
+            };
+            // A creator who has seen the link would gain the roles that the user has got since.
+            let escalates = record.email.is_none()
+                && refuse_stronger(self.authorizer().snapshot().world(), &asker, &Subject::User(user))
+                    .is_err();
+            if escalates || !self.authorizer().creator_may(creator, "iam.user.update")? {
+                return Err(invalid_link());
+            }
+        }
         Ok(OpenLink {
             user,
             purpose,

@@ -10,7 +10,7 @@ use super::{Commit, StoreError, Stored};
 use crate::seal::Sealer;
 
 /// What is sealed.
-const SECRET: &str = "/aegis/v1/secret/";
+pub(crate) const SECRET: &str = "/aegis/v1/secret/";
 
 /// Chainfire with the key that seals.
 #[derive(Clone, Debug)]

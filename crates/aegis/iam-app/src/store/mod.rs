@@ -11,6 +11,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::format::{Format, VersionError};
 
 pub use chainfire::ChainfireStore;
+pub(crate) use chainfire::SECRET;
 pub use memory::MemoryStore;
 
 /// Most records that one listing reads.

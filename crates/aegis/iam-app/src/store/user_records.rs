@@ -42,6 +42,9 @@ pub struct UserLinkRecord {
     pub created_ms: u64,
     /// When it expires.
     pub end_ms: u64,
+    /// The administrator who created it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub creator: Option<iam_client::Creator>,
 }
 
 /// A user's SSH keys.

@@ -24,6 +24,7 @@ mod oauth_clients;
 pub mod people;
 mod providers;
 mod rights;
+pub mod rotation;
 pub mod settings;
 mod sign_ins;
 mod trust;

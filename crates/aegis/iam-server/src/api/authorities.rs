@@ -1,4 +1,4 @@
-//! The certificate authority, and its replacement.
+//! The rotation of the CA and of the cluster's other keys.
 
 use axum::Extension;
 use hearth_api::Json;
@@ -6,6 +6,7 @@ use hearth_service::error::ApiError;
 use hearth_service::machines::PeerNames;
 use iam_app::app::{Aegis, Revised};
 use iam_client::OpContext;
+use iam_client::wire::rotation::{RotationRequest, RotationStatus, SealKeyring};
 use iam_client::wire::{Authorities, AuthorityChange, Standing, TrustBundle};
 
 /// Get CA rotation status
@@ -56,4 +57,46 @@ pub(super) async fn note_standing(
         .note_standing(&context, &names.unwrap_or_default(), standing)
         .await
         .map(Json)
+}
+
+/// Get key rotation status
+///
+/// Returns the progress of a key rotation, and the removed machines that make one necessary.
+#[utoipa::path(get, path = "/v1/key-rotation", tag = "certificates",
+    responses((status = 200, description = "The status", body = RotationStatus)))]
+pub(super) async fn get_key_rotation(
+    aegis: Aegis,
+    context: OpContext,
+) -> Result<Json<RotationStatus>, ApiError> {
+    aegis.key_rotation(&context).await.map(Json)
+}
+
+/// Rotate cluster keys
+///
+/// Starts to replace the seal keys, the token signing key and the CA, unless that is in progress. All access tokens and
+/// database certificates become invalid, and clients need the new CA certificate.
+#[utoipa::path(post, path = "/v1/key-rotation", tag = "certificates",
+    request_body = RotationRequest,
+    responses((status = 200, description = "The rotation is in progress", body = RotationStatus)))]
+pub(super) async fn rotate_cluster_keys(
+    aegis: Aegis,
+    context: OpContext,
+    Json(request): Json<RotationRequest>,
+) -> Result<Json<RotationStatus>, ApiError> {
+    aegis.rotate_keys(&context, &request).await.map(Json)
+}
+
+/// Get seal keys
+///
+/// Hands a new seal key to the other Aegis servers. Requires the client certificate of Aegis.
+#[utoipa::path(get, path = "/v1/key-rotation/keyring", tag = "certificates", security(("certificate" = [])),
+    responses(
+        (status = 200, description = "The keys", body = SealKeyring),
+        (status = 403, description = "The caller is not Aegis"),
+    ))]
+pub(super) async fn get_seal_keyring(
+    aegis: Aegis,
+    context: OpContext,
+) -> Result<Json<SealKeyring>, ApiError> {
+    aegis.seal_keyring(&context).map(Json)
 }

@@ -155,6 +155,11 @@ fn endpoints() -> OpenApiRouter<Aegis> {
             authorities::change_authority
         ))
         .routes(routes!(authorities::note_standing))
+        .routes(routes!(
+            authorities::get_key_rotation,
+            authorities::rotate_cluster_keys
+        ))
+        .routes(routes!(authorities::get_seal_keyring))
         .routes(routes!(federation::depart))
         .routes(routes!(federation::arrive))
         .routes(routes!(federation::list_providers))

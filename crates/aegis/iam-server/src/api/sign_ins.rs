@@ -35,7 +35,7 @@ pub(super) async fn own(
 
 /// End own session
 ///
-/// Access tokens already issued stay valid for up to 10 minutes.
+/// Its access tokens are revoked with it.
 #[utoipa::path(delete, path = "/v1/whoami/sessions/{session}", tag = "sign-in",
     params(("session" = String, Path, description = "ID of the session", format = Uuid)),
     responses((status = 204, description = "Ended")))]
@@ -68,7 +68,7 @@ pub(super) async fn of_user(
 
 /// End user's session
 ///
-/// Access tokens already issued stay valid for up to 10 minutes.
+/// Its access tokens are revoked with it.
 #[utoipa::path(delete, path = "/v1/users/{user}/sessions/{session}", tag = "users",
     params(
         ("user" = String, Path, description = "Name of the user"),

@@ -41,7 +41,10 @@ fn shown(ctx: &OpContext, name: &DnsName, known: &KnownKey) -> KeyDetails {
         Err(AuthnError::Revoked | AuthnError::Key)
     );
     key.transfer = known.may_transfer;
-    key.project.clone_from(&scope.project_name);
+    let project = scope.project.and_then(|id| ctx.authorizer().project_by_id(id));
+    key.project = project
+        .map(|project| project.name)
+        .or_else(|| scope.project_name.clone());
     key.zones.clone_from(&scope.zones);
     key.names = scope.names.iter().map(ToString::to_string).collect();
     key.types = scope
@@ -289,10 +292,9 @@ impl App {
     pub(super) async fn delete_key(&self, ctx: &OpContext, name: &str) -> Result<(), ApiError> {
         let name = parse_name(name)?;
         let (known, actor) = (self.own_key(ctx, &name)?, ctx.actor());
-        let has_same_source = known
-            .delegation
-            .as_ref()
-            .is_some_and(|source| (source.api_key, source.cap) == (actor.api_key(), actor.cap()));
+        let has_same_source = known.delegation.as_ref().is_some_and(|source| {
+            (source.api_key, source.cap) == (self.authorizer.delegation_of(actor).api_key, actor.cap())
+        });
         let is_administered = Self::minds_all_keys(ctx)
             || ctx
                 .check("dns.key.delete", &self.resource(known.scope.project))

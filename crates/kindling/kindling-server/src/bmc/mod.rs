@@ -47,11 +47,11 @@ fn seal_context(machine: &Mac, address: &str) -> String {
 }
 
 impl Bmcs {
-    pub(crate) fn new(client: &Client, seal_key: &[u8], tasks: &Tasks, is_drill: bool) -> Self {
+    pub(crate) fn new(client: &Client, sealer: hearth_seal::Sealer, tasks: &Tasks, is_drill: bool) -> Self {
         Self {
             is_drill,
             table: Table::new(client, PREFIX).versioned(FORMAT, "v"),
-            sealer: PasswordSealer::new(seal_key),
+            sealer: PasswordSealer::new(sealer),
             tasks: tasks.clone(),
         }
     }

@@ -235,6 +235,7 @@ impl App {
             &plan.roles,
             TOKEN_TTL_S,
             &format!("machine {}", claim.machine),
+            None,
         )
         .await
     }

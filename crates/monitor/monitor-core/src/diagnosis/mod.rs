@@ -4,6 +4,7 @@ mod client;
 mod compute;
 mod durability;
 mod guest_disks;
+mod keys;
 mod machines;
 mod node;
 mod stores;
@@ -36,6 +37,7 @@ pub fn diagnose(facts: &ClusterFacts) -> Vec<Finding> {
         compute::all(facts, &mut findings);
     }
     durability::all(facts, &mut findings);
+    keys::rotation(facts, &mut findings);
     findings
 }
 

@@ -431,6 +431,14 @@ const FAULTS: &[(&str, &str, Plant)] = &[
     ("merge-blocked@a", "VM web: not enough space", |c| {
         c.node(0).agents[0].blocked_merges = vec!["VM web: not enough space".to_owned()];
     }),
+    ("keys-exposed@", "after the removal of d-1", |c| {
+        let keys = c.node(1).keys.get_or_insert_default();
+        (keys.phase, keys.exposed_to) = ("idle".to_owned(), vec!["d-1".to_owned()]);
+    }),
+    ("key-rotation@", "waits for b-1", |c| {
+        let keys = c.node(0).keys.get_or_insert_default();
+        (keys.phase, keys.waiting_for) = ("replacing_ca".to_owned(), vec!["b-1".to_owned()]);
+    }),
     ("restore-drill@", "is a restore drill", |c| {
         c.each(|node| node.drill = true)
     }),

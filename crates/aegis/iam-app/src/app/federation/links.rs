@@ -100,7 +100,10 @@ impl Aegis {
             refuse_acting_as(context, snapshot, &holder)?;
             Ok(Plan {
                 value: (),
-                commit: Commit::default().guard(&key, 0).put(&key, &record),
+                commit: Commit::default()
+                    .guard(&key, 0)
+                    .put(&key, &record)
+                    .revise_sources(snapshot, id, &[], &[&key]),
                 action: "link.create",
                 target: holder.to_string(),
                 detail: format!("{} of {}", link.sub, link.provider),
@@ -129,6 +132,8 @@ impl Aegis {
             if let (Subject::User(_), Some(mut user)) = (&holder, snapshot.world().principal(id).cloned()) {
                 user.epoch += 1;
                 commit = commit.change(snapshot.world(), &Change::PutPrincipal(id, user));
+            } else {
+                commit = commit.revise_sources(snapshot, id, &[&stored.key], &[]);
             }
             Ok(Plan {
                 value: (),

@@ -254,7 +254,7 @@ impl Aegis {
         let text = self
             .inner
             .sealer
-            .open(provider.id.as_bytes(), &URL_SAFE_NO_PAD.decode(cookie).ok()?)?;
+            .open_current(provider.id.as_bytes(), &URL_SAFE_NO_PAD.decode(cookie).ok()?)?;
         let journey: Journey = serde_json::from_slice(&text).ok()?;
         (now_ms() / 1000 < journey.begun_s + AWAY_S).then_some(journey)
     }

@@ -61,12 +61,13 @@ impl Aegis {
         let Ok(Subject::ServiceAccount(id)) = parse_subject(&self.authorizer().snapshot(), account) else {
             return Err(SessionError::Unlinked);
         };
-        let link = self.store().get(&link_key(provider, &sub, Some(id))).await?;
+        let key = link_key(provider, &sub, Some(id));
+        let link = self.store().get(&key).await?;
         tracing::info!(%provider, sub, account, linked = link.is_some(), "a workload requested a token");
         link.ok_or(SessionError::Unlinked)?;
         Ok(TokenResponse {
             issued_token_type: Some(ACCESS_TOKEN_TYPE.to_owned()),
-            ..self.account_tokens(id, DEFAULT_AUDIENCE)?
+            ..self.account_tokens(id, &key, DEFAULT_AUDIENCE)?
         })
     }
 

@@ -1,7 +1,9 @@
 //! Reads users and groups from directory entries, in the schemas of RFC 2798, RFC 2307 and Active Directory.
 
+use hearth_service::clock::now_s;
 use ldap3::SearchEntry;
 
+use super::validity;
 use crate::app::provision::ExternalUser;
 
 /// Attributes with an entry's stable ID, which survives a rename.
@@ -19,6 +21,7 @@ pub(super) fn user_attributes(username: &str) -> Vec<&str> {
         .chain(IDS)
         .chain(profile)
         .chain(status)
+        .chain(validity::ATTRIBUTES)
         .collect()
 }
 
@@ -77,6 +80,7 @@ pub(super) struct LdapUser {
     /// What `memberUid` refers to.
     pub(super) uid: Option<String>,
     pub(super) disabled: bool,
+    pub(super) password_stamp: Option<u64>,
     /// The name is empty if the entry lacks the attribute.
     pub(super) user: ExternalUser,
 }
@@ -86,12 +90,14 @@ impl LdapUser {
         let flags = first(entry, "userAccountControl").and_then(|flags| flags.parse::<u32>().ok());
         let disabled = flags.is_some_and(|flags| flags & ACCOUNT_DISABLED != 0)
             || first(entry, "nsAccountLock").is_some_and(|lock| lock.eq_ignore_ascii_case("true"))
-            || first(entry, "pwdAccountLockedTime").is_some_and(|time| time == LOCKED_PERMANENTLY);
+            || first(entry, "pwdAccountLockedTime").is_some_and(|time| time == LOCKED_PERMANENTLY)
+            || validity::is_expired(entry, now_s());
         Self {
             dn: entry.dn.clone(),
             id: stable_id(entry),
             uid: first(entry, "uid"),
             disabled,
+            password_stamp: validity::password_stamp(entry),
             user: ExternalUser {
                 name: first(entry, username_attribute).unwrap_or_default(),
                 display_name: first(entry, "displayName").or_else(|| first(entry, "cn")),

@@ -5,6 +5,7 @@
 mod client;
 mod entries;
 mod sync;
+mod validity;
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;

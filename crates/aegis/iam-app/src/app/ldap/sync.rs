@@ -15,6 +15,7 @@ use uuid::Uuid;
 use super::StoredDirectory;
 use super::client::Connection;
 use super::entries::{LdapGroup, LdapUser, normalize_dn};
+use super::validity::follow_password;
 use crate::app::mutate::Plan;
 use crate::app::provision::{GroupSpec, MAX_MEMBERS, UserSpec};
 use crate::app::users::user_ids;
@@ -72,6 +73,7 @@ fn plan_user(snapshot: &Snapshot, directory: &str, entry: &LdapUser) -> Result<(
         (Some(directory.to_owned()), Some(entry.id.clone()));
     spec.adopt(snapshot, id, &entry.user);
     follow_status(&mut spec, entry.disabled);
+    spec.revoke_tokens = follow_password(&mut spec.profile.directory_password_stamp, entry.password_stamp);
     let renamed = UserSpec {
         name: entry.user.name.clone(),
         ..spec.clone()

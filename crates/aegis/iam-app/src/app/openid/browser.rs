@@ -202,7 +202,13 @@ impl Aegis {
                 commit = commit.guard(stored.key, stored.mod_revision);
                 (handle, continued) = (previous.handle.clone(), Some(record));
             } else {
-                commit = commit.delete(stored.key);
+                self.end_browser_session(
+                    record.principal,
+                    &previous.handle,
+                    &Acting::itself(),
+                    "replaced by a new session",
+                )
+                .await?;
             }
         }
         let browser = Browser {
@@ -239,9 +245,6 @@ impl Aegis {
         let target = format!("browser/{}", browser.handle);
         self.commit(commit.audit(&browser.acting(caller), "browser.sign-in", &target, how))
             .await?;
-        if previous.is_some_and(|previous| previous.principal != browser.principal) {
-            self.notify_session_ended();
-        }
         Ok(browser)
     }
 
@@ -414,12 +417,13 @@ impl Aegis {
     /// # Errors
     /// When the store does not answer.
     pub async fn sign_out_browser(&self, browser: &Browser, caller: &Caller) -> Result<(), ApiError> {
-        self.end_browser_session(&browser.handle, &browser.acting(caller), "")
+        self.end_browser_session(browser.principal, &browser.handle, &browser.acting(caller), "")
             .await
     }
 
     pub(super) async fn end_browser_session(
         &self,
+        user: PrincipalId,
         handle: &str,
         by: &Acting,
         detail: &str,
@@ -427,8 +431,13 @@ impl Aegis {
         let commit = Commit::default()
             .delete(browser_key(handle))
             .delete(half_browser_key(handle));
-        self.commit(commit.audit(by, "browser.sign-out", &format!("browser/{handle}"), detail))
-            .await?;
+        self.revoke_session(
+            (user, handle),
+            commit,
+            by,
+            ("browser.sign-out", &format!("browser/{handle}"), detail),
+        )
+        .await?;
         self.notify_session_ended();
         Ok(())
     }

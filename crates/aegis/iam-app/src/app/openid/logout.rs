@@ -63,7 +63,7 @@ impl Aegis {
             .is_some_and(|session| session.principal == hint.sub)
         {
             let detail = format!("requested by {}", hint.aud);
-            self.end_browser_session(&hint.sid, &self.person(hint.sub, caller), &detail)
+            self.end_browser_session(hint.sub, &hint.sid, &self.person(hint.sub, caller), &detail)
                 .await?;
         }
         Ok(())

@@ -1,0 +1,95 @@
+//! `hearth cluster rotate-keys`: starts the rotation, which Aegis carries out, and follows it.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use hearth_service::error::ErrorKind;
+use iam_client::ClientError;
+use iam_client::wire::rotation::{RotationPhase, RotationRequest, RotationStatus};
+
+use super::Env;
+use super::iam::prompt::confirm;
+use crate::output::{Progress, note};
+use FAIL;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// How long the command waits without progress.
+const STALL_LIMIT: Duration = Duration::from_secs(300);
+const QUESTION: &str = "All access tokens and database certificates become invalid, and clients need the new CA certificate. Rotate the keys?";
+const DONE: &str = "rotated the CA, the seal keys and the token signing key. Next:
+  - give clients the new CA certificate (`hearth iam authority export`), and issue new database certificates
+  - take a cluster backup
+  - replace what a removed machine could read and Hearth cannot replace: the first administrator's password, sessions saved
+    on that machine, TOTP secrets, TSIG and DNSSEC keys, the public certificate's key, and the credentials of backup targets,
+    BMCs, Ceph, LDAP, SMTP and identity providers (docs/guides/key-rotation.md)";
+
+fn describe(status: &RotationStatus) -> String {
+    let step = match status.phase {
+        RotationPhase::DistributingSealKey | RotationPhase::ActivatingSealKey => "replacing the seal keys",
+        RotationPhase::Resealing => "encrypting records with the new seal key",
+        _ => "replacing the CA",
+    };
+    match status.waiting_for.as_slice() {
+        [] => step.to_owned(),
+        [only] => format!("{step}; waiting for {only}"),
+        [first, others @ ..] => format!("{step}; waiting for {first} and {} more", others.len()),
+    }
+}
+
+/// The new signing key invalidates this command's own access token.
+async fn poll(env: &Env) -> Result<RotationStatus> {
+    match env.context.aegis().await?.key_rotation().await {
+        Err(ClientError::Api {
+            kind: ErrorKind::Unauthenticated,
+            ..
+        }) => {
+            env.context.EXPIRE()?;
+            Ok(env.context.aegis().await?.key_rotation().await?)
+        }
+        status => Ok(status?),
+    }
+}
+
+pub(super) async fn run(env: &Env, force: bool, yes: bool) -> Result<()> {
+    if poll(env).await?.phase == RotationPhase::Idle && !yes && !confirm(QUESTION)? {
+        return Err(fail(
+            ErrorKind::InvalidArgument,
+            "cancelled",
+            "nothing was changed",
+        ));
+    }
+    let mut request = RotationRequest::default();
+    request.force = force;
+    let mut status = env.context.aegis().await?.rotate_keys(&request).await?;
+    let (mut progress, mut changed) = (Progress::new(), Instant::now());
+    while status.phase != RotationPhase::Idle {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let (state, fix) = match poll(env).await {
+            Ok(now) => {
+                if now != status {
+                    (status, changed) = (now, Instant::now());
+                }
+                (
+                    describe(&status),
+                    "start, upgrade or remove the machines that it waits for",
+                )
+            }
+            Err(error) => (
+                format!("{error:#}"),
+                "outside the cluster, this command needs a node's new pki/ca.crt",
+            ),
+        };
+        if changed.elapsed() > STALL_LIMIT {
+            let hint = format!("the rotation continues, and `hearth status` shows it; {fix}");
+            return Err(fail(
+                ErrorKind::Unavailable,
+                format!("stopped waiting: {state}"),
+                hint,
+            ));
+        }
+        progress.show(state);
+    }
+    drop(progress);
+    note(DONE);
+    Ok(())
+}

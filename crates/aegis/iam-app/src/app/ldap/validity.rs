@@ -1,0 +1,106 @@
+//! Account expiry and password changes, as Active Directory, OpenLDAP, FreeIPA and RFC 2307 record them.
+
+use std::time::Duration;
+
+use hearth_service::clock::rfc3339;
+use ldap3::SearchEntry;
+
+use super::entries::values;
+
+pub(super) const ATTRIBUTES: [&str; 8] = [
+    "accountExpires",
+    "shadowExpire",
+    "pwdEndTime",
+    "krbPrincipalExpiration",
+    "pwdLastSet",
+    "pwdChangedTime",
+    "krbLastPwdChange",
+    "shadowLastChange",
+];
+/// Active Directory counts 100 ns intervals since 1601.
+const FILETIME_PER_S: u64 = 10_000_000;
+const FILETIME_UNIX_EPOCH_S: u64 = 11_644_473_600;
+const DAY_S: u64 = 24 * 3600;
+/// The stamp after a reset that requires a new password at the next sign-in.
+const MUST_CHANGE: u64 = 0;
+/// Stands in while an entry has no stamp: OpenLDAP writes one at the first change.
+const NEVER_CHANGED: u64 = 1;
+
+fn number(entry: &SearchEntry, attribute: &str) -> Option<u64> {
+    values(entry, attribute).first()?.parse().ok()
+}
+
+/// A time in UTC as the number `YYYYMMDDhhmmss`.
+fn digits(time: &str) -> Option<u64> {
+    let digits: String = time.chars().filter(char::is_ascii_digit).collect();
+    format!("{digits:0<14.14}").parse().ok()
+}
+
+fn time(entry: &SearchEntry, attribute: &str) -> Option<u64> {
+    digits(values(entry, attribute).first()?)
+}
+
+pub(super) fn is_expired(entry: &SearchEntry, now_s: u64) -> bool {
+    let now = rfc3339(Duration::from_secs(now_s))
+        .and_then(|now| digits(&now))
+        .unwrap_or(0);
+    let ends = [
+        (
+            number(entry, "accountExpires"),
+            (now_s + FILETIME_UNIX_EPOCH_S) * FILETIME_PER_S,
+        ),
+        (number(entry, "shadowExpire"), now_s / DAY_S),
+        (time(entry, "pwdEndTime"), now),
+        (time(entry, "krbPrincipalExpiration"), now),
+    ];
+    // Zero means never.
+    ends.into_iter()
+        .any(|(end, now)| end.is_some_and(|end| (1..=now).contains(&end)))
+}
+
+pub(super) fn password_stamp(entry: &SearchEntry) -> Option<u64> {
+    number(entry, "pwdLastSet")
+        .or_else(|| time(entry, "pwdChangedTime"))
+        .or_else(|| time(entry, "krbLastPwdChange"))
+        .or_else(|| number(entry, "shadowLastChange"))
+}
+
+/// Updates the stored stamp, and returns whether the password has changed. An older stamp is a lagging replica's.
+pub(super) fn follow_password(stored: &mut Option<u64>, read: Option<u64>) -> bool {
+    let known = *stored.get_or_insert(read.unwrap_or(NEVER_CHANGED));
+    let has_changed = read.is_some_and(|read| read > known || read == MUST_CHANGE && known != MUST_CHANGE);
+    if has_changed {
+        *stored = read;
+    }
+    has_changed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_schema_expires_at_its_time() {
+        // 2023-11-14 22:13:20 UTC.
+        let now_s = 1_700_000_000;
+        for (attribute, value, expired) in [
+            ("accountExpires", "133444736000000000", true),
+            ("accountExpires", "133444736010000000", false),
+            ("accountExpires", "0", false),
+            ("accountExpires", "9223372036854775807", false),
+            ("shadowExpire", "19675", true),
+            ("shadowExpire", "19676", false),
+            ("shadowExpire", "-1", false),
+            ("pwdEndTime", "20231114221319.5Z", true),
+            ("pwdEndTime", "202311142214Z", false),
+            ("krbPrincipalExpiration", "20231114221320Z", true),
+        ] {
+            let entry = SearchEntry {
+                dn: String::new(),
+                attrs: [(attribute.to_owned(), vec![value.to_owned()])].into(),
+                bin_attrs: [].into(),
+            };
+            assert_eq!(is_expired(&entry, now_s), expired, "{attribute}: {value}");
+        }
+    }
+}

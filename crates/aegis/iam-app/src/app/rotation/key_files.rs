@@ -1,0 +1,159 @@
+//! Keeps a node's seal key files in step with the rotation. Keys travel between Aegis servers over mutual TLS, and never
+//! through Chainfire, where the old key would open them.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use hearth_seal::{Key, Keyring, hmac_sha256};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::machines;
+use hearth_service::pki::write_private;
+use hearth_service::tasks::chain;
+use hearth_service::tls::Identity;
+use iam_client::AegisClient;
+use iam_client::wire::rotation::RotationPhase;
+
+use super::records::{KEY_HOLDERS, KeyHolderRecord, RotationRecord};
+use crate::app::authorities::LOCAL_MACHINE;
+use crate::store::records::VERSION;
+use crate::store::{Commit, Store};
+
+/// FlashDNS's keys, beside Aegis's. Its new keys are derived from Aegis's.
+const DNS_FILE: &str = "dns-seal.key";
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The seal key files of this server's node.
+#[derive(Clone, Debug)]
+pub struct KeyFiles {
+    /// Aegis's file.
+    pub seal_key: PathBuf,
+    /// This server's certificate.
+    pub identity: Identity,
+    /// Where the other servers reach this one; `None` in a single-machine cluster.
+    pub url: Option<String>,
+}
+
+pub(super) fn key_id(key: &Key) -> String {
+    STANDARD.encode(hmac_sha256(key, b"seal key id"))
+}
+
+fn find(keyring: &Keyring, id: &str) -> Option<Key> {
+    keyring.keys().find(|key| key_id(key) == id).copied()
+}
+
+fn load(file: &Path) -> Result<Keyring, ApiError> {
+    Keyring::load(file).map_err(|error| ApiError::internal("reading the seal key", error))
+}
+
+/// Adds keys to a file, and makes `current` seal unless a newer one does.
+fn extend(file: &Path, keys: impl Iterator<Item = Key>, current: &Key) -> Result<(), ApiError> {
+    let before = load(file)?;
+    let mut keyring = before.clone();
+    keys.for_each(|key| keyring.add(key));
+    keyring.activate(current);
+    if keyring == before {
+        return Ok(());
+    }
+    write_private(file, &keyring.to_bytes())
+        .map_err(|error| ApiError::internal("writing the seal key", error))
+}
+
+impl KeyFiles {
+    pub(super) fn machine(&self) -> String {
+        self.identity
+            .names()
+            .machine()
+            .unwrap_or(LOCAL_MACHINE)
+            .to_owned()
+    }
+
+    pub(super) fn removed_machines(&self) -> Result<BTreeSet<String>, ApiError> {
+        machines::refused(&self.identity.files().ca)
+            .map_err(|error| ApiError::internal("reading the removed machines", error))
+    }
+
+    pub(super) fn add(&self, key: Key) -> Result<(), ApiError> {
+        let mut keyring = load(&self.seal_key)?;
+        keyring.add(key);
+        self.merge(&keyring)
+    }
+
+    fn merge(&self, keyring: &Keyring) -> Result<(), ApiError> {
+        let dns_file = self.seal_key.with_file_name(DNS_FILE);
+        if dns_file.exists() {
+            let derive = |key: &Key| hmac_sha256(key, b"flashdns seal key");
+            extend(
+                &dns_file,
+                keyring.keys().skip(1).map(derive),
+                &derive(keyring.current()),
+            )?;
+        }
+        extend(&self.seal_key, keyring.keys().copied(), keyring.current())
+    }
+
+    pub(super) fn report(&self, seal_key: Option<String>, is_active: bool) -> KeyHolderRecord {
+        KeyHolderRecord {
+            v: VERSION,
+            url: self.url.clone(),
+            seal_key,
+            is_active,
+        }
+    }
+
+    async fn fetch(&self, url: &str) -> Option<Keyring> {
+        let client = AegisClient::with_identity(url, &self.identity).ok()?;
+        let response = tokio::time::timeout(FETCH_TIMEOUT, client.seal_keyring())
+            .await
+            .ok()?;
+        let response = response
+            .inspect_err(|error| tracing::warn!(url, error = %chain(error), "cannot fetch the new seal key"));
+        Keyring::parse(&STANDARD.decode(response.ok()?.keyring).ok()?)
+    }
+
+    /// Fetches, stores and activates the newest seal key as far as the rotation has come, and reports that.
+    ///
+    /// # Errors
+    /// 503 while the store is unavailable, or a key that is in use cannot be fetched.
+    pub async fn sync(&self, store: &Store) -> Result<(), ApiError> {
+        let (rotation, _) = RotationRecord::read(store).await?;
+        let (holders, machine) = (KeyHolderRecord::list(store).await?, self.machine());
+        let mut report = self.report(None, false);
+        if let Some(id) = &rotation.seal_key {
+            let (mut keyring, removed) = (load(&self.seal_key)?, self.removed_machines()?);
+            for (other, holder) in &holders {
+                let is_source =
+                    *other != machine && !removed.contains(other) && rotation.is_stored_by(holder);
+                if is_source
+                    && find(&keyring, id).is_none()
+                    && let Some(url) = &holder.url
+                {
+                    keyring = self.fetch(url).await.unwrap_or(keyring);
+                }
+            }
+            let is_active = rotation.phase != RotationPhase::DistributingSealKey;
+            if let Some(key) = find(&keyring, id) {
+                if is_active {
+                    keyring.activate(&key);
+                }
+                self.merge(&keyring)?;
+                report = self.report(Some(id.clone()), is_active);
+            } else if is_active {
+                let message = format!(
+                    "`{}` lacks the current seal key; start another control-plane node, or copy the file from one",
+                    self.seal_key.display()
+                );
+                return Err(ApiError::new(ErrorKind::Unavailable, message));
+            }
+        }
+        // A single machine has nothing to report before its first rotation.
+        if holders.get(&machine) != Some(&report) && (self.url.is_some() || rotation.seal_key.is_some()) {
+            store
+                .commit(Commit::default().put(format!("{KEY_HOLDERS}{machine}"), &report))
+                .await?;
+        }
+        Ok(())
+    }
+}

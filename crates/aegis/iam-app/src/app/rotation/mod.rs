@@ -1,0 +1,184 @@
+//! Replaces the keys that a control-plane machine takes along when it leaves.
+//!
+//! ```text
+//!  idle ──> distributing the seal key ──all have it──> activating it ──all seal with it──> resealing
+//!    ^                                                                                        │ new token signing key
+//!    └──no process trusts an old CA── replacing the CA (prepare, activate, retire) <──────────┘
+//! ```
+//!
+//! The seal key comes first, so that the other new keys are never stored under the old one. Every server takes the next step
+//! when it is due, guarded by the record's revision, so a rotation continues after any crash.
+
+mod key_files;
+mod records;
+mod steps;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use chainfire_client::Retry;
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::wire::rotation::{RotationPhase, RotationRequest, RotationStatus, SealKeyring};
+use iam_client::{OpContext, ResourceRef, WorkloadKind};
+
+pub use self::key_files::KeyFiles;
+use self::records::{KEY_HOLDERS, KeyHolderRecord, ROTATION_KEY, RotationRecord};
+use super::authorities::ROTATE;
+use super::{Acting, Aegis, now_ms};
+use crate::store::records::VERSION;
+use crate::store::trust_records::HOLDERS;
+use crate::store::{Commit, StoreError};
+
+/// The identity of the servers that hold the keys.
+pub(super) const AEGIS: &str = "service/aegis";
+
+impl Aegis {
+    /// Tells the server where its node's keys are.
+    pub fn set_key_files(&self, files: KeyFiles) {
+        self.inner.key_files.get_or_init(|| files);
+    }
+
+    pub(super) fn removed_machines(&self) -> Result<BTreeSet<String>, ApiError> {
+        self.inner
+            .key_files
+            .get()
+            .map_or_else(|| Ok(BTreeSet::new()), KeyFiles::removed_machines)
+    }
+
+    /// Records a joining machine before it can fetch the seal key.
+    pub(super) async fn note_key_holder(&self, machine: &str) -> Result<(), StoreError> {
+        let (key, record) = (
+            format!("{KEY_HOLDERS}{machine}"),
+            KeyHolderRecord {
+                v: VERSION,
+                ..KeyHolderRecord::default()
+            },
+        );
+        match self
+            .store()
+            .commit(Commit::default().guard(&key, 0).put(&key, &record))
+            .await
+        {
+            Ok(_) | Err(StoreError::Conflict) => Ok(()),
+            Err(other) => Err(other),
+        }
+    }
+
+    /// Every machine that has ever had the keys. Those of older builds are known by their certificates.
+    async fn key_holders(&self) -> Result<BTreeMap<String, KeyHolderRecord>, StoreError> {
+        let mut holders = KeyHolderRecord::list(self.store()).await?;
+        for stored in self.store().list(HOLDERS).await? {
+            if let Some((machine, process)) = stored.key.trim_start_matches(HOLDERS).split_once('/')
+                && process
+                    .strip_prefix(AEGIS)
+                    .is_some_and(|name| name.starts_with('/'))
+            {
+                holders.entry(machine.to_owned()).or_default();
+            }
+        }
+        Ok(holders)
+    }
+
+    async fn removed_key_holders(&self) -> Result<BTreeSet<String>, ApiError> {
+        let mut removed = self.removed_machines()?;
+        if !removed.is_empty() {
+            let holders = self.key_holders().await?;
+            removed.retain(|machine| holders.contains_key(machine));
+        }
+        Ok(removed)
+    }
+
+    /// Adds the next state of a rotation that was read at `revision`.
+    async fn with_rotation(
+        &self,
+        commit: Commit,
+        next: &RotationRecord,
+        revision: i64,
+    ) -> Result<Commit, StoreError> {
+        let next = RotationRecord {
+            v: VERSION,
+            since_ms: now_ms(),
+            ..next.clone()
+        };
+        self.announced(commit.guard(ROTATION_KEY, revision).put(ROTATION_KEY, &next))
+            .await
+    }
+
+    async fn rotation_status(&self, rotation: &RotationRecord) -> Result<RotationStatus, ApiError> {
+        let mut status = RotationStatus::default();
+        status.phase = rotation.phase;
+        status.waiting_for = self.awaited(rotation).await?;
+        status.exposed_to = self
+            .removed_key_holders()
+            .await?
+            .difference(&rotation.locked_out)
+            .cloned()
+            .collect();
+        Ok(status)
+    }
+
+    /// The state of the key rotation. Services may read it for health checks.
+    ///
+    /// # Errors
+    /// 403.
+    pub async fn key_rotation(&self, context: &OpContext) -> Result<RotationStatus, ApiError> {
+        if context
+            .actor()
+            .workload()
+            .is_none_or(|workload| workload.kind != WorkloadKind::Service)
+        {
+            context.check("iam.authority.get", &ResourceRef::Root)?;
+        }
+        self.rotation_status(&RotationRecord::read(self.store()).await?.0)
+            .await
+    }
+
+    /// Starts a key rotation. One that is in progress continues.
+    ///
+    /// # Errors
+    /// 403.
+    pub async fn rotate_keys(
+        &self,
+        context: &OpContext,
+        request: &RotationRequest,
+    ) -> Result<RotationStatus, ApiError> {
+        context.check(ROTATE, &ResourceRef::Root)?;
+        context.check("iam.signingkey.rotate", &ResourceRef::Root)?;
+        let mut retry = Retry::new();
+        loop {
+            retry.attempt().await?;
+            let (mut rotation, revision) = RotationRecord::read(self.store()).await?;
+            if rotation.phase == RotationPhase::Idle {
+                (rotation.phase, rotation.seal_key) = (RotationPhase::DistributingSealKey, None);
+                rotation.removed.extend(self.removed_key_holders().await?);
+            }
+            rotation.force = request.force;
+            let commit = self.with_rotation(Commit::default(), &rotation, revision).await?;
+            match self
+                .commit(commit.audit(&Acting::of(context), ROTATE, "key-rotation", "requested"))
+                .await
+            {
+                Ok(_) => return self.rotation_status(&rotation).await,
+                Err(StoreError::Conflict) => {}
+                Err(other) => return Err(other.into()),
+            }
+        }
+    }
+
+    /// This node's seal keys, for another Aegis server.
+    ///
+    /// # Errors
+    /// 403.
+    pub fn seal_keyring(&self, context: &OpContext) -> Result<SealKeyring, ApiError> {
+        if !context.actor().is_service("aegis") {
+            return Err(ApiError::new(
+                ErrorKind::PermissionDenied,
+                "only Aegis may read the seal keys",
+            ));
+        }
+        let mut response = SealKeyring::default();
+        response.keyring = STANDARD.encode(self.inner.sealer.keyring().to_bytes());
+        Ok(response)
+    }
+}

@@ -1,0 +1,232 @@
+//! The steps of a key rotation, and whom each waits for.
+
+use std::collections::BTreeMap;
+
+use hearth_service::error::ApiError;
+use iam_client::wire::rotation::RotationPhase;
+use iam_client::wire::{AuthorityChange, AuthorityStep};
+
+use super::key_files::{KeyFiles, key_id};
+use super::records::{KEY_HOLDERS, KeyHolderRecord, RotationRecord};
+use crate::app::authorities::{LOCAL_MACHINE, ROTATE};
+use crate::app::{Acting, Aegis, now_ms, random};
+use crate::store::trust_records::AuthoritiesRecord;
+use crate::store::{Commit, MAX_LISTED, SECRET, StoreError};
+
+/// A forced step waits this long, which is ample for every process that runs.
+const FORCE_AFTER_MS: u64 = 120_000;
+/// A process that has just started for the first time is unknown until it has reported its certificate.
+const FIRST_REPORT_MS: u64 = 15_000;
+
+/// A replacement that was begun by hand is finished first; its CA counts as old.
+fn next_ca_step(rotation: &RotationRecord, authorities: &AuthoritiesRecord) -> Option<AuthorityStep> {
+    if authorities.next.is_some() {
+        Some(AuthorityStep::Activate)
+    } else if authorities.previous.is_some() {
+        Some(AuthorityStep::Retire)
+    } else {
+        rotation
+            .old_authorities
+            .contains(&authorities.signing.name)
+            .then_some(AuthorityStep::Prepare)
+    }
+}
+
+impl Aegis {
+    /// The reports of the current control-plane machines. A cluster that has gained or lost its address has renamed them.
+    async fn member_reports(&self) -> Result<BTreeMap<String, KeyHolderRecord>, ApiError> {
+        let (mut holders, removed) = (self.key_holders().await?, self.removed_machines()?);
+        let is_alone = self
+            .inner
+            .key_files
+            .get()
+            .is_none_or(|files| files.machine() == LOCAL_MACHINE);
+        holders.retain(|machine, _| !removed.contains(machine) && (machine == LOCAL_MACHINE) == is_alone);
+        Ok(holders)
+    }
+
+    /// The machines or processes that the next step waits for.
+    pub(super) async fn awaited(&self, rotation: &RotationRecord) -> Result<Vec<String>, ApiError> {
+        match rotation.phase {
+            RotationPhase::DistributingSealKey | RotationPhase::ActivatingSealKey => {
+                let must_be_active = rotation.phase == RotationPhase::ActivatingSealKey;
+                let mut members = self.member_reports().await?;
+                members.retain(|_, holder| {
+                    !rotation.is_stored_by(holder) || must_be_active && !holder.is_active
+                });
+                Ok(members.into_keys().collect())
+            }
+            RotationPhase::ReplacingCa => {
+                self.awaited_processes(rotation, &self.authorities_record().await?.0)
+                    .await
+            }
+            _ => Ok(Vec::new()),
+        }
+    }
+
+    async fn awaited_processes(
+        &self,
+        rotation: &RotationRecord,
+        authorities: &AuthoritiesRecord,
+    ) -> Result<Vec<String>, ApiError> {
+        if next_ca_step(rotation, authorities).is_some() {
+            return self.behind(authorities).await;
+        }
+        self.processes_where(|holder| {
+            holder
+                .trusted
+                .iter()
+                .any(|name| rotation.old_authorities.contains(name))
+        })
+        .await
+    }
+
+    /// Does this server's part of a key rotation, and takes the next step if it is due. Returns whether one is in progress.
+    ///
+    /// # Errors
+    /// 409 if another server was faster; when the store or the key files are unusable.
+    pub async fn advance_key_rotation(&self) -> Result<bool, ApiError> {
+        let (mut rotation, revision) = RotationRecord::read(self.store()).await?;
+        let Some(files) = self
+            .inner
+            .key_files
+            .get()
+            .filter(|_| rotation.phase != RotationPhase::Idle)
+        else {
+            return Ok(false);
+        };
+        files.sync(self.store()).await?;
+        let removed = self.removed_key_holders().await?;
+        let is_key_missing = rotation.phase == RotationPhase::DistributingSealKey
+            && !self
+                .member_reports()
+                .await?
+                .values()
+                .any(|holder| rotation.is_stored_by(holder));
+        // A machine that leaves during the rotation may have the new keys, so it begins again.
+        if is_key_missing || !removed.is_subset(&rotation.removed) {
+            rotation.removed.extend(removed);
+            self.create_seal_key(files, rotation, revision).await?;
+        } else if rotation.phase == RotationPhase::ReplacingCa {
+            self.tend_signing_key().await?;
+            self.replace_ca(rotation, revision).await?;
+        } else if self.awaited(&rotation).await?.is_empty() {
+            self.finish_seal_phase(rotation, revision).await?;
+        }
+        Ok(true)
+    }
+
+    async fn record_step(
+        &self,
+        commit: Commit,
+        next: &RotationRecord,
+        revision: i64,
+        done: &str,
+    ) -> Result<(), ApiError> {
+        let commit = self.with_rotation(commit, next, revision).await?;
+        self.commit(commit.audit(&Acting::itself(), ROTATE, "key-rotation", done))
+            .await?;
+        tracing::info!(step = done, "the key rotation has advanced");
+        Ok(())
+    }
+
+    /// The record decides whose key it is. If a crash loses the key before it is stored, the next report says so, and another
+    /// is created; nothing is sealed with it until every machine has it on disk.
+    async fn create_seal_key(
+        &self,
+        files: &KeyFiles,
+        mut rotation: RotationRecord,
+        revision: i64,
+    ) -> Result<(), ApiError> {
+        let key = random()?;
+        (rotation.phase, rotation.seal_key) = (RotationPhase::DistributingSealKey, Some(key_id(&key)));
+        let report = files.report(rotation.seal_key.clone(), false);
+        let commit = Commit::default().put(format!("{KEY_HOLDERS}{}", files.machine()), &report);
+        self.record_step(commit, &rotation, revision, "created a seal key")
+            .await?;
+        files.add(key)
+    }
+
+    async fn finish_seal_phase(&self, mut rotation: RotationRecord, revision: i64) -> Result<(), ApiError> {
+        let (phase, commit, done) = match rotation.phase {
+            RotationPhase::DistributingSealKey => (
+                RotationPhase::ActivatingSealKey,
+                Commit::default(),
+                "distributed the seal key",
+            ),
+            RotationPhase::ActivatingSealKey => (
+                RotationPhase::Resealing,
+                Commit::default(),
+                "activated the seal key",
+            ),
+            _ => {
+                self.reseal(revision).await?;
+                let (authorities, _) = self.authorities_record().await?;
+                rotation.old_authorities = authorities
+                    .all()
+                    .map(|authority| authority.name.clone())
+                    .collect();
+                let (_, commit) = self.plan_signing_key(self.root_record().await?, true)?;
+                (
+                    RotationPhase::ReplacingCa,
+                    commit,
+                    "replaced the token signing key",
+                )
+            }
+        };
+        rotation.phase = phase;
+        self.record_step(commit, &rotation, revision, done).await
+    }
+
+    /// Rewrites the sealed records from before `revision`, since when every server seals with the new key.
+    async fn reseal(&self, revision: i64) -> Result<(), StoreError> {
+        let mut from = SECRET.to_owned();
+        loop {
+            let mut page = self.store().list_on(SECRET, &from, MAX_LISTED / 10).await?;
+            let Some(last) = page.last() else { return Ok(()) };
+            from = format!("{}\0", last.key);
+            page.retain(|stored| stored.mod_revision < revision);
+            for stored in page {
+                let mut commit = Commit::default().guard(&stored.key, stored.mod_revision);
+                commit.puts.push((stored.key, stored.value));
+                match self.store().commit(commit).await {
+                    Ok(_) | Err(StoreError::Conflict) => {}
+                    Err(other) => return Err(other),
+                }
+            }
+        }
+    }
+
+    async fn replace_ca(&self, mut rotation: RotationRecord, revision: i64) -> Result<(), ApiError> {
+        let authorities = self.authorities_record().await?;
+        let waited_ms = now_ms().abs_diff(rotation.since_ms);
+        let force = rotation.force && waited_ms >= FORCE_AFTER_MS;
+        if !force
+            && !self
+                .awaited_processes(&rotation, &authorities.0)
+                .await?
+                .is_empty()
+        {
+            return Ok(());
+        }
+        match next_ca_step(&rotation, &authorities.0) {
+            Some(AuthorityStep::Activate) if waited_ms < FIRST_REPORT_MS => Ok(()),
+            Some(step) => {
+                let commit = self.with_rotation(Commit::default(), &rotation, revision).await?;
+                self.step_authority(
+                    authorities,
+                    &AuthorityChange { step, force },
+                    commit,
+                    &Acting::itself(),
+                )
+                .await
+                .map(drop)
+            }
+            None => {
+                (rotation.phase, rotation.locked_out) = (RotationPhase::Idle, rotation.removed.clone());
+                self.record_step(Commit::default(), &rotation, revision, "completed")
+                    .await
+            }
+        }
+    }
+}

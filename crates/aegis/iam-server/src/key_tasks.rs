@@ -1,0 +1,70 @@
+//! The background tasks that keep the node's key material in step with the policy.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::fs::write_atomic;
+use hearth_service::tasks::{Kind, Tasks, chain};
+use iam_app::app::Aegis;
+
+/// The pause between two rounds, which also bounds the work that a burst of policy changes causes.
+const PAUSE: Duration = Duration::from_millis(500);
+
+pub(crate) fn spawn(aegis: &Aegis, revoked_grants: PathBuf, tasks: &Tasks) {
+    on_policy_change("aegis-key-rotation", aegis, tasks, |aegis| async move {
+        aegis.advance_key_rotation().await
+    });
+    on_policy_change("aegis-grants", aegis, tasks, move |aegis| {
+        let file = revoked_grants.clone();
+        async move { write_revoked_grants(&aegis, &file).await.map(|()| false) }
+    });
+}
+
+async fn write_revoked_grants(aegis: &Aegis, file: &Path) -> Result<(), ApiError> {
+    let text = aegis.revoked_grants().await?.join("\n");
+    if std::fs::read_to_string(file).unwrap_or_default() == text {
+        return Ok(());
+    }
+    write_atomic(file, text.as_bytes(), 0o644)
+        .map_err(|error| ApiError::internal("writing the revoked grants", error))
+}
+
+/// Runs `round` at the start and after policy changes, and repeats it while it fails or returns true.
+fn on_policy_change<F>(
+    name: &'static str,
+    aegis: &Aegis,
+    tasks: &Tasks,
+    round: impl Fn(Aegis) -> F + Send + 'static,
+) where
+    F: Future<Output = Result<bool, ApiError>> + Send + 'static,
+{
+    let (aegis, stop) = (aegis.clone(), tasks.clone());
+    let work = async move {
+        let mut has_failed = false;
+        loop {
+            let revision = aegis.authorizer().snapshot().revision();
+            let running = Box::pin(round(aegis.clone()));
+            let outcome = running.await;
+            let failure = outcome
+                .as_ref()
+                .err()
+                .filter(|error| error.kind != ErrorKind::Conflict);
+            if let (Some(error), false) = (failure, has_failed) {
+                tracing::warn!(task = name, error = %chain(error), "a background task failed; retrying");
+            }
+            has_failed = failure.is_some();
+            tokio::time::sleep(PAUSE).await;
+            if matches!(outcome, Ok(false)) {
+                aegis.authorizer().changed_since(revision).await;
+            }
+        }
+    };
+    tasks.spawn(name, Kind::Background, async move {
+        tokio::select! {
+            () = work => {}
+            () = stop.stopping() => {}
+        }
+        Ok(())
+    });
+}
