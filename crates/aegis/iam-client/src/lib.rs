@@ -26,6 +26,7 @@ pub mod grpc {
     include!("../generated/hearth.aegis.v1.rs");
 }
 
+pub mod access;
 mod actor;
 mod authorizer;
 pub mod certs;

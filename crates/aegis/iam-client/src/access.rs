@@ -1,0 +1,265 @@
+//! Who made a request, and which permission checks it passed. The REST frame writes its audit record from this, and repeats
+//! the checks while it is open.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{PrincipalId, ProjectId};
+use iam_authz::{Question, decide, visible};
+
+use crate::{Actor, Attributes, Authorizer, Node, ProjectRef, ResourceRef, Snapshot};
+
+const MAX_CHECKS: usize = 64;
+/// Keys and conditional bindings expire without a change of the policy.
+const RECHECK_PERIOD: Duration = Duration::from_secs(2);
+/// How long the frame's authentication also serves the handler.
+const AUTHENTICATION_REUSE: Duration = Duration::from_millis(100);
+
+tokio::task_local! {
+    static CURRENT: RequestAccess;
+}
+
+/// The caller and the permission checks of one request. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct RequestAccess(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    caller: Option<(Actor, Authorizer, Instant)>,
+    passed: Vec<Check>,
+    last_denied: Option<Check>,
+    description: Option<Description>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+struct Check {
+    action: &'static str,
+    resource: ResourceRef,
+    name: Option<String>,
+    tags: Option<BTreeMap<String, String>>,
+}
+
+/// What a handler says of its request, where the route and the checks do not tell.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Description {
+    /// Such as `dns.key.create`.
+    pub action: &'static str,
+    /// Such as `tsig-key/acme`.
+    pub target: String,
+    /// The project that owns the target.
+    pub project: Option<ProjectId>,
+    /// For people; never a secret.
+    pub detail: String,
+}
+
+impl Check {
+    fn project(&self) -> Option<ProjectId> {
+        match self.resource.node() {
+            Node::Project(id) => Some(id),
+            _ => None,
+        }
+    }
+
+    fn mutates(&self) -> bool {
+        iam_authz::action(self.action).is_some_and(|action| action.mutates)
+    }
+
+    fn holds(&self, actor: &Actor, snapshot: &Snapshot) -> bool {
+        let mut question = Question::new(actor.subject(), self.action, &self.resource, actor.context());
+        question.attributes = Attributes {
+            name: self.name.as_deref(),
+            tags: self.tags.as_ref(),
+        };
+        let world = snapshot.world();
+        self.project().is_none_or(|id| world.project(id).is_some()) && decide(world, &question).allowed
+    }
+}
+
+fn with_current<T>(change: impl FnOnce(&mut State) -> T) -> Option<T> {
+    CURRENT.try_with(|access| change(&mut access.state())).ok()
+}
+
+pub(crate) fn note_caller(actor: &Actor, authorizer: &Authorizer) {
+    with_current(|state| {
+        state
+            .caller
+            .get_or_insert_with(|| (actor.clone(), authorizer.clone(), Instant::now()));
+    });
+}
+
+pub(crate) fn just_authenticated() -> Option<Actor> {
+    with_current(|state| {
+        let (actor, _, at) = state.caller.as_ref()?;
+        (at.elapsed() < AUTHENTICATION_REUSE).then(|| actor.clone())
+    })?
+}
+
+pub(crate) fn note_check(
+    actor: &Actor,
+    action: &'static str,
+    resource: &ResourceRef,
+    attributes: Attributes<'_>,
+    allowed: bool,
+) {
+    with_current(|state| {
+        if state
+            .caller
+            .as_ref()
+            .is_none_or(|(caller, ..)| caller.subject() != actor.subject())
+        {
+            return;
+        }
+        let check = Check {
+            action,
+            resource: resource.clone(),
+            name: attributes.name.map(str::to_owned),
+            tags: attributes.tags.cloned(),
+        };
+        if !allowed {
+            state.last_denied = Some(check);
+        } else if state.passed.len() < MAX_CHECKS && !state.passed.contains(&check) {
+            state.passed.push(check);
+        }
+    });
+}
+
+/// Sets what the current request's audit record says.
+pub fn describe(action: &'static str, target: String, project: Option<ProjectId>, detail: String) {
+    with_current(|state| {
+        state.description = Some(Description {
+            action,
+            target,
+            project,
+            detail,
+        })
+    });
+}
+
+/// Whose limits a subject, such as `user/ID`, uses. A project's service accounts share theirs, because it can create more.
+#[must_use]
+pub fn tenant_of(snapshot: &Snapshot, subject: &str) -> String {
+    let id = subject
+        .rsplit('/')
+        .next()
+        .and_then(|id| id.parse::<PrincipalId>().ok());
+    match id.and_then(|id| snapshot.world().principal(id)?.project) {
+        Some(project) => format!("project-{project}"),
+        None => subject.replace('/', "-"),
+    }
+}
+
+impl RequestAccess {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn caller(&self) -> Option<(Actor, Authorizer)> {
+        self.state()
+            .caller
+            .clone()
+            .map(|(actor, authorizer, _)| (actor, authorizer))
+    }
+
+    /// Collects the authentication and the checks that `work` makes in its own task.
+    pub fn observe<F: Future>(&self, work: F) -> impl Future<Output = F::Output> + use<F> {
+        CURRENT.scope(self.clone(), work)
+    }
+
+    /// The caller, once authenticated.
+    #[must_use]
+    pub fn actor(&self) -> Option<Actor> {
+        self.caller().map(|(actor, _)| actor)
+    }
+
+    /// [`tenant_of`] the caller.
+    #[must_use]
+    pub fn tenant(&self) -> Option<String> {
+        let (actor, authorizer) = self.caller()?;
+        Some(tenant_of(&authorizer.snapshot(), &actor.subject().to_string()))
+    }
+
+    /// Whether the caller administers the cluster, or is one of its processes.
+    #[must_use]
+    pub fn is_administrator(&self) -> bool {
+        self.caller().is_some_and(|(actor, authorizer)| {
+            let question = Question::new(
+                actor.subject(),
+                "iam.user.update",
+                &ResourceRef::Root,
+                actor.context(),
+            );
+            actor.workload().is_some() || decide(authorizer.snapshot().world(), &question).allowed
+        })
+    }
+
+    /// The project of this name, once the caller is authenticated.
+    #[must_use]
+    pub fn project_named(&self, name: &str) -> Option<ProjectRef> {
+        self.caller()?.1.project(&name.parse().ok()?)
+    }
+
+    /// Whether the caller has any access to a project.
+    #[must_use]
+    pub fn sees(&self, project: ProjectId) -> bool {
+        self.caller().is_some_and(|(actor, authorizer)| {
+            visible(
+                authorizer.snapshot().world(),
+                actor.subject(),
+                &ResourceRef::Project(project),
+                actor.context(),
+            )
+        })
+    }
+
+    /// What [`describe`] was given.
+    #[must_use]
+    pub fn description(&self) -> Option<Description> {
+        self.state().description.clone()
+    }
+
+    /// The permission for a change that the request used, with its project. Handlers also probe for permissions on the root,
+    /// so one in a project comes first.
+    #[must_use]
+    pub fn granted(&self) -> Option<(&'static str, Option<ProjectId>)> {
+        let state = self.state();
+        let changes = state.passed.iter().filter(|check| check.mutates());
+        changes
+            .map(|check| (check.action, check.project()))
+            .min_by_key(|(_, project)| project.is_none())
+    }
+
+    /// The last permission that was denied, with its project.
+    #[must_use]
+    pub fn denied(&self) -> Option<(&'static str, Option<ProjectId>)> {
+        self.state()
+            .last_denied
+            .as_ref()
+            .map(|check| (check.action, check.project()))
+    }
+
+    /// Completes when the credential is revoked, or a check that was passed no longer holds.
+    ///
+    /// An access token's expiry ends nothing. Nor does a stale policy: a console is needed most while the cluster is in trouble.
+    #[hearth_service::boxed]
+    pub async fn revoked(&self) -> ApiError {
+        loop {
+            let Some((actor, authorizer)) = self.caller() else {
+                tokio::time::sleep(RECHECK_PERIOD).await;
+                continue;
+            };
+            let snapshot = authorizer.snapshot();
+            if let Err(error) = authorizer.revalidate(&actor) {
+                return error.into();
+            }
+            let passed = self.state().passed.clone();
+            if let Some(lost) = passed.iter().find(|check| !check.holds(&actor, &snapshot)) {
+                let message = format!("you no longer have the permission `{}`", lost.action);
+                return ApiError::new(ErrorKind::PermissionDenied, message);
+            }
+            let _ = tokio::time::timeout(RECHECK_PERIOD, authorizer.changed_since(snapshot.revision())).await;
+        }
+    }
+}
