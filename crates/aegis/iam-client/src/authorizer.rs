@@ -513,6 +513,7 @@ impl Authorizer {
                 attributes,
             },
         );
+        crate::access::note_check(actor, action, resource, attributes, decision.allowed);
         if decision.allowed {
             return Ok(Allowed {
                 action,

@@ -14,12 +14,11 @@ use flashdns_nameserver::store::{
     keys::{self, KnownKey},
 };
 use hearth_service::error::{ApiError, ErrorKind};
-use iam_client::{AuthnError, DNS_KEYS_AUDIENCE, OpContext, ResourceRef};
+use iam_client::{AuthnError, DNS_KEYS_AUDIENCE, OpContext, ResourceRef, access};
 
 use super::{
     CREATE, DELETE, LIST,
     app::{App, invalid, store_error},
-    key_audit::AuditEntry,
 };
 
 /// Keys of one principal.
@@ -219,8 +218,15 @@ impl App {
             )
             .hint("set `seal_key_file` in the `[flashdns]` table of every FlashDNS server")
         })?;
-        self.check_creator(ctx, parent)?;
         let name = parse_name(&new.name)?;
+        let detail = format!("transfer: {}, limits: {}", new.transfer, serde_json::json!(scope));
+        access::describe(
+            "dns.key.create",
+            format!("tsig-key/{name}"),
+            scope.project,
+            detail,
+        );
+        self.check_creator(ctx, parent)?;
         let algorithm = Algorithm::named(&new.algorithm).ok_or_else(|| {
             let known = Algorithm::ALL.map(Algorithm::name).join(", ");
             invalid(format!(
@@ -238,7 +244,6 @@ impl App {
             .hint("delete unused keys"));
         }
         let secret = secret(algorithm, new.secret.as_deref())?;
-        let detail = format!("transfer: {}, limits: {}", new.transfer, serde_json::json!(scope));
         let owner = (subject, ctx.actor().name());
         let value = keys::value(sealer, &name, algorithm, &secret, owner, (new.transfer, scope))
             .ok_or_else(|| ApiError::internal("sealing the key", std::io::Error::other("no randomness")))?;
@@ -247,13 +252,10 @@ impl App {
             delegation: self.authorizer.delegation_of(ctx.actor()),
             parent: parent.map(|parent| parent.id.clone()),
         };
-        let audit = AuditEntry::new(ctx, "dns.key.create", (&name, &source.key), detail)?;
         let key = keys::key(&name);
-        let txn = Txn::new().when([Compare::absent(&key)]).then([
-            Op::put(&key, value),
-            put_source(&name, &source)?,
-            audit.enqueue(),
-        ]);
+        let txn = Txn::new()
+            .when([Compare::absent(&key)])
+            .then([Op::put(&key, value), put_source(&name, &source)?]);
         let done = self.store.txn(txn).await.map_err(store_error)?;
         if !done.succeeded {
             return Err(ApiError::new(
@@ -262,7 +264,6 @@ impl App {
             ));
         }
         tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %name, transfer = new.transfer, "key created");
-        self.deliver(&audit).await;
         self.served(done.revision).await;
         Ok(MadeKey {
             name: name.to_string(),
@@ -292,6 +293,12 @@ impl App {
     pub(super) async fn delete_key(&self, ctx: &OpContext, name: &str) -> Result<(), ApiError> {
         let name = parse_name(name)?;
         let (known, actor) = (self.own_key(ctx, &name)?, ctx.actor());
+        access::describe(
+            "dns.key.delete",
+            format!("tsig-key/{name}"),
+            known.scope.project,
+            format!("owner: {}", known.owner_name),
+        );
         let has_same_source = known.delegation.as_ref().is_some_and(|source| {
             (source.api_key, source.cap) == (self.authorizer.delegation_of(actor).api_key, actor.cap())
         });
@@ -306,20 +313,9 @@ impl App {
             )
             .hint("sign in with `hearth login`"));
         }
-        let audit = AuditEntry::new(
-            ctx,
-            "dns.key.delete",
-            (&name, &known.id),
-            format!("owner: {}", known.owner_name),
-        )?;
-        let txn = Txn::new().then([
-            Op::delete(keys::key(&name)),
-            Op::delete(key_source::key(&name)),
-            audit.enqueue(),
-        ]);
+        let txn = Txn::new().then([Op::delete(keys::key(&name)), Op::delete(key_source::key(&name))]);
         let done = self.store.txn(txn).await.map_err(store_error)?;
         tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %name, "key deleted");
-        self.deliver(&audit).await;
         self.served(done.revision).await;
         Ok(())
     }
