@@ -1,6 +1,7 @@
 //! Permissions and isolation between tenants.
 
 mod applications;
+mod credentials;
 pub(crate) mod database_keys;
 mod databases;
 pub(crate) mod isolation;

@@ -36,13 +36,13 @@ fn machines_move_and_are_lost_until_one_is_left() -> Result<()> {
         for (machine, address) in [(worker, "10.90.0.105"), (first, "10.90.0.101")] {
             change_address(machine, address, first).with_context(|| format!("moving to {address}"))?;
         }
-        destroy(worker, machines)?;
 
         destroy(first, machines)?;
         sign_in(second, &password)?;
         names_itself(second)?;
         replace(machines.get(4)?, second).context("a lost machine")?;
 
+        destroy(worker, machines)?;
         destroy(third, machines)?;
         destroy(machines.get(4)?, machines)?;
         let runbook = Runbook::open("lost-quorum")?;
@@ -110,6 +110,7 @@ fn names_itself(node: &Machine) -> Result<()> {
 fn replace(replacement: &Machine, survivor: &Machine) -> Result<()> {
     let runbook = Runbook::open("lost-machine")?;
     runbook.run("Remove it", survivor, &[("NODE", "node01")])?;
+    runbook.run("Rotate the keys", survivor, &[])?;
     let token = runbook.run("Create a token", survivor, &[])?.stdout;
     ensure!(
         token.starts_with("node04."),

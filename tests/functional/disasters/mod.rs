@@ -3,8 +3,10 @@
 mod certificates;
 mod drill;
 mod inventory;
+mod key_rotation;
 mod lost_cluster;
 mod lost_machines;
+mod reissue;
 mod runbook;
 
 use std::fs;

@@ -4,7 +4,7 @@ mod applications;
 mod clients;
 mod groups;
 mod project_deletion;
-pub(super) pub(super) mod prompt;
+pub(super) mod prompt;
 mod providers;
 mod settings;
 pub(super) mod users;

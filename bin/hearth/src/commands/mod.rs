@@ -125,7 +125,9 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Cluster(Cluster::RestoreStatus) => {
             backup::cluster::show_restore(env.out, &env.plasmavmc().await?.cluster_restore().await?)
         }
-        Command::Cluster(Cluster::RotateKeys { force, yes }) => Box::pin(rotate_keys::run(&env, force, yes)).await,
+        Command::Cluster(Cluster::RotateKeys { force, yes }) => {
+            Box::pin(rotate_keys::run(&env, force, yes)).await
+        }
         Command::Cluster(Cluster::Releases) => upgrade::list(&env).await,
         Command::Cluster(Cluster::Upgrade { program }) => upgrade::upgrade(&env, &program).await,
         Command::Cluster(Cluster::Rollback { to }) => upgrade::rollback(&env, to).await,

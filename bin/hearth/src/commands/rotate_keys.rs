@@ -9,8 +9,8 @@ use iam_client::wire::rotation::{RotationPhase, RotationRequest, RotationStatus}
 
 use super::Env;
 use super::iam::prompt::confirm;
+use crate::failure::fail;
 use crate::output::{Progress, note};
-use FAIL;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the command waits without progress.
@@ -43,7 +43,7 @@ async fn poll(env: &Env) -> Result<RotationStatus> {
             kind: ErrorKind::Unauthenticated,
             ..
         }) => {
-            env.context.EXPIRE()?;
+            env.context.forget_access_token()?;
             Ok(env.context.aegis().await?.key_rotation().await?)
         }
         status => Ok(status?),

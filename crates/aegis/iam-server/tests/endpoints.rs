@@ -1003,6 +1003,27 @@ fn other_rows() -> Vec<Row> {
         ),
         row(
             "GET",
+            "/v1/key-rotation",
+            "/v1/key-rotation",
+            Empty,
+            [401, 401, 403, 403, 403, 403, 200, 200],
+        ),
+        row(
+            "POST",
+            "/v1/key-rotation",
+            "/v1/key-rotation",
+            Json("{}"),
+            [401, 401, 403, 403, 403, 403, 200, 403],
+        ),
+        row(
+            "GET",
+            "/v1/key-rotation/keyring",
+            "/v1/key-rotation/keyring",
+            Empty,
+            [401, 401, 403, 403, 403, 403, 403, 403],
+        ),
+        row(
+            "GET",
             "/federation/{provider}",
             "/federation/corp",
             Empty,

@@ -183,6 +183,18 @@ async fn an_assertion_counts_once_and_only_while_its_key_does() {
         server.form("/oauth2/token", &both).await.str("/error"),
         "invalid_request"
     );
+    let token = async || {
+        server
+            .form("/oauth2/token", &form(&sign(&private, &id, common::URL).unwrap()))
+            .await
+            .str("/access_token")
+    };
+    let issued = token().await;
+    assert_eq!(set(json!([public])).await, 204);
+    assert_eq!(server.get("/v1/whoami", &issued).await.status, 200);
     assert_eq!(set(json!([])).await, 204);
+    assert_eq!(server.get("/v1/whoami", &issued).await.status, 401);
     assert_eq!(server.form("/oauth2/token", &form(&fresh)).await.status, 401);
+    assert_eq!(set(json!([public])).await, 204);
+    assert_eq!(server.get("/v1/whoami", &token().await).await.status, 200);
 }

@@ -565,3 +565,23 @@ async fn a_providers_claims_give_no_more_than_was_configured() {
         403
     );
 }
+
+#[tokio::test]
+async fn an_exchanged_token_ends_with_its_federated_identity() {
+    let (server, root) = with_accounts().await;
+    let ci = Puppet::known_as("ci", &server, &root).await;
+    // Twice: an identity that is linked again works at once.
+    for _ in 0..2 {
+        assert_eq!(link(&server, &root, ROBOT, "ci", JOB).await, 204);
+        let token = exchange(&server, &ci.token(&[]), ROBOT)
+            .await
+            .str("/access_token");
+        assert_eq!(server.get("/v1/whoami", &token).await.status, 200);
+        let path = format!("/v1/links?subject={ROBOT}&provider=ci&sub={JOB}");
+        assert_eq!(
+            ask(&server, &root, "DELETE", &path, Value::Null).await.status,
+            204
+        );
+        assert_eq!(server.get("/v1/whoami", &token).await.status, 401);
+    }
+}

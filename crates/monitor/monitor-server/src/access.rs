@@ -94,22 +94,47 @@ impl FromRequestParts<App> for HealthReader {
 
 #[cfg(test)]
 mod tests {
+    use std::time::SystemTime;
+
+    use iam_client::testing::TestWorld;
+    use iam_client::{Node, Role};
+
     use super::*;
 
     #[test]
     fn only_a_recently_accepted_credential_outlives_the_policy() {
-        let accepted = Accepted::default();
-        let decide = |token: u8, check: Result<Option<u64>, ErrorKind>, now_s| {
+        let (accepted, world, start_s) = (Accepted::default(), TestWorld::new().unwrap(), now_s());
+        let (authorizer, user) = (world.authorizer(), world.user("ada").unwrap());
+        let binding = world.bind(user, Role::Viewer, Node::Root);
+        let decide = |token: u8, check: Result<Actor, ErrorKind>, after_s: u64| {
             let check = check.map_err(|kind| ApiError::new(kind, ""));
-            accepted.decide(([token; 32], None), check, now_s).is_ok()
+            accepted
+                .decide(&authorizer, ([token; 32], None), check, start_s + after_s)
+                .is_ok()
         };
-        let stale = Err(ErrorKind::Unavailable);
-        assert!(decide(1, Ok(None), 0) && decide(2, Ok(Some(10)), 0) && decide(3, Ok(None), 0));
+        let accept = |token, lifetime_s: u64| {
+            let (id, secret) = world.api_key(user, None, start_s + lifetime_s).unwrap();
+            assert!(decide(
+                token,
+                Ok(authorizer.authenticate(&secret, SystemTime::now()).unwrap()),
+                0
+            ));
+            id
+        };
+        let in_outage = |token, after_s| decide(token, Err(ErrorKind::Unavailable), after_s);
+        accept(1, 2 * GRACE_S);
+        accept(2, 1000);
+        accept(3, GRACE_S);
+        world.revoke_api_key(accept(5, GRACE_S));
         assert!(!decide(3, Err(ErrorKind::Unauthenticated), 1));
-        assert!(decide(1, stale, 9) && decide(2, stale, 9));
-        assert!(!decide(3, stale, 9), "revoked");
-        assert!(!decide(4, stale, 9), "never seen");
-        assert!(!decide(2, stale, 10), "expired");
-        assert!(decide(1, stale, GRACE_S - 1) && !decide(1, stale, GRACE_S));
+        assert!(in_outage(1, 999) && in_outage(2, 999));
+        assert!(!in_outage(3, 999), "refused since");
+        assert!(!in_outage(4, 999), "never seen");
+        assert!(!in_outage(5, 999), "revoked after its last use");
+        assert!(!in_outage(2, 1000), "expired");
+        assert!(in_outage(1, GRACE_S - 1) && !in_outage(1, GRACE_S));
+        accept(6, GRACE_S);
+        world.unbind(binding);
+        assert!(!in_outage(6, 1), "lost its role after its last use");
     }
 }

@@ -13,6 +13,9 @@ use crate::common::{PASSWORD, Server, bootstrapped};
 const BASE: &str = "dc=example,dc=org";
 const BIND_PASSWORD: &str = "canary-bind";
 const LDAP_PASSWORD: &str = "canary in the directory";
+const ACTIVE_DIRECTORY_SCHEMA: &str = "\
+    attributetype ( 1.2.840.113556.1.4.159 NAME 'accountExpires' SYNTAX 1.3.6.1.4.1.1466.115.121.1.27 )\n\
+    attributetype ( 1.2.840.113556.1.4.96 NAME 'pwdLastSet' SYNTAX 1.3.6.1.4.1.1466.115.121.1.27 )\n";
 
 struct Slapd {
     process: Child,
@@ -47,7 +50,7 @@ impl Slapd {
             .map(|name| format!("include /etc/ldap/schema/{name}.schema\n"));
         // `bind_anon_dn`: a DN with an empty password binds successfully, as in Active Directory.
         let config = format!(
-            "{}modulepath /usr/lib/ldap\nmoduleload back_mdb\nallow bind_anon_dn\nTLSCertificateFile {}\nTLSCertificateKeyFile {}\n\
+            "{}{ACTIVE_DIRECTORY_SCHEMA}modulepath /usr/lib/ldap\nmoduleload back_mdb\nallow bind_anon_dn\nTLSCertificateFile {}\nTLSCertificateKeyFile {}\n\
              database mdb\ndbnosync\nsuffix {BASE}\ndirectory {}\nrootdn cn=admin,{BASE}\nrootpw {BIND_PASSWORD}\n\
              limits dn.exact=\"uid=ada,{BASE}\" size=2\naccess to * by users read by anonymous auth\n",
             schemas.concat(),
@@ -258,4 +261,45 @@ async fn only_the_right_password_of_the_right_entry_signs_in() {
         401,
         "a new entry does not inherit the account"
     );
+}
+
+#[tokio::test]
+async fn expiry_and_password_changes_in_the_directory_revoke_credentials() {
+    let (server, root) = bootstrapped().await;
+    let api = Api(&server, &root);
+    let Some(slapd) = Slapd::start(&server).await else {
+        return;
+    };
+    slapd
+        .modify(&change(
+            "uid=ada",
+            "modify\nadd: objectClass\nobjectClass: extensibleObject",
+        ))
+        .await;
+    api.expect(200, "PUT /v1/directories/corp", slapd.settings(&server))
+        .await;
+    for (attribute, value, status, case) in [
+        ("pwdLastSet", "133000000000000000", 401, "the first change"),
+        ("pwdLastSet", "134000000000000000", 401, "a change"),
+        ("pwdLastSet", "133000000000000000", 200, "a lagging replica"),
+        ("pwdLastSet", "0", 401, "a reset that requires a change"),
+        ("accountExpires", "9223372036854775807", 200, "no expiry"),
+        ("accountExpires", "133000000000000000", 401, "expired"),
+    ] {
+        let token = sign_in(&server, "ada", LDAP_PASSWORD).await.str("/access_token");
+        assert_eq!(server.get("/v1/whoami", &token).await.status, 200, "{case}");
+        slapd
+            .modify(&change(
+                "uid=ada",
+                &format!("modify\nreplace: {attribute}\n{attribute}: {value}"),
+            ))
+            .await;
+        sync(api).await;
+        assert_eq!(server.get("/v1/whoami", &token).await.status, status, "{case}");
+    }
+    assert_eq!(sign_in(&server, "ada", LDAP_PASSWORD).await.status, 401);
+    slapd
+        .modify(&change("uid=ada", "modify\ndelete: accountExpires"))
+        .await;
+    assert_eq!(sign_in(&server, "ada", LDAP_PASSWORD).await.status, 200);
 }

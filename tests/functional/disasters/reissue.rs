@@ -1,0 +1,58 @@
+//! What Kindling reissues without a valid certificate, and when it changes a node's address.
+
+use std::fs;
+
+use anyhow::Result;
+use hearth_tests::machines::Machine;
+use hearth_tests::{Cmd, wait};
+
+use super::{join, scenario};
+
+/// The request that `owner` would send for one of its certificates, sent from `sender`.
+fn request(owner: &Machine, certificate: &str, sender: &Machine, server: &Machine) -> Result<Cmd> {
+    let file = |extension| {
+        owner
+            .data()
+            .join("pki")
+            .join(certificate)
+            .with_extension(extension)
+    };
+    let csr = Cmd::new("openssl")
+        .words("req -new -subj /CN=x -key")
+        .arg(file("key"))
+        .ok()?
+        .stdout;
+    let body = serde_json::json!({"certificate": fs::read_to_string(file("crt"))?, "valid_at": hearth_service::clock::now_s(), "csr": csr});
+    Ok(sender
+        .run("curl")
+        .words("--silent --noproxy * --json @- --cacert")
+        .arg(owner.data().join("pki/ca.crt"))
+        .arg(format!("https://{}:8445/v1/join/reissue", server.address))
+        .stdin(body.to_string()))
+}
+
+#[test]
+fn only_the_node_itself_changes_its_address() -> Result<()> {
+    scenario(3, |machines| {
+        let (control, worker, elsewhere) = (machines.get(1)?, machines.get(2)?, machines.get(3)?);
+        control
+            .hearth(&format!("up --no-first-vm --address {}", control.address))
+            .ok()?;
+        join(worker, control, "--name worker --roles compute")?;
+        request(worker, "relay", elsewhere, control)?
+            .ok()?
+            .says(&["requires the node's client certificate"])?;
+        request(worker, "relay", worker, control)?
+            .ok()?
+            .says(&["BEGIN CERTIFICATE"])?;
+        request(control, "aegis", control, control)?
+            .ok()?
+            .says(&["not this machine's node certificate"])?;
+
+        let (old, new) = (&worker.address, "10.90.0.102");
+        worker.shell(&format!("ip address del {old}/24 dev eth0; ip address add {new}/24 dev eth0; hearth up --address {new}")).ok()?;
+        wait::until_ok("the cluster knows the address", 60, || {
+            control.done("node machines")?.says(&[new]).map(drop)
+        })
+    })
+}

@@ -1,0 +1,328 @@
+//! The kinds of credentials: how each is issued, and how to tell whether it works.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::PathBuf;
+use std::process::{Child, Stdio};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use hearth_service::pki::signing_request;
+use hearth_tests::Cmd;
+use serde_json::{Value, json};
+
+use super::user::Source::{self, ApiKey, Browser, Session};
+use super::user::{AEGIS, User, curl, text};
+
+const FLASHDNS: u16 = 8081;
+const PLASMAVMC: u16 = 8444;
+const KINDLING: u16 = 8445;
+const GATEWAY: u16 = 8448;
+const PLACEMENT_DRIVER: u16 = 2389;
+const STORE: u16 = 20160;
+
+/// Whether the credential works now.
+type Probe<'a> = Box<dyn FnMut() -> Result<bool> + 'a>;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Lifetime {
+    /// Ends with its session.
+    Token,
+    /// Meant to outlast the session that created it.
+    Lasting,
+}
+
+pub(super) struct Kind {
+    pub(super) name: &'static str,
+    /// The routes that issue it.
+    pub(super) routes: &'static [&'static str],
+    pub(super) lifetime: Lifetime,
+    pub(super) sources: &'static [Source],
+    pub(super) issue: for<'a> fn(&'a User<'a>, Source) -> Result<Probe<'a>>,
+}
+
+pub(super) const KINDS: [Kind; 10] = [
+    Kind {
+        name: "bearer token",
+        routes: &["aegis post /v1/sessions", "aegis post /v1/keys"],
+        lifetime: Lifetime::Token,
+        sources: &[Session, Browser, ApiKey],
+        issue: bearer_token,
+    },
+    Kind {
+        name: "exchanged token",
+        routes: &["aegis post /oauth2/token"],
+        lifetime: Lifetime::Token,
+        sources: &[Session, ApiKey],
+        issue: exchanged_token,
+    },
+    Kind {
+        name: "restricted token",
+        routes: &["aegis post /v1/whoami/tokens"],
+        lifetime: Lifetime::Token,
+        sources: &[Session, ApiKey],
+        issue: restricted_token,
+    },
+    Kind {
+        name: "TSIG transfer key",
+        routes: &["flashdns post /v1/keys"],
+        lifetime: Lifetime::Lasting,
+        sources: &[Session, ApiKey],
+        issue: transfer_key,
+    },
+    Kind {
+        name: "TSIG update key",
+        routes: &[],
+        lifetime: Lifetime::Lasting,
+        sources: &[Session, ApiKey],
+        issue: update_key,
+    },
+    Kind {
+        name: "TSIG key of a TSIG key",
+        routes: &["flashdns post /api/v1/servers/{server}/tsigkeys"],
+        lifetime: Lifetime::Lasting,
+        sources: &[ApiKey],
+        issue: powerdns_key,
+    },
+    Kind {
+        name: "database certificate",
+        routes: &["aegis post /v1/certificates/database"],
+        lifetime: Lifetime::Lasting,
+        sources: &[Session, ApiKey],
+        issue: database_certificate,
+    },
+    Kind {
+        name: "open database connection",
+        routes: &[],
+        lifetime: Lifetime::Lasting,
+        sources: &[ApiKey],
+        issue: database_connection,
+    },
+    Kind {
+        name: "join token",
+        routes: &["kindling post /v1/tokens"],
+        lifetime: Lifetime::Lasting,
+        sources: &[Session, ApiKey],
+        issue: join_token,
+    },
+    Kind {
+        name: "invitation",
+        routes: &["aegis post /v1/users/{user}/password-link"],
+        lifetime: Lifetime::Lasting,
+        sources: &[Session, ApiKey],
+        issue: invitation,
+    },
+];
+
+fn label(user: &User<'_>, source: Source) -> String {
+    format!("{}-{source:?}", user.name).to_lowercase()
+}
+
+fn is_accepted(request: Cmd) -> Result<bool> {
+    let output = request.words("-o /dev/null -w %{http_code}").run()?;
+    match output.stdout.as_str() {
+        "200" => Ok(true),
+        "401" | "403" | "404" => Ok(false),
+        _ => bail!("neither accepted nor refused: {output}"),
+    }
+}
+
+/// A token works if any service accepts it.
+fn token_probe<'a>(user: &'a User<'a>, token: String) -> Probe<'a> {
+    let routes = [
+        (PLASMAVMC, "GET /v1/projects/default/vms"),
+        (AEGIS, "GET /v1/projects/default"),
+        (FLASHDNS, "GET /v1/zones/hearth.internal"),
+        (GATEWAY, "GET /v1/databases/shop"),
+        (KINDLING, "GET /v1/machines"),
+    ];
+    Box::new(move || {
+        for (port, route) in routes {
+            if is_accepted(curl(user.node, port, route).arg("--oauth2-bearer").arg(&token))? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    })
+}
+
+fn bearer_token<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
+    Ok(token_probe(user, user.bearer(source)?))
+}
+
+fn exchanged_token<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
+    let exchange = |token: String| {
+        let request = curl(user.node, AEGIS, "POST /oauth2/token")
+            .words("-d grant_type=urn:ietf:params:oauth:grant-type:token-exchange")
+            .words("-d subject_token_type=urn:ietf:params:oauth:token-type:access_token")
+            .words(&format!("-d subject_token={token}"));
+        text(&request.ok()?.json()?["access_token"])
+    };
+    Ok(token_probe(user, exchange(exchange(user.bearer(source)?)?)?))
+}
+
+fn restricted_token<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
+    let tokens = user.call(
+        source,
+        AEGIS,
+        "POST /v1/whoami/tokens",
+        &json!({"role": "viewer", "on": "project/default"}),
+    )?;
+    Ok(token_probe(user, text(&tokens["access_token"])?))
+}
+
+/// `NAME:SECRET`.
+fn tsig_key(user: &User<'_>, source: Source, purpose: &str) -> Result<String> {
+    let name = format!("{}.{purpose}", label(user, source));
+    let key = user.call(
+        source,
+        FLASHDNS,
+        "POST /v1/keys",
+        &json!({"name": name, "transfer": purpose == "transfer"}),
+    )?;
+    Ok(format!("{name}:{}", text(&key["secret"])?))
+}
+
+fn transfer_key<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
+    let query = format!(
+        "@127.0.0.1 -p 5300 -y hmac-sha256:{} hearth.internal AXFR",
+        tsig_key(user, source, "transfer")?
+    );
+    Ok(Box::new(move || {
+        Ok(user
+            .node
+            .run("dig")
+            .words(&query)
+            .ok()?
+            .stdout
+            .contains("XFR size"))
+    }))
+}
+
+fn update_probe<'a>(user: &'a User<'a>, key: String) -> Probe<'a> {
+    const UPDATE: &str = "server 127.0.0.1 5300\nzone hearth.internal\nupdate add probe.hearth.internal 60 A 192.0.2.1\nsend\n";
+    Box::new(move || {
+        Ok(user
+            .node
+            .run("nsupdate")
+            .words(&format!("-v -y hmac-sha256:{key}"))
+            .stdin(UPDATE)
+            .run()?
+            .code
+            == Some(0))
+    })
+}
+
+fn update_key<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
+    Ok(update_probe(user, tsig_key(user, source, "update")?))
+}
+
+fn powerdns_key<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
+    let name = format!("{}.child", label(user, source));
+    let request = curl(user.node, FLASHDNS, "POST /api/v1/servers/localhost/tsigkeys")
+        .words(&format!(
+            "-H x-api-key:{} --json",
+            tsig_key(user, source, "parent")?
+        ))
+        .arg(json!({"name": name, "algorithm": "hmac-sha256"}).to_string());
+    Ok(update_probe(
+        user,
+        format!("{name}:{}", text(&request.ok()?.json()?["key"])?),
+    ))
+}
+
+/// A file with the certificate and its key.
+fn certificate_file(user: &User<'_>, source: Source, extension: &str) -> Result<PathBuf> {
+    let shop = user.call(source, GATEWAY, "GET /v1/databases/shop", &Value::Null)?;
+    let (key, csr) = signing_request("shop")?;
+    let request = json!({"database": "shop", "project": "default", "generation": shop["database"]["generation"], "days": 1, "csr": csr});
+    let issued = user.call(source, AEGIS, "POST /v1/certificates/database", &request)?;
+    let file = user
+        .node
+        .data()
+        .with_file_name(label(user, source))
+        .with_extension(extension);
+    fs::write(&file, text(&issued["certificate"])? + &key)?;
+    Ok(file)
+}
+
+fn database_certificate<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
+    let file = certificate_file(user, source, "pem")?;
+    Ok(Box::new(move || {
+        let request = curl(user.node, PLACEMENT_DRIVER, "GET /pd/api/v1/regions")
+            .arg("--cert")
+            .arg(&file);
+        Ok(request.run()?.stdout.contains("start_key"))
+    }))
+}
+
+struct Connection(Child);
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        drop(self.0.kill());
+        drop(self.0.wait());
+    }
+}
+
+fn database_connection<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
+    let file = certificate_file(user, source, "open")?;
+    let responses = file.with_extension("log");
+    let client = user
+        .node
+        .run("openssl")
+        .words(&format!("s_client -quiet -connect 127.0.0.1:{STORE} -cert"))
+        .arg(&file);
+    let mut connection = Connection(
+        client
+            .into_command()
+            .stdin(Stdio::piped())
+            .stdout(File::create(&responses)?)
+            .stderr(Stdio::null())
+            .spawn()?,
+    );
+    let mut requests = connection.0.stdin.take().context("no stdin")?;
+    thread::spawn(move || {
+        while requests
+            .write_all(b"GET /readyz HTTP/1.1\r\nhost: localhost\r\n\r\n")
+            .is_ok()
+        {
+            thread::sleep(Duration::from_millis(500));
+        }
+    });
+    Ok(Box::new(move || {
+        Ok(connection.0.try_wait()?.is_none() && fs::read_to_string(&responses)?.contains("200 OK"))
+    }))
+}
+
+fn join_token<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
+    let node = label(user, source);
+    let token = text(&user.call(source, KINDLING, "POST /v1/tokens", &json!({"node": node}))?["token"])?;
+    let request = json!({"node": node, "secret": token.split('.').nth(1)}).to_string();
+    Ok(Box::new(move || {
+        is_accepted(
+            curl(user.node, KINDLING, "POST /v1/join/plan")
+                .arg("--json")
+                .arg(&request),
+        )
+    }))
+}
+
+fn invitation<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
+    let name = label(user, source);
+    user.call(source, AEGIS, "POST /v1/users", &json!({"name": name}))?;
+    let url = text(
+        &user.call(
+            source,
+            AEGIS,
+            &format!("POST /v1/users/{name}/password-link"),
+            &json!({}),
+        )?["url"],
+    )?;
+    let route = format!(
+        "GET /account/password?{}",
+        url.split_once('?').context("no token")?.1
+    );
+    Ok(Box::new(move || is_accepted(curl(user.node, AEGIS, &route))))
+}

@@ -1,0 +1,112 @@
+//! Every mutating route whose response has a field named like a credential is in the table of kinds, or is exempt here.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+
+use super::kinds::KINDS;
+
+/// The last words of such fields' names.
+const SUSPECT: [&str; 10] = [
+    "secret",
+    "token",
+    "ticket",
+    "certificate",
+    "certificates",
+    "password",
+    "link",
+    "code",
+    "url",
+    "key",
+];
+
+const EXEMPT: &[&str] = &[
+    // A machine's, which end with its removal.
+    "aegis post /v1/certificates",
+    "aegis post /v1/certificates/renew",
+    "kindling post /v1/join",
+    "kindling post /v1/join/reissue",
+    "kindling post /v1/installer/token",
+    // They belong to an OAuth client, a service account or a VM, not to the caller.
+    "aegis post /v1/clients",
+    "aegis post /v1/clients/{client}/secrets",
+    "aegis post /v1/projects/{project}/service-accounts/{account}/secrets",
+    "aegis post /v1/vm-tokens",
+    // The caller is anonymous, or the operator.
+    "aegis post /oauth2/device_authorization",
+    "aegis post /v1/users/{user}/recover",
+    // The field holds no secret.
+    "aegis post /v1/authorities",
+    "aegis post /v1/authorities/holders",
+    "aegis patch /v1/clients/{client}",
+    "aegis put /v1/directories/{directory}",
+    "aegis post /v1/issuers",
+    "aegis put /v1/smtp",
+    "flashdns post /api/v1/servers/{server}/zones",
+    "flashdns post /v1/zones",
+    "flashdns patch /v1/zones/{zone}",
+    "flashdns post /v1/zones/{zone}/promote",
+    "kindling post /v1/installer/hello",
+    "kindling post /v1/installer/register",
+    "plasmavmc post /v1/projects/{project}/vms/{vm}/exec",
+];
+
+fn entries(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    value.as_object().into_iter().flatten()
+}
+
+fn is_suspect(field: &str) -> bool {
+    match field.rsplit_once('_') {
+        None => SUSPECT.contains(&field),
+        Some((kind, "key")) => ["api", "private", "secret"].contains(&kind),
+        Some((kind, word)) => kind != "next_page" && word != "url" && SUSPECT.contains(&word),
+    }
+}
+
+fn has_suspect_field<'a>(document: &'a Value, schema: &'a Value, seen: &mut BTreeSet<&'a str>) -> bool {
+    let target = schema["$ref"].as_str().filter(|name| seen.insert(name));
+    let target = target.and_then(|name| document.pointer(name.trim_start_matches('#')));
+    let mut children = entries(schema)
+        .map(|(_, child)| child)
+        .chain(schema.as_array().into_iter().flatten())
+        .chain(target);
+    entries(&schema["properties"]).any(|(name, _)| is_suspect(name))
+        || children.any(|child| has_suspect_field(document, child, seen))
+}
+
+#[test]
+fn every_route_that_issues_a_credential_is_in_the_table() -> Result<()> {
+    let mut found = BTreeSet::new();
+    for file in fs::read_dir(hearth_tests::root().join("openapi"))? {
+        let file = file?;
+        let name = file.file_name().to_string_lossy().into_owned();
+        let Some(service) = name.strip_suffix(".json") else {
+            continue;
+        };
+        let document: Value = serde_json::from_slice(&fs::read(file.path())?)?;
+        for (path, methods) in entries(&document["paths"]) {
+            for (method, operation) in entries(methods).filter(|(method, _)| *method != "get") {
+                let mut successes =
+                    entries(&operation["responses"]).filter(|(status, _)| status.starts_with('2'));
+                if successes.any(|(_, response)| has_suspect_field(&document, response, &mut BTreeSet::new()))
+                {
+                    found.insert(format!("{service} {method} {path}"));
+                }
+            }
+        }
+    }
+    let listed = KINDS
+        .iter()
+        .flat_map(|kind| kind.routes)
+        .chain(EXEMPT)
+        .map(|route| (*route).to_owned())
+        .collect();
+    let differing: Vec<_> = found.symmetric_difference(&listed).collect();
+    ensure!(
+        differing.is_empty(),
+        "add to KINDS or EXEMPT, or remove from them: {differing:#?}"
+    );
+    Ok(())
+}

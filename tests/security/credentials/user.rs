@@ -1,0 +1,206 @@
+//! An administrator with a session, a browser session and an API key, and the ways in which it loses them.
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::Cmd;
+use hearth_tests::machines::Machine;
+use serde_json::{Value, json};
+
+const PASSWORD: &str = "a-long-and-unusual-passphrase";
+const NEW_PASSWORD: &str = "another-long-and-unusual-one";
+pub(super) const AEGIS: u16 = 8443;
+
+/// What a credential is obtained with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Source {
+    Session,
+    Browser,
+    ApiKey,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Revocation {
+    EndSession,
+    SignOut,
+    ReuseRefreshToken,
+    RevokeApiKey,
+    ChangePassword,
+    ResetPassword,
+    DisableUser,
+    DeleteUser,
+    RemoveBinding,
+}
+
+impl Revocation {
+    pub(super) const ALL: [Self; 9] = [
+        Self::EndSession,
+        Self::SignOut,
+        Self::ReuseRefreshToken,
+        Self::RevokeApiKey,
+        Self::ChangePassword,
+        Self::ResetPassword,
+        Self::DisableUser,
+        Self::DeleteUser,
+        Self::RemoveBinding,
+    ];
+}
+
+pub(super) fn text(value: &Value) -> Result<String> {
+    Ok(value
+        .as_str()
+        .with_context(|| format!("{value} is not a string"))?
+        .to_owned())
+}
+
+/// `route` is a method and a path.
+pub(super) fn curl(node: &Machine, port: u16, route: &str) -> Cmd {
+    let origin = format!("https://127.0.0.1:{port}");
+    node.run("curl")
+        .words(&format!(
+            "-sS --http1.1 --fail-with-body --noproxy * -H origin:{origin} -X"
+        ))
+        .words(&route.replacen(' ', &format!(" {origin}"), 1))
+        .arg("--cacert")
+        .arg(node.data().join("pki/ca.crt"))
+}
+
+pub(super) fn call(node: &Machine, bearer: &str, port: u16, route: &str, body: &Value) -> Result<Value> {
+    let mut request = curl(node, port, route).arg("--oauth2-bearer").arg(bearer);
+    if !body.is_null() {
+        request = request.arg("--json").arg(body.to_string());
+    }
+    Ok(request.ok()?.json().unwrap_or_default())
+}
+
+fn refresh(node: &Machine, tokens: &Value, audience: &str) -> Result<Cmd> {
+    let token = text(&tokens["refresh_token"])?;
+    Ok(curl(node, AEGIS, "POST /oauth2/token").words(&format!(
+        "-d grant_type=refresh_token -d refresh_token={token} -d audience={audience}"
+    )))
+}
+
+pub(super) struct User<'a> {
+    pub(super) node: &'a Machine,
+    pub(super) name: &'a str,
+    /// Another administrator's API key.
+    admin: &'a str,
+    binding: String,
+    /// Successive token responses of one session.
+    session: Value,
+    for_aegis: Value,
+    for_dns: Value,
+    cookie: String,
+    api_key: Value,
+}
+
+impl<'a> User<'a> {
+    pub(super) fn create(node: &'a Machine, admin: &'a str, name: &'a str) -> Result<Self> {
+        call(
+            node,
+            admin,
+            AEGIS,
+            "POST /v1/users",
+            &json!({"name": name, "password": PASSWORD}),
+        )?;
+        let binding = json!({"subject": format!("user/{name}"), "role": "admin", "on": "root"});
+        let binding = text(&call(node, admin, AEGIS, "POST /v1/bindings", &binding)?["id"])?;
+        let sign_in = json!({"username": name, "password": PASSWORD}).to_string();
+        let session = curl(node, AEGIS, "POST /v1/sessions")
+            .arg("--json")
+            .arg(sign_in)
+            .ok()?
+            .json()?;
+        let for_aegis = refresh(node, &session, "hearth-credentials")?.ok()?.json()?;
+        let for_dns = refresh(node, &for_aegis, "hearth-dns-keys")?.ok()?.json()?;
+        let api_key = call(
+            node,
+            &text(&for_aegis["access_token"])?,
+            AEGIS,
+            "POST /v1/keys",
+            &json!({"name": "own"}),
+        )?;
+        let page = curl(node, AEGIS, "POST /sign-in")
+            .words(&format!(
+                "-i -d then=/account -d username={name} -d password={PASSWORD}"
+            ))
+            .ok()?
+            .stdout;
+        let cookie = page
+            .split_once("__Host-hearth=")
+            .and_then(|(_, rest)| rest.split(';').next());
+        let cookie = cookie.context("no session cookie")?.to_owned();
+        Ok(Self {
+            node,
+            name,
+            admin,
+            binding,
+            session,
+            for_aegis,
+            for_dns,
+            cookie,
+            api_key,
+        })
+    }
+
+    /// A bearer token that every service accepts.
+    pub(super) fn bearer(&self, source: Source) -> Result<String> {
+        match source {
+            Source::Session => text(&self.session["access_token"]),
+            Source::ApiKey => text(&self.api_key["secret"]),
+            Source::Browser => Ok(curl(self.node, AEGIS, "POST /session/token")
+                .words(&format!("-H hearth-session:{}", self.cookie))
+                .ok()?
+                .stdout),
+        }
+    }
+
+    /// Sends a request with a token that may create credentials at that service.
+    pub(super) fn call(&self, source: Source, port: u16, route: &str, body: &Value) -> Result<Value> {
+        let bearer = match (source, port) {
+            (Source::Session, AEGIS) => text(&self.for_aegis["access_token"])?,
+            (Source::Session, _) => text(&self.for_dns["access_token"])?,
+            _ => self.bearer(source)?,
+        };
+        call(self.node, &bearer, port, route, body)
+    }
+
+    pub(super) fn revoke(&self, revocation: Revocation) -> Result<()> {
+        let (node, user, none) = (self.node, format!("/v1/users/{}", self.name), Value::Null);
+        let administer = |route: String, body: &Value| call(node, self.admin, AEGIS, &route, body).map(drop);
+        match revocation {
+            Revocation::EndSession => {
+                let listed = call(node, self.admin, AEGIS, &format!("GET {user}/sessions"), &none)?;
+                let sessions = listed["items"].as_array().context("no sessions")?;
+                ensure!(sessions.len() == 2, "{listed}");
+                sessions.iter().try_for_each(|session| {
+                    administer(format!("DELETE {user}/sessions/{}", text(&session["id"])?), &none)
+                })
+            }
+            Revocation::SignOut => {
+                let token = text(&self.for_dns["refresh_token"])?;
+                curl(node, AEGIS, "POST /oauth2/revoke")
+                    .words(&format!("-d token={token}"))
+                    .ok()?;
+                curl(node, AEGIS, "POST /session/sign-out")
+                    .words(&format!("-d then= -H cookie:__Host-hearth={}", self.cookie))
+                    .ok()
+                    .map(drop)
+            }
+            Revocation::ReuseRefreshToken => refresh(node, &self.session, "hearth")?.refused().map(drop),
+            Revocation::RevokeApiKey => administer(
+                format!("DELETE /v1/keys/{}", text(&self.api_key["key"]["id"])?),
+                &none,
+            ),
+            Revocation::ChangePassword => {
+                let change = json!({"old_password": PASSWORD, "new_password": NEW_PASSWORD});
+                self.call(Source::Session, AEGIS, "POST /v1/whoami/password", &change)
+                    .map(drop)
+            }
+            Revocation::ResetPassword => {
+                administer(format!("PATCH {user}"), &json!({"password": NEW_PASSWORD}))
+            }
+            Revocation::DisableUser => administer(format!("PATCH {user}"), &json!({"disabled": true})),
+            Revocation::DeleteUser => administer(format!("DELETE {user}"), &none),
+            Revocation::RemoveBinding => administer(format!("DELETE /v1/bindings/{}", self.binding), &none),
+        }
+    }
+}
