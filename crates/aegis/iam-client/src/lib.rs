@@ -26,6 +26,7 @@ pub mod grpc {
     include!("../generated/hearth.aegis.v1.rs");
 }
 
+pub mod access;
 mod actor;
 mod authorizer;
 pub mod certs;
@@ -41,6 +42,7 @@ mod http_rights;
 mod http_trust;
 mod profiles;
 pub mod records;
+mod revocation;
 mod snapshot;
 pub mod testing;
 mod watch;
@@ -51,11 +53,12 @@ pub use authorizer::{
     Allowed, Authorizer, AuthorizerConfig, CREDENTIALS_AUDIENCE, DEFAULT_AUDIENCE, Denied, Explanation,
     MAX_STALE_MUTATION, MAX_STALE_READ, ProjectRef, StartError,
 };
-pub use delegation::{DNS_KEYS_AUDIENCE, Delegation};
+pub use delegation::{Creator, DNS_KEYS_AUDIENCE, Delegation};
 pub use extract::{Authenticated, OpContext};
 pub use http_client::{AegisClient, CLI_CLIENT, ClientError, DeviceWait, Session};
 pub use iam_authn::{WorkloadKind, WorkloadPath, trail};
 pub use iam_authz::{
     Attributes, Cap, Condition, ConditionError, Hours, Network, Node, ResourceRef, Role, RoleRef, Subject,
 };
+pub use revocation::{Credential, REVOCATIONS, RevocationList, TokenSource};
 pub use snapshot::Snapshot;
