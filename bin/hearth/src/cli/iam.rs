@@ -212,6 +212,8 @@ pub(crate) struct Linked {
 /// The audit trail.
 #[derive(Subcommand)]
 pub(crate) enum Audit {
+    /// List the records of all services, newest first; --project selects one project's
+    List(Box<AuditList>),
     /// Verify that the audit log has not been tampered with
     Verify {
         /// An exported audit log (default: the cluster's)
@@ -235,8 +237,17 @@ pub(crate) enum Audit {
 #[derive(clap::Args)]
 pub(crate) struct AuditList {
     /// Actor: a name, or user/ID
-    #[arg(long)]
+    #[arg(long, visible_alias = "user")]
     pub(crate) actor: Option<String>,
+    /// Project by ID, which also finds a deleted one
+    #[arg(long, value_name = "ID")]
+    pub(crate) project_id: Option<hearth_types::ProjectId>,
+    /// Resource, such as vm/web or zone/example.com, or only its kind or name
+    #[arg(long)]
+    pub(crate) resource: Option<String>,
+    /// How the request ended
+    #[arg(long, value_parser = ["success", "denied", "failure", "unknown"])]
+    pub(crate) result: Option<String>,
     /// Action, such as iam.binding.create, iam.binding.* or session.*
     #[arg(long)]
     pub(crate) action: Option<String>,

@@ -215,7 +215,7 @@ pub(crate) enum Command {
     /// Manage projects (the same as `hearth iam project`)
     #[command(subcommand)]
     Project(Project),
-    /// Verify and export the audit log
+    /// Search, verify and export the audit log
     #[command(subcommand)]
     Audit(Audit),
     /// Manage Chainfire: members, backups and recovery

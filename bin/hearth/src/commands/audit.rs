@@ -12,10 +12,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use hearth_service::format::Format;
 use hearth_types::ErrorKind;
+use iam_client::ClientError;
 use iam_client::trail::{
     Checkpoint, ExportHeader, LogKey, TrailError, Tree, Verified, Verifier, verify_export,
 };
-use iam_client::wire::{AuditQuery, AuditState, AuditView};
+use iam_client::wire::{AuditEntry, AuditFilter, AuditState};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -31,30 +32,39 @@ const MAX_TRIES: usize = 3;
 /// takes minutes.
 const TOKEN_USE: Duration = Duration::from_secs(10);
 
-impl Row for AuditView {
-    const HEADER: &'static [&'static str] =
-        &["number", "time", "actor", "address", "action", "target", "detail"];
+impl Row for AuditEntry {
+    const HEADER: &'static [&'static str] = &[
+        "number", "time", "actor", "address", "action", "target", "project", "result", "detail",
+    ];
     fn cells(&self) -> Vec<String> {
-        let seconds = i64::try_from(self.time_ms / 1000).unwrap_or_default();
+        let record = &self.record;
+        let seconds = i64::try_from(record.time_ms / 1000).unwrap_or_default();
         let time = OffsetDateTime::from_unix_timestamp(seconds).ok();
-        let name = if self.actor_name.is_empty() {
-            &self.actor
+        let name = if record.actor_name.is_empty() {
+            &record.actor
         } else {
-            &self.actor_name
+            &record.actor_name
         };
-        let detail = if self.adopted_ms.is_some() {
-            format!("(unverified: predates the audit log's hash tree) {}", self.detail)
+        let detail = if record.adopted_ms.is_some() {
+            format!(
+                "(unverified: predates the audit log's hash tree) {}",
+                record.detail
+            )
+        } else if record.detail.is_empty() {
+            self.operation.clone()
         } else {
-            self.detail.clone()
+            record.detail.clone()
         };
         vec![
-            self.id.to_string(),
+            record.id.to_string(),
             time.and_then(|time| time.format(&Rfc3339).ok())
                 .unwrap_or_default(),
             name.clone(),
-            self.address.clone(),
-            self.action.clone(),
-            self.target.clone(),
+            record.address.clone(),
+            record.action.clone(),
+            record.target.clone(),
+            self.project.clone(),
+            self.result.as_str().to_owned(),
             detail,
         ]
     }
@@ -101,22 +111,42 @@ impl Seen {
 }
 
 pub(crate) async fn list(env: &Env, list: AuditList) -> Result<()> {
-    let query = AuditQuery {
-        actor: list.actor,
-        action: list.action,
-        about: list.about,
-        request_id: list.request,
-        since_s: list.since,
-        until_s: list.until,
-        limit: Some(u32::try_from(list.limit).unwrap_or(u32::MAX).clamp(1, 1000)),
-        page: None,
-    };
-    env.out
-        .list(&env.context.aegis().await?.audit(query, list.limit).await?)
+    let mut filter = AuditFilter::default();
+    (filter.actor, filter.action, filter.about) = (list.actor, list.action, list.about);
+    (filter.resource, filter.request_id) = (list.resource, list.request);
+    (filter.since_s, filter.until_s) = (list.since, list.until);
+    filter.result = serde_json::from_value(list.result.into())?;
+    filter.limit = Some(u32::try_from(list.limit).unwrap_or(u32::MAX).clamp(1, 1000));
+    // HEARTH_PROJECT must not silently hide records.
+    let has_flag = std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--project"));
+    let named = env.global.project.as_ref().filter(|_| has_flag);
+    filter.project = list
+        .project_id
+        .map(|id| id.to_string())
+        .or_else(|| named.map(ToString::to_string));
+    let aegis = env.context.aegis().await?;
+    let mut entries = aegis.audit_entries(filter.clone(), list.limit).await;
+    if matches!(
+        entries,
+        Err(ClientError::Api {
+            kind: ErrorKind::PermissionDenied,
+            ..
+        })
+    ) && filter.project.is_none()
+        && let Ok(project) = env.context.project(env.global.project.as_ref())
+    {
+        filter.project = Some(project.to_string());
+        if let Ok(own) = aegis.audit_entries(filter, list.limit).await {
+            note(format!("showing the records of project `{project}`"));
+            entries = Ok(own);
+        }
+    }
+    env.out.list(&entries?)
 }
 
 pub(crate) async fn run(env: &Env, command: Audit) -> Result<()> {
     match command {
+        Audit::List(filters) => list(env, *filters).await,
         Audit::Verify { file, key, since } => {
             let earlier = since.iter().map(|path| {
                 fs::read_to_string(path).with_context(|| format!("cannot read `{}`", path.display()))

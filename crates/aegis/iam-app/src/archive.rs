@@ -18,8 +18,6 @@ use crate::store::{Commit, Store, StoreError, Stored};
 pub(crate) const BLOCK: usize = 256;
 /// Most blocks that are moved at a time; the next sweep goes on.
 const MAX_MOVED: usize = 256;
-/// Seconds for which a forgotten block stays in FlareDB: a backup of the store still points at it.
-const GRACE_S: u64 = 30 * 24 * 3600;
 
 /// The records, wherever they lie.
 #[derive(Debug)]
@@ -122,12 +120,17 @@ impl Archive {
         Ok(Some(self.onwards(first).await?).filter(|block| is_block(block, &trail_record_key(first))))
     }
 
-    /// The writes that end the block which begins with a number. Its copy in FlareDB runs out by itself from now on.
-    pub(crate) async fn removal(&self, first: u64, block: &[Stored]) -> Result<Commit, StoreError> {
+    /// The writes that end the block which begins with a number. Its copy in FlareDB expires after `grace_s`.
+    pub(crate) async fn removal(
+        &self,
+        first: u64,
+        block: &[Stored],
+        grace_s: u64,
+    ) -> Result<Commit, StoreError> {
         let key = trail_record_key(first);
         let pointer = self.store.get(&pointer_key(&key)).await?;
         if let Some(pointer) = &pointer {
-            self.put(&pointer.read()?, block, GRACE_S).await?;
+            self.put(&pointer.read()?, block, grace_s).await?;
         }
         let at = pointer.map_or(0, |pointer| pointer.mod_revision);
         let mut commit = Commit::default()

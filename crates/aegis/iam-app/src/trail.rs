@@ -10,6 +10,9 @@
 //! moment. Servers take turns by the guard on the head. Within a server, acts wait for one another: it knows the head
 //! then, and an act costs no read for it.
 
+mod shares;
+mod size_limit;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -19,12 +22,14 @@ use iam_client::records::{POLICY_KEY, PUBLIC_PREFIX};
 use serde_json::Value;
 use tokio::sync::Mutex;
 
+use self::shares::Shares;
+pub use self::size_limit::AuditLimits;
 use crate::app::{Acting, Metrics, SetupError, now_ms};
 use crate::archive::{self, Archive};
 use crate::seal::{Sealed, Sealer};
 use crate::store::records::{
-    AuditRecord, ChangeRecord, LOOSE_RECORDS, TRAIL, TRAIL_HEAD, TRAIL_KEY, TRAIL_START, TrailHeadRecord,
-    TrailKeyRecord, TrailStartRecord, VERSION, trail_record_key,
+    AuditRecord, ChangeRecord, LOOSE_RECORDS, RequestFields, TRAIL, TRAIL_HEAD, TRAIL_KEY, TRAIL_START,
+    TrailHeadRecord, TrailKeyRecord, TrailStartRecord, VERSION, trail_record_key,
 };
 use crate::store::{Commit, Store, StoreError, Stored};
 
@@ -38,6 +43,22 @@ const BLOCK: u64 = archive::BLOCK as u64;
 const MAX_BLOCKS: usize = 16;
 /// Records from before there was a trail that are taken into it in one transaction.
 const ADOPTED: usize = 50;
+/// Records and deletions in one transaction; Chainfire takes 128 operations.
+pub(crate) const MAX_BATCH_OPS: usize = 120;
+pub(crate) const DAY_MS: u64 = 24 * 3600 * 1000;
+/// How long an expired block stays in FlareDB, because a backup of Chainfire still points at it.
+const GRACE_S: u64 = 30 * 24 * 3600;
+/// The same when the log is full.
+const SHORT_GRACE_S: u64 = 3600;
+
+/// Why a block expires.
+#[derive(Clone, Copy)]
+enum Expiry {
+    /// All its records are older than this time.
+    Age(u64),
+    /// The log has more records than this.
+    Size(u64),
+}
 
 /// Writes with the records that tell of them. Only a [`Trail`] takes them.
 #[derive(Clone, Debug)]
@@ -61,12 +82,23 @@ pub(crate) struct Trail {
     metrics: Metrics,
     /// The head as this server knows it; `None` when it does not.
     head: Mutex<Option<Head>>,
+    pub(crate) shares: Shares,
+    /// Held while this server empties the outboxes.
+    pub(crate) collecting: Mutex<()>,
 }
 
 impl Audited {
-    /// Replaces a user's label by the name that people write.
-    pub(crate) fn with_full_names(mut self, snapshot: &iam_client::Snapshot) -> Self {
+    pub(crate) const fn new(commit: Commit, records: Vec<AuditRecord>) -> Self {
+        Self { commit, records }
+    }
+
+    /// Adds each project's name, and replaces a user's label by the name that people write.
+    fn with_full_names(mut self, snapshot: &iam_client::Snapshot) -> Self {
         for record in &mut self.records {
+            let project = record.project_id().and_then(|id| snapshot.world().project(id));
+            if let (Some(request), Some(project)) = (&mut record.request, project) {
+                request.project = project.name.to_string();
+            }
             let user = record.actor.strip_prefix("user/").and_then(|id| id.parse().ok());
             if let Some(name) = user.and_then(|id| snapshot.name_of(id)) {
                 name.clone_into(&mut record.actor_name);
@@ -223,6 +255,8 @@ impl Trail {
             key,
             metrics,
             head: Mutex::new(None),
+            shares: Shares::default(),
+            collecting: Mutex::new(()),
         })
     }
 
@@ -248,6 +282,41 @@ impl Trail {
         }
         tracing::error!("the head of the audit log was not signed by Aegis");
         Err(StoreError::Trail(TRAIL_HEAD.to_owned()))
+    }
+
+    /// [`Self::commit`] on behalf of users: it completes the records from the current request, and counts them.
+    #[hearth_service::boxed]
+    pub(crate) async fn commit_for(
+        &self,
+        mut audited: Audited,
+        snapshot: &iam_client::Snapshot,
+    ) -> Result<i64, StoreError> {
+        let call = hearth_api::audit::current();
+        if let Some(call) = &call {
+            let (event, access) = (call.event(None), call.access());
+            if self.shares.must_wait(snapshot, &event.actor)
+                && access.actor().is_some()
+                && !access.is_administrator()
+            {
+                return Err(StoreError::AuditFull);
+            }
+            let request = RequestFields {
+                operation: event.operation,
+                resource: event.target,
+                project_id: event.project_id,
+                ..RequestFields::default()
+            };
+            for record in &mut audited.records {
+                record.request.get_or_insert_with(|| request.clone());
+            }
+        }
+        let added = self.shares.mark(snapshot, &mut audited.records);
+        let revision = self.commit(audited.with_full_names(snapshot)).await?;
+        self.shares.count(added);
+        if let Some(call) = call {
+            call.mark_recorded();
+        }
+        Ok(revision)
     }
 
     /// Writes an act and its record, both or neither, and returns the revision that they made.
@@ -344,54 +413,69 @@ impl Trail {
     pub(crate) async fn forget(&self, records: &Archive, before_ms: u64) -> Result<u64, StoreError> {
         let mut gone = 0;
         for _ in 0..MAX_BLOCKS {
-            let (start, at) = self.read_start().await?;
-            let first = start.tree.size();
-            // An unfinished block is kept, and so is one with a gap: it is what somebody looks for.
-            let Some(block) = records.block(first).await? else {
-                break;
-            };
-            let mut tree = start.tree;
-            let (mut newest, mut prevs, mut hashes) = (0, Vec::new(), Vec::new());
-            for stored in &block {
-                let record: AuditRecord = stored.read()?;
-                newest = newest.max(kept_since(&record));
-                prevs.push(record.prev);
-                hashes.push(Hash::of_record(&stored.value));
-            }
-            if newest >= before_ms {
+            if !self.forget_block(records, Expiry::Age(before_ms)).await? {
                 break;
             }
-            if let Some(stored) = records.onwards(first + BLOCK).await?.first() {
-                prevs.push(stored.read::<AuditRecord>()?.prev);
-            }
-            // Each record names the one before. Where one does not, a record was changed: without it, what is left could never
-            // be checked again, and nobody could see what was changed.
-            let mut links = prevs.iter().skip(1).zip(&hashes);
-            if links.any(|(prev, hash)| prev != hash) {
-                tracing::error!(first, "the audit log was modified; its old records are kept");
-                break;
-            }
-            for hash in hashes {
-                tree.push(hash);
-            }
-            let next = TrailStartRecord { v: VERSION, tree };
-            let detail = format!("records {first} to {}", first + BLOCK - 1);
-            let commit = records
-                .removal(first, &block)
-                .await?
-                .guard(TRAIL_START, at)
-                .put(TRAIL_START, &next);
-            match self
-                .commit(commit.audit(&Acting::itself(), "audit.forget", "audit", &detail))
-                .await
-            {
-                Ok(_) => gone += BLOCK,
-                // Another server does it.
-                Err(StoreError::Conflict) => break,
-                Err(other) => return Err(other),
-            }
+            gone += BLOCK;
         }
         Ok(gone)
+    }
+
+    /// Expires the oldest block, and says whether it has.
+    async fn forget_block(&self, records: &Archive, expiry: Expiry) -> Result<bool, StoreError> {
+        let (start, at) = self.read_start().await?;
+        let first = start.tree.size();
+        // An unfinished block is kept, and so is one with a gap: it is what somebody looks for.
+        let Some(block) = records.block(first).await? else {
+            return Ok(false);
+        };
+        let mut tree = start.tree;
+        let (mut newest, mut prevs, mut hashes) = (0, Vec::new(), Vec::new());
+        for stored in &block {
+            let record: AuditRecord = stored.read()?;
+            newest = newest.max(kept_since(&record));
+            prevs.push(record.prev);
+            hashes.push(Hash::of_record(&stored.value));
+        }
+        if matches!(expiry, Expiry::Age(before_ms) if newest >= before_ms) {
+            return Ok(false);
+        }
+        if let Some(stored) = records.onwards(first + BLOCK).await?.first() {
+            prevs.push(stored.read::<AuditRecord>()?.prev);
+        }
+        // Each record names the one before. Where one does not, a record was changed: without it, what is left could never
+        // be checked again, and nobody could see what was changed.
+        let mut links = prevs.iter().skip(1).zip(&hashes);
+        if links.any(|(prev, hash)| prev != hash) {
+            tracing::error!(first, "the audit log was modified; its old records are kept");
+            return Ok(false);
+        }
+        for hash in hashes {
+            tree.push(hash);
+        }
+        let next = TrailStartRecord { v: VERSION, tree };
+        let (reason, grace_s) = match expiry {
+            Expiry::Age(_) => ("", GRACE_S),
+            Expiry::Size(limit) => {
+                self.carry_forward(&block, limit).await?;
+                ("the log is full: ", SHORT_GRACE_S)
+            }
+        };
+        let detail = format!("{reason}records {first} to {}", first + BLOCK - 1);
+        let commit = records
+            .removal(first, &block, grace_s)
+            .await?
+            .guard(TRAIL_START, at)
+            .put(TRAIL_START, &next);
+        match self
+            .commit(commit.audit(&Acting::itself(), "audit.forget", "audit", &detail))
+            .await
+        {
+            Ok(_) => Ok(true),
+            // Another server does it.
+            Err(StoreError::Conflict) => Ok(false),
+            Err(other) => Err(other),
+        }
     }
 
     /// Takes in the records that servers from before there was a trail have left, and still leave during an upgrade. Returns

@@ -120,7 +120,14 @@ pub(crate) fn note_check(
         };
         if !allowed {
             state.last_denied = Some(check);
-        } else if state.passed.len() < MAX_CHECKS && !state.passed.contains(&check) {
+        } else if !state
+            .passed
+            .iter()
+            .rev()
+            .take_while(|earlier| earlier.project() == check.project())
+            .any(|earlier| *earlier == check)
+        {
+            state.passed.truncate(MAX_CHECKS - 1);
             state.passed.push(check);
         }
     });
@@ -220,15 +227,16 @@ impl RequestAccess {
         self.state().description.clone()
     }
 
-    /// The permission for a change that the request used, with its project. Handlers also probe for permissions on the root,
-    /// so one in a project comes first.
+    /// The permission for a change that the request used, with its project. Handlers probe other projects first and the root at
+    /// any time, so the last project counts.
     #[must_use]
     pub fn granted(&self) -> Option<(&'static str, Option<ProjectId>)> {
         let state = self.state();
-        let changes = state.passed.iter().filter(|check| check.mutates());
+        let mut changes = state.passed.iter().filter(|check| check.mutates());
+        let project = changes.clone().rev().find_map(Check::project);
         changes
-            .map(|check| (check.action, check.project()))
-            .min_by_key(|(_, project)| project.is_none())
+            .find(|check| check.project() == project)
+            .map(|check| (check.action, project))
     }
 
     /// The last permission that was denied, with its project.

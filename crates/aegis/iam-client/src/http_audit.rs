@@ -4,7 +4,7 @@ use reqwest::Method;
 
 use crate::AegisClient;
 use crate::http_client::Result;
-use crate::wire::{AuditQuery, AuditRecords, AuditState, AuditView, Page, ServiceAuditEvent};
+use crate::wire::{AuditEntry, AuditFilter, AuditQuery, AuditRecords, AuditState, AuditView, Page};
 
 /// Most pages that one question reads.
 const MAX_PAGES: usize = 10_000;
@@ -23,26 +23,50 @@ impl AegisClient {
     ///
     /// # Errors
     /// [`crate::ClientError`].
-    pub async fn audit(&self, mut query: AuditQuery, most: usize) -> Result<Vec<AuditView>> {
+    pub async fn audit(&self, query: AuditQuery, most: usize) -> Result<Vec<AuditView>> {
+        let AuditQuery {
+            actor,
+            action,
+            about,
+            request_id,
+            since_s,
+            until_s,
+            limit,
+            page,
+        } = query;
+        let filter = AuditFilter {
+            actor,
+            action,
+            about,
+            request_id,
+            since_s,
+            until_s,
+            limit,
+            page,
+            ..AuditFilter::default()
+        };
+        let entries = self.audit_entries(filter, most).await?;
+        Ok(entries.into_iter().map(|entry| entry.record).collect())
+    }
+
+    /// [`Self::audit`] with all filters and fields.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn audit_entries(&self, mut filter: AuditFilter, most: usize) -> Result<Vec<AuditEntry>> {
         let mut items = Vec::new();
         for _ in 0..MAX_PAGES {
-            let page = self.audit_page(&query).await?;
+            let page: Page<AuditEntry> = self
+                .json(self.request(Method::GET, "/v1/audit").query(&filter))
+                .await?;
             items.extend(page.items);
-            query.page = page.next_page;
-            if items.len() >= most || query.page.is_none() {
+            filter.page = page.next_page;
+            if items.len() >= most || filter.page.is_none() {
                 break;
             }
         }
         items.truncate(most);
         Ok(items)
-    }
-
-    /// Appends a record, with the certificate of the service that made the change.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
-    pub async fn report_audit_event(&self, event: &ServiceAuditEvent) -> Result<()> {
-        self.post("/internal/audit", event).await
     }
 
     /// What the trail is now.

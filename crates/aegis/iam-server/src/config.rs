@@ -47,6 +47,9 @@ pub struct AegisConfig {
     /// Retention of audit records in days; 0 keeps them forever.
     #[serde(default = "default_keep_days")]
     pub audit_keep_days: u32,
+    /// Size limit of the audit log in records, at least 1024; 0 sets none. Default: 2000000, or without `audit_pd` up to 200000.
+    #[serde(default)]
+    pub audit_max_records: Option<u64>,
     /// `host:port` of FlareDB's placement drivers: older audit records are archived there. If empty, they stay in Chainfire.
     #[serde(default)]
     pub audit_pd: Vec<String>,

@@ -12,6 +12,7 @@
 //! `release` leaves unoptimised.
 
 pub mod api;
+mod audit_tasks;
 mod config;
 mod key_tasks;
 mod server;

@@ -149,7 +149,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
             callers.caller_scope(parts)
         })
         .sealed(&secrets.sealer.derive_key("idempotency records"));
-        let store = Store::Chainfire(ChainfireStore::new(client, secrets.sealer.clone()));
+        let store = Store::Chainfire(ChainfireStore::new(client.clone(), secrets.sealer.clone()));
         let key_files = sync_key_files(&config, &identity, &store).await;
         let aegis = open(store, authorizer, settings, &secrets, &tasks).await?;
         aegis.set_key_files(key_files);
@@ -180,6 +180,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
             &tasks,
         );
         sweep_forever(&aegis, &tasks);
+        crate::audit_tasks::spawn(&aegis, &client, config.aegis.audit_max_records, &tasks);
         // The applications' sessions belong to the original cluster.
         if !identity.is_drill() {
             send_logout_tokens_forever(&aegis, &tasks);
@@ -358,13 +359,6 @@ fn sweep_forever(aegis: &Aegis, tasks: &Tasks) {
                 Ok(swept) => tracing::debug!(swept, "ended sessions and devices are gone"),
                 Err(error) => {
                     tracing::warn!(error = %chain(&error), "cannot remove expired sessions; retrying later")
-                }
-            }
-            match aegis.tend_trail().await {
-                Ok(0) => {}
-                Ok(moved) => tracing::info!(moved, "audit records were imported, archived or expired"),
-                Err(error) => {
-                    tracing::warn!(error = %chain(&error), "audit log maintenance failed; retrying later")
                 }
             }
         }

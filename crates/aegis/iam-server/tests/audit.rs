@@ -247,7 +247,7 @@ async fn a_record_says_who_from_where_what_and_on_what_grounds() {
     let sign_in = newest("&actor=zoe&action=session.open").await;
     assert_eq!(sign_in["detail"], "by password");
     assert!(sign_in["address"].is_string());
-    // Of what is refused, only a sign-in leaves a record.
+    // Of what is refused, Aegis itself records only a sign-in; the frame records the rest.
     let wrong = json!({"username": "root", "password": "wrong wrong wrong"});
     assert_eq!(server.post("/v1/sessions", None, &wrong).await.status, 401);
     assert_eq!(newest("").await["action"], "user.sign-in-failed");

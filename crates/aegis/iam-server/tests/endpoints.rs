@@ -1330,7 +1330,7 @@ async fn addresses_and_methods_that_are_not_there_are_our_errors() {
     let answer = server
         .send("POST", "/v1/users", &root, "application/json", long)
         .await;
-    assert_eq!(answer.status, 400, "{}", answer.text);
+    assert_eq!(answer.status, 413, "{}", answer.text);
 }
 
 #[tokio::test]

@@ -152,6 +152,7 @@ impl Cluster {
                 seal_key_file: path("seal.key"),
                 access_token_lifetime_s: 600,
                 audit_keep_days: 400,
+                audit_max_records: None,
                 audit_pd: Vec::new(),
             },
         }

@@ -14,8 +14,8 @@ use crate::extract::DOCUMENT_HINT;
 use crate::frame::Frame;
 use crate::request_store::RequestStore;
 use crate::routes::Routes;
-
-const DEFAULT_BODY_LIMIT: usize = 64 << 10;
+use crate::rules::Exceptions;
+use crate::streams::Streams;
 
 /// A service's REST API.
 #[derive(Debug)]
@@ -24,7 +24,6 @@ pub struct Api<S> {
     router: Router<S>,
     document: Value,
     conventions: Conventions,
-    body_limit: usize,
 }
 
 impl<S: Clone + Send + Sync + 'static> Api<S> {
@@ -35,14 +34,37 @@ impl<S: Clone + Send + Sync + 'static> Api<S> {
             router,
             document: document::start(title, description, &openapi),
             conventions: Conventions::default(),
-            body_limit: DEFAULT_BODY_LIMIT,
         }
     }
 
-    /// Sets the largest request body that an extractor buffers. The default is 64 KiB.
+    /// Sets the largest request body; a larger one gets 413. The default is 64 KiB.
     pub const fn body_limit(mut self, bytes: usize) -> Self {
-        self.body_limit = bytes;
+        self.conventions.exceptions.body_limit = Some(bytes as u64);
         self
+    }
+
+    /// Gives some operations another limit. Here and below, they are named by ID or by the prefix of their path.
+    pub fn body_limit_of(mut self, operations: &'static [&'static str], bytes: u64) -> Self {
+        self.conventions.exceptions.limits.push((operations, bytes));
+        self
+    }
+
+    /// Writes no audit record for these operations. The document gives the reason.
+    pub fn unaudited(mut self, operations: &'static [&'static str], reason: &'static str) -> Self {
+        self.conventions.exceptions.unaudited.push((operations, reason));
+        self
+    }
+
+    /// Treats these operations as streams. WebSockets, event streams and binary transfers need no mention.
+    pub fn streams(mut self, operations: &'static [&'static str]) -> Self {
+        self.conventions.exceptions.streams.push((operations, true));
+        self
+    }
+
+    /// Marks short operations on a tenant's data, which are neither audited nor counted as streams.
+    pub fn data_plane(mut self, operations: &'static [&'static str]) -> Self {
+        self.conventions.exceptions.streams.push((operations, false));
+        self.unaudited(operations, "data plane")
     }
 
     /// Marks the paths with this prefix as needing no bearer token. Without a caller they take no idempotency key.
@@ -106,7 +128,14 @@ impl<S: Clone + Send + Sync + 'static> Api<S> {
     pub fn into_router(mut self, state: S, requests: RequestStore, others: Router) -> Router {
         let routes = document::finish(&mut self.document, &self.conventions);
         let api = self.router.with_state(state);
-        assemble(api, others, &self.document, routes, requests, self.body_limit)
+        assemble(
+            api,
+            others,
+            &self.document,
+            routes,
+            requests,
+            &self.conventions.exceptions,
+        )
     }
 }
 
@@ -117,14 +146,17 @@ fn assemble(
     document: &Value,
     routes: Routes,
     requests: RequestStore,
-    body_limit: usize,
+    exceptions: &Exceptions,
 ) -> Router {
     let text = axum::body::Bytes::from(document.to_string());
     let serve_document = async move || ([("content-type", "application/json")], text);
     let handlers = api
         .route("/openapi.json", axum::routing::get(serve_document))
         .method_not_allowed_fallback(method_not_allowed)
-        .layer(DefaultBodyLimit::max(body_limit))
+        // The frame applies each operation's own limit.
+        .layer(DefaultBodyLimit::max(
+            usize::try_from(exceptions.largest_limit()).unwrap_or(usize::MAX),
+        ))
         .merge(others)
         // Last, because gRPC routes bring a fallback of their own.
         .fallback(not_found);
@@ -132,7 +164,8 @@ fn assemble(
         handlers,
         routes,
         requests,
-        body_limit,
+        body_limit: exceptions.default_limit(),
+        streams: Streams::default(),
     }
     .into_router()
 }

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use crate::derived::{self, DerivedField, escape};
 use crate::idempotency::{KEY_PATTERN, MAX_KEY_LENGTH};
 use crate::routes::{Precondition, Route, Routes, is_parameter};
+use crate::rules::Exceptions;
 
 const JSON: &str = "application/json";
 const METHODS: [Method; 6] = [
@@ -25,6 +26,7 @@ pub(crate) struct Conventions {
     pub(crate) protocols: Vec<&'static str>,
     pub(crate) verbatim: Vec<&'static str>,
     pub(crate) derived: Vec<DerivedField>,
+    pub(crate) exceptions: Exceptions,
 }
 
 pub(crate) fn start(title: &str, description: &str, openapi: &utoipa::openapi::OpenApi) -> Value {
@@ -70,6 +72,9 @@ fn finish_operation(document: &mut Value, path: String, method: Method, conventi
     let is_in = |prefixes: &[&str]| prefixes.iter().any(|prefix| path.starts_with(prefix));
     let (public, foreign) = (is_in(&conventions.public), is_in(&conventions.protocols));
     let resource = resource_of(&document["paths"], &path);
+    let member = format!("{path}/{{");
+    let mut paths = document["paths"].as_object().into_iter().flatten();
+    let creates = method == Method::POST && paths.any(|(other, _)| other.starts_with(&member));
     let operation = &mut document["paths"][&path][key_of(&method)];
     tidy_prose(operation);
     if public && operation.get("security").is_none() {
@@ -91,6 +96,7 @@ fn finish_operation(document: &mut Value, path: String, method: Method, conventi
     let upload = operation
         .pointer("/requestBody/content/application~1octet-stream")
         .is_some();
+    let rules = conventions.exceptions.apply(operation, &method, &path, upload);
     let mut derived = Vec::new();
     if !foreign {
         let statuses = finish_responses(&mut operation["responses"], &method);
@@ -104,6 +110,9 @@ fn finish_operation(document: &mut Value, path: String, method: Method, conventi
         method,
         template: path,
         foreign,
+        public,
+        creates,
+        rules,
         idempotent,
         upload,
         precondition,

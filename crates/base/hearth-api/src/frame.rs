@@ -1,4 +1,5 @@
-//! The way of a request: idempotency, then the precondition, then the handler, then derived fields and the ETag.
+//! The way of a request: the size limit, the audit record and the stream limits, idempotency, the precondition, the handler,
+//! then derived fields and the ETag.
 
 use std::sync::Arc;
 
@@ -10,20 +11,29 @@ use axum::response::{IntoResponse, Response};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::rest::IDEMPOTENCY_KEY;
 use hearth_service::tasks::Kind;
+use iam_client::access::RequestAccess;
 use serde_json::Value;
 use tower::ServiceExt;
 use tracing::Instrument;
 
+use crate::extract::DOCUMENT_HINT;
+use crate::guard::oversized;
+use crate::request_body::{SMALL_BYTES, declared_length, discard, too_large};
 use crate::request_store::RequestStore;
 use crate::routes::{Precondition, Route, Routes};
+use crate::streams::{OpenStream, Streams};
 use crate::{derived, etag, idempotency};
+
+/// The largest body for a path that is not in the document, such as SCIM's.
+const MAX_UNDOCUMENTED_BYTES: u64 = 1 << 20;
 
 #[derive(Debug)]
 pub(crate) struct Frame {
     pub(crate) handlers: Router,
     pub(crate) routes: Routes,
     pub(crate) requests: RequestStore,
-    pub(crate) body_limit: usize,
+    pub(crate) body_limit: u64,
+    pub(crate) streams: Streams,
 }
 
 impl Frame {
@@ -34,18 +44,31 @@ impl Frame {
     }
 
     async fn serve(self: Arc<Self>, request: Request) -> Response {
+        let length = declared_length(&request);
         let Some(route) = self.route_of(&request) else {
+            if length.is_some_and(|bytes| bytes > MAX_UNDOCUMENTED_BYTES) {
+                discard(request.into_body(), &self.requests.tasks);
+                return too_large(MAX_UNDOCUMENTED_BYTES, DOCUMENT_HINT);
+            }
             return self.call(request).await;
         };
+        if length.is_some_and(|bytes| bytes > route.rules.body_limit) {
+            discard(request.into_body(), &self.requests.tasks);
+            return oversized(route);
+        }
         if !is_keyed(route, request.headers()) && resource_to_check(route, request.headers()).is_none() {
-            return self.handle(route, request).await;
+            let is_small = length.is_some_and(|bytes| bytes <= SMALL_BYTES);
+            if is_small && !(route.rules.audited || route.rules.stream) {
+                return self.handle(route, request).await;
+            }
+            return self.serve_guarded(route, request).await;
         }
         // In a task of its own, so that a client that disconnects leaves no lock and no unfinished record behind.
         let (sender, receiver) = tokio::sync::oneshot::channel();
         let frame = self.clone();
         let work = async move {
             if let Some(route) = frame.route_of(&request) {
-                let _ = sender.send(frame.serve_once(route, request).await);
+                let _ = sender.send(frame.serve_guarded(route, request).await);
             }
             Ok(())
         };
@@ -58,15 +81,27 @@ impl Frame {
     }
 
     fn route_of(&self, request: &Request) -> Option<&Route> {
-        let route = self.routes.find(request.method(), request.uri().path());
-        route.filter(|route| !route.foreign)
+        let find = |method| self.routes.find(method, request.uri().path());
+        // The router gives HEAD to the handler of GET.
+        find(request.method()).or_else(|| find(&Method::GET).filter(|_| request.method() == Method::HEAD))
     }
 
-    async fn serve_once(&self, route: &Route, request: Request) -> Response {
+    #[hearth_service::boxed]
+    pub(crate) async fn serve_once(
+        &self,
+        route: &Route,
+        request: Request,
+        access: &RequestAccess,
+    ) -> Response {
         if !is_keyed(route, request.headers()) {
             return self.serve_conditionally(route, request).await;
         }
-        match idempotency::begin(&self.requests, route.upload, self.body_limit, request).await {
+        let limit = if route.upload {
+            self.body_limit
+        } else {
+            route.rules.body_limit
+        };
+        match idempotency::begin(&self.requests, route.upload, limit, access.tenant(), request).await {
             Ok(idempotency::Start::First(claim, request)) => {
                 claim
                     .finish(self.serve_conditionally(route, *request).await)
@@ -100,7 +135,24 @@ impl Frame {
 
     /// Runs the handler and completes a successful JSON response.
     async fn handle(&self, route: &Route, request: Request) -> Response {
-        let response = self.call(request).await;
+        let is_verbatim = route.foreign || request.method() != route.method;
+        // A POST starts something, which its handler must get the chance to end.
+        let stream = request
+            .extensions()
+            .get::<OpenStream>()
+            .filter(|_| route.method != Method::POST)
+            .cloned();
+        let response = match stream {
+            None => self.call(request).await,
+            Some(stream) => tokio::select! {
+                biased;
+                response = self.call(request) => response,
+                error = stream.revoked() => error.into_response(),
+            },
+        };
+        if is_verbatim {
+            return response;
+        }
         let tagged = route.method == Method::GET && response.status() == StatusCode::OK;
         let is_json = response
             .headers()

@@ -29,6 +29,7 @@ use tokio::time::Instant;
 
 use crate::extract::invalid;
 use crate::frame::buffer;
+use crate::record_budget::RecordBudget;
 use crate::request_store::RequestStore;
 
 pub(crate) const MAX_KEY_LENGTH: usize = 128;
@@ -167,12 +168,15 @@ pub(crate) struct Claim {
     request: String,
     secret: Secret,
     lease: Option<Lease>,
+    tenant: String,
+    budget: RecordBudget,
 }
 
 pub(crate) async fn begin(
     store: &RequestStore,
     upload: bool,
-    body_limit: usize,
+    body_limit: u64,
+    tenant: Option<String>,
     request: Request,
 ) -> Result<Start, ApiError> {
     let (parts, body) = request.into_parts();
@@ -180,10 +184,16 @@ pub(crate) async fn begin(
     let key = IdempotencyKey::parse(&parts.headers)?.0.unwrap_or_default();
     let size = body.size_hint().exact();
     // A large upload is identified by its length: it is never held in memory.
-    let (content, body) = if upload && size.is_none_or(|size| size > body_limit as u64) {
+    let (content, body) = if upload && size.is_none_or(|size| size > body_limit) {
         (format!("{size:?}").into(), body)
     } else {
-        fingerprint(body, body_limit.min(MAX_BUFFERED_BYTES)).await?
+        fingerprint(
+            body,
+            usize::try_from(body_limit)
+                .unwrap_or(usize::MAX)
+                .min(MAX_BUFFERED_BYTES),
+        )
+        .await?
     };
     let secret = Secret::new(&store.seal_key, &caller, &key);
     let target = parts.uri.path_and_query().map_or("", |target| target.as_str());
@@ -193,6 +203,8 @@ pub(crate) async fn begin(
         request: hex::encode(secret.derive(&[parts.method.as_str().as_bytes(), target.as_bytes(), &content])),
         secret,
         lease: None,
+        tenant: tenant.unwrap_or(caller),
+        budget: store.budget.clone(),
     });
     Ok(match claim.acquire().await? {
         Some(response) => Start::Replay(response),
@@ -303,8 +315,16 @@ impl Claim {
         let client = self.table.client();
         match state {
             Some(state) => {
+                let bytes = if let State::Done(_, sealed) = &state {
+                    sealed.len()
+                } else {
+                    0
+                };
+                let evicted = self.budget.add(&self.tenant, lease, bytes);
                 let put = self.table.put_op(&self.name, &self.record(state), lease)?;
                 client.txn(Txn::new().then([put])).await?;
+                // They may have expired already.
+                futures::future::join_all(evicted.into_iter().map(|lease| client.lease_revoke(lease))).await;
             }
             None => client.lease_revoke(lease).await?,
         }

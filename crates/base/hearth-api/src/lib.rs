@@ -1,4 +1,5 @@
-//! The conventions of every REST API: extractors, paging, errors, times, idempotency keys, ETags and the OpenAPI document.
+//! The conventions of every REST API: extractors, paging, errors, times, idempotency keys, ETags, size limits, audit records,
+//! the end of streams at a revocation, and the OpenAPI document.
 //!
 //! What it does not know: any service's resources or permissions. What it does for a route follows from the route's
 //! OpenAPI operation, so the document and the behaviour cannot disagree.
@@ -21,22 +22,29 @@
 //! Invariants:
 //! - a mutation with an idempotency key runs at most once for its caller, on whichever server it arrives;
 //! - of concurrent updates with the same `If-Match`, at most one changes the resource;
-//! - nothing is written to Chainfire for a request that is not authenticated;
+//! - nothing is written to Chainfire for a request that fails authentication;
+//! - a change is acknowledged only once its audit record is in Chainfire, unless Chainfire is full;
 //! - an operation that declares `Idempotency-Key` or `If-Match` itself, and every route of a foreign protocol, is
 //!   left to its handler.
 
 mod api;
+pub mod audit;
 mod derived;
 mod document;
 mod etag;
 mod extract;
 mod frame;
+mod guard;
 mod handler;
 mod idempotency;
 mod lint;
 mod paging;
+mod record_budget;
+mod request_body;
 mod request_store;
 mod routes;
+mod rules;
+mod streams;
 
 pub use api::Api;
 pub use derived::TimeUnit;
@@ -46,7 +54,9 @@ pub use handler::BoxedHandler;
 pub use idempotency::IdempotencyKey;
 pub use lint::lint;
 pub use paging::{ListQuery, NoFilter, PageAlias, PageSizeAlias, Pagination};
+pub use request_body::too_large;
 pub use request_store::RequestStore;
+pub use streams::OpenStream;
 
 /// The pattern of a [`hearth_types::Name`], for schemas.
 pub const NAME_PATTERN: &str = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$";

@@ -3,6 +3,7 @@
 //! ```text
 //! PREFIX/keys/DIGEST    an idempotency record; its lease ends after 24 hours
 //! PREFIX/locks/DIGEST   held during a conditional update of one resource
+//! PREFIX/audit/...      audit records that wait for Aegis
 //! ```
 
 use std::fmt;
@@ -13,6 +14,9 @@ use chainfire_client::Client;
 use hearth_service::error::ApiError;
 use hearth_service::tasks::Tasks;
 
+use crate::audit::Outbox;
+use crate::record_budget::RecordBudget;
+
 type Authenticate = dyn Fn(&Parts) -> Result<String, ApiError> + Send + Sync;
 
 /// A service's prefix in Chainfire, and how it authenticates a request.
@@ -20,6 +24,8 @@ type Authenticate = dyn Fn(&Parts) -> Result<String, ApiError> + Send + Sync;
 pub struct RequestStore {
     pub(crate) client: Client,
     pub(crate) prefix: &'static str,
+    pub(crate) outbox: Option<Outbox>,
+    pub(crate) budget: RecordBudget,
     pub(crate) tasks: Tasks,
     pub(crate) authenticate: Arc<Authenticate>,
     pub(crate) seal_key: Arc<[u8]>,
@@ -45,10 +51,19 @@ impl RequestStore {
         Self {
             client: client.clone(),
             prefix,
+            outbox: Some(Outbox::new(client, prefix, tasks)),
+            budget: RecordBudget::default(),
             tasks: tasks.clone(),
             authenticate: Arc::new(authenticate),
             seal_key: Arc::default(),
         }
+    }
+
+    /// Writes no audit records, for tests without Chainfire.
+    #[must_use]
+    pub fn without_audit(mut self) -> Self {
+        self.outbox = None;
+        self
     }
 
     /// Encrypts the records with a secret that all servers of the service share. Required where requests or responses

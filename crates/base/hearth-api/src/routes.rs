@@ -3,6 +3,7 @@
 use axum::http::Method;
 
 use crate::derived::Step;
+use crate::rules::Rules;
 
 /// How a route treats `If-Match`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,9 +22,14 @@ pub(crate) struct Route {
     pub(crate) template: String,
     /// The route follows a foreign protocol.
     pub(crate) foreign: bool,
+    /// The route needs no bearer token.
+    pub(crate) public: bool,
+    /// It adds to a collection.
+    pub(crate) creates: bool,
+    pub(crate) rules: Rules,
     /// The frame honours `Idempotency-Key`.
     pub(crate) idempotent: bool,
-    /// The request body is a file of any size.
+    /// The request body is a file.
     pub(crate) upload: bool,
     pub(crate) precondition: Precondition,
     pub(crate) derived: Vec<Step>,

@@ -79,7 +79,13 @@ fn servers(chainfire: &Chainfire, total: &Total) -> [Router; 2] {
             .map(|user| user.to_str().unwrap().to_owned());
         user.ok_or_else(|| ApiError::new(ErrorKind::Unauthenticated, "no user"))
     });
-    [(); 2].map(|()| api().into_router(total.clone(), requests.clone().sealed(b"seal"), Router::new()))
+    [(); 2].map(|()| {
+        api().into_router(
+            total.clone(),
+            requests.clone().sealed(b"seal").without_audit(),
+            Router::new(),
+        )
+    })
 }
 
 async fn call(server: &Router, line: &str, headers: &[(&str, &str)], body: &str) -> (u16, Value, HeaderMap) {

@@ -230,7 +230,14 @@ pub static ROLES: &[Role] = &[
         stage: 2,
         ports: &[AEGIS],
         store: StoreAccess::Prefixes {
-            write: &["/aegis/"],
+            // Its own keys, and the other services' audit outboxes.
+            write: &[
+                "/aegis/",
+                "/flaredb/v1/requests/audit/",
+                "/flashdns/requests/v1/audit/",
+                "/kindling/v1/requests/audit/",
+                "/plasmavmc/v1/api/audit/",
+            ],
             read: &[],
         },
         settings: aegis,

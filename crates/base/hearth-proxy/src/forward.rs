@@ -13,6 +13,7 @@ use http::{HeaderMap, HeaderValue, StatusCode, Uri, Version, header};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use tokio::io::AsyncWriteExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::backend::{Backend, BackendError};
@@ -20,6 +21,8 @@ use crate::client_address::FORWARDED_FOR;
 
 /// Open WebSockets. The listener's limit no longer counts a connection once it is upgraded.
 const MAX_WEBSOCKETS: usize = 4096;
+/// How long a client may keep a WebSocket that the service has closed.
+const CLOSE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// Headers that concern one connection only (RFC 9110 section 7.6.1).
 const HOP_BY_HOP: [&str; 8] = [
@@ -113,8 +116,26 @@ async fn tunnel(
     tasks: Tasks,
 ) -> Result<(), TaskError> {
     let copy = async {
-        let (mut client, mut service) = (TokioIo::new(client.await?), TokioIo::new(service.await?));
-        Ok::<_, TaskError>(tokio::io::copy_bidirectional(&mut client, &mut service).await?)
+        let (mut from_client, mut to_client) = tokio::io::split(TokioIo::new(client.await?));
+        let (mut from_service, mut to_service) = tokio::io::split(TokioIo::new(service.await?));
+        let up = async {
+            // After a failure, the service's last bytes must still reach the client.
+            let _ = tokio::io::copy(&mut from_client, &mut to_service).await;
+            let _ = to_service.shutdown().await;
+        };
+        let down = async {
+            let copied = tokio::io::copy(&mut from_service, &mut to_client).await;
+            to_client.shutdown().await.and(copied)
+        };
+        tokio::pin!(up, down);
+        let copied = tokio::select! {
+            () = &mut up => down.await,
+            copied = &mut down => {
+                let _ = tokio::time::timeout(CLOSE_TIMEOUT, up).await;
+                copied
+            }
+        };
+        Ok::<_, TaskError>(copied?)
     };
     tokio::select! {
         ended = copy => tracing::debug!(?ended, "WebSocket closed"),

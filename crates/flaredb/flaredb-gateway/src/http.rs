@@ -32,6 +32,7 @@ fn api() -> Api<App> {
         .routes(routes!(keys::get_key, keys::put_key, keys::delete_key));
     Api::new("FlareDB", "Tenant databases and their keys.", routes)
         .body_limit(keys::MAX_VALUE_BYTES)
+        .data_plane(&["/v1/databases/{name}/keys"])
         // A request without a body stores the empty value.
         .edit_document(|document| {
             document["paths"]["/v1/databases/{name}/keys/{key}"]["put"]["requestBody"]["required"] =

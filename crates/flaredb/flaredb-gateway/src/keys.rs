@@ -232,21 +232,8 @@ fn needs(headers: &HeaderMap) -> &'static [&'static str] {
     }
 }
 
-/// One that is too long is read to its end all the same: clients that are cut off while they send lose the answer.
-async fn read_value(mut body: Body) -> Result<Vec<u8>, ApiError> {
-    let mut value = Vec::new();
-    while let Some(frame) = body.frame().await {
-        let data = frame.map_err(invalid)?.into_data().unwrap_or_default();
-        if value.len() <= MAX_VALUE_BYTES {
-            value.extend_from_slice(&data);
-        }
-    }
-    if value.len() > MAX_VALUE_BYTES {
-        return Err(invalid(format!(
-            "a value must not exceed {MAX_VALUE_BYTES} bytes"
-        )));
-    }
-    Ok(value)
+async fn read_value(body: Body) -> Result<Vec<u8>, ApiError> {
+    Ok(body.collect().await.map_err(invalid)?.to_bytes().into())
 }
 
 /// Sets a key, or (`None`) removes it.

@@ -8,7 +8,7 @@ use flaredb_client::Raw;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::machines::PeerNames;
 use hearth_service::pki::{Authority, signing_request};
-use iam_client::wire::AuditQuery;
+use iam_client::wire::AuditFilter;
 use iam_client::{Authorizer, AuthorizerConfig, OpContext, Snapshot};
 use iam_server::app::{Aegis, Secrets, Settings};
 use iam_server::seal::Sealer;
@@ -90,10 +90,10 @@ impl Audited {
         for _ in 0..pages {
             let page = self
                 .aegis
-                .audit(&self.root, &AuditQuery::default(), limit, token.as_ref())
+                .audit(&self.root, &AuditFilter::default(), limit, token.as_ref())
                 .await
                 .unwrap();
-            numbers.extend(page.items.iter().map(|record| record.id));
+            numbers.extend(page.items.iter().map(|entry| entry.record.id));
             let Some(next) = page.next_page else { break };
             token = Some(next.parse().unwrap());
         }

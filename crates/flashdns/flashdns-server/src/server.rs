@@ -117,7 +117,6 @@ pub struct Server {
     told: Option<Told>,
     notify: Vec<SocketAddr>,
     timing: Timing,
-    local_aegis: Option<String>,
     keys_need_credentials_token: bool,
 }
 
@@ -254,7 +253,6 @@ impl Server {
             told,
             notify: config.flashdns.transfers.notify.clone(),
             timing: config.flashdns.dnssec.timing(),
-            local_aegis: config.service.renew_certificate_at.clone(),
             keys_need_credentials_token: config.flashdns.keys_need_credentials_token,
         })
     }
@@ -415,7 +413,6 @@ impl Server {
             renotify,
             notify_requests,
             changes: told,
-            local_aegis: self.local_aegis,
             keys_need_credentials_token: self.keys_need_credentials_token,
         };
         tasks.spawn("api", Kind::Critical, api.run(tasks.clone()));
@@ -438,7 +435,6 @@ struct Api {
     identity: Identity,
     health: Health,
     timing: Timing,
-    local_aegis: Option<String>,
     keys_need_credentials_token: bool,
     renotify: watch::Sender<u64>,
     notify_requests: mpsc::Sender<String>,
@@ -458,7 +454,6 @@ impl Api {
             state_task: self.state_task,
             published: self.published,
             authorizer,
-            aegis: self.local_aegis.map(|url| (url, self.identity.clone())),
             keys_need_credentials_token: self.keys_need_credentials_token,
             readers: App::readers(),
             keys: self.keys,
@@ -473,11 +468,6 @@ impl Api {
         };
         let run = api::maintenance::run(app.clone(), self.changes, tasks.clone());
         tasks.spawn("maintenance", Kind::Critical, run);
-        tasks.spawn(
-            "audit",
-            Kind::Critical,
-            api::key_audit::run(app.clone(), tasks.clone()),
-        );
         let run = updates::run(app.clone(), self.shared, self.jobs, tasks.clone());
         tasks.spawn("updates", Kind::Critical, run);
         let router = api::router(app, &tasks, health::router(self.health));

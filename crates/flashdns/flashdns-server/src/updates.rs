@@ -15,6 +15,7 @@ use std::{
     time::Instant,
 };
 
+use axum::http::StatusCode;
 use flashdns_core::{
     DnsName, RrSet, Rtype,
     catalog::combined,
@@ -31,14 +32,19 @@ use flashdns_nameserver::{
     update_limits::{KeyShare, KeyShares, Memory},
     update_queue::count,
 };
+use hearth_api::audit::{self, AuditedCall, Origin, Outbox};
 use hearth_service::SyncArc;
 use hearth_service::clock::now_s;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::{Kind, TaskError, Tasks};
 use iam_client::OpContext;
+use iam_client::access::{self, RequestAccess};
 use tokio::sync::mpsc;
 
-use crate::api::{App, CREATE, DELETE, Editor, LIST, ZoneRef};
+use crate::api::{App, CREATE, DELETE, Editor, LIST, REQUESTS, ZoneRef};
+
+/// The most names that an update's audit record lists.
+const MAX_AUDITED_NAMES: usize = 8;
 
 /// Works on updates until the stop.
 pub(crate) async fn run(
@@ -48,6 +54,7 @@ pub(crate) async fn run(
     tasks: Tasks,
 ) -> Result<(), TaskError> {
     let mut shares = KeyShares::default();
+    let outbox = Outbox::new(&app.store, REQUESTS, &tasks);
     loop {
         let job = tokio::select! {
             () = tasks.stopping() => return Ok(()),
@@ -59,24 +66,62 @@ pub(crate) async fn run(
         let Ok(place) = share.pending.clone().try_acquire_owned() else {
             continue;
         };
-        let (app, shared) = (app.clone(), shared.clone());
+        let (app, shared, outbox) = (app.clone(), shared.clone(), outbox.clone());
         tasks.spawn("dns-update", Kind::Background, async move {
             let _turn = share.running.acquire().await?;
-            finish(&app, &shared, &share, job).await;
+            finish(&app, &outbox, &shared, &share, job).await;
             drop(place);
             Ok(())
         });
     }
 }
 
-async fn finish(app: &App, shared: &ServerContext, share: &KeyShare, mut job: UpdateJob) {
+/// Does an update, records it in the audit log, and returns its response code.
+async fn audited_update(app: &App, outbox: &Outbox, job: &UpdateJob) -> u16 {
+    let origin = Origin {
+        operation: "dynamic_update".to_owned(),
+        address: Some(job.client),
+        ..Origin::default()
+    };
+    let call = AuditedCall::new(outbox, RequestAccess::default(), origin);
+    let code = call
+        .observe(app.update(job))
+        .await
+        .err()
+        .unwrap_or(rcode::NOERROR);
+    let status = match code {
+        rcode::NOERROR => StatusCode::OK,
+        rcode::REFUSED => StatusCode::FORBIDDEN,
+        rcode::SERVFAIL => StatusCode::INTERNAL_SERVER_ERROR,
+        _ => StatusCode::BAD_REQUEST,
+    };
+    if call.finish(status).await {
+        code
+    } else {
+        rcode::SERVFAIL
+    }
+}
+
+fn describe(job: &UpdateJob, update: &Update, project: Option<hearth_types::ProjectId>) {
+    let names: Vec<String> = update
+        .names()
+        .into_iter()
+        .take(MAX_AUDITED_NAMES)
+        .map(ToString::to_string)
+        .collect();
+    let detail = format!("key {}: {}", job.known.key.name(), names.join(" "));
+    let target = format!("zone/{}", update.zone().to_string().trim_end_matches('.'));
+    access::describe("dns.record.update", target, project, detail);
+}
+
+async fn finish(app: &App, outbox: &Outbox, shared: &ServerContext, share: &KeyShare, mut job: UpdateJob) {
     let started_s = now_s();
     let code = match share.recall(job.signer.last_mac(), started_s) {
         // A repetition, by the sender for want of a reply, or by somebody else: the same reply, nothing done.
         Memory::Answered(code) => code,
         Memory::Full => rcode::SERVFAIL,
         Memory::New => {
-            let code = app.update(&job).await.err().unwrap_or(rcode::NOERROR);
+            let code = audited_update(app, outbox, &job).await;
             if code != rcode::SERVFAIL {
                 share.remember(job.signer.last_mac(), started_s, code);
             }
@@ -186,7 +231,10 @@ impl App {
             Instant::now() + CALL_DEADLINE,
             self.authorizer.clone(),
         );
-        let zone = self.zone_of_update(&ctx, job, update.zone())?;
+        audit::admit().await.map_err(|error| failure(job, &error))?;
+        let zone = self.zone_of_update(&ctx, job, update.zone());
+        describe(job, &update, zone.as_ref().ok().and_then(|zone| self.owner(zone)));
+        let zone = zone?;
         let mut types = update.changes().iter().filter_map(|change| change.rtype());
         if !types.all(|rtype| job.known.scope.allows_type(rtype)) {
             return Err(refused("the key may not change records of this type".to_owned()));

@@ -48,6 +48,15 @@ fn api() -> Api<App> {
         .merge(crate::metal::http::routes())
         .merge(crate::release::http::routes());
     Api::new("Kindling", DESCRIPTION, routes)
+        .body_limit_of(
+            &["put_release", "put_node_release"],
+            crate::release::MAX_PROGRAM as u64,
+        )
+        .unaudited(&["get_join_plan"], "changes nothing")
+        .unaudited(
+            &["hello", "register_installer", "report"],
+            "an installer's periodic status report",
+        )
         .public("/v1/authority")
         .public("/v1/join")
         .public("/v1/installer/")

@@ -25,11 +25,12 @@ pub(crate) fn api() -> Api<App> {
         .routes(routes!(scrape_process_metrics))
         .routes(routes!(list_log_entries))
         .routes(routes!(get_support_bundle));
-    Api::new("Monitor", "The cluster's health, metrics and logs.", routes).timestamp(
-        "checked_ms",
-        TimeUnit::Milliseconds,
-        "checked_at",
-    )
+    Api::new("Monitor", "The cluster's health, metrics and logs.", routes)
+        .unaudited(
+            &["get_support_bundle"],
+            "the monitor has no write access to Chainfire",
+        )
+        .timestamp("checked_ms", TimeUnit::Milliseconds, "checked_at")
 }
 
 /// The OpenAPI document, as it is committed in `openapi/monitor.json`.

@@ -97,7 +97,7 @@ fn default_disk_percent() -> u32 {
     Policy::default().disk_percent
 }
 
-const fn default_max_image_bytes() -> u64 {
+pub const fn default_max_image_bytes() -> u64 {
     64 << 30
 }
 

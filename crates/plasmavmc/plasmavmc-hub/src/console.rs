@@ -6,6 +6,8 @@
 //!                          └── bytes both ways, at most QUEUE chunks waiting in each
 //! ```
 
+use std::time::Duration;
+
 use axum::extract::ws::{CloseFrame, Message, WebSocket, close_code};
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
@@ -24,6 +26,9 @@ use crate::{ANSWER_TIMEOUT, Forget, Hub, lock};
 
 /// Chunks waiting for an agent.
 pub(super) const QUEUE: usize = 32;
+/// How long the close frame waits for a client that is not reading.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
+const REVOKED_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A console that waits for its agent.
 pub(super) struct Waiting {
@@ -237,18 +242,23 @@ pub async fn carry(
         () = tasks.stopping() => End::Broken("the server is shutting down; reconnect".to_owned()),
     };
     metrics.consoles_open.dec();
+    drop((from_agent, to_agent));
+    let limit = if matches!(end, End::Revoked(_)) {
+        REVOKED_CLOSE_TIMEOUT
+    } else {
+        CLOSE_TIMEOUT
+    };
     let (code, reason) = match end {
         End::Normal => (close_code::NORMAL, None),
         End::Broken(why) => (close_code::ERROR, Some(why)),
         End::Revoked(why) => (close_code::POLICY, Some(why)),
     };
-    // The person may be gone already.
-    let _ = to_person
-        .send(Message::Close(Some(CloseFrame {
-            code,
-            reason: shorten(reason.clone().unwrap_or_default()).into(),
-        })))
-        .await;
+    let close = to_person.send(Message::Close(Some(CloseFrame {
+        code,
+        reason: shorten(reason.clone().unwrap_or_default()).into(),
+    })));
+    // The client may be gone already.
+    let _ = tokio::time::timeout(limit, close).await;
     reason
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use hearth_service::error::ApiError;
+use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 use plasmavmc_client::agent::guest_call::Request;
 use plasmavmc_client::agent::{
@@ -26,6 +26,9 @@ const MAX_WAIT_S: u32 = 20;
 /// Below the 30 seconds that clients wait.
 const START_TIMEOUT: Duration = Duration::from_secs(24);
 const POLL_TIMEOUT: Duration = Duration::from_secs(160);
+/// Pauses between the checks of whether a command has ended.
+const FIRST_EXIT_CHECK: Duration = Duration::from_millis(500);
+const SLOWEST_EXIT_CHECK: Duration = Duration::from_secs(10);
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub async fn info(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<GuestInfo, ApiError> {
@@ -70,6 +73,35 @@ impl Guest {
         let wait_ms = wait_s * 1000;
         let reply = self.call(Request::ExecPoll(ExecPoll { pid, wait_ms, kill }), POLL_TIMEOUT);
         Ok(wire(reply.await?.exec.unwrap_or_default()))
+    }
+
+    /// Finds the VM's agent again, which may have restarted or be on another node.
+    pub async fn reconnect(&mut self, app: &App) -> Result<(), ApiError> {
+        let found = app.store().vm(self.vm.project_id, self.vm.id).await?;
+        self.vm = found
+            .ok_or_else(|| ApiError::new(ErrorKind::NotFound, "the VM was deleted"))?
+            .record
+            .value;
+        self.node = app.hub().calls_to(&self.vm.placed.node).await?;
+        Ok(())
+    }
+
+    /// Returns once a command has ended or is gone.
+    #[hearth_service::boxed]
+    pub async fn wait_for_exit(&mut self, app: &App, pid: u32) {
+        let (mut pause, begun) = (FIRST_EXIT_CHECK, tokio::time::Instant::now());
+        while begun.elapsed().as_secs() < u64::from(MAX_EXEC_TIMEOUT_S) {
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(SLOWEST_EXIT_CHECK);
+            let polled = match self.reconnect(app).await {
+                Ok(()) => self.poll(pid, 0, false).await,
+                Err(error) => Err(error),
+            };
+            match polled.map(|exec| exec.state).map_err(|error| error.kind) {
+                Ok(ExecState::Running) | Err(ErrorKind::Unavailable | ErrorKind::DeadlineExceeded) => {}
+                _ => return,
+            }
+        }
     }
 
     /// Reads one chunk. A short one is the last.

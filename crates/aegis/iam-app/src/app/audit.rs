@@ -1,16 +1,17 @@
 //! Reads the audit trail: for people by what they look for, for verifiers as it was written.
 
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::PageToken;
+use hearth_types::{PageToken, ProjectId};
 use iam_authz::ResourceRef;
-use iam_client::OpContext;
 use iam_client::wire::{
-    AuditChange, AuditQuery, AuditRecords, AuditState, AuditView, Page, ServiceAuditEvent,
+    AuditChange, AuditEntry, AuditFilter, AuditRecords, AuditResult, AuditState, AuditView, Page,
 };
+use iam_client::{Denied, OpContext};
 
-use super::{Acting, Aegis, invalid, now_ms};
+use super::{Aegis, invalid, now_ms};
 use crate::store::records::AuditRecord;
-use crate::store::{Commit, StoreError, Stored};
+use crate::store::{StoreError, Stored};
+use crate::trail::{AuditLimits, DAY_MS};
 
 /// Records that are read at a time when most of them may not fit.
 const BATCH: usize = crate::archive::BLOCK;
@@ -18,7 +19,36 @@ const BATCH: usize = crate::archive::BLOCK;
 const MAX_LOOKED_AT: usize = 5000;
 /// How far the clocks of servers may be apart, in milliseconds: records lie in order of their numbers.
 const CLOCKS_MS: u64 = 600_000;
-const DAY_MS: u64 = 24 * 3600 * 1000;
+const READ: &str = "iam.audit.read";
+
+fn result_of(record: &AuditRecord) -> AuditResult {
+    if record.action == "user.sign-in-failed" {
+        return AuditResult::Denied;
+    }
+    record
+        .request
+        .as_ref()
+        .map(|request| request.result)
+        .unwrap_or_default()
+}
+
+fn entry(mut record: AuditRecord) -> AuditEntry {
+    let (result, project_id, original_id) = (result_of(&record), record.project_id(), record.original_n);
+    let request = record.request.take().unwrap_or_default();
+    let mut entry = AuditEntry::from(view(record));
+    (entry.result, entry.project_id, entry.original_id) = (result, project_id, original_id);
+    (entry.operation, entry.project, entry.status) = (request.operation, request.project, request.status);
+    entry
+}
+
+/// Whether `wanted` is whole segments of the record's target. A DNS name's last dot does not count.
+fn is_about(record: &AuditRecord, wanted: &str) -> bool {
+    let segments = |text: &str| format!("/{}/", text.trim_end_matches('.').to_lowercase());
+    let named = record.request.iter().map(|request| &request.resource);
+    named
+        .chain([&record.target])
+        .any(|target| segments(target).contains(&segments(wanted)))
+}
 
 fn view(record: AuditRecord) -> AuditView {
     let changes = record.changes.into_iter().map(|change| AuditChange {
@@ -44,7 +74,7 @@ fn view(record: AuditRecord) -> AuditView {
     }
 }
 
-fn fits(query: &AuditQuery, record: &AuditRecord) -> bool {
+fn fits(query: &AuditFilter, record: &AuditRecord) -> bool {
     let is = |wanted: &Option<String>, fits: &dyn Fn(&str) -> bool| wanted.as_deref().is_none_or(fits);
     let is_action = |wanted: &str| match wanted.strip_suffix('*') {
         Some(begin) => record.action.starts_with(begin),
@@ -56,41 +86,50 @@ fn fits(query: &AuditQuery, record: &AuditRecord) -> bool {
         && is(&query.about, &|wanted| {
             record.target.contains(wanted) || record.detail.contains(wanted)
         })
+        && is(&query.resource, &|wanted| is_about(record, wanted))
+        && query.result.is_none_or(|wanted| result_of(record) == wanted)
         && is(&query.request_id, &|wanted| record.request_id == wanted)
         && query.since_s.is_none_or(|since| record.time_ms / 1000 >= since)
         && query.until_s.is_none_or(|until| record.time_ms / 1000 < until)
 }
 
 /// Whether this record and all before it are older than what is looked for.
-fn is_over(query: &AuditQuery, record: &AuditRecord) -> bool {
-    let is_old = |since: u64| record.time_ms.saturating_add(CLOCKS_MS) / 1000 < since;
+fn is_over(query: &AuditFilter, record: &AuditRecord) -> bool {
+    let is_old = |since: u64| {
+        record
+            .logged_ms
+            .unwrap_or(record.time_ms)
+            .saturating_add(CLOCKS_MS)
+            / 1000
+            < since
+    };
     record.adopted_ms.is_none() && query.since_s.is_some_and(is_old)
 }
 
 impl Aegis {
-    /// Records a change of a TSIG key, which only FlashDNS may report.
-    pub async fn record_service_event(
-        &self,
-        context: &OpContext,
-        event: ServiceAuditEvent,
-    ) -> Result<(), ApiError> {
-        if !(context.actor().is_service("flashdns") && event.action.starts_with("dns.key.")) {
-            return Err(ApiError::new(
-                ErrorKind::PermissionDenied,
-                "only FlashDNS may report audit events, and only of its keys",
-            ));
-        }
-        let by = Acting {
-            actor: event.actor,
-            name: event.actor_name,
-            request_id: event.request_id,
-            credential: event.credential,
-            address: event.address,
-            ..Acting::default()
+    /// Checks that the caller may read the log, or that of the named project, and returns the project's ID.
+    fn audit_scope(&self, context: &OpContext, project: Option<&str>) -> Result<Option<ProjectId>, ApiError> {
+        let everything = context.check(READ, &ResourceRef::Root);
+        let Some(project) = project else {
+            return everything.map(|_| None).map_err(|denied| match denied {
+                Denied::Stale => denied.into(),
+                _ => ApiError::from(denied)
+                    .hint("a project's administrators can read its records: select the project"),
+            });
         };
-        self.commit(Commit::default().audit(&by, &event.action, &event.target, &event.detail))
-            .await?;
-        Ok(())
+        if let Ok(id) = project.parse::<ProjectId>() {
+            everything.or_else(|_| context.check(READ, &ResourceRef::Project(id)))?;
+            return Ok(Some(id));
+        }
+        let name = project
+            .parse()
+            .map_err(|_| invalid("`project` is neither a project's name nor its ID"))?;
+        Ok(Some(
+            self.authorizer()
+                .check_project(context.actor(), READ, &name)?
+                .0
+                .id,
+        ))
     }
 
     /// The changes that fit, newest first. A page may have fewer than `limit` although there are more.
@@ -100,14 +139,17 @@ impl Aegis {
     pub async fn audit(
         &self,
         context: &OpContext,
-        query: &AuditQuery,
+        query: &AuditFilter,
         limit: usize,
         page: Option<&PageToken>,
-    ) -> Result<Page<AuditView>, ApiError> {
-        context.check("iam.audit.read", &ResourceRef::Root)?;
+    ) -> Result<Page<AuditEntry>, ApiError> {
+        let project = self.audit_scope(context, query.project.as_deref())?;
+        if page.is_none() {
+            self.collect_audit_records().await;
+        }
         let number = page.map(|page| page.position().parse::<u64>()).transpose();
         let mut before = number.map_err(|_| invalid("invalid page token for the audit log"))?;
-        let batch = if *query == AuditQuery::default() {
+        let batch = if *query == AuditFilter::default() {
             limit
         } else {
             BATCH
@@ -125,8 +167,8 @@ impl Aegis {
                     });
                 }
                 before = Some(record.n);
-                if fits(query, &record) {
-                    items.push(view(record));
+                if project.is_none_or(|id| record.project_id() == Some(id)) && fits(query, &record) {
+                    items.push(entry(record));
                 }
                 if items.len() >= limit {
                     break;
@@ -149,7 +191,8 @@ impl Aegis {
     /// # Errors
     /// 403.
     pub async fn audit_state(&self, context: &OpContext) -> Result<AuditState, ApiError> {
-        context.check("iam.audit.read", &ResourceRef::Root)?;
+        context.check(READ, &ResourceRef::Root)?;
+        self.collect_audit_records().await;
         let (key, checkpoint, start) = self.inner.trail.state().await?;
         Ok(AuditState {
             key,
@@ -163,7 +206,7 @@ impl Aegis {
     /// # Errors
     /// 403.
     pub async fn audit_records(&self, context: &OpContext, from: u64) -> Result<AuditRecords, ApiError> {
-        context.check("iam.audit.read", &ResourceRef::Root)?;
+        context.check(READ, &ResourceRef::Root)?;
         let stored = self.inner.archive.onwards(from).await?;
         let text = |one: Stored| {
             String::from_utf8(one.value).map_err(|_| {
@@ -189,6 +232,24 @@ impl Aegis {
             _ => self.forget_audit(now_ms().saturating_sub(keep_ms)).await?,
         };
         Ok(forgotten + u64::try_from(adopted + moved).unwrap_or_default())
+    }
+
+    /// Expires some of the oldest records if the log is over its limit, and returns how many.
+    ///
+    /// # Errors
+    /// When the store does not answer.
+    #[hearth_service::boxed]
+    pub async fn trim_audit(&self, limits: AuditLimits) -> Result<u64, StoreError> {
+        match self.inner.trail.trim(&self.inner.archive, limits).await {
+            // Another server does it.
+            Err(StoreError::Conflict) => Ok(0),
+            other => other,
+        }
+    }
+
+    /// Completes when the log has grown enough to be archived and trimmed.
+    pub async fn audit_maintenance_due(&self) {
+        self.inner.trail.shares.maintenance_due.notified().await;
     }
 
     /// Forgets the oldest records, as far as whole blocks of 256 are older than `before_ms` (milliseconds since 1970).

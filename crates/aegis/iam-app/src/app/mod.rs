@@ -5,6 +5,7 @@ mod applications;
 mod ask;
 mod assertion;
 mod audit;
+mod audit_outboxes;
 mod authorities;
 mod authzen;
 mod certs;
@@ -64,6 +65,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::server::RequestId;
 use iam_client::{Allowed, Authorizer, OpContext};
 
+pub use crate::trail::AuditLimits;
 pub use account::Account;
 pub use authzen::AccessRequest;
 pub use device::{Decision, DeviceError, DeviceSummary};
@@ -179,8 +181,10 @@ impl Aegis {
 
     /// Writes an act together with its record.
     async fn commit(&self, audited: Audited) -> Result<i64, StoreError> {
-        let audited = audited.with_full_names(&self.authorizer().snapshot());
-        self.inner.trail.commit(audited).await
+        self.inner
+            .trail
+            .commit_for(audited, &self.authorizer().snapshot())
+            .await
     }
 }
 

@@ -66,6 +66,9 @@ pub enum StoreError {
     /// Too many wait for their turn. Nothing was written.
     #[error("too many concurrent changes")]
     Busy,
+    /// The audit log cannot make room, and the caller has used its share. Nothing was written.
+    #[error("the audit log is full, and you have used today's share of it")]
+    AuditFull,
     /// A write may or may not have happened.
     #[error("it is not known whether the change was stored")]
     Unknown(#[source] chainfire_client::Error),
@@ -104,6 +107,8 @@ impl From<StoreError> for ApiError {
             StoreError::Busy => {
                 Self::new(ErrorKind::Unavailable, error.to_string()).hint("retry in a moment")
             }
+            StoreError::AuditFull => Self::new(ErrorKind::ResourceExhausted, error.to_string())
+                .hint("retry later; `hearth status` shows whether FlareDB is running"),
             StoreError::Unknown(_) => Self::new(ErrorKind::Unavailable, error.to_string())
                 .hint("check whether it took effect before retrying")
                 .source(error),

@@ -425,4 +425,49 @@ pub struct AuditRecord {
     /// When it was taken into the trail, for a record from before there was one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adopted_ms: Option<u64>,
+    /// The API request behind it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request: Option<RequestFields>,
+    /// When it was appended, if that is later than `time_ms`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub logged_ms: Option<u64>,
+    /// Its first number, if it was appended again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub original_n: Option<u64>,
+    /// It exceeds its tenant's daily share of the log.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub excess: bool,
+}
+
+/// See [`iam_client::wire::AuditEntry`].
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RequestFields {
+    pub operation: String,
+    /// The target as the request names it, where the record has its ID.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub resource: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub project_id: Option<hearth_types::ProjectId>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub project: String,
+    pub result: iam_client::wire::AuditResult,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub status: Option<u16>,
+}
+
+impl AuditRecord {
+    /// The project whose administrators may read it.
+    #[must_use]
+    pub fn project_id(&self) -> Option<hearth_types::ProjectId> {
+        // Only Aegis's own records name their target by ID. Elsewhere it is the caller's text.
+        let is_own = self
+            .request
+            .as_ref()
+            .is_none_or(|request| !request.resource.is_empty());
+        let target = self.target.strip_prefix("project/").filter(|_| is_own);
+        target
+            .and_then(|id| id.parse().ok())
+            .or_else(|| self.request.as_ref()?.project_id)
+    }
 }

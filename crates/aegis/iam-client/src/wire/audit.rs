@@ -1,5 +1,6 @@
 //! The audit trail.
 
+use hearth_types::ProjectId;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -111,23 +112,116 @@ pub struct AuditState {
     pub start: iam_authn::trail::Tree,
 }
 
-/// A change of a credential that another service reports for the audit log. The fields are those of [`AuditView`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServiceAuditEvent {
-    /// Who made the change.
-    pub actor: String,
-    /// The actor's name.
-    pub actor_name: String,
-    /// How the actor authenticated.
-    pub credential: String,
-    /// Where the request came from.
-    pub address: String,
-    /// The request's ID.
-    pub request_id: String,
-    /// What was done, such as `dns.key.create`.
-    pub action: String,
-    /// What it was done to.
-    pub target: String,
-    /// A description for people.
-    pub detail: String,
+/// How a request ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum AuditResult {
+    /// It was carried out, or accepted as an operation.
+    #[default]
+    Success,
+    /// The caller lacks a permission.
+    Denied,
+    /// It was refused for another reason.
+    Failure,
+    /// The server failed or the client disconnected; the change may have been made.
+    Unknown,
+}
+
+impl AuditResult {
+    /// Its name in JSON.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Success => "success",
+            Self::Denied => "denied",
+            Self::Failure => "failure",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
+/// An audit log record with all the fields that the API returns.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct AuditEntry {
+    /// The basic fields.
+    #[serde(flatten)]
+    pub record: AuditView,
+    /// How the request ended.
+    #[serde(default)]
+    pub result: AuditResult,
+    /// The HTTP status of the response.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub status: Option<u16>,
+    /// The OpenAPI operation, such as `reboot_vm`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub operation: String,
+    /// ID of the project that owns the target.
+    #[schema(value_type = Option<String>)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project_id: Option<ProjectId>,
+    /// The project's name at the time.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub project: String,
+    /// The record's first sequence number, if it was appended again to outlast the log's size limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub original_id: Option<u64>,
+}
+
+impl From<AuditView> for AuditEntry {
+    fn from(record: AuditView) -> Self {
+        Self {
+            record,
+            result: AuditResult::Success,
+            status: None,
+            operation: String::new(),
+            project_id: None,
+            project: String::new(),
+            original_id: None,
+        }
+    }
+}
+
+/// All filters for the audit log. A record must match each one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct AuditFilter {
+    /// A project's name or ID. A deleted project is found only by its ID. Project administrators must set it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
+    /// A resource, such as `vm/web`, which includes its parts; or only its kind or name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub resource: Option<String>,
+    /// How the request ended.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[param(inline)]
+    pub result: Option<AuditResult>,
+    /// The actor's name, or a subject by ID (`user/ID`).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub actor: Option<String>,
+    /// A permission or event. A trailing `*` matches a prefix: `iam.binding.*`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub action: Option<String>,
+    /// Text that the target or the detail must contain.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub about: Option<String>,
+    /// ID of the request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub request_id: Option<String>,
+    /// Earliest time, inclusive, in Unix seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub since_s: Option<u64>,
+    /// Latest time, exclusive, in Unix seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub until_s: Option<u64>,
+    /// Maximum number of items, 1 to 1000. A page can be shorter although more follow.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[param(minimum = 1, maximum = 1000)]
+    pub limit: Option<u32>,
+    /// The previous page's `next_page`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub page: Option<String>,
 }

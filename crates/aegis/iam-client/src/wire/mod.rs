@@ -35,7 +35,9 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 pub use applications::{Application, ApplicationResource, ApplicationSpec};
-pub use audit::{AuditChange, AuditQuery, AuditRecords, AuditState, AuditView, ServiceAuditEvent};
+pub use audit::{
+    AuditChange, AuditEntry, AuditFilter, AuditQuery, AuditRecords, AuditResult, AuditState, AuditView,
+};
 pub use clients::{ClientSecret, ClientView, NewClient, NewClientSecret, PublicKeys};
 pub use keys::{ApiKeyQuery, ApiKeyView, KeyRotation, NewApiKey, NewApiKeySecret};
 pub use oauth_clients::{

@@ -4,7 +4,7 @@ use hearth_api::{Json, ListQuery, Query};
 use hearth_service::error::ApiError;
 use iam_app::app::Aegis;
 use iam_client::OpContext;
-use iam_client::wire::{AuditQuery, AuditRecords, AuditState, AuditView, Page, ServiceAuditEvent};
+use iam_client::wire::{AuditEntry, AuditFilter, AuditRecords, AuditState, Page};
 use serde::Deserialize;
 
 /// Records on one page unless asked otherwise.
@@ -12,15 +12,15 @@ const PAGE: u32 = 100;
 
 /// List audit records
 ///
-/// Lists the matching records, newest first. The default page size is 100.
+/// Lists the matching records of all services, newest first. The default page size is 100.
 #[utoipa::path(get, path = "/v1/audit", operation_id = "list_audit", tag = "audit",
-    params(AuditQuery, ("page_token" = Option<String>, Query, description = "Same as `page`")),
-    responses((status = 200, description = "A page of records", body = Page<AuditView>)))]
+    params(AuditFilter, ("page_token" = Option<String>, Query, description = "Same as `page`")),
+    responses((status = 200, description = "A page of records", body = Page<AuditEntry>)))]
 pub(super) async fn list(
     aegis: Aegis,
     context: OpContext,
-    query: ListQuery<AuditQuery>,
-) -> Result<Json<Page<AuditView>>, ApiError> {
+    query: ListQuery<AuditFilter>,
+) -> Result<Json<Page<AuditEntry>>, ApiError> {
     let ListQuery { page, filter } = query;
     let limit = page.limit.unwrap_or(PAGE) as usize;
     Ok(Json(
@@ -61,13 +61,4 @@ pub(super) async fn records(
     Query(Numbers { from }): Query<Numbers>,
 ) -> Result<Json<AuditRecords>, ApiError> {
     Ok(Json(aegis.audit_records(&context, from).await?))
-}
-
-/// For services only, so it is not in the OpenAPI document.
-pub(super) async fn report(
-    aegis: Aegis,
-    context: OpContext,
-    axum::Json(event): axum::Json<ServiceAuditEvent>,
-) -> Result<(), ApiError> {
-    aegis.record_service_event(&context, event).await
 }

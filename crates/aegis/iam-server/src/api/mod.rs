@@ -33,7 +33,7 @@ mod users;
 
 use axum::Router;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
+use axum::routing::get;
 use hearth_api::routes;
 use hearth_api::{Api, RequestStore, TimeUnit};
 use iam_app::{
@@ -183,6 +183,29 @@ fn api() -> Api<Aegis> {
         `folder/ORGANISATION/NAME` or `project/NAME`.";
     let api = Api::new("Aegis", description, endpoints())
         .body_limit(MAX_BODY)
+        .body_limit_of(&["set_logo"], iam_app::app::MAX_LOGO_BYTES as u64)
+        .body_limit_of(&["import_users"], iam_app::app::MAX_IMPORT_BYTES as u64)
+        .unaudited(
+            &["/access/", "/v1/search/", "check", "simulate"],
+            "changes nothing",
+        )
+        .unaudited(
+            &["narrow", "create_vm_token"],
+            "issues a short-lived token that grants nothing new",
+        )
+        .unaudited(&["note_standing"], "a process's periodic status report")
+        .unaudited(
+            &[
+                "/oauth2/",
+                "/account",
+                "/consent",
+                "/device",
+                "/passkey",
+                "/second-factor",
+                "/sign-",
+            ],
+            "a step of a sign-in or account page; Aegis records the sign-in or change that results",
+        )
         .public("/v1/bootstrap")
         .public("/v1/sessions")
         .verbatim("/v1/audit/records")
@@ -210,7 +233,6 @@ pub fn openapi() -> String {
 pub fn router(aegis: Aegis, requests: RequestStore, health: Router) -> Router {
     let with_state = scim::router()
         .merge(console::router())
-        .route("/internal/audit", post(audit::report))
         .route("/", get(branding::start_page))
         .route("/logo", get(branding::logo));
     let others = health

@@ -92,7 +92,7 @@ pub(crate) fn router(aegis: &Aegis) -> Router {
         ))
     };
     let requests = hearth_api::RequestStore::new(&client, "/unused/", &Tasks::new(), unused);
-    api::router(aegis.clone(), requests, Router::new())
+    api::router(aegis.clone(), requests.without_audit(), Router::new())
 }
 
 pub(crate) async fn server() -> Server {

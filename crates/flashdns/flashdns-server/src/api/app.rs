@@ -16,7 +16,6 @@ use flashdns_nameserver::{
 };
 use hearth_seal::Sealer;
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_service::tls::Identity;
 use iam_client::Authorizer;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
@@ -42,8 +41,6 @@ pub(crate) struct App {
     pub(crate) state_task: mpsc::Sender<Event>,
     pub(crate) published: Arc<ArcSwap<Snapshot>>,
     pub(crate) authorizer: Authorizer,
-    /// Where audit records go, and the certificate to send them with.
-    pub(crate) aegis: Option<(String, Identity)>,
     pub(crate) keys_need_credentials_token: bool,
     /// Places for zone files that are read.
     pub(crate) readers: Arc<Semaphore>,

@@ -7,7 +7,6 @@ mod dnssec;
 mod files;
 mod history;
 mod import;
-pub(crate) mod key_audit;
 mod keys;
 pub(crate) mod maintenance;
 pub(crate) mod pdns;
@@ -23,7 +22,7 @@ mod zones;
 
 use axum::{
     Router,
-    extract::{DefaultBodyLimit, State},
+    extract::State,
     http::{
         HeaderMap, HeaderName, HeaderValue, StatusCode,
         header::{CONTENT_TYPE, ETAG, IF_MATCH},
@@ -51,12 +50,14 @@ use wire::{
 };
 pub(crate) use zone_ref::ZoneRef;
 
-/// Largest JSON body: the longest record data with room for escapes.
-const MAX_JSON_BYTES: usize = 64 * 1024;
+/// Largest body with private keys or options.
+const MAX_KEYS_BYTES: u64 = 256 << 10;
+/// Largest body with records: a zone of about 100 000 record sets.
+const MAX_CHANGES_BYTES: u64 = 16 << 20;
 /// Media type of zone files (RFC 4027).
 const ZONE_FILE: &str = "text/dns";
 /// Idempotency records and locks. They are outside the watched prefix `/flashdns/v1/`, so they do not change the serial.
-const REQUESTS: &str = "/flashdns/requests/v1/";
+pub(crate) const REQUESTS: &str = "/flashdns/requests/v1/";
 
 fn api() -> Api<App> {
     let routes = OpenApiRouter::with_openapi(pdns::openapi())
@@ -71,15 +72,28 @@ fn api() -> Api<App> {
         .routes(routes!(get_signing, sign_zone, unsign_zone))
         .routes(routes!(roll_key))
         .routes(routes!(note_ds))
-        // Applies to the routes above; only zone files may be larger.
-        .layer(DefaultBodyLimit::max(MAX_JSON_BYTES))
         .merge(zone_routes::routes())
         .routes(routes!(export_zone, import::import_zone))
         .routes(routes!(import::import_zone_files));
     let description = "DNS zones, records, TSIG keys and DNSSEC. The paths under `/api` implement the \
         PowerDNS API, with its authentication and its error format.";
     Api::new("FlashDNS", description, routes)
-        .body_limit(import::MAX_REQUEST_BYTES)
+        .body_limit_of(
+            &["update_zone", "promote_zone", "import_keys", "set_denial"],
+            MAX_KEYS_BYTES,
+        )
+        .body_limit_of(
+            &[
+                "change_records",
+                "powerdns_create_zone",
+                "powerdns_update_zone",
+                "powerdns_patch_zone",
+            ],
+            MAX_CHANGES_BYTES,
+        )
+        .body_limit_of(&["import_zone"], flashdns_client::import::MAX_IMPORT_BYTES as u64)
+        .body_limit_of(&["import_zone_files"], import::MAX_REQUEST_BYTES as u64)
+        .streams(&["export_zone", "powerdns_export_zone"])
         .protocol(pdns::PREFIX)
         .edit_document(pdns::complete_document)
         .alias("next_page", "next_page_token")

@@ -1,6 +1,6 @@
 //! Routes that change a zone's options, promote it, change many records, and import its DNSSEC keys.
 
-use axum::extract::{DefaultBodyLimit, State};
+use axum::extract::State;
 use flashdns_client::{
     dnssec::{Denial, DnssecStatus, ImportKeys},
     records::{ChangeResult, RecordChanges},
@@ -14,22 +14,13 @@ use utoipa_axum::router::OpenApiRouter;
 
 use super::{app::App, wire::ZonePath};
 
-/// Largest body with private keys or options.
-const MAX_KEYS_BYTES: usize = 256 << 10;
-/// Largest body with record changes.
-const MAX_CHANGES_BYTES: usize = 16 << 20;
-
 pub(super) fn routes() -> OpenApiRouter<App> {
-    let changes = OpenApiRouter::new()
-        .routes(routes!(change_records))
-        .layer(DefaultBodyLimit::max(MAX_CHANGES_BYTES));
     OpenApiRouter::new()
         .routes(routes!(update_zone))
         .routes(routes!(promote_zone))
         .routes(routes!(import_keys))
         .routes(routes!(set_denial))
-        .layer(DefaultBodyLimit::max(MAX_KEYS_BYTES))
-        .merge(changes)
+        .routes(routes!(change_records))
 }
 
 /// Update zone

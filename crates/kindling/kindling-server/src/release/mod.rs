@@ -19,7 +19,7 @@ use crate::app::invalid;
 use crate::store::json;
 
 /// Largest program.
-const MAX_PROGRAM: usize = 1 << 30;
+pub(crate) const MAX_PROGRAM: usize = 1 << 30;
 /// Longest wait for the supervisor, who asks each process first.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 

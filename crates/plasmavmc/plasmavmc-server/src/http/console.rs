@@ -3,9 +3,9 @@
 use axum::extract::State;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
 use axum::extract::ws::{WebSocket, WebSocketUpgrade};
-use axum::http::{HeaderMap, Uri};
+use axum::http::Uri;
 use axum::response::{IntoResponse, Redirect, Response};
-use hearth_api::{Path, Query};
+use hearth_api::{OpenStream, Path, Query};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 use plasmavmc_client::agent::open_console::Tunnel;
@@ -17,8 +17,6 @@ use plasmavmc_store::records::VmRecord;
 use plasmavmc_vms::jobs::{Transfer, new_job, size_text};
 use plasmavmc_vms::{App, vm};
 use serde::Deserialize;
-
-use super::revocation::revoked;
 
 type Upgrade = Result<WebSocketUpgrade, WebSocketUpgradeRejection>;
 
@@ -40,13 +38,12 @@ pub(super) async fn open(
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
     uri: Uri,
-    headers: HeaderMap,
+    stream: OpenStream,
     upgrade: Upgrade,
 ) -> Result<Response, ApiError> {
     let scope = app.in_project(&ctx, CONSOLE, &project)?;
     let vm = vm::running(&scope, &vm).await?.record.value;
-    let revoked = revoked(ctx, &headers, CONSOLE, vm.project_id);
-    connect(&app, &vm, None, &uri, upgrade, revoked).await
+    connect(&app, &vm, None, &uri, upgrade, stream).await
 }
 
 /// Open VNC display
@@ -62,13 +59,12 @@ pub(super) async fn vnc(
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
     uri: Uri,
-    headers: HeaderMap,
+    stream: OpenStream,
     upgrade: Upgrade,
 ) -> Result<Response, ApiError> {
     let scope = app.in_project(&ctx, CONSOLE, &project)?;
     let vm = vm::running(&scope, &vm).await?.record.value;
-    let revoked = revoked(ctx, &headers, CONSOLE, vm.project_id);
-    connect(&app, &vm, Some(Tunnel::Screen(Screen {})), &uri, upgrade, revoked).await
+    connect(&app, &vm, Some(Tunnel::Screen(Screen {})), &uri, upgrade, stream).await
 }
 
 /// Parameters of a backup.
@@ -100,6 +96,7 @@ pub(super) async fn backup(
     Path((project, vm)): Path<(String, String)>,
     Query(wanted): Query<BackupQuery>,
     uri: Uri,
+    stream: OpenStream,
     upgrade: Upgrade,
 ) -> Result<Response, ApiError> {
     let scope = app.in_project(&ctx, "vmc.vm.backup", &project)?;
@@ -134,17 +131,22 @@ pub(super) async fn backup(
             app.hub().open_console(&vm, Some(Tunnel::Backup(backup))),
         ))
         .await?;
-    Ok(upgrade.on_upgrade(move |socket| send_backup(transfer, socket, peer)))
+    Ok(upgrade.on_upgrade(move |socket| send_backup(transfer, socket, peer, stream)))
 }
 
-async fn send_backup(transfer: Transfer, socket: WebSocket, peer: ConsolePeer) {
+async fn send_backup(transfer: Transfer, socket: WebSocket, peer: ConsolePeer, stream: OpenStream) {
     let (app, mut length, mut sent_bytes) = (&transfer.job.app, None, 0);
     // The first message is the file's length.
     let mut count = |data: &[u8]| match length {
         None => length = data.try_into().ok().map(u64::from_be_bytes),
         Some(_) => sent_bytes += data.len() as u64,
     };
-    let cancelled = async { transfer.cancelled().await.message };
+    let cancelled = async {
+        tokio::select! {
+            error = transfer.cancelled() => error.message,
+            error = stream.revoked() => error.message,
+        }
+    };
     let error = carry(
         socket,
         peer,
@@ -166,7 +168,7 @@ async fn connect(
     tunnel: Option<Tunnel>,
     uri: &Uri,
     upgrade: Upgrade,
-    revoked: impl Future<Output = String> + Send + 'static,
+    stream: OpenStream,
 ) -> Result<Response, ApiError> {
     let upgrade = websocket(upgrade)?;
     if let Some(redirect) = redirect(app, vm, uri).await? {
@@ -175,6 +177,7 @@ async fn connect(
     let peer = app.hub().open_console(vm, tunnel).await?;
     let (metrics, tasks) = (app.metrics().clone(), app.tasks().clone());
     Ok(upgrade.on_upgrade(move |socket| async move {
+        let revoked = async { stream.revoked().await.message };
         carry(socket, peer, revoked, metrics, tasks, &mut |_| {}).await;
     }))
 }

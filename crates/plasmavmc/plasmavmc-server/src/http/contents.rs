@@ -1,9 +1,9 @@
 //! Routes that carry the contents of disks: volume upload and download, and an image of a VM.
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody};
 use axum::extract::State;
 use axum::http::{HeaderValue, StatusCode, header};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use hearth_api::{Json, Path, Query};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
@@ -11,7 +11,7 @@ use plasmavmc_client::contents::{ImageCreate, VolumeDownloadQuery, VolumeUploadQ
 use plasmavmc_client::images::ProjectImage;
 use plasmavmc_client::types::Volume;
 use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::{App, image_create, image_import, volume_contents};
+use plasmavmc_vms::{App, image_create, volume_contents};
 
 use super::idempotency::KeyHeader;
 
@@ -38,11 +38,27 @@ pub(super) async fn upload(
     Query(query): Query<VolumeUploadQuery>,
     key: IdempotencyKey,
     body: Body,
-) -> Result<Json<Volume>, ApiError> {
+) -> Result<Response, ApiError> {
+    let scope = app.in_project(&ctx, "vmc.volume.upload", &project)?;
+    if !query.sparse
+        && let Ok(found) = plasmavmc_vms::volume::find(&scope, &volume).await
+    {
+        // An image file can be larger than its disk.
+        let file_bytes = if query.raw {
+            0
+        } else {
+            app.config().max_image_bytes
+        };
+        let limit = found.value.volume.size_bytes.max(file_bytes);
+        if body.size_hint().lower() > limit {
+            let size = body.size_hint().lower().div_ceil(1 << 20);
+            let hint = format!("grow the volume first: `hearth volume resize {volume} {size}MiB`");
+            return Ok(hearth_api::too_large(limit, &hint));
+        }
+    }
     let mut body = body.into_data_stream();
     let outcome = volume_contents::upload(&app, &ctx, (&project, &volume), &query, &key, &mut body).await;
-    image_import::drain(body).await;
-    outcome.map(Json)
+    Ok(Json(outcome?).into_response())
 }
 
 /// Download from volume

@@ -7,10 +7,11 @@ use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures::{StreamExt, TryStreamExt, stream};
-use hearth_api::{Json, Path, Query};
+use hearth_api::{Json, OpenStream, Path, Query};
 use hearth_service::error::ApiError;
+use hearth_service::tasks::Kind;
 use iam_client::OpContext;
-use plasmavmc_client::guest::{Exec, ExecCreate, FILE_CHUNK_BYTES, GuestInfo};
+use plasmavmc_client::guest::{Exec, ExecCreate, ExecState, FILE_CHUNK_BYTES, GuestInfo};
 use plasmavmc_vms::App;
 use plasmavmc_vms::guest::{self, Guest};
 use plasmavmc_vms::vm::invalid;
@@ -38,7 +39,8 @@ pub(super) async fn info(
 
 /// Start command in guest
 ///
-/// The guest must run qemu-guest-agent. Get the result by the returned process id.
+/// The guest must run qemu-guest-agent. Get the result by the returned process id. The command is killed if the caller
+/// loses access.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/vms/{vm}/exec", operation_id = "start_exec", tag = "guests",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM")),
@@ -49,10 +51,35 @@ pub(super) async fn start_exec(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
+    stream: OpenStream,
     Json(exec): Json<ExecCreate>,
 ) -> Result<(StatusCode, Json<Exec>), ApiError> {
-    let guest = Guest::open(&app, &ctx, &project, &vm).await?;
-    Ok((StatusCode::ACCEPTED, Json(guest.start(&ctx, exec).await?)))
+    let mut guest = Guest::open(&app, &ctx, &project, &vm).await?;
+    let (watcher, (started, response)) = (app.clone(), tokio::sync::oneshot::channel());
+    // In a task, so that a client that disconnects leaves no command unwatched.
+    app.tasks().spawn("guest command", Kind::Background, async move {
+        let exec = guest.start(&ctx, exec).await;
+        let running = exec
+            .as_ref()
+            .ok()
+            .filter(|exec| exec.state == ExecState::Running)
+            .map(|exec| exec.pid);
+        let _ = started.send(exec);
+        let Some(pid) = running else { return Ok(()) };
+        tokio::select! {
+            () = guest.wait_for_exit(&watcher, pid) => {}
+            () = watcher.tasks().stopping() => {}
+            _ = stream.revoked() => {
+                guest.reconnect(&watcher).await?;
+                guest.poll(pid, 0, true).await?;
+            }
+        }
+        Ok(())
+    });
+    let exec = response
+        .await
+        .map_err(|error| ApiError::internal("starting the command", error))?;
+    Ok((StatusCode::ACCEPTED, Json(exec?)))
 }
 
 #[derive(Default, Deserialize, utoipa::IntoParams)]

@@ -21,7 +21,6 @@ mod operations;
 mod orphans;
 mod projects;
 mod response;
-mod revocation;
 mod security;
 mod snapshots;
 mod trace;
@@ -35,10 +34,15 @@ use axum::Router;
 use chainfire_client::Client;
 use hearth_api::{Api, RequestStore, routes};
 use plasmavmc_backups::Backups;
+use plasmavmc_core::MAX_VOLUME_BYTES;
 use utoipa_axum::router::OpenApiRouter;
 
 /// Largest JSON body: 32 SSH keys of 16 KiB, 32 KiB of user data, and a margin.
 const MAX_JSON_BYTES: usize = 1 << 20;
+
+/// Largest upload: the largest volume, with the headers of its sparse encoding.
+const MAX_UPLOAD_BYTES: u64 = MAX_VOLUME_BYTES + MAX_VOLUME_BYTES / 64;
+const IMAGE_UPLOADS: &[&str] = &["import_image", "import_project_image"];
 
 /// Where `hearth_api` keeps its records. The operations' own idempotency records are under `requests/`.
 const FRAME_PREFIX: &str = "/plasmavmc/v1/api/";
@@ -132,6 +136,9 @@ fn api() -> Api<Backups> {
     let description = "Virtual machines, images, volumes, networks and nodes.";
     Api::new("PlasmaVMC", description, routes())
         .body_limit(MAX_JSON_BYTES)
+        .body_limit_of(IMAGE_UPLOADS, plasmavmc_hub::config::default_max_image_bytes())
+        .body_limit_of(&["upload_volume", "write_guest_file"], MAX_UPLOAD_BYTES)
+        .streams(&["start_exec", "get_exec"])
         .edit_document(document::complete)
 }
 
@@ -141,7 +148,9 @@ pub(crate) fn router(app: Backups, chainfire: &Client, others: Router) -> Router
     let requests = RequestStore::new(chainfire, FRAME_PREFIX, app.tasks(), move |parts| {
         authorizer.caller_scope(parts)
     });
-    api().into_router(app, requests, others)
+    api()
+        .body_limit_of(IMAGE_UPLOADS, app.config().max_image_bytes)
+        .into_router(app, requests, others)
 }
 
 /// The OpenAPI document, as committed in `openapi/plasmavmc.json`.

@@ -139,9 +139,11 @@ impl FromRequestParts<App> for Call {
         }
         let request = parts.extensions.get::<RequestId>().map_or("", |id| &id.0);
         let deadline = Instant::now() + keys::CALL_DEADLINE;
+        let ctx = OpContext::new(actor, request, deadline, app.authorizer.clone());
+        hearth_api::audit::admit().await?;
         Ok(Self {
             app: app.clone(),
-            ctx: OpContext::new(actor, request, deadline, app.authorizer.clone()),
+            ctx,
             key,
             parameters: parameters
                 .iter()

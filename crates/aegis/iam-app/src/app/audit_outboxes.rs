@@ -1,0 +1,104 @@
+//! Moves records from the services' outboxes to the audit log. Both happen in one transaction, so each arrives once.
+
+use hearth_api::audit::{Entry, Event, MAX_ENTRY_EVENTS, OUTBOXES};
+use hearth_service::tasks::chain;
+
+use super::{Aegis, now_ms};
+use crate::store::records::{AuditRecord, RequestFields, VERSION};
+use crate::store::{Commit, StoreError, Stored};
+use crate::trail::{Audited, MAX_BATCH_OPS};
+
+/// Each failed attempt is one in which another server has made progress.
+const MAX_ATTEMPTS: usize = 8;
+
+fn record(event: Event) -> AuditRecord {
+    AuditRecord {
+        v: VERSION,
+        time_ms: event.time_ms,
+        actor: event.actor,
+        actor_name: event.actor_name,
+        credential: event.credential,
+        address: event.address,
+        action: event.action,
+        target: event.target,
+        request_id: event.request_id,
+        detail: event.detail,
+        logged_ms: Some(now_ms()),
+        request: Some(RequestFields {
+            operation: event.operation,
+            resource: String::new(),
+            project_id: event.project_id,
+            project: event.project,
+            result: event.result,
+            status: event.status,
+        }),
+        ..AuditRecord::default()
+    }
+}
+
+/// Verifiers believe the actions `audit.*`, so only Aegis may write them.
+fn events(stored: &Stored) -> Option<Vec<Event>> {
+    let events = stored
+        .read::<Entry>()
+        .ok()
+        .filter(|entry| entry.v == VERSION)?
+        .events;
+    let is_valid =
+        events.len() <= MAX_ENTRY_EVENTS && !events.iter().any(|event| event.action.starts_with("audit."));
+    is_valid.then_some(events)
+}
+
+impl Aegis {
+    /// Appends what waits in the outboxes. Returns false if something has to wait longer.
+    #[hearth_service::boxed]
+    pub async fn collect_audit_records(&self) -> bool {
+        let _turn = self.inner.trail.collecting.lock().await;
+        for _ in 0..MAX_ATTEMPTS {
+            match self.collect_once().await {
+                Ok(is_complete) => return is_complete,
+                Err(StoreError::Conflict) => {}
+                Err(error) => {
+                    tracing::warn!(error = %chain(&error), "cannot collect the services' audit records; retrying later");
+                    break;
+                }
+            }
+        }
+        false
+    }
+
+    async fn collect_once(&self) -> Result<bool, StoreError> {
+        let mut waiting = Vec::new();
+        for outbox in OUTBOXES {
+            waiting.extend(self.store().list(outbox).await?);
+        }
+        waiting.sort_by_key(|stored| stored.mod_revision);
+        let snapshot = self.authorizer().snapshot();
+        let (mut commit, mut records, mut is_complete) = (Commit::default(), Vec::new(), true);
+        for stored in waiting {
+            let Some(events) = events(&stored) else {
+                tracing::warn!(key = stored.key, "an audit record cannot be read");
+                continue;
+            };
+            if events
+                .first()
+                .is_some_and(|event| self.inner.trail.shares.must_wait(&snapshot, &event.actor))
+            {
+                is_complete = false;
+                continue;
+            }
+            if commit.deletes.len() + records.len() + events.len() > MAX_BATCH_OPS {
+                self.commit(Audited::new(
+                    std::mem::take(&mut commit),
+                    std::mem::take(&mut records),
+                ))
+                .await?;
+            }
+            commit = commit.guard(&stored.key, stored.mod_revision).delete(stored.key);
+            records.extend(events.into_iter().map(record));
+        }
+        if !commit.deletes.is_empty() {
+            self.commit(Audited::new(commit, records)).await?;
+        }
+        Ok(is_complete)
+    }
+}

@@ -1,0 +1,122 @@
+//! Collects the services' audit records, and archives and expires old ones.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use chainfire_client::{Client, ListWatchUpdate, WatchEvent};
+use hearth_api::audit::OUTBOXES;
+use hearth_service::tasks::{Kind, Tasks, chain};
+use iam_app::app::{Aegis, AuditLimits};
+use tokio::sync::Notify;
+use tokio::time::sleep;
+
+/// Lets records accumulate into one transaction. Readers of the log do not wait for it.
+const BATCH_DELAY: Duration = Duration::from_millis(500);
+const RETRY: Duration = Duration::from_secs(5);
+const MAINTENANCE_PERIOD: Duration = Duration::from_secs(60);
+const DEFAULT_MAX_ARCHIVED: u64 = 2_000_000;
+const DEFAULT_MAX_IN_CHAINFIRE: u64 = 200_000;
+/// A record has less than 1 KiB, so the log takes at most a sixteenth of Chainfire's quota.
+const QUOTA_BYTES_PER_RECORD: u64 = 16 << 10;
+
+pub(crate) fn spawn(aegis: &Aegis, client: &Client, max_records: Option<u64>, tasks: &Tasks) {
+    let arrived = Arc::new(Notify::new());
+    for outbox in OUTBOXES {
+        until_stop(
+            tasks,
+            "audit-watch",
+            watch(client.clone(), outbox, arrived.clone()),
+        );
+    }
+    until_stop(tasks, "audit-collect", collect(aegis.clone(), arrived));
+    until_stop(
+        tasks,
+        "audit-maintenance",
+        maintain(aegis.clone(), client.clone(), max_records),
+    );
+}
+
+fn until_stop(tasks: &Tasks, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
+    let stop = tasks.clone();
+    tasks.spawn(name, Kind::Background, async move {
+        tokio::select! {
+            () = work => {}
+            () = stop.stopping() => {}
+        }
+        Ok(())
+    });
+}
+
+async fn watch(client: Client, outbox: &'static str, arrived: Arc<Notify>) {
+    let mut updates = client.list_watch(outbox);
+    loop {
+        let has_records = match updates.next().await {
+            Ok(ListWatchUpdate::Snapshot(listing)) => !listing.kvs.is_empty(),
+            Ok(ListWatchUpdate::Events { events, .. }) => {
+                events.iter().any(|event| matches!(event, WatchEvent::Put { .. }))
+            }
+            Err(error) => {
+                tracing::debug!(%error, outbox, "cannot watch for audit records; retrying");
+                sleep(RETRY).await;
+                false
+            }
+        };
+        if has_records {
+            arrived.notify_one();
+        }
+    }
+}
+
+async fn collect(aegis: Aegis, arrived: Arc<Notify>) {
+    loop {
+        arrived.notified().await;
+        sleep(BATCH_DELAY).await;
+        while !aegis.collect_audit_records().await {
+            sleep(RETRY).await;
+        }
+    }
+}
+
+async fn limits(aegis: &Aegis, client: &Client, max_records: Option<u64>) -> AuditLimits {
+    let members = client.status().await.into_iter();
+    let quotas = members.filter_map(|(_, status)| u64::try_from(status.ok()?.db_size_quota).ok());
+    // The largest, so that one member's wrong setting deletes nothing.
+    let quota = quotas.max().filter(|bytes| *bytes > 0).unwrap_or(u64::MAX);
+    let in_chainfire = DEFAULT_MAX_IN_CHAINFIRE.min(quota / QUOTA_BYTES_PER_RECORD);
+    if aegis.settings().audit_database.is_some() {
+        return AuditLimits {
+            total: max_records.unwrap_or(DEFAULT_MAX_ARCHIVED),
+            in_chainfire,
+        };
+    }
+    let total = max_records.unwrap_or(in_chainfire);
+    AuditLimits {
+        total,
+        in_chainfire: total,
+    }
+}
+
+async fn maintain(aegis: Aegis, client: Client, max_records: Option<u64>) {
+    let report = |outcome| match outcome {
+        Ok(0) => false,
+        Ok(records) => {
+            tracing::info!(records, "audit records were imported, archived or expired");
+            true
+        }
+        Err::<u64, iam_app::store::StoreError>(error) => {
+            tracing::warn!(error = %chain(&error), "audit log maintenance failed; retrying later");
+            false
+        }
+    };
+    loop {
+        let has_more = max_records != Some(0)
+            && report(aegis.trim_audit(limits(&aegis, &client, max_records).await).await);
+        if !has_more {
+            tokio::select! {
+                () = sleep(MAINTENANCE_PERIOD) => {}
+                () = aegis.audit_maintenance_due() => {}
+            }
+        }
+        report(aegis.tend_trail().await);
+    }
+}

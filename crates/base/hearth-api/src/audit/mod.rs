@@ -1,0 +1,64 @@
+//! Audit records of requests.
+//!
+//! ```text
+//! request ── handler ──> record ── group commit ──> PREFIX/audit/TENANT/ID ──> response
+//!                                                          └── Aegis moves it to the signed log
+//! ```
+//!
+//! Every mutation, WebSocket and download is recorded, unless [`crate::Api::unaudited`] exempts it.
+
+mod call;
+mod outbox;
+pub(crate) mod target;
+
+use hearth_types::ProjectId;
+use iam_client::wire::AuditResult;
+use serde::{Deserialize, Serialize};
+
+pub(crate) use call::RecordOnDrop;
+pub use call::{AuditedCall, Origin, admit, current, in_transaction};
+pub use outbox::Outbox;
+
+/// The outbox of each service. The role table gives Aegis access to them.
+pub const OUTBOXES: [&str; 5] = [
+    "/aegis/v1/requests/audit/",
+    "/flaredb/v1/requests/audit/",
+    "/flashdns/requests/v1/audit/",
+    "/kindling/v1/requests/audit/",
+    "/plasmavmc/v1/api/audit/",
+];
+/// The most events in one [`Entry`].
+pub const MAX_ENTRY_EVENTS: usize = 32;
+
+/// The value of a key in an outbox: events of one tenant.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Entry {
+    /// The format version.
+    pub v: u32,
+    /// Oldest first.
+    pub events: Vec<Event>,
+}
+
+/// One request.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[expect(
+    missing_docs,
+    reason = "the fields are those of `iam_client::wire::AuditEntry`"
+)]
+pub struct Event {
+    pub time_ms: u64,
+    pub actor: String,
+    pub actor_name: String,
+    pub credential: String,
+    pub address: String,
+    pub request_id: String,
+    pub action: String,
+    pub operation: String,
+    pub target: String,
+    pub project_id: Option<ProjectId>,
+    pub project: String,
+    pub result: AuditResult,
+    pub status: Option<u16>,
+    pub detail: String,
+}

@@ -1,0 +1,258 @@
+//! Records that wait in Chainfire for Aegis. Concurrent requests share one transaction, and each tenant has its own limit.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use chainfire_client::{Client, Op, TableError, Txn};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::tasks::{Kind, Tasks};
+use iam_client::access::RequestAccess;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use super::{Entry, Event, MAX_ENTRY_EVENTS};
+
+const VERSION: u32 = 1;
+const MAX_TXN_EVENTS: usize = 128;
+/// What one tenant may have waiting: about 4000 records.
+const MAX_TENANT_BYTES: usize = 2 << 20;
+const MAX_ADMINISTRATOR_BYTES: usize = 32 << 20;
+/// How often a tenant at its limit is measured again.
+const MEASURE_PERIOD: Duration = Duration::from_secs(1);
+/// Records that are kept in memory while Chainfire takes no writes.
+const MAX_QUEUED: usize = 10_000;
+/// Recorded requests of one tenant that were refused before they did anything.
+const MAX_REFUSALS: u32 = 600;
+const REFUSAL_PERIOD: Duration = Duration::from_secs(600);
+const SUCCESS_WAIT: Duration = Duration::from_secs(15);
+const REFUSAL_WAIT: Duration = Duration::from_secs(1);
+const RETRY: Duration = Duration::from_millis(250);
+
+/// A service's outbox.
+#[derive(Clone, Debug)]
+pub struct Outbox(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    client: Client,
+    prefix: String,
+    tasks: Tasks,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    queue: VecDeque<Queued>,
+    is_writing: bool,
+    last_failure: Option<ErrorKind>,
+    tenants: HashMap<String, Usage>,
+}
+
+#[derive(Debug)]
+struct Queued {
+    tenant: String,
+    event: Event,
+    done: Option<oneshot::Sender<()>>,
+}
+
+#[derive(Debug, Default)]
+struct Usage {
+    /// What was last measured, plus what this server has written since.
+    bytes: usize,
+    measured: Option<Instant>,
+    refusals: u32,
+    first_refusal: Option<Instant>,
+}
+
+impl Usage {
+    fn count_refusal(&mut self) -> u32 {
+        if self.first_refusal.is_none_or(|at| at.elapsed() > REFUSAL_PERIOD) {
+            (self.refusals, self.first_refusal) = (0, Some(Instant::now()));
+        }
+        self.refusals = self.refusals.saturating_add(1);
+        self.refusals
+    }
+}
+
+impl Queued {
+    fn release(&mut self) {
+        if let Some(done) = self.done.take() {
+            // The client may be gone.
+            let _ = done.send(());
+        }
+    }
+}
+
+pub(super) struct Receipt(oneshot::Receiver<()>);
+
+impl Receipt {
+    pub(super) async fn stored(self) -> bool {
+        matches!(timeout(SUCCESS_WAIT, self.0).await, Ok(Ok(())))
+    }
+
+    pub(super) async fn wait_briefly(self) {
+        let _ = timeout(REFUSAL_WAIT, self.0).await;
+    }
+}
+
+impl Outbox {
+    /// The outbox below the prefix of a service's [`crate::RequestStore`].
+    #[must_use]
+    pub fn new(client: &Client, prefix: &str, tasks: &Tasks) -> Self {
+        Self(Arc::new(Inner {
+            client: client.clone(),
+            prefix: format!("{prefix}audit/"),
+            tasks: tasks.clone(),
+            state: Mutex::default(),
+        }))
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn usage<T>(&self, tenant: &str, change: impl FnOnce(&mut Usage) -> T) -> T {
+        change(self.state().tenants.entry(tenant.to_owned()).or_default())
+    }
+
+    pub(super) async fn admit(&self, access: &RequestAccess, deletes: bool) -> Result<(), ApiError> {
+        let Some(tenant) = access.tenant() else {
+            return Ok(());
+        };
+        let (mut bytes, measured) = self.usage(&tenant, |usage| (usage.bytes, usage.measured));
+        if bytes < MAX_TENANT_BYTES {
+            return Ok(());
+        }
+        let limit = match (access.is_administrator(), deletes) {
+            (true, true) => usize::MAX,
+            (true, false) => MAX_ADMINISTRATOR_BYTES,
+            (false, _) => MAX_TENANT_BYTES,
+        };
+        if bytes >= limit && measured.is_none_or(|at| at.elapsed() > MEASURE_PERIOD) {
+            let waiting = self.0.client.list(format!("{}{tenant}/", self.0.prefix)).await;
+            bytes = waiting
+                .map_err(TableError::from)?
+                .kvs
+                .iter()
+                .map(|kv| kv.value.len())
+                .sum();
+            self.usage(&tenant, |usage| {
+                (usage.bytes, usage.measured) = (bytes, Some(Instant::now()))
+            });
+        }
+        if bytes < limit {
+            return Ok(());
+        }
+        let message =
+            "too many of your requests are waiting to be added to the audit log; nothing was changed";
+        Err(ApiError::new(ErrorKind::ResourceExhausted, message)
+            .hint("retry later; `hearth status` shows whether Aegis and FlareDB are running"))
+    }
+
+    pub(super) fn put(&self, tenant: &str, events: Vec<Event>) -> Op {
+        // Plain structs always serialize.
+        let value = serde_json::to_vec(&Entry { v: VERSION, events }).unwrap_or_default();
+        self.usage(tenant, |usage| usage.bytes += value.len());
+        Op::put(
+            format!("{}{tenant}/{}", self.0.prefix, uuid::Uuid::now_v7()),
+            value,
+        )
+    }
+
+    pub(super) fn enqueue(&self, tenant: String, mut event: Event, did_nothing: bool) -> Option<Receipt> {
+        if did_nothing {
+            match self.usage(&tenant, Usage::count_refusal) {
+                ..MAX_REFUSALS => {}
+                MAX_REFUSALS => {
+                    event.detail =
+                        "this caller's further refusals are not recorded for up to 10 minutes".to_owned()
+                }
+                _ => return None,
+            }
+        }
+        let (done, receipt) = oneshot::channel();
+        let mut queued = Queued {
+            tenant,
+            event,
+            done: Some(done),
+        };
+        let mut state = self.state();
+        if state.last_failure == Some(ErrorKind::ResourceExhausted) {
+            queued.release();
+        }
+        if state.last_failure.is_some() && state.queue.len() >= MAX_QUEUED {
+            tracing::warn!(event = ?queued.event, "cannot store an audit record");
+        } else {
+            state.queue.push_back(queued);
+        }
+        let was_writing = std::mem::replace(&mut state.is_writing, true);
+        drop(state);
+        // A runtime that shuts down drops its requests.
+        if !was_writing && tokio::runtime::Handle::try_current().is_ok() {
+            let outbox = self.clone();
+            self.0.tasks.spawn("audit outbox", Kind::Background, async move {
+                while let Some(batch) = outbox.next_batch() {
+                    outbox.write(batch).await;
+                }
+                Ok(())
+            });
+        }
+        Some(Receipt(receipt))
+    }
+
+    fn next_batch(&self) -> Option<Vec<Queued>> {
+        let mut state = self.state();
+        let count = state.queue.len().min(MAX_TXN_EVENTS);
+        state.is_writing = count > 0;
+        (count > 0).then(|| state.queue.drain(..count).collect())
+    }
+
+    async fn write(&self, mut batch: Vec<Queued>) {
+        let mut by_tenant: BTreeMap<&str, Vec<Event>> = BTreeMap::new();
+        for queued in &batch {
+            by_tenant
+                .entry(&queued.tenant)
+                .or_default()
+                .push(queued.event.clone());
+        }
+        let mut puts = Vec::new();
+        for (tenant, events) in by_tenant {
+            puts.extend(
+                events
+                    .chunks(MAX_ENTRY_EVENTS)
+                    .map(|events| self.put(tenant, events.to_vec())),
+            );
+        }
+        let give_up = async {
+            self.0.tasks.stopping().await;
+            tokio::time::sleep(hearth_service::server::DRAIN).await;
+        };
+        tokio::select! {
+            () = self.commit(puts, &mut batch) => batch.iter_mut().for_each(Queued::release),
+            () = give_up => {
+                batch.extend(self.state().queue.drain(..));
+                for queued in batch {
+                    tracing::warn!(event = ?queued.event, "cannot store an audit record");
+                }
+            }
+        }
+    }
+
+    async fn commit(&self, puts: Vec<Op>, batch: &mut [Queued]) {
+        while let Err(error) = self.0.client.txn(Txn::new().then(puts.clone())).await {
+            if self.state().last_failure.replace(error.kind()).is_none() {
+                tracing::warn!(%error, "cannot store audit records; retrying");
+            }
+            // A full store must not hold up the deletions that make room.
+            if error.kind() == ErrorKind::ResourceExhausted {
+                batch
+                    .iter_mut()
+                    .chain(&mut self.state().queue)
+                    .for_each(Queued::release);
+            }
+            tokio::time::sleep(RETRY).await;
+        }
+        self.state().last_failure = None;
+    }
+}

@@ -1,0 +1,83 @@
+//! What a request acts on, according to its path.
+
+use percent_encoding::percent_decode_str;
+use serde::Deserialize;
+
+use crate::routes::is_parameter;
+
+const MAX_NAME_BYTES: usize = 253;
+
+/// Each parameter of a path with the collection that it selects from.
+fn parameters<'a>(template: &'a str, path: &'a str) -> impl Iterator<Item = (&'a str, String)> {
+    let pairs = template.split('/').zip(template.split('/').skip(1));
+    pairs
+        .zip(path.split('/').skip(1))
+        .filter(|((_, own), _)| is_parameter(own))
+        .map(|((collection, _), value)| {
+            (
+                collection,
+                printable(&percent_decode_str(value).decode_utf8_lossy()),
+            )
+        })
+}
+
+/// Bounds user input, and hides a credential that was passed in place of its ID.
+fn printable(name: &str) -> String {
+    let is_secret = matches!(name.split('.').collect::<Vec<_>>()[..], [kind, _, secret] if kind.starts_with("hearth-") && secret.len() >= 32);
+    if is_secret {
+        return "REDACTED".to_owned();
+    }
+    let kept = name
+        .trim_end_matches('.')
+        .char_indices()
+        .take_while(|(at, _)| *at < MAX_NAME_BYTES);
+    kept.map(|(_, one)| if one.is_control() { '?' } else { one })
+        .collect()
+}
+
+fn singular(collection: &str) -> &str {
+    match collection {
+        "addresses" => "address",
+        "denies" => "deny",
+        "directories" => "directory",
+        other => other.strip_suffix('s').unwrap_or(other),
+    }
+}
+
+pub(crate) fn project(template: &str, path: &str) -> Option<String> {
+    parameters(template, path).find_map(|(collection, name)| (collection == "projects").then_some(name))
+}
+
+/// Such as `vm/web/snapshot/monday`. For a creation it ends in the kind, to which the new name is added.
+pub(crate) fn resource(template: &str, path: &str, creates: bool) -> String {
+    let last = template.rsplit('/').next().unwrap_or_default();
+    let mut parts: Vec<String> = parameters(template, path)
+        .filter(|(collection, _)| !matches!(*collection, "projects" | "servers"))
+        .map(|(collection, name)| {
+            if is_parameter(collection) {
+                name
+            } else {
+                format!("{}/{name}", singular(collection))
+            }
+        })
+        .collect();
+    parts.extend(creates.then(|| singular(last).to_owned()));
+    if parts.is_empty() {
+        return project(template, path).map_or_else(|| last.to_owned(), |name| format!("project/{name}"));
+    }
+    parts.join("/")
+}
+
+/// The name or ID in a JSON body: all that the log takes from one.
+pub(crate) fn name_in(body: &[u8]) -> Option<String> {
+    #[derive(Deserialize)]
+    struct Named {
+        name: Option<String>,
+        id: Option<String>,
+    }
+    // serde would also read an array, by position.
+    let named: Named = serde_json::from_slice(body)
+        .ok()
+        .filter(|_| body.trim_ascii_start().starts_with(b"{"))?;
+    named.name.or(named.id).map(|name| printable(&name))
+}

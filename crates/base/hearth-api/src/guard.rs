@@ -1,0 +1,161 @@
+//! Applies a route's [`crate::rules::Rules`] to one request.
+
+use std::net::SocketAddr;
+
+use axum::body::Body;
+use axum::extract::{ConnectInfo, Request};
+use axum::http::{Method, StatusCode};
+use axum::response::{IntoResponse, Response};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::server::RequestId;
+use iam_client::ProjectRef;
+use iam_client::access::RequestAccess;
+
+use crate::audit::{self, AuditedCall, Origin, RecordOnDrop, target};
+use crate::extract::{Json, invalid};
+use crate::frame::{Frame, buffer};
+use crate::request_body::{Cut, GuardedBody, SMALL_BYTES, declared_length, too_large, too_large_message};
+use crate::routes::Route;
+
+pub(crate) fn oversized(route: &Route) -> Response {
+    let limit = route.rules.body_limit;
+    if route.rules.foreign_errors {
+        let body = serde_json::json!({"error": too_large_message(limit)});
+        return (StatusCode::PAYLOAD_TOO_LARGE, Json(body)).into_response();
+    }
+    too_large(
+        limit,
+        if route.upload {
+            "send a smaller file"
+        } else {
+            "send less in one request"
+        },
+    )
+}
+
+fn origin(route: &Route, request: &Request, project: Option<ProjectRef>) -> Origin {
+    let extensions = request.extensions();
+    Origin {
+        operation: route.rules.operation.clone(),
+        target: target::resource(&route.template, request.uri().path(), route.creates),
+        project,
+        address: extensions
+            .get::<ConnectInfo<SocketAddr>>()
+            .map(|peer| peer.0.ip()),
+        request_id: extensions
+            .get::<RequestId>()
+            .map(|id| id.0.clone())
+            .unwrap_or_default(),
+        deletes: route.method == Method::DELETE,
+    }
+}
+
+fn unrecorded(route: &Route) -> ApiError {
+    if route.method.is_safe() {
+        return ApiError::new(ErrorKind::Unavailable, "cannot store the request's audit record")
+            .hint("retry; `hearth status` shows whether Chainfire is available");
+    }
+    // Not `Unavailable`, which clients retry.
+    ApiError::new(
+        ErrorKind::DeadlineExceeded,
+        "the change was made, but its audit record is not stored yet",
+    )
+    .hint("`hearth status` shows whether Chainfire is available")
+}
+
+/// Notes the name of what a request creates, so that a refusal has it too.
+async fn note_name(request: Request) -> Result<Request, ApiError> {
+    let is_small = declared_length(&request).is_some_and(|bytes| bytes <= SMALL_BYTES);
+    let Some(call) = audit::current().filter(|call| is_small && call.access().actor().is_some()) else {
+        return Ok(request);
+    };
+    let (parts, body) = request.into_parts();
+    let body = axum::body::to_bytes(body, usize::MAX)
+        .await
+        .map_err(|error| invalid("request body", &error.to_string()))?;
+    if let Some(name) = target::name_in(&body) {
+        call.created().get_or_init(|| name);
+    }
+    Ok(Request::from_parts(parts, Body::from(body)))
+}
+
+async fn note_generated_name(call: &AuditedCall, response: Response) -> Response {
+    let (head, body) = match buffer(response).await {
+        Ok(buffered) => buffered,
+        Err(streamed) => return *streamed,
+    };
+    if let Some(name) = target::name_in(&body) {
+        call.created().get_or_init(|| name);
+    }
+    Response::from_parts(head, Body::from(body))
+}
+
+impl Frame {
+    #[hearth_service::boxed]
+    pub(crate) async fn serve_guarded(&self, route: &Route, request: Request) -> Response {
+        let access = RequestAccess::default();
+        let (parts, body) = request.into_parts();
+        if !(route.foreign || route.public) {
+            // The handler reports a failure.
+            let _ = access
+                .observe(async { (self.requests.authenticate)(&parts) })
+                .await;
+        }
+        let project =
+            target::project(&route.template, parts.uri.path()).and_then(|name| access.project_named(&name));
+        let request = Request::from_parts(parts, body);
+        let outbox = self.requests.outbox.as_ref().filter(|_| route.rules.audited);
+        let call = outbox
+            .map(|outbox| AuditedCall::new(outbox, access.clone(), origin(route, &request, project.clone())));
+        let work = Box::pin(async {
+            let (request, cut) =
+                GuardedBody::wrap(request, route.rules.body_limit, &access, &self.requests.tasks);
+            let response = self
+                .serve_admitted(route, request, &access, project.as_ref())
+                .await;
+            match cut.get() {
+                Some(Cut::TooLarge) => oversized(route),
+                Some(Cut::Revoked(error)) => error.clone().into_response(),
+                None => response.into_response(),
+            }
+        });
+        let Some(call) = call else {
+            return access.observe(work).await;
+        };
+        let _disconnect = RecordOnDrop(call.clone());
+        let mut response = call.observe(work).await;
+        let status = response.status();
+        if status == StatusCode::TEMPORARY_REDIRECT {
+            // By the server that it is sent to.
+            call.mark_recorded();
+        }
+        if route.creates && status == StatusCode::CREATED && call.created().get().is_none() {
+            response = note_generated_name(&call, response).await;
+        }
+        if call.finish(status).await {
+            response
+        } else {
+            unrecorded(route).into_response()
+        }
+    }
+
+    async fn serve_admitted(
+        &self,
+        route: &Route,
+        mut request: Request,
+        access: &RequestAccess,
+        project: Option<&ProjectRef>,
+    ) -> Result<Response, ApiError> {
+        audit::admit().await?;
+        if route.creates {
+            request = note_name(request).await?;
+        }
+        if !route.rules.stream {
+            return Ok(self.serve_once(route, request, access).await);
+        }
+        let stream = self.streams.open(&route.rules.operation, access, project)?;
+        request.extensions_mut().insert(stream.clone());
+        let response = self.serve_once(route, request, access).await;
+        Ok(stream.guard(response, &self.requests.tasks))
+    }
+}

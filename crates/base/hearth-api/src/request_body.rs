@@ -1,0 +1,162 @@
+//! Request bodies: they end at the route's size limit, and when the caller loses access.
+
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use axum::body::{Body, Bytes, HttpBody};
+use axum::extract::Request;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::tasks::{Kind, Tasks};
+use hyper::body::{Frame, SizeHint};
+use iam_client::access::RequestAccess;
+
+/// The listener itself reads an unread body of this size before it responds.
+pub(crate) const SMALL_BYTES: u64 = 64 << 10;
+/// How long a refused body is discarded after the response. A reset would cost a client that is still sending the response.
+const LINGER: Duration = Duration::from_secs(3);
+/// Lets the response go out first: reading earlier would send `100 Continue`.
+const LINGER_DELAY: Duration = Duration::from_millis(50);
+
+/// The response 413. `hint` says what to do.
+#[must_use]
+pub fn too_large(limit: u64, hint: &str) -> Response {
+    let error = ApiError::new(ErrorKind::InvalidArgument, too_large_message(limit)).hint(hint);
+    (StatusCode::PAYLOAD_TOO_LARGE, error).into_response()
+}
+
+pub(crate) fn too_large_message(limit: u64) -> String {
+    format!("the request body is larger than {limit} bytes, the limit of this operation")
+}
+
+pub(crate) fn declared_length(request: &Request) -> Option<u64> {
+    let header = || {
+        request
+            .headers()
+            .get(header::CONTENT_LENGTH)?
+            .to_str()
+            .ok()?
+            .parse()
+            .ok()
+    };
+    request.body().size_hint().exact().or_else(header)
+}
+
+pub(crate) fn discard(body: Body, tasks: &Tasks) {
+    // A runtime that shuts down drops its requests.
+    if tokio::runtime::Handle::try_current().is_err() {
+        return;
+    }
+    tasks.spawn("refused body", Kind::Background, async move {
+        tokio::time::sleep(LINGER_DELAY).await;
+        let mut chunks = body.into_data_stream();
+        let _ = tokio::time::timeout(LINGER, async { while let Some(Ok(_)) = chunks.next().await {} }).await;
+        Ok(())
+    });
+}
+
+/// Why a body was ended early. Handlers see only a read error, so the frame replaces their response.
+#[derive(Debug)]
+pub(crate) enum Cut {
+    TooLarge,
+    Revoked(ApiError),
+}
+
+pub(crate) struct GuardedBody {
+    body: Body,
+    left: u64,
+    revoked: Option<BoxFuture<'static, ApiError>>,
+    has_waited: bool,
+    has_ended: bool,
+    cut: Arc<OnceLock<Cut>>,
+    tasks: Tasks,
+}
+
+impl GuardedBody {
+    pub(crate) fn wrap(
+        request: Request,
+        limit: u64,
+        access: &RequestAccess,
+        tasks: &Tasks,
+    ) -> (Request, Arc<OnceLock<Cut>>) {
+        let (cut, access) = (Arc::new(OnceLock::new()), access.clone());
+        let request = request.map(|body| {
+            Body::new(Self {
+                body,
+                left: limit,
+                revoked: Some(Box::pin(async move { access.revoked().await })),
+                has_waited: false,
+                has_ended: false,
+                cut: cut.clone(),
+                tasks: tasks.clone(),
+            })
+        });
+        (request, cut)
+    }
+
+    fn cut(&mut self, why: Cut) {
+        self.revoked = None;
+        self.cut.get_or_init(|| why);
+    }
+}
+
+impl HttpBody for GuardedBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let this = &mut *self;
+        let frame = if this.revoked.is_some() {
+            Pin::new(&mut this.body).poll_frame(context)
+        } else {
+            Poll::Pending
+        };
+        this.has_waited |= frame.is_pending();
+        if this.has_waited
+            && let Some(revoked) = &mut this.revoked
+            && let Poll::Ready(error) = revoked.as_mut().poll(context)
+        {
+            this.cut(Cut::Revoked(error));
+        }
+        if let Poll::Ready(Some(Ok(frame))) = &frame {
+            match this
+                .left
+                .checked_sub(frame.data_ref().map_or(0, |data| data.len() as u64))
+            {
+                Some(left) => this.left = left,
+                None => this.cut(Cut::TooLarge),
+            }
+        }
+        if this.revoked.is_none() {
+            return Poll::Ready(Some(Err(axum::Error::new("the server ended the request"))));
+        }
+        let frame = ready!(frame);
+        this.has_ended = !matches!(frame, Some(Ok(_)));
+        Poll::Ready(frame)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Drop for GuardedBody {
+    fn drop(&mut self) {
+        let is_small = self
+            .body
+            .size_hint()
+            .upper()
+            .is_some_and(|bytes| bytes <= SMALL_BYTES);
+        if !(self.has_ended || self.body.is_end_stream() || (is_small && !self.has_waited)) {
+            discard(std::mem::take(&mut self.body), &self.tasks);
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Each operation's size limit, and whether it is audited or a stream. The document states all three.
+
+use axum::http::Method;
+use serde_json::Value;
+
+const DEFAULT_BODY_LIMIT: u64 = 64 << 10;
+/// An operation that takes more than this is an upload, whatever its media type.
+const MAX_PLAIN_BYTES: u64 = 16 << 20;
+
+/// Operation IDs, or path prefixes.
+pub(crate) type Selection = &'static [&'static str];
+
+/// A service's exceptions; see [`crate::Api`].
+#[derive(Debug, Default)]
+pub(crate) struct Exceptions {
+    pub(crate) body_limit: Option<u64>,
+    pub(crate) limits: Vec<(Selection, u64)>,
+    pub(crate) unaudited: Vec<(Selection, &'static str)>,
+    pub(crate) streams: Vec<(Selection, bool)>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Rules {
+    pub(crate) operation: String,
+    pub(crate) body_limit: u64,
+    pub(crate) audited: bool,
+    pub(crate) stream: bool,
+    /// Its protocol has no `ErrorBody`.
+    pub(crate) foreign_errors: bool,
+}
+
+fn select<T: Copy>(entries: &[(Selection, T)], id: &str, path: &str) -> Option<T> {
+    let matches = |one: &&str| *one == id || path.starts_with(one);
+    entries
+        .iter()
+        .rfind(|(selection, _)| selection.iter().any(matches))
+        .map(|(_, value)| *value)
+}
+
+impl Exceptions {
+    pub(crate) fn default_limit(&self) -> u64 {
+        self.body_limit.unwrap_or(DEFAULT_BODY_LIMIT)
+    }
+
+    pub(crate) fn largest_limit(&self) -> u64 {
+        self.limits
+            .iter()
+            .map(|(_, bytes)| *bytes)
+            .fold(self.default_limit(), u64::max)
+    }
+
+    pub(crate) fn apply(&self, operation: &mut Value, method: &Method, path: &str, upload: bool) -> Rules {
+        let id = operation["operationId"].as_str().unwrap_or_default().to_owned();
+        let responses = &operation["responses"];
+        let returns = |media: &str| responses["200"]["content"].get(media).is_some();
+        let exports = responses.get("101").is_some() || returns("application/octet-stream");
+        let body_limit = select(&self.limits, &id, path).unwrap_or_else(|| self.default_limit());
+        let is_long = exports || upload || returns("text/event-stream") || body_limit > MAX_PLAIN_BYTES;
+        let stream = select(&self.streams, &id, path).unwrap_or(is_long);
+        let error = responses["4XX"]["content"]["application/json"]["schema"]["$ref"].as_str();
+        let foreign_errors = error.is_some_and(|schema| !schema.ends_with("/ErrorBody"));
+        let needs_record = exports || !method.is_safe();
+        let exemption = select(&self.unaudited, &id, path).filter(|_| needs_record);
+        if let Some(reason) = exemption {
+            operation["x-audit-exempt"] = reason.into();
+        }
+        if stream {
+            operation["x-stream"] = true.into();
+        }
+        if operation.get("requestBody").is_some() {
+            operation["x-max-body-bytes"] = body_limit.into();
+        }
+        Rules {
+            operation: id,
+            body_limit,
+            audited: needs_record && exemption.is_none(),
+            stream,
+            foreign_errors,
+        }
+    }
+}

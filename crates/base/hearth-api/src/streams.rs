@@ -1,0 +1,195 @@
+//! Long-lived requests: WebSockets, event streams, uploads, downloads and commands. They are counted per tenant and project, and
+//! end when their caller loses access.
+
+use std::collections::HashMap;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker, ready};
+
+use axum::body::{Body, Bytes, HttpBody};
+use axum::extract::FromRequestParts;
+use axum::http::StatusCode;
+use axum::http::request::Parts;
+use axum::response::{IntoResponse, Response};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::tasks::{Kind, Tasks};
+use hyper::body::{Frame, SizeHint};
+use iam_client::ProjectRef;
+use iam_client::access::RequestAccess;
+use tokio::sync::oneshot;
+
+/// Open streams of one operation in one project, on one server.
+const MAX_PER_PROJECT: usize = 100;
+/// Open streams of one tenant, on one server.
+const MAX_PER_TENANT: usize = 256;
+/// What the connection has taken cannot be withdrawn, so it gets a large body in pieces.
+const MAX_CHUNK_BYTES: usize = 256 << 10;
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Streams(Arc<Mutex<HashMap<String, usize>>>);
+
+#[derive(Debug)]
+struct Slot(Streams, String);
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let mut open = lock(&self.0.0);
+        match open.get_mut(&self.1) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => drop(open.remove(&self.1)),
+        }
+    }
+}
+
+impl Streams {
+    fn take(&self, key: String, limit: usize, holder: &str) -> Result<Slot, ApiError> {
+        let mut open = lock(&self.0);
+        let count = open.entry(key.clone()).or_default();
+        if *count >= limit {
+            let message = format!("{holder} reached the limit of {limit} open streams on this server");
+            return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
+                .hint("close consoles or event streams, or wait for commands and transfers to end"));
+        }
+        *count += 1;
+        Ok(Slot(self.clone(), key))
+    }
+
+    pub(crate) fn open(
+        &self,
+        operation: &str,
+        access: &RequestAccess,
+        project: Option<&ProjectRef>,
+    ) -> Result<OpenStream, ApiError> {
+        let mut slots = Vec::new();
+        // A project at its limit must not keep an administrator from its consoles.
+        if let Some(tenant) = access.tenant().filter(|_| !access.is_administrator()) {
+            slots.push(self.take(tenant, MAX_PER_TENANT, "you have")?);
+            if let Some(project) = project.filter(|project| access.sees(project.id)) {
+                let holder = format!("project `{}` has", project.name);
+                slots.push(self.take(format!("{}/{operation}", project.id), MAX_PER_PROJECT, &holder)?);
+            }
+        }
+        Ok(OpenStream {
+            access: access.clone(),
+            slots: slots.into(),
+        })
+    }
+}
+
+/// A stream's place within the limits. A handler whose work outlasts its response, such as a WebSocket's, holds it until the
+/// work ends, and ends the work when [`Self::revoked`] completes.
+#[derive(Clone, Debug)]
+pub struct OpenStream {
+    access: RequestAccess,
+    slots: Arc<[Slot]>,
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for OpenStream {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        parts
+            .extensions
+            .remove()
+            .ok_or_else(|| ApiError::new(ErrorKind::Internal, "this operation is not declared as a stream"))
+    }
+}
+
+impl OpenStream {
+    /// Completes, with the reason, when the caller has lost the access that it opened the stream with.
+    pub async fn revoked(&self) -> ApiError {
+        self.access.revoked().await
+    }
+
+    /// Makes a response break off at a revocation.
+    pub(crate) fn guard(self, response: Response, tasks: &Tasks) -> Response {
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS && Arc::strong_count(&self.slots) == 1 {
+            return ApiError::new(
+                ErrorKind::Internal,
+                "this WebSocket would not end at a revocation",
+            )
+            .into_response();
+        }
+        if response
+            .body()
+            .size_hint()
+            .upper()
+            .is_some_and(|bytes| bytes <= MAX_CHUNK_BYTES as u64)
+        {
+            return response;
+        }
+        response.map(|body| {
+            let source = Arc::new(Mutex::new(Some(Source {
+                body,
+                rest: Bytes::new(),
+                reader: None,
+            })));
+            let (alive, dropped) = oneshot::channel::<()>();
+            let shared = source.clone();
+            // In a task, because nothing polls the body of a client that has stopped reading.
+            tasks.spawn("stream", Kind::Background, async move {
+                tokio::select! {
+                    _ = dropped => {}
+                    error = self.revoked() => tracing::info!(reason = error.message, "a stream was revoked"),
+                }
+                let source = lock(&shared).take();
+                source
+                    .and_then(|source| source.reader)
+                    .into_iter()
+                    .for_each(Waker::wake);
+                Ok(())
+            });
+            Body::new(RevocableBody {
+                source,
+                _alive: alive,
+            })
+        })
+    }
+}
+
+struct Source {
+    body: Body,
+    rest: Bytes,
+    reader: Option<Waker>,
+}
+
+struct RevocableBody {
+    source: Arc<Mutex<Option<Source>>>,
+    _alive: oneshot::Sender<()>,
+}
+
+impl HttpBody for RevocableBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let mut source = lock(&self.source);
+        // An error aborts the response, so that it does not look complete.
+        let Some(source) = source.as_mut() else {
+            return Poll::Ready(Some(Err(axum::Error::new("access was revoked"))));
+        };
+        source.reader = Some(context.waker().clone());
+        if source.rest.is_empty() {
+            match ready!(Pin::new(&mut source.body).poll_frame(context)) {
+                Some(Ok(frame)) if frame.is_data() => source.rest = frame.into_data().unwrap_or_default(),
+                other => return Poll::Ready(other),
+            }
+        }
+        let length = source.rest.len().min(MAX_CHUNK_BYTES);
+        Poll::Ready(Some(Ok(Frame::data(source.rest.split_to(length)))))
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        let exact = lock(&self.source)
+            .as_ref()
+            .and_then(|source| Some(source.body.size_hint().exact()? + source.rest.len() as u64));
+        exact.map(SizeHint::with_exact).unwrap_or_default()
+    }
+}
