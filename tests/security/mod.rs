@@ -3,6 +3,7 @@
 mod applications;
 pub(crate) mod database_keys;
 mod databases;
+mod frame;
 pub(crate) mod isolation;
 pub(crate) mod kindling;
 mod people;

@@ -2,11 +2,17 @@ import { useQuery } from '@tanstack/react-query';
 import { useNavigate, useSearch } from '@tanstack/react-router';
 import { ScrollText } from 'lucide-react';
 import { aegis, unwrap, type Aegis } from '../../api/client';
-import { Button, Page, Properties, Section, SelectField, Table, TextField, Time, useForm } from '../../kit';
+import { Button, Page, Properties, Section, SelectField, Table, TextField, Time, useForm, useProject } from '../../kit';
 import { groupsQuery, usersQuery } from '../identity/queries';
 import { Chips, Diff, Mono, TextButton, openDetails, projectsQuery, usePaged } from '../shared';
 
-type Filters = Partial<Record<'about' | 'actor' | 'action' | 'hours', string>>;
+const NO_FILTERS = { about: '', actor: '', action: '', project: '', resource: '', result: '', hours: '', until: '' };
+type Filters = Partial<typeof NO_FILTERS>;
+
+/** The server searches a part of the log per page, so a page can be empty although more follow. */
+const MAX_EMPTY_PAGES = 10;
+
+const RESULTS = ['success', 'denied', 'failure', 'unknown'].map((value) => ({ value, label: value }));
 
 const PERIODS = [
   { value: '1', label: 'Last hour' },
@@ -18,24 +24,42 @@ const PERIODS = [
 const UUID = /[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}/g;
 
 /** Returns a function that replaces IDs in a text with current names, or else shortens them. */
-function useNames() {
-  const known = [useQuery(projectsQuery), useQuery(usersQuery), useQuery(groupsQuery)];
+function useNames(enabled: boolean) {
+  const known = [useQuery(projectsQuery), useQuery({ ...usersQuery, enabled }), useQuery({ ...groupsQuery, enabled })];
   const names = new Map(known.flatMap(({ data = [] }) => data.map(({ id, name }) => [id, name] as const)));
   return (text: string) => text.replace(UUID, (id) => names.get(id) ?? `…${id.slice(-6)}`);
 }
 
-export function AuditLog() {
-  const withNames = useNames();
+export const AuditLog = () => <Records />;
+
+export const ProjectAuditLog = () => <Records project={useProject()} />;
+
+function Records({ project }: { project?: string }) {
+  const withNames = useNames(!project);
   const filters = useSearch({ strict: false }) as Filters;
-  const { about, actor, action, hours } = filters;
-  const { query, more } = usePaged(['audit', filters], (page_token) => {
-    const since_s = hours ? Math.floor(Date.now() / 1000 - Number(hours) * 3600) : undefined;
-    const given = { about: about || undefined, actor: actor || undefined, action: action || undefined };
-    return unwrap(aegis.GET('/v1/audit', { params: { query: { ...given, since_s, limit: 50, page_token } } }));
+  const { query, more } = usePaged(['audit', project, filters], async (page_token) => {
+    const { hours, until } = filters;
+    const until_s = until ? Math.floor(Date.parse(until) / 1000) : undefined;
+    const given = {
+      about: filters.about || undefined,
+      actor: filters.actor || undefined,
+      action: filters.action || undefined,
+      resource: filters.resource || undefined,
+      result: (filters.result || undefined) as Aegis['AuditResult'] | undefined,
+      project: project ?? (filters.project || undefined),
+      since_s: hours ? Math.floor((until_s ?? Date.now() / 1000) - Number(hours) * 3600) : undefined,
+      until_s,
+      limit: 50,
+    };
+    for (let pages = 1; ; pages++) {
+      const page = await unwrap(aegis.GET('/v1/audit', { params: { query: { ...given, page_token } } }));
+      if (page.items.length || !page.next_page_token || pages === MAX_EMPTY_PAGES) return page;
+      page_token = page.next_page_token;
+    }
   });
   return (
-    <Page title="Audit log" description="Sign-ins and changes to identities and access, newest first.">
-      <FilterBar key={JSON.stringify(filters)} filters={filters} />
+    <Page title={project ? 'Activity' : 'Audit log'} description="Who changed or accessed what, newest first.">
+      <FilterBar key={JSON.stringify(filters)} filters={filters} inProject={!!project} />
       <Table
         label="audit records"
         query={query}
@@ -50,7 +74,9 @@ export function AuditLog() {
           },
           { header: 'Actor', cell: (record) => record.actor_name },
           { header: 'Target', secondary: true, cell: (record) => withNames(record.target) },
-          { header: 'Detail', secondary: true, cell: (record) => withNames(record.detail ?? '') },
+          { header: 'Project', secondary: true, cell: (record) => record.project },
+{ header: 'Result', cell: (record) => record.result },
+          { header: 'Detail', secondary: true, cell: (record) => withNames(record.detail ?? record.operation ?? '') },
         ]}
       />
       {more}
@@ -58,9 +84,9 @@ export function AuditLog() {
   );
 }
 
-function FilterBar({ filters }: { filters: Filters }) {
+function FilterBar({ filters, inProject }: { filters: Filters; inProject: boolean }) {
   const navigate = useNavigate();
-  const { values, bind } = useForm({ about: '', actor: '', action: '', hours: '', ...filters });
+  const { values, bind } = useForm({ ...NO_FILTERS, ...filters });
   return (
     <form
       className="filter-bar"
@@ -73,7 +99,11 @@ function FilterBar({ filters }: { filters: Filters }) {
       <TextField label="Target or detail" type="search" {...bind('about')} />
       <TextField label="Actor" {...bind('actor')} />
       <TextField label="Action" placeholder="iam.binding.*" {...bind('action')} />
+{!inProject && <TextField label="Project" placeholder="Name or ID" {...bind('project')} />}
+<TextField label="Resource" placeholder="vm/web" {...bind('resource')} />
+<SelectField label="Result" placeholder="Any" options={RESULTS} {...bind('result')} />
       <SelectField label="Period" placeholder="Any time" options={PERIODS} {...bind('hours')} />
+<TextField label="Before" type="datetime-local" {...bind('until')} />
       <Button type="submit">Search</Button>
     </form>
   );
@@ -82,7 +112,7 @@ function FilterBar({ filters }: { filters: Filters }) {
 const fields = (sign: string, values?: object | null) =>
   Object.entries(values ?? {}).map(([key, value]) => `${sign} ${key}: ${JSON.stringify(value)}`);
 
-function showRecord(record: Aegis['AuditView']) {
+function showRecord(record: Aegis['AuditEntry']) {
   openDetails(
     record.action,
     <>
@@ -91,6 +121,9 @@ function showRecord(record: Aegis['AuditView']) {
           ['Time', new Date(record.time_ms).toLocaleString()],
           ['Actor', record.actor_name],
           ['Target', <Mono>{record.target}</Mono>],
+['Project', record.project ?? record.project_id],
+['Operation', record.operation],
+['Result', record.status ? `${record.result} (${record.status})` : record.result],
           ['Detail', record.detail],
           ['Address', record.address],
           ['Credential', record.credential],

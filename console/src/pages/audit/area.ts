@@ -8,5 +8,10 @@ export default {
       load: async () => (await import('./AuditLog')).AuditLog,
       nav: { section: 'Identity', label: 'Audit log', icon: ScrollText, order: 80, permission: 'iam.audit.read' },
     },
+    {
+      path: '/projects/$project/audit',
+      load: async () => (await import('./AuditLog')).ProjectAuditLog,
+      nav: { section: 'Project', label: 'Activity', icon: ScrollText, order: 80, permission: 'iam.audit.read' },
+    },
   ],
 } satisfies Area;

@@ -294,8 +294,9 @@ impl Trail {
         let call = hearth_api::audit::current();
         if let Some(call) = &call {
             let (event, access) = (call.event(None), call.access());
-            if self.shares.must_wait(snapshot, &event.actor)
-                && access.actor().is_some()
+            if access
+                .tenant()
+                .is_some_and(|tenant| self.shares.must_wait(&tenant))
                 && !access.is_administrator()
             {
                 return Err(StoreError::AuditFull);

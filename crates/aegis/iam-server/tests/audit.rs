@@ -8,6 +8,7 @@ use std::time::Instant;
 use crate::common;
 use crate::common::{As, PASSWORD, Server, bootstrapped, memory};
 use iam_client::trail::{ExportHeader, LogKey, Tree, verify_export};
+use iam_server::app::AuditLimits;
 use iam_server::store::{Commit, Store};
 use serde_json::{Value, json};
 
@@ -376,4 +377,69 @@ async fn old_records_are_forgotten_and_the_rest_is_checked_as_before() {
     assert!(adopted.json()["items"][0]["adopted_ms"].is_u64(), "no proof");
     let (trail, ..) = export(&server, &root).await;
     assert_eq!(check(&trail, &key, Some(&early)), Ok(()));
+}
+
+/// Puts records into a service's outbox, and says whether Aegis has taken all of them.
+async fn report(server: &Server, user: &str, count: usize) -> bool {
+    let event = json!({"time_ms": iam_server::app::now_ms(), "actor": format!("user/{user}"), "actor_name": user, "action": "vmc.vm.stop"});
+    let mut commit = Commit::default();
+    for events in vec![event; count].chunks(32) {
+        let key = format!("/plasmavmc/v1/api/audit/user-{user}/{}", uuid::Uuid::now_v7());
+        commit = commit.put(key, &json!({"v": 1, "events": events}));
+    }
+    memory(server).commit(commit).await.unwrap();
+    server.aegis.collect_audit_records().await
+}
+
+#[tokio::test]
+async fn a_flood_stays_within_the_limit_and_erases_nobody_elses_records() {
+    let (server, root) = with_role().await;
+    let limits = AuditLimits {
+        total: 1024,
+        in_chainfire: 1024,
+    };
+    assert_eq!(server.aegis.trim_audit(limits).await.unwrap(), 0);
+    assert!(report(&server, "ada", 5).await);
+    for _ in 0..2 {
+        assert!(report(&server, "eve", 1500).await);
+        assert!(server.aegis.trim_audit(limits).await.unwrap() > 0);
+        assert!(server.store.list_numbers().await <= 1024);
+        let kept = server.get("/v1/audit?actor=ada", &root).await.json();
+        assert_eq!(kept["items"].as_array().unwrap().len(), 5);
+        assert!(kept["items"][0]["original_id"].as_u64().unwrap() < 20);
+        let (trail, key, _) = export(&server, &root).await;
+        assert_eq!(check(&trail, &key, None), Ok(()));
+    }
+}
+
+#[tokio::test]
+async fn while_nothing_can_be_archived_only_the_flood_waits() {
+    let (server, root) = with_role().await;
+    let mut limits = AuditLimits {
+        total: 10_000,
+        in_chainfire: 10,
+    };
+    server.aegis.trim_audit(limits).await.unwrap();
+    assert!(report(&server, "eve", 2100).await);
+    server.aegis.trim_audit(limits).await.unwrap();
+    let before = server.store.list_numbers().await;
+    assert!(!report(&server, "eve", 7).await);
+    report(&server, "ada", 1).await;
+    act(&server, &root, 0).await;
+    assert_eq!(server.store.list_numbers().await, before + 2);
+    limits.in_chainfire = limits.total;
+    server.aegis.trim_audit(limits).await.unwrap();
+    assert!(server.aegis.collect_audit_records().await);
+    assert_eq!(server.store.list_numbers().await, before + 9);
+}
+
+#[tokio::test]
+async fn records_from_before_the_limit_do_not_count() {
+    let (server, _) = with_role().await;
+    assert!(report(&server, "ada", 1500).await);
+    let limits = AuditLimits {
+        total: 1024,
+        in_chainfire: 1024,
+    };
+    assert_eq!(server.aegis.trim_audit(limits).await.unwrap(), 0);
 }

@@ -4,4 +4,5 @@
 
 mod fixture;
 mod frame;
+mod guards;
 mod tables;

@@ -11,7 +11,7 @@ use crate::trail::{Audited, MAX_BATCH_OPS};
 /// Each failed attempt is one in which another server has made progress.
 const MAX_ATTEMPTS: usize = 8;
 
-fn record(event: Event) -> AuditRecord {
+fn record(event: Event, tenant: &str) -> AuditRecord {
     AuditRecord {
         v: VERSION,
         time_ms: event.time_ms,
@@ -23,6 +23,7 @@ fn record(event: Event) -> AuditRecord {
         target: event.target,
         request_id: event.request_id,
         detail: event.detail,
+        tenant: Some(tenant.to_owned()),
         logged_ms: Some(now_ms()),
         request: Some(RequestFields {
             operation: event.operation,
@@ -72,17 +73,14 @@ impl Aegis {
             waiting.extend(self.store().list(outbox).await?);
         }
         waiting.sort_by_key(|stored| stored.mod_revision);
-        let snapshot = self.authorizer().snapshot();
         let (mut commit, mut records, mut is_complete) = (Commit::default(), Vec::new(), true);
         for stored in waiting {
             let Some(events) = events(&stored) else {
                 tracing::warn!(key = stored.key, "an audit record cannot be read");
                 continue;
             };
-            if events
-                .first()
-                .is_some_and(|event| self.inner.trail.shares.must_wait(&snapshot, &event.actor))
-            {
+            let tenant = stored.key.rsplit('/').nth(1).unwrap_or_default();
+            if self.inner.trail.shares.must_wait(tenant) {
                 is_complete = false;
                 continue;
             }
@@ -93,8 +91,8 @@ impl Aegis {
                 ))
                 .await?;
             }
-            commit = commit.guard(&stored.key, stored.mod_revision).delete(stored.key);
-            records.extend(events.into_iter().map(record));
+            commit = commit.guard(&stored.key, stored.mod_revision).delete(&stored.key);
+            records.extend(events.into_iter().map(|event| record(event, tenant)));
         }
         if !commit.deletes.is_empty() {
             self.commit(Audited::new(commit, records)).await?;

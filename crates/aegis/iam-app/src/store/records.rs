@@ -437,6 +437,9 @@ pub struct AuditRecord {
     /// It exceeds its tenant's daily share of the log.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub excess: bool,
+    /// Whose share it uses, if an outbox says so: the actor may be deleted by now.
+    #[serde(skip)]
+    pub tenant: Option<String>,
 }
 
 /// See [`iam_client::wire::AuditEntry`].

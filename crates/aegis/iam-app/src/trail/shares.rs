@@ -55,17 +55,20 @@ impl Shares {
         (state.daily_share, state.is_congested) = (max_records.map(|max| max / DAILY_SHARES), is_congested);
     }
 
-    /// Whether the log cannot make room, and this actor has used its share.
-    pub(crate) fn must_wait(&self, snapshot: &Snapshot, actor: &str) -> bool {
+    /// Whether the log cannot make room, and this tenant has used its share.
+    pub(crate) fn must_wait(&self, tenant: &str) -> bool {
         let state = self.state();
-        state.is_congested && state.is_spent(&tenant_of(snapshot, actor), 0)
+        state.is_congested && state.is_spent(tenant, 0)
     }
 
     /// Marks the records that exceed their tenant's share. Returns what to [`Self::count`] once they are stored.
     pub(super) fn mark(&self, snapshot: &Snapshot, records: &mut [AuditRecord]) -> HashMap<String, u64> {
         let (state, mut added) = (self.state(), HashMap::new());
         for record in records {
-            let tenant = tenant_of(snapshot, &record.actor);
+            let tenant = record
+                .tenant
+                .take()
+                .unwrap_or_else(|| tenant_of(snapshot, &record.actor));
             let count = added.entry(tenant.clone()).or_default();
             record.excess = state.is_spent(&tenant, *count);
             *count += 1;

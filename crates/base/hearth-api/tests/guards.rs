@@ -1,0 +1,174 @@
+//! The limits of the outbox and of idempotency records, and requests that a revocation or a disconnect interrupts.
+
+use axum::Router;
+use axum::body::{Body, Bytes};
+use axum::extract::Request;
+use axum::response::Response;
+use futures::{FutureExt, StreamExt, stream};
+use hearth_api::audit::{Entry, Event};
+use hearth_api::{Api, Json, Path, RequestStore, routes};
+use hearth_service::error::ApiError;
+use hearth_types::PrincipalId;
+use iam_client::testing::TestWorld;
+use iam_client::wire::AuditResult;
+use iam_client::{Node, OpContext, Role};
+use tower::ServiceExt;
+use utoipa_axum::router::OpenApiRouter;
+
+use crate::fixture::Chainfire;
+
+/// Responds with so many bytes.
+#[utoipa::path(put, path = "/v1/projects/{project}/things/{thing}")]
+async fn change(
+    ctx: OpContext,
+    Path((project, _)): Path<(String, String)>,
+    Json(bytes): Json<usize>,
+) -> Result<String, ApiError> {
+    ctx.authorizer()
+        .check_project(ctx.actor(), "vmc.vm.update", &project.parse().unwrap())?;
+    Ok("x".repeat(bytes))
+}
+
+#[utoipa::path(get, path = "/v1/file", responses((status = 200, content_type = "application/octet-stream", body = String)))]
+async fn download(_: OpContext) -> Vec<u8> {
+    vec![0; 4 << 20]
+}
+
+struct Service {
+    chainfire: Chainfire,
+    world: TestWorld,
+    router: Router,
+    users: [(PrincipalId, String); 3],
+}
+
+const ADA: usize = 0;
+const BOB: usize = 1;
+const ROOT: usize = 2;
+const PUT: &str = "PUT /v1/projects/shop/things/a";
+
+impl Service {
+    async fn start() -> Self {
+        let (chainfire, world) = (Chainfire::start().await, TestWorld::new().unwrap());
+        let shop = Node::Project(world.project("shop").unwrap());
+        let users = [("ada", shop), ("bob", shop), ("root", Node::Root)].map(|(name, on)| {
+            let id = world.user(name).unwrap();
+            world.bind(id, Role::Admin, on);
+            (id, format!("Bearer {}", world.token(id).unwrap()))
+        });
+        let callers = world.authorizer();
+        let requests = RequestStore::new(&chainfire.client, "/test/", &chainfire.tasks, move |parts| {
+            callers.caller_scope(parts)
+        });
+        let routes = OpenApiRouter::new()
+            .routes(routes!(change))
+            .routes(routes!(download));
+        let router =
+            Api::new("Test", "Things.", routes).into_router(world.authorizer(), requests, Router::new());
+        Self {
+            chainfire,
+            world,
+            router,
+            users,
+        }
+    }
+
+    async fn send(&self, user: usize, line: &str, key: Option<&str>, body: impl Into<Body>) -> Response {
+        let (method, path) = line.split_once(' ').unwrap();
+        let mut request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header("content-type", "application/json");
+        if let Some(key) = key {
+            request = request.header("idempotency-key", key);
+        }
+        let request = request
+            .header("authorization", &self.users[user].1)
+            .body(body.into());
+        self.router.clone().oneshot(request.unwrap()).await.unwrap()
+    }
+
+    async fn flood(&self, line: &str, count: usize) -> Vec<u16> {
+        let requests = stream::iter(0..count).map(|_| self.send(ADA, line, None, "0"));
+        requests
+            .buffered(100)
+            .map(|response| response.status().as_u16())
+            .collect()
+            .await
+    }
+
+    async fn events(&self) -> Vec<Event> {
+        let stored = self.chainfire.client.list("/test/audit/").await.unwrap().kvs;
+        stored
+            .iter()
+            .flat_map(|kv| serde_json::from_slice::<Entry>(&kv.value).unwrap().events)
+            .collect()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flood_fills_only_its_own_part_of_the_outbox() {
+    let service = Service::start().await;
+    service.flood("PUT /v1/projects/other/things/a", 700).await;
+    let statuses = service.flood(&format!("{PUT}{}", "a".repeat(250)), 4000).await;
+    assert_eq!(statuses.last(), Some(&429));
+    let accepted = statuses.iter().filter(|status| **status == 200).count();
+    assert_eq!(service.events().await.len(), 600 + accepted);
+    for user in [BOB, ROOT] {
+        assert_eq!(service.send(user, PUT, None, "0").await.status(), 200);
+    }
+    service
+        .chainfire
+        .client
+        .delete_prefix("/test/audit/")
+        .await
+        .unwrap();
+    tokio::time::sleep(std::time::Duration::from_millis(1100)).await;
+    assert_eq!(service.flood(PUT, 1).await, [200]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tenant_displaces_only_its_own_idempotency_records() {
+    let service = Service::start().await;
+    let is_replayed = async |user, key: usize| {
+        let response = service.send(user, PUT, Some(&key.to_string()), "400000").await;
+        assert_eq!(response.status(), 200);
+        response.headers().contains_key("idempotent-replayed")
+    };
+    assert!(!is_replayed(BOB, 0).await);
+    for key in 0..8 {
+        assert!(!is_replayed(ADA, key).await);
+    }
+    assert!(is_replayed(BOB, 0).await && is_replayed(ADA, 7).await);
+    assert!(!is_replayed(ADA, 0).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn interrupted_requests_fail_and_are_recorded() {
+    let service = Service::start().await;
+    let withheld = || Body::from_stream(stream::pending::<std::io::Result<Bytes>>());
+    assert!(service.send(ADA, PUT, None, withheld()).now_or_never().is_none());
+    let mut held = Box::pin(service.send(ADA, PUT, None, withheld()));
+    assert!((&mut held).now_or_never().is_none());
+    let mut file = service
+        .send(ADA, "GET /v1/file", None, "")
+        .await
+        .into_body()
+        .into_data_stream();
+    assert!(file.next().await.unwrap().is_ok());
+
+    service.world.disable(service.users[ADA].0, "ada").unwrap();
+    assert_eq!(held.await.status(), 401);
+    while file.next().await.unwrap().is_ok() {
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    }
+    service.send(BOB, PUT, None, "0").await;
+    let events = service
+        .events()
+        .await
+        .into_iter()
+        .filter(|event| event.actor_name == "ada");
+    assert_eq!(
+        events.map(|event| event.result).collect::<Vec<_>>(),
+        [AuditResult::Unknown, AuditResult::Success, AuditResult::Denied]
+    );
+}

@@ -1,0 +1,82 @@
+//! What the REST frame does for every route in `openapi/`: audit records, size limits, and the end of streams at a revocation.
+
+use anyhow::{Result, ensure};
+use hearth_tests::{Cmd, Need, Platform, root, send};
+use nix::sys::signal::Signal;
+
+const NEEDS: &[Need] = &[
+    Need::Program("python3", "python3"),
+    Need::Program("nsupdate", "bind9-dnsutils"),
+];
+
+/// Starts all services, and returns the administrator's API key.
+fn start(platform: &Platform) -> Result<String> {
+    // Kindling runs only on a node with an address.
+    Cmd::new("ip").words("link add lan up type bridge").ok()?;
+    Cmd::new("ip").words("address add 10.90.0.1/24 dev lan").ok()?;
+    platform.up("--no-first-vm --address 10.90.0.1")?;
+    Ok(platform.json("iam key create tests")?["secret"]
+        .as_str()
+        .unwrap_or_default()
+        .to_owned())
+}
+
+fn script(platform: &Platform, key: &str, words: &str) -> Result<()> {
+    let python = Cmd::new("python3")
+        .dir(&root().join("tests/security/frame"))
+        .arg("-B")
+        .words(words);
+    let output = python
+        .env("CA", platform.data().join("pki/ca.crt"))
+        .env("KEY", key)
+        .limit_s(600)
+        .ok()?;
+    eprint!("{}", output.stdout);
+    Ok(())
+}
+
+#[test]
+fn every_route_is_audited_and_bounded() -> Result<()> {
+    Platform::light_scenario(NEEDS, |platform| {
+        let key = start(platform)?;
+        script(platform, &key, "audit.py")?;
+        script(platform, &key, "limits.py")?;
+
+        send(platform.pid("aegis")?, Signal::SIGSTOP);
+        script(platform, &key, "audit.py without-aegis")?;
+        platform.restart("plasmavmc", Signal::SIGKILL)?;
+        platform.restart("aegis", Signal::SIGKILL)?;
+        for resource in ["vm/unseen", "security-group/unseen"] {
+            let found = platform.json(&format!(
+                "audit list --project default --user admin --result success --resource {resource}"
+            ))?;
+            ensure!(found.as_array().map(Vec::len) == Some(1), "{resource}: {found}");
+        }
+        platform.hearth("audit verify").ok().map(drop)
+    })
+}
+
+#[test]
+fn every_stream_ends_at_every_revocation() -> Result<()> {
+    Platform::scenario(NEEDS, |platform| {
+        let key = start(platform)?;
+        let noise = platform.sandbox().path().join("noise");
+        Cmd::new("dd")
+            .words("if=/dev/urandom bs=1M count=24")
+            .arg(format!("of={}", noise.display()))
+            .ok()?;
+        for words in [
+            "project create shop",
+            "vm create web --image tiny --cpus 1 --memory 128MiB --wait-for guest",
+            "volume create down --size 1GiB --wait",
+            "volume create up --size 8MiB --wait",
+            "volume create noise --size 24MiB --wait",
+            &format!("volume upload noise {}", noise.display()),
+            "volume attach noise web --wait",
+        ] {
+            platform.hearth("--project shop").words(words).ok()?;
+        }
+        // Only `--full` has a host that is idle enough for the promised 5 s.
+        script(platform, &key, &format!("streams.py {}", test_env::size(60, 5)))
+    })
+}
