@@ -2,7 +2,7 @@
 //!
 //! A record is written in the transaction of the change itself, never altered, and trimmed by the reconciler.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use chainfire_client::wire::etcdserverpb::RangeRequest;
 use chainfire_client::{Compare, KeyValue, Op, Txn, prefix_end};
@@ -147,20 +147,30 @@ impl Store {
     }
 }
 
-/// Which of the records that have ended may go: those that are too old, and the oldest of those that are too many.
+/// Which of the records that have ended may go: those that are too old, and while there are too many, the oldest of the project
+/// that has the most. So one project's flood does not displace the others' records.
 fn due(mut ended: Vec<(i64, Vec<u8>)>, keep: Retention, now_ms: i64) -> Vec<Vec<u8>> {
     ended.sort_unstable();
-    let mut kept: VecDeque<_> = ended.into();
-    let mut due = Vec::new();
-    while let Some((at, _)) = kept.front() {
-        let age = now_ms - at;
-        let goes = age >= keep.for_ms || (kept.len() > keep.at_most && age >= keep.at_least_ms);
-        if !goes {
-            break;
-        }
-        due.extend(kept.pop_front().map(|(_, key)| key));
+    let (old, kept) = ended.split_at(ended.partition_point(|(at, _)| now_ms - at >= keep.for_ms));
+    let mut counts: BTreeMap<&[u8], usize> = BTreeMap::new();
+    let mut ranked = Vec::new();
+    for (at, key) in kept.iter().rev() {
+        let project = key.rsplit(|byte| *byte == b'/').nth(1).unwrap_or_default();
+        let newer = counts.entry(project).or_default();
+        ranked.push((*newer, now_ms - at, key));
+        *newer += 1;
     }
-    due
+    ranked.sort_unstable();
+    let surplus = ranked
+        .into_iter()
+        .skip(keep.at_most)
+        .rev()
+        .filter(|(_, age, _)| *age >= keep.at_least_ms);
+    old.iter()
+        .map(|(_, key)| key)
+        .chain(surplus.map(|(.., key)| key))
+        .cloned()
+        .collect()
 }
 
 #[cfg(test)]
@@ -186,5 +196,15 @@ mod tests {
         check(&[1, 2, 3, 4], &[]);
         check(&[1, 2, 3, 11], &[11]);
         check(&[120, 110, 1], &[120, 110]);
+        let flooded = [
+            (910, "/quiet/a"),
+            (950, "/busy/a"),
+            (998, "/busy/b"),
+            (999, "/busy/c"),
+        ];
+        assert_eq!(
+            due(flooded.map(|(at, key)| (at, key.into())).into(), keep, 1000),
+            [b"/busy/a"]
+        );
     }
 }
