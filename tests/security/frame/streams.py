@@ -157,7 +157,7 @@ def revocation(kind):
         "deleted": ("DELETE", user),
         "binding": ("DELETE", f"/v1/bindings/{binding}"),
         "membership": ("PUT", "/v1/groups/staff", ADMIN, {"members": []}),
-        "project": ("DELETE", SHOP),
+        "project": ("DELETE", f"{SHOP}?force=true"),
     }[kind]
     check(kind, key["secret"] if kind == "key" else token, lambda: ok(*request), SHOP if kind == "project" else "/")
 
