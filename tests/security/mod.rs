@@ -4,6 +4,7 @@ mod applications;
 mod credentials;
 pub(crate) mod database_keys;
 mod databases;
+mod frame;
 pub(crate) mod isolation;
 pub(crate) mod kindling;
 mod people;
