@@ -36,6 +36,7 @@ const TABLE: &[(&str, Layer, &str)] = &[
     ("kv-engine", Layer::Frame, ""),
     ("raft-host", Layer::Frame, ""),
     ("hearth-allocator", Layer::Frame, ""),
+    ("hearth-disk", Layer::Frame, ""),
     ("hearth-macros", Layer::Frame, ""),
     ("hearth-seal", Layer::Frame, ""),
     ("hearth-service", Layer::Frame, ""),

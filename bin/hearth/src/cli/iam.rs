@@ -396,7 +396,11 @@ pub(crate) enum Boundary {
 #[derive(Subcommand)]
 pub(crate) enum Project {
     /// List projects
-    List,
+    List {
+        /// List the deleted projects, with the resources that they still own
+        #[arg(long)]
+        deleted: bool,
+    },
     /// Create a project
     Create {
         name: Name,
@@ -409,12 +413,26 @@ pub(crate) enum Project {
     /// Delete an empty project with its role bindings
     Delete {
         name: Name,
-        /// Do not check for VMs, volumes, zones and databases; they become inaccessible until the project is restored
+        /// Delete it even if it has resources; they keep running, without their DNS names, until it is restored
         #[arg(long)]
         force: bool,
     },
-    /// Restore a deleted project, without its role bindings
-    Undelete { name: Name },
+    /// Restore a deleted project with its resources and role bindings
+    Undelete {
+        /// The project's ID, or a name for the last deleted project that had it
+        name: String,
+        /// Restore it under this name
+        #[arg(long = "name")]
+        new_name: Option<Name>,
+        /// Discard its role bindings
+        #[arg(long)]
+        without_bindings: bool,
+    },
+    /// Destroy an empty deleted project with its backups and trash
+    Purge {
+        /// The project's ID, from `hearth project list --deleted`
+        id: hearth_types::ProjectId,
+    },
     /// Move a project to another folder or organisation
     Move {
         name: Name,

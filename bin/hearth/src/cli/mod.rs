@@ -249,6 +249,6 @@ mod tests {
     #[test]
     fn the_command_that_hints_name_lists_projects() {
         let cli = Cli::try_parse_from(["hearth", "project", "list"]).unwrap();
-        assert!(matches!(cli.command, Command::Project(Project::List)));
+        assert!(matches!(cli.command, Command::Project(Project::List { .. })));
     }
 }

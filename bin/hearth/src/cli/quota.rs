@@ -1,6 +1,7 @@
 //! Arguments of `hearth quota`.
 
 use clap::{Args, Subcommand};
+use iam_client::projects::ResourceKind;
 
 use super::values::size;
 
@@ -8,37 +9,159 @@ use super::values::size;
 pub(crate) enum Quota {
     /// Show the project's limits and usage
     Show,
-    /// Set limits; `none` removes one, and omitted ones are unchanged
-    Set(QuotaSet),
+    /// Set the project's limits, each to a value, `none` or `default`; omitted ones are unchanged
+    Set(Box<QuotaSet>),
+    /// Manage the cluster's default quota, which applies where a project has no limit of its own
+    #[command(subcommand)]
+    Default(DefaultQuota),
+}
+
+#[derive(Subcommand)]
+pub(crate) enum DefaultQuota {
+    /// Show the default limits
+    Show,
+    /// Set default limits, each to a value, `none` or `default`; projects keep what they already use
+    Set(Box<QuotaSet>),
 }
 
 #[derive(Args)]
 #[group(required = true, multiple = true)]
 pub(crate) struct QuotaSet {
-    /// Number of VMs, or none
-    #[arg(long, value_parser = count_limit)]
-    pub(crate) vms: Option<Limit>,
-    /// Virtual CPUs, or none
-    #[arg(long, value_parser = count_limit)]
-    pub(crate) cpus: Option<Limit>,
-    /// Memory such as 64GiB, or none
-    #[arg(long, value_parser = size_limit)]
-    pub(crate) memory: Option<Limit>,
-    /// Disk such as 1TiB, or none
-    #[arg(long, value_parser = size_limit)]
-    pub(crate) disk: Option<Limit>,
-    /// Number of volumes, or none
-    #[arg(long, value_parser = count_limit)]
-    pub(crate) volumes: Option<Limit>,
-    /// Size of all volumes such as 1TiB, or none
-    #[arg(long, value_parser = size_limit)]
-    pub(crate) volume_size: Option<Limit>,
-    /// Number of floating IPs, or none
-    #[arg(long, value_parser = count_limit)]
-    pub(crate) floating_ips: Option<Limit>,
-    /// Number of load balancers, or none
-    #[arg(long, value_parser = count_limit)]
-    pub(crate) load_balancers: Option<Limit>,
+    /// Number of VMs
+    #[arg(long, value_parser = count_setting)]
+    vms: Option<QuotaSetting>,
+    /// Virtual CPUs
+    #[arg(long, value_parser = count_setting)]
+    cpus: Option<QuotaSetting>,
+    /// Memory, such as 64GiB
+    #[arg(long, value_parser = size_setting)]
+    memory: Option<QuotaSetting>,
+    /// Size of all root disks
+    #[arg(long, value_parser = size_setting)]
+    disk: Option<QuotaSetting>,
+    /// Number of volumes
+    #[arg(long, value_parser = count_setting)]
+    volumes: Option<QuotaSetting>,
+    /// Size of all volumes and snapshots
+    #[arg(long, value_parser = size_setting)]
+    volume_size: Option<QuotaSetting>,
+    /// Number of floating IPs
+    #[arg(long, value_parser = count_setting)]
+    floating_ips: Option<QuotaSetting>,
+    /// Number of load balancers
+    #[arg(long, value_parser = count_setting)]
+    load_balancers: Option<QuotaSetting>,
+    /// Number of port forwards
+    #[arg(long, value_parser = count_setting)]
+    port_forwards: Option<QuotaSetting>,
+    /// Number of networks
+    #[arg(long, value_parser = count_setting)]
+    networks: Option<QuotaSetting>,
+    /// Number of security groups
+    #[arg(long, value_parser = count_setting)]
+    security_groups: Option<QuotaSetting>,
+    /// Number of placement groups
+    #[arg(long, value_parser = count_setting)]
+    placement_groups: Option<QuotaSetting>,
+    /// Number of images
+    #[arg(long, value_parser = count_setting)]
+    images: Option<QuotaSetting>,
+    /// Size of all images
+    #[arg(long, value_parser = size_setting)]
+    image_size: Option<QuotaSetting>,
+    /// Number of VM snapshots
+    #[arg(long, value_parser = count_setting)]
+    snapshots: Option<QuotaSetting>,
+    /// Number of backups on each target
+    #[arg(long, value_parser = count_setting)]
+    backups: Option<QuotaSetting>,
+    /// Size of the backups on each target
+    #[arg(long, value_parser = size_setting)]
+    backup_size: Option<QuotaSetting>,
+    /// Number of backup schedules
+    #[arg(long, value_parser = count_setting)]
+    backup_schedules: Option<QuotaSetting>,
+    /// Number of trash items; beyond it, the oldest are purged
+    #[arg(long, value_parser = count_setting)]
+    trash_items: Option<QuotaSetting>,
+    /// Number of primary DNS zones
+    #[arg(long, value_parser = count_setting)]
+    dns_zones: Option<QuotaSetting>,
+    /// Number of DNS names that have records
+    #[arg(long, value_parser = count_setting)]
+    dns_names: Option<QuotaSetting>,
+    /// Size of all DNS records
+    #[arg(long, value_parser = size_setting)]
+    dns_size: Option<QuotaSetting>,
+    /// Number of databases
+    #[arg(long, value_parser = count_setting)]
+    databases: Option<QuotaSetting>,
+    /// Number of service accounts
+    #[arg(long, value_parser = count_setting)]
+    service_accounts: Option<QuotaSetting>,
+    /// Number of role bindings
+    #[arg(long, value_parser = count_setting)]
+    role_bindings: Option<QuotaSetting>,
+    /// Number of deny policies
+    #[arg(long, value_parser = count_setting)]
+    deny_policies: Option<QuotaSetting>,
+}
+
+impl QuotaSet {
+    /// The limits that were given.
+    pub(crate) fn settings(&self) -> Vec<(ResourceKind, QuotaSetting)> {
+        let all = [
+            (ResourceKind::Vms, self.vms),
+            (ResourceKind::Vcpus, self.cpus),
+            (ResourceKind::MemoryBytes, self.memory),
+            (ResourceKind::DiskBytes, self.disk),
+            (ResourceKind::Volumes, self.volumes),
+            (ResourceKind::VolumeBytes, self.volume_size),
+            (ResourceKind::FloatingIps, self.floating_ips),
+            (ResourceKind::LoadBalancers, self.load_balancers),
+            (ResourceKind::PortForwards, self.port_forwards),
+            (ResourceKind::Networks, self.networks),
+            (ResourceKind::SecurityGroups, self.security_groups),
+            (ResourceKind::PlacementGroups, self.placement_groups),
+            (ResourceKind::Images, self.images),
+            (ResourceKind::ImageBytes, self.image_size),
+            (ResourceKind::Snapshots, self.snapshots),
+            (ResourceKind::Backups, self.backups),
+            (ResourceKind::BackupBytes, self.backup_size),
+            (ResourceKind::BackupSchedules, self.backup_schedules),
+            (ResourceKind::TrashItems, self.trash_items),
+            (ResourceKind::DnsZones, self.dns_zones),
+            (ResourceKind::DnsNames, self.dns_names),
+            (ResourceKind::DnsBytes, self.dns_size),
+            (ResourceKind::Databases, self.databases),
+            (ResourceKind::ServiceAccounts, self.service_accounts),
+            (ResourceKind::RoleBindings, self.role_bindings),
+            (ResourceKind::DenyPolicies, self.deny_policies),
+        ];
+        all.into_iter()
+            .filter_map(|(kind, setting)| Some((kind, setting?)))
+            .collect()
+    }
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum QuotaSetting {
+    Default,
+    Own(Limit),
+}
+
+fn count_setting(text: &str) -> Result<QuotaSetting, String> {
+    match text {
+        "default" => Ok(QuotaSetting::Default),
+        _ => count_limit(text).map(QuotaSetting::Own),
+    }
+}
+
+fn size_setting(text: &str) -> Result<QuotaSetting, String> {
+    match text {
+        "default" => Ok(QuotaSetting::Default),
+        _ => size_limit(text).map(QuotaSetting::Own),
+    }
 }
 
 /// A limit of a quota, or that there is none.

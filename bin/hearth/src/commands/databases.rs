@@ -10,6 +10,7 @@ use flaredb_client::wire::own::{ChangeRequest, CreateRequest, Database, Project}
 use flaredb_client::{Error, Pd};
 use hearth_service::pki::{signing_request, write_private};
 use hearth_types::{ErrorKind, Name};
+use iam_client::projects::ResourceKind;
 use iam_client::wire::NewDatabaseCertificate;
 use serde::Serialize;
 
@@ -85,7 +86,33 @@ pub(crate) async fn project(env: &Env, name: Option<Name>) -> Result<Option<Proj
     }))
 }
 
+/// The placement driver knows no quotas of projects. An operator is not held up when Aegis cannot tell.
+async fn check_quota(env: &Env, project: &Project) -> Result<()> {
+    let quotas = env
+        .context
+        .aegis()
+        .await?
+        .quotas(Some(&project.name.parse()?))
+        .await
+        .unwrap_or_default();
+    let found = quotas
+        .resources
+        .iter()
+        .find(|one| one.kind == ResourceKind::Databases.info().name);
+    match found.and_then(|one| one.used.zip(one.limit)) {
+        Some((used, limit)) if used >= limit => Err(fail(
+            ErrorKind::ResourceExhausted,
+            format!("the project has {used} databases, and its quota is {limit}"),
+            "raise it with `hearth quota set --databases`",
+        )),
+        _ => Ok(()),
+    }
+}
+
 pub(crate) async fn create(env: &Env, pd: &Pd, request: CreateRequest) -> Result<()> {
+    if let Some(project) = &request.project {
+        check_quota(env, project).await?;
+    }
     let created = pd.create_database(&request).await.map_err(told)?;
     show_changed(env, created, Some(request.gc_life_time_s))?;
     note(format!(

@@ -166,7 +166,8 @@ fn step(env: &Env, aegis: &AegisClient, name: &str) -> AegisClient {
 async fn project(env: &Env, command: Project) -> Result<()> {
     let aegis = env.context.aegis().await?;
     match command {
-        Project::List => env.out.list(&aegis.projects().await?),
+        Project::List { deleted: true } => env.out.list(&aegis.deleted_projects().await?),
+        Project::List { deleted: false } => env.out.list(&aegis.projects().await?),
         Project::Create {
             name,
             organisation,
@@ -180,7 +181,12 @@ async fn project(env: &Env, command: Project) -> Result<()> {
             env.out.list(&[aegis.create_project(&new).await?])
         }
         Project::Delete { name, force } => project_deletion::delete(env, &name, force).await,
-        Project::Undelete { name } => env.out.list(&[aegis.restore_project(name.as_ref()).await?]),
+        Project::Undelete {
+            name,
+            new_name,
+            without_bindings,
+        } => project_deletion::undelete(env, &name, new_name, without_bindings).await,
+        Project::Purge { id } => project_deletion::purge(env, id).await,
         Project::Move {
             name,
             organisation,

@@ -1,131 +1,233 @@
-//! What a project's VMs may take.
+//! `hearth quota`. PlasmaVMC stores a project's own limits of VMs, volumes and addresses, and Aegis all others.
 
 use anyhow::Result;
-use hearth_types::ErrorKind;
+use hearth_types::{ErrorKind, Name};
+use iam_client::ClientError;
+use iam_client::projects::wire::{ResourceQuota, ResourceQuotas, ResourceQuotasUpdate};
+use iam_client::projects::{Limits, ResourceKind as Kind};
 use plasmavmc_client::edge::NetworkQuota;
 use plasmavmc_client::types::Quota;
 use serde::Serialize;
 
 use super::Env;
-use crate::cli::{Limit, Quota as Command};
-use crate::failure::fail;
-use crate::output::bytes;
+use crate::cli::{DefaultQuota, Limit, Quota as Command, QuotaSetting};
+use crate::output::{bytes, note};
 
-/// Both quotas of a project.
+type Settings = [(Kind, QuotaSetting)];
+
+/// All quotas of a project. The first two are absent without PlasmaVMC.
 #[derive(Serialize)]
 struct Quotas<'a> {
     #[serde(flatten)]
-    compute: &'a Quota,
-    network: NetworkQuota,
+    compute: Option<&'a Quota>,
+    network: Option<NetworkQuota>,
+    resources: &'a [ResourceQuota],
 }
 
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
-    let client = env.plasmavmc().await?;
+    let defaults = match command {
+        Command::Show => return of_project(env, &[]).await,
+        Command::Set(wanted) => return of_project(env, &wanted.settings()).await,
+        Command::Default(DefaultQuota::Show) => in_aegis(env, None, &[]).await?,
+        Command::Default(DefaultQuota::Set(wanted)) => in_aegis(env, None, &wanted.settings()).await?,
+    };
+    let line = |one: &ResourceQuota| {
+        one.limit
+            .map_or_else(|| "no limit".to_owned(), |limit| amount(one, limit))
+    };
+    let lines: Vec<_> = defaults
+        .resources
+        .iter()
+        .map(|one| (label(one), line(one)))
+        .collect();
+    print(env, &defaults, &lines)
+}
+
+async fn of_project(env: &Env, settings: &Settings) -> Result<()> {
     let project = env.context.project(env.global.project.as_ref())?;
-    let known = client.get_quota(&project).await?;
-    let mut network = match client.get_network_quota(&project).await {
+    let is_compute = |(kind, _): &(Kind, QuotaSetting)| kind.info().limit_route.is_some();
+    let mut compute = None;
+    if settings.iter().any(is_compute) {
+        compute = Some(in_plasmavmc(env, &project, settings).await?);
+    }
+    let mut rest = settings.to_vec();
+    rest.retain(|one| !(is_compute(one) && matches!(one.1, QuotaSetting::Own(Limit(Some(_))))));
+    let all = match in_aegis(env, Some(&project), &rest).await {
+        Ok(all) => Ok(all),
+        // An older server has no default quota to be exempt from.
+        Err(error) if rest.is_empty() || (rest.iter().all(is_compute) && is_not_found(&error)) => Err(error),
+        Err(error) => return Err(error),
+    };
+    let has_compute =
+        |all: &ResourceQuotas| all.resources.iter().any(|one| one.kind == Kind::Vms.info().name);
+    if compute.is_none() && all.as_ref().map_or(true, has_compute) {
+        compute = Some(in_plasmavmc(env, &project, &[]).await?);
+    }
+    let (resources, warnings) = match all {
+        Ok(all) => (all.resources, all.warnings),
+        Err(error) => (
+            compute.iter().flat_map(own_limits).collect(),
+            vec![error.to_string()],
+        ),
+    };
+    for warning in warnings {
+        note(format!("warning: some quotas are not shown: {warning}"));
+    }
+    let mut lines = vec![("project".to_owned(), project.to_string())];
+    lines.extend(resources.iter().map(|one| (label(one), usage(one))));
+    let (compute, network) = compute.unzip();
+    print(
+        env,
+        &Quotas {
+            compute: compute.as_ref(),
+            network,
+            resources: &resources,
+        },
+        &lines,
+    )
+}
+
+fn is_not_found(error: &anyhow::Error) -> bool {
+    matches!(
+        error.downcast_ref(),
+        Some(
+            ClientError::Api {
+                kind: ErrorKind::NotFound,
+                ..
+            } | ClientError::Unexpected { status: 404 }
+        )
+    )
+}
+
+/// Applies the settings, if any, to a project or to the default quota.
+async fn in_aegis(env: &Env, project: Option<&Name>, settings: &Settings) -> Result<ResourceQuotas> {
+    let aegis = env.context.aegis().await?;
+    if settings.is_empty() {
+        return Ok(aegis.quotas(project).await?);
+    }
+    let mut update = ResourceQuotasUpdate::default();
+    for (kind, setting) in settings {
+        let name = kind.info().name.to_owned();
+        match *setting {
+            QuotaSetting::Default => update.reset.push(name),
+            QuotaSetting::Own(Limit(None)) => update.unlimited.push(name),
+            QuotaSetting::Own(Limit(Some(limit))) => update.limits.extend([(name, limit)]),
+        }
+    }
+    Ok(aegis.update_quotas(project, &update).await?)
+}
+
+/// Applies those of the settings that PlasmaVMC stores.
+async fn in_plasmavmc(env: &Env, project: &Name, settings: &Settings) -> Result<(Quota, NetworkQuota)> {
+    let client = env.plasmavmc().await?;
+    let mut quota = client.get_quota(project).await?;
+    let mut network = match client.get_network_quota(project).await {
         // An older server has no external addresses.
         Err(error) if error.is_not_found() => NetworkQuota::default(),
         other => other?,
     };
-    match command {
-        Command::Show => show(env, &known, network),
-        Command::Set(wanted) => {
-            let mut limits = known.limits;
-            limits.vms = count(wanted.vms, limits.vms)?;
-            limits.vcpus = count(wanted.cpus, limits.vcpus)?;
-            limits.memory_bytes = wanted.memory.map_or(limits.memory_bytes, |limit| limit.0);
-            limits.volumes = count(wanted.volumes, limits.volumes)?;
-            limits.volume_bytes = wanted.volume_size.map_or(limits.volume_bytes, |limit| limit.0);
-            limits.disk_bytes = wanted.disk.map_or(limits.disk_bytes, |limit| limit.0);
-            let mut addresses = network.limits;
-            addresses.floating_ips = count(wanted.floating_ips, addresses.floating_ips)?;
-            addresses.load_balancers = count(wanted.load_balancers, addresses.load_balancers)?;
-            if addresses != network.limits {
-                // An idempotency key belongs to one request.
-                let key = env.global.idempotency_key.as_ref();
-                let second = key.map(|key| client.with_idempotency_key(&format!("{key}-network")));
-                network = second
-                    .as_ref()
-                    .unwrap_or(&client)
-                    .set_network_quota(&project, &addresses)
-                    .await?;
-            }
-            show(env, &client.set_quota(&project, &limits).await?, network)
+    let (mut limits, mut addresses) = (quota.limits, network.limits);
+    for (kind, setting) in settings {
+        let limit = match setting {
+            QuotaSetting::Default => None,
+            QuotaSetting::Own(limit) => limit.0,
+        };
+        let count = limit.map(u32::try_from).transpose();
+        match kind {
+            Kind::Vms => limits.vms = count?,
+            Kind::Vcpus => limits.vcpus = count?,
+            Kind::MemoryBytes => limits.memory_bytes = limit,
+            Kind::DiskBytes => limits.disk_bytes = limit,
+            Kind::Volumes => limits.volumes = count?,
+            Kind::VolumeBytes => limits.volume_bytes = limit,
+            Kind::FloatingIps => addresses.floating_ips = count?,
+            Kind::LoadBalancers => addresses.load_balancers = count?,
+            _ => {}
         }
     }
+    if addresses != network.limits {
+        // An idempotency key belongs to one request.
+        let key = env.global.idempotency_key.as_ref();
+        let second = key.map(|key| client.with_idempotency_key(&format!("{key}-network")));
+        network = second
+            .as_ref()
+            .unwrap_or(&client)
+            .set_network_quota(project, &addresses)
+            .await?;
+    }
+    if !settings.is_empty() {
+        quota = client.set_quota(project, &limits).await?;
+    }
+    Ok((quota, network))
 }
 
-/// The new limit, or the one before.
-fn count(wanted: Option<Limit>, before: Option<u32>) -> Result<Option<u32>> {
-    match wanted {
-        None => Ok(before),
-        Some(Limit(None)) => Ok(None),
-        Some(Limit(Some(number))) => u32::try_from(number).map(Some).map_err(|_| {
-            fail(
-                ErrorKind::InvalidArgument,
-                format!("{number} is too large"),
-                "use a smaller number, or `none`",
-            )
-        }),
+/// What PlasmaVMC alone can tell.
+fn own_limits((quota, network): &(Quota, NetworkQuota)) -> [ResourceQuota; 8] {
+    let size = |kind, used, limit| {
+        let mut resource = ResourceQuota::new(kind, &Limits::default(), Some(used));
+        (resource.limit, resource.is_default) = (limit, false);
+        resource
+    };
+    let count = |kind, used: u32, limit: Option<u32>| size(kind, used.into(), limit.map(u64::from));
+    [
+        count(Kind::Vms, quota.vms_used, quota.limits.vms),
+        count(Kind::Vcpus, quota.vcpus_used, quota.limits.vcpus),
+        size(
+            Kind::MemoryBytes,
+            quota.memory_bytes_used,
+            quota.limits.memory_bytes,
+        ),
+        size(Kind::DiskBytes, quota.disk_bytes_used, quota.limits.disk_bytes),
+        count(Kind::Volumes, quota.volumes_used, quota.limits.volumes),
+        size(
+            Kind::VolumeBytes,
+            quota.volume_bytes_used,
+            quota.limits.volume_bytes,
+        ),
+        count(
+            Kind::FloatingIps,
+            network.floating_ips_used,
+            network.limits.floating_ips,
+        ),
+        count(
+            Kind::LoadBalancers,
+            network.load_balancers_used,
+            network.limits.load_balancers,
+        ),
+    ]
+}
+
+fn label(resource: &ResourceQuota) -> String {
+    match Kind::named(&resource.kind) {
+        Some(Kind::Vcpus) => "cpus".to_owned(),
+        Some(Kind::DiskBytes) => "disk".to_owned(),
+        _ => resource.description.to_lowercase(),
     }
 }
 
-fn show(env: &Env, quota: &Quota, network: NetworkQuota) -> Result<()> {
-    let line = |used: String, limit: Option<String>| match limit {
-        Some(limit) => format!("{used} of {limit}"),
+fn amount(resource: &ResourceQuota, value: u64) -> String {
+    match value {
+        _ if !resource.kind.ends_with("_bytes") => value.to_string(),
+        1.. if value.is_multiple_of(1 << 40) => format!("{} TiB", value >> 40),
+        _ => bytes(value),
+    }
+}
+
+fn usage(resource: &ResourceQuota) -> String {
+    let used = resource
+        .used
+        .map_or_else(|| "unknown".to_owned(), |used| amount(resource, used));
+    let origin = if resource.is_default { " (default)" } else { "" };
+    match resource.limit {
+        Some(limit) => format!("{used} of {}{origin}", amount(resource, limit)),
         None => format!("{used}, no limit"),
-    };
-    let limits = quota.limits;
-    let people = [
-        ("project", quota.project.to_string()),
-        (
-            "vms",
-            line(quota.vms_used.to_string(), limits.vms.map(|n| n.to_string())),
-        ),
-        (
-            "cpus",
-            line(quota.vcpus_used.to_string(), limits.vcpus.map(|n| n.to_string())),
-        ),
-        (
-            "memory",
-            line(bytes(quota.memory_bytes_used), limits.memory_bytes.map(bytes)),
-        ),
-        (
-            "disk",
-            line(bytes(quota.disk_bytes_used), limits.disk_bytes.map(bytes)),
-        ),
-        (
-            "volumes",
-            line(
-                quota.volumes_used.to_string(),
-                limits.volumes.map(|n| n.to_string()),
-            ),
-        ),
-        (
-            "volume storage",
-            line(bytes(quota.volume_bytes_used), limits.volume_bytes.map(bytes)),
-        ),
-        (
-            "floating ips",
-            line(
-                network.floating_ips_used.to_string(),
-                network.limits.floating_ips.map(|n| n.to_string()),
-            ),
-        ),
-        (
-            "load balancers",
-            line(
-                network.load_balancers_used.to_string(),
-                network.limits.load_balancers.map(|n| n.to_string()),
-            ),
-        ),
-    ];
-    env.out.one(
-        &Quotas {
-            compute: quota,
-            network,
-        },
-        &people,
-    )
+    }
+}
+
+fn print(env: &Env, value: &impl Serialize, lines: &[(String, String)]) -> Result<()> {
+    let lines: Vec<_> = lines
+        .iter()
+        .map(|(label, text)| (label.as_str(), text.clone()))
+        .collect();
+    env.out.one(value, &lines)
 }

@@ -190,7 +190,7 @@ impl AegisClient {
             .await
     }
 
-    /// Deletes a project. Aegis does not check for other services' resources in it.
+    /// Deletes an empty project.
     ///
     /// # Errors
     /// [`crate::ClientError`].

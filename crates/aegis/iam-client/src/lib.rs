@@ -40,6 +40,7 @@ mod http_programs;
 mod http_rights;
 mod http_trust;
 mod profiles;
+pub mod projects;
 pub mod records;
 mod snapshot;
 pub mod testing;

@@ -1,5 +1,6 @@
 //! The configuration file of `hearthd aegis`.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -39,6 +40,9 @@ pub struct AegisConfig {
     pub ca_key: PathBuf,
     /// The token for creating the first administrator, read at the first start.
     pub bootstrap_token_file: PathBuf,
+    /// `host:port` addresses of the services that store resources of projects, by role. Deleting a project asks each.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub project_services: BTreeMap<String, Vec<String>>,
     /// 32 random bytes that encrypt secrets at rest.
     pub seal_key_file: PathBuf,
     /// Lifetime of access tokens in seconds, 10 to 600.

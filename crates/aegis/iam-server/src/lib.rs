@@ -13,6 +13,7 @@
 
 pub mod api;
 mod config;
+mod project_tasks;
 mod server;
 mod user_tasks;
 

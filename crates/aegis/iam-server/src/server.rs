@@ -172,6 +172,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         health.register(|registry| aegis.metrics().register(registry));
         watch_readiness(&aegis, &health, &tasks);
         crate::user_tasks::spawn(&aegis, &tasks);
+        crate::project_tasks::spawn(&aegis, &identity, &config.aegis.project_services, &tasks);
         sweep_forever(&aegis, &tasks);
         // The applications' sessions belong to the original cluster.
         if !identity.is_drill() {

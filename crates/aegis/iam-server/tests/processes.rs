@@ -143,6 +143,7 @@ impl Cluster {
             tls: issue(&self.authority, self.dir.path(), "service/aegis", DAY),
             chainfire_client: ClientConfig::new([self.store.to_string()]),
             aegis: AegisConfig {
+                project_services: Default::default(),
                 listen,
                 public_url: public_url.to_owned(),
                 previous_public_url: None,

@@ -153,6 +153,14 @@ impl Repository {
         collected
     }
 
+    /// The space that a namespace's data takes, including garbage that is not collected yet.
+    #[hearth_service::boxed]
+    pub async fn stored_bytes(&self, namespace: &str) -> Result<u64> {
+        check_name("namespace", namespace)?;
+        let chunks = self.store().list(&format!("chunks/{namespace}/")).await?;
+        Ok(chunks.iter().map(|chunk| chunk.size_bytes).sum())
+    }
+
     async fn needed_chunks(&self, namespace: &str) -> Result<HashSet<ChunkId>> {
         let listing = self.list(namespace).await?;
         if let Some((_, error)) = listing.unreadable.into_iter().next() {

@@ -234,7 +234,7 @@ pub static ROLES: &[Role] = &[
             read: &[],
         },
         settings: aegis,
-        newer_keys: &["previous_public_url"],
+        newer_keys: &["previous_public_url", "project_services"],
         ..SERVICE
     },
     Role {
@@ -491,11 +491,21 @@ fn chainfire(layout: &Layout, process: &Process) -> Value {
 }
 
 fn aegis(layout: &Layout, process: &Process) -> Value {
+    let services = [
+        ("plasmavmc", PLASMAVMC),
+        ("flashdns", FLASHDNS_API),
+        ("flaredb-gateway", FLAREDB_GATEWAY),
+    ];
+    let running = services.into_iter().filter(|(role, _)| layout.spec.runs(role));
+    let project_services: Value = running
+        .map(|(role, port)| (role, layout.endpoints(port)))
+        .collect();
     json!({
         "listen": process.listen(0),
         "public_url": layout.issuer(),
         "previous_public_url": layout.public_url().map(|_| layout.internal_issuer()),
         "domain": layout.spec.domain,
+        "project_services": project_services,
         "ca_key": layout.pki("ca.key"),
         "bootstrap_token_file": layout.pki("bootstrap.token"),
         "seal_key_file": layout.pki("seal.key"),

@@ -11,6 +11,9 @@ use crate::catalog::Catalog;
 #[derive(Clone, FromRef)]
 pub(crate) struct App {
     pub(crate) authorizer: Authorizer,
+    pub(crate) chainfire: chainfire_client::Client,
+    /// Held from counting a project's databases until one is added.
+    pub(crate) admission: Arc<tokio::sync::Mutex<()>>,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) public_pd: Arc<[String]>,
 }

@@ -116,6 +116,7 @@ impl Catalog {
             let mut all = list.databases;
             all.retain(|database| database.state() != DatabaseState::Deleting);
             let entry = |database: Database| {
+                let database = crate::projects::with_current_name(ctx.authorizer(), database);
                 let before = entries
                     .databases
                     .get(&database.name)

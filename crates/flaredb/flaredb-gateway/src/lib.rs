@@ -16,6 +16,7 @@ mod http;
 mod keys;
 mod manage;
 mod metrics;
+mod projects;
 mod start;
 
 pub use config::{Config, Gateway};

@@ -1,6 +1,6 @@
 //! Creating, updating and deleting databases.
 //!
-//! Projects have no quota of databases, so these permissions are checked on the root, whichever project owns the database.
+//! A database's own quotas are set with it, so these permissions are checked on the root, whichever project owns the database.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -113,7 +113,13 @@ pub(crate) async fn create_database(
     };
     // First, so that nothing can fail once the database exists.
     let ports = app.catalog.v1_ports(&ctx).await?;
+    let _admitted = app.admit(request.project.as_ref(), &request.name).await?;
     let created = pd.create_database(&request).await.map_err(api_error)?;
+    // The placement driver's transaction cannot require an open project, so check afterwards.
+    if app.is_closed(request.project.as_ref()).await {
+        pd.delete_database(&request.name).await.map_err(api_error)?;
+        return Err(iam_client::projects::closed_error());
+    }
     let description = DatabaseDescription::new(created, app.public_pd.to_vec(), ports.0, ports.1);
     Ok((StatusCode::CREATED, Json(description)))
 }
@@ -141,7 +147,9 @@ pub(crate) async fn update_database(
         ..ChangeRequest::default()
     };
     let ports = app.catalog.v1_ports(&ctx).await?;
+    let _admitted = app.admit(request.project.as_ref(), &request.name).await?;
     let changed = pd.change_database(&request).await.map_err(api_error)?;
+    let changed = crate::projects::with_current_name(&app.authorizer, changed);
     let description = DatabaseDescription::new(changed, app.public_pd.to_vec(), ports.0, ports.1);
     Ok(Json(description))
 }

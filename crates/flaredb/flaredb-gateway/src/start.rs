@@ -55,12 +55,15 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         let rights = AuthorizerConfig::new(&own.aegis_url, &own.domain);
         let app = App {
             authorizer: Authorizer::start(chainfire.clone(), rights, &tasks).await?,
+            chainfire: chainfire.clone(),
+            admission: Arc::default(),
             catalog: Arc::new(Catalog::new(Raw::new(pd, Some(identity.clone()), DEFAULT))),
             public_pd: config.public_pd().into(),
         };
         let health = Health::new(&config.service.name);
         health.ready();
-        let router = http::router(app, &chainfire, &tasks, health::router(health.clone()));
+        let others = health::router(health.clone()).merge(iam_client::projects::service::router(app.clone()));
+        let router = http::router(app, &chainfire, &tasks, others);
         let router = crate::metrics::count_requests(router, &health);
         let (options, stop) = (ServeOptions::tls(identity, ClientAuth::Optional), tasks.clone());
         tasks.spawn("port", Kind::Critical, async move {

@@ -470,6 +470,7 @@ impl Api {
             notify_requests: self.notify_requests,
             primaries: self.shared.primaries.clone(),
             zone_locks: Arc::default(),
+            ledger: Arc::default(),
         };
         let run = api::maintenance::run(app.clone(), self.changes, tasks.clone());
         tasks.spawn("maintenance", Kind::Critical, run);
@@ -480,7 +481,8 @@ impl Api {
         );
         let run = updates::run(app.clone(), self.shared, self.jobs, tasks.clone());
         tasks.spawn("updates", Kind::Critical, run);
-        let router = api::router(app, &tasks, health::router(self.health));
+        let others = health::router(self.health).merge(iam_client::projects::service::router(app.clone()));
+        let router = api::router(app, &tasks, others);
         let options = ServeOptions::tls(self.identity, ClientAuth::Optional);
         Ok(serve(self.listener, router, options, tasks).await?)
     }

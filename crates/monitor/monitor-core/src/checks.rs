@@ -75,6 +75,7 @@ checks! {
     HA_WAITING "ha-waiting" Critical;
     VM_FAILED "vm-failed" Warning;
     ORPHANS "orphans" Warning;
+    STRANDED_RESOURCES "stranded-resources" Warning;
     BACKUP_OVERDUE "backup-overdue" Critical;
     BACKUP_FAILED "backup-failed" Critical;
     REPOSITORY_MISSING "backup-repository-missing" Critical;

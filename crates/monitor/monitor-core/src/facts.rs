@@ -47,6 +47,18 @@ pub enum Contact {
     Unreachable(String),
 }
 
+/// A deleted project that still owns resources.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StrandedProject {
+    /// Its ID.
+    pub id: String,
+    /// The name that it had.
+    pub name: String,
+    /// What it owns, in words.
+    pub resources: String,
+}
+
 /// What a machine observes of itself.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -63,6 +75,8 @@ pub struct NodeFacts {
     pub config_errors: Vec<String>,
     /// The stores and keys that it once had.
     pub missing_data: Vec<MissingData>,
+    /// The deleted projects that still own resources.
+    pub stranded: Vec<StrandedProject>,
     /// Its processes, in start order.
     pub processes: Vec<ProcessFacts>,
     /// Its certificates.

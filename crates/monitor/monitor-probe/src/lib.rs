@@ -22,6 +22,7 @@ mod machines;
 mod metrics;
 mod node;
 mod pid;
+mod projects;
 mod raid;
 
 use std::path::Path;

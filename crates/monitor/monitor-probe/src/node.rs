@@ -130,7 +130,8 @@ impl Probe {
             chainfire::facts(&self.layout, identity).await
         };
         let reports = join_all(ready.iter().map(|process| self.report(process)));
-        let (chainfire, reports) = tokio::join!(chainfire, reports);
+        let (chainfire, reports, stranded) = tokio::join!(chainfire, reports, self.stranded_projects(&ready));
+        facts.stranded = stranded;
         facts.chainfire = chainfire;
         for (process, report) in ready.into_iter().zip(reports) {
             if let Some(Err(why)) = report.map(|body| add_report(&mut facts, process, &body?)) {

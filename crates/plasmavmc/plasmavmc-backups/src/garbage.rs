@@ -39,7 +39,10 @@ async fn collect_all(app: &Backups) -> PassResult {
     let (store, mut collections) = (app.store(), Vec::new());
     for (target, mut marks) in marked(store).await? {
         for Stored { value: schedule, .. } in store.backup_schedules(None).await? {
-            if schedule.is_running() && schedule.target == target {
+            if schedule.is_running()
+                && schedule.target == target
+                && app.authorizer().project_by_id(schedule.project_id).is_some()
+            {
                 marks.retain(|(namespace, _)| *namespace != schedule.project_id.to_string());
             }
         }

@@ -26,6 +26,8 @@ pub mod jobs;
 pub mod location;
 pub mod metadata;
 pub mod probe;
+mod projects;
+mod quota;
 pub mod repositories;
 pub mod rescue;
 pub mod restore;

@@ -123,10 +123,7 @@ async fn copy(
         .map_err(api_error)?
         .saturating_sub(copied_bytes)
         + RESERVE_BYTES;
-    let space = destination
-        .ancestors()
-        .find_map(|path| nix::sys::statvfs::statvfs(path).ok());
-    if space.is_none_or(|space| space.blocks_available() * space.fragment_size() < needed_bytes) {
+    if hearth_disk::Space::of(&destination).is_none_or(|space| space.free_bytes < needed_bytes) {
         return Err(precondition(format!(
             "copying {from} to {to} needs {} of free space",
             size_text(needed_bytes)

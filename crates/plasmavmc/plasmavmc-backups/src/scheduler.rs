@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use chainfire_client::{Compare, Op};
+use chainfire_client::Compare;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId};
 use plasmavmc_core::Desired;
@@ -21,9 +21,6 @@ use plasmavmc_store::{Stored, encode, unchanged};
 use plasmavmc_vms::Scope;
 
 use crate::{Backups, describe, jobs, targets};
-
-/// A younger schedule may be of a project that this server has not heard of yet.
-const ORPHAN_AGE_MS: i64 = 60_000;
 
 /// A VM that a schedule names: itself even if it was renamed, or else the VM that now has its name, as after a restore.
 pub(super) fn named_vm<'a>(vms: &'a [VmRecord], id: VmId, name: &Name) -> Option<&'a VmRecord> {
@@ -62,14 +59,7 @@ async fn advance(app: &Backups, leader: &Compare, stored: &Stored<ScheduleRecord
         writes: Vec::new(),
     };
     let Some(project) = app.authorizer().project_by_id(schedule.project_id) else {
-        if app.authorizer().can_decide("vmc.backupschedule.delete").is_ok()
-            && now_ms() - schedule.created_at_ms > ORPHAN_AGE_MS
-        {
-            change.writes.push(Op::delete(schedule.key()));
-            store
-                .commit("deleting the schedule of a deleted project", change)
-                .await?;
-        }
+        // It resumes when its project is restored.
         return Ok(());
     };
     match schedule.run.clone().filter(|run| !run.finished) {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use chainfire_client::{Compare, Op};
 use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::projects::{ResourceKind, is_open};
 use iam_client::{OpContext, ResourceRef};
 use plasmavmc_client::backups::{
     BackupRetention, BackupSchedule, BackupScheduleCreate, BackupScheduleRun, BackupScheduleUpdate,
@@ -21,7 +22,6 @@ use plasmavmc_vms::vm::{self, invalid};
 
 use crate::{Backups, parse_name, precondition, scheduler, targets};
 
-const MAX_SCHEDULES: usize = 64;
 const MAX_NAMED_VMS: usize = 500;
 const WRITE: &str = "vmc.backupschedule.set";
 
@@ -173,6 +173,9 @@ async fn write(
         unchanged(&schedule.key(), revision),
         Compare::exists(target_key(&schedule.target)),
     ]);
+    change
+        .guards
+        .extend((revision == 0).then(|| is_open(schedule.project_id)));
     change.writes.push(encode(&schedule.key(), schedule)?);
     Ok(scope
         .store
@@ -193,6 +196,7 @@ pub async fn create(
     let once = scope.once(key, "create_backup_schedule", request)?;
     let (name, cron) = (parse_name(&request.name)?, cron(&request.schedule)?);
     once.run(|| async {
+        let _counting = scope.store.lock_counts(scope.project.id).await?;
         let others = scope.store.backup_schedules(Some(scope.project.id)).await?;
         if others.iter().any(|other| other.value.name == name) {
             return Err(ApiError::new(
@@ -201,12 +205,11 @@ pub async fn create(
             )
             .hint("choose another name, or change it with `hearth backup schedule update`"));
         }
-        if others.len() >= MAX_SCHEDULES {
-            let message =
-                format!("project `{project}` has reached its limit of {MAX_SCHEDULES} backup schedules");
-            return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
-                .hint("select several VMs in one schedule"));
-        }
+        scope
+            .store
+            .limits(scope.project.id)
+            .await?
+            .admit_one(ResourceKind::BackupSchedules, others.len())?;
         let schedule = ScheduleRecord {
             version: VERSION,
             project_id: scope.project.id,

@@ -61,7 +61,7 @@ pub struct PlasmaConfig {
     /// Largest disk of an image, in bytes.
     #[serde(default = "default_max_image_disk_bytes")]
     pub max_image_disk_bytes: u64,
-    /// Most bytes that the private images of one project may take together.
+    /// Most bytes that the private images of one project may take together, unless a quota sets `image_bytes`.
     #[serde(default = "default_max_project_image_bytes")]
     pub max_project_image_bytes: u64,
     /// Seconds between two sweeps of the background reconciler, at least 1.

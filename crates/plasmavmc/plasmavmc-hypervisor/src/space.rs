@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+pub use hearth_disk::RESERVE_BYTES;
+
 use crate::HypervisorError;
 
-/// Background work leaves this much free on a file system.
-pub const RESERVE_BYTES: u64 = 256 << 20;
 /// What one job may take from the reserve. Deleting a snapshot must still free space on a full disk.
 const SMALL_JOB_BYTES: u64 = 32 << 20;
 const POLL: Duration = Duration::from_millis(50);
@@ -14,10 +14,7 @@ const POLL: Duration = Duration::from_millis(50);
 /// The free space of the file system on which `path` is, or would be created. `None` if it reports no size.
 #[must_use]
 pub fn free_bytes(path: &Path) -> Option<u64> {
-    let found = path
-        .ancestors()
-        .find_map(|path| nix::sys::statvfs::statvfs(path).ok())?;
-    (found.blocks() > 0).then(|| found.blocks_available().saturating_mul(found.fragment_size()))
+    hearth_disk::Space::of(path).map(|space| space.free_bytes)
 }
 
 fn floor_bytes(free_bytes: u64) -> u64 {

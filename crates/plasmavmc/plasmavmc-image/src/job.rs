@@ -38,11 +38,12 @@ impl<'a> Job<'a> {
         }
     }
 
-    /// Fails once the import was cancelled or has run out of time.
+    /// Fails once the import was cancelled or has run out of time or disk space.
     pub(crate) fn check_running(&self) -> Result<(), ImportError> {
         if self.options.cancelled.load(Ordering::Relaxed) {
             return Err(ImportError::Cancelled);
         }
+        hearth_disk::check_room(self.options.work_dir)?;
         let timeout = self.options.limits.timeout;
         if self.started.elapsed() >= timeout {
             return Err(ImportError::TimedOut {

@@ -3,6 +3,7 @@
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
+use iam_client::projects::{ResourceKind, is_open};
 use plasmavmc_client::networks::{NetworkConfig, NetworkDetails as Wire};
 use plasmavmc_core::Network;
 use plasmavmc_store::network::Number;
@@ -17,8 +18,6 @@ use plasmavmc_vms::{App, nic, wire};
 use crate::edge::overlap;
 use crate::{network_ipv6, network_update};
 
-/// Most networks of a project.
-const MAX_NETWORKS: usize = 16;
 /// Networks that nobody can use as their own: loopback, link-local, multicast and what is above it.
 const RESERVED: [&str; 4] = ["127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/8", "240.0.0.0/8"];
 
@@ -101,13 +100,11 @@ pub async fn create(
             return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another subnet"));
         }
         network_ipv6::check_free(options.ipv6, known)?;
-        if known.len() >= MAX_NETWORKS {
-            let message = format!(
-                "project `{}` has reached its limit of {MAX_NETWORKS} networks",
-                scope.project.name
-            );
-            return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete unused networks"));
-        }
+        scope
+            .store
+            .limits(scope.project.id)
+            .await?
+            .admit_one(ResourceKind::Networks, known.len())?;
         scope.store.check_all_reported().await?;
         let number = scope.store.free_network_number().await?.ok_or_else(|| {
             ApiError::new(
@@ -127,6 +124,7 @@ pub async fn create(
         write_set
             .guards
             .push(overlap::check_network(scope.store, &record).await?);
+        write_set.guards.push(is_open(scope.project.id));
         networks.value.networks.insert(name.clone(), record);
         Ok(scope
             .store

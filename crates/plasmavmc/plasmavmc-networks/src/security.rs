@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
+use iam_client::projects::ResourceKind;
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::{
     SecurityGroup, SecurityGroupCreate, SecurityGroupList, SecurityRule as Wire, SecurityRulesChange,
@@ -23,9 +24,6 @@ use plasmavmc_vms::idempotency::IdempotencyKey;
 use plasmavmc_vms::nic::lookup::{check_groups, group_names, no_group};
 use plasmavmc_vms::vm::{find as find_vm, invalid};
 use plasmavmc_vms::{App, Scope, wire};
-
-/// Most security groups of a project.
-const MAX_GROUPS: usize = 1000;
 
 async fn find(scope: &Scope<'_>, group: &str) -> Result<Stored<SecurityGroupRecord>, ApiError> {
     let missing = || no_group(group, &scope.project.name);
@@ -115,14 +113,15 @@ pub async fn create(
         rules.insert(free_egress());
     }
     not_too_many(&rules)?;
-    if scope.store.security_groups(scope.project.id).await?.len() >= MAX_GROUPS {
-        let message = format!(
-            "project `{}` has reached its limit of {MAX_GROUPS} security groups",
-            scope.project.name
-        );
-        return Err(
-            ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete unused security groups")
-        );
+    let _counting = scope.store.lock_counts(scope.project.id).await?;
+    let groups = scope.store.security_groups(scope.project.id).await?;
+    if groups.iter().all(|group| group.name != name) {
+        // The default group is free.
+        scope
+            .store
+            .limits(scope.project.id)
+            .await?
+            .admit_one(ResourceKind::SecurityGroups, groups.len().saturating_sub(1))?;
     }
     let group = Stored {
         value: SecurityGroupRecord {

@@ -164,6 +164,7 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
     let app = plasmavmc_backups::Backups::new(app, repositories);
     crate::background::spawn(&app, &copies);
     let others = hub.routes().merge(hearth_service::health::router(health.clone()));
+    let others = others.merge(iam_client::projects::service::router(app.clone()));
     let others = others.merge(crate::health::router(app.clone()));
     let router = http::router(app, &chainfire, others);
     health.ready();

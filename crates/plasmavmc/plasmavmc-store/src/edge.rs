@@ -24,7 +24,7 @@ pub const POOLS: &str = "/plasmavmc/v1/edge/pools";
 pub const PROJECTS: &str = "/plasmavmc/v1/edge/projects/";
 pub const STATUSES: &str = "/plasmavmc/v1/edge/nodes/";
 
-fn project_key(project: ProjectId) -> String {
+pub(crate) fn project_key(project: ProjectId) -> String {
     format!("{PROJECTS}{project}")
 }
 

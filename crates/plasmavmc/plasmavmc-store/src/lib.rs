@@ -37,7 +37,9 @@ pub mod overlay;
 pub mod port;
 pub mod port_claims;
 pub mod power;
+pub mod project;
 pub mod project_locks;
+mod project_names;
 pub mod quota;
 pub mod reads;
 pub mod records;
@@ -66,6 +68,7 @@ use hearth_service::fail_points::FailPoints;
 use hearth_service::format::{Format, VersionError};
 use hearth_service::tasks::Tasks;
 use hearth_types::{ProjectId, VmId};
+use iam_client::projects::{closed_key, is_open};
 use records::{NEWEST_VERSION, Record, VERSION};
 
 use crate::project_locks::ProjectLocks;
@@ -88,6 +91,8 @@ pub enum StoreError {
     Version(#[from] VersionError),
     #[error("{doing} failed after too many conflicting changes")]
     Contended { doing: &'static str },
+    #[error("the project is being deleted")]
+    ProjectClosed,
 }
 
 impl From<StoreError> for ApiError {
@@ -110,6 +115,7 @@ impl From<StoreError> for ApiError {
             StoreError::Damaged { .. } => {
                 Self::new(ErrorKind::DataLoss, "a stored record is corrupt").source(error)
             }
+            StoreError::ProjectClosed => iam_client::projects::closed_error(),
             StoreError::Version(_) => Self::new(ErrorKind::FailedPrecondition, error.to_string()),
             StoreError::Contended { .. } => Self::new(ErrorKind::Unavailable, "too many concurrent changes")
                 .hint("try again")
@@ -157,6 +163,7 @@ pub struct Store {
     client: Client,
     reads: Arc<reads::Reads>,
     freeing: Arc<ProjectLocks>,
+    counting: Arc<ProjectLocks>,
     fail_points: FailPoints,
 }
 
@@ -166,6 +173,7 @@ impl Store {
             reads: Arc::new(reads::Reads::new(client.clone(), tasks)),
             client,
             freeing: Arc::new(ProjectLocks::default()),
+            counting: Arc::default(),
             fail_points,
         }
     }
@@ -216,7 +224,17 @@ impl Store {
         vm: Option<(ProjectId, VmId)>,
     ) -> Result<TxnOutcome, StoreError> {
         let txn = changes::noted(txn, vm)?;
-        self.client.txn(txn).await.map_err(while_doing(doing))
+        let Some(project) = project::creates_in(&txn) else {
+            return self.client.txn(txn).await.map_err(while_doing(doing));
+        };
+        let txn = txn
+            .when([is_open(project)])
+            .otherwise([Op::get(closed_key(project))]);
+        let outcome = self.client.txn(txn).await.map_err(while_doing(doing))?;
+        if !outcome.succeeded && outcome.get(outcome.responses.len().saturating_sub(1)).is_some() {
+            return Err(StoreError::ProjectClosed);
+        }
+        Ok(outcome)
     }
 }
 

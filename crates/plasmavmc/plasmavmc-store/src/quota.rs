@@ -4,9 +4,12 @@
 //! was read after the quota, and is written guarded by the quota's revision, is exact.
 
 use chainfire_client::{Compare, Op, Txn};
+use hearth_service::error::ApiError;
 use hearth_types::{Name, ProjectId};
+use iam_client::projects::{self, DEFAULT_QUOTA_KEY, Limits, ResourceKind, quota_key};
 use plasmavmc_core::{Quota, Usage};
 
+use crate::project_locks::ProjectLock;
 use crate::records::{GroupRecord, QuotaRecord, VERSION, VmRecord, VolumeRecord};
 use crate::requests::WriteSet;
 use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, unchanged, while_doing};
@@ -15,6 +18,8 @@ use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, unchanged, w
 #[derive(Clone, Debug)]
 pub struct Basis {
     pub quota: Stored<QuotaRecord>,
+    /// The project's own limits, completed by the default quota.
+    pub limits: Quota,
     /// The groups asked for; `None`: there is no such group.
     pub groups: Vec<(Name, Option<Stored<GroupRecord>>)>,
 }
@@ -27,20 +32,49 @@ impl Store {
         groups: impl IntoIterator<Item = &'a Name>,
     ) -> Result<Basis, StoreError> {
         let names: Vec<Name> = groups.into_iter().cloned().collect();
-        let reads = std::iter::once(Op::get(keys::quota(project)))
-            .chain(names.iter().map(|name| Op::get(keys::group(project, name))));
+        let reads = [
+            keys::quota(project),
+            DEFAULT_QUOTA_KEY.to_owned(),
+            quota_key(project),
+        ]
+        .into_iter()
+        .map(Op::get)
+        .chain(names.iter().map(|name| Op::get(keys::group(project, name))));
         let outcome = self
             .txn("reading quota and groups", Txn::new().then(reads))
             .await?;
-        let quota = outcome.get(0).map(decode).transpose()?;
+        let quota = outcome.get(0).map(decode).transpose()?.unwrap_or_else(no_quota);
+        let record = |index| {
+            let found = outcome.get(index);
+            projects::QuotaRecord::parse(found.map(|kv| &kv.value[..])).map_err(|error| StoreError::Damaged {
+                key: found.map(|kv| kv.key_text().into_owned()).unwrap_or_default(),
+                why: error.message,
+            })
+        };
+        let limits = effective(quota.value.limits, &Limits::new(record(1)?, record(2)?));
         let groups = names.into_iter().enumerate().map(|(index, name)| {
-            let group = outcome.get(index + 1).map(decode).transpose()?;
+            let group = outcome.get(index + 3).map(decode).transpose()?;
             Ok((name, group))
         });
         Ok(Basis {
-            quota: quota.unwrap_or_else(no_quota),
+            quota,
+            limits,
             groups: groups.collect::<Result<_, StoreError>>()?,
         })
+    }
+
+    /// The limits that Aegis stores for a project.
+    pub async fn limits(&self, project: ProjectId) -> Result<Limits, ApiError> {
+        Limits::read(self.client(), project).await
+    }
+
+    /// Hold this from counting a kind that has one key per resource until the new one is written. Each server can then exceed
+    /// the quota by at most one.
+    pub async fn lock_counts(&self, project: ProjectId) -> Result<ProjectLock, ApiError> {
+        self.counting
+            .take(project)
+            .await
+            .map_err(|error| ApiError::internal("checking the quota", error))
     }
 
     /// A project's quota and what is used of it.
@@ -93,7 +127,7 @@ impl Store {
         self.write_quota(project, &wanted, write_set).await
     }
 
-    async fn counted(&self, project: ProjectId) -> Result<Usage, StoreError> {
+    pub(crate) async fn counted(&self, project: ProjectId) -> Result<Usage, StoreError> {
         let vms = self
             .client()
             .list(keys::vms_of(project))
@@ -180,6 +214,19 @@ impl Store {
             .then([Op::delete(&key)])
             .then(write_set.writes);
         Ok(self.txn("deleting a group", txn).await?.succeeded)
+    }
+}
+
+fn effective(own: Quota, limits: &Limits) -> Quota {
+    let size = |own: Option<u64>, kind| own.or_else(|| limits.get(kind));
+    let count = |own: Option<u32>, kind| own.or_else(|| limits.get(kind)?.try_into().ok());
+    Quota {
+        vms: count(own.vms, ResourceKind::Vms),
+        vcpus: count(own.vcpus, ResourceKind::Vcpus),
+        memory_bytes: size(own.memory_bytes, ResourceKind::MemoryBytes),
+        disk_bytes: size(own.disk_bytes, ResourceKind::DiskBytes),
+        volumes: count(own.volumes, ResourceKind::Volumes),
+        volume_bytes: size(own.volume_bytes, ResourceKind::VolumeBytes),
     }
 }
 

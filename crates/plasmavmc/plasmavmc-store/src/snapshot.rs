@@ -26,7 +26,7 @@ use crate::{Store, StoreError, encode, keys, retry, unchanged};
 
 /// The agent can snapshot, roll back and clone.
 pub const SNAPSHOTS: &str = "snapshots";
-const PREFIX: &str = "/plasmavmc/v1/snapshots/";
+pub(crate) const PREFIX: &str = "/plasmavmc/v1/snapshots/";
 /// Longest error text of a node that is kept.
 const MAX_REASON_CHARS: usize = 1000;
 

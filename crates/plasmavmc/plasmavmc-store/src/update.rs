@@ -122,8 +122,8 @@ impl VmRecord {
 /// Writes the VM's DNS records.
 pub(super) fn publish(vm: &VmRecord) -> Result<Op, StoreError> {
     let name = vm.published_name();
-    // A bridged NIC has no address until the LAN's DHCP server assigns one.
-    if name.addresses.is_empty() {
+    // A bridged NIC has no address until the LAN's DHCP server assigns one. A deleted project has no names.
+    if name.addresses.is_empty() || iam_client::projects::is_placeholder(&name.project) {
         return Ok(Op::delete(name.key()));
     }
     let nics: Vec<PublishedNic> = (vm.nics.secondary.iter())

@@ -147,7 +147,7 @@ impl<'a> Plan<'a> {
             return Err(self.name_taken("volume", &record.name));
         }
         let used = self
-            .quota
+            .basis
             .limits
             .admit_volume(self.quota.used, 1, record.volume.size_bytes);
         self.quota.used = used.map_err(|over| over_quota(&over))?;
@@ -195,7 +195,7 @@ impl<'a> Plan<'a> {
         if self.store.vm_by_name(self.project_id, &vm.name).await?.is_some() {
             return Err(self.name_taken("VM", &vm.name));
         }
-        let used = self.quota.limits.admit(self.quota.used, vm.resources);
+        let used = self.basis.limits.admit(self.quota.used, vm.resources);
         self.quota.used = used.map_err(|over| over_quota(&over))?;
         let claim = ClaimRecord {
             security_groups: BTreeSet::new(),

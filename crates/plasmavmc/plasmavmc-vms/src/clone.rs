@@ -161,8 +161,8 @@ async fn place(
     let quota = &basis.quota.value;
     let used = volumes
         .iter()
-        .fold(quota.limits.admit(quota.used, clone.resources), |used, record| {
-            used.and_then(|used| quota.limits.admit_volume(used, 1, record.volume.size_bytes))
+        .fold(basis.limits.admit(quota.used, clone.resources), |used, record| {
+            used.and_then(|used| basis.limits.admit_volume(used, 1, record.volume.size_bytes))
         });
     let exhausted = |why: String| ApiError::new(ErrorKind::ResourceExhausted, why);
     let used = used.map_err(|over| {

@@ -195,7 +195,7 @@ impl Placing<'_> {
             let resources = root.resources(self.valid.resources);
             root.look(scope, self.valid).await?;
             let media = Media::find(app, scope, self.request, self.valid).await?;
-            let used = quota.limits.admit(quota.used, resources);
+            let used = basis.limits.admit(quota.used, resources);
             let used = used.and_then(|used| root.admit(&basis, used, disk_bytes));
             let used = used.and_then(|used| media.admit(&basis, used));
             let used = used.map_err(|over| {

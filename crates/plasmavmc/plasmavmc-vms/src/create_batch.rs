@@ -165,7 +165,7 @@ async fn attempt(
     batch: &mut Vec<Queued>,
 ) -> Result<(), ApiError> {
     let basis = store.basis(project, &BTreeSet::new()).await?;
-    let (limits, mut used) = (basis.quota.value.limits, basis.quota.value.used);
+    let (limits, mut used) = (basis.limits, basis.quota.value.used);
     let nodes = app.nodes().plan(|plan| {
         hand_back(batch, |Prepared { vm, wanted, .. }| {
             let Ok(with_it) = limits.admit(used, vm.resources) else {

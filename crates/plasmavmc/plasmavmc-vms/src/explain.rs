@@ -36,7 +36,7 @@ pub async fn creation(
     let mut wanted = Media::find(app, &scope, request, &valid).await?.placement(wanted);
     wanted.features.extend(nics.features());
     let quota = basis.quota.value;
-    let over = quota.limits.admit(quota.used, valid.resources).err();
+    let over = basis.limits.admit(quota.used, valid.resources).err();
     explain(app, &scope, &wanted, over.as_ref(), None).await
 }
 

@@ -3,6 +3,7 @@
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
+use iam_client::projects::ResourceKind;
 use plasmavmc_client::types::{Group, GroupCreate, GroupList, GroupMember, GroupRule as Wire};
 use plasmavmc_core::GroupRule;
 use plasmavmc_store::Stored;
@@ -12,9 +13,6 @@ use plasmavmc_store::time::now_ms;
 use crate::idempotency::IdempotencyKey;
 use crate::vm::invalid;
 use crate::{App, Scope, wire};
-
-/// Most groups of a project.
-const MAX_GROUPS: usize = 1000;
 
 pub async fn create(
     app: &App,
@@ -32,14 +30,14 @@ pub async fn create(
     if let Some(earlier) = once.earlier().await? {
         return Ok(earlier);
     }
-    if scope.store.groups(scope.project.id).await?.len() >= MAX_GROUPS {
-        let message = format!(
-            "project `{}` has reached its limit of {MAX_GROUPS} placement groups",
-            scope.project.name
-        );
-        return Err(
-            ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete unused placement groups")
-        );
+    let _counting = scope.store.lock_counts(scope.project.id).await?;
+    let groups = scope.store.groups(scope.project.id).await?;
+    if groups.iter().all(|group| group.name != name) {
+        scope
+            .store
+            .limits(scope.project.id)
+            .await?
+            .admit_one(ResourceKind::PlacementGroups, groups.len())?;
     }
     let record = GroupRecord {
         version: VERSION,

@@ -5,7 +5,8 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{FutureExt, Stream, StreamExt};
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::{ImageId, ProjectId};
+use hearth_types::{ImageId, Name, ProjectId};
+use iam_client::projects::ResourceKind;
 use iam_client::{OpContext, ProjectRef};
 use plasmavmc_client::images::{ImageName, ProjectImage};
 use plasmavmc_client::types::{Image, ImageFormat};
@@ -15,7 +16,7 @@ use plasmavmc_image::ImportError;
 use plasmavmc_store::jobs::{CLUSTER, Task, TransferKind};
 use plasmavmc_store::records::{ImageRecord, ImageSourceRecord, VERSION};
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::{Store, keys, unchanged};
+use plasmavmc_store::{keys, unchanged};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use utoipa::IntoParams;
@@ -147,6 +148,8 @@ impl Upload {
                 return Ok(earlier);
             }
         }
+        // Its size is known only after the conversion.
+        check_quota(app, project, name.label(), &[1]).await?;
         let job = new_job(
             owner,
             ctx.actor().name(),
@@ -216,7 +219,12 @@ pub async fn register<T: Serialize + DeserializeOwned>(
     let data_disks = image_contents::describe(&mut record, &inspected)?;
     job.begin_commit().await?;
     let _changing = files.changing.lock().await;
-    if let Err(error) = check_project_limit(app, store, &record, &data_disks).await {
+    let sizes: Vec<u64> = data_disks
+        .iter()
+        .chain([&record])
+        .map(|image| image.size_bytes)
+        .collect();
+    if let Err(error) = check_quota(app, project, &record.name, &sizes).await {
         return job.abandon_commit().await.and(Err(error));
     }
     files
@@ -296,34 +304,26 @@ fn is_repetition(existing: &ImageRecord, new: &ImageRecord) -> bool {
     !existing.deleting && (same_file || same_upload)
 }
 
-/// Keeps one project from filling every server's disk. Imports that finish at once on different servers can overshoot.
-async fn check_project_limit(
+/// Checks that a project has room for images of these sizes. Each server can exceed the quota by at most one import.
+async fn check_quota(
     app: &App,
-    store: &Store,
-    new: &ImageRecord,
-    data_disks: &[ImageRecord],
+    project: Option<ProjectId>,
+    name: &Name,
+    sizes: &[u64],
 ) -> Result<(), ApiError> {
-    if new.project.is_none() {
-        return Ok(());
-    }
-    let images = store.images().await?;
-    let own = || {
-        images
-            .iter()
-            .map(|image| &image.value)
-            .filter(|image| image.project == new.project)
-    };
-    let (used, max) = (
-        own().map(|image| image.size_bytes).sum::<u64>(),
-        app.config().max_project_image_bytes,
-    );
-    let added: u64 = data_disks.iter().chain([new]).map(|image| image.size_bytes).sum();
+    let Some(project) = project else { return Ok(()) };
+    let images = app.store().images_of(project).await?;
     // Under a name that is taken nothing is added.
-    if used + added <= max || own().any(|image| image.name == new.name) {
+    if images.iter().any(|image| image.name == *name) {
         return Ok(());
     }
-    let message =
-        format!("the project's images use {used} bytes, and {added} more would exceed the limit of {max}");
-    Err(ApiError::new(ErrorKind::ResourceExhausted, message)
-        .hint("delete unused images or ask an administrator to raise max_project_image_bytes"))
+    let mut limits = app.store().limits(project).await?;
+    limits.set_fallback(ResourceKind::ImageBytes, app.config().max_project_image_bytes);
+    limits.check_open()?;
+    limits.admit(ResourceKind::Images, images.len() as u64, sizes.len() as u64)?;
+    limits.admit(
+        ResourceKind::ImageBytes,
+        images.iter().map(|image| image.size_bytes).sum(),
+        sizes.iter().sum(),
+    )
 }

@@ -140,7 +140,7 @@ impl Media {
 
     /// What is used of the quota with the data disks.
     pub fn admit(&self, basis: &Basis, used: Usage) -> Result<Usage, OverQuota> {
-        let limits = &basis.quota.value.limits;
+        let limits = &basis.limits;
         self.disks
             .iter()
             .try_fold(used, |used, disk| limits.admit_volume(used, 1, disk.size_bytes))

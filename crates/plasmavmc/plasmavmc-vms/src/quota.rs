@@ -16,7 +16,7 @@ pub async fn get(app: &App, ctx: &OpContext, project: &str) -> Result<Shown, Api
     Ok(shown(&scope.project.name, &quota))
 }
 
-/// Sets all limits: one that is left out is no limit. A project cannot set its own.
+/// Sets all limits: one that is left out follows the default quota. A project cannot set its own.
 pub async fn set(
     app: &App,
     ctx: &OpContext,

@@ -2,7 +2,7 @@
 
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_client::settings::VmSettings;
-use plasmavmc_core::{Hypervisor, Limits, OverQuota, VmRequest};
+use plasmavmc_core::{Hypervisor, Limits, OverQuota, Quota, VmRequest};
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::update::Charges;
@@ -49,10 +49,9 @@ pub(crate) async fn charge(
         return Ok(WriteSet::default());
     }
     let mut charges = scope.store.charges(before).await?;
+    let limits = scope.store.basis(before.project_id, []).await?.limits;
     let quota = &mut charges.quota.value;
-    let used = quota
-        .limits
-        .admit_resize(quota.used, before.claim(), after.claim());
+    let used = limits.admit_resize(quota.used, before.claim(), after.claim());
     quota.used = used.map_err(|over| over_quota(&over))?;
     for node in &mut charges.nodes {
         let (info, alloc) = (&node.info.value, &mut node.alloc.value.alloc);
@@ -69,7 +68,7 @@ pub(crate) async fn charge(
             ));
         }
     }
-    let volume = grow_root_volume(scope, after, &mut charges).await?;
+    let volume = grow_root_volume(scope, after, &mut charges, limits).await?;
     Ok(charges.write_set(before)?.and(volume))
 }
 
@@ -78,6 +77,7 @@ async fn grow_root_volume(
     scope: &Scope<'_>,
     vm: &VmRecord,
     charges: &mut Charges,
+    limits: Quota,
 ) -> Result<WriteSet, ApiError> {
     let Some(root) = vm.boot_volume() else {
         return Ok(WriteSet::default());
@@ -94,9 +94,7 @@ async fn grow_root_volume(
         ..stored.value.clone()
     };
     let quota = &mut charges.quota.value;
-    let used = quota
-        .limits
-        .admit_volume(quota.used, 0, root.size_bytes - before.size_bytes);
+    let used = limits.admit_volume(quota.used, 0, root.size_bytes - before.size_bytes);
     quota.used = used.map_err(|over| over_quota(&over))?;
     let key = keys::volume(vm.project_id, root.id);
     Ok(WriteSet {

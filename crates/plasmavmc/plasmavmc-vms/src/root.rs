@@ -150,11 +150,7 @@ impl Root {
     /// What is used of the quota with its volume, if that is a new one.
     pub fn admit(&self, basis: &Basis, used: Usage, disk_bytes: u64) -> Result<Usage, OverQuota> {
         match &self.kind {
-            Kind::Own(_) => basis
-                .quota
-                .value
-                .limits
-                .admit_volume(used, 1, whole_mib(disk_bytes)),
+            Kind::Own(_) => basis.limits.admit_volume(used, 1, whole_mib(disk_bytes)),
             Kind::Overlay | Kind::Volume(_) => Ok(used),
         }
     }

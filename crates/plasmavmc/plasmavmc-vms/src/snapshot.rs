@@ -3,6 +3,7 @@
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
+use iam_client::projects::ResourceKind;
 use plasmavmc_client::snapshots::{VmSnapshot, VmSnapshotCreate, VmSnapshotState as State};
 use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{Desired, Hypervisor, OperationKind};
@@ -180,8 +181,16 @@ pub(crate) async fn plan_create(
     before.check_disks_present()?;
     let volumes = || old.volumes.iter().filter(|volume| !volume.leaving);
     let size_bytes = old.resources.disk_bytes + volumes().map(|volume| volume.size_bytes).sum::<u64>();
-    let mut quota = scope.store.basis(old.project_id, []).await?.quota;
-    quota.value.used = quota.value.limits.admit_volume(quota.value.used, 0, size_bytes).map_err(|over| {
+    let basis = scope.store.basis(old.project_id, []).await?;
+    let mut quota = basis.quota;
+    // Counted after the quota was read, whose revision guards the transaction.
+    let snapshots = scope.store.count_snapshots(old.project_id).await?;
+    scope
+        .store
+        .limits(old.project_id)
+        .await?
+        .admit_one(ResourceKind::Snapshots, snapshots)?;
+    quota.value.used = basis.limits.admit_volume(quota.value.used, 0, size_bytes).map_err(|over| {
         ApiError::new(ErrorKind::ResourceExhausted, over.to_string())
             .hint("a snapshot counts as volume storage with the size of its disks; delete snapshots or ask for a higher quota")
     })?;

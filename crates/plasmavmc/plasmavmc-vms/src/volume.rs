@@ -13,6 +13,7 @@ use plasmavmc_core::{OperationKind, StorageClass, VolumeGoal, VolumeRefused};
 use plasmavmc_store::Stored;
 use plasmavmc_store::identity::serial;
 use plasmavmc_store::node::NodeSnapshot;
+use plasmavmc_store::quota::Basis;
 use plasmavmc_store::records::{AllocRecord, VmRecord, VolumeRecord};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::volume::{FAIL_POINTS, VolumeChange};
@@ -230,10 +231,8 @@ type Admitted = (
 
 /// The project's quota, and what is used of it with so much more.
 pub async fn admitted(scope: &Scope<'_>, more: u32, bytes: u64) -> Result<Admitted, ApiError> {
-    let quota = scope.store.basis(scope.project.id, &[]).await?.quota;
-    let used = quota
-        .value
-        .limits
+    let Basis { quota, limits, .. } = scope.store.basis(scope.project.id, &[]).await?;
+    let used = limits
         .admit_volume(quota.value.used, more, bytes)
         .map_err(|over| {
             ApiError::new(ErrorKind::ResourceExhausted, over.to_string()).hint(

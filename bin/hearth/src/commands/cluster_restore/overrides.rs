@@ -13,6 +13,7 @@ const ADDRESSES: &[&str] = &[
     "lan.address",
     "members",
     "pd",
+    "project_services",
     "scrape",
     "service.address",
     "service.renew_certificate_at",

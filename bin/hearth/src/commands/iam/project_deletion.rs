@@ -1,79 +1,88 @@
-//! `hearth project delete`. Aegis does not know other services' resources, so this command asks those services first.
+//! `hearth project delete`, `undelete` and `purge`.
 
-use anyhow::{Context as _, Result};
-use flashdns_client::types::{Zone, ZoneKind};
-use hearth_types::{ErrorKind, Name};
-use plasmavmc_client::types::PageQuery;
+use anyhow::Result;
+use hearth_types::{ErrorKind, Name, ProjectId};
+use iam_client::projects::wire::{DeletedProject, ResourceQuota, UndeleteOptions};
+use iam_client::{AegisClient, ClientError};
 
+use super::prompt::confirm;
 use crate::commands::Env;
 use crate::failure::fail;
-use crate::output::note;
+use crate::output::{Row, note};
 
-/// Whether the project has a zone besides `PROJECT.DOMAIN`, which every project has.
-fn has_own_zones(zones: &[Zone], project: &Name) -> bool {
-    let domain = zones.iter().find(|zone| zone.kind == ZoneKind::Domain);
-    let is_built_in = |zone: &Zone| {
-        zone.name.split_once('.').is_some_and(|(label, parent)| {
-            label == project.as_str() && domain.is_none_or(|domain| domain.name == parent)
-        })
-    };
-    let mut owned = zones.iter().filter(|zone| zone.project.as_ref() == Some(project));
-    owned.clone().count() > 1 || owned.any(|zone| !is_built_in(zone))
+impl Row for DeletedProject {
+    const HEADER: &'static [&'static str] = &["name", "id", "resources"];
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.name.to_string(),
+            self.id.to_string(),
+            ResourceQuota::summary(&self.resources),
+        ]
+    }
 }
 
-/// The kinds of resources that the project has.
-async fn contents(env: &Env, project: &Name) -> Result<Vec<&'static str>> {
-    let (compute, page) = (env.plasmavmc().await?, PageQuery::default());
-    let zones = env.context.flashdns().await?.list_zones().await?.zones;
-    let databases = env.context.flaredb().await?.databases().await?.items;
-    let images = compute.list_project_images(project).await?.items;
-    let kinds = [
-        ("VMs", !compute.list_vms(project, &page).await?.items.is_empty()),
-        (
-            "volumes",
-            !compute.list_volumes(project, &page).await?.items.is_empty(),
-        ),
-        ("images", images.iter().any(|image| !image.public)),
-        (
-            "a private network",
-            !compute.list_networks(project).await?.items.is_empty(),
-        ),
-        (
-            "backup schedules",
-            !compute.list_backup_schedules(project).await?.items.is_empty(),
-        ),
-        ("DNS zones", has_own_zones(&zones, project)),
-        (
-            "databases",
-            databases
-                .iter()
-                .any(|database| database.project.as_deref() == Some(project.as_str())),
-        ),
-    ];
-    Ok(kinds
-        .into_iter()
-        .filter(|(_, has)| *has)
-        .map(|(kind, _)| kind)
-        .collect())
+/// Fails with an older server, which would silently ignore `feature`.
+async fn require_support(aegis: &AegisClient, feature: &str, hint: &'static str) -> Result<()> {
+    match aegis.quotas(None).await {
+        Err(
+            ClientError::Api {
+                kind: ErrorKind::NotFound,
+                ..
+            }
+            | ClientError::Unexpected { status: 404 },
+        ) => Err(fail(
+            ErrorKind::FailedPrecondition,
+            format!("the server's release cannot {feature}"),
+            hint,
+        )),
+        _ => Ok(()),
+    }
 }
 
 pub(super) async fn delete(env: &Env, project: &Name, force: bool) -> Result<()> {
-    if !force {
-        let left = contents(env, project)
-            .await
-            .context("cannot check that the project is empty (--force skips the check)")?;
-        if !left.is_empty() {
-            let message = format!("project `{project}` still has {}", left.join(", "));
-            return Err(fail(ErrorKind::FailedPrecondition, message, "delete them first"));
-        }
-    }
-    env.context
-        .aegis()
-        .await?
-        .delete_project(project.as_str())
+    let aegis = env.context.aegis().await?;
+    if force {
+        aegis.force_delete_project(project).await?;
+    } else {
+        require_support(
+            &aegis,
+            "check that a project is empty",
+            "upgrade the cluster, or check yourself and pass --force",
+        )
         .await?;
+        aegis.delete_project(project.as_str()).await?;
+    }
     note(format!(
-        "deleted the project `{project}`; `hearth project undelete NAME` restores it"
+        "deleted the project `{project}`; `hearth project undelete {project}` restores it"
     ));
+    Ok(())
+}
+
+pub(super) async fn undelete(
+    env: &Env,
+    project: &str,
+    name: Option<Name>,
+    without_bindings: bool,
+) -> Result<()> {
+    let aegis = env.context.aegis().await?;
+    if name.is_some() {
+        require_support(
+            &aegis,
+            "restore a project under another name",
+            "upgrade the cluster",
+        )
+        .await?;
+    }
+    let mut options = UndeleteOptions::default();
+    (options.name, options.without_bindings) = (name, without_bindings);
+    env.out.list(&[aegis.undelete_project(project, &options).await?])
+}
+
+pub(super) async fn purge(env: &Env, id: ProjectId) -> Result<()> {
+    if confirm(&format!("Destroy the project {id} with its backups and trash?"))? {
+        env.context.aegis().await?.purge_project(id).await?;
+        note(format!("purged the project {id}"));
+    }
     Ok(())
 }

@@ -185,7 +185,7 @@ fn project_record(project: &Project) -> ProjectRecord {
     }
 }
 
-fn binding_record(binding: &Binding) -> BindingRecord {
+pub(super) fn binding_record(binding: &Binding) -> BindingRecord {
     BindingRecord {
         v: V,
         subject: binding.subject.clone(),

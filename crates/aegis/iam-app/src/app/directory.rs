@@ -3,7 +3,10 @@
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, OrganisationId, PrincipalId, ProjectId};
 use iam_authn::{Secret, SecretKind};
-use iam_authz::{Change, Organisation, Principal, PrincipalKind, Project, ResourceRef, Subject, visible};
+use iam_authz::{
+    Change, Node, Organisation, Principal, PrincipalKind, Project, ResourceRef, Subject, visible,
+};
+use iam_client::projects::ResourceKind;
 use iam_client::wire::{
     NewOrganisation, NewProject, NewSecret, NewServiceAccount, OrganisationView, ProjectView,
     ServiceAccountView,
@@ -12,10 +15,11 @@ use iam_client::{OpContext, ProjectRef, Snapshot};
 use uuid::Uuid;
 
 use super::changes::{judge, refuse_acting_as};
+use super::deleted_projects::check_not_reserved;
 use super::mutate::Plan;
 use super::paths::{find_account, find_folder, find_organisation, no_such};
 use super::signin::find_user;
-use super::{Aegis, Revised, invalid, now_ms, random};
+use super::{Aegis, Revised, invalid, now_ms, quotas, random};
 use crate::store::Commit;
 use crate::store::records::{AccountSecretRecord, VERSION, account_keys_key, account_secrets};
 
@@ -203,8 +207,9 @@ impl Aegis {
         context: &OpContext,
         new: &NewProject,
     ) -> Result<Revised<ProjectView>, ApiError> {
+        check_not_reserved(&new.name)?;
         let id = ProjectId::from_uuid(Uuid::now_v7());
-        self.mutate(context, |snapshot| {
+        let plan = |snapshot: &Snapshot| {
             let wanted = new.organisation.as_ref().map_or("default", Name::as_str);
             let missing = || match &new.folder {
                 Some(folder) => no_such("scope", &format!("folder/{wanted}/{folder}")),
@@ -238,8 +243,16 @@ impl Aegis {
                 target: format!("project/{id}"),
                 detail: new.name.to_string(),
             })
-        })
-        .await
+        };
+        // Only a request that would succeed reaches the other services.
+        self.catch_up().await?;
+        plan(&self.authorizer().snapshot())?;
+        let is_reused = self.free_name(&new.name).await?;
+        let created = self.mutate(context, plan).await?;
+        if is_reused {
+            self.announce_project_change().await;
+        }
+        Ok(created)
     }
 
     /// The service accounts of a project.
@@ -277,11 +290,18 @@ impl Aegis {
         new: &NewServiceAccount,
     ) -> Result<Revised<ServiceAccountView>, ApiError> {
         let id = PrincipalId::from_uuid(Uuid::now_v7());
+        let limits = self.limits_at(&format!("project/{project}")).await?;
         self.mutate(context, |snapshot| {
             let (project, _) = self.checked_project(context, "iam.serviceaccount.create", project)?;
             if find_account(snapshot, project.name.as_str(), new.name.as_str()).is_some() {
                 return Err(taken("service account", &new.name));
             }
+            quotas::admit(
+                &limits,
+                snapshot.world(),
+                Node::Project(project.id),
+                ResourceKind::ServiceAccounts,
+            )?;
             let account = Principal {
                 kind: PrincipalKind::ServiceAccount,
                 name: new.name.clone(),

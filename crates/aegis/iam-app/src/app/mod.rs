@@ -9,6 +9,7 @@ mod authorities;
 mod authzen;
 mod certs;
 mod changes;
+mod deleted_projects;
 mod device;
 mod directory;
 mod exchange;
@@ -32,7 +33,9 @@ mod paths;
 mod places;
 mod policy;
 mod project_deletion;
+mod project_services;
 mod provision;
+mod quotas;
 mod refresh;
 mod restore;
 mod roles;
@@ -134,6 +137,7 @@ struct Inner {
     metrics: Metrics,
     trail: Trail,
     archive: Archive,
+    services: project_services::Services,
     /// Whose turn it is to change the policy.
     turn: tokio::sync::Mutex<()>,
     polls: limiter::Polls,

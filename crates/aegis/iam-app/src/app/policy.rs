@@ -3,6 +3,7 @@
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::BindingId;
 use iam_authz::{Change, Node, Role, Subject};
+use iam_client::projects::ResourceKind;
 use iam_client::wire::{BindingView, NewBinding, WhoAmI};
 use iam_client::{Denied, OpContext, Snapshot};
 use uuid::Uuid;
@@ -10,7 +11,7 @@ use uuid::Uuid;
 use super::changes::judge;
 use super::mutate::Plan;
 use super::paths::{binding_view, no_such, parse_place, parse_role, parse_subject, role_name, subject_path};
-use super::{Aegis, Revised, invalid};
+use super::{Aegis, Revised, invalid, quotas};
 use crate::store::Commit;
 
 /// A denial for a place: an invisible one looks like one that does not exist.
@@ -64,6 +65,7 @@ impl Aegis {
         context: &OpContext,
         new: &NewBinding,
     ) -> Result<Revised<BindingView>, ApiError> {
+        let limits = self.limits_at(&new.on).await?;
         let fresh = BindingId::from_uuid(Uuid::now_v7());
         self.mutate(context, |snapshot| {
             let node = parse_place(snapshot, &new.on)?;
@@ -85,6 +87,7 @@ impl Aegis {
                     "this binding already exists",
                 ));
             }
+            quotas::admit(&limits, snapshot.world(), node, ResourceKind::RoleBindings)?;
             let view = binding_view(snapshot, &binding);
             Ok(Plan {
                 commit: Commit::default().change(snapshot.world(), &change),

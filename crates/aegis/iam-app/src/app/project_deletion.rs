@@ -1,22 +1,50 @@
 //! Deletion of projects and organisations.
 //!
-//! Aegis does not know other services' resources, so it cannot tell whether a project is empty. It keeps the ID of a deleted
-//! project instead: restoring the project makes whatever was left in it accessible again.
+//! ```text
+//!   active ──> closed ──empty, or forced──> deleted ──purge──> gone
+//!     ^──not empty─┘                           │
+//!     └────────────────undelete────────────────┘
+//! ```
+//! A closed project accepts no new resources. Undelete and purge are in `deleted_projects`.
 
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::Name;
-use iam_authz::{Change, Node, Project, ResourceRef, World};
-use iam_client::wire::ProjectView;
-use iam_client::{Denied, OpContext};
+use hearth_types::ProjectId;
+use iam_authz::{Change, Node, ResourceRef, World};
+use iam_client::projects::wire::ResourceQuota;
+use iam_client::projects::{CLOSED_PROJECTS, closed_key};
+use iam_client::records::project_key;
+use iam_client::{Denied, OpContext, Snapshot};
+use serde::{Deserialize, Serialize};
 
-use super::changes::judge;
-use super::directory::{MAX_BINDINGS_GONE, project_view, taken};
+use super::changes::{binding_record, judge};
+use super::deleted_projects::tombstone_key;
+use super::directory::MAX_BINDINGS_GONE;
 use super::mutate::Plan;
 use super::paths::{find_organisation, no_such};
 use super::{Aegis, Revised, now_ms};
-use crate::store::Commit;
 use crate::store::records::VERSION;
-use crate::store::user_records::{DELETED_PROJECTS, DeletedProjectRecord};
+use crate::store::user_records::DeletedProjectRecord;
+use crate::store::{Commit, StoreError};
+
+/// A deletion that has not finished after this long was interrupted.
+const CLOSING_LIMIT_MS: u64 = 30_000;
+
+/// The value at [`closed_key`].
+#[derive(Serialize, Deserialize)]
+struct ClosedRecord {
+    v: u32,
+    closed_ms: u64,
+}
+
+fn close(commit: Commit, project: ProjectId) -> Commit {
+    commit.put(
+        closed_key(project),
+        &ClosedRecord {
+            v: VERSION,
+            closed_ms: now_ms(),
+        },
+    )
+}
 
 fn in_use(message: &str) -> ApiError {
     ApiError::new(ErrorKind::FailedPrecondition, message).hint("delete those first")
@@ -35,38 +63,115 @@ fn without_policy(commit: Commit, world: &World, node: Node) -> Result<Commit, A
 }
 
 impl Aegis {
-    /// Deletes a project with its role bindings.
+    /// Deletes a project with its role bindings. With `force`, other services are not asked for its resources.
     ///
     /// # Errors
-    /// As every change; 412 while it has service accounts or deny policies.
-    pub async fn delete_project(&self, context: &OpContext, name: &str) -> Result<Revised<()>, ApiError> {
+    /// As every change; 412 unless it is empty; 503 if a service cannot tell.
+    #[hearth_service::boxed]
+    pub async fn delete_project(
+        &self,
+        context: &OpContext,
+        name: &str,
+        force: bool,
+    ) -> Result<Revised<()>, ApiError> {
+        self.catch_up().await?;
+        let id = self.deletable(context, &self.authorizer().snapshot(), name)?;
+        let deleted = if force {
+            self.remove_project(context, name, id, Commit::default()).await
+        } else {
+            // A project that is plainly in use is never closed.
+            self.check_empty(name, id).await?;
+            let closed_at = self.store().commit(close(Commit::default(), id)).await?;
+            let deleted = match self.check_empty(name, id).await {
+                Ok(()) => {
+                    self.remove_project(
+                        context,
+                        name,
+                        id,
+                        Commit::default().guard(closed_key(id), closed_at),
+                    )
+                    .await
+                }
+                Err(error) => Err(error),
+            };
+            if deleted.is_err() {
+                self.reopen(id, closed_at).await?;
+            }
+            deleted
+        };
+        // Also after an error that leaves the outcome unknown.
+        if self.authorizer().project_by_id(id).is_none() || deleted.is_ok() {
+            self.announce_project_change().await;
+        }
+        deleted
+    }
+
+    fn deletable(&self, context: &OpContext, snapshot: &Snapshot, name: &str) -> Result<ProjectId, ApiError> {
+        let (project, _) = self.checked_project(context, "iam.project.delete", name)?;
+        // A project's own administrator must not hide running VMs from those above.
+        let parent = snapshot
+            .world()
+            .parent(Node::Project(project.id))
+            .unwrap_or(Node::Root);
+        context
+            .check("iam.project.delete", &parent.as_resource())
+            .map_err(|denied| match denied {
+                Denied::Stale => denied.into(),
+                _ => ApiError::new(
+                    ErrorKind::PermissionDenied,
+                    "deleting a project requires `iam.project.delete` on its folder or organisation",
+                ),
+            })?;
+        Ok(project.id)
+    }
+
+    async fn check_empty(&self, name: &str, id: ProjectId) -> Result<(), ApiError> {
+        let left = self.blocking_resources(id).await.map_err(|mut error| {
+            error.message = format!("cannot check that project `{name}` is empty: {}", error.message);
+            error
+        })?;
+        if left.is_empty() {
+            return Ok(());
+        }
+        Err(in_use(&format!(
+            "project `{name}` still has {}",
+            ResourceQuota::summary(&left)
+        )))
+    }
+
+    async fn remove_project(
+        &self,
+        context: &OpContext,
+        name: &str,
+        id: ProjectId,
+        guards: Commit,
+    ) -> Result<Revised<()>, ApiError> {
         self.mutate(context, |snapshot| {
-            let (found, _) = self.checked_project(context, "iam.project.delete", name)?;
-            let (id, world) = (found.id, snapshot.world());
-            let project = world.project(id).ok_or_else(|| no_such("project", name))?;
-            // A project's own administrator must not hide running VMs from those above.
-            let parent = world.parent(Node::Project(id)).unwrap_or(Node::Root);
-            context
-                .check("iam.project.delete", &parent.as_resource())
-                .map_err(|denied| match denied {
-                    Denied::Stale => denied.into(),
-                    _ => ApiError::new(
-                        ErrorKind::PermissionDenied,
-                        "deleting a project requires `iam.project.delete` on its folder or organisation",
-                    ),
-                })?;
+            let (world, named) = (snapshot.world(), self.deletable(context, snapshot, name)?);
+            let project = world
+                .project(id)
+                .filter(|_| named == id)
+                .ok_or_else(|| no_such("project", name))?;
             if world.principals().any(|(_, one)| one.project == Some(id)) {
                 return Err(in_use("the project has service accounts"));
             }
+            let bindings = world
+                .bindings()
+                .filter(|binding| binding.node == Node::Project(id));
             let record = DeletedProjectRecord {
                 v: VERSION,
                 id,
                 organisation: project.organisation,
                 folder: project.folder,
                 deleted_ms: now_ms(),
+                bindings: bindings
+                    .map(|binding| (binding.id, binding_record(binding)))
+                    .collect(),
+                purging: false,
             };
-            let commit = Commit::default().change(world, &Change::RemoveProject(id));
-            let commit = commit.put(format!("{DELETED_PROJECTS}{name}/{id}"), &record);
+            let commit = close(guards.clone(), id)
+                .change(world, &Change::RemoveProject(id))
+                .put(tombstone_key(&project.name, id), &record);
             Ok(Plan {
                 value: (),
                 commit: without_policy(commit, world, Node::Project(id))?,
@@ -78,50 +183,37 @@ impl Aegis {
         .await
     }
 
-    /// Restores the project of that name that was deleted last, without its role bindings.
+    /// Reopens a project that still exists, unless another request has closed it since.
+    async fn reopen(&self, id: ProjectId, closed_at: i64) -> Result<(), StoreError> {
+        let Some(project) = self.store().get(&project_key(id)).await? else {
+            return Ok(());
+        };
+        let commit = Commit::default()
+            .guard(project.key, project.mod_revision)
+            .guard(closed_key(id), closed_at);
+        match self.store().commit(commit.delete(closed_key(id))).await {
+            Ok(_) | Err(StoreError::Conflict) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reopens the projects whose deletion was interrupted, or that an older release has restored.
     ///
     /// # Errors
-    /// As every change; 403 without `iam.project.create` on the root scope, 404, 409 if the name is in use.
-    pub async fn restore_project(
-        &self,
-        context: &OpContext,
-        name: &str,
-    ) -> Result<Revised<ProjectView>, ApiError> {
-        context.check("iam.project.create", &ResourceRef::Root)?;
-        let missing = || no_such("deleted project", name);
-        let name: Name = name.parse().map_err(|_| missing())?;
-        let mut deleted = Vec::new();
-        for stored in self.store().list(&format!("{DELETED_PROJECTS}{name}/")).await? {
-            deleted.push((stored.read::<DeletedProjectRecord>()?, stored.key));
-        }
-        let (record, key) = deleted
-            .into_iter()
-            .max_by_key(|(record, _)| record.deleted_ms)
-            .ok_or_else(missing)?;
-        self.mutate(context, |snapshot| {
-            let world = snapshot.world();
-            if world.project_by_name(&name).is_some() {
-                return Err(taken("project", &name));
+    /// When the store does not respond.
+    pub async fn reopen_projects(&self) -> Result<(), StoreError> {
+        for stored in self.store().list(CLOSED_PROJECTS).await? {
+            let id = stored
+                .key
+                .strip_prefix(CLOSED_PROJECTS)
+                .and_then(|id| id.parse().ok());
+            if let Some(id) = id.filter(|id| self.authorizer().project_by_id(*id).is_some())
+                && now_ms().abs_diff(stored.read::<ClosedRecord>()?.closed_ms) > CLOSING_LIMIT_MS
+            {
+                self.reopen(id, stored.mod_revision).await?;
             }
-            let organisation = Some(record.organisation).filter(|id| world.organisation(*id).is_some());
-            let organisation = organisation.or_else(|| find_organisation(snapshot, "default"));
-            let project = Project {
-                name: name.clone(),
-                organisation: organisation.ok_or_else(|| no_such("organisation", "default"))?,
-                folder: record.folder.filter(|id| world.folder(*id).is_some()),
-            };
-            let value = project_view(snapshot, record.id, &project);
-            let change = Change::PutProject(record.id, project);
-            judge(context, snapshot, &change, ApiError::from)?;
-            Ok(Plan {
-                value,
-                commit: Commit::default().change(world, &change).delete(&key),
-                action: "iam.project.create",
-                target: format!("project/{}", record.id),
-                detail: format!("{name}, restored"),
-            })
-        })
-        .await
+        }
+        Ok(())
     }
 
     /// Deletes an empty organisation with its role bindings.

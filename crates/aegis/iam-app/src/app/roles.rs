@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{DenyId, Name, PrincipalId, RoleId};
 use iam_authz::{Cap, Change, CustomRole, Deny, Node, ResourceRef, Role, Subject, World, action, visible};
+use iam_client::projects::ResourceKind;
 use iam_client::wire::{Boundary, DenyView, Limit, NewDeny, NewRole, RoleChange, RoleView};
 use iam_client::{Denied, OpContext, Snapshot};
 use uuid::Uuid;
@@ -16,7 +17,7 @@ use super::paths::{
     deny_view, no_such, parse_place, parse_role, parse_subject, place_path, role_name, subject_path,
 };
 use super::policy::place_denied;
-use super::{Aegis, Revised, invalid};
+use super::{Aegis, Revised, invalid, quotas};
 use crate::store::Commit;
 
 /// Most patterns of one guard-rail, and most subjects of each of its lists.
@@ -319,6 +320,7 @@ impl Aegis {
         context: &OpContext,
         new: &NewDeny,
     ) -> Result<Revised<DenyView>, ApiError> {
+        let limits = self.limits_at(&new.on).await?;
         let id = DenyId::from_uuid(Uuid::now_v7());
         self.mutate(context, |snapshot| {
             let node = parse_place(snapshot, &new.on)?;
@@ -329,6 +331,7 @@ impl Aegis {
             let deny = checked_deny(snapshot, id, new)?;
             let change = Change::PutDeny(deny.clone());
             judge(context, snapshot, &change, from_above)?;
+            quotas::admit(&limits, snapshot.world(), node, ResourceKind::DenyPolicies)?;
             if snapshot.world().denies().count() >= MAX_DENIES {
                 return Err(ApiError::new(
                     ErrorKind::ResourceExhausted,

@@ -119,6 +119,7 @@ impl Aegis {
             node_url: None,
             inner: SyncArc::new(Inner {
                 archive: Archive::new(store.clone(), settings.audit_database.clone()),
+                services: super::project_services::Services::default(),
                 store,
                 authorizer,
                 settings,

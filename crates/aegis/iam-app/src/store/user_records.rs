@@ -177,4 +177,10 @@ pub struct DeletedProjectRecord {
     pub folder: Option<FolderId>,
     /// Milliseconds since 1970.
     pub deleted_ms: u64,
+    /// The role bindings on it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub bindings: Vec<(hearth_types::BindingId, iam_client::records::BindingRecord)>,
+    /// Its purge has begun, so it cannot be restored.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub purging: bool,
 }

@@ -103,39 +103,6 @@ pub(super) async fn get_project(
     Ok(Json(aegis.project(&context, &project)?))
 }
 
-/// Delete project
-///
-/// Also deletes its role bindings. VMs, volumes, zones and databases are not checked or deleted: they become
-/// inaccessible until the project is restored. `hearth project delete` checks for them.
-#[utoipa::path(delete, path = "/v1/projects/{project}", tag = "places",
-    params(
-        ("project" = String, Path, description = "Name of the project", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
-    ),
-    responses((status = 204, description = "Deleted")))]
-pub(super) async fn delete_project(
-    aegis: Aegis,
-    context: OpContext,
-    Path(project): Path<String>,
-) -> Result<Gone, ApiError> {
-    aegis.delete_project(&context, &project).await.map(Gone)
-}
-
-/// Restore deleted project
-///
-/// Restores the last deleted project of that name with its ID, but without its role bindings.
-#[utoipa::path(post, path = "/v1/projects/{project}/undelete", tag = "places",
-    params(
-        ("project" = String, Path, description = "Name of the project", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
-    ),
-    responses((status = 200, description = "The project", body = ProjectView)))]
-pub(super) async fn undelete_project(
-    aegis: Aegis,
-    context: OpContext,
-    Path(project): Path<String>,
-) -> Result<Revised<ProjectView>, ApiError> {
-    aegis.restore_project(&context, &project).await
-}
-
 /// Delete organisation
 ///
 /// It must have no folders, projects, custom roles or deny policies.

@@ -23,6 +23,7 @@ mod link_pages;
 mod openid;
 mod passkeys;
 mod people;
+mod projects;
 mod rights;
 mod scim;
 mod settings;
@@ -96,9 +97,9 @@ fn endpoints() -> OpenApiRouter<Aegis> {
         .routes(routes!(
             admin::get_project,
             rights::move_project,
-            admin::delete_project
+            projects::delete_project
         ))
-        .routes(routes!(admin::undelete_project))
+        .merge(projects::endpoints())
         .routes(routes!(admin::delete_organisation))
         .routes(routes!(sign_ins::own))
         .routes(routes!(sign_ins::end_own))
@@ -184,6 +185,7 @@ fn api() -> Api<Aegis> {
         .verbatim("/v1/audit/checkpoint")
         .alias("next_page", "next_page_token")
         .timestamp("created_ms", TimeUnit::Milliseconds, "created_at")
+        .timestamp("deleted_ms", TimeUnit::Milliseconds, "deleted_at")
         .timestamp("expires_s", TimeUnit::Seconds, "expires_at")
         .timestamp("began_ms", TimeUnit::Milliseconds, "started_at")
         .timestamp("end_ms", TimeUnit::Milliseconds, "expires_at")
@@ -207,6 +209,7 @@ pub fn router(aegis: Aegis, requests: RequestStore, health: Router) -> Router {
         .merge(console::router())
         .route("/internal/audit", post(audit::report))
         .route("/", get(branding::start_page))
+        .route("/internal/stranded", get(projects::stranded))
         .route("/logo", get(branding::logo));
     let others = health
         .merge(with_state.with_state(aegis.clone()))

@@ -183,6 +183,16 @@ async fn a_deleted_project_can_be_restored_with_its_id() {
         (id, "default".to_owned())
     );
     Api(&server, &owner)
+        .expect(200, "GET /v1/projects/web", Value::Null)
+        .await;
+    api.expect(204, "DELETE /v1/projects/web", Value::Null).await;
+    api.expect(
+        200,
+        "POST /v1/projects/web/undelete?without_bindings=true",
+        Value::Null,
+    )
+    .await;
+    Api(&server, &owner)
         .expect(404, "GET /v1/projects/web", Value::Null)
         .await;
 }

@@ -14,9 +14,6 @@ use crate::crypto::random;
 use crate::error::{BackupError, Result, blocking};
 use crate::key_file::KEY_FILE;
 
-/// What backups leave free, up to a quarter of the file system. Chainfire and guests may be on it too, and deleting a backup
-/// needs room for a lock.
-const RESERVE_BYTES: u64 = 256 << 20;
 const FILE_MODE: u32 = 0o600;
 /// systemd-tmpfiles deletes no old file that has this bit. Objects inherit it from the key file.
 const STICKY: u32 = 0o1000;
@@ -140,20 +137,12 @@ impl Directory {
     }
 
     fn check_room(&self, bytes: u64) -> Result<()> {
-        // Some FUSE file systems report no size.
-        let Some(space) = nix::sys::statvfs::statvfs(&self.0)
-            .ok()
-            .filter(|space| space.blocks() > 0)
-        else {
+        let Some(space) = hearth_disk::Space::of(&self.0).filter(|space| !space.has_room(bytes)) else {
             return Ok(());
         };
-        let reserve = RESERVE_BYTES.min(space.blocks().saturating_mul(space.fragment_size()) / 4);
-        if space.blocks_available().saturating_mul(space.fragment_size()) >= reserve + bytes {
-            return Ok(());
-        }
         Err(BackupError::Refused(format!(
             "no space left for backups in {self}, where they leave {} MiB free; delete backups or add space",
-            reserve >> 20
+            space.reserve_bytes() >> 20
         )))
     }
 

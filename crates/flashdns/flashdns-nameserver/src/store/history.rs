@@ -111,6 +111,20 @@ pub fn prefix(zone: &str) -> String {
     format!("{PREFIX}{zone}/")
 }
 
+/// An entry with `rename` applied to its names. `None` if it is unreadable.
+pub fn with_names(value: &[u8], rename: &dyn Fn(&str) -> Option<String>) -> Option<Vec<u8>> {
+    let mut stored: StoredChange = serde_json::from_slice(value).ok()?;
+    for edit in &mut stored.edits {
+        edit.name = rename(&edit.name)?;
+    }
+    serde_json::to_vec(&stored).ok()
+}
+
+/// When the entry with this key was written, in milliseconds since 1970.
+pub fn written_ms(key: &str) -> Option<u64> {
+    u64::from_str_radix(key.rsplit('/').next()?.get(..12)?, 16).ok()
+}
+
 fn pack(data: &NameData) -> Result<Option<serde_json::Value>, HistoryError> {
     if data.is_empty() {
         return Ok(None);

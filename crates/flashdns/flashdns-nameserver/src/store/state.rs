@@ -164,6 +164,8 @@ pub struct NamePage {
     pub more: bool,
     /// Names stored in the whole zone.
     pub stored: usize,
+    /// Bytes of their keys and values.
+    pub stored_bytes: usize,
 }
 
 /// A key or value that has to be passed over.
@@ -496,10 +498,15 @@ impl State {
         }
         let more = names.len() > end;
         names.truncate(end);
+        let entries = self.entries.within(prefix.as_bytes());
+        let (stored, stored_bytes) = entries.fold((0, 0), |(count, bytes), entry| {
+            (count + 1, bytes + entry.key.len() + entry.value.len())
+        });
         NamePage {
             names,
             more,
-            stored: self.entries.within(prefix.as_bytes()).count(),
+            stored,
+            stored_bytes,
         }
     }
 

@@ -20,7 +20,7 @@ use hearth_service::tls::Identity;
 use iam_client::Authorizer;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
-use super::primary::ZoneLocks;
+use super::{primary::ZoneLocks, quota::Ledger};
 
 /// Longest wait for this server to serve what was written; the write stands either way.
 const SERVE_DEADLINE: Duration = Duration::from_secs(1);
@@ -50,6 +50,7 @@ pub(crate) struct App {
     pub(crate) keys: Arc<ArcSwap<Keyring>>,
     pub(crate) primaries: Arc<ArcSwap<PrimaryZones>>,
     pub(crate) zone_locks: Arc<ZoneLocks>,
+    pub(crate) ledger: Arc<Ledger>,
     /// IDs of primary zones whose secondaries are to be notified again.
     pub(crate) notify_requests: mpsc::Sender<String>,
     /// Zones that are kept elsewhere.
@@ -98,6 +99,14 @@ pub(super) fn store_error(error: chainfire_client::Error) -> ApiError {
     let kind = match error.kind() {
         ErrorKind::DeadlineExceeded => ErrorKind::DeadlineExceeded,
         ErrorKind::Unavailable => ErrorKind::Unavailable,
+        ErrorKind::ResourceExhausted => {
+            return ApiError::new(
+                ErrorKind::ResourceExhausted,
+                format!("Chainfire is rejecting writes: {error}"),
+            )
+            .hint("delete unused zones and records; `hearth status` shows whether Chainfire is full")
+            .source(error);
+        }
         _ => return ApiError::internal("changing the record", error),
     };
     ApiError::new(kind, message)

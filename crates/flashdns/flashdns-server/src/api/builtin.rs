@@ -17,10 +17,12 @@ use flashdns_nameserver::{
 };
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::ProjectId;
+use iam_client::projects::{CLOSED_PROJECTS, Limits};
 
 use super::{
     app::{App, MAX_NAMES_PER_ZONE, contended, invalid, store_error},
     change::{Done, EditFn, Editor, Gate, Plan, Read, Replaced},
+    quota::{Growth, Reservation},
     zone_ref::ZoneRef,
 };
 
@@ -55,6 +57,7 @@ struct Reading {
 /// The write of one name.
 struct Write {
     holder: DnsName,
+    owner: Option<ProjectId>,
     edit: Edit,
     op: Op,
     bytes: usize,
@@ -67,15 +70,26 @@ impl Reading {
     /// compare, but every change adds to its zone's history.
     fn unchanged_since(&self, zone: &DnsName, revision: i64) -> Vec<Compare> {
         let zones: BTreeSet<&DnsName> = self.keys.iter().map(|(zone, ..)| zone).chain([zone]).collect();
-        let prefixes = if zones.len() * 2 <= NESTED_OPS {
+        let prefixes = if zones.len() * 2 < NESTED_OPS {
             let both = |zone: &DnsName| [record::zone_prefix(zone), history::prefix(&zone.to_string())];
             zones.into_iter().flat_map(both).collect()
         } else {
             vec![record::ZONES.to_owned(), history::PREFIX.to_owned()]
         };
         let unchanged = |prefix| Compare::mod_revision(prefix).of_prefix().less(revision + 1);
-        prefixes.into_iter().map(unchanged).collect()
+        prefixes
+            .into_iter()
+            .map(unchanged)
+            .chain([no_project_closed_since(revision)])
+            .collect()
     }
+}
+
+/// One condition for any number of projects that were open after `revision`.
+fn no_project_closed_since(revision: i64) -> Compare {
+    Compare::mod_revision(CLOSED_PROJECTS)
+        .of_prefix()
+        .less(revision + 1)
 }
 
 /// Packs operations into nested transactions until few enough are left.
@@ -328,6 +342,7 @@ impl App {
                 record::value(&stored).map_err(|error| ApiError::internal("storing the name", error))?;
             writes.push(Write {
                 holder: held.holder.clone(),
+                owner: held.owner,
                 edit: Edit {
                     after: self.with_defaults(zone, &edit.name, &stored)?,
                     ..edit.clone()
@@ -376,6 +391,25 @@ impl App {
         Ok(())
     }
 
+    /// Checks that the projects that own the names are open and have the quota.
+    async fn admit_writes(&self, writes: &[Write], reserved: &mut Reservation) -> Result<(), ApiError> {
+        let owners: BTreeSet<ProjectId> = writes.iter().filter_map(|write| write.owner).collect();
+        for project in owners {
+            let limits = Limits::read(&self.store, project).await?;
+            limits.check_open()?;
+            let own: Vec<&Write> = writes
+                .iter()
+                .filter(|write| write.owner == Some(project))
+                .collect();
+            let growth = Growth::of(
+                own.iter().map(|write| &write.edit),
+                own.iter().map(|write| write.bytes).sum(),
+            );
+            self.admit(project, &limits, growth, reserved).await?;
+        }
+        Ok(())
+    }
+
     /// Runs writes with their history entries in one transaction. `None`: a condition failed.
     async fn commit(
         &self,
@@ -411,6 +445,7 @@ impl App {
         zone: &ZoneRef,
         names: &BTreeSet<DnsName>,
         edit: EditFn<'_>,
+        reserved: &mut Reservation,
     ) -> Result<Option<Done>, ApiError> {
         if names.len() > MAX_NAMES_PER_ZONE {
             return Err(too_many(zone.name()));
@@ -434,12 +469,18 @@ impl App {
                     .hint("split the change, or use a primary zone (`hearth dns zone create`), which has no such limit"));
             }
             self.check_size(&writes).await?;
+            self.admit_writes(&writes, reserved).await?;
             // Comparing single keys lets changes of other names proceed at the same time.
-            let is_flat = names.len() * 2 <= MAX_OPS;
+            let is_flat = names.len() * 2 < MAX_OPS;
             let when = if is_flat {
                 let same =
                     |(_, key, revision): &(_, String, i64)| Compare::mod_revision(key).equal(*revision);
-                reading.keys.iter().map(same).collect()
+                reading
+                    .keys
+                    .iter()
+                    .map(same)
+                    .chain([no_project_closed_since(reading.revision)])
+                    .collect()
             } else {
                 reading.unchanged_since(zone.name(), reading.revision)
             };
@@ -477,6 +518,7 @@ impl App {
         zone: &ZoneRef,
         wanted: &Names,
         dry_run: bool,
+        reserved: &mut Reservation,
     ) -> Result<(Replaced, Option<i64>), ApiError> {
         if wanted.len() > MAX_NAMES_PER_ZONE + 2 {
             return Err(too_many(zone.name()));
@@ -504,6 +546,7 @@ impl App {
             }
             let mut writes = self.writes(editor, zone, &reading, &plan)?;
             self.check_size(&writes).await?;
+            self.admit_writes(&writes, reserved).await?;
             writes.sort_by_key(|write| write.growth < 0);
             let batches = batches(&writes);
             let mut written = None;

@@ -21,6 +21,7 @@ use iam_client::OpContext;
 
 use super::{
     app::{App, MAX_SETS_PER_NAME, invalid},
+    quota::Reservation,
     zone_ref::{ZoneRef, record_rule, within},
 };
 
@@ -111,6 +112,10 @@ impl Editor {
     pub(crate) fn with_key(mut self, key: &KnownKey) -> Self {
         self.scope = key.scope.clone();
         self
+    }
+
+    pub(super) fn is_system(&self) -> bool {
+        self.ctx.is_none()
     }
 
     /// Whether the caller may add records that belong to the cluster.
@@ -374,9 +379,16 @@ impl App {
         edit: EditFn<'_>,
     ) -> Result<Option<Done>, ApiError> {
         names.iter().try_for_each(|name| self.check_name(zone, name))?;
+        let mut reserved = Reservation::new(self);
         let done = match zone {
-            ZoneRef::Primary(primary) => self.change_primary(editor, primary, names, edit).await?,
-            _ => self.change_builtin(editor, zone, names, edit).await?,
+            ZoneRef::Primary(primary) => {
+                self.change_primary(editor, primary, names, edit, &mut reserved)
+                    .await?
+            }
+            _ => {
+                self.change_builtin(editor, zone, names, edit, &mut reserved)
+                    .await?
+            }
         };
         if let Some(done) = &done {
             self.finish(editor, zone, names.len(), done.revision).await;
@@ -393,12 +405,16 @@ impl App {
         dry_run: bool,
     ) -> Result<Replaced, ApiError> {
         names.keys().try_for_each(|name| self.check_name(zone, name))?;
+        let mut reserved = Reservation::new(self);
         let (replaced, revision) = match zone {
             ZoneRef::Primary(primary) => {
-                self.replace_primary(editor, primary, Arc::new(names), dry_run)
+                self.replace_primary(editor, primary, Arc::new(names), dry_run, &mut reserved)
                     .await?
             }
-            _ => self.replace_builtin(editor, zone, &names, dry_run).await?,
+            _ => {
+                self.replace_builtin(editor, zone, &names, dry_run, &mut reserved)
+                    .await?
+            }
         };
         if let Some(revision) = revision {
             self.finish(editor, zone, replaced.edits.len(), revision).await;

@@ -14,7 +14,6 @@ use super::app::{App, invalid, store_error};
 
 pub(super) const APPROVE: &str = "dns.zone.approve";
 const MAX_ZONES: usize = 10_000;
-const MAX_ZONES_PER_PROJECT: usize = 2_000;
 /// Entries of each list in a zone's options.
 const MAX_LIST: usize = 64;
 const MAX_METADATA_BYTES: usize = 32 << 10;
@@ -42,8 +41,8 @@ fn require_approval(ctx: &OpContext, why: impl FnOnce() -> String) -> Result<(),
 }
 
 impl App {
-    /// Brings this server's list of zones up to date, and makes the commit fail if that list changes.
-    pub(super) async fn guard_names(&self, commit: &mut Commit) -> Result<(), ApiError> {
+    /// Brings this server's list of zones up to date, and returns the revision of its last change.
+    pub(super) async fn load_registry(&self) -> Result<i64, ApiError> {
         let found = self.store.get(REGISTRY).await.map_err(store_error)?;
         let revision = found.map_or(0, |kv| kv.mod_revision);
         // Before the first zone, this still waits for the state to be loaded.
@@ -53,6 +52,12 @@ impl App {
                     .hint("try again"),
             );
         }
+        Ok(revision)
+    }
+
+    /// Loads the list of zones, and makes the commit fail if that list changes.
+    pub(super) async fn guard_names(&self, commit: &mut Commit) -> Result<(), ApiError> {
+        let revision = self.load_registry().await?;
         commit.when.push(Compare::mod_revision(REGISTRY).equal(revision));
         commit.then.push(Op::put(REGISTRY, ""));
         Ok(())
@@ -80,12 +85,10 @@ impl App {
         let primaries = self.primaries.load();
         let others = || primaries.iter().filter(|zone| zone.id != id);
         let own = || others().filter(|zone| zone.head.project == head.project);
-        if others().count() >= MAX_ZONES || own().count() >= MAX_ZONES_PER_PROJECT {
+        if others().count() >= MAX_ZONES {
             return Err(ApiError::new(
                 ErrorKind::ResourceExhausted,
-                format!(
-                    "the limit of {MAX_ZONES_PER_PROJECT} zones per project or {MAX_ZONES} per cluster is reached"
-                ),
+                format!("the limit of {MAX_ZONES} zones per cluster is reached"),
             ));
         }
         if head.options.visibility == Visibility::Private {

@@ -21,6 +21,7 @@ use iam_client::Denied;
 use super::{
     app::{App, contended, store_error},
     change::{Done, EditFn, Editor, Gate, Plan, Replaced},
+    quota::Reservation,
     zone_ref::ZoneRef,
 };
 
@@ -62,6 +63,7 @@ pub(super) fn commit_on(id: &str, base: i64, head: Head) -> Commit {
         base,
         head,
         rows: run::Rows::new(),
+        compact: false,
         when: Vec::new(),
         then: Vec::new(),
     }
@@ -81,7 +83,7 @@ pub(super) fn add_edits(
     let (before, after) = plan.edits.iter().fold((0, 0), |(before, after), edit| {
         (before + edit.before.size(), after + edit.after.size())
     });
-    let stored: usize = commit.head.runs.iter().map(|run| run.bytes).sum();
+    let stored = commit.head.stored_bytes();
     if names + added > MAX_NAMES_PER_PRIMARY + removed
         || (after > before && stored + after > MAX_ZONE_BYTES + before)
     {
@@ -158,6 +160,7 @@ impl App {
         zone: &PrimaryZone,
         names: &BTreeSet<DnsName>,
         edit: EditFn<'_>,
+        reserved: &mut Reservation,
     ) -> Result<Option<Done>, ApiError> {
         let (mut gate, reference) = (Gate::new(self, editor), [zone.reference()]);
         for name in names {
@@ -174,6 +177,7 @@ impl App {
                 return Ok(None);
             }
             let (commit, id) = self.prepare(editor, &zone, &plan)?;
+            self.admit_commit(editor, &commit, &plan.edits, reserved).await?;
             if let Some(revision) = commit.run(&self.store).await.map_err(primary_error)? {
                 return Ok(Some(Done { revision, id }));
             }
@@ -187,12 +191,13 @@ impl App {
         zone: &PrimaryZone,
         wanted: Arc<Names>,
         dry_run: bool,
+        reserved: &mut Reservation,
     ) -> Result<(Replaced, Option<i64>), ApiError> {
         let _turn = self.zone_locks.get(&zone.id).lock_owned().await;
         let mut retry = Retry::with_limit(IMPORT_ATTEMPTS);
         loop {
             retry.attempt().await.map_err(|_| contended(&zone.head.name))?;
-            let (app, zone, editor, names) = (
+            let (app, zone, author, names) = (
                 self.clone(),
                 self.latest(zone).await?,
                 editor.clone(),
@@ -201,12 +206,12 @@ impl App {
             let compare = move || {
                 let mut plan = Plan::default();
                 for (name, data) in names.iter() {
-                    plan.replace(&editor, name, zone.get(name), Some(data));
+                    plan.replace(&author, name, zone.get(name), Some(data));
                 }
                 for name in zone.names().iter().filter(|name| !names.contains_key(*name)) {
-                    plan.replace(&editor, name, zone.get(name), None);
+                    plan.replace(&author, name, zone.get(name), None);
                 }
-                let (commit, _) = app.prepare(&editor, &zone, &plan)?;
+                let (commit, _) = app.prepare(&author, &zone, &plan)?;
                 let transactions = usize::from(!plan.edits.is_empty());
                 Ok::<_, ApiError>((commit, plan.into_replaced(&names, transactions)))
             };
@@ -214,6 +219,8 @@ impl App {
             if dry_run || replaced.edits.is_empty() {
                 return Ok((replaced, None));
             }
+            self.admit_commit(editor, &commit, &replaced.edits, reserved)
+                .await?;
             if let Some(revision) = commit.run(&self.store).await.map_err(primary_error)? {
                 return Ok((replaced, Some(revision)));
             }

@@ -27,6 +27,7 @@ use super::{
     change::{Editor, Plan},
     placement::APPROVE,
     primary::{add_edits, commit_on, primary_error},
+    quota::Reservation,
     zone_ref::{ZoneRef, parse_zone},
 };
 
@@ -336,6 +337,7 @@ impl App {
         plan.edits
             .iter()
             .try_for_each(|edit| super::change::validate_new(&name, edit))?;
+        let mut reserved = Reservation::new(self);
         let id = primary::new_id().map_err(primary_error)?;
         let mut retry = Retry::new();
         let revision = loop {
@@ -352,6 +354,9 @@ impl App {
                 commit.then.push(Op::delete(secondary::key(&name)));
             }
             add_edits(&mut commit, &editor, &plan, 0)?;
+            commit.when.push(iam_client::projects::is_open(head.project));
+            self.admit_commit(&editor, &commit, &plan.edits, &mut reserved)
+                .await?;
             match commit.run(&self.store).await.map_err(primary_error)? {
                 Some(revision) => break revision,
                 None if promotion.is_some() => return Err(contended(&name)),

@@ -6,6 +6,7 @@ mod durability;
 mod guest_disks;
 mod machines;
 mod node;
+mod projects;
 mod stores;
 #[cfg(test)]
 mod tests;
@@ -34,6 +35,7 @@ pub fn diagnose(facts: &ClusterFacts) -> Vec<Finding> {
     if !lost_quorum {
         stores::flaredb(facts, &mut findings);
         compute::all(facts, &mut findings);
+        projects::stranded(facts, &mut findings);
     }
     durability::all(facts, &mut findings);
     findings

@@ -375,6 +375,13 @@ const FAULTS: &[(&str, &str, Plant)] = &[
         c.compute(|compute| compute.rbd_volumes.push(disk_of_web()));
         c.node(0).agents[0].rbd_volumes = Some(Vec::new());
     }),
+    ("stranded-resources@", "`shop` still owns VMs (1)", |c| {
+        c.node(1).stranded.push(crate::facts::StrandedProject {
+            id: "7".to_owned(),
+            name: "shop".to_owned(),
+            resources: "VMs (1)".to_owned(),
+        });
+    }),
     ("orphans@", ": 2", |c| c.database().orphans = 2),
     ("backup-overdue@", "shop/nightly was due 3 h ago", |c| {
         c.compute(|compute| compute.backups[0].due_ms = Some(NOW_MS - 3 * 3_600_000));

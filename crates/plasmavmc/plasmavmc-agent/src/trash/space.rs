@@ -22,7 +22,7 @@ pub(crate) async fn make_room(node: &Node, path: &Path, bytes: u64) -> bool {
     let trashes = trashes_for(node, path);
     let path = path.to_owned();
     let freed = blocking(move || {
-        let lacking = bytes.saturating_sub(space(&path)?.0);
+        let lacking = bytes.saturating_sub(space(&path).0);
         // Nothing is purged in vain.
         if lacking > 0
             && purgeable(&trashes, &path)
@@ -33,7 +33,7 @@ pub(crate) async fn make_room(node: &Node, path: &Path, bytes: u64) -> bool {
         {
             return Ok(false);
         }
-        purge_until(&trashes, &path, &|| Ok(space(&path)?.0 >= bytes))
+        purge_until(&trashes, &path, &|| Ok(space(&path).0 >= bytes))
     });
     freed.await.unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot check the free space or purge the trash");
@@ -56,16 +56,15 @@ pub(super) fn trashes_for(node: &Node, path: &Path) -> Vec<PathBuf> {
 }
 
 /// Available and total bytes.
-fn space(path: &Path) -> io::Result<(u64, u64)> {
-    let found = nix::sys::statvfs::statvfs(path)?;
-    let bytes = |blocks: u64| blocks.saturating_mul(found.fragment_size());
-    Ok((bytes(found.blocks_available()), bytes(found.blocks())))
+fn space(path: &Path) -> (u64, u64) {
+    // A file system that reports no size is not taken for full.
+    hearth_disk::Space::of(path).map_or((u64::MAX, 0), |found| (found.free_bytes, found.total_bytes))
 }
 
 /// Leaves room on the file system of `trash` for guests and other services, which do not ask before they write.
 pub(super) fn keep_headroom(trashes: &[PathBuf], trash: &Path) -> io::Result<()> {
     let is_enough = || {
-        let (available, total) = space(trash)?;
+        let (available, total) = space(trash);
         Ok(available >= (total / 20).clamp(MIN_HEADROOM_BYTES, MAX_HEADROOM_BYTES))
     };
     purge_until(trashes, trash, &is_enough).map(drop)

@@ -102,6 +102,7 @@ pub async fn create_backup(
         let vm = view.record.value;
         let target = targets::choose(&scope, request.target.as_deref()).await?;
         check_queue(&scope).await?;
+        crate::quota::precheck(app, &target.value, scope.project.id).await?;
         let task = BackupTask {
             description: request.description.clone(),
             full: request.full,

@@ -88,6 +88,7 @@ async fn base(
 
 async fn write(job: &Job, task: &BackupTask, repository: &Repository) -> Result<Manifest, ApiError> {
     job.step("preparing", None).await?;
+    crate::quota::admit(job.store(), repository, job.record.project_id).await?;
     let mut writer = repository
         .begin(&job.record.namespace, &job.record.backup)
         .await

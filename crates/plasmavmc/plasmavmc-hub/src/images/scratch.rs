@@ -9,11 +9,11 @@ use sha2::{Digest, Sha256};
 use super::{CONVERSION_TIMEOUT, CancelOnDrop, ImageError, ImageFiles, Incoming};
 
 impl ImageFiles {
-    /// Refuses a file that is larger than an image may be.
-    pub const fn check_size(&self, bytes: u64) -> Result<(), ImageError> {
+    /// Refuses a file that is larger than an image may be, or that has reached the disk's reserve.
+    pub fn check_size(&self, bytes: u64) -> Result<(), ImageError> {
         match self.limits.max_bytes {
             max if bytes > max => Err(ImageError::TooLarge { max }),
-            _ => Ok(()),
+            _ => Ok(hearth_disk::check_room(&self.folder)?),
         }
     }
 

@@ -5,17 +5,15 @@ use std::net::IpAddr;
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
+use iam_client::Authorizer;
+use iam_client::projects::ResourceKind;
 use plasmavmc_client::edge::AddressKind;
 use plasmavmc_store::edge::{Allocation, Pool};
 use plasmavmc_store::time::now_ms;
 use plasmavmc_vms::vm::invalid;
 
-use super::project::{Project, count, precondition};
+use super::project::{Project, precondition};
 
-/// Most floating IPs of a project.
-const MAX_FLOATING_IPS: u32 = 256;
-/// Most load balancers of a project.
-const MAX_LOAD_BALANCERS: u32 = 64;
 const LIST_HINT: &str = "list the project's pools with `hearth ip-pool list`";
 
 /// What a request says about its address.
@@ -46,10 +44,15 @@ impl Project {
     /// Needs the addresses of all projects in the snapshot.
     pub(super) fn allocate(
         &self,
+        authorizer: &Authorizer,
         kind: AddressKind,
         request: AddressRequest<'_>,
     ) -> Result<Allocation, ApiError> {
-        self.check_quota(kind)?;
+        let (kind, used) = match kind {
+            AddressKind::FloatingIp => (ResourceKind::FloatingIps, self.record.floating_ips.len()),
+            AddressKind::LoadBalancer => (ResourceKind::LoadBalancers, self.record.load_balancers.len()),
+        };
+        self.limits.admit_one(kind, used)?;
         let (name, pool) = self.choose_pool(request)?;
         let records = self.snapshot.projects.values();
         let allocations = records.flat_map(|record| record.value.allocations().into_values());
@@ -76,6 +79,9 @@ impl Project {
                     .hint("release an address, or ask an administrator to add a range")
                 })?,
         };
+        if !self.limits.is_own(kind) {
+            self.check_share(authorizer, name, pool)?;
+        }
         Ok(Allocation {
             address,
             pool: name.clone(),
@@ -83,36 +89,29 @@ impl Project {
         })
     }
 
-    fn check_quota(&self, kind: AddressKind) -> Result<(), ApiError> {
-        let record = &self.record;
-        let (what, used, quota, limit) = match kind {
-            AddressKind::FloatingIp => {
-                let used = record.floating_ips.len();
-                ("floating IPs", used, record.limits.floating_ips, MAX_FLOATING_IPS)
-            }
-            AddressKind::LoadBalancer => {
-                let used = record.load_balancers.len();
-                (
-                    "load balancers",
-                    used,
-                    record.limits.load_balancers,
-                    MAX_LOAD_BALANCERS,
-                )
-            }
+    /// Under the default quota, a project leaves a quarter of a shared pool to the others.
+    fn check_share(&self, authorizer: &Authorizer, name: &Name, pool: &Pool) -> Result<(), ApiError> {
+        let size: u64 = pool.ranges.iter().map(|range| u64::from(range.size())).sum();
+        let held = self
+            .record
+            .allocations()
+            .values()
+            .filter(|held| held.pool == *name)
+            .count() as u64;
+        let is_shared = || {
+            authorizer
+                .snapshot()
+                .world()
+                .projects()
+                .any(|(id, _)| id != self.id && pool.is_offered_to(id))
         };
-        let (bound, allowed) = match quota {
-            Some(quota) if quota <= limit => ("its quota", quota),
-            _ => ("the limit", limit),
-        };
-        if count(used) < allowed {
+        if held < (size * 3 / 4).max(1) || !is_shared() {
             return Ok(());
         }
         let message = format!(
-            "project `{}` has {used} {what}, and {bound} is {allowed}",
-            record.project
+            "the project has {held} of the {size} addresses of the shared IP pool `{name}`, which is all that the default quota allows"
         );
-        Err(ApiError::new(ErrorKind::ResourceExhausted, message)
-            .hint("delete unused ones; `hearth quota show` shows the quota"))
+        Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("release an address, or ask an administrator for `hearth quota set --floating-ips N --load-balancers N`"))
     }
 
     fn choose_pool(&self, request: AddressRequest<'_>) -> Result<(&Name, &Pool), ApiError> {

@@ -159,7 +159,7 @@ pub async fn create(
             return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another name"));
         }
         let mut ip = FloatingIp {
-            allocation: project.allocate(AddressKind::FloatingIp, wanted)?,
+            allocation: project.allocate(app.authorizer(), AddressKind::FloatingIp, wanted)?,
             description: request.description.clone(),
             attached: None,
             forwards: Vec::new(),

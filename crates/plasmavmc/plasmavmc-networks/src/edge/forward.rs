@@ -2,6 +2,7 @@
 
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
+use iam_client::projects::ResourceKind;
 use plasmavmc_client::edge::{PortForward, PortForwardCreate, TransportProtocol};
 use plasmavmc_store::edge::Forward;
 use plasmavmc_vms::App;
@@ -9,9 +10,6 @@ use plasmavmc_vms::idempotency::IdempotencyKey;
 use plasmavmc_vms::vm::invalid;
 
 use super::project::{Change, Project, check_agents, precondition};
-
-/// Most port forwards of a project.
-const MAX_FORWARDS: usize = 1000;
 
 /// The last port and the target port.
 fn ports(request: &PortForwardCreate) -> Result<(u16, u16), ApiError> {
@@ -85,14 +83,9 @@ pub async fn create(
                 .hint("choose another port, or delete that forward"));
         }
         let all = project.record.floating_ips.values();
-        if all.map(|ip| ip.forwards.len()).sum::<usize>() >= MAX_FORWARDS {
-            let message = format!(
-                "project `{}` has reached its limit of {MAX_FORWARDS} port forwards",
-                project.record.project
-            );
-            return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
-                .hint("delete unused ones, or forward ranges"));
-        }
+        project
+            .limits
+            .admit_one(ResourceKind::PortForwards, all.map(|ip| ip.forwards.len()).sum())?;
         ip.forwards.push(new);
         ip.forwards
             .sort_by_key(|forward| (forward.protocol, forward.port));

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, NameError, ProjectId, VmId};
+use iam_client::projects::{Limits, ResourceKind, is_open};
 use plasmavmc_client::edge::FEATURE;
 use plasmavmc_core::NetworkMode;
 use plasmavmc_hub::edge::VmSummary;
@@ -22,6 +23,7 @@ pub(super) struct Project {
     pub(super) record: EdgeRecord,
     pub(super) vms: BTreeMap<VmId, VmSummary>,
     pub(super) snapshot: EdgeSnapshot,
+    pub(super) limits: Limits,
 }
 
 /// A change, as its idempotency key identifies it.
@@ -82,10 +84,20 @@ impl Project {
             ip.attached = ip.attached.filter(|target| exists(*target));
             ip.forwards.retain(|forward| exists(forward.target));
         }
+        let mut limits = scope.store.limits(id).await?;
+        limits.set_own(
+            ResourceKind::FloatingIps,
+            record.limits.floating_ips.map(u64::from),
+        );
+        limits.set_own(
+            ResourceKind::LoadBalancers,
+            record.limits.load_balancers.map(u64::from),
+        );
         Ok(Self {
             id,
             record,
             vms,
+            limits,
             snapshot,
         })
     }
@@ -166,6 +178,7 @@ impl<'a> Change<'a> {
                     write = write.and(project_write(id, before, &project.record)?);
                 }
                 if self.allocates {
+                    write.guards.push(is_open(id));
                     write = write.and(pools_write(&project.snapshot.pools)?);
                 }
                 Ok(store.write_edge(write).await?.then_some(response))

@@ -1,5 +1,5 @@
 //! Records of the trash. An item has the records of a VM or volumes as they were, and names the entries that hold their data.
-//! It claims no name, address, capacity or quota.
+//! It claims no name, address or capacity, and counts only against the quota of trash items.
 //!
 //! ```text
 //!   deletion, HA restart, or a node's report ──> Kept ──purged, expired, or space was short──> Purging ──> gone
@@ -10,8 +10,11 @@
 
 pub mod sync;
 
+use std::collections::BTreeSet;
+
 use chainfire_client::{Compare, Op};
 use hearth_types::{Name, ProjectId};
+use iam_client::projects::ResourceKind;
 use plasmavmc_client::trash::{EntryName, FEATURE, TrashItem, TrashReason};
 use plasmavmc_client::types::OrphanKind;
 use plasmavmc_core::StorageClass;
@@ -335,11 +338,31 @@ impl Store {
         .await
     }
 
-    /// Purges the expired items, and stops waiting for nodes that were removed.
+    /// The oldest items that exceed their project's quota. Superseded disks never expire.
+    async fn excess_trash(&self, items: &[Stored<TrashRecord>]) -> BTreeSet<Uuid> {
+        let mut excess = BTreeSet::new();
+        for own in items.chunk_by(|a, b| a.value.project_id == b.value.project_id) {
+            let Some(first) = own.first() else { continue };
+            // While the quota cannot be read, everything stays.
+            let limits = self.limits(first.value.project_id).await.ok();
+            let limit = limits.and_then(|limits| usize::try_from(limits.get(ResourceKind::TrashItems)?).ok());
+            let newest_first = own
+                .iter()
+                .rev()
+                .map(|item| &item.value)
+                .filter(|item| item.state == State::Kept && item.reason != TrashReason::Superseded);
+            excess.extend(newest_first.skip(limit.unwrap_or(usize::MAX)).map(|item| item.id));
+        }
+        excess
+    }
+
+    /// Purges the expired items and those over the quota, and stops waiting for nodes that were removed.
     pub async fn expire_trash(&self, retention_ms: i64, leader: &Compare) -> Result<(), StoreError> {
-        for before in self.trash(None).await? {
+        let items = self.trash(None).await?;
+        let excess = self.excess_trash(&items).await;
+        for before in items {
             let mut after = before.value.clone();
-            if after.has_expired(retention_ms) {
+            if after.has_expired(retention_ms) || excess.contains(&after.id) {
                 after.state = State::Purging;
             }
             if let Some(node) = before.value.node().filter(|_| after.state != State::Kept)

@@ -184,7 +184,7 @@ impl Plan<'_> {
         self.admit_vm(&vm).await?;
         if !vm.snapshots.is_empty() {
             let used = self
-                .quota
+                .basis
                 .limits
                 .admit_volume(self.quota.used, 0, vm.snapshots.size_bytes());
             self.quota.used = used.map_err(|over| over_quota(&over))?;

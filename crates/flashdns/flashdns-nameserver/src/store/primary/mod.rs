@@ -138,8 +138,17 @@ impl Head {
 
     /// Where the serial is remembered when the zone is deleted.
     pub fn serial_key(&self) -> String {
-        format!("{SERIALS}{}/{}", self.project, self.name)
+        format!("{}{}", serials_prefix(self.project), self.name)
     }
+
+    /// Stored bytes of the zone's records, including those that later runs override.
+    pub fn stored_bytes(&self) -> usize {
+        self.runs.iter().map(|run| run.bytes).sum()
+    }
+}
+
+pub fn serials_prefix(project: ProjectId) -> String {
+    format!("{SERIALS}{project}/")
 }
 
 pub fn head_key(id: &str) -> String {

@@ -109,7 +109,7 @@ pub(super) fn read_part(part: Bytes) -> Result<impl Iterator<Item = (Bytes, Byte
 }
 
 /// Bytes that rows take in their parts, roughly.
-pub(super) fn size(rows: &Rows) -> usize {
+pub fn size(rows: &Rows) -> usize {
     rows.iter().map(|(name, data)| name.len() + data.len() + 6).sum()
 }
 

@@ -24,6 +24,8 @@ pub struct Commit {
     pub head: Head,
     /// The names that change.
     pub rows: Rows,
+    /// Merge all runs, which frees the space of deleted records.
+    pub compact: bool,
     /// More conditions and operations of the same transaction.
     pub when: Vec<Compare>,
     pub then: Vec<Op>,
@@ -48,7 +50,7 @@ impl Commit {
         if self.rows.values().any(run::follows_floating_ip) {
             self.head.version = super::FLOATING_IP_VERSION;
         }
-        if !self.rows.is_empty() {
+        if self.compact || !self.rows.is_empty() {
             if !self.absorb(client).await? {
                 return Ok(None);
             }
@@ -65,7 +67,12 @@ impl Commit {
 
     /// Merges older runs into the rows. `false`: another change has removed one of them.
     async fn absorb(&mut self, client: &Client) -> Result<bool, PrimaryError> {
-        for old in take_absorbed(&mut self.head.runs, run::size(&self.rows)) {
+        let weight = if self.compact {
+            self.head.stored_bytes()
+        } else {
+            run::size(&self.rows)
+        };
+        for old in take_absorbed(&mut self.head.runs, weight) {
             let prefix = run_prefix(&self.id, &old.id);
             let parts = client.list(&prefix).await?.kvs;
             if parts.len() != old.parts {

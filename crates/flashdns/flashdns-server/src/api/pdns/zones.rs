@@ -249,7 +249,11 @@ pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Js
         cryptokeys::check(&request, false)?;
         let new = NewPrimary {
             names: first_records(&call, &name, &mut request).await?,
-            project: call.key.scope.project_name.clone(),
+            project: call
+                .key
+                .scope
+                .project
+                .map(|id| iam_client::projects::service::current_name(&app.authorizer, id).0),
             name,
             options,
         };

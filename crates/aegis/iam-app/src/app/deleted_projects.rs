@@ -1,0 +1,381 @@
+//! Lists, restores and purges deleted projects, and frees their names.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, OrganisationId, ProjectId};
+use iam_authz::{Binding, Change, Project, ResourceRef, RoleRef, Subject, World};
+use iam_client::projects::service::{Call, FormerName, Inventory};
+use iam_client::projects::wire::{DeletedProject, ResourceQuota, UndeleteOptions};
+use iam_client::projects::{closed_key, is_placeholder, placeholder_name, quota_key};
+use iam_client::records::{BindingRecord, project_key};
+use iam_client::wire::ProjectView;
+use iam_client::{OpContext, Snapshot};
+use uuid::Uuid;
+
+use super::changes::{judge, refuse_gain};
+use super::directory::{project_view, taken};
+use super::mutate::Plan;
+use super::paths::{find_organisation, no_such};
+use super::{Acting, Aegis, Revised, invalid};
+use crate::store::records::VERSION;
+use crate::store::user_records::{DELETED_PROJECTS, DeletedProjectRecord};
+use crate::store::{Commit, StoreError};
+
+/// The record of a deleted project.
+pub(super) struct Tombstone {
+    name: Name,
+    record: DeletedProjectRecord,
+    /// 0 if it is not stored.
+    revision: i64,
+}
+
+pub(super) fn tombstone_key(name: &Name, id: ProjectId) -> String {
+    format!("{DELETED_PROJECTS}{name}/{id}")
+}
+
+impl Tombstone {
+    /// For a purged project whose resources a restore of Chainfire has brought back.
+    fn unrecorded(id: ProjectId) -> Self {
+        let organisation = OrganisationId::from_uuid(Uuid::nil());
+        let record = DeletedProjectRecord {
+            v: VERSION,
+            id,
+            organisation,
+            folder: None,
+            deleted_ms: 0,
+            bindings: Vec::new(),
+            purging: false,
+        };
+        Self {
+            name: placeholder_name(id),
+            record,
+            revision: 0,
+        }
+    }
+
+    pub(super) fn former_name(&self) -> FormerName {
+        FormerName {
+            id: self.record.id,
+            name: self.name.clone(),
+            deleted_ms: self.record.deleted_ms,
+        }
+    }
+
+    fn key(&self) -> String {
+        tombstone_key(&self.name, self.record.id)
+    }
+
+    fn unchanged(&self) -> Commit {
+        Commit::default()
+            .guard(self.key(), self.revision)
+            .guard(project_key(self.record.id), 0)
+    }
+}
+
+pub(super) fn check_not_reserved(name: &Name) -> Result<(), ApiError> {
+    if is_placeholder(name) {
+        return Err(
+            invalid(format!("`{name}` is reserved for a deleted project")).hint("choose another name")
+        );
+    }
+    Ok(())
+}
+
+fn not_found(project: &str) -> ApiError {
+    no_such("deleted project", project).hint("`hearth project list --deleted` shows them")
+}
+
+fn has_subject_and_role(world: &World, binding: &BindingRecord) -> bool {
+    let has_subject = match binding.subject {
+        Subject::User(id) | Subject::ServiceAccount(id) => world.principal(id).is_some(),
+        Subject::Group(id) => world.group(id).is_some(),
+        Subject::Workload(_) => true,
+    };
+    has_subject && !matches!(binding.role, RoleRef::Custom(id) if world.role(id).is_none())
+}
+
+/// The saved bindings that the caller could create in the `restored` project.
+fn restorable_bindings(
+    context: &OpContext,
+    restored: &Snapshot,
+    record: &DeletedProjectRecord,
+) -> Vec<Change> {
+    let may_bind = context.check("iam.binding.create", &ResourceRef::Root).is_ok();
+    let saved = record
+        .bindings
+        .iter()
+        .filter(|(_, binding)| may_bind && has_subject_and_role(restored.world(), binding));
+    let changes = saved.cloned().map(
+        |(
+            id,
+            BindingRecord {
+                subject,
+                role,
+                node,
+                condition,
+                ..
+            },
+        )| {
+            Change::PutBinding(Binding {
+                id,
+                subject,
+                role,
+                node,
+                condition,
+            })
+        },
+    );
+    changes
+        .filter(|change| refuse_gain(context, restored, change).is_ok())
+        .collect()
+}
+
+impl Aegis {
+    /// Oldest first.
+    pub(super) async fn tombstones(&self) -> Result<Vec<Tombstone>, StoreError> {
+        let mut all = Vec::new();
+        for stored in self.store().list(DELETED_PROJECTS).await? {
+            let name = stored.key.rsplit('/').nth(1).and_then(|name| name.parse().ok());
+            let name = name.ok_or_else(|| StoreError::Record(stored.key.clone()))?;
+            all.push(Tombstone {
+                name,
+                record: stored.read()?,
+                revision: stored.mod_revision,
+            });
+        }
+        all.sort_by_key(|one| one.record.deleted_ms);
+        Ok(all)
+    }
+
+    /// The deleted project with this ID, or the last one with this name.
+    async fn tombstone(&self, project: &str) -> Result<Tombstone, ApiError> {
+        let id = project.parse::<ProjectId>().ok();
+        let found = self
+            .tombstones()
+            .await?
+            .into_iter()
+            .rfind(|one| Some(one.record.id) == id || one.name.as_str() == project);
+        match (found, id) {
+            (Some(found), _) => Ok(found),
+            (None, Some(id))
+                if self
+                    .ask_services(Call::Stranded)
+                    .await?
+                    .complete()?
+                    .contains_key(&id) =>
+            {
+                Ok(Tombstone::unrecorded(id))
+            }
+            (None, _) => Err(not_found(project)),
+        }
+    }
+
+    async fn with_resources(&self, mut stranded: Inventory) -> Result<Vec<DeletedProject>, ApiError> {
+        // A service takes a project that it has not heard of yet for deleted.
+        self.catch_up().await?;
+        stranded.retain(|id, resources| {
+            resources.retain(|resource| resource.used != Some(0));
+            !resources.is_empty() && self.authorizer().project_by_id(*id).is_none()
+        });
+        let mut all = Vec::new();
+        for Tombstone { name, record, .. } in self.tombstones().await? {
+            all.push(DeletedProject::new(
+                record.id,
+                name,
+                record.deleted_ms,
+                stranded.remove(&record.id).unwrap_or_default(),
+            ));
+        }
+        all.extend(
+            stranded
+                .into_iter()
+                .map(|(id, resources)| DeletedProject::new(id, placeholder_name(id), 0, resources)),
+        );
+        Ok(all)
+    }
+
+    /// The deleted projects, with the resources that they still own.
+    ///
+    /// # Errors
+    /// 403; 503 if a service does not respond.
+    #[hearth_service::boxed]
+    pub async fn deleted_projects(&self, context: &OpContext) -> Result<Vec<DeletedProject>, ApiError> {
+        context.check("iam.project.list", &ResourceRef::Root)?;
+        self.with_resources(self.ask_services(Call::Stranded).await?.complete()?)
+            .await
+    }
+
+    /// For the monitor: the deleted projects that own resources in a service that responds.
+    ///
+    /// # Errors
+    /// 403, 503.
+    #[hearth_service::boxed]
+    pub async fn stranded_projects(&self, context: &OpContext) -> Result<Vec<DeletedProject>, ApiError> {
+        if !context.actor().is_service("monitor") {
+            context.check("cluster.health.get", &ResourceRef::Root)?;
+        }
+        // Without a quorum, fail at once.
+        self.authorizer().can_decide("iam.project.delete")?;
+        if self
+            .store()
+            .list_on(DELETED_PROJECTS, DELETED_PROJECTS, 1)
+            .await?
+            .is_empty()
+        {
+            return Ok(Vec::new());
+        }
+        let mut all = self
+            .with_resources(self.ask_services(Call::Stranded).await?.inventory)
+            .await?;
+        all.retain(|project| !project.resources.is_empty());
+        Ok(all)
+    }
+
+    /// If a deleted project had this name, waits until no service has anything under it, and returns true.
+    pub(super) async fn free_name(&self, name: &Name) -> Result<bool, ApiError> {
+        if self
+            .store()
+            .list(&format!("{DELETED_PROJECTS}{name}/"))
+            .await?
+            .is_empty()
+        {
+            return Ok(false);
+        }
+        self.sync_project_names()
+            .await
+            .map(|()| true)
+            .map_err(|mut error| {
+                error.message = format!(
+                    "a deleted project may still have resources under the name `{name}`: {}",
+                    error.message
+                );
+                error
+            })
+    }
+
+    /// Restores the deleted project with this ID, or the last one with this name.
+    ///
+    /// # Errors
+    /// As every change; 403 without `iam.project.create` on the root scope, 404, 409 if the name is in use.
+    #[hearth_service::boxed]
+    pub async fn restore_project(
+        &self,
+        context: &OpContext,
+        project: &str,
+        options: &UndeleteOptions,
+    ) -> Result<Revised<ProjectView>, ApiError> {
+        context.check("iam.project.create", &ResourceRef::Root)?;
+        let tombstone = self.tombstone(project).await?;
+        let (record, name) = (
+            &tombstone.record,
+            options.name.as_ref().unwrap_or(&tombstone.name),
+        );
+        let id = record.id;
+        check_not_reserved(name)?;
+        if record.purging {
+            return Err(
+                ApiError::new(ErrorKind::FailedPrecondition, "the project is partly purged")
+                    .hint(format!("finish that with `hearth project purge {id}`")),
+            );
+        }
+        // Only the tombstone says who owns what is still stored under the old name.
+        self.sync_project_names().await?;
+        let plan = |snapshot: &Snapshot| {
+            let world = snapshot.world();
+            if world.project(id).is_some() {
+                return Err(not_found(project));
+            }
+            if world.project_by_name(name).is_some() {
+                return Err(taken("project", name).hint(format!(
+                    "restore it under another name: `hearth project undelete {id} --name NAME`"
+                )));
+            }
+            let organisation = Some(record.organisation).filter(|id| world.organisation(*id).is_some());
+            let organisation = organisation.or_else(|| find_organisation(snapshot, "default"));
+            let project = Project {
+                name: name.clone(),
+                organisation: organisation.ok_or_else(|| no_such("organisation", "default"))?,
+                folder: record.folder.filter(|id| world.folder(*id).is_some()),
+            };
+            let change = Change::PutProject(id, project.clone());
+            judge(context, snapshot, &change, ApiError::from)?;
+            let (value, mut restored) = (project_view(snapshot, id, &project), snapshot.clone());
+            restored.world_mut().put_project(id, project);
+            let bindings = if options.without_bindings {
+                Vec::new()
+            } else {
+                restorable_bindings(context, &restored, record)
+            };
+            let commit = tombstone
+                .unchanged()
+                .change(world, &change)
+                .delete(tombstone.key())
+                .delete(closed_key(id));
+            Ok(Plan {
+                value,
+                commit: bindings
+                    .iter()
+                    .fold(commit, |commit, binding| commit.change(world, binding)),
+                action: "iam.project.create",
+                target: format!("project/{id}"),
+                detail: format!(
+                    "{name}, restored with {} of {} role bindings",
+                    bindings.len(),
+                    record.bindings.len()
+                ),
+            })
+        };
+        let restored = self.mutate(context, plan).await?;
+        self.announce_project_change().await;
+        Ok(restored)
+    }
+
+    /// Destroys everything that was kept for restoring an empty deleted project.
+    ///
+    /// # Errors
+    /// As every change; 412 if it still has resources.
+    #[hearth_service::boxed]
+    pub async fn purge_project(&self, context: &OpContext, id: &str) -> Result<Revised<()>, ApiError> {
+        context.check("iam.project.delete", &ResourceRef::Root)?;
+        context.check("vmc.backup.delete", &ResourceRef::Root)?;
+        let id: ProjectId = id.parse().map_err(|_| not_found(id))?;
+        let mut tombstone = self.tombstone(&id.to_string()).await?;
+        self.sync_project_names().await?;
+        let left = self.blocking_resources(id).await?;
+        if !left.is_empty() {
+            let message = format!("the deleted project still has {}", ResourceQuota::summary(&left));
+            return Err(
+                ApiError::new(ErrorKind::FailedPrecondition, message).hint(format!(
+                    "restore it with `hearth project undelete {id}`, and delete those first"
+                )),
+            );
+        }
+        let (action, target) = ("iam.project.delete", format!("project/{id}"));
+        tombstone.record.purging = true;
+        let begun = tombstone.unchanged().put(tombstone.key(), &tombstone.record);
+        self.commit(begun.audit(
+            &Acting::of(context),
+            action,
+            &target,
+            &format!("{}, purge begun", tombstone.name),
+        ))
+        .await?;
+        self.ask_services(Call::Purge(id))
+            .await?
+            .complete()
+            .map_err(|error| error.hint("the purge is unfinished; repeat it to continue"))?;
+        self.mutate(context, |_| {
+            let commit = Commit::default()
+                .delete(tombstone.key())
+                .delete(closed_key(id))
+                .delete(quota_key(id));
+            Ok(Plan {
+                value: (),
+                commit,
+                action,
+                target: target.clone(),
+                detail: format!("{}, purged", tombstone.name),
+            })
+        })
+        .await
+    }
+}

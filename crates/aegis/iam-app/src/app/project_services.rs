@@ -1,0 +1,201 @@
+//! Calls to the services that store resources of projects.
+
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use futures::future::join_all;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::rest::{RestClient, RestError, Server};
+use hearth_service::tls::Identity;
+use hearth_types::ProjectId;
+use iam_client::projects::service::{Call, Inventory, PATH, Request};
+use iam_client::projects::wire::ResourceQuota;
+use iam_client::projects::{ResourceKind, Service};
+use reqwest::Method;
+use tokio::sync::Notify;
+
+use super::Aegis;
+
+const TIMEOUT: Duration = Duration::from_secs(12);
+const HINT: &str = "`hearth status` shows which services are down";
+
+#[derive(Default)]
+pub(super) struct Services {
+    /// Aegis's certificate, and each role's `host:port` addresses.
+    endpoints: OnceLock<(Identity, BTreeMap<String, Vec<String>>)>,
+    /// A service has missed a deletion or a restore.
+    out_of_sync: Notify,
+}
+
+/// The responses of all services.
+#[derive(Default)]
+pub(super) struct Responses {
+    pub(super) inventory: Inventory,
+    pub(super) errors: Vec<ApiError>,
+}
+
+impl Responses {
+    /// Fails unless every service has responded.
+    pub(super) fn complete(mut self) -> Result<Inventory, ApiError> {
+        self.errors.pop().map_or(Ok(self.inventory), Err)
+    }
+}
+
+async fn send(
+    identity: &Identity,
+    role: &str,
+    endpoints: &[String],
+    request: &Request,
+) -> Result<Inventory, ApiError> {
+    let urls: Vec<_> = endpoints
+        .iter()
+        .map(|endpoint| format!("https://{endpoint}"))
+        .collect();
+    let response = async {
+        let tls = rustls::ClientConfig::clone(&identity.client_config());
+        let client = RestClient::new(
+            Server {
+                name: "the service",
+                hint: HINT,
+            },
+            &urls.join(","),
+            tls,
+            None,
+            TIMEOUT,
+        )?;
+        client
+            .json(client.request(Method::POST, PATH).json(request))
+            .await
+    };
+    response.await.map_err(|error| {
+        let message = match &error {
+            RestError::Refused(detail) if detail.kind == ErrorKind::FailedPrecondition => {
+                return ApiError::new(detail.kind, detail.message.clone());
+            }
+            RestError::Refused(detail) => format!("the service `{role}` failed: {}", detail.message),
+            _ => format!("the service `{role}` is not responding"),
+        };
+        ApiError::new(ErrorKind::Unavailable, message)
+            .hint(HINT)
+            .source(error)
+    })
+}
+
+impl Aegis {
+    /// Names the services that the cluster runs. Only the first call counts.
+    pub fn connect_services(&self, identity: Identity, endpoints: BTreeMap<String, Vec<String>>) {
+        self.inner
+            .services
+            .endpoints
+            .get_or_init(|| (identity, endpoints));
+    }
+
+    /// The kinds of resources that the cluster offers.
+    pub(super) fn offered_kinds(&self) -> Vec<ResourceKind> {
+        let endpoints = self.inner.services.endpoints.get();
+        let runs = |service: Service| {
+            service == Service::Identity
+                || endpoints.is_some_and(|(_, roles)| roles.contains_key(service.role()))
+        };
+        ResourceKind::all()
+            .filter(|kind| runs(kind.info().service))
+            .collect()
+    }
+
+    #[hearth_service::boxed]
+    pub(super) async fn ask_services(&self, call: Call) -> Result<Responses, ApiError> {
+        let mut all = Responses::default();
+        let Some((identity, roles)) = self.inner.services.endpoints.get() else {
+            return Ok(all);
+        };
+        let request = Request {
+            revision: self.policy().await?.1,
+            call,
+        };
+        let mut calls = Vec::new();
+        for (role, endpoints) in roles {
+            let is_concerned = match &request.call {
+                Call::Usage(_, names) => names
+                    .iter()
+                    .filter_map(|name| ResourceKind::named(name))
+                    .any(|kind| kind.info().service.role() == role),
+                _ => true,
+            };
+            if is_concerned {
+                calls.push(send(identity, role, endpoints, &request));
+            }
+        }
+        for response in join_all(calls).await {
+            match response {
+                Ok(inventory) => {
+                    for (project, resources) in inventory {
+                        all.inventory.entry(project).or_default().extend(resources);
+                    }
+                }
+                Err(error) => all.errors.push(error),
+            }
+        }
+        Ok(all)
+    }
+
+    /// What keeps a project from being deleted. A service that does not respond is an error.
+    pub(super) async fn blocking_resources(
+        &self,
+        project: ProjectId,
+    ) -> Result<Vec<ResourceQuota>, ApiError> {
+        let mut kinds = self.offered_kinds();
+        kinds.retain(|kind| kind.info().blocks_deletion);
+        let mut resources = self
+            .usage(project, &kinds)
+            .await?
+            .complete()?
+            .remove(&project)
+            .unwrap_or_default();
+        resources.retain(|resource| resource.used != Some(0));
+        Ok(resources)
+    }
+
+    /// Makes every service free the names of deleted projects, and serve restored ones under theirs.
+    ///
+    /// # Errors
+    /// 503 unless all have finished.
+    #[hearth_service::boxed]
+    pub async fn sync_project_names(&self) -> Result<(), ApiError> {
+        let deleted = self
+            .tombstones()
+            .await?
+            .iter()
+            .map(|one| one.former_name())
+            .collect();
+        self.ask_services(Call::SyncNames(deleted))
+            .await?
+            .complete()
+            .map(drop)
+    }
+
+    /// The same after a committed change. If it fails or the request is cancelled, the background task takes over.
+    pub(super) async fn announce_project_change(&self) {
+        struct Unfinished<'a>(Option<&'a Notify>);
+        impl Drop for Unfinished<'_> {
+            fn drop(&mut self) {
+                if let Some(task) = self.0 {
+                    task.notify_one();
+                }
+            }
+        }
+        let mut unfinished = Unfinished(Some(&self.inner.services.out_of_sync));
+        match self.sync_project_names().await {
+            Ok(()) => drop(unfinished.0.take()),
+            Err(error) => tracing::warn!(
+                error = error.message,
+                "a service has missed a change of a project; retrying"
+            ),
+        }
+    }
+
+    /// Waits until [`Self::sync_project_names`] is due.
+    pub async fn project_names_out_of_sync(&self) {
+        self.inner.services.out_of_sync.notified().await;
+    }
+}

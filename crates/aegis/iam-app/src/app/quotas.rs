@@ -1,0 +1,320 @@
+//! The default quota and projects' own limits. Each service enforces those of its kinds.
+
+use std::collections::BTreeMap;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::ProjectId;
+use iam_authz::{Node, ResourceRef, World};
+use iam_client::OpContext;
+use iam_client::projects::service::Call;
+use iam_client::projects::wire::{ResourceQuota, ResourceQuotas, ResourceQuotasUpdate};
+use iam_client::projects::{DEFAULT_QUOTA_KEY, Limits, QuotaRecord, ResourceKind, quota_key};
+
+use super::paths::{no_such, parse_place};
+use super::project_services::Responses;
+use super::{Acting, Aegis, invalid};
+use crate::store::records::VERSION;
+use crate::store::{Commit, StoreError};
+
+const GET: &str = "vmc.quota.get";
+const SET: &str = "vmc.quota.set";
+/// Exists once the projects that predate the default quota have their floors.
+const MIGRATED_KEY: &str = "/aegis/v1/migrations/default-quota";
+/// Such a project may grow to this multiple of its usage.
+const UPGRADE_HEADROOM: u64 = 2;
+
+/// Counts a kind that Aegis stores.
+fn count(world: &World, project: ProjectId, kind: ResourceKind) -> Option<usize> {
+    let node = Node::Project(project);
+    Some(match kind {
+        ResourceKind::ServiceAccounts => world
+            .principals()
+            .filter(|(_, one)| one.project == Some(project))
+            .count(),
+        ResourceKind::RoleBindings => world.bindings().filter(|binding| binding.node == node).count(),
+        ResourceKind::DenyPolicies => world.denies().filter(|deny| deny.node == node).count(),
+        _ => return None,
+    })
+}
+
+/// Checks that a scope, if it is a project, has room for one more.
+pub(super) fn admit(limits: &Limits, world: &World, scope: Node, kind: ResourceKind) -> Result<(), ApiError> {
+    match scope {
+        Node::Project(project) => limits.admit_one(kind, count(world, project, kind).unwrap_or(0)),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the kinds that an update names.
+fn validate(update: &ResourceQuotasUpdate, project: Option<&str>) -> Result<Vec<ResourceKind>, ApiError> {
+    let mut kinds = Vec::new();
+    for name in update.limits.keys().chain(&update.unlimited).chain(&update.reset) {
+        let kind = ResourceKind::named(name).ok_or_else(|| {
+            let known: Vec<_> = ResourceKind::all().map(|kind| kind.info().name).collect();
+            invalid(format!("unknown kind of resource `{name:.64}`"))
+                .hint(format!("use one of {}", known.join(", ")))
+        })?;
+        if kinds.contains(&kind) {
+            return Err(invalid(format!("`{name}` is named twice")).hint("name each kind once"));
+        }
+        let (info, limit) = (kind.info(), update.limits.get(name));
+        if info.default.is_none() {
+            return Err(invalid(format!(
+                "{} are limited per user, not per project",
+                info.noun
+            )));
+        }
+        if let (Some(_), Some(project), Some(route)) = (limit, project, info.limit_route) {
+            return Err(invalid(format!("PlasmaVMC stores a project's limit of `{name}`"))
+                .hint(format!("set it with PUT /v1/projects/{project}/{route}")));
+        }
+        if let Some(maximum) = info.maximum.filter(|maximum| limit > Some(maximum)) {
+            return Err(
+                invalid(format!("a project can have at most {maximum} {}", info.noun))
+                    .hint("choose a lower limit"),
+            );
+        }
+        kinds.push(kind);
+    }
+    Ok(kinds)
+}
+
+fn apply(update: &ResourceQuotasUpdate, record: &mut QuotaRecord) {
+    record.limits.retain(|name, _| !update.reset.contains(name));
+    record.floors.retain(|name, _| !update.reset.contains(name));
+    record.limits.extend(
+        update
+            .limits
+            .iter()
+            .map(|(name, limit)| (name.clone(), Some(*limit))),
+    );
+    record
+        .limits
+        .extend(update.unlimited.iter().map(|name| (name.clone(), None)));
+}
+
+impl Aegis {
+    async fn quota_record(&self, key: &str) -> Result<(QuotaRecord, i64), ApiError> {
+        let stored = self.store().get(key).await?;
+        let record = QuotaRecord::parse(stored.as_ref().map(|stored| &stored.value[..]))?;
+        Ok((record, stored.map_or(0, |stored| stored.mod_revision)))
+    }
+
+    async fn limits(&self, project: ProjectId) -> Result<Limits, ApiError> {
+        let key = quota_key(project);
+        let (defaults, own) =
+            tokio::try_join!(self.quota_record(DEFAULT_QUOTA_KEY), self.quota_record(&key))?;
+        Ok(Limits::new(defaults.0, own.0))
+    }
+
+    /// The limits for [`admit`] at the scope with this path.
+    pub(super) async fn limits_at(&self, scope: &str) -> Result<Limits, ApiError> {
+        match parse_place(&self.authorizer().snapshot(), scope) {
+            Ok(Node::Project(project)) => self.limits(project).await,
+            _ => Ok(Limits::default()),
+        }
+    }
+
+    /// A project's usage in all services, in the order of the table.
+    pub(super) async fn usage(
+        &self,
+        project: ProjectId,
+        kinds: &[ResourceKind],
+    ) -> Result<Responses, ApiError> {
+        let names = kinds.iter().map(|kind| kind.info().name.to_owned()).collect();
+        let mut responses = self.ask_services(Call::Usage(project, names)).await?;
+        let (limits, snapshot) = (self.limits(project).await?, self.authorizer().snapshot());
+        let resources = responses.inventory.entry(project).or_default();
+        for &kind in kinds {
+            resources.extend(
+                count(snapshot.world(), project, kind)
+                    .map(|used| ResourceQuota::new(kind, &limits, Some(used as u64))),
+            );
+        }
+        resources.sort_by_key(|resource| ResourceKind::named(&resource.kind));
+        Ok(responses)
+    }
+
+    async fn show_quotas(&self, project: Option<ProjectId>) -> Result<ResourceQuotas, ApiError> {
+        let (kinds, mut shown) = (self.offered_kinds(), ResourceQuotas::default());
+        if let Some(project) = project {
+            let mut responses = self.usage(project, &kinds).await?;
+            shown.resources = responses.inventory.remove(&project).unwrap_or_default();
+            shown.warnings = responses.errors.into_iter().map(|error| error.message).collect();
+        } else {
+            let limits = Limits::new(
+                self.quota_record(DEFAULT_QUOTA_KEY).await?.0,
+                QuotaRecord::default(),
+            );
+            shown.resources = kinds
+                .into_iter()
+                .map(|kind| ResourceQuota::new(kind, &limits, None))
+                .collect();
+        }
+        Ok(shown)
+    }
+
+    /// A project's limits and usage, or with `None` the default quota.
+    ///
+    /// # Errors
+    /// 403, 404, 503.
+    #[hearth_service::boxed]
+    pub async fn quotas(
+        &self,
+        context: &OpContext,
+        project: Option<&str>,
+    ) -> Result<ResourceQuotas, ApiError> {
+        let id = match project {
+            Some(name) => Some(self.checked_project(context, GET, name)?.0.id),
+            None => context.check(GET, &ResourceRef::Root).map(|_| None)?,
+        };
+        self.show_quotas(id).await
+    }
+
+    /// Changes a project's limits, or with `None` the default quota.
+    ///
+    /// # Errors
+    /// 400, 403, 404; 503 if a default is lowered while a service cannot report the usage.
+    #[hearth_service::boxed]
+    pub async fn update_quotas(
+        &self,
+        context: &OpContext,
+        project: Option<&str>,
+        update: &ResourceQuotasUpdate,
+    ) -> Result<ResourceQuotas, ApiError> {
+        self.catch_up().await?;
+        context.check(SET, &ResourceRef::Root)?;
+        let find = |name: &str| {
+            let found = name
+                .parse()
+                .ok()
+                .and_then(|name| self.authorizer().project(&name));
+            found
+                .map(|project| project.id)
+                .ok_or_else(|| no_such("project", name))
+        };
+        let (id, by) = (project.map(find).transpose()?, Acting::of(context));
+        let mut kinds = validate(update, project)?;
+        if id.is_none() {
+            let (mut record, _) = self.quota_record(DEFAULT_QUOTA_KEY).await?;
+            let old = Limits::new(record.clone(), QuotaRecord::default());
+            apply(update, &mut record);
+            let new = Limits::new(record, QuotaRecord::default());
+            kinds.retain(|kind| new.get(*kind).unwrap_or(u64::MAX) < old.get(*kind).unwrap_or(u64::MAX));
+            self.set_floors(&by, &new, &kinds, 1).await?;
+        }
+        self.edit_quota(&by, id, &|record| apply(update, record)).await?;
+        self.show_quotas(id).await
+    }
+
+    async fn edit_quota(
+        &self,
+        by: &Acting,
+        project: Option<ProjectId>,
+        edit: &(dyn Fn(&mut QuotaRecord) + Sync),
+    ) -> Result<(), ApiError> {
+        let key = project.map_or_else(|| DEFAULT_QUOTA_KEY.to_owned(), quota_key);
+        let target = project.map_or(Node::Root, Node::Project).to_string();
+        let mut retry = chainfire_client::Retry::new();
+        while retry.attempt().await.is_ok() {
+            let (old, revision) = self.quota_record(&key).await?;
+            let mut new = old.clone();
+            edit(&mut new);
+            let kept = Some(&new).filter(|new| **new != QuotaRecord::default());
+            let commit = Commit::default()
+                .guard(&key, revision)
+                .replace(key.clone(), Some(&old), kept);
+            match self
+                .commit(commit.audit(by, SET, &target, &serde_json::json!(new.limits).to_string()))
+                .await
+            {
+                Err(StoreError::Conflict) => {}
+                outcome => return Ok(outcome.map(drop)?),
+            }
+        }
+        Err(StoreError::Conflict.into())
+    }
+
+    /// Keeps `defaults` from falling below `headroom` times what each project uses.
+    async fn set_floors(
+        &self,
+        by: &Acting,
+        defaults: &Limits,
+        kinds: &[ResourceKind],
+        headroom: u64,
+    ) -> Result<(), ApiError> {
+        if kinds.is_empty() {
+            return Ok(());
+        }
+        let projects: Vec<_> = self
+            .authorizer()
+            .snapshot()
+            .world()
+            .projects()
+            .map(|(id, _)| id)
+            .collect();
+        let mut uncounted = None;
+        for project in projects {
+            let mut floors = BTreeMap::new();
+            for resource in self
+                .usage(project, kinds)
+                .await?
+                .complete()?
+                .remove(&project)
+                .unwrap_or_default()
+            {
+                let default = ResourceKind::named(&resource.kind).and_then(|kind| defaults.get(kind));
+                match resource.used.map(|used| used.saturating_mul(headroom)) {
+                    Some(floor) if default.is_some_and(|default| floor > default) => {
+                        drop(floors.insert(resource.kind, floor))
+                    }
+                    Some(_) => {}
+                    None => uncounted = Some(resource.description),
+                }
+            }
+            if !floors.is_empty() {
+                self.edit_quota(by, Some(project), &|record| record.floors.extend(floors.clone()))
+                    .await?;
+            }
+        }
+        uncounted.map_or(Ok(()), |what| {
+            Err(ApiError::new(
+                ErrorKind::FailedPrecondition,
+                format!("cannot measure the projects' {what}"),
+            )
+            .hint("`hearth status` shows whether a backup target is unreachable"))
+        })
+    }
+
+    /// Once per cluster, gives room to the projects that grew before there was a default quota.
+    ///
+    /// # Errors
+    /// 503 until every service responds.
+    #[hearth_service::boxed]
+    pub async fn migrate_quotas(&self) -> Result<(), ApiError> {
+        if self.store().get(MIGRATED_KEY).await?.is_some() {
+            return Ok(());
+        }
+        self.catch_up().await?;
+        match self
+            .set_floors(
+                &Acting::itself(),
+                &Limits::default(),
+                &self.offered_kinds(),
+                UPGRADE_HEADROOM,
+            )
+            .await
+        {
+            // A backup target may be gone for good.
+            Err(error) if error.kind == ErrorKind::FailedPrecondition => tracing::warn!(
+                error = error.message,
+                "the default quota applies regardless of this usage"
+            ),
+            outcome => outcome?,
+        }
+        self.store()
+            .commit(Commit::default().put(MIGRATED_KEY, &serde_json::json!({ "v": VERSION })))
+            .await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,208 @@
+//! The table of everything that a project can own. Deletion, quotas and `hearth quota` all follow from it.
+
+const TIB: u64 = 1 << 40;
+
+/// A service that stores resources of projects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Service {
+    /// Aegis.
+    Identity,
+    /// PlasmaVMC.
+    Compute,
+    /// FlashDNS.
+    Dns,
+    /// FlareDB's gateway.
+    Database,
+}
+
+impl Service {
+    /// Its name in the role table.
+    #[must_use]
+    pub const fn role(self) -> &'static str {
+        match self {
+            Self::Identity => "aegis",
+            Self::Compute => "plasmavmc",
+            Self::Dns => "flashdns",
+            Self::Database => "flaredb-gateway",
+        }
+    }
+}
+
+/// Something that is counted and limited per project.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the table describes them")]
+pub enum ResourceKind {
+    Vms,
+    Vcpus,
+    MemoryBytes,
+    DiskBytes,
+    Volumes,
+    VolumeBytes,
+    FloatingIps,
+    LoadBalancers,
+    PortForwards,
+    Networks,
+    SecurityGroups,
+    PlacementGroups,
+    Images,
+    ImageBytes,
+    Snapshots,
+    Backups,
+    BackupBytes,
+    BackupSchedules,
+    TrashItems,
+    DnsZones,
+    DnsNames,
+    DnsBytes,
+    TsigKeys,
+    Databases,
+    ServiceAccounts,
+    RoleBindings,
+    DenyPolicies,
+}
+
+/// A row of the table.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct KindInfo {
+    /// Its name in the API and in stored quotas. That of a size ends in `_bytes`.
+    pub name: &'static str,
+    /// Its name in messages.
+    pub noun: &'static str,
+    /// The service that counts it and enforces its limit.
+    pub service: Service,
+    /// The limit until an administrator sets one. `None`: it is counted, but has no quota.
+    pub default: Option<u64>,
+    /// What no quota can exceed, because all are stored or read together.
+    pub maximum: Option<u64>,
+    /// A project that has any is not empty. The other kinds are parts of these, or are inactive until the project is restored.
+    pub blocks_deletion: bool,
+    /// PlasmaVMC's route below the project, if that stores a project's own limit.
+    pub limit_route: Option<&'static str>,
+}
+
+const fn row(service: Service, name: &'static str, noun: &'static str, default: u64) -> KindInfo {
+    KindInfo {
+        name,
+        noun,
+        service,
+        default: Some(default),
+        maximum: None,
+        blocks_deletion: false,
+        limit_route: None,
+    }
+}
+
+impl KindInfo {
+    const fn blocking(mut self) -> Self {
+        self.blocks_deletion = true;
+        self
+    }
+
+    const fn at_most(mut self, maximum: u64) -> Self {
+        self.maximum = Some(maximum);
+        self
+    }
+
+    const fn set_at(mut self, route: &'static str) -> Self {
+        self.limit_route = Some(route);
+        self
+    }
+}
+
+impl ResourceKind {
+    /// All kinds, in the order in which they are shown.
+    pub fn all() -> impl Iterator<Item = Self> + Clone {
+        [
+            Self::Vms,
+            Self::Vcpus,
+            Self::MemoryBytes,
+            Self::DiskBytes,
+            Self::Volumes,
+            Self::VolumeBytes,
+            Self::FloatingIps,
+            Self::LoadBalancers,
+            Self::PortForwards,
+            Self::Networks,
+            Self::SecurityGroups,
+            Self::PlacementGroups,
+            Self::Images,
+            Self::ImageBytes,
+            Self::Snapshots,
+            Self::Backups,
+            Self::BackupBytes,
+            Self::BackupSchedules,
+            Self::TrashItems,
+            Self::DnsZones,
+            Self::DnsNames,
+            Self::DnsBytes,
+            Self::TsigKeys,
+            Self::Databases,
+            Self::ServiceAccounts,
+            Self::RoleBindings,
+            Self::DenyPolicies,
+        ]
+        .into_iter()
+    }
+
+    /// Its row.
+    #[must_use]
+    pub const fn info(self) -> KindInfo {
+        use Service::{Compute, Database, Dns, Identity};
+        match self {
+            Self::Vms => row(Compute, "vms", "VMs", 5000).blocking().set_at("quota"),
+            Self::Vcpus => row(Compute, "vcpus", "virtual CPUs", 20_000).set_at("quota"),
+            Self::MemoryBytes => row(Compute, "memory_bytes", "memory", 64 * TIB).set_at("quota"),
+            Self::DiskBytes => row(Compute, "disk_bytes", "root disk storage", 1024 * TIB).set_at("quota"),
+            Self::Volumes => row(Compute, "volumes", "volumes", 5000)
+                .blocking()
+                .set_at("quota"),
+            Self::VolumeBytes => row(Compute, "volume_bytes", "volume storage", 1024 * TIB).set_at("quota"),
+            Self::FloatingIps => row(Compute, "floating_ips", "floating IPs", 256)
+                .blocking()
+                .at_most(256)
+                .set_at("network-quota"),
+            Self::LoadBalancers => row(Compute, "load_balancers", "load balancers", 64)
+                .blocking()
+                .at_most(64)
+                .set_at("network-quota"),
+            Self::PortForwards => row(Compute, "port_forwards", "port forwards", 1000).at_most(1000),
+            Self::Networks => row(Compute, "networks", "networks", 16).blocking().at_most(16),
+            Self::SecurityGroups => row(Compute, "security_groups", "security groups", 1000).at_most(1000),
+            Self::PlacementGroups => row(Compute, "placement_groups", "placement groups", 1000).at_most(1000),
+            Self::Images => row(Compute, "images", "images", 1000).blocking(),
+            Self::ImageBytes => row(Compute, "image_bytes", "image storage", 256 << 30),
+            Self::Snapshots => row(Compute, "snapshots", "snapshots", 5000),
+            Self::Backups => row(Compute, "backups", "backups", 50_000),
+            Self::BackupBytes => row(Compute, "backup_bytes", "backup storage", 1024 * TIB),
+            Self::BackupSchedules => row(Compute, "backup_schedules", "backup schedules", 64).blocking(),
+            Self::TrashItems => row(Compute, "trash_items", "trash items", 10_000),
+            Self::DnsZones => row(Dns, "dns_zones", "DNS zones", 2000).blocking(),
+            Self::DnsNames => row(Dns, "dns_names", "DNS names", 2_000_000).blocking(),
+            Self::DnsBytes => row(Dns, "dns_bytes", "DNS storage", 256 << 20),
+            // A key belongs to a user, and each user has a limit.
+            Self::TsigKeys => KindInfo {
+                default: None,
+                ..row(Dns, "tsig_keys", "TSIG keys", 0)
+            },
+            Self::Databases => row(Database, "databases", "databases", 1000).blocking(),
+            Self::ServiceAccounts => row(Identity, "service_accounts", "service accounts", 200).blocking(),
+            Self::RoleBindings => row(Identity, "role_bindings", "role bindings", 2000),
+            Self::DenyPolicies => row(Identity, "deny_policies", "deny policies", 100).blocking(),
+        }
+    }
+
+    /// The kind with this [`KindInfo::name`].
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
+        Self::all().find(|kind| kind.info().name == name)
+    }
+
+    /// Whether it is measured in bytes.
+    #[must_use]
+    pub fn is_size(self) -> bool {
+        self.info().name.ends_with("_bytes")
+    }
+}

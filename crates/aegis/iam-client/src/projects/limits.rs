@@ -1,0 +1,195 @@
+//! Quotas as Aegis stores them and every service reads them.
+
+use std::collections::BTreeMap;
+
+use chainfire_client::{Client, Op, Txn};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::format::Format;
+use hearth_types::ProjectId;
+use serde::{Deserialize, Serialize};
+
+use super::{ResourceKind, closed_error, closed_key};
+
+/// The cluster's default quota.
+pub const DEFAULT_QUOTA_KEY: &str = "/aegis/v1/public/quotas/default";
+const VERSION: u32 = 1;
+const FORMAT: Format = Format::new("the quota", VERSION);
+
+/// The key of a project's quota.
+#[must_use]
+pub fn quota_key(project: ProjectId) -> String {
+    format!("/aegis/v1/public/quotas/{project}")
+}
+
+/// The default quota, or a project's differences from it. The maps are keyed by the names of kinds.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QuotaRecord {
+    v: u32,
+    /// What an administrator has set; `None` is unlimited.
+    pub limits: BTreeMap<String, Option<u64>>,
+    /// The default is at least this for the project, which used more when that default took effect.
+    pub floors: BTreeMap<String, u64>,
+}
+
+impl Default for QuotaRecord {
+    fn default() -> Self {
+        Self {
+            v: VERSION,
+            limits: BTreeMap::new(),
+            floors: BTreeMap::new(),
+        }
+    }
+}
+
+impl QuotaRecord {
+    /// Reads a stored value, which may be absent.
+    ///
+    /// # Errors
+    /// It is corrupt or has a newer format.
+    pub fn parse(value: Option<&[u8]>) -> Result<Self, ApiError> {
+        let Some(value) = value else {
+            return Ok(Self::default());
+        };
+        FORMAT
+            .check_json("", "v", value)
+            .map_err(|error| ApiError::new(ErrorKind::FailedPrecondition, error.to_string()))?;
+        serde_json::from_slice(value).map_err(|error| ApiError::internal("reading the quota", error))
+    }
+}
+
+/// The limits that apply to one project.
+#[derive(Clone, Debug, Default)]
+pub struct Limits {
+    defaults: QuotaRecord,
+    own: QuotaRecord,
+    is_closed: bool,
+}
+
+impl Limits {
+    /// From the records at [`DEFAULT_QUOTA_KEY`] and [`quota_key`].
+    #[must_use]
+    pub const fn new(defaults: QuotaRecord, own: QuotaRecord) -> Self {
+        Self {
+            defaults,
+            own,
+            is_closed: false,
+        }
+    }
+
+    /// Reads them from Chainfire, so a change applies to the very next request.
+    ///
+    /// # Errors
+    /// 503 without Chainfire; as [`QuotaRecord::parse`].
+    #[hearth_service::boxed]
+    pub async fn read(chainfire: &Client, project: ProjectId) -> Result<Self, ApiError> {
+        let reads = [
+            DEFAULT_QUOTA_KEY.to_owned(),
+            quota_key(project),
+            closed_key(project),
+        ]
+        .map(Op::get);
+        let found = chainfire.txn(Txn::new().then(reads)).await.map_err(|error| {
+            ApiError::new(
+                ErrorKind::Unavailable,
+                "cannot read the project's quota from Chainfire",
+            )
+            .hint("try again; `hearth status` shows the cluster's health")
+            .source(error)
+        })?;
+        let record = |index| QuotaRecord::parse(found.get(index).map(|kv| &kv.value[..]));
+        Ok(Self {
+            defaults: record(0)?,
+            own: record(1)?,
+            is_closed: found.get(2).is_some(),
+        })
+    }
+
+    /// Applies a limit of the project that a service stores itself.
+    pub fn set_own(&mut self, kind: ResourceKind, limit: Option<u64>) {
+        if limit.is_some() {
+            self.own.limits.insert(kind.info().name.to_owned(), limit);
+        }
+    }
+
+    /// Replaces the built-in default with one from a service's configuration.
+    pub fn set_fallback(&mut self, kind: ResourceKind, limit: u64) {
+        self.defaults
+            .limits
+            .entry(kind.info().name.to_owned())
+            .or_insert(Some(limit));
+    }
+
+    /// Whether an administrator has set this limit for the project itself.
+    #[must_use]
+    pub fn is_own(&self, kind: ResourceKind) -> bool {
+        self.own.limits.contains_key(kind.info().name)
+    }
+
+    /// The effective limit; `None` is unlimited.
+    #[must_use]
+    pub fn get(&self, kind: ResourceKind) -> Option<u64> {
+        let info = kind.info();
+        let default = self
+            .defaults
+            .limits
+            .get(info.name)
+            .copied()
+            .unwrap_or(info.default);
+        let floor = self.own.floors.get(info.name).copied().unwrap_or(0);
+        let limit = self
+            .own
+            .limits
+            .get(info.name)
+            .copied()
+            .unwrap_or_else(|| Some(default?.max(floor)));
+        limit.into_iter().chain(info.maximum).min()
+    }
+
+    /// Checks that the project accepted new resources when [`Self::read`] ran.
+    ///
+    /// # Errors
+    /// [`closed_error`].
+    pub fn check_open(&self) -> Result<(), ApiError> {
+        if self.is_closed {
+            Err(closed_error())
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Checks that a project that has `used` may add `more`.
+    ///
+    /// # Errors
+    /// 429.
+    pub fn admit(&self, kind: ResourceKind, used: u64, more: u64) -> Result<(), ApiError> {
+        let Some(limit) = self
+            .get(kind)
+            .filter(|limit| more > 0 && used.saturating_add(more) > *limit)
+        else {
+            return Ok(());
+        };
+        let info = kind.info();
+        let (noun, unit) = (info.noun, if kind.is_size() { "bytes of " } else { "" });
+        let message = match more {
+            1 => format!("the project has {used} {unit}{noun}, and its quota is {limit}"),
+            _ => format!(
+                "the project has {used} {unit}{noun}, its quota is {limit}, and {more} more were requested"
+            ),
+        };
+        let hint = if info.maximum == Some(limit) {
+            "delete unused ones; this quota cannot be raised"
+        } else {
+            "delete unused resources or ask for a higher quota; see `hearth quota show`"
+        };
+        Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint(hint))
+    }
+
+    /// [`Self::check_open`], and [`Self::admit`] for one more.
+    ///
+    /// # Errors
+    /// Theirs.
+    pub fn admit_one(&self, kind: ResourceKind, used: usize) -> Result<(), ApiError> {
+        self.check_open()?;
+        self.admit(kind, used as u64, 1)
+    }
+}

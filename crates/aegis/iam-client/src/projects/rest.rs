@@ -1,0 +1,75 @@
+//! The typed client's calls for quotas and deleted projects.
+
+use hearth_service::rest::segment;
+use hearth_types::{Name, ProjectId};
+use reqwest::Method;
+
+use super::wire::{DeletedProject, ResourceQuotas, ResourceQuotasUpdate, UndeleteOptions};
+use crate::AegisClient;
+use crate::http_client::Result;
+use crate::wire::ProjectView;
+
+fn quotas_path(project: Option<&Name>) -> String {
+    project.map_or_else(
+        || "/v1/default-quotas".to_owned(),
+        |name| format!("/v1/projects/{name}/quotas"),
+    )
+}
+
+impl AegisClient {
+    /// A project's limits and usage, or with `None` the default quota.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn quotas(&self, project: Option<&Name>) -> Result<ResourceQuotas> {
+        self.json(self.request(Method::GET, &quotas_path(project))).await
+    }
+
+    /// Changes a project's limits, or with `None` the default quota.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn update_quotas(
+        &self,
+        project: Option<&Name>,
+        update: &ResourceQuotasUpdate,
+    ) -> Result<ResourceQuotas> {
+        self.json(self.request(Method::PATCH, &quotas_path(project)).json(update))
+            .await
+    }
+
+    /// Deletes a project even if other services have resources of it.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn force_delete_project(&self, name: &Name) -> Result<()> {
+        self.json(self.request(Method::DELETE, &format!("/v1/projects/{name}?force=true")))
+            .await
+    }
+
+    /// The projects that can be restored.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn deleted_projects(&self) -> Result<Vec<DeletedProject>> {
+        self.list("/v1/deleted-projects").await
+    }
+
+    /// Restores a deleted project by its name or ID.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn undelete_project(&self, project: &str, options: &UndeleteOptions) -> Result<ProjectView> {
+        let path = format!("/v1/projects/{}/undelete", segment(project));
+        self.json(self.request(Method::POST, &path).query(options)).await
+    }
+
+    /// Destroys a deleted project with its backups and trash.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn purge_project(&self, id: ProjectId) -> Result<()> {
+        self.json(self.request(Method::DELETE, &format!("/v1/deleted-projects/{id}")))
+            .await
+    }
+}

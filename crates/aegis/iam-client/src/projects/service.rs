@@ -1,0 +1,139 @@
+//! The internal API that Aegis calls on every service that stores resources of projects.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use axum::extract::{FromRef, State};
+use axum::routing::post;
+use axum::{Json, Router};
+use chainfire_client::Compare;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, ProjectId};
+use serde::{Deserialize, Serialize};
+
+use super::wire::ResourceQuota;
+use super::{ResourceKind, placeholder_name};
+use crate::records::project_key;
+use crate::{Authorizer, OpContext};
+
+/// Takes a [`Request`] and returns an [`Inventory`].
+pub const PATH: &str = "/internal/projects";
+const CATCH_UP: Duration = Duration::from_secs(5);
+
+/// Usage by project.
+pub type Inventory = BTreeMap<ProjectId, Vec<ResourceQuota>>;
+
+/// A request of Aegis.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Request {
+    /// The revision of the policy that the service must have first.
+    pub revision: i64,
+    /// What to do.
+    pub call: Call,
+}
+
+/// What Aegis asks for.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Call {
+    /// A project's usage of the named kinds.
+    Usage(ProjectId, Vec<String>),
+    /// The usage of the kinds that block deletion, by projects that do not exist.
+    Stranded,
+    /// [`ProjectResources::sync_names`].
+    SyncNames(Vec<FormerName>),
+    /// [`ProjectResources::purge`].
+    Purge(ProjectId),
+}
+
+/// The name that a deleted project had.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct FormerName {
+    /// The project.
+    pub id: ProjectId,
+    /// The name.
+    pub name: Name,
+    /// Until when, in milliseconds since 1970.
+    pub deleted_ms: u64,
+}
+
+/// A service's part in the life cycle of projects. Every method can be interrupted and repeated.
+pub trait ProjectResources: Clone + Send + Sync + 'static {
+    /// The projects that have a resource here that blocks deletion, and maybe others.
+    fn owners(&self) -> impl Future<Output = Result<BTreeSet<ProjectId>, ApiError>> + Send;
+
+    /// Counts those of `kinds` that this service stores, including every committed creation.
+    fn usage(
+        &self,
+        project: ProjectId,
+        kinds: &[ResourceKind],
+    ) -> impl Future<Output = Result<Vec<ResourceQuota>, ApiError>> + Send;
+
+    /// Moves everything that is stored or served under a project's name to its owner's [`current_name`]. `deleted` is sorted by time.
+    fn sync_names(&self, deleted: &[FormerName]) -> impl Future<Output = Result<(), ApiError>> + Send;
+
+    /// Destroys what was kept for restoring an empty deleted project.
+    fn purge(&self, project: ProjectId) -> impl Future<Output = Result<(), ApiError>> + Send;
+}
+
+/// A project's name, or its placeholder if it is deleted, with the conditions that hold until it is deleted or restored.
+#[must_use]
+pub fn current_name(authorizer: &Authorizer, project: ProjectId) -> (Name, Vec<Compare>) {
+    let (snapshot, key) = (authorizer.snapshot(), project_key(project));
+    match snapshot.world().project(project) {
+        Some(found) => (
+            found.name.clone(),
+            vec![
+                Compare::exists(&key),
+                Compare::create_revision(&key).less(snapshot.revision() + 1),
+            ],
+        ),
+        None => (placeholder_name(project), vec![Compare::absent(&key)]),
+    }
+}
+
+/// Serves [`PATH`].
+pub fn router<S: ProjectResources>(service: S) -> Router
+where
+    Authorizer: FromRef<S>,
+{
+    Router::new().route(PATH, post(handle::<S>)).with_state(service)
+}
+
+async fn handle<S: ProjectResources>(
+    ctx: OpContext,
+    State(service): State<S>,
+    Json(request): Json<Request>,
+) -> Result<Json<Inventory>, ApiError> {
+    if !ctx.actor().is_service("aegis") {
+        return Err(ApiError::new(
+            ErrorKind::PermissionDenied,
+            "this route requires Aegis's certificate",
+        ));
+    }
+    ctx.authorizer().at_least(request.revision, CATCH_UP).await?;
+    let mut inventory = Inventory::new();
+    match request.call {
+        Call::Usage(project, names) => {
+            let kinds: Vec<_> = names
+                .iter()
+                .filter_map(|name| ResourceKind::named(name))
+                .collect();
+            inventory.insert(project, service.usage(project, &kinds).await?);
+        }
+        Call::Stranded => {
+            let kinds: Vec<_> = ResourceKind::all()
+                .filter(|kind| kind.info().blocks_deletion)
+                .collect();
+            for project in service.owners().await? {
+                if ctx.authorizer().project_by_id(project).is_none() {
+                    inventory.insert(project, service.usage(project, &kinds).await?);
+                }
+            }
+        }
+        Call::SyncNames(deleted) => service.sync_names(&deleted).await?,
+        Call::Purge(project) => service.purge(project).await?,
+    }
+    Ok(Json(inventory))
+}

@@ -1,0 +1,123 @@
+//! The REST types of quotas and deleted projects.
+
+use std::collections::BTreeMap;
+
+use hearth_types::{Name, ProjectId};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use super::{Limits, ResourceKind};
+
+/// The limit and usage of one kind of resource.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ResourceQuota {
+    /// The kind, such as `images`. That of a size ends in `_bytes`.
+    pub kind: String,
+    /// The kind in words.
+    pub description: String,
+    /// What the project uses. Absent in the default quota, and if it cannot be counted now.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub used: Option<u64>,
+    /// The effective limit. Absent if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limit: Option<u64>,
+    /// Whether the limit follows the cluster's default quota.
+    pub is_default: bool,
+    /// Whether resources of this kind must be deleted before their project.
+    pub blocks_deletion: bool,
+}
+
+impl ResourceQuota {
+    /// The entry of a kind under these limits.
+    #[must_use]
+    pub fn new(kind: ResourceKind, limits: &Limits, used: Option<u64>) -> Self {
+        let info = kind.info();
+        Self {
+            kind: info.name.to_owned(),
+            description: info.noun.to_owned(),
+            used,
+            limit: limits.get(kind),
+            is_default: !limits.is_own(kind),
+            blocks_deletion: info.blocks_deletion,
+        }
+    }
+
+    /// Lists what is used, as in `VMs (2), images (1)`.
+    #[must_use]
+    pub fn summary(resources: &[Self]) -> String {
+        let counted = resources
+            .iter()
+            .filter_map(|one| Some(format!("{} ({})", one.description, one.used?)));
+        counted.collect::<Vec<_>>().join(", ")
+    }
+}
+
+/// The quotas of a project, or the cluster's default.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ResourceQuotas {
+    /// One entry for each kind of resource that the cluster offers.
+    pub resources: Vec<ResourceQuota>,
+    /// The services that did not respond. Their kinds are missing.
+    pub warnings: Vec<String>,
+}
+
+/// Changes to quotas. Kinds that are not named stay as they are.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ResourceQuotasUpdate {
+    /// New limits, by kind.
+    #[serde(default)]
+    pub limits: BTreeMap<String, u64>,
+    /// The kinds that become unlimited.
+    #[serde(default)]
+    pub unlimited: Vec<String>,
+    /// The kinds that return to the default.
+    #[serde(default)]
+    pub reset: Vec<String>,
+}
+
+/// A project that can be restored.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct DeletedProject {
+    /// The ID.
+    #[schema(value_type = String, format = Uuid)]
+    pub id: ProjectId,
+    /// The name that it had.
+    #[schema(value_type = String)]
+    pub name: Name,
+    /// When it was deleted, in milliseconds since 1970.
+    pub deleted_ms: u64,
+    /// The resources that a forced deletion has left.
+    pub resources: Vec<ResourceQuota>,
+}
+
+impl DeletedProject {
+    /// One with these fields.
+    #[must_use]
+    pub const fn new(id: ProjectId, name: Name, deleted_ms: u64, resources: Vec<ResourceQuota>) -> Self {
+        Self {
+            id,
+            name,
+            deleted_ms,
+            resources,
+        }
+    }
+}
+
+/// How a project is restored.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[non_exhaustive]
+pub struct UndeleteOptions {
+    /// Its new name. Default: the one that it had.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[param(value_type = Option<String>, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
+    pub name: Option<Name>,
+    /// Discard its role bindings.
+    #[serde(default)]
+    pub without_bindings: bool,
+}

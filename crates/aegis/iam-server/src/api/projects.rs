@@ -1,0 +1,157 @@
+//! Deleting and restoring projects, and their quotas.
+
+use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path, Query, routes};
+use hearth_service::error::ApiError;
+use iam_app::app::{Aegis, Revised};
+use iam_client::OpContext;
+use iam_client::projects::wire::{
+    DeletedProject, ResourceQuota, ResourceQuotas, ResourceQuotasUpdate, UndeleteOptions,
+};
+use iam_client::wire::{Page, ProjectView};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use utoipa::IntoParams;
+use utoipa_axum::router::OpenApiRouter;
+
+use super::Gone;
+use super::extract::{Unfiltered, page_of};
+
+pub(super) fn endpoints() -> OpenApiRouter<Aegis> {
+    OpenApiRouter::new()
+        .routes(routes!(undelete_project))
+        .routes(routes!(list_deleted_projects))
+        .routes(routes!(purge_project))
+        .routes(routes!(get_project_quotas, update_project_quotas))
+        .routes(routes!(get_default_quotas, update_default_quotas))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct DeleteOptions {
+    /// Do not check for resources in other services. They keep running, without their DNS names, until the project is restored.
+    #[serde(default)]
+    force: bool,
+}
+
+/// Delete project
+///
+/// Fails with 412 while the project has resources, and with 503 while a service cannot tell. Its role bindings, backups, trash and
+/// settings are kept for restoring it.
+#[utoipa::path(delete, path = "/v1/projects/{project}", tag = "places",
+    params(("project" = String, Path, description = "Name of the project", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"), DeleteOptions),
+    responses((status = 204, description = "Deleted")))]
+pub(super) async fn delete_project(
+    aegis: Aegis,
+    context: OpContext,
+    Path(project): Path<String>,
+    Query(options): Query<DeleteOptions>,
+) -> Result<Gone, ApiError> {
+    aegis
+        .delete_project(&context, &project, options.force)
+        .await
+        .map(Gone)
+}
+
+/// Restore deleted project
+///
+/// Restores the project with its ID, its resources, and those of its role bindings that the caller may grant.
+#[utoipa::path(post, path = "/v1/projects/{project}/undelete", tag = "places",
+    params(("project" = String, Path, description = "ID of the project, or a name for the last deleted project that had it"), UndeleteOptions),
+    responses((status = 200, description = "The project", body = ProjectView)))]
+async fn undelete_project(
+    aegis: Aegis,
+    context: OpContext,
+    Path(project): Path<String>,
+    Query(options): Query<UndeleteOptions>,
+) -> Result<Revised<ProjectView>, ApiError> {
+    aegis.restore_project(&context, &project, &options).await
+}
+
+/// List deleted projects
+///
+/// Requires `iam.project.list` on the root.
+#[utoipa::path(get, path = "/v1/deleted-projects", tag = "places",
+    params(Pagination, PageAlias),
+    responses((status = 200, description = "A page of deleted projects", body = Page<DeletedProject>)))]
+async fn list_deleted_projects(
+    aegis: Aegis,
+    context: OpContext,
+    query: ListQuery<Unfiltered>,
+) -> Result<Json<Page<DeletedProject>>, ApiError> {
+    Ok(page_of(
+        query.page,
+        aegis.deleted_projects(&context).await?,
+        |one| one.id.to_string(),
+    ))
+}
+
+/// Purge deleted project
+///
+/// Destroys an empty deleted project with its backups, trash and settings. Requires `iam.project.delete` and `vmc.backup.delete` on the root.
+#[utoipa::path(delete, path = "/v1/deleted-projects/{id}", tag = "places",
+    params(("id" = String, Path, description = "ID of the project")),
+    responses((status = 204, description = "Purged")))]
+async fn purge_project(aegis: Aegis, context: OpContext, Path(id): Path<String>) -> Result<Gone, ApiError> {
+    aegis.purge_project(&context, &id).await.map(Gone)
+}
+
+/// Get project quotas
+///
+/// Returns the effective limit and the usage of every kind of resource. Requires `vmc.quota.get`.
+#[utoipa::path(get, path = "/v1/projects/{project}/quotas", tag = "places",
+    params(("project" = String, Path, description = "Name of the project", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")),
+    responses((status = 200, description = "The quotas", body = ResourceQuotas)))]
+async fn get_project_quotas(
+    aegis: Aegis,
+    context: OpContext,
+    Path(project): Path<String>,
+) -> Result<Json<ResourceQuotas>, ApiError> {
+    aegis.quotas(&context, Some(&project)).await.map(Json)
+}
+
+/// Update project quotas
+///
+/// Limits of VMs, volumes and external addresses are set at the project's `quota` and `network-quota`, and take precedence. Requires
+/// `vmc.quota.set` on the root.
+#[utoipa::path(patch, path = "/v1/projects/{project}/quotas", tag = "places", request_body = ResourceQuotasUpdate,
+    params(("project" = String, Path, description = "Name of the project", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")),
+    responses((status = 200, description = "The quotas", body = ResourceQuotas)))]
+async fn update_project_quotas(
+    aegis: Aegis,
+    context: OpContext,
+    Path(project): Path<String>,
+    Json(body): Json<ResourceQuotasUpdate>,
+) -> Result<Json<ResourceQuotas>, ApiError> {
+    aegis
+        .update_quotas(&context, Some(&project), &body)
+        .await
+        .map(Json)
+}
+
+/// Get default quotas
+///
+/// Returns the limits of projects that have none of their own. Requires `vmc.quota.get` on the root.
+#[utoipa::path(get, path = "/v1/default-quotas", tag = "places",
+    responses((status = 200, description = "The quotas", body = ResourceQuotas)))]
+async fn get_default_quotas(aegis: Aegis, context: OpContext) -> Result<Json<ResourceQuotas>, ApiError> {
+    aegis.quotas(&context, None).await.map(Json)
+}
+
+/// Update default quotas
+///
+/// A project that uses more than a new default keeps its usage as its limit. Requires `vmc.quota.set` on the root.
+#[utoipa::path(patch, path = "/v1/default-quotas", tag = "places", request_body = ResourceQuotasUpdate,
+    responses((status = 200, description = "The quotas", body = ResourceQuotas)))]
+async fn update_default_quotas(
+    aegis: Aegis,
+    context: OpContext,
+    Json(body): Json<ResourceQuotasUpdate>,
+) -> Result<Json<ResourceQuotas>, ApiError> {
+    aegis.update_quotas(&context, None, &body).await.map(Json)
+}
+
+/// The report to the monitor. Monitors of other releases read its field names.
+pub(super) async fn stranded(aegis: Aegis, context: OpContext) -> Result<Json<Value>, ApiError> {
+    let projects = aegis.stranded_projects(&context).await?.into_iter();
+    Ok(Json(projects.map(|one| json!({ "id": one.id, "name": one.name, "resources": ResourceQuota::summary(&one.resources) })).collect()))
+}

@@ -1,0 +1,55 @@
+//! Finishes what interrupted requests and older releases have left undone of projects' life cycle.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use hearth_service::clock::next_tick;
+use hearth_service::tasks::{Kind, Tasks, chain};
+use hearth_service::tls::Identity;
+use iam_app::app::Aegis;
+
+const MIN_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+const REOPEN_PERIOD: Duration = Duration::from_secs(60);
+
+pub(crate) fn spawn(
+    aegis: &Aegis,
+    identity: &Identity,
+    services: &BTreeMap<String, Vec<String>>,
+    tasks: &Tasks,
+) {
+    aegis.connect_services(identity.clone(), services.clone());
+    let (aegis, stop) = (aegis.clone(), tasks.clone());
+    tasks.spawn("aegis-projects", Kind::Background, async move {
+        tokio::select! {
+            () = sync_forever(&aegis) => {}
+            () = reopen_forever(&aegis) => {}
+            () = stop.stopping() => {}
+        }
+        Ok(())
+    });
+}
+
+async fn sync_forever(aegis: &Aegis) {
+    loop {
+        let mut backoff = MIN_BACKOFF;
+        while let Err(error) = aegis.sync_project_names().await.and(aegis.migrate_quotas().await) {
+            // The other services start after Aegis, so the first failures are normal.
+            if backoff == MAX_BACKOFF {
+                tracing::warn!(error = %chain(&error), "cannot synchronize projects with all services; retrying");
+            }
+            tokio::time::sleep(backoff).await;
+            backoff = MAX_BACKOFF.min(backoff * 5 / 4);
+        }
+        aegis.project_names_out_of_sync().await;
+    }
+}
+
+async fn reopen_forever(aegis: &Aegis) {
+    loop {
+        if let Err(error) = aegis.reopen_projects().await {
+            tracing::warn!(error = %chain(&error), "cannot check for interrupted deletions of projects; retrying later");
+        }
+        next_tick(REOPEN_PERIOD).await;
+    }
+}

@@ -1,0 +1,105 @@
+//! Databases as resources of projects: their quota, and their part in a project's deletion.
+
+use std::collections::BTreeSet;
+
+use flaredb_client::wire::own::{Database, DatabaseState, Project};
+use hearth_service::error::ApiError;
+use hearth_types::ProjectId;
+use iam_client::Authorizer;
+use iam_client::projects::service::{FormerName, ProjectResources, current_name};
+use iam_client::projects::wire::ResourceQuota;
+use iam_client::projects::{Limits, ResourceKind};
+use tokio::sync::MutexGuard;
+
+use crate::app::App;
+
+fn id_of(project: Option<&Project>) -> Option<ProjectId> {
+    project?.id.parse().ok()
+}
+
+/// The stored project name may belong to another project by now.
+pub(crate) fn with_current_name(authorizer: &Authorizer, mut database: Database) -> Database {
+    if let Some((id, project)) = id_of(database.project.as_ref()).zip(database.project.as_mut()) {
+        project.name = current_name(authorizer, id).0.into();
+    }
+    database
+}
+
+impl App {
+    /// The owner and name of each database that a project owns.
+    async fn owned(&self) -> Result<Vec<(ProjectId, String)>, ApiError> {
+        let all = self.catalog.pd().database_list().await?.databases.into_iter();
+        let live = all.filter(|database| database.state() != DatabaseState::Deleting);
+        Ok(live
+            .filter_map(|database| Some((id_of(database.project.as_ref())?, database.name)))
+            .collect())
+    }
+
+    /// Checks that the project has room for the database `name`. Hold the result until it is added.
+    pub(crate) async fn admit(
+        &self,
+        project: Option<&Project>,
+        name: &str,
+    ) -> Result<Option<MutexGuard<'_, ()>>, ApiError> {
+        let Some(project) = id_of(project) else {
+            return Ok(None);
+        };
+        let lock = self.admission.lock().await;
+        let mut owned = self.owned().await?;
+        owned.retain(|(owner, _)| *owner == project);
+        if owned.iter().all(|(_, other)| other != name) {
+            Limits::read(&self.chainfire, project)
+                .await?
+                .admit_one(ResourceKind::Databases, owned.len())?;
+        }
+        Ok(Some(lock))
+    }
+
+    /// Whether the project is known to accept no new resources.
+    pub(crate) async fn is_closed(&self, project: Option<&Project>) -> bool {
+        let Some(project) = id_of(project) else {
+            return false;
+        };
+        Limits::read(&self.chainfire, project)
+            .await
+            .is_ok_and(|limits| limits.check_open().is_err())
+    }
+}
+
+impl ProjectResources for App {
+    async fn owners(&self) -> Result<BTreeSet<ProjectId>, ApiError> {
+        Ok(self.owned().await?.into_iter().map(|(owner, _)| owner).collect())
+    }
+
+    async fn usage(
+        &self,
+        project: ProjectId,
+        kinds: &[ResourceKind],
+    ) -> Result<Vec<ResourceQuota>, ApiError> {
+        if !kinds.contains(&ResourceKind::Databases) {
+            return Ok(Vec::new());
+        }
+        let limits = Limits::read(&self.chainfire, project).await?;
+        let used = self
+            .owned()
+            .await?
+            .iter()
+            .filter(|(owner, _)| *owner == project)
+            .count();
+        Ok(vec![ResourceQuota::new(
+            ResourceKind::Databases,
+            &limits,
+            Some(used as u64),
+        )])
+    }
+
+    /// Access goes by the project's ID, and [`with_current_name`] corrects what is shown.
+    async fn sync_names(&self, _: &[FormerName]) -> Result<(), ApiError> {
+        Ok(())
+    }
+
+    /// A project without databases has nothing here.
+    async fn purge(&self, _: ProjectId) -> Result<(), ApiError> {
+        Ok(())
+    }
+}

@@ -1,0 +1,244 @@
+//! Ties a built-in zone `PROJECT.DOMAIN` to its project's ID. A deleted project's records and history move to an archive, and
+//! from there to the zone of the name that it is restored under.
+//!
+//! ```text
+//! /flashdns/deleted/v1/PROJECT_ID/names/NAME    as in the zone, with NAME relative to it
+//! /flashdns/deleted/v1/PROJECT_ID/history/ID    likewise
+//! /flashdns/owners/v1/ZONE                      the ID of the project that has taken over a zone's name
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use chainfire_client::{Compare, KeyValue, Op, Txn};
+use flashdns_core::DnsName;
+use flashdns_nameserver::store::{history, record};
+use hearth_service::error::ApiError;
+use hearth_types::ProjectId;
+use iam_client::projects::service::{FormerName, current_name};
+
+use super::app::{App, contended, store_error};
+
+const ARCHIVES: &str = "/flashdns/deleted/v1/";
+const OWNERS: &str = "/flashdns/owners/v1/";
+/// A transaction is sent once it has this many moves or bytes.
+const BATCH: (usize, usize) = (64, 512 << 10);
+
+pub(super) fn archive(project: ProjectId) -> String {
+    format!("{ARCHIVES}{project}/")
+}
+
+pub(super) fn archived_names(project: ProjectId) -> String {
+    format!("{}names/", archive(project))
+}
+
+fn archived_history(project: ProjectId) -> String {
+    format!("{}history/", archive(project))
+}
+
+fn owner_key(zone: &DnsName) -> String {
+    format!("{OWNERS}{zone}")
+}
+
+fn last_segment(kv: &KeyValue) -> String {
+    kv.key_text().rsplit('/').next().unwrap_or_default().to_owned()
+}
+
+/// An operation that moves a value, with its size. It does nothing if the value has changed or one of `free` exists.
+fn moving(from: &KeyValue, to: &str, value: &[u8], free: Vec<String>) -> (Op, usize) {
+    let txn = Txn::new()
+        .when([Compare::mod_revision(&from.key).equal(from.mod_revision)])
+        .when(free.into_iter().map(Compare::absent));
+    (
+        Op::txn(txn.then([Op::put(to, value), Op::delete(&from.key)])),
+        value.len(),
+    )
+}
+
+fn moving_history(from: &KeyValue, to_prefix: &str, rename: &dyn Fn(&str) -> Option<String>) -> (Op, usize) {
+    let value = history::with_names(&from.value, rename);
+    moving(
+        from,
+        &format!("{to_prefix}{}", last_segment(from)),
+        value.as_deref().unwrap_or(&from.value),
+        Vec::new(),
+    )
+}
+
+impl App {
+    pub(super) async fn list_prefix(&self, prefix: &str) -> Result<Vec<KeyValue>, ApiError> {
+        Ok(self.store.list(prefix).await.map_err(store_error)?.kvs)
+    }
+
+    pub(super) async fn archived_projects(&self) -> Result<BTreeSet<ProjectId>, ApiError> {
+        let request = chainfire_client::wire::etcdserverpb::RangeRequest {
+            key: ARCHIVES.into(),
+            range_end: chainfire_client::prefix_end(ARCHIVES.as_bytes()),
+            keys_only: true,
+            ..Default::default()
+        };
+        let found = self.store.range(request).await.map_err(store_error)?;
+        let owner = |key: &[u8]| {
+            std::str::from_utf8(key)
+                .ok()?
+                .strip_prefix(ARCHIVES)?
+                .split('/')
+                .next()?
+                .parse()
+                .ok()
+        };
+        Ok(found.kvs.iter().filter_map(|kv| owner(&kv.key)).collect())
+    }
+
+    /// Archives the zones of deleted projects, and brings back those of restored ones.
+    pub(super) async fn sync_builtin_zones(&self, deleted: &[FormerName]) -> Result<(), ApiError> {
+        let mut zones: BTreeMap<DnsName, Vec<&FormerName>> = BTreeMap::new();
+        for former in deleted {
+            if let Ok(zone) = self.zones.project_zone(&former.name) {
+                zones.entry(zone).or_default().push(former);
+            }
+        }
+        for (zone, formers) in &zones {
+            self.hand_over(zone, formers).await?;
+        }
+        for project in self.archived_projects().await? {
+            if let Some(zone) = self.builtin_zone_of(project) {
+                self.unarchive(&zone, project).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Archives what the `formers`, oldest first, have left in a zone.
+    async fn hand_over(&self, zone: &DnsName, formers: &[&FormerName]) -> Result<(), ApiError> {
+        let reads = [Op::get(owner_key(zone)), Op::get(iam_client::records::POLICY_KEY)];
+        let found = self
+            .store
+            .txn(Txn::new().then(reads))
+            .await
+            .map_err(store_error)?;
+        // The zone's project must be known as of the revision that bounds what is moved.
+        self.authorizer
+            .at_least(
+                found.get(1).map_or(0, |kv| kv.mod_revision),
+                iam_client::MAX_STALE_MUTATION,
+            )
+            .await?;
+        let (marker, successor) = (found.get(0), self.project_at(zone));
+        let owner: Option<ProjectId> =
+            marker.and_then(|kv| std::str::from_utf8(&kv.value).ok()?.parse().ok());
+        if successor.is_some() && successor == owner {
+            return Ok(());
+        }
+        let unchanged = Compare::mod_revision(owner_key(zone)).equal(marker.map_or(0, |kv| kv.mod_revision));
+        let first = formers
+            .iter()
+            .position(|former| Some(former.id) == owner)
+            .unwrap_or(0);
+        for (index, former) in formers.iter().enumerate().skip(first) {
+            let is_last_owner = successor.is_none() && index + 1 == formers.len();
+            let moves = self
+                .archiving(zone, former, is_last_owner.then_some(found.revision))
+                .await?;
+            let guards = [
+                unchanged.clone(),
+                Compare::absent(iam_client::records::project_key(former.id)),
+            ];
+            self.run_moves(zone, &guards, moves).await?;
+        }
+        let mark = match (successor, owner) {
+            (Some(project), _) => Op::put(owner_key(zone), project.to_string()),
+            (None, Some(_)) => Op::delete(owner_key(zone)),
+            (None, None) => return Ok(()),
+        };
+        self.store
+            .txn(Txn::new().when([unchanged]).then([mark]))
+            .await
+            .map(drop)
+            .map_err(store_error)
+    }
+
+    /// The moves of what was written up to a revision. Without one, another project has had the name since, and the history says
+    /// which was the former project's last change.
+    async fn archiving(
+        &self,
+        zone: &DnsName,
+        former: &FormerName,
+        up_to: Option<i64>,
+    ) -> Result<Vec<(Op, usize)>, ApiError> {
+        let apex = zone.to_string();
+        let changes = self.list_prefix(&history::prefix(&apex)).await?;
+        let names = self.list_prefix(&record::zone_prefix(zone)).await?;
+        let own = changes
+            .iter()
+            .filter(|kv| history::written_ms(&kv.key_text()).is_some_and(|ms| ms <= former.deleted_ms));
+        let up_to = up_to.or_else(|| own.map(|kv| kv.mod_revision).max()).unwrap_or(0);
+        let relative = |name: &str| name.strip_suffix(&apex).map(str::to_owned);
+        let names = names
+            .iter()
+            .filter(|kv| kv.mod_revision <= up_to)
+            .filter_map(|kv| {
+                let to = archived_names(former.id) + &relative(&last_segment(kv))?;
+                Some(moving(kv, &to, &kv.value, Vec::new()))
+            });
+        // The history goes last, because a repetition needs it.
+        let changes = changes.iter().filter(|kv| kv.mod_revision <= up_to);
+        Ok(names
+            .chain(changes.map(|kv| moving_history(kv, &archived_history(former.id), &relative)))
+            .collect())
+    }
+
+    /// A name that is taken in the zone, or too long for it, stays in the archive.
+    async fn unarchive(&self, zone: &DnsName, project: ProjectId) -> Result<(), ApiError> {
+        let (name, guards) = current_name(&self.authorizer, project);
+        if self.zones.project_of_zone(zone) != Some(name) {
+            return Err(contended(zone));
+        }
+        let absolute = |name: &str| Some(format!("{name}{zone}"));
+        let mut moves = vec![(Op::put(owner_key(zone), project.to_string()), 0)];
+        for kv in self.list_prefix(&archived_names(project)).await? {
+            if let Ok(name) = format!("{}{zone}", last_segment(&kv)).parse::<DnsName>() {
+                let free = self
+                    .zones
+                    .holders(&name)
+                    .iter()
+                    .map(|holder| record::key(holder, &name))
+                    .collect();
+                moves.push(moving(&kv, &record::key(zone, &name), &kv.value, free));
+            }
+        }
+        for kv in self.list_prefix(&archived_history(project)).await? {
+            moves.push(moving_history(
+                &kv,
+                &history::prefix(&zone.to_string()),
+                &absolute,
+            ));
+        }
+        self.run_moves(zone, &guards, moves).await
+    }
+
+    async fn run_moves(
+        &self,
+        zone: &DnsName,
+        guards: &[Compare],
+        moves: Vec<(Op, usize)>,
+    ) -> Result<(), ApiError> {
+        let (mut batch, mut batch_bytes, count) = (Vec::new(), 0, moves.len());
+        for (index, (op, bytes)) in moves.into_iter().enumerate() {
+            batch.push(op);
+            batch_bytes += bytes;
+            let is_last = index + 1 == count;
+            if is_last || batch.len() >= BATCH.0 || batch_bytes >= BATCH.1 {
+                batch_bytes = 0;
+                let txn = Txn::new().when(guards.to_vec()).then(std::mem::take(&mut batch));
+                let done = self.store.txn(txn).await.map_err(store_error)?;
+                if !done.succeeded {
+                    return Err(contended(zone));
+                }
+                if is_last {
+                    self.served(done.revision).await;
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,114 @@
+//! FlashDNS's part in the life cycle of projects.
+
+use std::collections::BTreeSet;
+
+use chainfire_client::{Op, Retry, Txn};
+use flashdns_core::DnsName;
+use flashdns_nameserver::store::{key_source, keys, primary, record};
+use hearth_service::error::ApiError;
+use hearth_types::{ErrorKind, ProjectId};
+use iam_client::projects::{
+    Limits, ResourceKind,
+    service::{FormerName, ProjectResources, current_name},
+    wire::ResourceQuota,
+};
+
+use super::{
+    app::{App, contended, store_error},
+    primary::{commit_on, primary_error},
+    project_zones::{archive, archived_names},
+};
+
+impl App {
+    fn keys_of(&self, project: ProjectId) -> Vec<DnsName> {
+        let ring = self.keys.load();
+        ring.iter()
+            .filter(|(_, key)| key.scope.project == Some(project))
+            .map(|(name, _)| name.clone())
+            .collect()
+    }
+
+    /// The project name in a zone's head decides which guests see a private zone, and which VMs its names follow.
+    async fn sync_primary_zones(&self) -> Result<(), ApiError> {
+        // This server's copy of a head may predate another server's change of the name.
+        for kv in self.list_prefix(&primary::head_key("")).await? {
+            let (key, mut found, mut retry) = (kv.key_text().into_owned(), Some(kv), Retry::new());
+            while let Some((mut head, revision)) =
+                found.and_then(|kv| Some((primary::Head::parse(&kv.value).ok()?, kv.mod_revision)))
+            {
+                let (name, guards) = current_name(&self.authorizer, head.project);
+                if head.project_name == name {
+                    break;
+                }
+                retry.attempt().await.map_err(|_| contended(&head.name))?;
+                head.project_name = name;
+                let mut commit = commit_on(key.rsplit('/').next().unwrap_or_default(), revision, head);
+                commit.when = guards;
+                if let Some(revision) = commit.run(&self.store).await.map_err(primary_error)? {
+                    self.served_zone(revision).await;
+                }
+                found = self.store.get(&key).await.map_err(store_error)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl ProjectResources for App {
+    async fn owners(&self) -> Result<BTreeSet<ProjectId>, ApiError> {
+        self.load_registry().await?;
+        let mut owners = self.archived_projects().await?;
+        owners.extend(self.primaries.load().iter().map(|zone| zone.head.project));
+        Ok(owners)
+    }
+
+    async fn usage(
+        &self,
+        project: ProjectId,
+        kinds: &[ResourceKind],
+    ) -> Result<Vec<ResourceQuota>, ApiError> {
+        self.load_registry().await?;
+        let limits = Limits::read(&self.store, project).await?;
+        let builtin = self
+            .builtin_zone_of(project)
+            .map_or_else(|| archived_names(project), |zone| record::zone_prefix(&zone));
+        let (names, primary) = (self.list_prefix(&builtin).await?, self.primary_usage(project));
+        let bytes: usize = names.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+        let usage = [
+            (ResourceKind::DnsZones, self.zones_of(project).len() as u64),
+            (ResourceKind::DnsNames, primary.names + names.len() as u64),
+            (ResourceKind::DnsBytes, primary.bytes + bytes as u64),
+            (ResourceKind::TsigKeys, self.keys_of(project).len() as u64),
+        ];
+        let wanted = usage.into_iter().filter(|(kind, _)| kinds.contains(kind));
+        Ok(wanted
+            .map(|(kind, used)| ResourceQuota::new(kind, &limits, Some(used)))
+            .collect())
+    }
+
+    async fn sync_names(&self, deleted: &[FormerName]) -> Result<(), ApiError> {
+        self.sync_primary_zones().await?;
+        match self.sync_builtin_zones(deleted).await {
+            // Another request has done a part of the work meanwhile.
+            Err(error) if error.kind == ErrorKind::Conflict => self.sync_builtin_zones(deleted).await,
+            outcome => outcome,
+        }
+    }
+
+    async fn purge(&self, project: ProjectId) -> Result<(), ApiError> {
+        self.load_registry().await?;
+        for name in self.keys_of(project) {
+            let deletes = [keys::key(&name), key_source::key(&name)].map(Op::delete);
+            self.store
+                .txn(Txn::new().then(deletes))
+                .await
+                .map_err(store_error)?;
+        }
+        let deletes = [archive(project), primary::serials_prefix(project)].map(Op::delete_prefix);
+        self.store
+            .txn(Txn::new().then(deletes))
+            .await
+            .map(drop)
+            .map_err(store_error)
+    }
+}

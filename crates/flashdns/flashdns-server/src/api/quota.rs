@@ -1,0 +1,284 @@
+//! The DNS quota of projects, and the bound on their change history.
+//!
+//! A change reserves its growth until this server serves it, so concurrent changes cannot exceed the quota on one server. A
+//! change that adds nothing is always admitted.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use chainfire_client::{Op, Txn};
+use flashdns_core::DnsName;
+use flashdns_nameserver::{
+    model::{Edit, NameData},
+    store::{
+        history,
+        primary::{self, PrimaryZone, run, write::Commit},
+    },
+};
+use hearth_service::error::ApiError;
+use hearth_types::ProjectId;
+use iam_client::projects::{Limits, ResourceKind};
+
+use super::{
+    app::{App, store_error},
+    change::Editor,
+    primary::{commit_on, primary_error},
+};
+
+/// A project's history may take as much as its quota of DNS storage, within these bounds.
+const HISTORY_BYTES: (u64, u64) = (1 << 20, 32 << 20);
+/// The estimated size of a history entry without its records.
+const ENTRY_BYTES: u64 = 512;
+const DELETES_PER_TXN: usize = 100;
+
+/// An amount of DNS data.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Amount {
+    pub(super) names: u64,
+    pub(super) bytes: u64,
+}
+
+/// What a change adds.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Growth {
+    records: Amount,
+    history_bytes: u64,
+}
+
+impl Growth {
+    /// Of edits whose new data takes `written_bytes` in Chainfire.
+    pub(super) fn of<'a>(edits: impl Iterator<Item = &'a Edit>, written_bytes: usize) -> Self {
+        let (mut before, mut after) = (Amount::default(), Amount::default());
+        let add = |sum: &mut Amount, name: &DnsName, data: &NameData| {
+            if !data.is_empty() {
+                sum.names += 1;
+                sum.bytes += (name.wire().len() + data.size()) as u64;
+            }
+        };
+        for edit in edits {
+            add(&mut before, &edit.name, &edit.before);
+            add(&mut after, &edit.name, &edit.after);
+        }
+        // The replaced data is taken to be encoded as densely as the new.
+        let bytes =
+            (written_bytes as u64 * after.bytes.saturating_sub(before.bytes)).div_ceil(after.bytes.max(1));
+        Self {
+            records: Amount {
+                names: after.names.saturating_sub(before.names),
+                bytes,
+            },
+            history_bytes: ENTRY_BYTES + 3 * (before.bytes + after.bytes),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Account {
+    reserved: Amount,
+    /// An estimate of the history that was written since it was last trimmed.
+    history_bytes: u64,
+}
+
+/// This server's accounts of projects.
+#[derive(Debug, Default)]
+pub(crate) struct Ledger(Mutex<HashMap<ProjectId, Account>>);
+
+impl Ledger {
+    fn lock(&self) -> MutexGuard<'_, HashMap<ProjectId, Account>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Counts new history. True whenever `threshold` is reached.
+    fn add_history(&self, project: ProjectId, bytes: u64, threshold: u64) -> bool {
+        let mut accounts = self.lock();
+        let written = &mut accounts.entry(project).or_default().history_bytes;
+        let is_due = *written + bytes >= threshold;
+        *written = if is_due { 0 } else { *written + bytes };
+        is_due
+    }
+}
+
+/// The quota that one change holds.
+pub(super) struct Reservation {
+    ledger: Arc<Ledger>,
+    held: HashMap<ProjectId, Amount>,
+}
+
+impl Reservation {
+    pub(super) fn new(app: &App) -> Self {
+        Self {
+            ledger: app.ledger.clone(),
+            held: HashMap::new(),
+        }
+    }
+
+    /// Replaces what an earlier attempt has reserved. Returns what other changes hold.
+    fn set(&mut self, project: ProjectId, amount: Amount) -> Amount {
+        let old = self.held.insert(project, amount).unwrap_or_default();
+        let mut accounts = self.ledger.lock();
+        let reserved = &mut accounts.entry(project).or_default().reserved;
+        let others = Amount {
+            names: reserved.names - old.names,
+            bytes: reserved.bytes - old.bytes,
+        };
+        *reserved = Amount {
+            names: others.names + amount.names,
+            bytes: others.bytes + amount.bytes,
+        };
+        others
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        for project in self.held.clone().into_keys() {
+            self.set(project, Amount::default());
+        }
+    }
+}
+
+impl App {
+    pub(super) fn zones_of(&self, project: ProjectId) -> Vec<Arc<PrimaryZone>> {
+        self.primaries
+            .load()
+            .iter()
+            .filter(|zone| zone.head.project == project)
+            .cloned()
+            .collect()
+    }
+
+    pub(super) fn builtin_zone_of(&self, project: ProjectId) -> Option<DnsName> {
+        self.zones
+            .project_zone(&self.authorizer.project_by_id(project)?.name)
+            .ok()
+    }
+
+    /// What a project has in its primary zones.
+    pub(super) fn primary_usage(&self, project: ProjectId) -> Amount {
+        let zones = self.zones_of(project);
+        Amount {
+            names: zones.iter().map(|zone| zone.name_count() as u64).sum(),
+            bytes: zones.iter().map(|zone| zone.head.stored_bytes() as u64).sum(),
+        }
+    }
+
+    /// Checks the change or the creation of a primary zone.
+    pub(super) async fn admit_commit(
+        &self,
+        editor: &Editor,
+        commit: &Commit,
+        edits: &[Edit],
+        reserved: &mut Reservation,
+    ) -> Result<(), ApiError> {
+        let project = commit.head.project;
+        let limits = Limits::read(&self.store, project).await?;
+        if commit.base == 0 {
+            limits.admit_one(ResourceKind::DnsZones, self.zones_of(project).len())?;
+        }
+        let mut growth = Growth::of(edits.iter(), run::size(&commit.rows));
+        if editor.is_system() {
+            // A name that follows a VM must get its addresses.
+            growth.records = Amount::default();
+        }
+        self.admit(project, &limits, growth, reserved).await
+    }
+
+    #[hearth_service::boxed]
+    pub(super) async fn admit(
+        &self,
+        project: ProjectId,
+        limits: &Limits,
+        growth: Growth,
+        reserved: &mut Reservation,
+    ) -> Result<(), ApiError> {
+        let more = growth.records;
+        // First, so that a change that ends meanwhile is counted at least once.
+        let mut others = reserved.set(project, more);
+        if more.names > 0 || more.bytes > 0 {
+            if let Some(zone) = self.builtin_zone_of(project) {
+                let page = self.names(&zone, None, 0).await?;
+                others.names += page.stored as u64;
+                others.bytes += page.stored_bytes as u64;
+            }
+            limits.admit(
+                ResourceKind::DnsNames,
+                others.names + self.primary_usage(project).names,
+                more.names,
+            )?;
+            let fits = || {
+                limits.admit(
+                    ResourceKind::DnsBytes,
+                    others.bytes + self.primary_usage(project).bytes,
+                    more.bytes,
+                )
+            };
+            if fits().is_err() {
+                self.compact_zones(project).await?;
+                fits()?;
+            }
+        }
+        let budget = limits
+            .get(ResourceKind::DnsBytes)
+            .unwrap_or(u64::MAX)
+            .clamp(HISTORY_BYTES.0, HISTORY_BYTES.1);
+        if self.ledger.add_history(project, growth.history_bytes, budget / 2) {
+            self.trim_history(project, budget).await?;
+        }
+        Ok(())
+    }
+
+    /// Frees the space of deleted and replaced records.
+    async fn compact_zones(&self, project: ProjectId) -> Result<(), ApiError> {
+        for zone in self.zones_of(project) {
+            if zone.head.runs.len() > 1 {
+                let mut commit = commit_on(&zone.id, zone.revision, zone.head.clone());
+                commit.compact = true;
+                self.advance(&mut commit.head, None);
+                if let Some(revision) = commit.run(&self.store).await.map_err(primary_error)? {
+                    self.served_zone(revision).await;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the oldest history entries, and serials of deleted zones, that exceed the budget.
+    async fn trim_history(&self, project: ProjectId, budget_bytes: u64) -> Result<(), ApiError> {
+        let mut prefixes: Vec<_> = self
+            .zones_of(project)
+            .iter()
+            .map(|zone| history::prefix(&zone.id))
+            .collect();
+        prefixes.extend(
+            self.builtin_zone_of(project)
+                .map(|zone| history::prefix(&zone.to_string())),
+        );
+        for prefixes in [prefixes, vec![primary::serials_prefix(project)]] {
+            let mut entries = Vec::new();
+            for prefix in prefixes {
+                let listing = self.store.list(prefix).await.map_err(store_error)?;
+                entries.extend(
+                    listing
+                        .kvs
+                        .iter()
+                        .map(|kv| (kv.mod_revision, kv.key.to_vec(), kv.value.len())),
+                );
+            }
+            entries.sort_unstable();
+            let (mut kept_bytes, mut excess) = (0, Vec::new());
+            for (_, key, value_bytes) in entries.into_iter().rev() {
+                kept_bytes += (key.len() + value_bytes) as u64;
+                excess.extend((kept_bytes > budget_bytes).then(|| Op::delete(key)));
+            }
+            for deletes in excess.chunks(DELETES_PER_TXN) {
+                self.store
+                    .txn(Txn::new().then(deletes.to_vec()))
+                    .await
+                    .map_err(store_error)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,22 @@
+//! Resources that have outlived their project.
+
+use std::collections::BTreeMap;
+
+use crate::Finding;
+use crate::checks::STRANDED_RESOURCES;
+use crate::facts::ClusterFacts;
+
+pub(super) fn stranded(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
+    let reported = facts.reported().flat_map(|(_, own)| &own.stranded);
+    let projects: BTreeMap<_, _> = reported.map(|project| (&project.id, project)).collect();
+    findings.extend(projects.into_iter().map(|(id, project)| {
+        STRANDED_RESOURCES.finding(
+            "",
+            format!(
+                "the deleted project `{}` still owns {}",
+                project.name, project.resources
+            ),
+            format!("restore it with `hearth project undelete {id}`, then keep or delete them"),
+        )
+    }));
+}

@@ -1,0 +1,218 @@
+//! Everything that a project has in the store: counting it, and purging what an empty project leaves.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use chainfire_client::{Op, Txn};
+use hearth_service::error::ApiError;
+use hearth_types::ProjectId;
+use iam_client::projects::{Limits, ResourceKind as Kind};
+use plasmavmc_core::DEFAULT_GROUP;
+
+use crate::records::ImageRecord;
+use crate::requests::WriteSet;
+use crate::trash::State;
+use crate::{Store, StoreError, backups, bridge, edge, encode, keys, pairs, retry, snapshot, unchanged};
+
+/// The resources that block a project's deletion. The project's ID follows each of these prefixes.
+const RESOURCES: [&str; 6] = [
+    keys::VMS,
+    keys::VOLUMES,
+    keys::PROJECT_IMAGES,
+    keys::NETWORKS,
+    edge::PROJECTS,
+    backups::SCHEDULES,
+];
+/// The same for what an empty project may still have.
+const REMAINS: [&str; 10] = [
+    keys::QUOTAS,
+    keys::GROUPS,
+    keys::SECURITY_GROUPS,
+    keys::OPERATIONS,
+    keys::REQUESTS,
+    keys::IDEMPOTENCY,
+    keys::USAGE,
+    keys::CHANGES,
+    edge::PROJECTS,
+    snapshot::PREFIX,
+];
+/// The same for the claims that every way to create a VM, volume or image writes.
+const NAME_CLAIMS: [&str; 3] = [keys::VM_NAMES, keys::VOLUME_NAMES, keys::PROJECT_IMAGE_NAMES];
+
+fn owner(key: &[u8], prefixes: &[&str]) -> Option<ProjectId> {
+    let key = std::str::from_utf8(key).ok()?;
+    let rest = prefixes.iter().find_map(|prefix| key.strip_prefix(prefix))?;
+    rest.split('/')
+        .next()?
+        .parse()
+        .ok()
+        .filter(|id| *id != bridge::NO_PROJECT)
+}
+
+/// The project in which a transaction creates a VM, volume or image.
+pub(crate) fn creates_in(txn: &Txn) -> Option<ProjectId> {
+    txn.written()
+        .filter(|(_, is_put)| *is_put)
+        .find_map(|(key, _)| owner(key, &NAME_CLAIMS))
+}
+
+impl Store {
+    /// The projects that have resources.
+    #[hearth_service::boxed]
+    pub async fn owners(&self) -> Result<BTreeSet<ProjectId>, StoreError> {
+        let found = self
+            .txn("listing projects", Txn::new().then(RESOURCES.map(Op::list_keys)))
+            .await?;
+        let all = (0..RESOURCES.len()).flat_map(|index| pairs(&found, index));
+        Ok(all.filter_map(|kv| owner(&kv.key, &RESOURCES)).collect())
+    }
+
+    pub async fn images_of(&self, project: ProjectId) -> Result<Vec<ImageRecord>, StoreError> {
+        let images = self
+            .list_all(&format!("{}{project}/", keys::PROJECT_IMAGES))
+            .await?;
+        Ok(images.into_iter().map(|image| image.value).collect())
+    }
+
+    pub async fn count_snapshots(&self, project: ProjectId) -> Result<usize, StoreError> {
+        Ok(self
+            .vms_of(project)
+            .await?
+            .1
+            .iter()
+            .map(|vm| vm.snapshots.entries.len())
+            .sum())
+    }
+
+    /// A project's limits, and its usage of every kind but backups.
+    #[hearth_service::boxed]
+    pub async fn inventory(&self, project: ProjectId) -> Result<(Limits, BTreeMap<Kind, u64>), ApiError> {
+        let mut limits = self.limits(project).await?;
+        let (own, used) = (self.quota(project).await?.limits, self.counted(project).await?);
+        let edge = self.get::<edge::EdgeRecord>(&edge::project_key(project)).await?;
+        let (addresses, ips, balancers) = edge
+            .map(|edge| {
+                (
+                    edge.value.limits,
+                    edge.value.floating_ips,
+                    edge.value.load_balancers,
+                )
+            })
+            .unwrap_or_default();
+        let images = self.images_of(project).await?;
+        let mut usage = BTreeMap::new();
+        for (kind, used, limit) in [
+            (Kind::Vms, u64::from(used.vms), own.vms.map(u64::from)),
+            (Kind::Vcpus, used.vcpus.into(), own.vcpus.map(u64::from)),
+            (Kind::MemoryBytes, used.memory_bytes, own.memory_bytes),
+            (Kind::DiskBytes, used.disk_bytes, own.disk_bytes),
+            (Kind::Volumes, used.volumes.into(), own.volumes.map(u64::from)),
+            (Kind::VolumeBytes, used.volume_bytes, own.volume_bytes),
+            (
+                Kind::FloatingIps,
+                ips.len() as u64,
+                addresses.floating_ips.map(u64::from),
+            ),
+            (
+                Kind::LoadBalancers,
+                balancers.len() as u64,
+                addresses.load_balancers.map(u64::from),
+            ),
+            (
+                Kind::ImageBytes,
+                images.iter().map(|image| image.size_bytes).sum(),
+                None,
+            ),
+        ] {
+            limits.set_own(kind, limit);
+            usage.insert(kind, used);
+        }
+        let (groups, trash) = (
+            self.security_groups(project).await?,
+            self.trash(Some(project)).await?,
+        );
+        let counts = [
+            (Kind::Images, images.len()),
+            (Kind::PortForwards, ips.values().map(|ip| ip.forwards.len()).sum()),
+            (Kind::Networks, self.networks(project).await?.value.networks.len()),
+            (
+                Kind::SecurityGroups,
+                groups
+                    .iter()
+                    .filter(|group| group.name.as_str() != DEFAULT_GROUP)
+                    .count(),
+            ),
+            (Kind::PlacementGroups, self.groups(project).await?.len()),
+            (Kind::Snapshots, self.count_snapshots(project).await?),
+            (
+                Kind::BackupSchedules,
+                self.backup_schedules(Some(project)).await?.len(),
+            ),
+            (
+                Kind::TrashItems,
+                trash
+                    .iter()
+                    .filter(|item| item.value.state == State::Kept)
+                    .count(),
+            ),
+        ];
+        usage.extend(counts.map(|(kind, count)| (kind, count as u64)));
+        Ok((limits, usage))
+    }
+
+    /// Deletes the records of an empty deleted project. Those of its trash go when the nodes have removed the data.
+    #[hearth_service::boxed]
+    pub async fn purge_project(&self, project: ProjectId) -> Result<(), StoreError> {
+        const DOING: &str = "purging a project";
+        retry(DOING, || async {
+            for item in self.trash(Some(project)).await? {
+                if item.value.state == State::Kept
+                    && !self
+                        .commit(DOING, self.setting_trash_state(&item, State::Purging).await?)
+                        .await?
+                {
+                    return Ok(None);
+                }
+            }
+            let mut change = self.withdrawing_offers(project).await?;
+            change
+                .writes
+                .extend(REMAINS.map(|prefix| Op::delete_prefix(format!("{prefix}{project}"))));
+            Ok(self.commit(DOING, change).await?.then_some(()))
+        })
+        .await
+    }
+
+    /// Removes a project from the IP pools, bridged networks and backup targets that name it.
+    async fn withdrawing_offers(&self, project: ProjectId) -> Result<WriteSet, StoreError> {
+        let remove = |projects: &mut Option<BTreeSet<ProjectId>>| {
+            projects
+                .as_mut()
+                .is_some_and(|projects| projects.remove(&project))
+        };
+        let (mut pools, mut bridges) = (self.edge(Some(project)).await?.pools, self.bridges().await?);
+        let (old_pools, old_bridges) = (pools.value.clone(), bridges.value.clone());
+        for pool in pools.value.pools.values_mut() {
+            pool.projects.remove(&project);
+        }
+        for network in bridges.value.networks.values_mut() {
+            remove(&mut network.settings.projects);
+        }
+        let mut change = if pools.value == old_pools {
+            WriteSet::default()
+        } else {
+            edge::pools_write(&pools)?
+        };
+        if bridges.value != old_bridges {
+            change.guards.push(unchanged(bridge::BRIDGES, bridges.revision));
+            change.writes.push(encode(bridge::BRIDGES, &bridges.value)?);
+        }
+        for mut target in self.backup_targets().await? {
+            if remove(&mut target.value.projects) {
+                let key = backups::target_key(&target.value.name);
+                change.guards.push(unchanged(&key, target.revision));
+                change.writes.push(encode(&key, &target.value)?);
+            }
+        }
+        Ok(change)
+    }
+}
