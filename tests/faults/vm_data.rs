@@ -71,7 +71,7 @@ fn twenty_kills_lose_nothing_and_leak_nothing() -> Result<()> {
         platform.up("--no-first-vm --nodes 1")?;
         let repository = backup_target::directory(platform, "vault")?;
         let clean = leaks::Traces::of(platform)?;
-        let quota = platform.json("quota show")?;
+        let quota = platform.allocations()?;
         let mut history = History::begin(platform)?;
         for (round, (step, victim, kill)) in KILLS.into_iter().enumerate() {
             println!("{round}: {step:?}, {victim} killed {kill:?}");
@@ -82,7 +82,7 @@ fn twenty_kills_lose_nothing_and_leak_nothing() -> Result<()> {
         history.delete_everything()?;
 
         clean.are_all(platform, 60)?;
-        ensure!(platform.json("quota show")? == quota, "quota is still in use");
+        ensure!(platform.allocations()? == quota, "quota is still in use");
         let ids: Vec<String> = history.ids.into_iter().collect();
         leaks::no_file_names(platform, &ids)?;
         let files = Cmd::new("find").words(". -type f").dir(&repository).ok()?.stdout;

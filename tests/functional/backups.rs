@@ -32,7 +32,7 @@ fn back_up(platform: &Platform, vm: &str) -> Result<Value> {
 }
 
 fn boot_tests(platform: &Platform, good: &str) -> Result<()> {
-    let before = platform.json("quota show")?;
+    let before = platform.allocations()?;
     let verify = platform
         .hearth(&format!("backup verify {good} --boot"))
         .limit_s(300);
@@ -46,7 +46,7 @@ fn boot_tests(platform: &Platform, good: &str) -> Result<()> {
         .refused()?
         .says(&["the guest did not come up"])?;
     ensure!(
-        platform.json("quota show")? == before,
+        platform.allocations()? == before,
         "a boot test has left a VM or a volume"
     );
     let groups = platform.hearth("security-group list").ok()?.stdout;

@@ -6,6 +6,7 @@ mod databases;
 pub(crate) mod isolation;
 pub(crate) mod kindling;
 mod people;
+mod projects;
 pub(crate) mod rights;
 mod sessions;
 pub(crate) mod trust;

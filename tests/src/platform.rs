@@ -178,6 +178,16 @@ impl Platform {
         self.hearth("-o json").words(words).ok()?.json()
     }
 
+    /// `hearth quota show` for VMs, volumes and addresses: without backups and the trash, which outlive them.
+    ///
+    /// # Errors
+    /// When it fails.
+    pub fn allocations(&self) -> Result<Value> {
+        let mut quota = self.json("quota show")?;
+        quota["resources"] = Value::Null;
+        Ok(quota)
+    }
+
     /// `hearth vm show`.
     ///
     /// # Errors

@@ -38,13 +38,3 @@ func (c *Client) AllVolumes(ctx context.Context, project string) ([]Volume, erro
 	return all(func(token string) (*VolumeList, error) { return c.ListVolumes(ctx, project, token) },
 		func(page *VolumeList) ([]Volume, *string) { return page.Items, page.NextPageToken })
 }
-
-func (c *Client) AllZones(ctx context.Context) ([]Zone, error) {
-	return all(func(token string) (*ZoneList, error) { return c.ListZones(ctx, token) },
-		func(page *ZoneList) ([]Zone, *string) { return page.Zones, page.NextPageToken })
-}
-
-func (c *Client) AllDatabases(ctx context.Context) ([]DatabaseView, error) {
-	return all(func(token string) (*DatabaseList, error) { return c.ListDatabases(ctx, token) },
-		func(page *DatabaseList) ([]DatabaseView, *string) { return page.Items, page.NextPageToken })
-}

@@ -1,12 +1,9 @@
 package provider
 
 import (
-	"cmp"
 	"context"
 	"fmt"
-	"maps"
-	"slices"
-	"strings"
+	"strconv"
 	"time"
 
 	"hearth/terraform/internal/api"
@@ -18,7 +15,7 @@ var projects = &kind[project, *project]{
 		"name":             text(required, "Name, unique in the cluster.", replaces),
 		"organisation":     text(chosen, "The organisation that owns it. Default: `default`."),
 		"folder":           text(optional, "The parent folder in that organisation."),
-		"skip_empty_check": boolean(optional, "Delete the project even if it has resources. They keep running and become inaccessible."),
+		"skip_empty_check": boolean(optional, "Delete the project even if it has resources. They keep running, and are inaccessible until the project is restored."),
 	},
 }
 
@@ -63,47 +60,15 @@ func (p *project) update(ctx context.Context, s *session, old *project) (err err
 	return err
 }
 
-// delete checks what `hearth project delete` checks: Aegis does not know the resources of other services.
 func (p *project) delete(ctx context.Context, s *session) error {
 	if !value(p.SkipEmptyCheck) {
-		left, err := p.contents(ctx, s)
-		if err != nil {
-			return fmt.Errorf("cannot check that the project is empty (`skip_empty_check` skips this): %v", err)
+		if _, err := s.GetProject(ctx, p.Name); err != nil {
+			return err
 		}
-		if left != nil {
-			return fmt.Errorf("the project %q still has %s; delete them first", p.Name, strings.Join(left, ", "))
+		// A server without this route would delete the project whatever it has.
+		if _, err := s.GetProjectQuotas(ctx, p.Name); api.IsNotFound(err) {
+			return fmt.Errorf("the server's release cannot check that the project %q is empty; upgrade it, or set `skip_empty_check`", p.Name)
 		}
 	}
-	return s.DeleteProject(ctx, p.Name)
-}
-
-// contents returns the kinds of resources that the project has.
-func (p *project) contents(ctx context.Context, s *session) ([]string, error) {
-	vms, vmsError := s.ListVms(ctx, p.Name, "")
-	volumes, volumesError := s.ListVolumes(ctx, p.Name, "")
-	networks, networksError := s.ListNetworks(ctx, p.Name)
-	schedules, schedulesError := s.ListBackupSchedules(ctx, p.Name)
-	images, imagesError := s.AllImages(ctx, p.Name)
-	zones, zonesError := s.AllZones(ctx)
-	databases, databasesError := s.AllDatabases(ctx)
-	addresses, addressesError := s.ListFloatingIps(ctx, p.Name)
-	balancers, balancersError := s.ListLoadBalancers(ctx, p.Name)
-	err := cmp.Or(vmsError, volumesError, networksError, schedulesError, imagesError, zonesError, databasesError,
-		addressesError, balancersError)
-	if err != nil {
-		return nil, err
-	}
-	has := map[string]bool{
-		"VMs":              len(vms.Items) > 0,
-		"volumes":          len(volumes.Items) > 0,
-		"networks":         len(networks.Items) > 0,
-		"floating IPs":     len(addresses.Items) > 0,
-		"load balancers":   len(balancers.Items) > 0,
-		"backup schedules": len(schedules.Items) > 0,
-		"images":           slices.ContainsFunc(images, func(image api.ProjectImage) bool { return !image.Public }),
-		"DNS zones":        slices.ContainsFunc(zones, func(zone api.Zone) bool { return value(zone.Project) == p.Name && zone.Primary != nil }),
-		"databases":        slices.ContainsFunc(databases, func(database api.DatabaseView) bool { return value(database.Project) == p.Name }),
-	}
-	maps.DeleteFunc(has, func(_ string, some bool) bool { return !some })
-	return slices.Sorted(maps.Keys(has)), nil
+	return s.DeleteProject(ctx, p.Name, strconv.FormatBool(value(p.SkipEmptyCheck)))
 }

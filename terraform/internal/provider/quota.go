@@ -7,7 +7,7 @@ import (
 )
 
 var quotas = &kind[quota, *quota]{
-	name: "quota", description: "The limits of a project. An omitted limit is unlimited.",
+	name: "quota", description: "The limits of a project. An omitted limit follows the cluster's default quota.",
 	preexists: func(*quota) bool { return true },
 	attributes: attributes{
 		"project":        projectAttribute,

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 /// every service, so this names those that are about the service; only a whole `./test` runs the others.
 #[rustfmt::skip]
 const SERVICES: [(&str, &[&str], &str); 7] = [
-    ("aegis", &[], "security::(applications|people|rights|sessions|trust)|functional::address"),
+    ("aegis", &[], "security::(applications|people|projects|rights|sessions|trust)|functional::address"),
     ("chainfire", &["sim-chainfire"], "functional::(chainfire|etcd_tools|stores)|faults::rolling_restart"),
     ("flaredb", &["sim-flaredb", "sim-stores"], "security::(databases|database_keys)|functional::single_service"),
     ("flashdns", &[], "functional::(main_job|single_service)"),

@@ -1,49 +1,27 @@
 import { useQuery } from '@tanstack/react-query';
-import { aegis } from '../../api/client';
-import { queryClient, vmsQuery } from '../../api/queries';
+import { aegis, unwrap } from '../../api/client';
 import { ConfirmDialog, ErrorNotice, Link, Loading, Notice, toast } from '../../kit';
 import { cli } from '../../lib/command';
-import { plural } from '../../lib/format';
-import {
-  databasesQuery,
-  floatingIpsQuery,
-  imagesQuery,
-  inPath,
-  loadBalancersQuery,
-  networksQuery,
-  projectPath,
-  schedulesQuery,
-  volumesQuery,
-  zonesQuery,
-  type Closable,
-} from '../shared';
+import { inPath, projectPath, type Closable } from '../shared';
 
-/** What the project still has. The API does not check this, and would leave it running but out of reach. */
+/** The pages of resources, by kind. */
+const PAGES: Record<string, string | undefined> = {
+  vms: 'vms',
+  volumes: 'volumes',
+  images: 'images',
+  networks: 'networks',
+  floating_ips: 'floating-ips',
+  load_balancers: 'load-balancers',
+  backup_schedules: 'backups',
+  dns_zones: 'dns',
+  dns_names: 'dns',
+  databases: 'databases',
+};
+
+/** What keeps the project from being deleted. */
 async function contents(project: string) {
-  const isOwn = (resource: { project?: string | null }) => resource.project === project;
-  const kinds: [noun: string, page: string, items: Promise<unknown[]>][] = [
-    ['VM', 'vms', queryClient.fetchQuery(vmsQuery(project))],
-    ['volume', 'volumes', queryClient.fetchQuery(volumesQuery(project))],
-    [
-      'image',
-      'images',
-      queryClient.fetchQuery(imagesQuery(project)).then((all) => all.filter((image) => !image.public)),
-    ],
-    ['network', 'networks', queryClient.fetchQuery(networksQuery(project))],
-    ['floating IP', 'floating-ips', queryClient.fetchQuery(floatingIpsQuery(project))],
-    ['load balancer', 'load-balancers', queryClient.fetchQuery(loadBalancersQuery(project))],
-    ['backup schedule', 'backups', queryClient.fetchQuery(schedulesQuery(project))],
-    [
-      'DNS zone',
-      'dns',
-      queryClient.fetchQuery(zonesQuery).then((all) => all.filter((zone) => zone.primary && isOwn(zone))),
-    ],
-    ['database', 'databases', queryClient.fetchQuery(databasesQuery).then((all) => all.filter(isOwn))],
-  ];
-  const counts = await Promise.all(
-    kinds.map(async ([noun, page, items]) => ({ noun, page, count: (await items).length })),
-  );
-  return counts.filter(({ count }) => count > 0);
+  const quotas = await unwrap(aegis.GET('/v1/projects/{project}/quotas', { params: inPath(project) }));
+  return quotas.resources.filter((resource) => resource.blocks_deletion && resource.used);
 }
 
 export function DeleteProject({ project, onClose }: { project: string } & Closable) {
@@ -58,7 +36,7 @@ export function DeleteProject({ project, onClose }: { project: string } & Closab
       title={`Delete project ${project}`}
       submitLabel="Delete project"
       onClose={onClose}
-      loses={isEmpty ? ['Its role bindings'] : []}
+      loses={isEmpty ? ['All access to it, until it is restored'] : []}
       typeToConfirm={isEmpty ? project : undefined}
       disabled={!isEmpty}
       cli={cli('project', 'delete', project)}
@@ -73,9 +51,11 @@ export function DeleteProject({ project, onClose }: { project: string } & Closab
       {!!left?.length && (
         <Notice tone="warning" title="Delete its resources first">
           <ul>
-            {left.map(({ noun, page, count }) => (
-              <li key={page}>
-                <Link to={projectPath(project, page)}>{plural(count, noun)}</Link>
+            {left.map(({ kind, description, used }) => (
+              <li key={kind}>
+                <Link to={projectPath(project, PAGES[kind] ?? 'quota')}>
+                  {used} {used === 1 ? description.replace(/ies$/, 'y').replace(/s$/, '') : description}
+                </Link>
               </li>
             ))}
           </ul>

@@ -121,7 +121,7 @@ function RestoreProject({ onClose }: Closable) {
   return (
     <FormDialog
       title="Restore a deleted project"
-      description="Its role bindings do not come back."
+      description="Its resources and role bindings come back with it."
       submitLabel="Restore project"
       onClose={onClose}
       cli={cli('project', 'undelete', name)}

@@ -1,5 +1,5 @@
 import { useQuery } from '@tanstack/react-query';
-import { unwrap, vmc, type Vmc } from '../../api/client';
+import { aegis, unwrap, vmc, type Vmc } from '../../api/client';
 import { Button, Card, FormDialog, Loaded, Meter, NumberField, Page, useForm, useProject } from '../../kit';
 import { cli, flag, terraform } from '../../lib/command';
 import { formatBytes, sizeArgument } from '../../lib/format';
@@ -20,7 +20,7 @@ const LIMITS = [
   ['load_balancers', 'Load balancers', 'load-balancers'],
 ] as const;
 
-const isSize = (key: keyof Limits) => key.endsWith('_bytes');
+const isSize = (key: string) => key.endsWith('_bytes');
 
 export function Quota() {
   const project = useProject();
@@ -28,11 +28,12 @@ export function Quota() {
   const query = useQuery({
     queryKey: ['quota', project],
     async queryFn() {
-      const [compute, network] = await Promise.all([
+      const [{ resources }, compute, network] = await Promise.all([
+        unwrap(aegis.GET('/v1/projects/{project}/quotas', { params })),
         unwrap(vmc.GET('/v1/projects/{project}/quota', { params })),
         unwrap(vmc.GET('/v1/projects/{project}/network-quota', { params })),
       ]);
-      return { ...compute, ...network, limits: { ...compute.limits, ...network.limits } };
+      return { resources, limits: { ...compute.limits, ...network.limits } };
     },
   });
   const limits = query.data?.limits;
@@ -54,15 +55,17 @@ export function Quota() {
       <Loaded query={query}>
         {(quota) => (
           <div className="tiles">
-            {LIMITS.map(([key, label]) => {
-              const [used, limit] = [quota[`${key}_used`] ?? 0, quota.limits[key]];
+            {quota.resources.map(({ kind: key, description, used, limit }) => {
+              const label =
+                LIMITS.find(([known]) => known === key)?.[1] ??
+                description.charAt(0).toUpperCase() + description.slice(1);
               const format = isSize(key) ? formatBytes : String;
               return (
                 <Card key={key}>
-                  <strong className="figure">{format(used)}</strong>
+                  <strong className="figure">{used == null ? 'unknown' : format(used)}</strong>
                   <Meter
                     label={label}
-                    value={limit == null ? 0 : used}
+                    value={limit == null ? 0 : (used ?? 0)}
                     max={limit ?? 0}
                     text={limit == null ? 'no limit' : `of ${format(limit)}`}
                   />
@@ -101,7 +104,7 @@ function EditQuota({ project, limits, onClose }: { project: string; limits: Limi
       cli={cli(
         'quota',
         'set',
-        LIMITS.map(([key, , option]) => flag(option, text(key) ?? (limits[key] != null && 'none'))),
+        LIMITS.map(([key, , option]) => flag(option, text(key) ?? (limits[key] != null && 'default'))),
         flag('project', project),
       )}
       terraform={terraform('hearth_quota', project, {
@@ -124,7 +127,7 @@ function EditQuota({ project, limits, onClose }: { project: string; limits: Limi
             <Field
               key={key}
               label={label}
-              placeholder="No limit"
+              placeholder="Default"
               value={values[key] ?? undefined}
               onChange={(limit) => set({ [key]: limit })}
             />

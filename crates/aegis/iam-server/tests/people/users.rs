@@ -140,6 +140,28 @@ async fn a_deleted_user_leaves_nothing_to_a_successor() {
 }
 
 #[tokio::test]
+async fn a_project_that_predates_the_default_quota_gets_room_once() {
+    let (server, root) = bootstrapped().await;
+    let api = Api(&server, &root);
+    let deny = json!({"on": "project/default", "actions": ["vmc.vm.migrate"]});
+    for count in [51, 51] {
+        for _ in 0..count {
+            api.expect(201, "POST /v1/denies", deny.clone()).await;
+        }
+        server.aegis.migrate_quotas().await.unwrap();
+    }
+    api.expect(429, "POST /v1/denies", deny).await;
+    for update in [
+        json!({"limits": {"moons": 1}}),
+        json!({"limits": {"networks": 17}}),
+        json!({"limits": {"vms": 1}}),
+        json!({"reset": ["images"], "unlimited": ["images"]}),
+    ] {
+        api.expect(400, "PATCH /v1/projects/default/quotas", update).await;
+    }
+}
+
+#[tokio::test]
 async fn a_deleted_project_can_be_restored_with_its_id() {
     let (server, root) = bootstrapped().await;
     let api = Api(&server, &root);

@@ -5,6 +5,7 @@ mod hosting;
 mod key_sources;
 mod keys;
 mod migration;
+mod quota;
 mod tenants;
 mod unbound;
 

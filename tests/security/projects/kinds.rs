@@ -1,0 +1,195 @@
+//! Every kind of resource that a project can own, and the routes that create it.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+/// A kind that is counted.
+pub(super) struct Kind {
+    /// Its name in `hearth quota show`.
+    pub(super) name: &'static str,
+    /// The command that creates number `{n}`.
+    pub(super) create: &'static str,
+    /// The command that deletes the first of the project `shop`, if a forced deletion leaves it and it must go before its project.
+    pub(super) delete: Option<&'static str>,
+    operations: &'static str,
+}
+
+/// Each comes after those that it needs.
+pub(super) const KINDS: &[Kind] = &[
+    Kind {
+        name: "images",
+        create: "image import {file} --name im{n}",
+        delete: Some("image delete im1"),
+        operations: "import_project_image create_project_image download_project_image",
+    },
+    Kind {
+        name: "networks",
+        create: "network create net{n} --subnet 10.2{n}.0.0/24",
+        delete: Some("network delete net1"),
+        operations: "create_network",
+    },
+    Kind {
+        name: "security_groups",
+        create: "security-group create sg{n}",
+        delete: None,
+        operations: "create_security_group",
+    },
+    Kind {
+        name: "placement_groups",
+        create: "group create pg{n} --apart",
+        delete: None,
+        operations: "create_group",
+    },
+    Kind {
+        name: "volumes",
+        create: "volume create vol{n} --size 1MiB --wait",
+        delete: Some("volume delete vol1 --wait"),
+        operations: "create_volume",
+    },
+    Kind {
+        name: "vms",
+        create: "vm create vm{n} --image tiny --cpus 1 --memory 64MiB --wait",
+        delete: Some("vm delete vm1 --wait"),
+        operations: "create_vm clone_vm restore_backup verify_backup restore_trash_item",
+    },
+    Kind {
+        name: "snapshots",
+        create: "vm snapshot create vm1 snap{n} --wait",
+        delete: None,
+        operations: "create_vm_snapshot",
+    },
+    Kind {
+        name: "backups",
+        create: "backup create vm1 --wait",
+        delete: None,
+        operations: "create_backup run_backup_schedule",
+    },
+    Kind {
+        name: "backup_schedules",
+        create: "backup schedule create plan{n} --all --schedule {cron}",
+        delete: Some("backup schedule delete plan1"),
+        operations: "create_backup_schedule",
+    },
+    Kind {
+        name: "floating_ips",
+        create: "floating-ip create ip{n}",
+        delete: Some("floating-ip delete ip1"),
+        operations: "create_floating_ip",
+    },
+    Kind {
+        name: "port_forwards",
+        create: "port-forward create ip1 tcp:220{n} vm1:22",
+        delete: Some("port-forward delete ip1 tcp:2201"),
+        operations: "create_port_forward",
+    },
+    Kind {
+        name: "load_balancers",
+        create: "load-balancer create lb{n} --selector app=web --listen tcp:80",
+        delete: Some("load-balancer delete lb1"),
+        operations: "create_load_balancer",
+    },
+    Kind {
+        name: "dns_zones",
+        create: "dns zone create zone{n}.test --private",
+        delete: Some("dns zone delete zone1.test@{project} --force"),
+        operations: "create_zone promote_zone import_zone_files powerdns_create_zone",
+    },
+    Kind {
+        name: "dns_names",
+        create: "dns record add {project}.hearth.internal www{n} A 192.0.2.{n}",
+        delete: Some("dns record delete {project}.hearth.internal www1 A"),
+        operations: "create_record change_records import_zone undo_change",
+    },
+    Kind {
+        name: "databases",
+        create: "db create {project}-db{n}",
+        delete: Some("db delete shop-db1"),
+        operations: "create_database",
+    },
+    Kind {
+        name: "service_accounts",
+        create: "iam serviceaccount create sa{n}",
+        delete: None,
+        operations: "create_service_account",
+    },
+    Kind {
+        name: "role_bindings",
+        create: "iam binding create workload/service/app{n} viewer --on project/{project}",
+        delete: None,
+        operations: "create_binding",
+    },
+    Kind {
+        name: "deny_policies",
+        create: "iam deny create vmc.vm.migrate --on project/{project}",
+        delete: None,
+        operations: "create_deny",
+    },
+];
+
+/// The amounts that the kinds above take: name, flag of `hearth quota set`, and a kind that takes it.
+pub(super) const AMOUNTS: &[(&str, &str, &str)] = &[
+    ("vcpus", "cpus", "vms"),
+    ("memory_bytes", "memory", "vms"),
+    ("disk_bytes", "disk", "vms"),
+    ("volume_bytes", "volume-size", "volumes"),
+    ("image_bytes", "image-size", "images"),
+    ("backup_bytes", "backup-size", "backups"),
+    ("dns_bytes", "dns-size", "dns_names"),
+];
+
+/// The operations that need no kind of their own.
+const EXEMPT: &[&str] = &[
+    // They change or act on what exists.
+    "cancel_backup_job cancel_operation explain_creation attach_floating_ip detach_floating_ip set_vm_security_groups",
+    "migrate_vm pause_vm reboot_vm rescue_vm reset_vm resume_vm roll_back_vm start_vm stop_vm unrescue_vm start_exec write_guest_file",
+    "attach_volume detach_volume resize_volume upload_volume set_denial note_ds powerdns_update_cryptokey",
+    "powerdns_flush_cache powerdns_update_zone powerdns_retrieve_zone powerdns_notify_zone powerdns_rectify_zone",
+    // They add a part that is limited by its resource and deleted with it.
+    "change_security_rules insert_cdrom add_nic set_account_keys create_secret put_key",
+    "sign_zone import_keys roll_key powerdns_create_cryptokey powerdns_add_metadata powerdns_replace_metadata",
+    // They are limited per user or service account.
+    "create_key powerdns_create_tsigkey create_api_key add_own_ssh_key",
+    // They need a role above the project.
+    "publish_image unpublish_image set_quota set_network_quota undelete_project bootstrap create_client create_client_secret",
+    "create_organisation create_folder create_project create_role create_user create_password_link add_user_ssh_key",
+];
+
+#[test]
+fn every_creating_route_has_a_kind() -> Result<()> {
+    let mut routes = BTreeSet::new();
+    for service in ["aegis", "flaredb", "flashdns", "plasmavmc"] {
+        let document: Value = serde_json::from_slice(&fs::read(format!(
+            "{}/../openapi/{service}.json",
+            env!("CARGO_MANIFEST_DIR")
+        ))?)?;
+        for (path, methods) in document["paths"].as_object().context("no paths")? {
+            for operation in [&methods["post"], &methods["put"]] {
+                let is_for_tenants = match service {
+                    "aegis" => path.contains("{project}") || operation["responses"]["201"].is_object(),
+                    "plasmavmc" => path.contains("{project}"),
+                    _ => true,
+                };
+                routes.extend(
+                    operation["operationId"]
+                        .as_str()
+                        .filter(|_| is_for_tenants)
+                        .map(str::to_owned),
+                );
+            }
+        }
+    }
+    let lists = KINDS
+        .iter()
+        .map(|kind| kind.operations)
+        .chain(EXEMPT.iter().copied());
+    let listed: BTreeSet<_> = lists.flat_map(str::split_whitespace).map(str::to_owned).collect();
+    let differing: Vec<_> = routes.symmetric_difference(&listed).collect();
+    ensure!(
+        differing.is_empty(),
+        "give these operations a kind or an exemption, or remove them here: {differing:?}"
+    );
+    Ok(())
+}

@@ -1,0 +1,125 @@
+//! Quotas and the life cycle of projects, for every kind of resource.
+
+mod kinds;
+mod life_cycle;
+mod quotas;
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use anyhow::{Context, Result};
+use hearth_tests::{Cmd, Need, Platform, backup_target, store, wait};
+use serde_json::Value;
+
+use kinds::Kind;
+
+const NEEDS: &[Need] = &[store::NEED, Need::Program("dig", "bind9-dnsutils")];
+const PASSWORD: &str = "a quiet harbour at noon";
+
+/// Starts one node with a backup target and a shared pool of eight addresses.
+fn start(platform: &Platform) -> Result<()> {
+    platform.up("--nodes 1 --no-first-vm")?;
+    backup_target::directory(platform, "vault")?;
+    platform
+        .hearth("backup target update vault --all-projects")
+        .ok()?;
+    platform
+        .hearth("ip-pool create public --range 192.0.2.101-192.0.2.108 --all-projects")
+        .ok()?;
+    Ok(fs::write(
+        platform.sandbox().path().join("disk.raw"),
+        vec![7; 1 << 20],
+    )?)
+}
+
+/// A project with its administrator.
+#[derive(Clone, Copy)]
+struct Tenant<'a> {
+    platform: &'a Platform,
+    project: &'a str,
+    user: &'a str,
+}
+
+impl<'a> Tenant<'a> {
+    fn new(platform: &'a Platform, project: &'a str, user: &'a str) -> Result<Self> {
+        let tenant = Self {
+            platform,
+            project,
+            user,
+        };
+        platform.hearth(&format!("project create {project}")).ok()?;
+        platform
+            .hearth(&format!("iam user create {user} --password-stdin"))
+            .stdin(PASSWORD)
+            .ok()?;
+        platform
+            .hearth(&format!(
+                "iam binding create user/{user} admin --on project/{project}"
+            ))
+            .ok()?;
+        let login = format!("login --username {user} --password-stdin --url https://127.0.0.1:8440 --ca");
+        platform
+            .hearth_as(user, &login)
+            .arg(platform.data().join("pki/ca.crt"))
+            .stdin(PASSWORD)
+            .ok()?;
+        // Every service has the binding when it has reported the usage.
+        tenant.quotas().map(|_| tenant)
+    }
+
+    /// The cluster's administrator in the same project.
+    const fn root(self) -> Self {
+        Self { user: "root", ..self }
+    }
+
+    fn hearth(self, words: &str) -> Cmd {
+        let needs_root = words.starts_with("db ") || words.starts_with("iam deny");
+        let command = self
+            .platform
+            .hearth_as(if needs_root { "root" } else { self.user }, "--project")
+            .arg(self.project);
+        words
+            .replace("{project}", self.project)
+            .split(' ')
+            .fold(command, |command, word| match word {
+                "{file}" => command
+                    .arg(self.platform.sandbox().path().join("disk.raw"))
+                    .words("--format raw"),
+                "{cron}" => command.arg("0 0 29 2 *"),
+                _ => command.arg(word),
+            })
+    }
+
+    fn create(self, kind: &Kind, number: u32) -> Cmd {
+        self.hearth(&kind.create.replace("{n}", &number.to_string()))
+    }
+
+    fn json(self, words: &str) -> Result<Value> {
+        self.hearth(words).words("-o json").ok()?.json()
+    }
+
+    /// The entries of `hearth quota show`, by kind.
+    fn quotas(self) -> Result<BTreeMap<String, Value>> {
+        let shown = self.json("quota show")?;
+        let resources = shown["resources"].as_array().context("no resources")?.iter();
+        resources
+            .map(|one| Ok((text(&one["kind"])?, one.clone())))
+            .collect()
+    }
+}
+
+fn text(value: &Value) -> Result<String> {
+    Ok(value
+        .as_str()
+        .with_context(|| format!("{value} is no text"))?
+        .to_owned())
+}
+
+/// Waits until a name below the cluster's domain has an address, or has none.
+fn resolves(name: &str, is_expected: bool) -> Result<()> {
+    wait::until_ok(name, 30, || {
+        let found = hearth_tests::guest::dig(&format!("{name}.hearth.internal A"))?;
+        anyhow::ensure!(found.is_empty() != is_expected, "the answer is {found:?}");
+        Ok(())
+    })
+}

@@ -1,0 +1,216 @@
+//! A tenant creates every kind of resource until it is refused, and nobody else notices.
+
+use std::collections::BTreeSet;
+use std::{fs, thread};
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Platform, wait};
+
+use super::kinds::{AMOUNTS, KINDS, Kind};
+use super::{NEEDS, Tenant, start};
+
+const IMAGE_DISK_BYTES: u64 = 64 << 20;
+
+#[test]
+fn a_tenant_is_refused_at_every_limit_while_others_work() -> Result<()> {
+    Platform::light_scenario(NEEDS, |platform| {
+        platform
+            .sandbox()
+            .mount_small(&platform.data().join("plasmavmc/images"), IMAGE_DISK_BYTES)?;
+        start(platform)?;
+        let (greedy, other) = (
+            Tenant::new(platform, "shop", "ada")?,
+            Tenant::new(platform, "blog", "bob")?,
+        );
+        let tested = KINDS
+            .iter()
+            .map(|kind| kind.name)
+            .chain(AMOUNTS.iter().map(|amount| amount.0));
+        let tested: BTreeSet<_> = tested.chain(["trash_items"]).collect();
+        let quotas = greedy.quotas()?;
+        let limited: BTreeSet<_> = quotas
+            .iter()
+            .filter(|(_, one)| one["limit"].is_u64())
+            .map(|(kind, _)| kind.as_str())
+            .collect();
+        ensure!(limited == tested, "the default quota has {limited:?}");
+        ensure!(
+            quotas
+                .keys()
+                .all(|kind| kind == "tsig_keys" || limited.contains(kind.as_str())),
+            "{quotas:?}"
+        );
+
+        counts(greedy, other).context("counts")?;
+        amounts(greedy).context("amounts")?;
+        concurrent_requests(greedy).context("concurrent requests")?;
+        shared_pool(greedy, other).context("a shared pool")?;
+        disk_reserve(greedy, other).context("the disk's reserve")?;
+        lowered_default(greedy, other).context("a lowered default")?;
+        trash_is_trimmed(other)?;
+        platform.hearth("iam user disable ada").ok().map(drop)
+    })
+}
+
+fn kind(name: &str) -> Result<&'static Kind> {
+    KINDS
+        .iter()
+        .find(|kind| kind.name == name)
+        .context("no such kind")
+}
+
+fn flags(limit: impl Fn(&str) -> &'static str) -> String {
+    let each = KINDS
+        .iter()
+        .map(|kind| format!("--{} {}", kind.name.replace('_', "-"), limit(kind.name)));
+    each.collect::<Vec<_>>().join(" ")
+}
+
+fn counts(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
+    // A zone's apex is a name, and the tenant's own binding counts.
+    let limits = flags(|kind| {
+        if matches!(kind, "dns_names" | "role_bindings") {
+            "2"
+        } else {
+            "1"
+        }
+    });
+    greedy
+        .root()
+        .hearth(&format!("quota default set {limits}"))
+        .ok()?;
+    greedy
+        .hearth("quota set --images 9")
+        .refused()?
+        .says(&["vmc.quota.set"])?;
+    for kind in KINDS {
+        greedy.create(kind, 1).ok()?;
+        greedy.create(kind, 2).refused()?.says(&["its quota is"])?;
+        other.create(kind, 1).ok()?;
+    }
+    let quotas = greedy.quotas()?;
+    for kind in KINDS {
+        let shown = &quotas[kind.name];
+        ensure!(shown["used"] == shown["limit"], "{shown}");
+    }
+    other
+        .root()
+        .hearth("quota set --volumes none --trash-items 1")
+        .ok()?;
+    other.create(kind("volumes")?, 2).ok()?;
+    other.hearth("volume delete vol1 --wait").ok()?;
+    other.hearth("volume delete vol2 --wait").ok()?;
+    greedy
+        .root()
+        .hearth(&format!("quota default set {}", flags(|_| "default")))
+        .ok()
+        .map(drop)
+}
+
+fn amounts(greedy: Tenant<'_>) -> Result<()> {
+    let quotas = greedy.quotas()?;
+    for (name, flag, taker) in AMOUNTS {
+        let unit = if name.ends_with("_bytes") { "B" } else { "" };
+        greedy
+            .root()
+            .hearth(&format!("quota set --{flag} {}{unit}", quotas[*name]["used"]))
+            .ok()?;
+        greedy
+            .create(kind(taker)?, 2)
+            .refused()?
+            .says(&["its quota is"])?;
+        greedy
+            .root()
+            .hearth(&format!("quota set --{flag} default"))
+            .ok()?;
+    }
+    Ok(())
+}
+
+fn concurrent_requests(greedy: Tenant<'_>) -> Result<()> {
+    for name in [
+        "security_groups",
+        "placement_groups",
+        "backup_schedules",
+        "images",
+        "dns_zones",
+        "dns_names",
+    ] {
+        let (kind, limit) = (
+            kind(name)?,
+            greedy.quotas()?[name]["used"].as_u64().context("no usage")? + 1,
+        );
+        greedy
+            .root()
+            .hearth(&format!("quota set --{} {limit}", name.replace('_', "-")))
+            .ok()?;
+        thread::scope(|scope| {
+            for number in 2..6 {
+                scope.spawn(move || greedy.create(kind, number).run());
+            }
+        });
+        let shown = &greedy.quotas()?[name];
+        ensure!(shown["used"] == limit, "{shown}");
+    }
+    Ok(())
+}
+
+fn shared_pool(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
+    greedy
+        .root()
+        .hearth("ip-pool create small --range 198.51.100.1-198.51.100.2 --all-projects")
+        .ok()?;
+    greedy.hearth("floating-ip create first --pool small").ok()?;
+    greedy
+        .hearth("floating-ip create last --pool small")
+        .refused()?
+        .says(&["shared IP pool"])?;
+    other
+        .hearth("floating-ip create last --pool small")
+        .ok()
+        .map(drop)
+}
+
+/// An image that fits the disk, but not beside the reserve, is refused as an upload and when it is unpacked.
+fn disk_reserve(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
+    let platform = greedy.platform;
+    greedy.root().hearth("quota set --images none").ok()?;
+    let space = nix::sys::statvfs::statvfs(&platform.data().join("plasmavmc/images"))?;
+    let size = (space.blocks_available() * space.fragment_size() - IMAGE_DISK_BYTES / 8) >> 20 << 20;
+    let large = platform.sandbox().path().join("large.raw");
+    fs::write(&large, vec![7; usize::try_from(size)?])?;
+    hearth_tests::Cmd::new("gzip")
+        .words("-1 --keep")
+        .arg(&large)
+        .ok()?;
+    for file in [large.with_added_extension("gz"), large] {
+        greedy
+            .hearth("image import --name large --format raw")
+            .arg(file)
+            .refused()?
+            .says(&["the disk for images is full"])?;
+    }
+    other.create(kind("images")?, 2).ok().map(drop)
+}
+
+fn lowered_default(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
+    greedy.root().hearth("quota default set --networks 0").ok()?;
+    other.hearth("network delete net1").ok()?;
+    other.create(kind("networks")?, 1).ok()?;
+    Tenant {
+        project: "default",
+        ..greedy.root()
+    }
+    .create(kind("networks")?, 1)
+    .refused()?
+    .says(&["its quota is 0"])?;
+    Ok(())
+}
+
+fn trash_is_trimmed(other: Tenant<'_>) -> Result<()> {
+    wait::until_ok("the trash is within its quota", 120, || {
+        let items = other.hearth("trash list").ok()?.stdout;
+        ensure!(items.contains("vol2") && !items.contains("vol1"), "{items}");
+        Ok(())
+    })
+}
