@@ -8,6 +8,7 @@ mod frame;
 pub(crate) mod isolation;
 pub(crate) mod kindling;
 mod people;
+mod projects;
 pub(crate) mod rights;
 mod sessions;
 pub(crate) mod trust;

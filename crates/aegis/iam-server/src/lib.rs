@@ -15,6 +15,7 @@ pub mod api;
 mod audit_tasks;
 mod config;
 mod key_tasks;
+mod project_tasks;
 mod server;
 mod user_tasks;
 

@@ -179,6 +179,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
             hearth_service::grants::revoked_file(&config.tls.ca),
             &tasks,
         );
+        crate::project_tasks::spawn(&aegis, &identity, &config.aegis.project_services, &tasks);
         sweep_forever(&aegis, &tasks);
         crate::audit_tasks::spawn(&aegis, &client, config.aegis.audit_max_records, &tasks);
         // The applications' sessions belong to the original cluster.

@@ -7,6 +7,7 @@ mod guest_disks;
 mod keys;
 mod machines;
 mod node;
+mod projects;
 mod stores;
 #[cfg(test)]
 mod tests;
@@ -35,6 +36,7 @@ pub fn diagnose(facts: &ClusterFacts) -> Vec<Finding> {
     if !lost_quorum {
         stores::flaredb(facts, &mut findings);
         compute::all(facts, &mut findings);
+        projects::stranded(facts, &mut findings);
     }
     durability::all(facts, &mut findings);
     keys::rotation(facts, &mut findings);
