@@ -80,6 +80,19 @@ impl Runner<'_> {
                 cluster.boot(number)?;
             }
             Event::FullDisk => {
+                // The trash yields to a full disk, so later steps must not depend on it.
+                for project in self.projects.values_mut() {
+                    if project
+                        .model
+                        .copies
+                        .iter()
+                        .any(|vm| vm.is_deleted || vm.deleted_volume.is_some())
+                    {
+                        project.run(&Step::Prune)?;
+                    }
+                    project.run_if_allowed(&[Action::UndeleteVolume, Action::Undelete])?;
+                    project.model.vm.deleted_volume = None;
+                }
                 let disk = statvfs(machine.data())?;
                 machine
                     .resize_disk((disk.blocks() - disk.blocks_free()) * disk.fragment_size() + (32 << 20))?;
