@@ -14,6 +14,8 @@ use super::{destroy, join, scenario, sign_in};
 const SETUP: &str = r#"
 cd "$HOME/.."
 echo a-long-passphrase > passphrase
+hearth up --no-first-vm --nodes 1
+until etcdctl get --keys-only --prefix /aegis/v1/secret/holders/local/service/aegis | grep holders; do sleep 1; done
 hearth up --no-first-vm --address 10.90.0.1
 hearth backup target create nas --directory "$PWD/nas" --passphrase-file passphrase
 "#;
@@ -165,7 +167,7 @@ fn a_removed_machines_keys_are_replaced_despite_a_crash() -> Result<()> {
             keyrings(first)?
                 .iter()
                 .zip(&old_keys)
-                .all(|(new, old)| new.current() != old.current())
+                .all(|(new, old)| new.current() != old.current() && new.keys().count() == 2)
         );
         wait::until_ok("status no longer warns", 60, || {
             let status = second.hearth("status").ok()?;

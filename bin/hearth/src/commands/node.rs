@@ -198,7 +198,9 @@ async fn remove(env: &Env, client: &PlasmaClient, name: &Name, force: bool) -> R
         },
     );
     if had_keys {
-        note("it still has the CA key and the seal keys; replace them with `hearth cluster rotate-keys`");
+        note(
+            "it still has the CA key and the seal keys; keep it off the network, and replace them with `hearth cluster rotate-keys`",
+        );
     }
     Ok(())
 }

@@ -15,13 +15,15 @@ use crate::output::{Progress, note};
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the command waits without progress.
 const STALL_LIMIT: Duration = Duration::from_secs(300);
-const QUESTION: &str = "All access tokens and database certificates become invalid, and clients need the new CA certificate. Rotate the keys?";
+const QUESTION: &str = "All access tokens and database certificates become invalid, clients need the new CA certificate, and \
+    earlier releases no longer start. Keep removed machines off the network, and pause cluster backups to targets that they \
+    can read.\nRotate the keys?";
 const DONE: &str = "rotated the CA, the seal keys and the token signing key. Next:
   - give clients the new CA certificate (`hearth iam authority export`), and issue new database certificates
-  - take a cluster backup
   - replace what a removed machine could read and Hearth cannot replace: the first administrator's password, sessions saved
     on that machine, TOTP secrets, TSIG and DNSSEC keys, the public certificate's key, and the credentials of backup targets,
-    BMCs, Ceph, LDAP, SMTP and identity providers (docs/guides/key-rotation.md)";
+    BMCs, Ceph, LDAP, SMTP and identity providers (docs/guides/key-rotation.md)
+  - then back up the cluster to a new repository: the backup contains the new keys";
 
 fn describe(status: &RotationStatus) -> String {
     let step = match status.phase {
@@ -51,16 +53,20 @@ async fn poll(env: &Env) -> Result<RotationStatus> {
 }
 
 pub(super) async fn run(env: &Env, force: bool, yes: bool) -> Result<()> {
-    if poll(env).await?.phase == RotationPhase::Idle && !yes && !confirm(QUESTION)? {
+    let mut status = poll(env).await?;
+    let is_idle = status.phase == RotationPhase::Idle;
+    if is_idle && !yes && !confirm(QUESTION)? {
         return Err(fail(
             ErrorKind::InvalidArgument,
             "cancelled",
             "nothing was changed",
         ));
     }
-    let mut request = RotationRequest::default();
-    request.force = force;
-    let mut status = env.context.aegis().await?.rotate_keys(&request).await?;
+    if is_idle || force {
+        let mut request = RotationRequest::default();
+        request.force = force;
+        status = env.context.aegis().await?.rotate_keys(&request).await?;
+    }
     let (mut progress, mut changed) = (Progress::new(), Instant::now());
     while status.phase != RotationPhase::Idle {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -71,7 +77,7 @@ pub(super) async fn run(env: &Env, force: bool, yes: bool) -> Result<()> {
                 }
                 (
                     describe(&status),
-                    "start, upgrade or remove the machines that it waits for",
+                    "start or remove those machines, or skip processes that are gone with --force",
                 )
             }
             Err(error) => (

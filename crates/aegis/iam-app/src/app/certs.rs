@@ -8,7 +8,7 @@ use flaredb_client::gateway::client_identity;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::grants;
 use hearth_service::machines::{self, PeerNames};
-use hearth_service::pki::{LEAF_LIFETIME, LeafRequest};
+use hearth_service::pki::{LEAF_LIFETIME, LeafRequest, PkiError, requested_key};
 use hearth_types::Name;
 use iam_authn::{WorkloadKind, WorkloadPath};
 use iam_client::wire::{IssueRequest, NewDatabaseCertificate, RenewAnswer};
@@ -27,6 +27,10 @@ const MAX_DAYS: u32 = 365;
 const API_PROXY: &str = "service/api";
 const LOCAL_NAME: &str = "localhost";
 const LOCAL_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
+fn invalid_csr(error: PkiError) -> ApiError {
+    invalid("invalid certificate signing request; expected PKCS#10 in PEM format").source(error)
+}
 
 impl Aegis {
     /// A new certificate for exactly the identity that asks, which must have shown its certificate. Of the request only
@@ -155,6 +159,7 @@ impl Aegis {
             life_s = life_s.min(end_s.saturating_sub(now_ms() / 1000));
         }
         let (lifetime, mut names) = (Duration::from_secs(life_s), PeerNames::default());
+        requested_key(&new.csr).map_err(invalid_csr)?;
         if context.actor().workload().is_none() {
             let grant = self.record_grant(context.actor(), project, lifetime).await?;
             names.dns.push(grants::dns_name(&grant));
@@ -192,9 +197,7 @@ impl Aegis {
         let (authority, bundle) = self.signing_authority().await?;
         let certificate = authority
             .sign_csr(csr, &request, SystemTime::now())
-            .map_err(|error| {
-                invalid("invalid certificate signing request; expected PKCS#10 in PEM format").source(error)
-            })?;
+            .map_err(invalid_csr)?;
         // The record comes first: no certificate leaves without one.
         let by = Acting::of(context);
         let commit = Commit::default().audit(&by, action, &format!("workload/{path}"), &detail);

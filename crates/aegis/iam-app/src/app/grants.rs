@@ -22,6 +22,9 @@ pub(super) const GRANTS: &str = "/aegis/v1/secret/certificate-grants/";
 /// What a database certificate allows.
 pub(super) const DATABASE_ACTIONS: [&str; 2] = ["db.key.read", "db.key.write"];
 const MAX_GRANTS_PER_PROJECT: usize = 1000;
+const MAX_GRANTS_PER_OWNER: usize = 100;
+/// Saves a write for each further certificate of the same lifetime.
+const HEADROOM_MS: u64 = 3_600_000;
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct GrantRecord {
@@ -29,7 +32,7 @@ pub(super) struct GrantRecord {
     owner: Subject,
     delegation: Delegation,
     project: Option<ProjectId>,
-    /// When its last certificate expires.
+    /// By then its last certificate has expired.
     pub(super) end_ms: u64,
 }
 
@@ -41,12 +44,33 @@ impl Aegis {
         project: Option<ProjectId>,
         lifetime: Duration,
     ) -> Result<String, ApiError> {
-        let (_turn, mut retry) = (self.inner.turn.lock().await, Retry::new());
+        let (owner, delegation) = (actor.subject().clone(), self.authorizer().delegation_of(actor));
+        let id = source_id(&serde_json::json!([owner, delegation, project]).to_string()).to_string();
+        let prefix = format!(
+            "{GRANTS}{}/",
+            project.map_or_else(|| "root".to_owned(), |id| id.to_string())
+        );
+        let (key, end_ms) = (format!("{prefix}{id}"), now_ms() + ms(lifetime));
+        let record = GrantRecord {
+            v: VERSION,
+            owner,
+            delegation,
+            project,
+            end_ms: end_ms + HEADROOM_MS,
+        };
+        let mut retry = Retry::new();
         loop {
             retry.attempt().await?;
-            let (id, commit) = self.plan_grant(actor, project, lifetime).await?;
-            // Announced, because the caller's credential may have been revoked since it was checked.
-            match self.store().commit(self.announced(commit).await?).await {
+            let commit = match self.store().get(&key).await? {
+                Some(stored) if stored.read::<GrantRecord>()?.end_ms >= end_ms => return Ok(id),
+                Some(stored) => Commit::default().guard(&key, stored.mod_revision),
+                None => {
+                    self.check_grant_limits(&prefix, &record.owner).await?;
+                    // Announced, because the caller's credential may have been revoked since it was checked.
+                    self.announced(Commit::default().guard(&key, 0)).await?
+                }
+            };
+            match self.store().commit(commit.put(&key, &record)).await {
                 Ok(_) => return Ok(id),
                 Err(StoreError::Conflict) => {}
                 Err(other) => return Err(other.into()),
@@ -54,38 +78,21 @@ impl Aegis {
         }
     }
 
-    async fn plan_grant(
-        &self,
-        actor: &Actor,
-        project: Option<ProjectId>,
-        lifetime: Duration,
-    ) -> Result<(String, Commit), ApiError> {
-        let (owner, delegation) = (actor.subject().clone(), self.authorizer().delegation_of(actor));
-        let id = source_id(&serde_json::json!([owner, delegation, project]).to_string()).to_string();
-        let prefix = format!(
-            "{GRANTS}{}/",
-            project.map_or_else(|| "root".to_owned(), |id| id.to_string())
+    async fn check_grant_limits(&self, prefix: &str, owner: &Subject) -> Result<(), ApiError> {
+        let all = self.store().list(prefix).await?;
+        let own = all.iter().filter(|stored| {
+            stored
+                .read::<GrantRecord>()
+                .is_ok_and(|grant| grant.owner == *owner)
+        });
+        if all.len() < MAX_GRANTS_PER_PROJECT && own.count() < MAX_GRANTS_PER_OWNER {
+            return Ok(());
+        }
+        let message = format!(
+            "too many credentials have unexpired database certificates here; the limits are {MAX_GRANTS_PER_OWNER} per user and {MAX_GRANTS_PER_PROJECT} per project"
         );
-        let (key, siblings) = (format!("{prefix}{id}"), self.store().list(&prefix).await?);
-        let (revision, end_ms) = match siblings.iter().find(|stored| stored.key == key) {
-            Some(stored) => (stored.mod_revision, stored.read::<GrantRecord>()?.end_ms),
-            None if siblings.len() < MAX_GRANTS_PER_PROJECT => (0, 0),
-            None => {
-                let message = format!(
-                    "{MAX_GRANTS_PER_PROJECT} users and API keys already have unexpired database certificates in this project"
-                );
-                return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
-                    .hint("use one of them, or wait until their certificates expire"));
-            }
-        };
-        let record = GrantRecord {
-            v: VERSION,
-            owner,
-            delegation,
-            project,
-            end_ms: end_ms.max(now_ms() + ms(lifetime)),
-        };
-        Ok((id, Commit::default().guard(&key, revision).put(&key, &record)))
+        Err(ApiError::new(ErrorKind::ResourceExhausted, message)
+            .hint("use one that has, or wait until their certificates expire"))
     }
 
     fn grant_holds(&self, grant: &GrantRecord) -> bool {

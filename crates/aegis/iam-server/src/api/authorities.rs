@@ -77,7 +77,8 @@ pub(super) async fn get_key_rotation(
 /// database certificates become invalid, and clients need the new CA certificate.
 #[utoipa::path(post, path = "/v1/key-rotation", tag = "certificates",
     request_body = RotationRequest,
-    responses((status = 200, description = "The rotation is in progress", body = RotationStatus)))]
+    responses((status = 200, description = "The rotation is in progress", body = RotationStatus),
+        (status = 412, description = "A control-plane node runs an older release")))]
 pub(super) async fn rotate_cluster_keys(
     aegis: Aegis,
     context: OpContext,
@@ -97,6 +98,10 @@ pub(super) async fn rotate_cluster_keys(
 pub(super) async fn get_seal_keyring(
     aegis: Aegis,
     context: OpContext,
+    names: Option<Extension<PeerNames>>,
 ) -> Result<Json<SealKeyring>, ApiError> {
-    aegis.seal_keyring(&context).map(Json)
+    aegis
+        .seal_keyring(&context, &names.unwrap_or_default())
+        .await
+        .map(Json)
 }

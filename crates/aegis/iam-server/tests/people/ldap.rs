@@ -279,8 +279,8 @@ async fn expiry_and_password_changes_in_the_directory_revoke_credentials() {
     api.expect(200, "PUT /v1/directories/corp", slapd.settings(&server))
         .await;
     for (attribute, value, status, case) in [
-        ("pwdLastSet", "133000000000000000", 401, "the first change"),
-        ("pwdLastSet", "134000000000000000", 401, "a change"),
+        ("pwdLastSet", "133000000000000000", 200, "has become readable"),
+        ("pwdLastSet", "160000000000000000", 401, "a change"),
         ("pwdLastSet", "133000000000000000", 200, "a lagging replica"),
         ("pwdLastSet", "0", 401, "a reset that requires a change"),
         ("accountExpires", "9223372036854775807", 200, "no expiry"),

@@ -119,6 +119,11 @@ pub(super) async fn specs(
     Ok(specs.collect())
 }
 
+/// The CA's files, which must match the snapshot of Chainfire.
+pub(super) fn authority_files(layout: &Layout) -> [Option<Vec<u8>>; 2] {
+    ["ca.crt", "ca.key"].map(|file| fs::read(layout.pki(file)).ok())
+}
+
 /// Adds the cluster's keys: everything in `pki/` except the certificates of processes, which a restore issues anew.
 pub(super) async fn add_files(layout: &Layout, writer: &mut BackupWriter) -> Result<(), ApiError> {
     let mut files: BTreeMap<String, PathBuf> = BTreeMap::new();

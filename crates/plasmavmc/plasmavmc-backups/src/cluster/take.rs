@@ -65,12 +65,19 @@ pub(super) async fn write(
     let chainfire = chainfire.map_err(while_doing("connecting"))?;
     // These reads are linearizable, so the member's snapshot has everything that was acknowledged before.
     metadata.specs = node::specs(app, &layout, &chainfire).await?;
+    let authority = node::authority_files(&layout);
     let snapshot = snapshot(&chainfire.with_deadline(SNAPSHOT_LIMIT), scratch(&layout)?).await?;
     writer
         .add_file(CHAINFIRE_FILE, snapshot)
         .await
         .map_err(api_error)?;
     node::add_files(&layout, &mut writer).await?;
+    if node::authority_files(&layout) != authority {
+        return Err(
+            ApiError::new(ErrorKind::Unavailable, "the CA was rotated during the backup")
+                .hint("take it again"),
+        );
+    }
     metadata.compute_nodes = store
         .nodes()
         .await?

@@ -73,7 +73,11 @@ fn plan_user(snapshot: &Snapshot, directory: &str, entry: &LdapUser) -> Result<(
         (Some(directory.to_owned()), Some(entry.id.clone()));
     spec.adopt(snapshot, id, &entry.user);
     follow_status(&mut spec, entry.disabled);
-    spec.revoke_tokens = follow_password(&mut spec.profile.directory_password_stamp, entry.password_stamp);
+    spec.revoke_tokens = follow_password(
+        &mut spec.profile.directory_password_stamp,
+        entry.password_stamp,
+        now_ms() / 1000,
+    );
     let renamed = UserSpec {
         name: entry.user.name.clone(),
         ..spec.clone()

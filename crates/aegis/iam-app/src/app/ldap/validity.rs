@@ -23,8 +23,6 @@ const FILETIME_UNIX_EPOCH_S: u64 = 11_644_473_600;
 const DAY_S: u64 = 24 * 3600;
 /// The stamp after a reset that requires a new password at the next sign-in.
 const MUST_CHANGE: u64 = 0;
-/// Stands in while an entry has no stamp: OpenLDAP writes one at the first change.
-const NEVER_CHANGED: u64 = 1;
 
 fn number(entry: &SearchEntry, attribute: &str) -> Option<u64> {
     values(entry, attribute).first()?.parse().ok()
@@ -36,14 +34,18 @@ fn digits(time: &str) -> Option<u64> {
     format!("{digits:0<14.14}").parse().ok()
 }
 
+fn stamp(unix_s: u64) -> u64 {
+    rfc3339(Duration::from_secs(unix_s))
+        .and_then(|time| digits(&time))
+        .unwrap_or(0)
+}
+
 fn time(entry: &SearchEntry, attribute: &str) -> Option<u64> {
     digits(values(entry, attribute).first()?)
 }
 
 pub(super) fn is_expired(entry: &SearchEntry, now_s: u64) -> bool {
-    let now = rfc3339(Duration::from_secs(now_s))
-        .and_then(|now| digits(&now))
-        .unwrap_or(0);
+    let now = stamp(now_s);
     let ends = [
         (
             number(entry, "accountExpires"),
@@ -58,16 +60,31 @@ pub(super) fn is_expired(entry: &SearchEntry, now_s: u64) -> bool {
         .any(|(end, now)| end.is_some_and(|end| (1..=now).contains(&end)))
 }
 
+/// When the password was set, as [`digits`].
 pub(super) fn password_stamp(entry: &SearchEntry) -> Option<u64> {
+    let from_filetime = |time: u64| {
+        (time / FILETIME_PER_S)
+            .checked_sub(FILETIME_UNIX_EPOCH_S)
+            .map_or(MUST_CHANGE, stamp)
+    };
+    let from_days = |days: u64| {
+        if days == 0 {
+            MUST_CHANGE
+        } else {
+            stamp(days.saturating_mul(DAY_S))
+        }
+    };
     number(entry, "pwdLastSet")
+        .map(from_filetime)
         .or_else(|| time(entry, "pwdChangedTime"))
         .or_else(|| time(entry, "krbLastPwdChange"))
-        .or_else(|| number(entry, "shadowLastChange"))
+        .or_else(|| number(entry, "shadowLastChange").map(from_days))
 }
 
-/// Updates the stored stamp, and returns whether the password has changed. An older stamp is a lagging replica's.
-pub(super) fn follow_password(stored: &mut Option<u64>, read: Option<u64>) -> bool {
-    let known = *stored.get_or_insert(read.unwrap_or(NEVER_CHANGED));
+/// Updates the stored stamp, and returns whether the password has changed. An older stamp is a lagging replica's, or was
+/// unreadable before.
+pub(super) fn follow_password(stored: &mut Option<u64>, read: Option<u64>, now_s: u64) -> bool {
+    let known = *stored.get_or_insert_with(|| read.unwrap_or_else(|| stamp(now_s)));
     let has_changed = read.is_some_and(|read| read > known || read == MUST_CHANGE && known != MUST_CHANGE);
     if has_changed {
         *stored = read;

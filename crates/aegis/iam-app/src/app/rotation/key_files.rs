@@ -57,12 +57,16 @@ fn extend(file: &Path, keys: impl Iterator<Item = Key>, current: &Key) -> Result
     if keyring == before {
         return Ok(());
     }
+    save(file, &keyring)
+}
+
+fn save(file: &Path, keyring: &Keyring) -> Result<(), ApiError> {
     write_private(file, &keyring.to_bytes())
         .map_err(|error| ApiError::internal("writing the seal key", error))
 }
 
 impl KeyFiles {
-    pub(super) fn machine(&self) -> String {
+    pub(in crate::app) fn machine(&self) -> String {
         self.identity
             .names()
             .machine()
@@ -73,6 +77,15 @@ impl KeyFiles {
     pub(super) fn removed_machines(&self) -> Result<BTreeSet<String>, ApiError> {
         machines::refused(&self.identity.files().ca)
             .map_err(|error| ApiError::internal("reading the removed machines", error))
+    }
+
+    /// Rewrites the files unchanged.
+    pub(super) fn check_writable(&self) -> Result<(), ApiError> {
+        let files = [self.seal_key.clone(), self.seal_key.with_file_name(DNS_FILE)];
+        files
+            .iter()
+            .filter(|file| file.exists())
+            .try_for_each(|file| save(file, &load(file)?))
     }
 
     pub(super) fn add(&self, key: Key) -> Result<(), ApiError> {

@@ -19,12 +19,13 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::machines::PeerNames;
 use iam_client::wire::rotation::{RotationPhase, RotationRequest, RotationStatus, SealKeyring};
 use iam_client::{OpContext, ResourceRef, WorkloadKind};
 
 pub use self::key_files::KeyFiles;
 use self::records::{KEY_HOLDERS, KeyHolderRecord, ROTATION_KEY, RotationRecord};
-use super::authorities::ROTATE;
+use super::authorities::{LOCAL_MACHINE, ROTATE};
 use super::{Acting, Aegis, now_ms};
 use crate::store::records::VERSION;
 use crate::store::trust_records::HOLDERS;
@@ -134,10 +135,24 @@ impl Aegis {
             .await
     }
 
+    /// A rotation could not finish without them, and would already prevent a rollback.
+    async fn refuse_older_servers(&self) -> Result<(), ApiError> {
+        let mut silent = self.member_reports().await?;
+        silent.retain(|machine, holder| machine != LOCAL_MACHINE && holder.url.is_none());
+        if silent.is_empty() {
+            return Ok(());
+        }
+        let message = format!(
+            "these control-plane machines have not run this release of Aegis: {}",
+            Vec::from_iter(silent.into_keys()).join(", ")
+        );
+        Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("upgrade, start or remove them first"))
+    }
+
     /// Starts a key rotation. One that is in progress continues.
     ///
     /// # Errors
-    /// 403.
+    /// 403; 412 during a rolling upgrade.
     pub async fn rotate_keys(
         &self,
         context: &OpContext,
@@ -150,10 +165,12 @@ impl Aegis {
             retry.attempt().await?;
             let (mut rotation, revision) = RotationRecord::read(self.store()).await?;
             if rotation.phase == RotationPhase::Idle {
+                self.refuse_older_servers().await?;
+                rotation.force = false;
                 (rotation.phase, rotation.seal_key) = (RotationPhase::DistributingSealKey, None);
                 rotation.removed.extend(self.removed_key_holders().await?);
             }
-            rotation.force = request.force;
+            rotation.force |= request.force;
             let commit = self.with_rotation(Commit::default(), &rotation, revision).await?;
             match self
                 .commit(commit.audit(&Acting::of(context), ROTATE, "key-rotation", "requested"))
@@ -170,13 +187,20 @@ impl Aegis {
     ///
     /// # Errors
     /// 403.
-    pub fn seal_keyring(&self, context: &OpContext) -> Result<SealKeyring, ApiError> {
-        if !context.actor().is_service("aegis") {
+    pub async fn seal_keyring(
+        &self,
+        context: &OpContext,
+        names: &PeerNames,
+    ) -> Result<SealKeyring, ApiError> {
+        let machine = names.machine().unwrap_or_default();
+        if !context.actor().is_service("aegis") || !self.member_reports().await?.contains_key(machine) {
             return Err(ApiError::new(
                 ErrorKind::PermissionDenied,
-                "only Aegis may read the seal keys",
+                "only the Aegis of a control-plane machine may read the seal keys",
             ));
         }
+        self.commit(Commit::default().audit(&Acting::of(context), "sealkey.read", "key-rotation", machine))
+            .await?;
         let mut response = SealKeyring::default();
         response.keyring = STANDARD.encode(self.inner.sealer.keyring().to_bytes());
         Ok(response)

@@ -34,7 +34,7 @@ fn next_ca_step(rotation: &RotationRecord, authorities: &AuthoritiesRecord) -> O
 
 impl Aegis {
     /// The reports of the current control-plane machines. A cluster that has gained or lost its address has renamed them.
-    async fn member_reports(&self) -> Result<BTreeMap<String, KeyHolderRecord>, ApiError> {
+    pub(super) async fn member_reports(&self) -> Result<BTreeMap<String, KeyHolderRecord>, ApiError> {
         let (mut holders, removed) = (self.key_holders().await?, self.removed_machines()?);
         let is_alone = self
             .inner
@@ -87,15 +87,13 @@ impl Aegis {
     /// 409 if another server was faster; when the store or the key files are unusable.
     pub async fn advance_key_rotation(&self) -> Result<bool, ApiError> {
         let (mut rotation, revision) = RotationRecord::read(self.store()).await?;
-        let Some(files) = self
-            .inner
-            .key_files
-            .get()
-            .filter(|_| rotation.phase != RotationPhase::Idle)
-        else {
+        let Some(files) = self.inner.key_files.get() else {
             return Ok(false);
         };
         files.sync(self.store()).await?;
+        if rotation.phase == RotationPhase::Idle {
+            return Ok(false);
+        }
         let removed = self.removed_key_holders().await?;
         let is_key_missing = rotation.phase == RotationPhase::DistributingSealKey
             && !self
@@ -138,6 +136,7 @@ impl Aegis {
         mut rotation: RotationRecord,
         revision: i64,
     ) -> Result<(), ApiError> {
+        files.check_writable()?;
         let key = random()?;
         (rotation.phase, rotation.seal_key) = (RotationPhase::DistributingSealKey, Some(key_id(&key)));
         let report = files.report(rotation.seal_key.clone(), false);
