@@ -68,6 +68,8 @@ func (p *project) delete(ctx context.Context, s *session) error {
 		// A server without this route would delete the project whatever it has.
 		if _, err := s.GetProjectQuotas(ctx, p.Name); api.IsNotFound(err) {
 			return fmt.Errorf("the server's release cannot check that the project %q is empty; upgrade it, or set `skip_empty_check`", p.Name)
+		} else if err != nil {
+			return err
 		}
 	}
 	return s.DeleteProject(ctx, p.Name, strconv.FormatBool(value(p.SkipEmptyCheck)))

@@ -205,8 +205,17 @@ fn repairs_an_older_releases_deletion(platform: &Platform, id: &str) -> Result<(
     serves("mart", true)?;
 
     redirect(platform, &ROLES, None)?;
+    // The successor may rely on the records that it has inherited.
+    wait::until_ok("the history is handed over", 30, || {
+        let history = successor.hearth("dns history mart.hearth.internal").ok()?.stdout;
+        ensure!(
+            history.contains(" eve ") && !history.contains(" ada "),
+            "{history}"
+        );
+        Ok(())
+    })?;
     for (name, is_own) in [
-        ("www1", false),
+        ("www1", true),
         ("vm1", false),
         ("lb1.lb", false),
         ("ip1.ip", true),
@@ -217,11 +226,14 @@ fn repairs_an_older_releases_deletion(platform: &Platform, id: &str) -> Result<(
     platform.hearth("project list --deleted").ok()?.says(&[
         id,
         "VMs (1)",
-        "DNS names (2)",
+        "DNS zones (1)",
         "databases (1)",
     ])?;
     platform
         .hearth(&format!("project undelete {id} --name last"))
+        .ok()?;
+    platform
+        .hearth("dns record add last.hearth.internal www1 A 192.0.2.1")
         .ok()?;
     serves("last", true)?;
     resolves("own.last", false)

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Platform, wait};
+use hearth_tests::Platform;
 
 use super::kinds::{AMOUNTS, KINDS, Kind};
 use super::{NEEDS, Tenant, start};
@@ -47,7 +47,7 @@ fn a_tenant_is_refused_at_every_limit_while_others_work() -> Result<()> {
         shared_pool(greedy, other).context("a shared pool")?;
         disk_reserve(greedy, other).context("the disk's reserve")?;
         lowered_default(greedy, other).context("a lowered default")?;
-        trash_is_trimmed(other)?;
+        rotation(other).context("a schedule at the limit")?;
         platform.hearth("iam user disable ada").ok().map(drop)
     })
 }
@@ -99,7 +99,11 @@ fn counts(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
         .ok()?;
     other.create(kind("volumes")?, 2).ok()?;
     other.hearth("volume delete vol1 --wait").ok()?;
-    other.hearth("volume delete vol2 --wait").ok()?;
+    other
+        .hearth("volume delete vol2")
+        .refused()?
+        .says(&["1 trash items"])?;
+    other.hearth("volume delete vol2 --purge --wait").ok()?;
     greedy
         .root()
         .hearth(&format!("quota default set {}", flags(|_| "default")))
@@ -190,6 +194,16 @@ fn disk_reserve(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
             .refused()?
             .says(&["the disk for images is full"])?;
     }
+    let large = platform.sandbox().path().join("greedy.raw");
+    fs::write(
+        &large,
+        vec![8; usize::try_from(size - IMAGE_DISK_BYTES / 8 - (2 << 20))?],
+    )?;
+    greedy
+        .hearth("image import --format raw")
+        .arg(large)
+        .refused()?
+        .says(&["three quarters"])?;
     other.create(kind("images")?, 2).ok().map(drop)
 }
 
@@ -207,10 +221,13 @@ fn lowered_default(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
     Ok(())
 }
 
-fn trash_is_trimmed(other: Tenant<'_>) -> Result<()> {
-    wait::until_ok("the trash is within its quota", 120, || {
-        let items = other.hearth("trash list").ok()?.stdout;
-        ensure!(items.contains("vol2") && !items.contains("vol1"), "{items}");
-        Ok(())
-    })
+/// A schedule that only replaces its own backups goes on at the limit.
+fn rotation(tenant: Tenant<'_>) -> Result<()> {
+    tenant.root().hearth("quota set --backups 2").ok()?;
+    tenant.hearth("backup schedule update plan1 --keep-last 1").ok()?;
+    for _ in 0..2 {
+        tenant.hearth("backup schedule run plan1 --wait").ok()?;
+    }
+    ensure!(tenant.quotas()?["backups"]["used"] == 2);
+    Ok(())
 }

@@ -81,7 +81,7 @@ pub(crate) struct QuotaSet {
     /// Number of backup schedules
     #[arg(long, value_parser = count_setting)]
     backup_schedules: Option<QuotaSetting>,
-    /// Number of trash items; beyond it, the oldest are purged
+    /// Number of trash items
     #[arg(long, value_parser = count_setting)]
     trash_items: Option<QuotaSetting>,
     /// Number of primary DNS zones

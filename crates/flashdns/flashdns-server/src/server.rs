@@ -475,6 +475,11 @@ impl Api {
         let run = api::maintenance::run(app.clone(), self.changes, tasks.clone());
         tasks.spawn("maintenance", Kind::Critical, run);
         tasks.spawn(
+            "store-quota",
+            Kind::Background,
+            api::quota::track_store_quota(app.clone(), tasks.clone()),
+        );
+        tasks.spawn(
             "audit",
             Kind::Critical,
             api::key_audit::run(app.clone(), tasks.clone()),

@@ -60,7 +60,11 @@ impl ProjectResources for Backups {
             store.backup_targets().await?
         };
         for target in targets {
-            let repository = self.repositories.open(&target.value).await?;
+            let repository = match self.repositories.open(&target.value).await {
+                // Any backups there stay visible to the cluster's administrators.
+                Err(_) if !target.value.is_offered_to(project) => continue,
+                opened => opened?,
+            };
             for id in repository.ids(&namespace).await.map_err(api_error)? {
                 repository.delete(&namespace, &id).await.map_err(api_error)?;
             }

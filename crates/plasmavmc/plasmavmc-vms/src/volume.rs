@@ -155,6 +155,9 @@ pub async fn plan(cx: &Context<'_>, subject: &Subject, action: &VolumeAction) ->
             after.volume = after.volume.delete().map_err(|why| refused(&why))?;
             if !before.value.volume.deleting {
                 after.volume.trash_item = cx.app.config().trash_item(*purge).map(|item| item.to_string());
+                if after.volume.trash_item.is_some() {
+                    cx.scope.store.admit_trash_item(after.project_id).await?;
+                }
             }
             (
                 OperationKind::DeleteVolume,

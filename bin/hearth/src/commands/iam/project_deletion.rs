@@ -36,7 +36,12 @@ async fn require_support(aegis: &AegisClient, feature: &str, hint: &'static str)
             format!("the server's release cannot {feature}"),
             hint,
         )),
-        _ => Ok(()),
+        Ok(_)
+        | Err(ClientError::Api {
+            kind: ErrorKind::PermissionDenied,
+            ..
+        }) => Ok(()),
+        Err(error) => Err(error.into()),
     }
 }
 

@@ -5,14 +5,14 @@ use hearth_types::{Name, OrganisationId, ProjectId};
 use iam_authz::{Binding, Change, Project, ResourceRef, RoleRef, Subject, World};
 use iam_client::projects::service::{Call, FormerName, Inventory};
 use iam_client::projects::wire::{DeletedProject, ResourceQuota, UndeleteOptions};
-use iam_client::projects::{closed_key, is_placeholder, placeholder_name, quota_key};
+use iam_client::projects::{ResourceKind, closed_key, is_placeholder, placeholder_name, quota_key};
 use iam_client::records::{BindingRecord, project_key};
 use iam_client::wire::ProjectView;
 use iam_client::{OpContext, Snapshot};
 use uuid::Uuid;
 
 use super::changes::{judge, refuse_gain};
-use super::directory::{project_view, taken};
+use super::directory::{MAX_BINDINGS_GONE, project_view, taken};
 use super::mutate::Plan;
 use super::paths::{find_organisation, no_such};
 use super::{Acting, Aegis, Revised, invalid};
@@ -279,6 +279,7 @@ impl Aegis {
         }
         // Only the tombstone says who owns what is still stored under the old name.
         self.sync_project_names().await?;
+        self.remove_dangling_bindings(context, id).await?;
         let plan = |snapshot: &Snapshot| {
             let world = snapshot.world();
             if world.project(id).is_some() {
@@ -310,9 +311,10 @@ impl Aegis {
                 .change(world, &change)
                 .delete(tombstone.key())
                 .delete(closed_key(id));
+            let (first, rest) = bindings.split_at(bindings.len().min(MAX_BINDINGS_GONE));
             Ok(Plan {
-                value,
-                commit: bindings
+                value: (value, rest.to_vec()),
+                commit: first
                     .iter()
                     .fold(commit, |commit, binding| commit.change(world, binding)),
                 action: "iam.project.create",
@@ -324,9 +326,26 @@ impl Aegis {
                 ),
             })
         };
-        let restored = self.mutate(context, plan).await?;
+        let Revised {
+            value: (value, rest),
+            mut revision,
+        } = self.mutate(context, plan).await?;
         self.announce_project_change().await;
-        Ok(restored)
+        for bindings in rest.chunks(MAX_BINDINGS_GONE) {
+            let plan = |snapshot: &Snapshot| {
+                Ok(Plan {
+                    value: (),
+                    commit: bindings.iter().fold(Commit::default(), |commit, binding| {
+                        commit.change(snapshot.world(), binding)
+                    }),
+                    action: "iam.binding.create",
+                    target: format!("project/{id}"),
+                    detail: "bindings of a restored project".to_owned(),
+                })
+            };
+            revision = self.mutate(context, plan).await?.revision;
+        }
+        Ok(Revised { value, revision })
     }
 
     /// Destroys everything that was kept for restoring an empty deleted project.
@@ -349,6 +368,15 @@ impl Aegis {
                 )),
             );
         }
+        let backups = self.usage(id, &[ResourceKind::Backups]).await?.complete()?;
+        if backups.values().flatten().any(|backups| backups.used.is_none()) {
+            return Err(ApiError::new(
+                ErrorKind::FailedPrecondition,
+                "a backup target of the project is not responding",
+            )
+            .hint("find it with `hearth backup target check`, then repair or delete it"));
+        }
+        self.remove_dangling_bindings(context, id).await?;
         let (action, target) = ("iam.project.delete", format!("project/{id}"));
         tombstone.record.purging = true;
         let begun = tombstone.unchanged().put(tombstone.key(), &tombstone.record);

@@ -87,7 +87,14 @@ impl Aegis {
                     "this binding already exists",
                 ));
             }
-            quotas::admit(&limits, snapshot.world(), node, ResourceKind::RoleBindings)?;
+            quotas::admit(&limits, snapshot.world(), node, ResourceKind::RoleBindings)
+                // A tenant's bindings must not keep out those of a cluster administrator.
+                .or_else(|full| {
+                    context
+                        .check("vmc.quota.set", &Node::Root.as_resource())
+                        .map(drop)
+                        .map_err(|_| full)
+                })?;
             let view = binding_view(snapshot, &binding);
             Ok(Plan {
                 commit: Commit::default().change(snapshot.world(), &change),

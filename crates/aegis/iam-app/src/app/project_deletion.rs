@@ -29,6 +29,9 @@ use crate::store::{Commit, StoreError};
 /// A deletion that has not finished after this long was interrupted.
 const CLOSING_LIMIT_MS: u64 = 30_000;
 
+/// The most bytes of role bindings that a deleted project keeps: about 3000 without conditions.
+const MAX_SAVED_BYTES: usize = 768 << 10;
+
 /// The value at [`closed_key`].
 #[derive(Serialize, Deserialize)]
 struct ClosedRecord {
@@ -44,6 +47,16 @@ fn close(commit: Commit, project: ProjectId) -> Commit {
             closed_ms: now_ms(),
         },
     )
+}
+
+/// As many of a project's role bindings as one transaction removes.
+fn binding_removals(world: &World, project: ProjectId) -> impl Iterator<Item = Change> {
+    let bindings = world
+        .bindings()
+        .filter(move |binding| binding.node == Node::Project(project));
+    bindings
+        .take(MAX_BINDINGS_GONE)
+        .map(|binding| Change::RemoveBinding(binding.id))
 }
 
 fn in_use(message: &str) -> ApiError {
@@ -102,8 +115,40 @@ impl Aegis {
         // Also after an error that leaves the outcome unknown.
         if self.authorizer().project_by_id(id).is_none() || deleted.is_ok() {
             self.announce_project_change().await;
+            self.remove_dangling_bindings(context, id).await?;
         }
         deleted
+    }
+
+    /// Removes the bindings that did not fit into a deletion's transaction. They grant nothing while their project is deleted.
+    #[hearth_service::boxed]
+    pub(super) async fn remove_dangling_bindings(
+        &self,
+        context: &OpContext,
+        id: ProjectId,
+    ) -> Result<(), ApiError> {
+        let dangling = |world: &World| -> Vec<Change> {
+            binding_removals(world, id)
+                .filter(|_| world.project(id).is_none())
+                .collect()
+        };
+        self.catch_up().await?;
+        while !dangling(self.authorizer().snapshot().world()).is_empty() {
+            self.mutate(context, |snapshot| {
+                let world = snapshot.world();
+                Ok(Plan {
+                    value: (),
+                    commit: dangling(world)
+                        .iter()
+                        .fold(Commit::default(), |commit, removal| commit.change(world, removal)),
+                    action: "iam.binding.delete",
+                    target: format!("project/{id}"),
+                    detail: "bindings of a deleted project".to_owned(),
+                })
+            })
+            .await?;
+        }
+        Ok(())
     }
 
     fn deletable(&self, context: &OpContext, snapshot: &Snapshot, name: &str) -> Result<ProjectId, ApiError> {
@@ -135,8 +180,7 @@ impl Aegis {
         }
         Err(in_use(&format!(
             "project `{name}` still has {}",
-            ResourceQuota::summary(&left)
-        )))
+            ResourceQuota::summary(&left))).hint("delete those first. `?force=true`, which a current CLI sends for `--force`, leaves them until the project is restored"))
     }
 
     async fn remove_project(
@@ -152,21 +196,28 @@ impl Aegis {
                 .project(id)
                 .filter(|_| named == id)
                 .ok_or_else(|| no_such("project", name))?;
-            if world.principals().any(|(_, one)| one.project == Some(id)) {
-                return Err(in_use("the project has service accounts"));
+            if world.principals().any(|(_, one)| one.project == Some(id))
+                || world.denies().any(|deny| deny.node == Node::Project(id))
+            {
+                return Err(in_use("the project has service accounts or deny policies"));
             }
             let bindings = world
                 .bindings()
                 .filter(|binding| binding.node == Node::Project(id));
+            let mut saved_bytes = 0;
+            let saved = bindings
+                .map(|binding| (binding.id, binding_record(binding)))
+                .take_while(|saved| {
+                    saved_bytes += serde_json::json!(saved).to_string().len();
+                    saved_bytes <= MAX_SAVED_BYTES
+                });
             let record = DeletedProjectRecord {
                 v: VERSION,
                 id,
                 organisation: project.organisation,
                 folder: project.folder,
                 deleted_ms: now_ms(),
-                bindings: bindings
-                    .map(|binding| (binding.id, binding_record(binding)))
-                    .collect(),
+                bindings: saved.collect(),
                 purging: false,
             };
             let commit = close(guards.clone(), id)
@@ -174,7 +225,8 @@ impl Aegis {
                 .put(tombstone_key(&project.name, id), &record);
             Ok(Plan {
                 value: (),
-                commit: without_policy(commit, world, Node::Project(id))?,
+                commit: binding_removals(world, id)
+                    .fold(commit, |commit, removal| commit.change(world, &removal)),
                 action: "iam.project.delete",
                 target: format!("project/{id}"),
                 detail: name.to_owned(),

@@ -120,6 +120,8 @@ impl Aegis {
                     .iter()
                     .filter_map(|name| ResourceKind::named(name))
                     .any(|kind| kind.info().service.role() == role),
+                // Databases are not stored under their project's name.
+                Call::SyncNames(_) => role != Service::Database.role(),
                 _ => true,
             };
             if is_concerned {

@@ -201,7 +201,7 @@ impl Aegis {
             apply(update, &mut record);
             let new = Limits::new(record, QuotaRecord::default());
             kinds.retain(|kind| new.get(*kind).unwrap_or(u64::MAX) < old.get(*kind).unwrap_or(u64::MAX));
-            self.set_floors(&by, &new, &kinds, 1).await?;
+            self.set_floors(&by, Some(&new), &kinds, 1).await?;
         }
         self.edit_quota(&by, id, &|record| apply(update, record)).await?;
         self.show_quotas(id).await
@@ -235,11 +235,11 @@ impl Aegis {
         Err(StoreError::Conflict.into())
     }
 
-    /// Keeps `defaults` from falling below `headroom` times what each project uses.
+    /// Keeps `defaults`, or else the current ones, from falling below `headroom` times what each project uses.
     async fn set_floors(
         &self,
         by: &Acting,
-        defaults: &Limits,
+        defaults: Option<&Limits>,
         kinds: &[ResourceKind],
         headroom: u64,
     ) -> Result<(), ApiError> {
@@ -263,7 +263,10 @@ impl Aegis {
                 .remove(&project)
                 .unwrap_or_default()
             {
-                let default = ResourceKind::named(&resource.kind).and_then(|kind| defaults.get(kind));
+                let default = ResourceKind::named(&resource.kind).and_then(|kind| match defaults {
+                    Some(defaults) => defaults.get(kind),
+                    None => resource.limit.filter(|_| resource.is_default),
+                });
                 match resource.used.map(|used| used.saturating_mul(headroom)) {
                     Some(floor) if default.is_some_and(|default| floor > default) => {
                         drop(floors.insert(resource.kind, floor))
@@ -272,9 +275,22 @@ impl Aegis {
                     None => uncounted = Some(resource.description),
                 }
             }
-            if !floors.is_empty() {
-                self.edit_quota(by, Some(project), &|record| record.floors.extend(floors.clone()))
-                    .await?;
+            let is_replaced =
+                |name: &String| defaults.is_some() && kinds.iter().any(|kind| kind.info().name == name);
+            if !floors.is_empty()
+                || self
+                    .quota_record(&quota_key(project))
+                    .await?
+                    .0
+                    .floors
+                    .keys()
+                    .any(is_replaced)
+            {
+                let edit = |record: &mut QuotaRecord| {
+                    record.floors.retain(|name, _| !is_replaced(name));
+                    record.floors.extend(floors.clone());
+                };
+                self.edit_quota(by, Some(project), &edit).await?;
             }
         }
         uncounted.map_or(Ok(()), |what| {
@@ -296,13 +312,11 @@ impl Aegis {
             return Ok(());
         }
         self.catch_up().await?;
+        // Images had their limit before.
+        let mut kinds = self.offered_kinds();
+        kinds.retain(|kind| *kind != ResourceKind::ImageBytes);
         match self
-            .set_floors(
-                &Acting::itself(),
-                &Limits::default(),
-                &self.offered_kinds(),
-                UPGRADE_HEADROOM,
-            )
+            .set_floors(&Acting::itself(), None, &kinds, UPGRADE_HEADROOM)
             .await
         {
             // A backup target may be gone for good.

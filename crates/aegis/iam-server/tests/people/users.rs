@@ -176,6 +176,17 @@ async fn a_deleted_project_can_be_restored_with_its_id() {
         .await
         .str("/id");
     let owner = server.user(&root, "kim").await;
+    // More than one transaction holds.
+    for number in 0..101 {
+        server
+            .bind(
+                &root,
+                &format!("workload/service/app{number}"),
+                "viewer",
+                "project/web",
+            )
+            .await;
+    }
     server.bind(&root, "user/kim", "admin", "project/web").await;
     Api(&server, &owner)
         .expect(403, "DELETE /v1/projects/web", Value::Null)

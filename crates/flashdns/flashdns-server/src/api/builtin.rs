@@ -17,7 +17,7 @@ use flashdns_nameserver::{
 };
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::ProjectId;
-use iam_client::projects::{CLOSED_PROJECTS, Limits};
+use iam_client::projects::CLOSED_PROJECTS;
 
 use super::{
     app::{App, MAX_NAMES_PER_ZONE, contended, invalid, store_error},
@@ -395,7 +395,7 @@ impl App {
     async fn admit_writes(&self, writes: &[Write], reserved: &mut Reservation) -> Result<(), ApiError> {
         let owners: BTreeSet<ProjectId> = writes.iter().filter_map(|write| write.owner).collect();
         for project in owners {
-            let limits = Limits::read(&self.store, project).await?;
+            let limits = self.limits(project).await?;
             limits.check_open()?;
             let own: Vec<&Write> = writes
                 .iter()

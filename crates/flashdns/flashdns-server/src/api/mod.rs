@@ -16,7 +16,7 @@ mod primary;
 mod project_zones;
 mod projects;
 mod promote;
-mod quota;
+pub(crate) mod quota;
 mod records;
 mod secondary;
 mod wire;

@@ -110,7 +110,12 @@ impl App {
 
     /// Archives what the `formers`, oldest first, have left in a zone.
     async fn hand_over(&self, zone: &DnsName, formers: &[&FormerName]) -> Result<(), ApiError> {
-        let reads = [Op::get(owner_key(zone)), Op::get(iam_client::records::POLICY_KEY)];
+        let reads = [
+            Op::get(owner_key(zone)),
+            Op::get(iam_client::records::POLICY_KEY),
+            Op::list_keys(history::prefix(&zone.to_string())),
+            Op::list_keys(record::zone_prefix(zone)),
+        ];
         let found = self
             .store
             .txn(Txn::new().then(reads))
@@ -126,7 +131,7 @@ impl App {
         let (marker, successor) = (found.get(0), self.project_at(zone));
         let owner: Option<ProjectId> =
             marker.and_then(|kv| std::str::from_utf8(&kv.value).ok()?.parse().ok());
-        if successor.is_some() && successor == owner {
+        if successor == owner && (successor.is_some() || found.get(2).or_else(|| found.get(3)).is_none()) {
             return Ok(());
         }
         let unchanged = Compare::mod_revision(owner_key(zone)).equal(marker.map_or(0, |kv| kv.mod_revision));
@@ -137,7 +142,12 @@ impl App {
         for (index, former) in formers.iter().enumerate().skip(first) {
             let is_last_owner = successor.is_none() && index + 1 == formers.len();
             let moves = self
-                .archiving(zone, former, is_last_owner.then_some(found.revision))
+                .archiving(
+                    zone,
+                    former,
+                    is_last_owner.then_some(found.revision),
+                    successor.is_some(),
+                )
                 .await?;
             let guards = [
                 unchanged.clone(),
@@ -158,12 +168,14 @@ impl App {
     }
 
     /// The moves of what was written up to a revision. Without one, another project has had the name since, and the history says
-    /// which was the former project's last change.
+    /// which was the former project's last change. A zone that an older release has passed on and that `is_in_use` keeps its records,
+    /// because its project may rely on them.
     async fn archiving(
         &self,
         zone: &DnsName,
         former: &FormerName,
         up_to: Option<i64>,
+        is_in_use: bool,
     ) -> Result<Vec<(Op, usize)>, ApiError> {
         let apex = zone.to_string();
         let changes = self.list_prefix(&history::prefix(&apex)).await?;
@@ -175,7 +187,7 @@ impl App {
         let relative = |name: &str| name.strip_suffix(&apex).map(str::to_owned);
         let names = names
             .iter()
-            .filter(|kv| kv.mod_revision <= up_to)
+            .filter(|kv| !is_in_use && kv.mod_revision <= up_to)
             .filter_map(|kv| {
                 let to = archived_names(former.id) + &relative(&last_segment(kv))?;
                 Some(moving(kv, &to, &kv.value, Vec::new()))

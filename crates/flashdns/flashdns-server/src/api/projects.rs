@@ -8,7 +8,7 @@ use flashdns_nameserver::store::{key_source, keys, primary, record};
 use hearth_service::error::ApiError;
 use hearth_types::{ErrorKind, ProjectId};
 use iam_client::projects::{
-    Limits, ResourceKind,
+    ResourceKind,
     service::{FormerName, ProjectResources, current_name},
     wire::ResourceQuota,
 };
@@ -68,7 +68,7 @@ impl ProjectResources for App {
         kinds: &[ResourceKind],
     ) -> Result<Vec<ResourceQuota>, ApiError> {
         self.load_registry().await?;
-        let limits = Limits::read(&self.store, project).await?;
+        let limits = self.limits(project).await?;
         let builtin = self
             .builtin_zone_of(project)
             .map_or_else(|| archived_names(project), |zone| record::zone_prefix(&zone));

@@ -5,7 +5,11 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
 };
 
 use chainfire_client::{Op, Txn};
@@ -17,7 +21,10 @@ use flashdns_nameserver::{
         primary::{self, PrimaryZone, run, write::Commit},
     },
 };
-use hearth_service::error::ApiError;
+use hearth_service::{
+    error::ApiError,
+    tasks::{TaskError, Tasks},
+};
 use hearth_types::ProjectId;
 use iam_client::projects::{Limits, ResourceKind};
 
@@ -31,6 +38,10 @@ use super::{
 const HISTORY_BYTES: (u64, u64) = (1 << 20, 32 << 20);
 /// The estimated size of a history entry without its records.
 const ENTRY_BYTES: u64 = 512;
+/// The built-in default is at most Chainfire's own quota divided by this.
+const STORE_SHARE: u64 = 16;
+/// How often that quota is read, and how soon after a failure.
+const STORE_QUOTA_PERIODS: (Duration, Duration) = (Duration::from_secs(600), Duration::from_secs(5));
 const DELETES_PER_TXN: usize = 100;
 
 /// An amount of DNS data.
@@ -77,26 +88,32 @@ impl Growth {
 #[derive(Debug, Default)]
 struct Account {
     reserved: Amount,
-    /// An estimate of the history that was written since it was last trimmed.
-    history_bytes: u64,
+    /// An estimate of the history that was written since it was last trimmed; `None` until this server has done that.
+    history_bytes: Option<u64>,
 }
 
 /// This server's accounts of projects.
 #[derive(Debug, Default)]
-pub(crate) struct Ledger(Mutex<HashMap<ProjectId, Account>>);
+pub(crate) struct Ledger {
+    accounts: Mutex<HashMap<ProjectId, Account>>,
+    /// Chainfire's quota; 0 while it is unknown.
+    store_bytes: AtomicU64,
+}
 
 impl Ledger {
     fn lock(&self) -> MutexGuard<'_, HashMap<ProjectId, Account>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.accounts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Counts new history. True whenever `threshold` is reached.
     fn add_history(&self, project: ProjectId, bytes: u64, threshold: u64) -> bool {
         let mut accounts = self.lock();
         let written = &mut accounts.entry(project).or_default().history_bytes;
-        let is_due = *written + bytes >= threshold;
-        *written = if is_due { 0 } else { *written + bytes };
-        is_due
+        let total = written
+            .map(|written| written + bytes)
+            .filter(|total| *total < threshold);
+        *written = Some(total.unwrap_or(0));
+        total.is_none()
     }
 }
 
@@ -139,7 +156,42 @@ impl Drop for Reservation {
     }
 }
 
+/// Runs until the stop. Chainfire's quota is in its configuration, which cannot be watched.
+pub(crate) async fn track_store_quota(app: App, tasks: Tasks) -> Result<(), TaskError> {
+    loop {
+        let round = async {
+            let members = app.store.status().await;
+            let quota = members
+                .into_iter()
+                .filter_map(|(_, status)| u64::try_from(status.ok()?.db_size_quota).ok())
+                .min();
+            if let Some(bytes) = quota {
+                app.ledger.store_bytes.store(bytes, Ordering::Relaxed);
+            }
+            tokio::time::sleep(if quota.is_some() {
+                STORE_QUOTA_PERIODS.0
+            } else {
+                STORE_QUOTA_PERIODS.1
+            })
+            .await;
+        };
+        tokio::select! {
+            () = tasks.stopping() => return Ok(()),
+            () = round => {}
+        }
+    }
+}
+
 impl App {
+    pub(super) async fn limits(&self, project: ProjectId) -> Result<Limits, ApiError> {
+        let mut limits = Limits::read(&self.store, project).await?;
+        let share = self.ledger.store_bytes.load(Ordering::Relaxed) / STORE_SHARE;
+        if share > 0 && Some(share) < ResourceKind::DnsBytes.info().default {
+            limits.set_fallback(ResourceKind::DnsBytes, share);
+        }
+        Ok(limits)
+    }
+
     pub(super) fn zones_of(&self, project: ProjectId) -> Vec<Arc<PrimaryZone>> {
         self.primaries
             .load()
@@ -173,7 +225,7 @@ impl App {
         reserved: &mut Reservation,
     ) -> Result<(), ApiError> {
         let project = commit.head.project;
-        let limits = Limits::read(&self.store, project).await?;
+        let limits = self.limits(project).await?;
         if commit.base == 0 {
             limits.admit_one(ResourceKind::DnsZones, self.zones_of(project).len())?;
         }

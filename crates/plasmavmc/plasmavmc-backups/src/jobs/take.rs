@@ -86,9 +86,37 @@ async fn base(
     }
 }
 
+/// Whether its schedule's retention will delete a backup once this one is taken. A full quota must not stop that rotation.
+async fn replaces_another(job: &Job, task: &BackupTask, repository: &Repository) -> Result<bool, ApiError> {
+    let retention = job.schedule(task).await?.map(|schedule| schedule.value.retention);
+    let Some(retention) = retention.filter(|retention| *retention != Retention::default()) else {
+        return Ok(false);
+    };
+    let mut backups = backups_of_vm(job, repository).await?;
+    backups.retain(|(_, metadata)| metadata.schedule == task.schedule);
+    let Some((newest, _)) = backups.iter().max_by_key(|(_, metadata)| metadata.created_at_ms) else {
+        return Ok(false);
+    };
+    let now = now_ms();
+    let next = (
+        newest.clone(),
+        Metadata {
+            created_at_ms: now,
+            verification: None,
+            ..Metadata::of(newest)?
+        },
+    );
+    backups.push(next);
+    Ok(!retention::expired(&Candidate::of_vm(&backups), retention, now).is_empty())
+}
+
 async fn write(job: &Job, task: &BackupTask, repository: &Repository) -> Result<Manifest, ApiError> {
     job.step("preparing", None).await?;
-    crate::quota::admit(job.store(), repository, job.record.project_id).await?;
+    if let Err(error) = crate::quota::admit(job.store(), repository, job.record.project_id).await
+        && !replaces_another(job, task, repository).await?
+    {
+        return Err(error);
+    }
     let mut writer = repository
         .begin(&job.record.namespace, &job.record.backup)
         .await

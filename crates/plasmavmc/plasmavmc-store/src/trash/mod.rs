@@ -10,9 +10,8 @@
 
 pub mod sync;
 
-use std::collections::BTreeSet;
-
-use chainfire_client::{Compare, Op};
+use chainfire_client::{Compare, Op, Txn};
+use hearth_service::error::ApiError;
 use hearth_types::{Name, ProjectId};
 use iam_client::projects::ResourceKind;
 use plasmavmc_client::trash::{EntryName, FEATURE, TrashItem, TrashReason};
@@ -24,7 +23,7 @@ use uuid::Uuid;
 use crate::records::{Record, VERSION, VmRecord, VolumeRecord};
 use crate::requests::WriteSet;
 use crate::time::{now_ms, rfc3339};
-use crate::{Store, StoreError, Stored, encode, keys, snapshot, unchanged};
+use crate::{Store, StoreError, Stored, encode, keys, pairs, snapshot, unchanged};
 
 const PREFIX: &str = "/plasmavmc/v1/trash/";
 /// Written to make the nodes sync their trash. Every session watches it.
@@ -215,6 +214,25 @@ impl Store {
         self.get(&key(project, id)).await
     }
 
+    /// Checks that a project's trash has room for another item.
+    #[hearth_service::boxed]
+    pub async fn admit_trash_item(&self, project: ProjectId) -> Result<(), ApiError> {
+        let limits = self.limits(project).await?;
+        let admit = |used: usize| limits.admit(ResourceKind::TrashItems, used as u64, 1);
+        let read = Txn::new().then([Op::list_keys(format!("{PREFIX}{project}/"))]);
+        if admit(pairs(&self.txn("counting the trash", read).await?, 0).len()).is_ok() {
+            return Ok(());
+        }
+        let items = self.trash(Some(project)).await?;
+        admit(
+            items
+                .iter()
+                .filter(|item| item.value.state == State::Kept)
+                .count(),
+        )
+        .map_err(|error| error.hint("make room with `hearth trash purge`, or delete with `--purge`"))
+    }
+
     async fn has_trash(&self, node: &Name) -> Result<bool, StoreError> {
         Ok(self
             .node(node)
@@ -338,31 +356,11 @@ impl Store {
         .await
     }
 
-    /// The oldest items that exceed their project's quota. Superseded disks never expire.
-    async fn excess_trash(&self, items: &[Stored<TrashRecord>]) -> BTreeSet<Uuid> {
-        let mut excess = BTreeSet::new();
-        for own in items.chunk_by(|a, b| a.value.project_id == b.value.project_id) {
-            let Some(first) = own.first() else { continue };
-            // While the quota cannot be read, everything stays.
-            let limits = self.limits(first.value.project_id).await.ok();
-            let limit = limits.and_then(|limits| usize::try_from(limits.get(ResourceKind::TrashItems)?).ok());
-            let newest_first = own
-                .iter()
-                .rev()
-                .map(|item| &item.value)
-                .filter(|item| item.state == State::Kept && item.reason != TrashReason::Superseded);
-            excess.extend(newest_first.skip(limit.unwrap_or(usize::MAX)).map(|item| item.id));
-        }
-        excess
-    }
-
-    /// Purges the expired items and those over the quota, and stops waiting for nodes that were removed.
+    /// Purges the expired items, and stops waiting for nodes that were removed.
     pub async fn expire_trash(&self, retention_ms: i64, leader: &Compare) -> Result<(), StoreError> {
-        let items = self.trash(None).await?;
-        let excess = self.excess_trash(&items).await;
-        for before in items {
+        for before in self.trash(None).await? {
             let mut after = before.value.clone();
-            if after.has_expired(retention_ms) || excess.contains(&after.id) {
+            if after.has_expired(retention_ms) {
                 after.state = State::Purging;
             }
             if let Some(node) = before.value.node().filter(|_| after.state != State::Kept)

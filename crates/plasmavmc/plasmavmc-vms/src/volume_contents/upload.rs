@@ -66,6 +66,8 @@ pub async fn upload(
     {
         check_stopped(&volume, &vm.record.value)?;
     }
+    // The old contents go to the trash.
+    scope.store.admit_trash_item(scope.project.id).await?;
     let transfer = begin_transfer(app, ctx, &scope, &volume, TransferKind::UploadVolume).await?;
     let upload = Upload {
         job: &transfer.job,
