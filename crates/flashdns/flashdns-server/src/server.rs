@@ -470,6 +470,11 @@ impl Api {
         };
         let run = api::maintenance::run(app.clone(), self.changes, tasks.clone());
         tasks.spawn("maintenance", Kind::Critical, run);
+        tasks.spawn(
+            "store-quota",
+            Kind::Background,
+            api::quota::track_store_quota(app.clone(), tasks.clone()),
+        );
         let run = updates::run(app.clone(), self.shared, self.jobs, tasks.clone());
         tasks.spawn("updates", Kind::Critical, run);
         let others = health::router(self.health).merge(iam_client::projects::service::router(app.clone()));
