@@ -59,6 +59,12 @@ fn authorize<'a>(app: &'a App, ctx: &OpContext, action: &'static str) -> Result<
     }
 }
 
+/// The permission is checked on the root, but the audit record belongs to the database's project.
+fn audit(app: &App, action: &'static str, name: &str, project: Option<&str>) {
+    let project = project.and_then(|name| Some(app.authorizer.project(&name.parse().ok()?)?.id));
+    iam_client::access::describe(action, format!("database/{name}"), project, String::new());
+}
+
 fn parse_name(text: &str) -> Result<Name, ApiError> {
     text.parse::<Name>()
         .map_err(|error| ApiError::new(ErrorKind::InvalidArgument, error.to_string()))
@@ -111,6 +117,7 @@ pub(crate) async fn create_database(
         project: find_project(&app, body.project.as_deref())?,
         gc_life_time_s: body.gc_life_time_s.unwrap_or(0),
     };
+    audit(&app, "db.database.create", &request.name, body.project.as_deref());
     // First, so that nothing can fail once the database exists.
     let ports = app.catalog.v1_ports(&ctx).await?;
     let _admitted = app.admit(request.project.as_ref(), &request.name).await?;
@@ -137,7 +144,8 @@ pub(crate) async fn update_database(
     Json(body): Json<DatabaseUpdate>,
 ) -> Result<Json<DatabaseDescription>, ApiError> {
     let pd = authorize(&app, &ctx, "db.database.update")?;
-    app.catalog.describe(&ctx, &name, &app.public_pd).await?;
+    let found = app.catalog.describe(&ctx, &name, &app.public_pd).await?;
+    audit(&app, "db.database.update", &name, found.database.project.as_deref());
     let request = ChangeRequest {
         name,
         quota_bytes: body.quota_bytes,
@@ -166,7 +174,8 @@ pub(crate) async fn delete_database(
     Path(name): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     let pd = authorize(&app, &ctx, "db.database.delete")?;
-    app.catalog.describe(&ctx, &name, &app.public_pd).await?;
+    let found = app.catalog.describe(&ctx, &name, &app.public_pd).await?;
+    audit(&app, "db.database.delete", &name, found.database.project.as_deref());
     pd.delete_database(&name).await.map_err(api_error)?;
     Ok(StatusCode::NO_CONTENT)
 }
