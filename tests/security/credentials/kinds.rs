@@ -184,12 +184,9 @@ fn tsig_key(user: &User<'_>, source: Source, purpose: &str) -> Result<String> {
     Ok(format!("{name}:{}", text(&key["secret"])?))
 }
 
-fn transfer_key<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
-    let query = format!(
-        "@127.0.0.1 -p 5300 -y hmac-sha256:{} hearth.internal AXFR",
-        tsig_key(user, source, "transfer")?
-    );
-    Ok(Box::new(move || {
+fn transfer_probe<'a>(user: &'a User<'a>, key: &str, zone: &str) -> Probe<'a> {
+    let query = format!("@127.0.0.1 -p 5300 -y hmac-sha256:{key} {zone} AXFR");
+    Box::new(move || {
         Ok(user
             .node
             .run("dig")
@@ -197,39 +194,54 @@ fn transfer_key<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
             .ok()?
             .stdout
             .contains("XFR size"))
-    }))
+    })
 }
 
-fn update_probe<'a>(user: &'a User<'a>, key: String) -> Probe<'a> {
+fn transfer_key<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
+    Ok(transfer_probe(
+        user,
+        &tsig_key(user, source, "transfer")?,
+        "hearth.internal",
+    ))
+}
+
+fn update_key<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
     const UPDATE: &str = "server 127.0.0.1 5300\nzone hearth.internal\nupdate add probe.hearth.internal 60 A 192.0.2.1\nsend\n";
-    Box::new(move || {
+    let options = format!("-v -y hmac-sha256:{}", tsig_key(user, source, "update")?);
+    Ok(Box::new(move || {
         Ok(user
             .node
             .run("nsupdate")
-            .words(&format!("-v -y hmac-sha256:{key}"))
+            .words(&options)
             .stdin(UPDATE)
             .run()?
             .code
             == Some(0))
-    })
-}
-
-fn update_key<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
-    Ok(update_probe(user, tsig_key(user, source, "update")?))
+    }))
 }
 
 fn powerdns_key<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
-    let name = format!("{}.child", label(user, source));
-    let request = curl(user.node, FLASHDNS, "POST /api/v1/servers/localhost/tsigkeys")
-        .words(&format!(
-            "-H x-api-key:{} --json",
-            tsig_key(user, source, "parent")?
-        ))
-        .arg(json!({"name": name, "algorithm": "hmac-sha256"}).to_string());
-    Ok(update_probe(
-        user,
-        format!("{name}:{}", text(&request.ok()?.json()?["key"])?),
-    ))
+    let (name, parent) = (
+        format!("{}.example.", label(user, source)),
+        tsig_key(user, source, "parent")?,
+    );
+    let create = |collection: &str, body: Value| {
+        curl(
+            user.node,
+            FLASHDNS,
+            &format!("POST /api/v1/servers/localhost/{collection}"),
+        )
+        .words(&format!("-H x-api-key:{parent} --json"))
+        .arg(body.to_string())
+        .ok()?
+        .json()
+    };
+    let secret = text(&create("tsigkeys", json!({"name": name, "algorithm": "hmac-sha256"}))?["key"])?;
+    create(
+        "zones",
+        json!({"name": name, "kind": "Native", "nameservers": ["ns.example."], "master_tsig_key_ids": [name]}),
+    )?;
+    Ok(transfer_probe(user, &format!("{name}:{secret}"), &name))
 }
 
 /// A file with the certificate and its key.

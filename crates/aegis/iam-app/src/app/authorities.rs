@@ -112,25 +112,10 @@ impl Aegis {
         lags: impl Fn(&HolderRecord) -> bool,
     ) -> Result<Vec<String>, ApiError> {
         let (removed, mut behind) = (self.removed_machines()?, Vec::new());
-        let holders = self.store().list(HOLDERS).await?;
-        let is_alone = self
-            .inner
-            .key_files
-            .get()
-            .is_some_and(|files| files.machine() == LOCAL_MACHINE);
-        for stored in &holders {
+        for stored in self.store().list(HOLDERS).await? {
             let process = stored.key.trim_start_matches(HOLDERS);
-            let is_gone = match process.split_once('/').unwrap_or_default() {
-                // Its machine has got an address since, and with it a name.
-                (LOCAL_MACHINE, name) => {
-                    !is_alone
-                        && holders
-                            .iter()
-                            .any(|other| other.key != stored.key && other.key.ends_with(name))
-                }
-                (machine, _) => is_alone || removed.contains(machine),
-            };
-            if !is_gone && lags(&stored.read()?) {
+            let (machine, _) = process.split_once('/').unwrap_or_default();
+            if self.is_member(machine, &removed) && lags(&stored.read()?) {
                 behind.push(process.to_owned());
             }
         }

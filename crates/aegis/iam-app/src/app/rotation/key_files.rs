@@ -66,7 +66,7 @@ fn save(file: &Path, keyring: &Keyring) -> Result<(), ApiError> {
 }
 
 impl KeyFiles {
-    pub(in crate::app) fn machine(&self) -> String {
+    pub(super) fn machine(&self) -> String {
         self.identity
             .names()
             .machine()

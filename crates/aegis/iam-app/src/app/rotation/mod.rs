@@ -47,6 +47,12 @@ impl Aegis {
             .map_or_else(|| Ok(BTreeSet::new()), KeyFiles::removed_machines)
     }
 
+    /// Whether a machine name is still in use. A cluster that has gained or lost its address has renamed its machines.
+    pub(super) fn is_member(&self, machine: &str, removed: &BTreeSet<String>) -> bool {
+        let is_renamed = |own: &KeyFiles| (own.machine() == LOCAL_MACHINE) != (machine == LOCAL_MACHINE);
+        !removed.contains(machine) && !self.inner.key_files.get().is_some_and(is_renamed)
+    }
+
     /// Records a joining machine before it can fetch the seal key.
     pub(super) async fn note_key_holder(&self, machine: &str) -> Result<(), StoreError> {
         let (key, record) = (

@@ -8,7 +8,7 @@ use iam_client::wire::{AuthorityChange, AuthorityStep};
 
 use super::key_files::{KeyFiles, key_id};
 use super::records::{KEY_HOLDERS, KeyHolderRecord, RotationRecord};
-use crate::app::authorities::{LOCAL_MACHINE, ROTATE};
+use crate::app::authorities::ROTATE;
 use crate::app::{Acting, Aegis, now_ms, random};
 use crate::store::trust_records::AuthoritiesRecord;
 use crate::store::{Commit, MAX_LISTED, SECRET, StoreError};
@@ -33,15 +33,10 @@ fn next_ca_step(rotation: &RotationRecord, authorities: &AuthoritiesRecord) -> O
 }
 
 impl Aegis {
-    /// The reports of the current control-plane machines. A cluster that has gained or lost its address has renamed them.
+    /// The reports of the current control-plane machines.
     pub(super) async fn member_reports(&self) -> Result<BTreeMap<String, KeyHolderRecord>, ApiError> {
         let (mut holders, removed) = (self.key_holders().await?, self.removed_machines()?);
-        let is_alone = self
-            .inner
-            .key_files
-            .get()
-            .is_none_or(|files| files.machine() == LOCAL_MACHINE);
-        holders.retain(|machine, _| !removed.contains(machine) && (machine == LOCAL_MACHINE) == is_alone);
+        holders.retain(|machine, _| self.is_member(machine, &removed));
         Ok(holders)
     }
 
