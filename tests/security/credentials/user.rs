@@ -168,11 +168,13 @@ impl<'a> User<'a> {
         let administer = |route: String, body: &Value| call(node, self.admin, AEGIS, &route, body).map(drop);
         match revocation {
             Revocation::EndSession => {
-                let listed = call(node, self.admin, AEGIS, &format!("GET {user}/sessions"), &none)?;
+                let own = |route: String| self.call(Source::Session, AEGIS, &route, &none);
+                let listed = own(format!("GET {user}/sessions"))?;
                 let sessions = listed["items"].as_array().context("no sessions")?;
                 ensure!(sessions.len() == 2, "{listed}");
-                sessions.iter().try_for_each(|session| {
-                    administer(format!("DELETE {user}/sessions/{}", text(&session["id"])?), &none)
+                // The oldest is the caller's.
+                sessions.iter().rev().try_for_each(|session| {
+                    own(format!("DELETE {user}/sessions/{}", text(&session["id"])?)).map(drop)
                 })
             }
             Revocation::SignOut => {
