@@ -73,6 +73,13 @@ async fn users_manage_their_own_account_and_no_other() {
             );
         }
     }
+    assert_eq!(
+        server.get("/v1/whoami", &kim).await.status,
+        401,
+        "its session has ended"
+    );
+    let kim = server.tokens("kim").await.str("/access_token");
+    let own = Api(&server, &kim);
     assert_eq!(own.get("/v1/keys").await["items"], json!([]));
     let id = own.get("/v1/whoami/ssh-keys").await["items"][0]["id"]
         .as_str()
