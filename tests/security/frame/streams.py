@@ -154,6 +154,7 @@ def revocation(kind):
         "session": ("DELETE", f"{user}/sessions/{session}"),
         "key": ("DELETE", f"/v1/keys/{key['key']['id']}"),
         "disabled": ("PATCH", user, ADMIN, {"disabled": True}),
+        "password": ("PATCH", user, ADMIN, {"password": PASSWORD + " again"}),
         "deleted": ("DELETE", user),
         "binding": ("DELETE", f"/v1/bindings/{binding}"),
         "membership": ("PUT", "/v1/groups/staff", ADMIN, {"members": []}),
@@ -164,5 +165,5 @@ def revocation(kind):
 
 check_completeness()
 assert send("PUT", f"{SHOP}/volumes/up/contents?raw=true", headers={"Content-Length": 9 << 20})[0] == 413
-for one in ["session", "key", "disabled", "deleted", "binding", "membership", "project"]:
+for one in ["session", "key", "disabled", "password", "deleted", "binding", "membership", "project"]:
     revocation(one)

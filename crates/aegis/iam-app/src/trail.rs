@@ -294,10 +294,11 @@ impl Trail {
         let call = hearth_api::audit::current();
         if let Some(call) = &call {
             let (event, access) = (call.event(None), call.access());
+            let revokes = call.deletes() || event.operation == "change_password";
             if access
                 .tenant()
                 .is_some_and(|tenant| self.shares.must_wait(&tenant))
-                && !access.is_administrator()
+                && !(revokes || access.is_administrator())
             {
                 return Err(StoreError::AuditFull);
             }

@@ -381,7 +381,8 @@ async fn old_records_are_forgotten_and_the_rest_is_checked_as_before() {
 
 /// Puts records into a service's outbox, and says whether Aegis has taken all of them.
 async fn report(server: &Server, user: &str, count: usize) -> bool {
-    let event = json!({"time_ms": iam_server::app::now_ms(), "actor": format!("user/{user}"), "actor_name": user, "action": "vmc.vm.stop"});
+    let age_ms = if user == "ada" { 30 * 24 * 3600 * 1000 } else { 0 };
+    let event = json!({"time_ms": iam_server::app::now_ms() - age_ms, "actor": format!("user/{user}"), "actor_name": user, "action": "vmc.vm.stop"});
     let mut commit = Commit::default();
     for events in vec![event; count].chunks(32) {
         let key = format!("/plasmavmc/v1/api/audit/user-{user}/{}", uuid::Uuid::now_v7());
@@ -404,6 +405,8 @@ async fn a_flood_stays_within_the_limit_and_erases_nobody_elses_records() {
         assert!(report(&server, "eve", 1500).await);
         assert!(server.aegis.trim_audit(limits).await.unwrap() > 0);
         assert!(server.store.list_numbers().await <= 1024);
+        let recent = server.get("/v1/audit?action=iam.role.create", &root).await;
+        assert_eq!(recent.str("/items/0/actor_name"), "root");
         let kept = server.get("/v1/audit?actor=ada", &root).await.json();
         assert_eq!(kept["items"].as_array().unwrap().len(), 5);
         assert!(kept["items"][0]["original_id"].as_u64().unwrap() < 20);

@@ -153,7 +153,11 @@ impl Frame {
         if !route.rules.stream {
             return Ok(self.serve_once(route, request, access).await);
         }
-        let stream = self.streams.open(&route.rules.operation, access, project)?;
+        let stream = self.streams.open(
+            &route.rules.operation,
+            access,
+            project.filter(|_| route.rules.per_project),
+        )?;
         request.extensions_mut().insert(stream.clone());
         let response = self.serve_once(route, request, access).await;
         Ok(stream.guard(response, &self.requests.tasks))

@@ -36,7 +36,7 @@ pub(crate) const MAX_KEY_LENGTH: usize = 128;
 pub(crate) const KEY_PATTERN: &str = "^[A-Za-z0-9_-]+$";
 const VERSION: u32 = 1;
 const FORMAT: Format = Format::new("the idempotency record", VERSION);
-const RETENTION_S: i64 = 24 * 3600;
+pub(crate) const RETENTION_S: i64 = 24 * 3600;
 /// The largest response body that is stored.
 const MAX_STORED_BYTES: usize = 512 << 10;
 /// The most of a request body that is read before the handler has checked the caller's permissions.

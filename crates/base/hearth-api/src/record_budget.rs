@@ -2,9 +2,15 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::idempotency::RETENTION_S;
 
 /// Per tenant and server: some thousands of ordinary responses.
 const MAX_BYTES: usize = 4 << 20;
+/// Records that a client may still be retrying go only beyond this.
+const MAX_RECENT_BYTES: usize = 8 << 20;
+const RECENT: Duration = Duration::from_secs(900);
 /// A record's key, digest and lease.
 const OVERHEAD_BYTES: usize = 300;
 
@@ -14,8 +20,8 @@ pub(crate) struct RecordBudget(Arc<Mutex<HashMap<String, Records>>>);
 #[derive(Debug, Default)]
 struct Records {
     bytes: usize,
-    /// Each lease with its record's size, oldest first.
-    leases: VecDeque<(i64, usize)>,
+    /// Each lease with its record's size and time, oldest first.
+    leases: VecDeque<(i64, usize, Instant)>,
 }
 
 impl RecordBudget {
@@ -23,14 +29,24 @@ impl RecordBudget {
     pub(crate) fn add(&self, tenant: &str, lease: i64, bytes: usize) -> Vec<i64> {
         let mut tenants = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let records = tenants.entry(tenant.to_owned()).or_default();
-        records.leases.push_back((lease, bytes + OVERHEAD_BYTES));
+        records
+            .leases
+            .push_back((lease, bytes + OVERHEAD_BYTES, Instant::now()));
         records.bytes += bytes + OVERHEAD_BYTES;
         let mut evicted = Vec::new();
-        while records.bytes > MAX_BYTES
-            && let Some((lease, bytes)) = records.leases.pop_front()
-        {
+        while let Some(&(lease, bytes, at)) = records.leases.front() {
+            let has_expired = at.elapsed().as_secs() > RETENTION_S.unsigned_abs();
+            let limit = if at.elapsed() < RECENT {
+                MAX_RECENT_BYTES
+            } else {
+                MAX_BYTES
+            };
+            if records.bytes <= limit && !has_expired {
+                break;
+            }
+            records.leases.pop_front();
             records.bytes -= bytes;
-            evicted.push(lease);
+            evicted.extend((!has_expired).then_some(lease));
         }
         evicted
     }

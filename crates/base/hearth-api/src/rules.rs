@@ -25,6 +25,8 @@ pub(crate) struct Rules {
     pub(crate) body_limit: u64,
     pub(crate) audited: bool,
     pub(crate) stream: bool,
+    /// The stream also counts towards its project's limit.
+    pub(crate) per_project: bool,
     /// Its protocol has no `ErrorBody`.
     pub(crate) foreign_errors: bool,
 }
@@ -75,6 +77,7 @@ impl Exceptions {
             body_limit,
             audited: needs_record && exemption.is_none(),
             stream,
+            per_project: is_long,
             foreign_errors,
         }
     }

@@ -105,6 +105,12 @@ impl OpenStream {
         self.access.revoked().await
     }
 
+    /// Gives up the place, for work that has a limit of its own.
+    #[must_use]
+    pub fn into_access(self) -> RequestAccess {
+        self.access
+    }
+
     /// Makes a response break off at a revocation.
     pub(crate) fn guard(self, response: Response, tasks: &Tasks) -> Response {
         if response.status() == StatusCode::SWITCHING_PROTOCOLS && Arc::strong_count(&self.slots) == 1 {

@@ -135,7 +135,7 @@ async fn a_tenant_displaces_only_its_own_idempotency_records() {
         response.headers().contains_key("idempotent-replayed")
     };
     assert!(!is_replayed(BOB, 0).await);
-    for key in 0..8 {
+    for key in 0..13 {
         assert!(!is_replayed(ADA, key).await);
     }
     assert!(is_replayed(BOB, 0).await && is_replayed(ADA, 7).await);

@@ -431,7 +431,7 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
         send(&create, PLAIN, &(www.clone() + &" ".repeat(100_000)))
             .await
             .0,
-        400
+        413
     );
     let current = send(&read, PLAIN, "").await.1;
     assert_eq!(send(&delete, ("if-match", &current), "").await.0, 204);
@@ -603,7 +603,7 @@ async fn impossible_requests_say_why() {
         assert!(text.contains(why), "{shown}: {text}");
     }
     let large = json!({"name": "b.p.hearth.internal", "type": "TXT", "data": "x".repeat(100_000)});
-    assert_eq!(call(p, large).await.0, 400);
+    assert_eq!(call(p, large).await.0, 413);
     for path in [
         "/v1/zones/%2e%2e/records",
         "/v1/zones/a%2Fb/records",

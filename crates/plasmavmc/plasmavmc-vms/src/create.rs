@@ -64,6 +64,15 @@ pub async fn create(
     place(app, ctx, &scope, request, &once, &Extension::default()).await
 }
 
+/// The request's audit record. In the creation's transaction it costs no write of its own.
+fn audit_record() -> WriteSet {
+    let record = hearth_api::audit::in_transaction("create_vm", axum::http::StatusCode::ACCEPTED);
+    WriteSet {
+        guards: Vec::new(),
+        writes: record.into_iter().collect(),
+    }
+}
+
 /// Edits a new VM's record, and returns what else goes into its transaction.
 pub type Complete<'a> = &'a (dyn Fn(&mut VmRecord) -> Result<WriteSet, ApiError> + Sync);
 
@@ -174,7 +183,7 @@ impl Placing<'_> {
         let image = root.give(&mut vm, self.valid.resources.disk_bytes).ok()?;
         let begun = operation::begin(self.ctx.actor().name(), OperationKind::Create, &mut vm, now_ms());
         Some(Prepared {
-            write_set: beginning(&begun).ok()?.and(image).and(nics),
+            write_set: beginning(&begun).ok()?.and(image).and(nics).and(audit_record()),
             request: self.once.keyed(),
             vm,
             wanted,
@@ -255,7 +264,7 @@ impl Placing<'_> {
             let answer = wire::vm(&view, &app.config().domain);
             let vm = &view.record.value;
             let write_set = self.once.write_set(&answer)?.and(beginning(&begun)?).and(volume);
-            let write_set = write_set.and(media).and(nics);
+            let write_set = write_set.and(media).and(nics).and(audit_record());
             let write_set = write_set.and(added.unwrap_or_default());
             let creation = Creation {
                 vm,

@@ -26,9 +26,7 @@ const MAX_WAIT_S: u32 = 20;
 /// Below the 30 seconds that clients wait.
 const START_TIMEOUT: Duration = Duration::from_secs(24);
 const POLL_TIMEOUT: Duration = Duration::from_secs(160);
-/// Pauses between the checks of whether a command has ended.
-const FIRST_EXIT_CHECK: Duration = Duration::from_millis(500);
-const SLOWEST_EXIT_CHECK: Duration = Duration::from_secs(10);
+const KILL_RETRY: Duration = Duration::from_secs(1);
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub async fn info(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<GuestInfo, ApiError> {
@@ -76,7 +74,7 @@ impl Guest {
     }
 
     /// Finds the VM's agent again, which may have restarted or be on another node.
-    pub async fn reconnect(&mut self, app: &App) -> Result<(), ApiError> {
+    async fn reconnect(&mut self, app: &App) -> Result<(), ApiError> {
         let found = app.store().vm(self.vm.project_id, self.vm.id).await?;
         self.vm = found
             .ok_or_else(|| ApiError::new(ErrorKind::NotFound, "the VM was deleted"))?
@@ -86,21 +84,24 @@ impl Guest {
         Ok(())
     }
 
-    /// Returns once a command has ended or is gone.
+    pub const fn vm_id(&self) -> hearth_types::VmId {
+        self.vm.id
+    }
+
+    /// Tries to kill a command until it has ended or is gone.
     #[hearth_service::boxed]
-    pub async fn wait_for_exit(&mut self, app: &App, pid: u32) {
-        let (mut pause, begun) = (FIRST_EXIT_CHECK, tokio::time::Instant::now());
-        while begun.elapsed().as_secs() < u64::from(MAX_EXEC_TIMEOUT_S) {
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(SLOWEST_EXIT_CHECK);
-            let polled = match self.reconnect(app).await {
-                Ok(()) => self.poll(pid, 0, false).await,
+    pub async fn kill(&mut self, app: &App, pid: u32) {
+        let mut pause = KILL_RETRY;
+        loop {
+            let killed = match self.reconnect(app).await {
+                Ok(()) => self.poll(pid, 0, true).await,
                 Err(error) => Err(error),
             };
-            match polled.map(|exec| exec.state).map_err(|error| error.kind) {
-                Ok(ExecState::Running) | Err(ErrorKind::Unavailable | ErrorKind::DeadlineExceeded) => {}
-                _ => return,
+            if killed.err().is_none_or(|error| error.kind == ErrorKind::NotFound) {
+                return;
             }
+            tokio::time::sleep(pause).await;
+            pause += KILL_RETRY;
         }
     }
 

@@ -68,12 +68,21 @@ impl Aegis {
     }
 
     async fn collect_once(&self) -> Result<bool, StoreError> {
-        let mut waiting = Vec::new();
+        let (mut waiting, mut is_complete) = (Vec::new(), true);
         for outbox in OUTBOXES {
-            waiting.extend(self.store().list(outbox).await?);
+            match self.store().list(outbox).await {
+                Ok(entries) => waiting.extend(entries),
+                // A Chainfire member that is not upgraded yet refuses the other services' outboxes.
+                Err(StoreError::Chainfire(error))
+                    if error.kind() == hearth_types::ErrorKind::PermissionDenied =>
+                {
+                    is_complete = false
+                }
+                Err(error) => return Err(error),
+            }
         }
         waiting.sort_by_key(|stored| stored.mod_revision);
-        let (mut commit, mut records, mut is_complete) = (Commit::default(), Vec::new(), true);
+        let (mut commit, mut records) = (Commit::default(), Vec::new());
         for stored in waiting {
             let Some(events) = events(&stored) else {
                 tracing::warn!(key = stored.key, "an audit record cannot be read");

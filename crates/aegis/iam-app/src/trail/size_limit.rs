@@ -1,7 +1,7 @@
 //! Keeps the audit log within its size limit.
 //!
-//! A Merkle log can only lose its beginning. So that one tenant's flood does not push out everybody else's records, the recent
-//! ones that are within their tenant's share are appended again before their block expires.
+//! A Merkle log can only lose its beginning. So that one tenant's flood does not push out everybody else's records, those
+//! that are within their tenant's share are appended again before their block expires.
 
 use serde::{Deserialize, Serialize};
 
@@ -34,6 +34,8 @@ struct Progress {
     next: u64,
     /// Records appended again, less those dropped since. At half the limit nothing more is kept, so the log does shrink.
     debt: u64,
+    /// When a tenant was last seen to exceed its share. Without a flood, old records simply expire.
+    flooded_ms: u64,
 }
 
 impl Trail {
@@ -46,6 +48,7 @@ impl Trail {
             counted_from: self.read_head().await?.record.tree.size(),
             next: 0,
             debt: 0,
+            flooded_ms: 0,
         };
         let at = self
             .store
@@ -87,6 +90,13 @@ impl Trail {
     pub(super) async fn carry_forward(&self, block: &[Stored], limit: u64) -> Result<(), StoreError> {
         let (mut progress, mut at) = self.progress().await?;
         let (mut records, mut bytes, now) = (Vec::new(), 0, now_ms());
+        for stored in self.store.list_back(TRAIL, None, block.len()).await? {
+            let record: AuditRecord = stored.read()?;
+            if record.excess {
+                progress.flooded_ms = progress.flooded_ms.max(record.time_ms);
+            }
+        }
+        let is_flooded = now.saturating_sub(progress.flooded_ms) < RECENT_MS;
         for (index, stored) in block.iter().enumerate() {
             let mut record: AuditRecord = stored.read()?;
             if record.n < progress.next {
@@ -94,11 +104,12 @@ impl Trail {
             }
             progress.next = record.n + 1;
             let is_recent = now.saturating_sub(record.time_ms) < RECENT_MS;
-            if is_recent
-                && !record.excess
-                && !record.action.starts_with("audit.")
-                && progress.debt < limit / 2
-            {
+            let room = match (is_recent, is_flooded) {
+                (true, _) => limit / 2,
+                (false, true) => limit / 4,
+                (false, false) => 0,
+            };
+            if !record.excess && !record.action.starts_with("audit.") && progress.debt < room {
                 (record.original_n, record.logged_ms) = (record.original_n.or(Some(record.n)), Some(now));
                 records.push(record);
                 bytes += stored.value.len();

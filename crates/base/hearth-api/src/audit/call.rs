@@ -114,6 +114,12 @@ impl AuditedCall {
         &self.0.access
     }
 
+    /// Whether it deletes something.
+    #[must_use]
+    pub fn deletes(&self) -> bool {
+        self.0.origin.deletes
+    }
+
     /// Says that the handler has recorded its change itself.
     pub fn mark_recorded(&self) {
         self.0.recorded.store(true, Relaxed);
@@ -189,10 +195,8 @@ impl AuditedCall {
             .access
             .tenant()
             .or_else(|| succeeded.then(|| ANONYMOUS.to_owned()))?;
-        let did_nothing = status.is_some_and(|status| {
-            status == StatusCode::TOO_MANY_REQUESTS
-                || (status.is_client_error() && self.0.access.granted().is_none())
-        });
+        let did_nothing = status == Some(StatusCode::TOO_MANY_REQUESTS)
+            || (!succeeded && self.0.access.granted().is_none());
         self.0.outbox.enqueue(tenant, self.event(status), did_nothing)
     }
 

@@ -20,8 +20,8 @@ const MAX_TENANT_BYTES: usize = 2 << 20;
 const MAX_ADMINISTRATOR_BYTES: usize = 32 << 20;
 /// How often a tenant at its limit is measured again.
 const MEASURE_PERIOD: Duration = Duration::from_secs(1);
-/// Records that are kept in memory while Chainfire takes no writes.
-const MAX_QUEUED: usize = 10_000;
+/// Records of one tenant that are kept in memory while Chainfire takes no writes.
+const MAX_QUEUED: usize = 2000;
 /// Recorded requests of one tenant that were refused before they did anything.
 const MAX_REFUSALS: u32 = 600;
 const REFUSAL_PERIOD: Duration = Duration::from_secs(600);
@@ -127,7 +127,9 @@ impl Outbox {
         let limit = match (access.is_administrator(), deletes) {
             (true, true) => usize::MAX,
             (true, false) => MAX_ADMINISTRATOR_BYTES,
-            (false, _) => MAX_TENANT_BYTES,
+            // A leaked key that has used up the limit can still be revoked.
+            (false, true) => 2 * MAX_TENANT_BYTES,
+            (false, false) => MAX_TENANT_BYTES,
         };
         if bytes >= limit && measured.is_none_or(|at| at.elapsed() > MEASURE_PERIOD) {
             let waiting = self.0.client.list(format!("{}{tenant}/", self.0.prefix)).await;
@@ -181,7 +183,14 @@ impl Outbox {
         if state.last_failure == Some(ErrorKind::ResourceExhausted) {
             queued.release();
         }
-        if state.last_failure.is_some() && state.queue.len() >= MAX_QUEUED {
+        if state.last_failure.is_some()
+            && state
+                .queue
+                .iter()
+                .filter(|other| other.tenant == queued.tenant)
+                .count()
+                >= MAX_QUEUED
+        {
             tracing::warn!(event = ?queued.event, "cannot store an audit record");
         } else {
             state.queue.push_back(queued);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
@@ -11,11 +12,15 @@ use hearth_api::{Json, OpenStream, Path, Query};
 use hearth_service::error::ApiError;
 use hearth_service::tasks::Kind;
 use iam_client::OpContext;
-use plasmavmc_client::guest::{Exec, ExecCreate, ExecState, FILE_CHUNK_BYTES, GuestInfo};
+use plasmavmc_client::guest::{
+    DEFAULT_EXEC_TIMEOUT_S, Exec, ExecCreate, ExecState, FILE_CHUNK_BYTES, GuestInfo,
+};
 use plasmavmc_vms::App;
 use plasmavmc_vms::guest::{self, Guest};
 use plasmavmc_vms::vm::invalid;
 use serde::Deserialize;
+
+use super::commands::Commands;
 
 const DEFAULT_MODE: u32 = 0o644;
 /// An upload that sends nothing for this long is abandoned.
@@ -52,9 +57,12 @@ pub(super) async fn start_exec(
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
     stream: OpenStream,
+    Extension(commands): Extension<Commands>,
     Json(exec): Json<ExecCreate>,
 ) -> Result<(StatusCode, Json<Exec>), ApiError> {
-    let mut guest = Guest::open(&app, &ctx, &project, &vm).await?;
+    let guest = Guest::open(&app, &ctx, &project, &vm).await?;
+    let timeout = Duration::from_secs(exec.timeout_s.unwrap_or(DEFAULT_EXEC_TIMEOUT_S).into());
+    let access = stream.into_access();
     let (watcher, (started, response)) = (app.clone(), tokio::sync::oneshot::channel());
     // In a task, so that a client that disconnects leaves no command unwatched.
     app.tasks().spawn("guest command", Kind::Background, async move {
@@ -65,14 +73,8 @@ pub(super) async fn start_exec(
             .filter(|exec| exec.state == ExecState::Running)
             .map(|exec| exec.pid);
         let _ = started.send(exec);
-        let Some(pid) = running else { return Ok(()) };
-        tokio::select! {
-            () = guest.wait_for_exit(&watcher, pid) => {}
-            () = watcher.tasks().stopping() => {}
-            _ = stream.revoked() => {
-                guest.reconnect(&watcher).await?;
-                guest.poll(pid, 0, true).await?;
-            }
+        if let Some(pid) = running {
+            commands.watch(&watcher, guest, pid, timeout, access).await;
         }
         Ok(())
     });
@@ -104,9 +106,14 @@ pub(super) async fn get_exec(
     State(app): State<App>,
     Path((project, vm, pid)): Path<(String, String, u32)>,
     Query(query): Query<ExecQuery>,
+    Extension(commands): Extension<Commands>,
 ) -> Result<Json<Exec>, ApiError> {
     let guest = Guest::open(&app, &ctx, &project, &vm).await?;
-    guest.poll(pid, query.wait_s, false).await.map(Json)
+    let exec = guest.poll(pid, query.wait_s, false).await?;
+    if exec.state != ExecState::Running {
+        commands.forget(guest.vm_id(), pid);
+    }
+    Ok(Json(exec))
 }
 
 /// Kill command in guest

@@ -4,6 +4,7 @@ mod backup_schedules;
 mod backup_targets;
 mod backups;
 mod cdroms;
+mod commands;
 mod console;
 mod contents;
 mod document;
@@ -70,8 +71,12 @@ fn routes() -> OpenApiRouter<Backups> {
         .routes(routes!(console::vnc))
         .routes(routes!(console::backup))
         .routes(routes!(guest::info))
-        .routes(routes!(guest::start_exec))
-        .routes(routes!(guest::get_exec, guest::kill_exec))
+        .merge(
+            OpenApiRouter::new()
+                .routes(routes!(guest::start_exec))
+                .routes(routes!(guest::get_exec, guest::kill_exec))
+                .layer(axum::Extension(commands::Commands::default())),
+        )
         .routes(routes!(guest::read_file, guest::write_file))
         .routes(routes!(metrics::of_vm))
         .routes(routes!(metrics::of_node))

@@ -96,9 +96,10 @@ async fn contents_travel_through_another_server_and_bad_uploads_change_nothing()
         ("", fixed_vhd, "fixed VHD"),
         ("sparse=true", vec![1; MIB], "HSPARSE1"),
     ] {
+        let expected = if body.len() > 9 * MIB { 413 } else { 400 };
         let (status, message) = put(query, body).await;
         assert!(
-            status == 400 && message.contains(why),
+            status == expected && message.contains(why),
             "{why}: {status} {message}"
         );
     }

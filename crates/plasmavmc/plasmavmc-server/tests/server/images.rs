@@ -78,7 +78,7 @@ async fn hostile_and_broken_uploads_are_refused_and_leave_nothing() {
     .await;
     assert_eq!(
         text,
-        "invalid_argument: the image exceeds this server's limit of 4194304 bytes"
+        "invalid_argument: the request body is larger than 4194304 bytes, the limit of this operation"
     );
     let text = refused(
         &client,

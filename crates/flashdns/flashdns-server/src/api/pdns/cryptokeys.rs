@@ -10,7 +10,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use serde_json::Value;
 
 use super::{
-    extract::{Call, MAX_BODY, PdnsResult, Target, json, unprocessable},
+    extract::{Call, PdnsResult, Target, json, unprocessable},
     wire::{PowerDnsCryptokey, PowerDnsCryptokeyRequest, PowerDnsZoneRequest, ZonePath},
 };
 use crate::api::app::invalid;
@@ -173,10 +173,7 @@ pub(super) async fn list(call: Call) -> PdnsResult<Json<Vec<PowerDnsCryptokey>>>
 )]
 pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Json<PowerDnsCryptokey>)> {
     let (app, ctx, target) = (&call.app, &call.ctx, call.managed_target(SIGN)?);
-    let (id, request) = (
-        &target.details.id,
-        json::<PowerDnsCryptokeyRequest>(body, MAX_BODY).await?,
-    );
+    let (id, request) = (&target.details.id, json::<PowerDnsCryptokeyRequest>(body).await?);
     let role = match request.keytype.as_deref() {
         Some("ksk" | "csk") => KeyRole::Ksk,
         Some("zsk") => KeyRole::Zsk,
@@ -241,7 +238,7 @@ pub(super) async fn get(call: Call) -> PdnsResult<Json<PowerDnsCryptokey>> {
 )]
 pub(super) async fn update(call: Call, body: Body) -> PdnsResult<StatusCode> {
     let key = take_key(&call, &mut all_keys(&call, &call.managed_target(SIGN)?).await?)?;
-    let request: PowerDnsCryptokeyRequest = json(body, MAX_BODY).await?;
+    let request: PowerDnsCryptokeyRequest = json(body).await?;
     if request.active != Some(key.active) || request.published == Some(false) {
         return unprocessable(MANAGED);
     }

@@ -26,11 +26,6 @@ use crate::api::{
     zone_ref::ZoneRef,
 };
 
-/// Largest body with RRsets, in bytes: a zone of about 100 000 of them.
-pub(super) const MAX_ZONE_BODY: usize = 16 << 20;
-/// Largest other body.
-pub(super) const MAX_BODY: usize = 64 << 10;
-
 pub(super) type PdnsResult<T> = Result<T, PdnsError>;
 
 /// An error with the status and body that PowerDNS gives it.
@@ -81,10 +76,11 @@ pub(super) fn unprocessable<T>(message: impl Into<String>) -> PdnsResult<T> {
 }
 
 /// Reads JSON whatever the media type says. Handlers call this after their permission check, since a body can be large.
-pub(super) async fn json<T: DeserializeOwned>(body: Body, limit: usize) -> PdnsResult<T> {
-    let bytes = axum::body::to_bytes(body, limit).await.map_err(|error| {
-        let message = format!("cannot read the request body, which may have {limit} bytes: {error}");
-        PdnsError::new(StatusCode::PAYLOAD_TOO_LARGE, message)
+/// The frame limits its size.
+pub(super) async fn json<T: DeserializeOwned>(body: Body) -> PdnsResult<T> {
+    let bytes = axum::body::to_bytes(body, usize::MAX).await.map_err(|error| {
+        let message = format!("cannot read the request body: {error}");
+        PdnsError::new(StatusCode::BAD_REQUEST, message)
     })?;
     let Json(value) =
         Json::from_bytes(&bytes).map_err(|error| PdnsError::new(error.status(), error.body_text()))?;

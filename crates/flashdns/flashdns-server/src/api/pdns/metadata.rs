@@ -9,7 +9,7 @@ use hearth_service::error::ApiError;
 
 use super::{
     cryptokeys,
-    extract::{Call, MAX_BODY, PdnsResult, Target, json},
+    extract::{Call, PdnsResult, Target, json},
     wire::{PowerDnsMetadata, PowerDnsMetadataRequest, ZonePath},
 };
 use crate::api::{app::invalid, zones::apply_update};
@@ -197,7 +197,7 @@ pub(super) async fn list(call: Call) -> PdnsResult<Json<Vec<PowerDnsMetadata>>> 
 )]
 pub(super) async fn add(call: Call, body: Body) -> PdnsResult<(StatusCode, Json<PowerDnsMetadata>)> {
     let target = call.managed_target("dns.zone.update")?;
-    let PowerDnsMetadataRequest { kind, metadata } = json(body, MAX_BODY).await?;
+    let PowerDnsMetadataRequest { kind, metadata } = json(body).await?;
     let kind = kind.ok_or_else(|| invalid("metadata needs a `kind`"))?;
     Ok((
         StatusCode::CREATED,
@@ -228,7 +228,7 @@ pub(super) async fn get(call: Call) -> PdnsResult<Json<PowerDnsMetadata>> {
 )]
 pub(super) async fn replace(call: Call, body: Body) -> PdnsResult<Json<PowerDnsMetadata>> {
     let target = call.managed_target("dns.zone.update")?;
-    let request: PowerDnsMetadataRequest = json(body, MAX_BODY).await?;
+    let request: PowerDnsMetadataRequest = json(body).await?;
     Ok(Json(
         write(&call, &target, call.parameter("kind"), &request.metadata, false).await?,
     ))

@@ -9,7 +9,7 @@ use hearth_service::error::ApiError;
 use iam_client::Denied;
 
 use super::{
-    extract::{Call, MAX_ZONE_BODY, PdnsResult, json},
+    extract::{Call, PdnsResult, json},
     names,
     rrsets::{Change, Reader},
     wire::{ChangeType, Patch, ZonePath},
@@ -35,7 +35,7 @@ pub(super) async fn patch(call: Call, body: Body) -> PdnsResult<StatusCode> {
         is_strict: zone.primary().is_some(),
         now_s: app.clock.now_s(),
     };
-    let changes = read(&reader, &json(body, MAX_ZONE_BODY).await?)?;
+    let changes = read(&reader, &json(body).await?)?;
     let touched = changes.iter().map(|change| change.name.clone()).collect();
     let editor = Editor::new(&call.ctx, "patched").with_key(&call.key);
     let edit = |names: &mut Names| {

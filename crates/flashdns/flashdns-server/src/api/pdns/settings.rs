@@ -7,7 +7,7 @@ use hearth_service::error::ApiError;
 
 use super::{
     cryptokeys,
-    extract::{Call, MAX_ZONE_BODY, PdnsResult, json, unprocessable},
+    extract::{Call, PdnsResult, json, unprocessable},
     metadata, names,
     wire::{PowerDnsZoneRequest, ZonePath},
 };
@@ -108,7 +108,7 @@ pub(super) fn apply(request: &PowerDnsZoneRequest, options: &mut ZoneOptions) ->
 pub(super) async fn update(call: Call, body: Body) -> PdnsResult<StatusCode> {
     let (app, ctx) = (&call.app, &call.ctx);
     let mut target = call.managed_target("dns.zone.update")?;
-    let request: PowerDnsZoneRequest = json(body, MAX_ZONE_BODY).await?;
+    let request: PowerDnsZoneRequest = json(body).await?;
     let (id, kind) = (target.details.id.clone(), check(&request)?);
     if target.zone.is_none() && matches!(kind, Some(Kind::Native | Kind::Master)) {
         app.promote_zone(ctx, &id, PromoteZone::default()).await?;

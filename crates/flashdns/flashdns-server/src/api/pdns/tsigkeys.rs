@@ -5,7 +5,7 @@ use flashdns_client::keys::CreateKey;
 use flashdns_nameserver::store::key_scope::KeyScope;
 
 use super::{
-    extract::{Call, MAX_BODY, PdnsResult, json, unprocessable},
+    extract::{Call, PdnsResult, json, unprocessable},
     names,
     wire::{PowerDnsTsigKey, PowerDnsTsigKeyRequest, ServerPath},
 };
@@ -45,7 +45,7 @@ pub(super) async fn list(call: Call) -> PdnsResult<Json<Vec<PowerDnsTsigKey>>> {
 )]
 pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Json<PowerDnsTsigKey>)> {
     call.require_unlimited_key()?;
-    let request: PowerDnsTsigKeyRequest = json(body, MAX_BODY).await?;
+    let request: PowerDnsTsigKeyRequest = json(body).await?;
     let mut new = CreateKey::default();
     (new.name, new.algorithm) = (request.name, request.algorithm);
     new.secret = request.key.filter(|secret| !secret.is_empty());

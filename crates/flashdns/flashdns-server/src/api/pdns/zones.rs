@@ -17,7 +17,7 @@ use serde_json::json;
 
 use super::{
     SERVER, cryptokeys,
-    extract::{Call, MAX_ZONE_BODY, PdnsResult, Target, json, unprocessable},
+    extract::{Call, PdnsResult, Target, json, unprocessable},
     metadata, names,
     patch::check_conflicts,
     rrsets::{self, Reader},
@@ -202,7 +202,7 @@ pub(super) async fn get(call: Call) -> PdnsResult<Json<PowerDnsZone>> {
 pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Json<PowerDnsZone>)> {
     call.require_zone_management()?;
     let (app, query) = (&call.app, call.query()?);
-    let mut request: PowerDnsZoneRequest = json(body, MAX_ZONE_BODY).await?;
+    let mut request: PowerDnsZoneRequest = json(body).await?;
     let name = names::parse_canonical(
         request
             .name
