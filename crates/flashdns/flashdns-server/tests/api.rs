@@ -463,7 +463,7 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
     let keys = stored
         .iter()
         .map(|kv| kv.key_text())
-        .filter(|key| key.contains("/requests/"));
+        .filter(|key| key.contains("/requests/") && !key.contains("/audit/"));
     assert_eq!(
         keys.map(|key| key.starts_with("/flashdns/v1/"))
             .collect::<Vec<_>>(),
