@@ -51,7 +51,7 @@ def changes(token, key, powerdns):
     ok("POST", "/v1/projects/shop/vms", token, {"name": "web", "image": "tiny", "user_data": "#!/bin/sh\n# " + PASSWORD})
     ok("DELETE", "/v1/projects/%73hop/vms/%77eb", token)
     ok("POST", "/v1/projects/shop/service-accounts", token, {"name": "robot"})
-    ok("POST", "/v1/databases", token, {"name": "orders", "project": "shop"})
+    ok("POST", "/v1/databases", body={"name": "orders", "project": "shop"})
     ok("PUT", "/v1/databases/orders/keys/a", token, b"value")
     zone = "shop.hearth.internal"
     rrset = {"name": f"a.{zone}.", "type": "A", "ttl": 60, "changetype": "REPLACE", "records": [{"content": "192.0.2.1"}]}
@@ -60,7 +60,6 @@ def changes(token, key, powerdns):
     subprocess.run(["nsupdate", "-v", "-y", f"{key['algorithm']}:acme:{key['secret']}"], input=update.encode(), check=True)
     found = [(one["operation"], one["target"], one["result"]) for one in records("project=shop&actor=shop", token)]
     assert sorted(one for one in found if one[0] != "create_service_account") == [
-        ("create_database", "database/orders", "success"),
         ("create_key", "tsig-key/acme.", "success"),
         ("create_vm", "vm/web", "success"),
         ("delete_vm", "vm/web", "success"),
@@ -70,6 +69,7 @@ def changes(token, key, powerdns):
     for query, actions in [
         ("resource=vm/web", ["vmc.vm.delete", "vmc.vm.create"]),
         ("resource=robot", ["iam.serviceaccount.create"]),
+        ("resource=database/orders", ["db.database.create"]),
         ("resource=vm/we", []),
         ("until_s=1", []),
     ]:

@@ -9,7 +9,7 @@ import ssl
 import time
 
 ADMIN = os.environ["KEY"]
-PASSWORD = "a password for these tests"
+PASSWORD = "a long phrase for these tests"
 PROXY = 8440
 PORTS = {"aegis": 8443, "plasmavmc": 8444, "flashdns": 8081, "flaredb": 8448, "kindling": 8445, "monitor": 8450}
 # Not the address that the proxy connects from.
@@ -40,7 +40,9 @@ def media_types(message):
 
 def begin(method, path, token=ADMIN, body=None, headers=(), port=PROXY):
     connection = http.client.HTTPSConnection("127.0.0.1", port, context=TLS, timeout=60, source_address=(SOURCE, 0))
-    headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json", **dict(headers)}
+    headers = {"Content-Type": "application/json", **dict(headers)}
+    if token:
+        headers["Authorization"] = f"Bearer {token}"
     connection.request(method, path, json.dumps(body) if isinstance(body, dict) else body, headers)
     return connection
 
@@ -74,9 +76,15 @@ def create_user(name):
     ok("POST", "/v1/users", body={"name": name, "password": PASSWORD})
 
 
+def sign_in(user):
+    return ok("POST", "/v1/sessions", body={"username": user, "password": PASSWORD})
+
+
 def api_key(user):
     """Returns once every service knows the key, and so all earlier changes of the policy."""
-    key = ok("POST", "/v1/keys", body={"name": "tests", "subject": f"user/{user}"})
+    form = f"grant_type=refresh_token&client_id=hearth-cli&audience=hearth-credentials&refresh_token={sign_in(user)['refresh_token']}"
+    token = ok("POST", "/oauth2/token", None, form, {"Content-Type": "application/x-www-form-urlencoded"})["access_token"]
+    key = ok("POST", "/v1/keys", token, {"name": "tests"})
     for path in ["/v1/images", "/v1/zones", "/v1/databases", "/v1/machines"]:
         until(f"{path} accepts the key", lambda path=path: send("GET", path, key["secret"])[0] != 401)
     return key

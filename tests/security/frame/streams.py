@@ -7,7 +7,7 @@ import sys
 import time
 
 from client import (
-    ADMIN, PASSWORD, api_key, begin, bind, create_user, media_types, ok, operations, records, send, until,
+    ADMIN, PASSWORD, api_key, begin, bind, create_user, media_types, ok, operations, records, send, sign_in, until,
 )  # fmt: skip
 
 LIMIT_S = int(sys.argv[1])
@@ -128,7 +128,6 @@ def check(user, token, revoke, prefix="/"):
         until("the transfers end, although nothing is read", lambda: not transfers(), LIMIT_S)
         until("the command is killed", lambda: ok("GET", f"{VM}/exec/{pid}")["state"] == "killed", LIMIT_S)
     for name, connection in waiting.items():
-        print(user, name, file=sys.stderr)
         response = connection.getresponse()
         assert response.status in (401, 403, 404), (name, response.status, response.read())
         connection.close()
@@ -147,11 +146,11 @@ def revocation(kind):
     if kind == "membership":
         ok("PUT", "/v1/groups/staff", body={"members": [f"user/{kind}"]})
     binding = bind("group/staff" if kind == "membership" else f"user/{kind}", "admin", "root")
-    token = ok("POST", "/v1/sessions", body={"username": kind, "password": PASSWORD})["access_token"]
-    session = ok("GET", f"{user}/sessions")["items"][0]["id"]
+    token = sign_in(kind)["access_token"]
+    session = ok("GET", f"{user}/sessions", token)["items"][0]["id"]
     key = api_key(kind)
     request = {
-        "session": ("DELETE", f"{user}/sessions/{session}"),
+        "session": ("DELETE", f"{user}/sessions/{session}", token),
         "key": ("DELETE", f"/v1/keys/{key['key']['id']}"),
         "disabled": ("PATCH", user, ADMIN, {"disabled": True}),
         "password": ("PATCH", user, ADMIN, {"password": PASSWORD + " again"}),

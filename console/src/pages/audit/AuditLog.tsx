@@ -75,7 +75,7 @@ function Records({ project }: { project?: string }) {
           { header: 'Actor', cell: (record) => record.actor_name },
           { header: 'Target', secondary: true, cell: (record) => withNames(record.target) },
           { header: 'Project', secondary: true, cell: (record) => record.project },
-{ header: 'Result', cell: (record) => record.result },
+          { header: 'Result', cell: (record) => record.result },
           { header: 'Detail', secondary: true, cell: (record) => withNames(record.detail ?? record.operation ?? '') },
         ]}
       />
@@ -99,11 +99,11 @@ function FilterBar({ filters, inProject }: { filters: Filters; inProject: boolea
       <TextField label="Target or detail" type="search" {...bind('about')} />
       <TextField label="Actor" {...bind('actor')} />
       <TextField label="Action" placeholder="iam.binding.*" {...bind('action')} />
-{!inProject && <TextField label="Project" placeholder="Name or ID" {...bind('project')} />}
-<TextField label="Resource" placeholder="vm/web" {...bind('resource')} />
-<SelectField label="Result" placeholder="Any" options={RESULTS} {...bind('result')} />
+      {!inProject && <TextField label="Project" placeholder="Name or ID" {...bind('project')} />}
+      <TextField label="Resource" placeholder="vm/web" {...bind('resource')} />
+      <SelectField label="Result" placeholder="Any" options={RESULTS} {...bind('result')} />
       <SelectField label="Period" placeholder="Any time" options={PERIODS} {...bind('hours')} />
-<TextField label="Before" type="datetime-local" {...bind('until')} />
+      <TextField label="Before" type="datetime-local" {...bind('until')} />
       <Button type="submit">Search</Button>
     </form>
   );
@@ -112,7 +112,7 @@ function FilterBar({ filters, inProject }: { filters: Filters; inProject: boolea
 const fields = (sign: string, values?: object | null) =>
   Object.entries(values ?? {}).map(([key, value]) => `${sign} ${key}: ${JSON.stringify(value)}`);
 
-function showRecord(record: Aegis['AuditEntry']) {
+function showRecord(record: Aegis['AuditView']) {
   openDetails(
     record.action,
     <>
@@ -121,9 +121,9 @@ function showRecord(record: Aegis['AuditEntry']) {
           ['Time', new Date(record.time_ms).toLocaleString()],
           ['Actor', record.actor_name],
           ['Target', <Mono>{record.target}</Mono>],
-['Project', record.project ?? record.project_id],
-['Operation', record.operation],
-['Result', record.status ? `${record.result} (${record.status})` : record.result],
+          ['Project', record.project ?? record.project_id],
+          ['Operation', record.operation],
+          ['Result', record.status ? `${record.result} (${record.status})` : record.result],
           ['Detail', record.detail],
           ['Address', record.address],
           ['Credential', record.credential],

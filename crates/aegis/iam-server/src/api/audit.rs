@@ -62,3 +62,21 @@ pub(super) async fn records(
 ) -> Result<Json<AuditRecords>, ApiError> {
     Ok(Json(aegis.audit_records(&context, from).await?))
 }
+
+/// Generated clients know a record as `AuditView`, so that schema gets the fields of [`AuditEntry`].
+pub(super) fn keep_schema_names(document: &mut serde_json::Value) {
+    let schemas = &mut document["components"]["schemas"];
+    let [entry, mut page] = ["AuditEntry", "Page_AuditEntry"].map(|name| {
+        schemas
+            .as_object_mut()
+            .and_then(|all| all.remove(name))
+            .unwrap_or_default()
+    });
+    for (name, field) in entry["allOf"][1]["properties"].as_object().into_iter().flatten() {
+        schemas["AuditView"]["properties"][name] = field.clone();
+    }
+    page["properties"]["items"]["items"] = schemas["AuditView"].clone();
+    schemas["Page_AuditView"] = page;
+    let response = &mut document["paths"]["/v1/audit"]["get"]["responses"]["200"];
+    response["content"]["application/json"]["schema"]["$ref"] = "#/components/schemas/Page_AuditView".into();
+}

@@ -217,6 +217,7 @@ fn api() -> Api<Aegis> {
         .timestamp("end_ms", TimeUnit::Milliseconds, "expires_at")
         .timestamp("time_ms", TimeUnit::Milliseconds, "time")
         .timestamp("adopted_ms", TimeUnit::Milliseconds, "adopted_at")
+        .edit_document(audit::keep_schema_names)
         .edit_document(document::complete);
     // Those that take a token say so themselves.
     let protocols = document::PROTOCOLS.into_iter();

@@ -60,6 +60,7 @@ async fn update_sign_in_settings(
     request_body(content = File, content_type = "application/octet-stream"),
     responses((status = 204, description = "Set")))]
 async fn set_logo(aegis: Aegis, context: OpContext, body: Body) -> Result<Gone, ApiError> {
+    context.check("iam.provider.set", &iam_client::ResourceRef::Root)?;
     let image = upload::read(body, MAX_LOGO_BYTES).await?;
     aegis.set_logo(&context, Some(&image)).await.map(Gone)
 }

@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 #[schema(value_type = String, format = Binary, as = UploadedFile)]
 pub(super) struct File(#[expect(dead_code, reason = "it only describes the body")] Vec<u8>);
 
-/// Reads a body that may be larger than the API's usual limit. Call it after authentication.
+/// Reads a body that may be larger than the API's usual limit. Call it after a permission check, whose loss then ends the upload.
 pub(super) async fn read(body: Body, limit: usize) -> Result<Bytes, ApiError> {
     let too_large = |_| {
         ApiError::new(

@@ -191,6 +191,7 @@ async fn import_users(
     Query(options): Query<ImportOptions>,
     body: Body,
 ) -> Result<Response, ApiError> {
+    context.check("iam.user.create", &iam_client::ResourceRef::Root)?;
     let file = upload::read(body, MAX_IMPORT_BYTES).await?;
     Ok(no_store(
         Json(aegis.import_users(&context, &file, &options).await?).into_response(),
