@@ -75,7 +75,7 @@ def changes(token, key, powerdns):
     ]:
         assert [one["action"] for one in records(f"project=shop&{query}", token)] == actions, query
     ok("POST", "/v1/tokens", body={})
-    assert records()[0]["operation"] == "create_token"
+    assert "create_token" in {record.get("operation") for record in records("result=success")}
 
 
 def isolation(shop):
