@@ -21,7 +21,7 @@ use crate::fixture::Chainfire;
 #[utoipa::path(put, path = "/v1/projects/{project}/things/{thing}")]
 async fn change(
     ctx: OpContext,
-    Path((project, _)): Path<(String, String)>,
+    Path((project, _thing)): Path<(String, String)>,
     Json(bytes): Json<usize>,
 ) -> Result<String, ApiError> {
     ctx.authorizer()
@@ -30,7 +30,7 @@ async fn change(
 }
 
 #[utoipa::path(get, path = "/v1/file", responses((status = 200, content_type = "application/octet-stream", body = String)))]
-async fn download(_: OpContext) -> Vec<u8> {
+async fn download(_ctx: OpContext) -> Vec<u8> {
     vec![0; 4 << 20]
 }
 
