@@ -21,7 +21,7 @@ use crate::fixture::Chainfire;
 #[utoipa::path(put, path = "/v1/projects/{project}/things/{thing}")]
 async fn change(
     ctx: OpContext,
-    Path((project, _)): Path<(String, String)>,
+    Path((project, _thing)): Path<(String, String)>,
     Json(bytes): Json<usize>,
 ) -> Result<String, ApiError> {
     ctx.authorizer()
@@ -30,7 +30,7 @@ async fn change(
 }
 
 #[utoipa::path(get, path = "/v1/file", responses((status = 200, content_type = "application/octet-stream", body = String)))]
-async fn download(_: OpContext) -> Vec<u8> {
+async fn download(_ctx: OpContext) -> Vec<u8> {
     vec![0; 4 << 20]
 }
 
@@ -135,7 +135,7 @@ async fn a_tenant_displaces_only_its_own_idempotency_records() {
         response.headers().contains_key("idempotent-replayed")
     };
     assert!(!is_replayed(BOB, 0).await);
-    for key in 0..8 {
+    for key in 0..13 {
         assert!(!is_replayed(ADA, key).await);
     }
     assert!(is_replayed(BOB, 0).await && is_replayed(ADA, 7).await);

@@ -422,7 +422,7 @@ impl Cluster {
     }
 
     /// All keys below `/plasmavmc/` but those of images, nodes' descriptions, sessions, servers, the election,
-    /// remembered requests and operations.
+    /// remembered requests, audit records and operations.
     pub(crate) async fn keys_of_vms(&self) -> Vec<String> {
         let listing = self.store.list(PREFIX).await.unwrap();
         let lasting = [
@@ -433,6 +433,7 @@ impl Cluster {
             "/leader",
             "/backupleader",
             "/requests/",
+            "/api/audit/",
             "/operations/",
             "/changes/",
             "/usage/",
