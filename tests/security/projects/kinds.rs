@@ -123,7 +123,7 @@ pub(super) const KINDS: &[Kind] = &[
     },
     Kind {
         name: "deny_policies",
-        create: "iam deny create vmc.vm.migrate --on project/{project}",
+        create: "iam deny create vmc.vm.stop --on project/{project}",
         delete: None,
         operations: "create_deny",
     },

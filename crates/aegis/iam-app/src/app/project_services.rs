@@ -188,7 +188,9 @@ impl Aegis {
         }
         let mut unfinished = Unfinished(Some(&self.inner.services.out_of_sync));
         match self.sync_project_names().await {
-            Ok(()) => drop(unfinished.0.take()),
+            Ok(()) => {
+                unfinished.0.take();
+            }
             Err(error) => tracing::warn!(
                 error = error.message,
                 "a service has missed a change of a project; retrying"

@@ -269,7 +269,7 @@ impl Aegis {
                 });
                 match resource.used.map(|used| used.saturating_mul(headroom)) {
                     Some(floor) if default.is_some_and(|default| floor > default) => {
-                        drop(floors.insert(resource.kind, floor))
+                        floors.insert(resource.kind, floor);
                     }
                     Some(_) => {}
                     None => uncounted = Some(resource.description),

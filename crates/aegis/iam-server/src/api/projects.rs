@@ -10,7 +10,6 @@ use iam_client::projects::wire::{
 use iam_client::wire::{Page, ProjectView};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 
 use super::Gone;
@@ -25,7 +24,7 @@ pub(super) fn endpoints() -> OpenApiRouter<Aegis> {
         .routes(routes!(get_default_quotas, update_default_quotas))
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct DeleteOptions {
     /// Do not check for resources in other services. They keep running, without their DNS names, until the project is restored.

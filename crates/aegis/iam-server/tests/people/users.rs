@@ -143,7 +143,7 @@ async fn a_deleted_user_leaves_nothing_to_a_successor() {
 async fn a_project_that_predates_the_default_quota_gets_room_once() {
     let (server, root) = bootstrapped().await;
     let api = Api(&server, &root);
-    let deny = json!({"on": "project/default", "actions": ["vmc.vm.migrate"]});
+    let deny = json!({"on": "project/default", "actions": ["vmc.vm.stop"]});
     for count in [51, 51] {
         for _ in 0..count {
             api.expect(201, "POST /v1/denies", deny.clone()).await;
