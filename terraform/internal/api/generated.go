@@ -20,8 +20,13 @@ func (c *Client) MoveProject(ctx context.Context, project string, body ProjectMo
 }
 
 // DeleteProject calls DELETE /v1/projects/{project}.
-func (c *Client) DeleteProject(ctx context.Context, project string) error {
-	return c.do(ctx, request{service: "aegis", method: "DELETE", path: []string{"v1", "projects", project}}, nil)
+func (c *Client) DeleteProject(ctx context.Context, project string, force string) error {
+	return c.do(ctx, request{service: "aegis", method: "DELETE", path: []string{"v1", "projects", project}, query: map[string]string{"force": force}}, nil)
+}
+
+// GetProjectQuotas calls GET /v1/projects/{project}/quotas.
+func (c *Client) GetProjectQuotas(ctx context.Context, project string) (*ResourceQuotas, error) {
+	return call[ResourceQuotas](ctx, c, request{service: "aegis", method: "GET", path: []string{"v1", "projects", project, "quotas"}})
 }
 
 // CreateBinding calls POST /v1/bindings.
@@ -99,6 +104,10 @@ type ProjectView struct {
 	Name         string  `json:"name"`
 	Organisation string  `json:"organisation"`
 	Folder       *string `json:"folder,omitzero"`
+}
+
+type ResourceQuotas struct {
+	Warnings []string `json:"warnings"`
 }
 
 // GetOperation calls GET /v1/projects/{project}/operations/{operation}.
@@ -251,11 +260,6 @@ func (c *Client) GetNetwork(ctx context.Context, project string, network string)
 	return call[Network](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "networks", network}})
 }
 
-// ListNetworks calls GET /v1/projects/{project}/networks.
-func (c *Client) ListNetworks(ctx context.Context, project string) (*NetworkList, error) {
-	return call[NetworkList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "networks"}})
-}
-
 // UpdateNetwork calls PATCH /v1/projects/{project}/networks/{network}.
 func (c *Client) UpdateNetwork(ctx context.Context, project string, network string, body NetworkUpdate) (*Network, error) {
 	return call[Network](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "networks", network}, body: body})
@@ -316,11 +320,6 @@ func (c *Client) GetFloatingIP(ctx context.Context, project string, floatingIP s
 	return call[FloatingIp](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "floating-ips", floatingIP}})
 }
 
-// ListFloatingIps calls GET /v1/projects/{project}/floating-ips.
-func (c *Client) ListFloatingIps(ctx context.Context, project string) (*FloatingIpList, error) {
-	return call[FloatingIpList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "floating-ips"}})
-}
-
 // UpdateFloatingIP calls PATCH /v1/projects/{project}/floating-ips/{floating_ip}.
 func (c *Client) UpdateFloatingIP(ctx context.Context, project string, floatingIP string, body FloatingIpUpdate) (*FloatingIp, error) {
 	return call[FloatingIp](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "floating-ips", floatingIP}, body: body})
@@ -359,11 +358,6 @@ func (c *Client) CreateLoadBalancer(ctx context.Context, project string, body Lo
 // GetLoadBalancer calls GET /v1/projects/{project}/load-balancers/{load_balancer}.
 func (c *Client) GetLoadBalancer(ctx context.Context, project string, loadBalancer string) (*LoadBalancer, error) {
 	return call[LoadBalancer](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "load-balancers", loadBalancer}})
-}
-
-// ListLoadBalancers calls GET /v1/projects/{project}/load-balancers.
-func (c *Client) ListLoadBalancers(ctx context.Context, project string) (*LoadBalancerList, error) {
-	return call[LoadBalancerList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "load-balancers"}})
 }
 
 // UpdateLoadBalancer calls PATCH /v1/projects/{project}/load-balancers/{load_balancer}.
@@ -431,22 +425,9 @@ func (c *Client) SetNetworkQuota(ctx context.Context, project string, body Netwo
 	return call[NetworkQuota](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "projects", project, "network-quota"}, body: body})
 }
 
-// ListBackupSchedules calls GET /v1/projects/{project}/backup-schedules.
-func (c *Client) ListBackupSchedules(ctx context.Context, project string) (*BackupScheduleList, error) {
-	return call[BackupScheduleList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "backup-schedules"}})
-}
-
 type AllowedAddress struct {
 	Address string  `json:"address"`
 	MAC     *string `json:"mac,omitzero"`
-}
-
-type BackupSchedule struct {
-	Name string `json:"name"`
-}
-
-type BackupScheduleList struct {
-	Items []BackupSchedule `json:"items"`
 }
 
 type BridgedAddresses struct {
@@ -515,10 +496,6 @@ type FloatingIpCreate struct {
 	Description *string `json:"description,omitzero"`
 	VM          *string `json:"vm,omitzero"`
 	NIC         *int64  `json:"nic,omitzero"`
-}
-
-type FloatingIpList struct {
-	Items []FloatingIp `json:"items"`
 }
 
 type FloatingIpUpdate struct {
@@ -597,10 +574,6 @@ type LoadBalancerHealthCheck struct {
 	UnhealthyThreshold *int64  `json:"unhealthy_threshold,omitzero"`
 }
 
-type LoadBalancerList struct {
-	Items []LoadBalancer `json:"items"`
-}
-
 type LoadBalancerListener struct {
 	Protocol   string `json:"protocol"`
 	Port       int64  `json:"port"`
@@ -630,10 +603,6 @@ type NetworkCreate struct {
 	Ipv6Subnet      *string  `json:"ipv6_subnet,omitzero"`
 	MTU             *int64   `json:"mtu,omitzero"`
 	SecondaryRanges []string `json:"secondary_ranges,omitzero"`
-}
-
-type NetworkList struct {
-	Items []Network `json:"items"`
 }
 
 type NetworkQuota struct {
@@ -909,11 +878,6 @@ func (c *Client) GetZone(ctx context.Context, zone string) (*Zone, error) {
 	return call[Zone](ctx, c, request{service: "flashdns", method: "GET", path: []string{"v1", "zones", zone}})
 }
 
-// ListZones calls GET /v1/zones.
-func (c *Client) ListZones(ctx context.Context, pageToken string) (*ZoneList, error) {
-	return call[ZoneList](ctx, c, request{service: "flashdns", method: "GET", path: []string{"v1", "zones"}, query: map[string]string{"page_token": pageToken}})
-}
-
 // UpdateZone calls PATCH /v1/zones/{zone}.
 func (c *Client) UpdateZone(ctx context.Context, zone string, body ZoneUpdate) (*Zone, error) {
 	return call[Zone](ctx, c, request{service: "flashdns", method: "PATCH", path: []string{"v1", "zones", zone}, body: body})
@@ -1007,11 +971,6 @@ type Zone struct {
 	Signed  *bool           `json:"signed,omitzero"`
 }
 
-type ZoneList struct {
-	Zones         []Zone  `json:"zones"`
-	NextPageToken *string `json:"next_page_token,omitzero"`
-}
-
 type ZoneUpdate struct {
 	Visibility    *string  `json:"visibility,omitzero"`
 	AllowTransfer []string `json:"allow_transfer,omitzero"`
@@ -1028,11 +987,6 @@ func (c *Client) CreateDatabase(ctx context.Context, body DatabaseCreate) (*Data
 // GetDatabase calls GET /v1/databases/{name}.
 func (c *Client) GetDatabase(ctx context.Context, name string) (*DatabaseDetail, error) {
 	return call[DatabaseDetail](ctx, c, request{service: "flaredb", method: "GET", path: []string{"v1", "databases", name}})
-}
-
-// ListDatabases calls GET /v1/databases.
-func (c *Client) ListDatabases(ctx context.Context, pageToken string) (*DatabaseList, error) {
-	return call[DatabaseList](ctx, c, request{service: "flaredb", method: "GET", path: []string{"v1", "databases"}, query: map[string]string{"page_token": pageToken}})
 }
 
 // UpdateDatabase calls PATCH /v1/databases/{name}.
@@ -1057,11 +1011,6 @@ type DatabaseDetail struct {
 	Database    DatabaseView `json:"database"`
 	GCLifeTimeS *int64       `json:"gc_life_time_s,omitzero"`
 	PD          []string     `json:"pd"`
-}
-
-type DatabaseList struct {
-	Items         []DatabaseView `json:"items"`
-	NextPageToken *string        `json:"next_page_token,omitzero"`
 }
 
 type DatabaseUpdate struct {
