@@ -138,7 +138,7 @@ impl App {
                 secret: Some(token_digest(&token.secret, roles)),
                 stage: Stage::Invited { expires_s },
                 roles: roles.clone(),
-                creator: creator.clone(),
+                creator: creator.clone().map(Box::new),
             };
             if self
                 .store

@@ -31,7 +31,7 @@ pub(crate) struct MachineRecord {
     pub(crate) roles: Roles,
     /// Who created the token, until it is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) creator: Option<Creator>,
+    pub(crate) creator: Option<Box<Creator>>,
 }
 
 /// How far it is.
