@@ -13,6 +13,8 @@ use tokio::time::timeout;
 use crate::Backups;
 use crate::repositories::api_error;
 
+/// Measuring the size lists every chunk, which is not worth it for a limit as high as the built-in one.
+const UNMEASURED_BYTES: u64 = 1 << 50;
 const PRECHECK_LIMIT: Duration = Duration::from_secs(1);
 const MEASURE_LIMIT: Duration = Duration::from_secs(4);
 
@@ -44,7 +46,7 @@ pub(crate) async fn admit(
 ) -> Result<(), ApiError> {
     let limits = store.limits(project).await?;
     for kind in [ResourceKind::Backups, ResourceKind::BackupBytes] {
-        if limits.get(kind).is_some() {
+        if limits.get(kind).is_some_and(|limit| limit < UNMEASURED_BYTES) {
             limits.admit(kind, measure(repository, project, kind).await?, 1)?;
         }
     }

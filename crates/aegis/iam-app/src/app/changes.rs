@@ -27,6 +27,7 @@ pub(super) fn judge(
     for (action, node) in needs(snapshot.world(), change) {
         context.check(action, &node.as_resource()).map_err(&denied)?;
     }
+    super::organisation_limits::admit(context, snapshot, change)?;
     refuse_gain(context, snapshot, change)
 }
 

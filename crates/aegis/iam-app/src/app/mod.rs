@@ -28,6 +28,7 @@ mod mfa;
 mod mutate;
 mod node_url;
 pub mod openid;
+mod organisation_limits;
 mod outbound;
 mod passkeys;
 mod password_policy;
