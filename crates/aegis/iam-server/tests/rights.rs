@@ -435,3 +435,24 @@ async fn another_seal_key_does_not_open_the_store() {
         "{error}"
     );
 }
+
+#[tokio::test]
+async fn an_organisation_is_bounded_for_its_own_administrators() {
+    let (server, root) = bootstrapped().await;
+    let anna = server.user(&root, "anna").await;
+    server
+        .bind(&root, "user/anna", "admin", "organisation/default")
+        .await;
+    let create = async |token: &str, number: u32| {
+        let folder = json!({"name": format!("f{number}")});
+        server
+            .post("/v1/organisations/default/folders", Some(token), &folder)
+            .await
+            .status
+    };
+    for number in 0..300 {
+        assert_eq!(create(&anna, number).await, StatusCode::CREATED);
+    }
+    assert_eq!(create(&anna, 300).await, StatusCode::TOO_MANY_REQUESTS);
+    assert_eq!(create(&root, 300).await, StatusCode::CREATED);
+}
