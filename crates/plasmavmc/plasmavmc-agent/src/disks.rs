@@ -80,7 +80,14 @@ pub(crate) async fn rescue_disk(node: &Node, spec: &VmSpec) -> Result<Option<Dis
 pub(crate) async fn cached_image(node: &Node, image: &ImageRef) -> Result<std::path::PathBuf, VmError> {
     let mut in_use = node.vms.images_in_use();
     if !node.images.has(image) {
-        trash::make_room(node, node.images.directory(), image.size_bytes).await;
+        let reserve =
+            hearth_disk::Space::of(node.images.directory()).map_or(0, hearth_disk::Space::reserve_bytes);
+        trash::make_room(
+            node,
+            node.images.directory(),
+            image.size_bytes.saturating_add(reserve),
+        )
+        .await;
         in_use = trash::images_in_use(node);
     }
     Ok(node.images.ensure(image, &in_use).await?)

@@ -18,6 +18,8 @@ const CHUNK_LIMIT: Duration = Duration::from_secs(30);
 /// Attempts at one image before the failure is reported; each goes on where the last one broke off.
 const ATTEMPTS: u32 = 3;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// An image that was requested within this time does not yield to a lack of space: a volume may be about to copy it.
+const MIN_IDLE: Duration = Duration::from_secs(60);
 /// Largest image that is fetched: 256 GiB.
 const MAX_IMAGE_BYTES: u64 = 256 << 30;
 
@@ -163,15 +165,15 @@ impl ImageCache {
         if result.is_ok() {
             let mut keep = in_use.clone();
             keep.insert(sha256);
-            if let Err(error) = self.evict(&keep) {
+            if let Err(error) = self.evict(&keep, 0) {
                 tracing::warn!(%error, "cannot clean the image cache");
             }
         }
         result
     }
 
-    /// Removes unused images, least recently used first, until the cache fits its limit.
-    fn evict(&self, keep: &BTreeSet<String>) -> io::Result<()> {
+    /// Removes unused images, least recently used first, until the cache fits its limit and `lacking` bytes are freed.
+    pub(crate) fn evict(&self, keep: &BTreeSet<String>, lacking: u64) -> io::Result<()> {
         let mut files: Vec<(SystemTime, u64, PathBuf)> = Vec::new();
         for entry in fs::read_dir(&self.folder)? {
             let entry = entry?;
@@ -182,8 +184,10 @@ impl ImageCache {
         }
         let mut total: u64 = files.iter().map(|f| f.1).sum();
         files.sort();
-        for (_, size, path) in files {
-            if total <= self.limit_bytes {
+        let wanted = total.saturating_sub(lacking);
+        for (used_at, size, path) in files {
+            let is_idle = used_at.elapsed().is_ok_and(|idle| idle > MIN_IDLE);
+            if total <= self.limit_bytes && (total <= wanted || !is_idle) {
                 break;
             }
             let used = path
@@ -277,7 +281,9 @@ impl Job {
                 });
             }
             digest.update(&piece);
-            file.write_all(&piece).map_err(self.io("write"))?;
+            file.write_all(&piece)
+                .and_then(|()| hearth_disk::check_room(&self.folder))
+                .map_err(self.io("write"))?;
         }
     }
 
@@ -454,7 +460,8 @@ mod tests {
     #[ignore = "run by `a_full_disk_is_said_and_leaves_no_file` on a tiny file system"]
     async fn a_full_disk_inside() {
         let here = std::env::current_dir().unwrap();
-        let (shop, image) = shop(&[9; 200_000], 0);
+        // It would fit, but only by using the reserve.
+        let (shop, image) = shop(&[9; 56_000], 0);
         let cache = ImageCache::open(&here.join("images"), 1, shop).unwrap();
         let error = cache.ensure(&image, &BTreeSet::new()).await.unwrap_err();
         assert!(
@@ -483,6 +490,19 @@ mod tests {
         let cache = ImageCache::open(dir.path(), 1, shop).unwrap();
         let used = BTreeSet::from(["old-used".to_owned()]);
         cache.ensure(&image, &used).await.unwrap();
-        assert_eq!(names(dir.path()), [image.sha256, "old-used".to_owned()]);
+        assert_eq!(names(dir.path()), [image.sha256.clone(), "old-used".to_owned()]);
+        let cache = ImageCache {
+            limit_bytes: u64::MAX,
+            ..cache
+        };
+        for (keep, lacking, left) in [
+            (BTreeSet::new(), 0, 2),
+            (used, u64::MAX, 2),
+            (BTreeSet::new(), u64::MAX, 1),
+        ] {
+            cache.evict(&keep, lacking).unwrap();
+            assert_eq!(names(dir.path()).len(), left);
+        }
+        assert!(cache.has(&image), "it was just requested");
     }
 }

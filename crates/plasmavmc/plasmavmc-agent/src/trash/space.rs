@@ -17,8 +17,15 @@ const MAX_HEADROOM_BYTES: u64 = 16 << 30;
 /// Below Ceph's default `nearfull` ratio of 0.85.
 const MAX_POOL_FULLNESS: f64 = 0.8;
 
-/// Purges trash on the file system of `path` until `bytes` are available there. Returns whether they are, or may be.
+/// Frees unused images, then trash, on the file system of `path` until `bytes` are available there. Returns whether they are, or may be.
 pub(crate) async fn make_room(node: &Node, path: &Path, bytes: u64) -> bool {
+    let lacking = bytes.saturating_sub(space(node.images.directory()).0);
+    if lacking > 0
+        && path.starts_with(&node.data_dir)
+        && let Err(error) = node.images.evict(&super::images_in_use(node), lacking)
+    {
+        tracing::warn!(%error, "cannot clean the image cache");
+    }
     let trashes = trashes_for(node, path);
     let path = path.to_owned();
     let freed = blocking(move || {
