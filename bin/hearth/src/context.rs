@@ -114,6 +114,11 @@ impl Context {
         }
     }
 
+    /// Whether the environment names the cluster or the credential.
+    pub(crate) const fn is_from_environment(&self) -> bool {
+        self.environment.url.is_some() || self.environment.api_key.is_some()
+    }
+
     fn keyed<C>(&self, client: C, with_key: impl FnOnce(C, &str) -> C) -> C {
         match &self.idempotency_key {
             Some(key) => with_key(client, key),

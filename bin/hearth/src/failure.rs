@@ -147,6 +147,11 @@ pub(crate) fn report(error: &anyhow::Error) -> ExitCode {
     match (hint, kind) {
         (Some(hint), _) => eprintln!("hint: {}", escaped(&hint)),
         (None, Some(ErrorKind::Unauthenticated)) => eprintln!("hint: sign in with `hearth login`"),
+        (None, _) if format!("{error:#}").contains("UnknownIssuer") => {
+            eprintln!(
+                "hint: give the cluster's CA certificate with `hearth login --url URL --ca FILE` or HEARTH_CA_FILE"
+            );
+        }
         (None, Some(ErrorKind::Unavailable)) => {
             eprintln!(
                 "hint: on a cluster node, `hearth status` shows the services and `hearth up` starts the stopped ones"

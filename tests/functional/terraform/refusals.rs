@@ -65,6 +65,11 @@ fn the_cli_reads_the_same_variables(platform: &Platform, key: &str) -> Result<()
         .env("HEARTH_API_KEY", "")
         .refused()?
         .says(&["is empty"])?;
+    platform
+        .hearth("db delete orders")
+        .env("HEARTH_API_KEY", key)
+        .refused()?
+        .says(&["would ignore"])?;
     for list in ["vm list --project shop", "dns zone list --project shop"] {
         by_url(platform.hearth_as("no-context", list))
             .env("HEARTH_API_KEY", format!("{key}\r\n"))

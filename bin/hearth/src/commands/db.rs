@@ -29,7 +29,7 @@ const DRAIN_POLL: Duration = Duration::from_secs(1);
 pub(crate) async fn run(env: &Env, command: Db) -> Result<()> {
     let pd = || operator(env).map(|(pd, _)| pd);
     // Who has no cluster's keys at hand asks the gateway, and sees what Aegis allows.
-    let own_pd = || Layout::exists(&data_dir(&env.global)).then(pd).transpose();
+    let own_pd = || is_operator(env).then(pd).transpose();
     match command {
         Db::Status { regions } => status(env, &pd()?, regions).await,
         Db::LeaveAlone { region, seconds } => Ok(pd()?.cancel(region, seconds).await?),
@@ -107,8 +107,19 @@ pub(crate) async fn run(env: &Env, command: Db) -> Result<()> {
     }
 }
 
+fn is_operator(env: &Env) -> bool {
+    Layout::exists(&data_dir(&env.global)) && !env.context.is_from_environment()
+}
+
 /// The placement drivers, and the certificate with which this machine's operator speaks to the database.
 fn operator(env: &Env) -> Result<(Pd, Identity)> {
+    if env.context.is_from_environment() {
+        return Err(fail(
+            ErrorKind::PermissionDenied,
+            "this command acts as this node's operator, and would ignore HEARTH_URL and HEARTH_API_KEY",
+            "unset them, or manage databases through the REST API or Terraform",
+        ));
+    }
     let layout = Layout::load(&data_dir(&env.global))?;
     let identity = Identity::load(&tls_files(&layout, layout.database_operator()))?;
     let pd = Pd::with_deadline(&layout.placement_drivers(), Some(identity.clone()), LIMIT)?;

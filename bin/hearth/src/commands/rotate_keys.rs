@@ -96,6 +96,6 @@ pub(super) async fn run(env: &Env, force: bool, yes: bool) -> Result<()> {
         progress.show(state);
     }
     drop(progress);
-    note(DONE);
+    DONE.lines().for_each(note);
     Ok(())
 }

@@ -14,9 +14,8 @@ use serde::Serialize;
 
 use super::operator;
 use crate::cli::{DbKey, DbKeys, DbScan, KeyMode};
-use crate::cluster::layout::Layout;
+use crate::commands::Env;
 use crate::commands::databases::told;
-use crate::commands::{Env, data_dir};
 use crate::failure::fail;
 use crate::output::{Format, note, print, table};
 
@@ -82,7 +81,7 @@ enum Keys {
 
 impl Keys {
     async fn open(env: &Env, keys: &DbKeys) -> Result<Keys> {
-        if !Layout::exists(&data_dir(&env.global)) {
+        if !super::is_operator(env) {
             let gateway = env.context.flaredb().await?;
             return Ok(Keys::Gateway(gateway.keys(&keys.name, keys.mode.into())));
         }

@@ -376,7 +376,7 @@ const FAULTS: &[(&str, &str, Plant)] = &[
         c.node(0).agents[0].rbd_volumes = Some(Vec::new());
     }),
     ("stranded-resources@", "`shop` still owns VMs (1)", |c| {
-        c.node(1).stranded.push(crate::facts::StrandedProject {
+        c.node(1).stranded.push(StrandedProject {
             id: "7".to_owned(),
             name: "shop".to_owned(),
             resources: "VMs (1)".to_owned(),
