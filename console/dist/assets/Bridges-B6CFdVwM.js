@@ -1,0 +1,1 @@
+export{t as BridgePage}from"./Bridges-DHGthla6.js";

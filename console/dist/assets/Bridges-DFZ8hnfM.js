@@ -1,1 +1,0 @@
-export{t as BridgePage}from"./Bridges-NG1knu9z.js";

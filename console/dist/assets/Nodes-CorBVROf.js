@@ -1,0 +1,1 @@
+export{r as Nodes}from"./Nodes-Bca_A0Xs.js";

@@ -1,1 +1,0 @@
-export{t as Users}from"./Users-CKECgyp9.js";
