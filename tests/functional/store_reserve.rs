@@ -9,6 +9,8 @@ fn an_administrator_signs_in_disables_and_deletes_in_a_full_store() -> Result<()
         platform.hearth("cluster init --nodes 1").ok()?;
         platform.hearth("config set chainfire.quota_bytes 2000000").ok()?;
         platform.up("--no-first-vm")?;
+        // The default quota would stop one project long before.
+        platform.hearth("quota set --dns-size none").ok()?;
         let password = "correct horse battery staple";
         platform
             .hearth("iam user create ann --password-stdin")

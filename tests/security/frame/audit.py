@@ -5,14 +5,26 @@ import subprocess
 import sys
 
 from client import (
-    PASSWORD, PORTS, SOURCE, bind, fill, media_types, ok, operations, proxied, records, send, tenant, until,
+    PASSWORD,
+    PORTS,
+    SOURCE,
+    bind,
+    fill,
+    media_types,
+    ok,
+    operations,
+    proxied,
+    records,
+    send,
+    tenant,
+    until,
 )  # fmt: skip
 
 # The documents give the reasons. Pages and OAuth's endpoints, which are not below /v1/, are left out here.
-EXEMPT = set(
-    """check simulate who_can what_can on_which narrow create_vm_token note_standing get_key put_key delete_key
-    get_join_plan hello register_installer report get_support_bundle""".split()
-)
+EXEMPT = {
+    "check", "simulate", "who_can", "what_can", "on_which", "narrow", "create_vm_token", "note_standing", "get_key",
+    "put_key", "delete_key", "get_join_plan", "hello", "register_installer", "report", "get_support_bundle",
+}  # fmt: skip
 # They take no token, so only their success is recorded.
 PUBLIC = {"bootstrap", "sign_in", "join", "reissue_certificate", "claim_token"}
 

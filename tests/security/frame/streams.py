@@ -7,7 +7,19 @@ import sys
 import time
 
 from client import (
-    ADMIN, PASSWORD, api_key, begin, bind, create_user, media_types, ok, operations, records, send, sign_in, until,
+    ADMIN,
+    PASSWORD,
+    api_key,
+    begin,
+    bind,
+    create_user,
+    media_types,
+    ok,
+    operations,
+    records,
+    send,
+    sign_in,
+    until,
 )  # fmt: skip
 
 LIMIT_S = int(sys.argv[1])

@@ -493,7 +493,13 @@ async fn a_database_s_certificate_frees_nobody_of_a_condition() {
     let identity =
         hearth_service::tls::Identity::load(&hearth_service::config::TlsConfig { ca, cert, key }).unwrap();
     assert!(identity.own().path.ends_with("/shop/ff"));
-    assert!(identity.names().dns.is_empty() && identity.names().ips.is_empty());
+    // Its one name is that of its grant, which no server has.
+    let names = identity.names();
+    assert!(
+        names.dns.len() == 1
+            && names.dns.iter().all(|name| name.ends_with(".grant.invalid"))
+            && names.ips.is_empty()
+    );
     let (from, until) = identity.validity();
     assert_eq!(until.duration_since(from).unwrap().as_secs() / 3600, 24);
 

@@ -145,7 +145,12 @@ pub(crate) async fn update_database(
 ) -> Result<Json<DatabaseDescription>, ApiError> {
     let pd = authorize(&app, &ctx, "db.database.update")?;
     let found = app.catalog.describe(&ctx, &name, &app.public_pd).await?;
-    audit(&app, "db.database.update", &name, found.database.project.as_deref());
+    audit(
+        &app,
+        "db.database.update",
+        &name,
+        found.database.project.as_deref(),
+    );
     let request = ChangeRequest {
         name,
         quota_bytes: body.quota_bytes,
@@ -175,7 +180,12 @@ pub(crate) async fn delete_database(
 ) -> Result<StatusCode, ApiError> {
     let pd = authorize(&app, &ctx, "db.database.delete")?;
     let found = app.catalog.describe(&ctx, &name, &app.public_pd).await?;
-    audit(&app, "db.database.delete", &name, found.database.project.as_deref());
+    audit(
+        &app,
+        "db.database.delete",
+        &name,
+        found.database.project.as_deref(),
+    );
     pd.delete_database(&name).await.map_err(api_error)?;
     Ok(StatusCode::NO_CONTENT)
 }

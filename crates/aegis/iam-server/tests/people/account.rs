@@ -153,7 +153,7 @@ async fn every_page_shows_the_organisation_as_text() {
     let svg = "<svg xmlns=\"http://www.w3.org/2000/svg\"><script>alert(1)</script></svg>";
     for (status, image) in [
         (400, "<html>".to_owned()),
-        (400, svg.repeat(2000)),
+        (413, svg.repeat(2000)),
         (204, svg.to_owned()),
     ] {
         let answer = server
