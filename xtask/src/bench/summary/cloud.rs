@@ -59,6 +59,9 @@ pub(super) fn measure(table: &mut Table, programs: &Programs, rounds: usize, len
             platform.hearth(&format!("iam project create p{number}")).ok()?;
             projects.push(format!("p{number}").parse()?);
         }
+        // The rounds in one project exceed the default quota.
+        let unlimited = "quota set --project p0 --vms none --cpus none";
+        platform.hearth(unlimited).ok()?;
         tokio::runtime::Runtime::new()?.block_on(creations(table, platform, &projects, rounds))
     })
 }
