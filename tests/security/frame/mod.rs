@@ -44,7 +44,7 @@ fn every_route_is_audited_and_bounded() -> Result<()> {
 
         send(platform.pid("aegis")?, Signal::SIGSTOP);
         script(platform, &key, "audit.py without-aegis")?;
-        platform.restart("plasmavmc", Signal::SIGKILL)?;
+        send(platform.pid("plasmavmc")?, Signal::SIGKILL);
         platform.restart("aegis", Signal::SIGKILL)?;
         for resource in ["vm/unseen", "security-group/unseen"] {
             let found = platform.json(&format!(

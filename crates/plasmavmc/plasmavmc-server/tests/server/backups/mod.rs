@@ -29,6 +29,7 @@ const MIB: usize = 1 << 20;
 const NODE: Size = Size {
     features: &[
         "volumes",
+        "volume_copies",
         "boot_volumes",
         "security_groups",
         "networks",
