@@ -18,6 +18,8 @@ fn an_administrator_signs_in_disables_and_deletes_in_a_full_store() -> Result<()
             .ok()?;
         platform.hearth("volume create data --size 1M --wait").ok()?;
 
+        let key = platform.json("dns key create filler")?;
+
         let (file, mut zones) = (platform.data().join("filler.zone"), 0..200);
         let mut import = |records: usize| {
             let zone = format!("z{}.test", zones.next().context("the store never fills")?);
@@ -40,7 +42,7 @@ fn an_administrator_signs_in_disables_and_deletes_in_a_full_store() -> Result<()
         }
         std::fs::write(
             platform.data().join("user-data"),
-            format!("#!/bin/sh\n#{}", "x".repeat(60_000)),
+            format!("#!/bin/sh\n#{}", "x".repeat(32_000)),
         )?;
         let mut creations = (0..20).map(|number| {
             let user_data = platform.data().join("user-data");
@@ -61,7 +63,7 @@ fn an_administrator_signs_in_disables_and_deletes_in_a_full_store() -> Result<()
         let text =
             String::from_iter((0..1000).map(|record| format!("r{record}.pdns.test. 60 TXT {record:0250}\n")));
         Cmd::new("curl").words("-sS --json @- https://127.0.0.1:8081/api/v1/servers/localhost/zones --cacert").arg(&ca)
-            .arg("-H").arg(format!("X-API-Key: {}", platform.access_token()?))
+            .arg("-H").arg(format!("X-API-Key: filler:{}", key["secret"].as_str().context("no secret")?))
             .stdin(serde_json::json!({"name": "pdns.test.", "kind": "Native", "nameservers": ["ns.example.org."], "zone": text}).to_string())
             .ok()?.says(&["reserved"])?;
         platform.hearth("dns record delete z1.test r0 TXT").ok()?;
