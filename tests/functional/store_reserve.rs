@@ -66,6 +66,15 @@ fn an_administrator_signs_in_disables_and_deletes_in_a_full_store() -> Result<()
             .arg("-H").arg(format!("X-API-Key: filler:{}", key["secret"].as_str().context("no secret")?))
             .stdin(serde_json::json!({"name": "pdns.test.", "kind": "Native", "nameservers": ["ns.example.org."], "zone": text}).to_string())
             .ok()?.says(&["reserved"])?;
+        let mut accounts = (0..100).map(|number| {
+            platform
+                .hearth(&format!("iam serviceaccount create sa{number}"))
+                .run()
+        });
+        let refused = accounts.find(|output| !output.as_ref().is_ok_and(|output| output.code == Some(0)));
+        refused
+            .context("service accounts are created in the reserve")??
+            .says(&["reserved"])?;
         platform.hearth("dns record delete z1.test r0 TXT").ok()?;
         let login = format!(
             "login --url https://127.0.0.1:8440 --ca {} --username ann --password-stdin",

@@ -107,6 +107,48 @@ fn a_single_service_cluster_asks_what_it_runs() -> Result<()> {
     })
 }
 
+/// Aegis keeps its newer projects across a restore of Chainfire, while the zones go back to the backup.
+#[test]
+fn a_restore_gives_no_records_to_the_next_owner_of_a_name() -> Result<()> {
+    const PROJECTS: [&str; 3] = ["deleted", "purged", "renamed"];
+    Platform::light_scenario(NEEDS, |platform| {
+        platform.up("--only dns")?;
+        let run = |words: &str| platform.hearth(words).ok();
+        for name in PROJECTS {
+            run(&format!("project create {name}"))?;
+            run(&format!("--project {name} quota show"))?;
+            run(&format!("dns record add {name}.hearth.internal www A 192.0.2.1"))?;
+        }
+        let backup = platform.data().join("early.backup");
+        platform.hearth("chainfire backup").arg(&backup).ok()?;
+        let (deleted, purged) = (id_of(platform, "deleted")?, id_of(platform, "purged")?);
+        run("dns record delete purged.hearth.internal www A")?;
+        for name in PROJECTS {
+            run(&format!("project delete {name} --force"))?;
+        }
+        run(&format!("project purge {purged}"))?;
+        run("project undelete renamed --name mart")?;
+        for name in PROJECTS {
+            run(&format!("project create {name}"))?;
+        }
+
+        run("down")?;
+        std::fs::rename(
+            platform.data().join("chainfire-1"),
+            platform.sandbox().path().join("old"),
+        )?;
+        platform.hearth("chainfire restore").arg(&backup).ok()?;
+        platform.up_command("--only dns").ok()?;
+        resolves("www.mart", true)?;
+        for name in PROJECTS {
+            id_of(platform, name)?;
+            resolves(&format!("www.{name}"), false)?;
+        }
+        run(&format!("project undelete {deleted} --name back"))?;
+        resolves("www.back", true)
+    })
+}
+
 fn id_of(platform: &Platform, name: &str) -> Result<String> {
     let projects = platform.json("project list")?;
     let mut projects = projects.as_array().into_iter().flatten();

@@ -61,6 +61,18 @@ impl<S: Clone + Send + Sync + 'static> Api<S> {
         self
     }
 
+    /// Lets these operations write to Chainfire's reserve, so that they work in a nearly full store. Reads and deletions always may.
+    pub fn essential(mut self, operations: &'static [&'static str]) -> Self {
+        self.conventions.exceptions.essential.push((operations, true));
+        self
+    }
+
+    /// Excepts these operations from an earlier [`Self::essential`].
+    pub fn inessential(mut self, operations: &'static [&'static str]) -> Self {
+        self.conventions.exceptions.essential.push((operations, false));
+        self
+    }
+
     /// Marks short operations on a tenant's data, which are neither audited nor counted as streams.
     pub fn data_plane(mut self, operations: &'static [&'static str]) -> Self {
         self.conventions.exceptions.streams.push((operations, false));
@@ -148,6 +160,7 @@ fn assemble(
     requests: RequestStore,
     exceptions: &Exceptions,
 ) -> Router {
+    debug_assert_eq!(exceptions.unused_selector(document), None);
     let text = axum::body::Bytes::from(document.to_string());
     let serve_document = async move || ([("content-type", "application/json")], text);
     let handlers = api

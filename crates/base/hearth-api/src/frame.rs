@@ -142,11 +142,12 @@ impl Frame {
             .get::<OpenStream>()
             .filter(|_| route.method != Method::POST)
             .cloned();
+        let call = chainfire_client::with_reserve(route.rules.essential, self.call(request));
         let response = match stream {
-            None => self.call(request).await,
+            None => call.await,
             Some(stream) => tokio::select! {
                 biased;
-                response = self.call(request) => response,
+                response = call => response,
                 error = stream.revoked() => error.into_response(),
             },
         };

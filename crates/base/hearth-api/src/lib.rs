@@ -42,7 +42,6 @@ mod paging;
 mod record_budget;
 mod request_body;
 mod request_store;
-mod reserve;
 mod routes;
 mod rules;
 mod streams;
@@ -57,7 +56,6 @@ pub use lint::lint;
 pub use paging::{ListQuery, NoFilter, PageAlias, PageSizeAlias, Pagination};
 pub use request_body::too_large;
 pub use request_store::RequestStore;
-pub use reserve::protect_reserve;
 pub use streams::OpenStream;
 
 /// The pattern of a [`hearth_types::Name`], for schemas.

@@ -1,4 +1,4 @@
-//! Each operation's size limit, and whether it is audited or a stream. The document states all three.
+//! Each operation's size limit, and whether it is audited, a stream, or essential. The document states the first three.
 
 use axum::http::Method;
 use serde_json::Value;
@@ -17,6 +17,7 @@ pub(crate) struct Exceptions {
     pub(crate) limits: Vec<(Selection, u64)>,
     pub(crate) unaudited: Vec<(Selection, &'static str)>,
     pub(crate) streams: Vec<(Selection, bool)>,
+    pub(crate) essential: Vec<(Selection, bool)>,
 }
 
 #[derive(Debug)]
@@ -25,17 +26,22 @@ pub(crate) struct Rules {
     pub(crate) body_limit: u64,
     pub(crate) audited: bool,
     pub(crate) stream: bool,
+    /// It may write to Chainfire's reserve.
+    pub(crate) essential: bool,
     /// The stream also counts towards its project's limit.
     pub(crate) per_project: bool,
     /// Its protocol has no `ErrorBody`.
     pub(crate) foreign_errors: bool,
 }
 
+fn selects(selector: &str, id: &str, path: &str) -> bool {
+    selector == id || path.starts_with(selector)
+}
+
 fn select<T: Copy>(entries: &[(Selection, T)], id: &str, path: &str) -> Option<T> {
-    let matches = |one: &&str| *one == id || path.starts_with(one);
     entries
         .iter()
-        .rfind(|(selection, _)| selection.iter().any(matches))
+        .rfind(|(selection, _)| selection.iter().any(|one| selects(one, id, path)))
         .map(|(_, value)| *value)
 }
 
@@ -49,6 +55,31 @@ impl Exceptions {
             .iter()
             .map(|(_, bytes)| *bytes)
             .fold(self.default_limit(), u64::max)
+    }
+
+    /// A selector of essential operations that matches none in `document`. Unlike the other rules, a misspelt one would not show there.
+    pub(crate) fn unused_selector(&self, document: &Value) -> Option<&'static str> {
+        let is_used = |selector: &str| {
+            document["paths"]
+                .as_object()
+                .into_iter()
+                .flatten()
+                .any(|(path, item)| {
+                    let mut operations = item.as_object().into_iter().flatten();
+                    operations.any(|(_, operation)| {
+                        selects(
+                            selector,
+                            operation["operationId"].as_str().unwrap_or_default(),
+                            path,
+                        )
+                    })
+                })
+        };
+        let mut selectors = self
+            .essential
+            .iter()
+            .flat_map(|(selection, _)| selection.iter().copied());
+        selectors.find(|selector| !is_used(selector))
     }
 
     pub(crate) fn apply(&self, operation: &mut Value, method: &Method, path: &str, upload: bool) -> Rules {
@@ -73,6 +104,9 @@ impl Exceptions {
             operation["x-max-body-bytes"] = body_limit.into();
         }
         Rules {
+            essential: method.is_safe()
+                || method == Method::DELETE
+                || select(&self.essential, &id, path) == Some(true),
             operation: id,
             body_limit,
             audited: needs_record && exemption.is_none(),

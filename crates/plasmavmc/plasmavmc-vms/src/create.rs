@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use chainfire_client::Retry;
+use hearth_api::audit::PendingRecord;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId};
 use iam_client::OpContext;
@@ -65,12 +66,8 @@ pub async fn create(
 }
 
 /// The request's audit record. In the creation's transaction it costs no write of its own.
-fn audit_record() -> WriteSet {
-    let record = hearth_api::audit::in_transaction("create_vm", axum::http::StatusCode::ACCEPTED);
-    WriteSet {
-        guards: Vec::new(),
-        writes: record.into_iter().collect(),
-    }
+fn audit_record() -> Option<PendingRecord> {
+    hearth_api::audit::in_transaction("create_vm", axum::http::StatusCode::ACCEPTED)
 }
 
 /// Edits a new VM's record, and returns what else goes into its transaction.
@@ -183,7 +180,8 @@ impl Placing<'_> {
         let image = root.give(&mut vm, self.valid.resources.disk_bytes).ok()?;
         let begun = operation::begin(self.ctx.actor().name(), OperationKind::Create, &mut vm, now_ms());
         Some(Prepared {
-            write_set: beginning(&begun).ok()?.and(image).and(nics).and(audit_record()),
+            write_set: beginning(&begun).ok()?.and(image).and(nics),
+            audit: audit_record(),
             request: self.once.keyed(),
             vm,
             wanted,
@@ -264,7 +262,8 @@ impl Placing<'_> {
             let answer = wire::vm(&view, &app.config().domain);
             let vm = &view.record.value;
             let write_set = self.once.write_set(&answer)?.and(beginning(&begun)?).and(volume);
-            let write_set = write_set.and(media).and(nics).and(audit_record());
+            let mut write_set = write_set.and(media).and(nics);
+            write_set.writes.extend(PendingRecord::writes(&audit_record()));
             let write_set = write_set.and(added.unwrap_or_default());
             let creation = Creation {
                 vm,

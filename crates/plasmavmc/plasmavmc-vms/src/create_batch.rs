@@ -7,6 +7,7 @@
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use hearth_api::audit::PendingRecord;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::Kind;
 use hearth_types::ProjectId;
@@ -35,6 +36,7 @@ pub struct Prepared {
     /// Must write no key that another VM's may write.
     pub write_set: WriteSet,
     pub request: Option<Keyed>,
+    pub audit: Option<PendingRecord>,
 }
 
 impl Prepared {
@@ -48,7 +50,7 @@ impl Prepared {
 
     fn ops(&self) -> usize {
         let guards = self.write_set.guards.len() + self.vm.security_groups.len();
-        OPS_PER_VM + guards.max(self.write_set.writes.len())
+        OPS_PER_VM + guards.max(self.write_set.writes.len() + usize::from(self.audit.is_some()))
     }
 }
 
@@ -195,6 +197,10 @@ async fn attempt(
                 .and(request.transpose()?.unwrap_or_default()),
         });
         answers.push(answer);
+    }
+    if let Some(first) = vms.first_mut() {
+        let records = batch.iter().filter_map(|queued| queued.prepared.audit.as_ref());
+        first.write_set.writes.extend(PendingRecord::writes(records));
     }
     match store.create_vms(project, vms, &nodes, (&basis, used)).await? {
         BatchOutcome::Created(revision) => {

@@ -183,6 +183,16 @@ fn api() -> Api<Aegis> {
         `service-account/PROJECT/NAME`, `group/NAME` or `workload/PATH`. A scope is `root`, `organisation/NAME`, \
         `folder/ORGANISATION/NAME` or `project/NAME`.";
     let api = Api::new("Aegis", description, endpoints())
+        .essential(&["/"])
+        // What a tenant can add, and nobody needs in order to end an outage.
+        .inessential(&[
+            "create_folder",
+            "create_project",
+            "create_service_account",
+            "create_client",
+            "add_own_ssh_key",
+            "import_users",
+        ])
         .body_limit(MAX_BODY)
         .body_limit_of(&["set_logo"], iam_app::app::MAX_LOGO_BYTES as u64)
         .body_limit_of(&["import_users"], iam_app::app::MAX_IMPORT_BYTES as u64)

@@ -72,12 +72,37 @@ pub async fn admit() -> Result<(), ApiError> {
 /// The record of the current request's success, if it is `operation`. The handler must commit it with its change, which saves
 /// the frame's own write.
 #[must_use]
-pub fn in_transaction(operation: &str, status: StatusCode) -> Option<Op> {
+pub fn in_transaction(operation: &str, status: StatusCode) -> Option<PendingRecord> {
     let call =
         current().filter(|call| call.0.origin.operation == operation && call.0.created.get().is_some())?;
     let tenant = call.0.access.tenant()?;
     call.mark_recorded();
-    Some(call.0.outbox.put(&tenant, vec![call.event(Some(status))]))
+    Some(PendingRecord {
+        outbox: call.0.outbox.clone(),
+        tenant,
+        event: call.event(Some(status)),
+    })
+}
+
+/// A record that a handler commits with its change.
+#[derive(Debug)]
+pub struct PendingRecord {
+    outbox: Outbox,
+    tenant: String,
+    event: Event,
+}
+
+impl PendingRecord {
+    /// The writes of one transaction's records, at most one for each. Those of one tenant share a key.
+    pub fn writes<'a>(records: impl IntoIterator<Item = &'a Self>) -> Vec<Op> {
+        let mut records = records.into_iter().peekable();
+        let Some(&first) = records.peek() else {
+            return Vec::new();
+        };
+        first
+            .outbox
+            .puts(records.map(|record| (record.tenant.as_str(), &record.event)))
+    }
 }
 
 fn credential(actor: &Actor) -> String {

@@ -16,7 +16,7 @@ use iam_client::wire::AuditResult;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use call::RecordOnDrop;
-pub use call::{AuditedCall, Origin, admit, current, in_transaction};
+pub use call::{AuditedCall, Origin, PendingRecord, admit, current, in_transaction};
 pub use outbox::Outbox;
 
 /// The outbox of each service. The role table gives Aegis access to them.

@@ -152,7 +152,21 @@ impl Outbox {
             .hint("retry later; `hearth status` shows whether Aegis and FlareDB are running"))
     }
 
-    pub(super) fn put(&self, tenant: &str, events: Vec<Event>) -> Op {
+    pub(super) fn puts<'a>(&self, events: impl Iterator<Item = (&'a str, &'a Event)>) -> Vec<Op> {
+        let mut by_tenant: BTreeMap<&str, Vec<&Event>> = BTreeMap::new();
+        for (tenant, event) in events {
+            by_tenant.entry(tenant).or_default().push(event);
+        }
+        let mut puts = Vec::new();
+        for (tenant, events) in by_tenant {
+            for entry in events.chunks(MAX_ENTRY_EVENTS) {
+                puts.push(self.put(tenant, entry.iter().copied().cloned().collect()));
+            }
+        }
+        puts
+    }
+
+    fn put(&self, tenant: &str, events: Vec<Event>) -> Op {
         // Plain structs always serialize.
         let value = serde_json::to_vec(&Entry { v: VERSION, events }).unwrap_or_default();
         self.usage(tenant, |usage| usage.bytes += value.len());
@@ -218,21 +232,7 @@ impl Outbox {
     }
 
     async fn write(&self, mut batch: Vec<Queued>) {
-        let mut by_tenant: BTreeMap<&str, Vec<Event>> = BTreeMap::new();
-        for queued in &batch {
-            by_tenant
-                .entry(&queued.tenant)
-                .or_default()
-                .push(queued.event.clone());
-        }
-        let mut puts = Vec::new();
-        for (tenant, events) in by_tenant {
-            puts.extend(
-                events
-                    .chunks(MAX_ENTRY_EVENTS)
-                    .map(|events| self.put(tenant, events.to_vec())),
-            );
-        }
+        let puts = self.puts(batch.iter().map(|queued| (queued.tenant.as_str(), &queued.event)));
         let give_up = async {
             self.0.tasks.stopping().await;
             tokio::time::sleep(hearth_service::server::DRAIN).await;

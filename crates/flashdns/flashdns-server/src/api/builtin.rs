@@ -22,6 +22,7 @@ use iam_client::projects::CLOSED_PROJECTS;
 use super::{
     app::{App, MAX_NAMES_PER_ZONE, contended, invalid, store_error},
     change::{Done, EditFn, Editor, Gate, Plan, Read, Replaced},
+    project_zones::claim,
     quota::{Growth, Reservation},
     zone_ref::ZoneRef,
 };
@@ -431,6 +432,11 @@ impl App {
         let noted = history::note(zones, &editor.author);
         let (mut ops, id) = noted.map_err(|error| ApiError::internal("recording the change", error))?;
         ops.extend(writes.iter().map(|write| write.op.clone()));
+        let owners: BTreeMap<_, _> = writes
+            .iter()
+            .filter_map(|write| Some((&write.holder, write.owner?)))
+            .collect();
+        ops.extend(owners.into_iter().map(|(zone, project)| claim(zone, project)));
         let txn = Txn::new()
             .when(when)
             .then(if is_flat { ops } else { nested(ops) });
@@ -470,8 +476,8 @@ impl App {
             }
             self.check_size(&writes).await?;
             self.admit_writes(&writes, reserved).await?;
-            // Comparing single keys lets changes of other names proceed at the same time.
-            let is_flat = names.len() * 2 < MAX_OPS;
+            // Comparing single keys lets changes of other names proceed at the same time. A name takes up to three operations.
+            let is_flat = names.len() <= NESTED_OPS;
             let when = if is_flat {
                 let same =
                     |(_, key, revision): &(_, String, i64)| Compare::mod_revision(key).equal(*revision);

@@ -80,8 +80,8 @@ fn api() -> Api<App> {
         .routes(routes!(import::import_zone_files));
     let description = "DNS zones, records, TSIG keys and DNSSEC. The paths under `/api` implement the \
         PowerDNS API, with its authentication and its error format.";
-    let routes = hearth_api::protect_reserve(routes, |path| path == "/v1/zones/{zone}");
     Api::new("FlashDNS", description, routes)
+        .essential(&["update_zone"])
         .body_limit_of(
             &["update_zone", "promote_zone", "import_keys", "set_denial"],
             MAX_KEYS_BYTES,
@@ -117,10 +117,7 @@ pub(crate) fn router(app: App, tasks: &Tasks, others: Router) -> Router {
     if let Some(sealer) = &app.sealer {
         requests = requests.sealed(&sealer.derive_key("flashdns requests"));
     }
-    let others = others.merge(hearth_api::protect_reserve(
-        pdns::router(app.clone()).into(),
-        |_| false,
-    ));
+    let others = others.merge(pdns::router(app.clone()));
     api().into_router(app, requests, others)
 }
 

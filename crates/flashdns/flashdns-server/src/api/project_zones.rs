@@ -4,7 +4,7 @@
 //! ```text
 //! /flashdns/deleted/v1/PROJECT_ID/names/NAME    as in the zone, with NAME relative to it
 //! /flashdns/deleted/v1/PROJECT_ID/history/ID    likewise
-//! /flashdns/owners/v1/ZONE                      the ID of the project that has taken over a zone's name
+//! /flashdns/owners/v1/ZONE                      the ID of the project whose records the zone holds
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,6 +37,36 @@ fn archived_history(project: ProjectId) -> String {
 
 fn owner_key(zone: &DnsName) -> String {
     format!("{OWNERS}{zone}")
+}
+
+fn owner_in(marker: &KeyValue) -> Option<ProjectId> {
+    std::str::from_utf8(&marker.value).ok()?.parse().ok()
+}
+
+/// Records the owner of a zone with its first change. A zone that has older changes is left to [`App::sync_builtin_zones`].
+pub(super) fn claim(zone: &DnsName, project: ProjectId) -> Op {
+    let is_new = [
+        Compare::absent(owner_key(zone)),
+        Compare::create_revision(history::prefix(&zone.to_string()))
+            .of_prefix()
+            .equal(0),
+    ];
+    Op::txn(
+        Txn::new()
+            .when(is_new)
+            .then([Op::put(owner_key(zone), project.to_string())]),
+    )
+}
+
+/// The time after which a zone's changes cannot be those of its `owner`, as far as the IDs tell.
+fn latest_change_ms(owner: ProjectId, successor: Option<ProjectId>) -> u64 {
+    let created = successor
+        .filter(|successor| *successor > owner)
+        .and_then(|successor| successor.as_uuid().get_timestamp());
+    created.map_or(u64::MAX, |time| {
+        let (seconds, nanos) = time.to_unix();
+        seconds * 1000 + u64::from(nanos / 1_000_000)
+    })
 }
 
 fn last_segment(kv: &KeyValue) -> String {
@@ -97,8 +127,26 @@ impl App {
                 zones.entry(zone).or_default().push(former);
             }
         }
+        let markers = self.list_prefix(OWNERS).await?;
+        let owners: BTreeMap<DnsName, ProjectId> = markers
+            .iter()
+            .filter_map(|kv| Some((last_segment(kv).parse().ok()?, owner_in(kv)?)))
+            .collect();
+        let snapshot = self.authorizer.snapshot();
+        let live = snapshot
+            .world()
+            .projects()
+            .filter_map(|(_, project)| self.zones.project_zone(&project.name).ok());
+        for zone in live.chain(owners.keys().cloned()) {
+            zones.entry(zone).or_default();
+        }
         for (zone, formers) in &zones {
-            self.hand_over(zone, formers).await?;
+            if owners
+                .get(zone)
+                .is_none_or(|owner| Some(*owner) != self.project_at(zone))
+            {
+                self.hand_over(zone, formers).await?;
+            }
         }
         for project in self.archived_projects().await? {
             if let Some(zone) = self.builtin_zone_of(project) {
@@ -108,7 +156,7 @@ impl App {
         Ok(())
     }
 
-    /// Archives what the `formers`, oldest first, have left in a zone.
+    /// Archives what the `formers`, oldest first, have left in a zone, and records its present owner.
     async fn hand_over(&self, zone: &DnsName, formers: &[&FormerName]) -> Result<(), ApiError> {
         let reads = [
             Op::get(owner_key(zone)),
@@ -129,30 +177,31 @@ impl App {
             )
             .await?;
         let (marker, successor) = (found.get(0), self.project_at(zone));
-        let owner: Option<ProjectId> =
-            marker.and_then(|kv| std::str::from_utf8(&kv.value).ok()?.parse().ok());
+        let owner = marker.and_then(owner_in);
         if successor == owner && (successor.is_some() || found.get(2).or_else(|| found.get(3)).is_none()) {
             return Ok(());
         }
         let unchanged = Compare::mod_revision(owner_key(zone)).equal(marker.map_or(0, |kv| kv.mod_revision));
-        let first = formers
-            .iter()
-            .position(|former| Some(former.id) == owner)
-            .unwrap_or(0);
-        for (index, former) in formers.iter().enumerate().skip(first) {
+        let mut formers = Vec::from_iter(formers.iter().map(|former| (former.id, former.deleted_ms)));
+        if let Some(owner) = owner {
+            match formers.iter().position(|(id, _)| *id == owner) {
+                Some(first) => drop(formers.drain(..first)),
+                // Chainfire was restored from before the owner was purged, or restored under another name.
+                None => formers = vec![(owner, latest_change_ms(owner, successor))],
+            }
+        }
+        for (index, &(former, deleted_ms)) in formers.iter().enumerate() {
             let is_last_owner = successor.is_none() && index + 1 == formers.len();
+            let up_to = is_last_owner.then_some(found.revision);
+            let is_in_use = successor.is_some() && owner.is_none();
             let moves = self
-                .archiving(
-                    zone,
-                    former,
-                    is_last_owner.then_some(found.revision),
-                    successor.is_some(),
-                )
+                .archiving(zone, (former, deleted_ms), up_to, is_in_use)
                 .await?;
-            let guards = [
-                unchanged.clone(),
-                Compare::absent(iam_client::records::project_key(former.id)),
-            ];
+            let (name, mut guards) = current_name(&self.authorizer, former);
+            if !moves.is_empty() && self.zones.project_of_zone(zone) == Some(name) {
+                return Err(contended(zone));
+            }
+            guards.push(unchanged.clone());
             self.run_moves(zone, &guards, moves).await?;
         }
         let mark = match (successor, owner) {
@@ -173,7 +222,7 @@ impl App {
     async fn archiving(
         &self,
         zone: &DnsName,
-        former: &FormerName,
+        (former, deleted_ms): (ProjectId, u64),
         up_to: Option<i64>,
         is_in_use: bool,
     ) -> Result<Vec<(Op, usize)>, ApiError> {
@@ -182,20 +231,20 @@ impl App {
         let names = self.list_prefix(&record::zone_prefix(zone)).await?;
         let own = changes
             .iter()
-            .filter(|kv| history::written_ms(&kv.key_text()).is_some_and(|ms| ms <= former.deleted_ms));
+            .filter(|kv| history::written_ms(&kv.key_text()).is_some_and(|ms| ms <= deleted_ms));
         let up_to = up_to.or_else(|| own.map(|kv| kv.mod_revision).max()).unwrap_or(0);
         let relative = |name: &str| name.strip_suffix(&apex).map(str::to_owned);
         let names = names
             .iter()
             .filter(|kv| !is_in_use && kv.mod_revision <= up_to)
             .filter_map(|kv| {
-                let to = archived_names(former.id) + &relative(&last_segment(kv))?;
+                let to = archived_names(former) + &relative(&last_segment(kv))?;
                 Some(moving(kv, &to, &kv.value, Vec::new()))
             });
         // The history goes last, because a repetition needs it.
         let changes = changes.iter().filter(|kv| kv.mod_revision <= up_to);
         Ok(names
-            .chain(changes.map(|kv| moving_history(kv, &archived_history(former.id), &relative)))
+            .chain(changes.map(|kv| moving_history(kv, &archived_history(former), &relative)))
             .collect())
     }
 

@@ -137,37 +137,39 @@ fn routes() -> OpenApiRouter<Backups> {
         .merge(backup_schedules::routes())
 }
 
-/// What works in a nearly full store: administration, power requests, access rules, and whatever precedes or undoes a deletion.
-fn is_essential(path: &str) -> bool {
-    let endings = [
-        "/start",
-        "/stop",
-        "/reboot",
-        "/reset",
-        "/pause",
-        "/resume",
-        "rescue",
-        "/rules",
-        "/{vm}/security-groups",
-        "/nics/{index}",
-        "/{load_balancer}",
-        "/cdroms/{drive}",
-        "/trash/{item}/restore",
-        "/migrate",
-        "/cancel",
-        "/detach",
-        "/unpublish",
-        "quota",
-        "quotas",
-        "/vms/{vm}",
-    ];
-    !path.starts_with("/v1/projects/") || endings.iter().any(|ending| path.ends_with(ending))
-}
+/// What a project can do in a nearly full store: power requests, access rules, and whatever precedes or undoes a deletion.
+const ESSENTIAL: &[&str] = &[
+    "start_vm",
+    "stop_vm",
+    "reboot_vm",
+    "reset_vm",
+    "pause_vm",
+    "resume_vm",
+    "rescue_vm",
+    "unrescue_vm",
+    "migrate_vm",
+    "update_vm",
+    "insert_cdrom",
+    "update_nic",
+    "change_security_rules",
+    "set_vm_security_groups",
+    "update_load_balancer",
+    "restore_trash_item",
+    "cancel_operation",
+    "cancel_backup_job",
+    "detach_volume",
+    "detach_floating_ip",
+    "unpublish_image",
+    "set_quota",
+    "set_network_quota",
+];
 
 fn api() -> Api<Backups> {
     let description = "Virtual machines, images, volumes, networks and nodes.";
-    let routes = hearth_api::protect_reserve(routes(), is_essential);
-    Api::new("PlasmaVMC", description, routes)
+    Api::new("PlasmaVMC", description, routes())
+        .essential(&["/"])
+        .inessential(&["/v1/projects/"])
+        .essential(ESSENTIAL)
         .body_limit(MAX_JSON_BYTES)
         .body_limit_of(IMAGE_UPLOADS, plasmavmc_hub::config::default_max_image_bytes())
         .body_limit_of(&["upload_volume", "write_guest_file"], MAX_UPLOAD_BYTES)
