@@ -29,7 +29,7 @@
       address = "10.90.0.11";
       # Serial number of the disk that is installed on (`lsblk --nodeps --output NAME,SERIAL`). No other is ever touched.
       diskSerial = "hearth-node01";
-      # `control-plane`, `compute` or both. The first machine needs `control-plane`.
+      # `control-plane`, `compute`, both, or `witness`. The first machine needs `control-plane`.
       roles = [
         "control-plane"
         "compute"

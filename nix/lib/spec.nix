@@ -6,10 +6,11 @@ cluster: node:
 let
   inherit (builtins) elem filter;
 
-  sets = [
+  defaultSets = [
     "control-plane"
     "compute"
   ];
+  sets = defaultSets ++ [ "witness" ];
 
   # Inventories of release 0.1.0 list services instead of role sets.
   setOf =
@@ -22,16 +23,16 @@ let
     else if services != [ ] then
       (builtins.head services).set
     else
-      throw "unknown role `${name}` in the inventory; use `control-plane`, `compute` or both";
+      throw "unknown role `${name}` in the inventory; use `control-plane`, `compute`, both, or `witness`";
 
   rolesOf =
     name:
     let
-      given = map setOf (cluster.nodes.${name}.roles or sets);
+      given = map setOf (cluster.nodes.${name}.roles or defaultSets);
     in
     filter (set: elem set given) sets;
 
-  isPeer = name: name != node && elem "control-plane" (rolesOf name);
+  isPeer = name: name != node && rolesOf name != [ "compute" ];
 in
 {
   version = 1;

@@ -8,7 +8,7 @@
 }:
 let
   cfg = config.services.hearth;
-  hasChainfire = if lib.elem "control-plane" cfg.spec.roles then "yes" else "no";
+  hasChainfire = if lib.elem "control-plane" cfg.spec.roles || lib.elem "witness" cfg.spec.roles then "yes" else "no";
   inherit (config.boot.loader) efi systemd-boot;
   boot = lib.defaultTo efi.efiSysMountPoint systemd-boot.xbootldrMountPoint;
 in

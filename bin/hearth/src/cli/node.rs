@@ -83,8 +83,8 @@ pub(crate) enum NodeToken {
 
 #[derive(Args)]
 pub(crate) struct JoinRoles {
-    /// Roles of the new node; a `compute` node runs VMs and holds no cluster secrets (default: both)
-    #[arg(long, visible_alias = "role", value_delimiter = ',', value_parser = ["control-plane", "compute"])]
+    /// Roles of the new node; a `compute` node runs VMs and holds no cluster secrets, and a `witness` is the third vote beside two machines (default: control-plane,compute)
+    #[arg(long, visible_alias = "role", value_delimiter = ',', value_parser = ["control-plane", "compute", "witness"])]
     pub(crate) roles: Vec<String>,
 }
 

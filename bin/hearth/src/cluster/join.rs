@@ -301,7 +301,7 @@ fn inherit(spec: &mut NodeSpec, answer: JoinAnswer, settings: Option<ClusterSett
             ("election_timeout_ms", settings.chainfire_election_timeout_ms),
         ];
         for (key, ms) in timing {
-            if let Some(ms) = ms.filter(|_| spec.roles.contains(&RoleSet::ControlPlane)) {
+            if let Some(ms) = ms.filter(|_| spec.runs("chainfire")) {
                 let overrides = spec.overrides.entry("chainfire".to_owned()).or_default();
                 overrides.insert(key.to_owned(), i64::from(ms).into());
             }

@@ -50,11 +50,17 @@ pub(crate) async fn run(layout: &Layout, context: &Context) -> Result<bool> {
 
 /// The context of a node's own services.
 pub(crate) fn settings(layout: &Layout, session: Option<Session>) -> Settings {
+    // A witness lacks some services, and has no relay.
+    let is_witness = layout.spec.roles.contains(&hearth_node::RoleSet::Witness);
+    let nearest = |port| match layout.endpoints(port).get(1) {
+        Some(peer) if is_witness => format!("https://{peer}"),
+        _ => layout.url(port),
+    };
     Settings {
         aegis: layout.url(roles::AEGIS),
-        plasmavmc: layout.url(roles::PLASMAVMC),
+        plasmavmc: nearest(roles::PLASMAVMC),
         flashdns: Some(layout.url(roles::FLASHDNS_API)),
-        flaredb: Some(layout.url(roles::FLAREDB_GATEWAY)),
+        flaredb: Some(nearest(roles::FLAREDB_GATEWAY)),
         ca: layout.pki("ca.crt"),
         project: PROJECT.to_owned(),
         session,

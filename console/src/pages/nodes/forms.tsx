@@ -18,11 +18,14 @@ export function RolesField(field: { value: string; onChange: (roles: string) => 
     { value: 'compute', label: 'Compute' },
     { value: 'control-plane', label: 'Control plane' },
     { value: ALL_ROLES, label: 'Both' },
+    { value: 'witness', label: 'Witness' },
   ];
   const hint =
     field.value === 'compute'
       ? 'It runs VMs, and holds none of the cluster’s keys.'
-      : 'A control-plane node holds the cluster’s keys. Have three or five of them.';
+      : field.value === 'witness'
+        ? 'A small third machine that keeps the quorum when one of two is lost. It holds the cluster’s keys.'
+        : 'A control-plane node holds the cluster’s keys. Have three or five of them.';
   return <RadioGroup label="Roles" options={options} hint={hint} {...field} />;
 }
 

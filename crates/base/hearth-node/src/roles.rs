@@ -30,9 +30,17 @@ pub enum RoleSet {
     Database,
     /// Aegis.
     Identity,
+    /// The third vote of a two-machine cluster: the replicated stores and what maintains them, without VMs or images.
+    Witness,
 }
 
 impl RoleSet {
+    /// Whether a joined node with it votes in Chainfire and FlareDB, and holds the cluster's keys.
+    #[must_use]
+    pub const fn is_voter(self) -> bool {
+        matches!(self, Self::ControlPlane | Self::Witness)
+    }
+
     /// The name in the spec.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -43,6 +51,7 @@ impl RoleSet {
             Self::Dns => "dns",
             Self::Database => "database",
             Self::Identity => "identity",
+            Self::Witness => "witness",
         }
     }
 }
@@ -211,7 +220,7 @@ pub static ROLES: &[Role] = &[
         about: "Run a Chainfire member",
         table: "chainfire",
         identity: "service/chainfire",
-        sets: &[RoleSet::ControlPlane, RoleSet::Store],
+        sets: &[RoleSet::ControlPlane, RoleSet::Witness, RoleSet::Store],
         needs: &[],
         stage: 1,
         scale: Scale::Members,
@@ -225,7 +234,7 @@ pub static ROLES: &[Role] = &[
         about: "Run Aegis: sign-in, permissions and certificates",
         table: "aegis",
         identity: "service/aegis",
-        sets: &[RoleSet::ControlPlane, RoleSet::Identity],
+        sets: &[RoleSet::ControlPlane, RoleSet::Witness, RoleSet::Identity],
         needs: &["chainfire"],
         stage: 2,
         ports: &[AEGIS],
@@ -249,7 +258,7 @@ pub static ROLES: &[Role] = &[
         about: "Run the DNS server",
         table: "flashdns",
         identity: "service/flashdns",
-        sets: &[RoleSet::ControlPlane, RoleSet::Dns],
+        sets: &[RoleSet::ControlPlane, RoleSet::Witness, RoleSet::Dns],
         ports: &[FLASHDNS_API, DNS],
         store: StoreAccess::Prefixes {
             write: &["/flashdns/"],
@@ -277,6 +286,7 @@ pub static ROLES: &[Role] = &[
         about: "Run Kindling, which joins and removes machines",
         table: "kindling",
         identity: "service/kindling",
+        sets: &[RoleSet::ControlPlane, RoleSet::Witness],
         when: |spec| spec.address.is_some(),
         ports: &[KINDLING],
         store: StoreAccess::Prefixes {
@@ -292,7 +302,7 @@ pub static ROLES: &[Role] = &[
         about: "Run FlareDB's placement driver",
         table: "flaredb_pd",
         identity: "service/flaredb-pd",
-        sets: &[RoleSet::ControlPlane, RoleSet::Database],
+        sets: &[RoleSet::ControlPlane, RoleSet::Witness, RoleSet::Database],
         stage: 2,
         ports: &[FLAREDB_PD, FLAREDB_V1_TXN, FLAREDB_V1_RAW],
         store: StoreAccess::Prefixes {
@@ -308,7 +318,7 @@ pub static ROLES: &[Role] = &[
         about: "Run a FlareDB store",
         table: "flaredb",
         identity: "service/flaredb",
-        sets: &[RoleSet::ControlPlane, RoleSet::Database],
+        sets: &[RoleSet::ControlPlane, RoleSet::Witness, RoleSet::Database],
         needs: &["flaredb-pd"],
         scale: Scale::Stores,
         ports: &[FLAREDB_STORE],
@@ -417,6 +427,7 @@ pub static ROLES: &[Role] = &[
         about: "Run the monitor, which serves the cluster's health, metrics and logs",
         table: "monitor",
         identity: "service/monitor",
+        sets: &[RoleSet::ControlPlane, RoleSet::Witness],
         ports: &[MONITOR],
         store: StoreAccess::Prefixes {
             write: &[],
@@ -503,7 +514,10 @@ fn aegis(layout: &Layout, process: &Process) -> Value {
         ("flashdns", FLASHDNS_API),
         ("flaredb-gateway", FLAREDB_GATEWAY),
     ];
-    let running = services.into_iter().filter(|(role, _)| layout.spec.runs(role));
+    // A cluster that a node can join runs them all, if not on this node.
+    let running = services
+        .into_iter()
+        .filter(|(role, _)| layout.spec.joined || layout.spec.runs(role));
     let project_services: Value = running
         .map(|(role, port)| (role, layout.endpoints(port)))
         .collect();

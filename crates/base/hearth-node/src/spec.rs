@@ -33,7 +33,7 @@ pub struct NodeSpec {
     /// `hearth up --address`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<IpAddr>,
-    /// What the node runs: any of `control-plane`, `compute`, `store`, `dns`, `database` and `identity`.
+    /// What the node runs: any of `control-plane`, `compute`, `store`, `dns`, `database` and `identity`; or `witness` alone.
     #[serde(default = "default_roles")]
     pub roles: Vec<RoleSet>,
     /// Whether the node joined an existing cluster. Cannot be changed.
@@ -356,11 +356,18 @@ impl NodeSpec {
             "roles",
             "select at least one, such as `control-plane`",
         )?;
+        if self.roles.contains(&RoleSet::Witness) {
+            return require(
+                self.joined && self.roles == [RoleSet::Witness],
+                "roles",
+                "a `witness` joins an existing cluster with `hearth join`, and has no other role",
+            );
+        }
         let full = |set: &RoleSet| matches!(set, RoleSet::ControlPlane | RoleSet::Compute);
         require(
             !self.joined || self.roles.iter().all(full),
             "roles",
-            "a joined node runs `control-plane`, `compute` or both",
+            "a joined node runs `control-plane`, `compute`, both, or `witness`",
         )?;
         require(
             self.joined

@@ -70,9 +70,12 @@ impl Evacuation {
     }
 
     /// Returns once the other machines have everything. If that takes long it fails with a conflict, and the data keeps moving.
-    pub(crate) async fn drain(&self) -> Result<(), ApiError> {
+    pub(crate) async fn drain(&self, has_images: bool) -> Result<(), ApiError> {
         let deadline = Instant::now() + WAIT;
         self.retire_store(false, deadline).await?;
+        if !has_images {
+            return Ok(());
+        }
         loop {
             match self.check_images().await {
                 Err(_) if Instant::now() < deadline => sleep(POLL).await,

@@ -38,13 +38,20 @@ impl App {
                 .machine(node)
                 .await?
                 .ok_or_else(|| unknown_node(node))?;
+            if stored.value.roles.has_control_plane() && !self.has_servers_besides(node).await? {
+                return Err(ApiError::new(
+                    ErrorKind::FailedPrecondition,
+                    format!("`{node}` is the last control-plane node, and a witness cannot replace it"),
+                )
+                .hint("join another control-plane node first"));
+            }
             if let Some(address) = stored
                 .value
                 .address()
                 .filter(|_| stored.value.roles.has_control_plane())
             {
                 let evacuation = Evacuation::new(self, node, address).await?;
-                evacuation.drain().await?;
+                evacuation.drain(!stored.value.roles.is_witness()).await?;
                 self.leave_store(node, address).await?;
                 evacuation.finish().await?;
             }
@@ -53,6 +60,17 @@ impl App {
                 return Ok(());
             }
         }
+    }
+
+    async fn has_servers_besides(&self, node: &Name) -> Result<bool, ApiError> {
+        let machines = self.store.machines().await?;
+        let mut others = machines
+            .iter()
+            .filter(|(name, _)| *name != node)
+            .map(|(_, stored)| &stored.value);
+        Ok(others.any(|other| {
+            other.address().is_some() && other.roles.has_control_plane() && !other.roles.is_witness()
+        }))
     }
 
     async fn leave_store(&self, node: &Name, address: IpAddr) -> Result<(), ApiError> {

@@ -18,19 +18,33 @@ impl Roles {
     /// No names mean all roles.
     pub(crate) fn parse(names: &[String]) -> Result<Self, ApiError> {
         let parse = |name: &String| {
-            ALL.into_iter().find(|set| set.as_str() == name).ok_or_else(|| {
-                ApiError::new(
-                    ErrorKind::InvalidArgument,
-                    format!("a node cannot join with the role `{name}`"),
-                )
-                .hint("use `control-plane`, `compute` or both")
-            })
+            ALL.into_iter()
+                .chain([RoleSet::Witness])
+                .find(|set| set.as_str() == name)
+                .ok_or_else(|| {
+                    ApiError::new(
+                        ErrorKind::InvalidArgument,
+                        format!("a node cannot join with the role `{name}`"),
+                    )
+                    .hint("use `control-plane`, `compute`, both, or `witness`")
+                })
         };
-        Ok(Self::of(&names.iter().map(parse).collect::<Result<Vec<_>, _>>()?))
+        let sets = names.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
+        if sets.contains(&RoleSet::Witness) && sets.iter().any(|set| ALL.contains(set)) {
+            return Err(
+                ApiError::new(ErrorKind::InvalidArgument, "a witness has no other role")
+                    .hint("use `witness` alone; a `control-plane` node has a vote already"),
+            );
+        }
+        Ok(Self::of(&sets))
     }
 
     pub(crate) fn of(sets: &[RoleSet]) -> Self {
-        let chosen: Vec<_> = ALL.into_iter().filter(|set| sets.contains(set)).collect();
+        let chosen: Vec<_> = ALL
+            .into_iter()
+            .chain([RoleSet::Witness])
+            .filter(|set| sets.contains(set))
+            .collect();
         if chosen == ALL {
             Self::default()
         } else {
@@ -46,8 +60,13 @@ impl Roles {
         if self.is_all() { &ALL } else { &self.0 }
     }
 
+    /// Also true of a witness, which runs a part of the control plane.
     pub(crate) fn has_control_plane(&self) -> bool {
-        self.sets().contains(&RoleSet::ControlPlane)
+        self.sets().iter().any(|set| set.is_voter())
+    }
+
+    pub(crate) fn is_witness(&self) -> bool {
+        self.0 == [RoleSet::Witness]
     }
 
     pub(crate) fn names(&self) -> Vec<String> {
@@ -106,5 +125,25 @@ mod tests {
             .map(|role| (role.join_name(), role.identity_on("node02")))
             .collect();
         assert_eq!(new, old);
+    }
+
+    #[test]
+    fn a_witness_votes_and_has_neither_guests_nor_images() {
+        let witness = Roles::parse(&["witness".to_owned()]).unwrap();
+        assert!(witness.has_control_plane() && !witness.is_all());
+        let processes = witness.processes(&"small".parse().unwrap());
+        assert_eq!(
+            Vec::from_iter(processes.iter().map(|role| role.name)),
+            [
+                "chainfire",
+                "aegis",
+                "flashdns",
+                "kindling",
+                "flaredb-pd",
+                "flaredb-server",
+                "monitor"
+            ]
+        );
+        assert!(Roles::parse(&["witness".to_owned(), "compute".to_owned()]).is_err());
     }
 }

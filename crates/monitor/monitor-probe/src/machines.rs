@@ -26,10 +26,10 @@ pub struct Member {
 }
 
 impl Member {
-    /// Whether it runs the control plane, and so a monitor that serves the API.
+    /// Whether it is a control-plane node or a witness, and so has a monitor that serves the API.
     #[must_use]
     pub fn has_control_plane(&self) -> bool {
-        self.roles.contains(&RoleSet::ControlPlane)
+        self.roles.iter().any(|set| set.is_voter())
     }
 
     /// Its monitor, if it is another machine, and a port that every release opens on such a machine.
