@@ -1,6 +1,7 @@
 //! Three machines become one cluster by the commands of the README, and the cluster outlives the loss of any of them.
 
 mod compute_only;
+mod rollback;
 mod witness;
 
 use std::fs;

@@ -44,6 +44,7 @@ delete /v1/metal/{machine}/approval  401 403 403 404 {}
 get    /v1/releases                  401 403 200 200 {}
 post   /v1/releases                  401 403 403 412 {"release":"0123456789abcdef"}
 put    /v1/releases/{release}        401 403 403 400 {}
+get    /v1/releases/{release}/compatibility 401 403 403 412 {}
 "#;
 
 pub(crate) fn check(at: &Machine) -> Result<()> {

@@ -74,6 +74,9 @@ enum Command {
         #[arg(long)]
         data_dir: PathBuf,
     },
+    /// List the stored formats that this build reads (used by `hearth cluster rollback`)
+    #[command(hide = true)]
+    Formats,
     /// Undo a stopped agent's changes to the host's network (used by `hearth down`)
     #[command(hide = true)]
     RestoreHost {
@@ -136,6 +139,7 @@ fn run() -> Result<ExitCode> {
             spec_only,
         } => launch::validate(&node, data_dir.as_deref(), spec_only)?,
         Command::Plan { data_dir } => supervise::print_plan(&data_dir)?,
+        Command::Formats => kindling_server::readable_formats().for_each(|id| println!("{id}")),
         Command::RestoreHost { agent_dir } => {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()

@@ -118,6 +118,12 @@ pub(crate) enum Cluster {
         /// Release to roll back to (default: the first machine's previous one)
         #[arg(long, value_name = "RELEASE")]
         to: Option<kindling_client::release::Release>,
+        /// Only check that the release can read the cluster's records
+        #[arg(long)]
+        dry_run: bool,
+        /// Skip that check. The release may lose or misread newer records
+        #[arg(long, conflicts_with = "dry_run")]
+        force: bool,
     },
 }
 

@@ -146,7 +146,9 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         }
         Command::Cluster(Cluster::Releases) => upgrade::list(&env).await,
         Command::Cluster(Cluster::Upgrade { program }) => upgrade::upgrade(&env, &program).await,
-        Command::Cluster(Cluster::Rollback { to }) => upgrade::rollback(&env, to).await,
+        Command::Cluster(Cluster::Rollback { to, dry_run, force }) => {
+            upgrade::rollback(&env, to, dry_run, force).await
+        }
         Command::Login(login) => session::login(&env, login).await,
         Command::Logout => session::logout(&env).await,
         Command::Whoami => session::whoami(&env).await,

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use hearth_types::{ErrorKind, Name};
 use kindling_client::KindlingClient;
-use kindling_client::release::{Release, Releases, Trial};
+use kindling_client::release::{Release, Releases, Trial, UnreadableRecords};
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
@@ -113,7 +113,7 @@ pub(super) async fn upgrade(env: &Env, path: &Path) -> Result<()> {
     roll(env, &Machine::all(env).await?, release, Some(&program)).await
 }
 
-pub(super) async fn rollback(env: &Env, to: Option<Release>) -> Result<()> {
+pub(super) async fn rollback(env: &Env, to: Option<Release>, dry_run: bool, force: bool) -> Result<()> {
     let mut machines = Machine::all(env).await?;
     let release = match (to, machines.first()) {
         (None, Some(first)) => first.releases(env).await?.previous,
@@ -126,9 +126,65 @@ pub(super) async fn rollback(env: &Env, to: Option<Release>) -> Result<()> {
             "`hearth cluster releases` shows all machines; select a release with --to",
         )
     })?;
+    if !force {
+        check_records(env, &machines, &release).await?;
+    }
+    if dry_run {
+        return Ok(());
+    }
     // The first machine last: until then it says where the way leads.
     machines.reverse();
     roll(env, &machines, release, None).await
+}
+
+impl Row for UnreadableRecords {
+    const HEADER: &'static [&'static str] = &["format", "count", "resources"];
+
+    fn cells(&self) -> Vec<String> {
+        vec![self.format.clone(), self.count.to_string(), self.names.join(", ")]
+    }
+}
+
+/// Asks a control-plane node that is still to be rolled back, because only the newer build knows its formats.
+async fn check_records(env: &Env, machines: &[Machine], release: &Release) -> Result<()> {
+    for machine in machines.iter().filter(|machine| !machine.compute_only) {
+        if within(GATE_LIMIT, async || machine.releases(env).await)
+            .await?
+            .running
+            == *release
+        {
+            continue;
+        }
+        let unreadable = match machine.kindling(env).await?.compatibility(release).await {
+            Err(error) if error.kind() == Some(ErrorKind::NotFound) => {
+                note(format!(
+                    "warning: the build on {} cannot check the cluster's records",
+                    machine.node
+                ));
+                continue;
+            }
+            checked => {
+                checked
+                    .context("cannot check the cluster's records (--force skips the check)")?
+                    .unreadable
+            }
+        };
+        if unreadable.is_empty() {
+            note(format!("release {release} can read the cluster's records"));
+            return Ok(());
+        }
+        env.out.list(&unreadable)?;
+        for records in &unreadable {
+            note(format!("{}: {}", records.format, records.description));
+            note(format!("  fix: {}", records.fix));
+        }
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            format!("release {release} cannot read these records; nothing was rolled back"),
+            "apply the fixes above, or take a cluster backup and use --force",
+        ));
+    }
+    Ok(())
 }
 
 async fn roll(env: &Env, machines: &[Machine], release: Release, program: Option<&[u8]>) -> Result<()> {

@@ -15,7 +15,7 @@ import {
   useTransfer,
   type Closable,
 } from '../shared';
-import { inUpgradeOrder, releaseOf, releasesOf, rollOut, type Machine } from './rollout';
+import { checkRecords, inUpgradeOrder, releaseOf, releasesOf, rollOut, type Machine } from './rollout';
 
 const permission = 'vmc.node.update';
 const HOW =
@@ -144,6 +144,7 @@ function RollBack({ machines, earlier, onClose }: { machines: Machine[]; earlier
   const transfer = useTransfer();
   const rollBack = () =>
     transfer.run('Starting…', async (signal, report) => {
+      await checkRecords(release);
       await rollOut({ machines: machines.toReversed(), release, signal, report });
       toast.success(`All machines run ${release}`);
     });

@@ -105,7 +105,54 @@ pub struct Releases {
     pub unready: Vec<String>,
 }
 
+/// Whether a release can read the cluster's records.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Compatibility {
+    /// Empty if it can.
+    pub unreadable: Vec<UnreadableRecords>,
+}
+
+/// The records of one format that a release cannot read.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct UnreadableRecords {
+    /// The ID of the format.
+    pub format: String,
+    /// What has this format.
+    pub description: String,
+    /// What to do before a rollback.
+    pub fix: String,
+    /// The number of resources.
+    pub count: u64,
+    /// The first 20 of them.
+    pub names: Vec<String>,
+}
+
+impl UnreadableRecords {
+    /// An empty list.
+    #[must_use]
+    pub fn new(format: &str, description: &str, fix: &str) -> Self {
+        Self {
+            format: format.to_owned(),
+            description: description.to_owned(),
+            fix: fix.to_owned(),
+            count: 0,
+            names: Vec::new(),
+        }
+    }
+}
+
 impl KindlingClient {
+    /// Checks the cluster's records against a release that this server's machine has.
+    ///
+    /// # Errors
+    /// [`RestError`]; not found if the server predates the check.
+    pub async fn compatibility(&self, release: &Release) -> Result<Compatibility, RestError> {
+        let path = format!("/v1/releases/{release}/compatibility");
+        self.rest.json(self.rest.request(Method::GET, &path)).await
+    }
+
     /// A client whose release calls go to a compute-only node. The server forwards them, so the node never sees the caller's token.
     #[must_use]
     pub fn for_node(mut self, node: &Name) -> Self {

@@ -49,4 +49,5 @@ mod store;
 
 pub use config::{Config, Kindling, Netboot};
 pub use http::openapi_json;
+pub use release::formats::readable_formats;
 pub use run::{RunError, run};

@@ -14,7 +14,7 @@ use hearth_service::rest::RestError;
 use hearth_types::Name;
 use iam_client::{OpContext, ResourceRef};
 use kindling_client::KindlingClient;
-use kindling_client::release::{Release, Releases, Trial};
+use kindling_client::release::{Compatibility, Release, Releases, Trial};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
@@ -27,6 +27,7 @@ pub(crate) fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
         .routes(routes!(show_releases, try_release))
         .routes(routes!(put_release))
+        .routes(routes!(check_release))
         .routes(routes!(show_node_releases, try_node_release))
         .routes(routes!(put_node_release))
 }
@@ -86,6 +87,20 @@ async fn put_release(
     ctx.check("vmc.node.update", &ResourceRef::Root)?;
     store_release(&app.releases, &path.release, body).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Check release compatibility
+///
+/// Lists the cluster's records that a release on the node that serves this request cannot read. Call it before a rollback.
+#[utoipa::path(get, path = "/v1/releases/{release}/compatibility", tag = "releases", params(("release" = Release, Path, description = "A release that the node has.")),
+    responses((status = 200, body = Compatibility), (status = 412, description = "The node lacks that release")))]
+async fn check_release(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(path): Path<ReleasePath>,
+) -> Result<Json<Compatibility>, ApiError> {
+    ctx.check("vmc.node.update", &ResourceRef::Root)?;
+    super::compatibility::check(&app, &path.release).await.map(Json)
 }
 
 /// Get upgrade status of machine

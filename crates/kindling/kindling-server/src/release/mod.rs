@@ -1,5 +1,7 @@
 //! Upgrades of this machine: takes programs in, and asks the supervisor to try them.
 
+mod compatibility;
+pub(crate) mod formats;
 pub(crate) mod http;
 
 use std::io;

@@ -1,0 +1,317 @@
+//! The stored records that older builds cannot read, or would ignore with harm. Pure.
+//!
+//! This table is the one place outside a service that knows its keys. Add a row with every such format, and never rename an ID:
+//! later builds compare their rows with what `hearthd formats` prints.
+
+use serde_json::Value;
+
+use Since::{Later, Second};
+
+/// The first release that reads a format.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Since {
+    /// 2da93797, which has no `hearthd formats`.
+    Second,
+    Later,
+}
+
+/// Which records below a prefix have a format.
+enum Uses {
+    Always,
+    KeyHas(&'static str),
+    When(fn(&Value) -> bool),
+    /// The matching entries of these maps in the record.
+    Entries(&'static [&'static str], fn(&Value) -> bool),
+}
+
+pub(super) struct Format {
+    pub(super) id: &'static str,
+    pub(super) since: Since,
+    pub(super) prefixes: &'static [&'static str],
+    uses: Uses,
+    pub(super) what: &'static str,
+    pub(super) fix: &'static str,
+}
+
+pub(super) static FORMATS: &[Format] = &[
+    Format {
+        id: "vm-settings",
+        since: Second,
+        prefixes: &["/plasmavmc/v1/vms/"],
+        uses: Uses::When(|record| version(record) == 2),
+        what: "VMs with settings, snapshots, pending changes, RBD volumes, or a root disk without an image",
+        fix: "reset the settings and delete the snapshots; recreate a VM whose SSH keys or user data were changed",
+    },
+    Format {
+        id: "vm-nics",
+        since: Second,
+        prefixes: &["/plasmavmc/v1/vms/"],
+        uses: Uses::When(|record| version(record) == 3),
+        what: "VMs with several NICs, NIC options or IPv6",
+        fix: "remove those NICs and options; recreate a VM with a chosen primary address or MAC address",
+    },
+    Format {
+        id: "network-options",
+        since: Second,
+        prefixes: &[
+            "/plasmavmc/v1/networks/",
+            "/plasmavmc/v1/addresses/",
+            "/plasmavmc/v1/networkaddresses/",
+            "/plasmavmc/v1/securitygroups/",
+        ],
+        uses: Uses::When(|record| version(record) > 1),
+        what: "networks with options or IPv6, virtual IPs, and security rules for IPv6 or other protocols than TCP, UDP and ICMP",
+        fix: "remove them, and unset `networks.routed6`",
+    },
+    Format {
+        id: "ova-images",
+        since: Second,
+        prefixes: &["/plasmavmc/v1/images/"],
+        uses: Uses::When(|record| version(record) > 1),
+        what: "images with several disks",
+        fix: "delete them",
+    },
+    Format {
+        id: "private-images",
+        since: Second,
+        prefixes: &["/plasmavmc/v1/images-by-project/"],
+        uses: Uses::Always,
+        what: "private images",
+        fix: "publish or delete them",
+    },
+    Format {
+        id: "rbd-volumes",
+        since: Second,
+        prefixes: &["/plasmavmc/v1/volumes/"],
+        uses: Uses::When(|record| version(record) > 1),
+        what: "RBD volumes",
+        fix: "copy them to another class, and delete them",
+    },
+    Format {
+        id: "rbd-nodes",
+        since: Second,
+        prefixes: &["/plasmavmc/v1/nodes/"],
+        uses: Uses::When(|record| {
+            record["storage_classes"]
+                .as_array()
+                .is_some_and(|classes| classes.contains(&"rbd".into()))
+        }),
+        what: "nodes with Ceph",
+        fix: "unset their agents' `ceph` settings",
+    },
+    Format {
+        id: "backup-operations",
+        since: Second,
+        prefixes: &["/plasmavmc/v1/operations/"],
+        uses: Uses::When(|record| version(record) > 1),
+        what: "operations of backups and restores, which keep an older server from listing and settling the others",
+        fix: "wait until they expire after a week",
+    },
+    Format {
+        id: "backup-jobs",
+        since: Second,
+        prefixes: &["/plasmavmc/v1/backups/jobs/", "/plasmavmc/v1/backups/schedules/"],
+        uses: Uses::Always,
+        what: "backup schedules, and unfinished backups and restores",
+        fix: "delete the schedules, and let the jobs finish",
+    },
+    Format {
+        id: "resized-usage",
+        since: Second,
+        prefixes: &["/plasmavmc/v1/usage/"],
+        uses: Uses::When(|record| version(record) > 1),
+        what: "usage records of resized VMs",
+        fix: "this cannot be undone; their projects' usage reports will fail",
+    },
+    Format {
+        id: "bridged-networks",
+        since: Second,
+        prefixes: &["/plasmavmc/v1/hostnetworks/bridges"],
+        uses: Uses::Entries(&["networks"], |_| true),
+        what: "bridged networks",
+        fix: "delete them",
+    },
+    Format {
+        id: "overlay-settings",
+        since: Second,
+        prefixes: &["/plasmavmc/v1/hostnetworks/overlay"],
+        uses: Uses::When(|record| record["encrypted"] == true || record["always_tunnel"] == true),
+        what: "the overlay's encryption or forced tunnelling",
+        fix: "turn it off",
+    },
+    Format {
+        id: "external-addresses",
+        since: Second,
+        prefixes: &["/plasmavmc/v1/edge/projects/"],
+        uses: Uses::Entries(&["floating_ips", "load_balancers"], |_| true),
+        what: "floating IPs and load balancers",
+        fix: "delete them",
+    },
+    Format {
+        id: "primary-zones",
+        since: Second,
+        prefixes: &["/flashdns/v1/primaries/"],
+        uses: Uses::Always,
+        what: "primary DNS zones",
+        fix: "export and delete them",
+    },
+    Format {
+        id: "dns-options",
+        since: Second,
+        prefixes: &[
+            "/flashdns/v1/zones/",
+            "/flashdns/v1/keys/",
+            "/flashdns/v1/dnssec/",
+        ],
+        uses: Uses::When(|record| version(record) > 1),
+        what: "DNS names with their own SOA, comments or disabled records; TSIG keys with limits or a legacy algorithm; imported DNSSEC keys, NSEC and NSEC3",
+        fix: "recreate them without these options",
+    },
+    Format {
+        id: "database-gc",
+        since: Second,
+        prefixes: &["/flaredb/v1/format"],
+        uses: Uses::Always,
+        what: "databases with their own GC life time",
+        fix: "run `hearth db set NAME --gc-life-time default`",
+    },
+    Format {
+        id: "oauth-restrictions",
+        since: Second,
+        prefixes: &["/aegis/v1/secret/clients/"],
+        uses: Uses::When(|record| version(record) > 1),
+        what: "OAuth clients with allowed groups or required MFA",
+        fix: "clear these settings",
+    },
+    Format {
+        id: "provider-mappings",
+        since: Second,
+        prefixes: &["/aegis/v1/secret/providers/"],
+        uses: Uses::When(|record| version(record) > 1),
+        what: "identity providers with group mappings, a groups claim, extra scopes, `acr` values or links by email, with which an older Aegis does not start",
+        fix: "clear these settings",
+    },
+    Format {
+        id: "required-mfa",
+        since: Second,
+        prefixes: &["/aegis/v1/public/profiles/", "/aegis/v1/public/settings/sign-in"],
+        uses: Uses::When(|record| record["require_mfa"] == true),
+        what: "MFA requirements, which would no longer be enforced",
+        fix: "turn them off",
+    },
+    Format {
+        id: "directories",
+        since: Second,
+        prefixes: &["/aegis/v1/secret/directories/"],
+        uses: Uses::Always,
+        what: "LDAP directories, whose users could not sign in",
+        fix: "delete them",
+    },
+    Format {
+        id: "machine-roles",
+        since: Second,
+        prefixes: &["/kindling/v1/machines/"],
+        uses: Uses::When(|record| record["roles"].as_array().is_some_and(|roles| !roles.is_empty())),
+        what: "machines and join tokens with only one role",
+        fix: "run `hearth node remove NODE`",
+    },
+    Format {
+        id: "metal-layouts",
+        since: Second,
+        prefixes: &["/kindling/v1/metal/"],
+        uses: Uses::When(|record| version(record) > 1),
+        what: "bare-metal approvals with roles, or a disk or network layout",
+        fix: "delete their records",
+    },
+    Format {
+        id: "jobs",
+        since: Later,
+        prefixes: &["/plasmavmc/v1/jobs/"],
+        uses: Uses::Always,
+        what: "queued requests and unfinished jobs, which would resume after the next upgrade",
+        fix: "let them finish, or run `hearth op cancel`",
+    },
+    Format {
+        id: "trash",
+        since: Later,
+        prefixes: &["/plasmavmc/v1/trash/"],
+        uses: Uses::Always,
+        what: "trash items, which could be neither restored nor purged",
+        fix: "restore or purge them; `hearth trash list` shows them",
+    },
+    Format {
+        id: "restored-identity",
+        since: Later,
+        prefixes: &["/plasmavmc/v1/vms/"],
+        uses: Uses::When(|record| record["inherited"].is_object()),
+        what: "restored VMs, whose guests would become new instances to cloud-init",
+        fix: "disable cloud-init in these guests, then use --force",
+    },
+    Format {
+        id: "archived-zones",
+        since: Later,
+        prefixes: &["/flashdns/deleted/v1/"],
+        uses: Uses::KeyHas("/names/"),
+        what: "DNS records of deleted projects, which an older build cannot restore",
+        fix: "run `hearth project undelete`",
+    },
+    Format {
+        id: "rotated-keys",
+        since: Later,
+        prefixes: &["/aegis/v1/public/key-rotation"],
+        uses: Uses::When(|record| record["seal_key"].is_string()),
+        what: "rotated seal keys, with which older services do not start",
+        fix: "this cannot be undone",
+    },
+    Format {
+        id: "witness",
+        since: Later,
+        prefixes: &["/kindling/v1/machines/"],
+        uses: Uses::When(|record| record["roles"][0] == "witness"),
+        what: "witnesses and their join tokens",
+        fix: "run `hearth node remove NODE`",
+    },
+];
+
+fn version(record: &Value) -> u64 {
+    record["version"]
+        .as_u64()
+        .or_else(|| record["v"].as_u64())
+        .unwrap_or(1)
+}
+
+/// The IDs of the stored formats that this build reads.
+pub fn readable_formats() -> impl Iterator<Item = &'static str> {
+    FORMATS.iter().map(|format| format.id)
+}
+
+impl Format {
+    /// The names of the resources in a record that have this format.
+    pub(super) fn names_in(&self, key: &str, value: &[u8]) -> Vec<String> {
+        let record: Value = serde_json::from_slice(value).unwrap_or_default();
+        let subject = record.get("vm").filter(|vm| vm.is_object()).unwrap_or(&record);
+        let project = subject["project_name"]
+            .as_str()
+            .or_else(|| subject["project"].as_str());
+        let qualified =
+            |name: &str| project.map_or_else(|| name.to_owned(), |project| format!("{project}/{name}"));
+        let is_used = match self.uses {
+            Uses::Always => true,
+            Uses::KeyHas(part) => key.contains(part),
+            Uses::When(holds) => holds(&record),
+            Uses::Entries(maps, holds) => {
+                let entries = maps.iter().filter_map(|map| record[map].as_object()).flatten();
+                return entries
+                    .filter(|(_, entry)| holds(entry))
+                    .map(|(name, _)| qualified(name))
+                    .collect();
+            }
+        };
+        let short_key = key.split_once("/v1/").map_or(key, |(_, rest)| rest);
+        Vec::from_iter(is_used.then(|| {
+            subject["name"]
+                .as_str()
+                .map_or_else(|| short_key.to_owned(), qualified)
+        }))
+    }
+}
