@@ -26,7 +26,6 @@ use iam_client::{AegisClient, DEFAULT_AUDIENCE, Session};
 use kindling_client::KindlingClient;
 use monitor_client::MonitorClient;
 use monitor_core::facts::EndpointFacts;
-use nix::fcntl::{Flock, FlockArg};
 use plasmavmc_client::{PlasmaClient, TokenProvider};
 use serde::{Deserialize, Serialize};
 
@@ -270,16 +269,16 @@ impl Context {
         Ok(hearth_service::pki::write_private(&self.path, text.as_bytes())?)
     }
 
-    fn lock(&self) -> Result<Flock<File>> {
+    fn lock(&self) -> Result<File> {
         if let Some(folder) = self.path.parent() {
             fs::create_dir_all(folder).with_context(|| format!("cannot create `{}`", folder.display()))?;
         }
         let path = self.path.with_added_extension("lock");
-        let file = File::options().create(true).append(true).open(&path);
+        let file = File::options().create(true).read(true).append(true).open(&path);
         let file = file.with_context(|| format!("cannot open `{}`", path.display()))?;
-        Flock::lock(file, FlockArg::LockExclusive)
-            .map_err(|(_, errno)| errno)
-            .with_context(|| format!("cannot lock `{}`", path.display()))
+        file.lock()
+            .with_context(|| format!("cannot lock `{}`", path.display()))?;
+        Ok(file)
     }
 
     /// An access token that has some life left.
@@ -478,6 +477,7 @@ fn config_path() -> PathBuf {
         return path.into();
     }
     let base = std::env::var_os("XDG_CONFIG_HOME")
+        .or_else(|| std::env::var_os("APPDATA").filter(|_| cfg!(windows)))
         .map(PathBuf::from)
         .or_else(|| std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".config")));
     base.unwrap_or_else(|| "/etc".into()).join("hearth/config.toml")

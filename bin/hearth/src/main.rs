@@ -19,6 +19,7 @@ mod failure;
 mod host_features;
 mod output;
 mod processes;
+mod terminal;
 mod vm_wait;
 
 fn main() -> ExitCode {

@@ -5,12 +5,12 @@
 
 use std::fs::{self, File};
 use std::io::{BufReader, BufWriter, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use hearth_service::format::Format;
+use hearth_service::os::OpenOptionsExt;
 use hearth_types::ErrorKind;
 use iam_client::ClientError;
 use iam_client::trail::{

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
+use hearth_service::os::{FileExt, MetadataExt, OpenOptionsExt};
 use sha2::{Digest, Sha256};
 use time::OffsetDateTime;
 
@@ -172,12 +172,19 @@ fn read_checksums(directory: &Path, backup: &str) -> Result<BTreeMap<String, Str
 
 fn identity(directory: &Path, name: &str) -> Result<[i128; 4], ChainError> {
     match fs::metadata(directory.join(name)) {
-        Ok(file) if file.is_file() => Ok([
-            file.ino().into(),
-            file.len().into(),
-            file.mtime().into(),
-            file.mtime_nsec().into(),
-        ]),
+        Ok(file) if file.is_file() => {
+            let modified = file
+                .modified()
+                .ok()
+                .and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok())
+                .unwrap_or_default();
+            Ok([
+                file.ino().into(),
+                file.len().into(),
+                modified.as_secs().into(),
+                modified.subsec_nanos().into(),
+            ])
+        }
         Ok(_) => Err(ChainError::Foreign(name.to_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(ChainError::Missing(name.to_owned())),
         Err(error) => Err(ChainError::Unreadable(name.to_owned(), error)),

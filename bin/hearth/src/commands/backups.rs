@@ -2,13 +2,13 @@
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, BufReader, BufWriter};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use flaredb_client::backup::{Backup, BackupError, Header, Subject, Totals, save};
 use flaredb_client::wire::own::{CreateRequest, Database};
 use flaredb_client::{Error, Pd, physical_ms};
+use hearth_service::os::{MetadataExt, OpenOptionsExt};
 use hearth_service::tls::Identity;
 use hearth_types::ErrorKind;
 use serde::Serialize;

@@ -5,35 +5,16 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use hearth_types::Name;
-use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
 use plasmavmc_client::{Console, PlasmaClient};
 use tokio::io::AsyncReadExt;
 
 use crate::output::note;
+use crate::terminal::{self, Mode};
 
 /// Ctrl-].
 const LEAVE: u8 = 0x1d;
 /// After the end of piped input, the guest gets so long without a word before the console is left.
 const SILENCE: Duration = Duration::from_secs(2);
-
-/// The terminal in raw mode; as it was when dropped.
-struct Raw(Termios);
-
-impl Raw {
-    fn enter() -> Result<Raw> {
-        let before = tcgetattr(std::io::stdin()).context("cannot read the terminal's settings")?;
-        let mut raw = before.clone();
-        cfmakeraw(&mut raw);
-        tcsetattr(std::io::stdin(), SetArg::TCSANOW, &raw).context("cannot configure the terminal")?;
-        Ok(Raw(before))
-    }
-}
-
-impl Drop for Raw {
-    fn drop(&mut self) {
-        let _ = tcsetattr(std::io::stdin(), SetArg::TCSANOW, &self.0);
-    }
-}
 
 pub(crate) async fn run(client: &PlasmaClient, project: &Name, name: &Name) -> Result<()> {
     let mut console = client.console(project, name).await?;
@@ -43,7 +24,7 @@ pub(crate) async fn run(client: &PlasmaClient, project: &Name, name: &Name) -> R
             "connected to the console of `{name}`; press Ctrl-] to exit"
         ));
     }
-    let raw = if terminal { Some(Raw::enter()?) } else { None };
+    let raw = terminal.then(|| terminal::enter(Mode::Raw)).transpose()?;
     let outcome = follow(&mut console, terminal).await;
     console.close().await;
     drop(raw);

@@ -2,12 +2,12 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{Seek, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use futures::StreamExt;
+use hearth_service::os::OpenOptionsExt;
 use hearth_types::ErrorKind;
 use reqwest::header::{ETAG, HeaderValue, IF_RANGE, RANGE};
 use reqwest::{Response, StatusCode};

@@ -2,10 +2,10 @@
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
+use hearth_service::os::OpenOptionsExt;
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::{Console, PlasmaClient};
 use sha2::{Digest, Sha256};

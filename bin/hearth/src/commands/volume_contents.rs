@@ -1,11 +1,11 @@
 //! `hearth volume upload` and `hearth volume download`.
 
 use std::fs::{self, File};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use anyhow::{Context as _, Result};
+use hearth_service::os::OpenOptionsExt;
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::types::Volume;

@@ -2,8 +2,9 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+
+use crate::os::OpenOptionsExt;
 
 /// Writes `PATH.new` with the permission bits `mode`, syncs it and renames it to `path`. Writers of one path must
 /// exclude each other.
@@ -35,6 +36,10 @@ pub fn write_atomic(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
 /// The first failed system call.
 pub fn rename_durably(from: &Path, to: &Path) -> io::Result<()> {
     std::fs::rename(from, to)?;
+    // Windows cannot open a directory as a file.
+    if cfg!(windows) {
+        return Ok(());
+    }
     File::open(directory_of(to))?.sync_all()
 }
 

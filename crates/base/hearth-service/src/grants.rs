@@ -5,12 +5,12 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
 use crate::machines::PeerNames;
+use crate::os::MetadataExt;
 
 const SUFFIX: &str = ".grant.invalid";
 

@@ -27,6 +27,7 @@ pub mod grants;
 pub mod health;
 pub mod incarnation;
 pub mod machines;
+pub mod os;
 pub mod pki;
 mod preface;
 pub mod rest;

@@ -8,8 +8,10 @@ mod external;
 mod forwarded;
 mod inline;
 mod linger;
+#[cfg(target_os = "linux")]
 mod loopback_user;
 mod rejected;
+#[cfg(target_os = "linux")]
 mod socket_owner;
 #[cfg(test)]
 mod tests;
@@ -44,7 +46,6 @@ use tracing::Instrument;
 
 pub use self::external::{ExternalClient, ExternalConnection, serve_external};
 pub use self::forwarded::{CLIENT_ADDRESS, PROXY_IDENTITY};
-pub use self::loopback_user::LoopbackUser;
 pub use self::rejected::{log_failed_handshake, log_rejected};
 pub use self::unary::{MESSAGE_PREFIX, UnaryFuture, UnaryReply, UnaryService};
 use crate::error::{ApiError, ErrorBody, ErrorDetail, ErrorKind};
@@ -76,6 +77,15 @@ pub const TLS_HANDSHAKE_RECORD: u8 = 0x16;
 
 /// The header that carries a request's id, both ways.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+
+/// Who sent a plain-text request. In the extensions of requests to a listener with [`Listener::identify_users`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LoopbackUser {
+    /// Root, the user that runs the server, or the owner of its data directory. They can read the data anyway.
+    Owner,
+    /// Any other user, a guest behind a user-mode network, or a client that cannot be identified.
+    Other,
+}
 
 /// The id of a request: from its `x-request-id` header or new. In the extensions of every request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -342,7 +352,10 @@ async fn accept(
     };
     if !encrypted {
         let user = match data_dir {
+            #[cfg(target_os = "linux")]
             Some(data_dir) => Some(loopback_user::identify(&stream, data_dir).await),
+            #[cfg(not(target_os = "linux"))]
+            Some(_) => Some(LoopbackUser::Other),
             None => None,
         };
         let (peer, ending) = (Peer::Plaintext(user), Box::pin(stop.stopping()));

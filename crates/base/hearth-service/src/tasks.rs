@@ -17,6 +17,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures::FutureExt;
+#[cfg(unix)]
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -178,6 +179,7 @@ impl Tasks {
     ///
     /// # Errors
     /// The failure of the critical task that ended the process.
+    #[cfg(unix)]
     #[crate::boxed]
     pub async fn run_until_signal(&self, grace: Duration) -> Result<(), TaskFailure> {
         let mut terminate = signal(SignalKind::terminate()).map_err(TaskFailure::Signals)?;

@@ -2,11 +2,11 @@
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use hearth_service::os::FileExt;
 use hearth_types::Name;
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
@@ -75,9 +75,12 @@ struct FileEncoder {
 
 impl FileEncoder {
     fn open(path: &Path) -> io::Result<Self> {
-        use std::os::unix::fs::FileTypeExt;
         let kind = std::fs::metadata(path)?.file_type();
-        if !kind.is_file() && !kind.is_block_device() {
+        #[cfg(unix)]
+        let is_device = std::os::unix::fs::FileTypeExt::is_block_device(&kind);
+        #[cfg(not(unix))]
+        let is_device = false;
+        if !kind.is_file() && !is_device {
             return Err(io::Error::other(
                 "it is neither a regular file nor a block device",
             ));
@@ -108,6 +111,12 @@ impl FileEncoder {
         Ok(Some(encoded))
     }
 
+    #[cfg(not(target_os = "linux"))]
+    const fn next_data(&self) -> u64 {
+        self.offset
+    }
+
+    #[cfg(target_os = "linux")]
     fn next_data(&self) -> u64 {
         use nix::unistd::{Whence, lseek};
         let found = i64::try_from(self.offset).map(|offset| lseek(&self.file, offset, Whence::SeekData));

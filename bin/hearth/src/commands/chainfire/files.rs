@@ -1,10 +1,10 @@
 //! Backups, and members that do not run: the work is done by `hearthd chainfire-tool`, a child process.
 
 use std::io::{IsTerminal, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use hearth_service::os::OpenOptionsExt;
 use hearth_types::ErrorKind;
 use serde::{Deserialize, Serialize};
 

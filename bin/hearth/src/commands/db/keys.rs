@@ -4,7 +4,6 @@
 use std::ffi::{OsStr, OsString};
 use std::fmt::Write as _;
 use std::io::{ErrorKind as IoErrorKind, IsTerminal, Read, Write};
-use std::os::unix::ffi::OsStrExt;
 
 use anyhow::{Context, Result};
 use flaredb_client::gateway::GatewayKeys;
@@ -33,7 +32,7 @@ impl From<KeyMode> for Mode {
 
 /// The bytes of an argument.
 pub(super) fn argument(text: &OsStr, is_hex: bool) -> Result<Vec<u8>> {
-    decode(text.as_bytes(), is_hex)
+    decode(text.as_encoded_bytes(), is_hex)
 }
 
 fn decode(given: &[u8], is_hex: bool) -> Result<Vec<u8>> {

@@ -1,10 +1,10 @@
 //! `hearth vm cp`.
 
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use futures::StreamExt;
+use hearth_service::os::PermissionsExt;
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::PlasmaClient;
 use tokio::fs::File;
@@ -129,12 +129,9 @@ async fn download(
     let directory = target.parent().unwrap_or(Path::new("."));
     let temporary = Temporary(directory.join(format!(".hearth-cp-{:016x}", rand::random::<u64>())));
     let mut options = File::options();
-    let created = options
-        .write(true)
-        .create_new(true)
-        .mode(PRIVATE)
-        .open(&temporary.0)
-        .await;
+    #[cfg(unix)]
+    options.mode(PRIVATE);
+    let created = options.write(true).create_new(true).open(&temporary.0).await;
     let mut file = created.with_context(cannot_write)?;
     copy_to(&mut file).await?;
     if let Some(existing) = existing {

@@ -1,10 +1,10 @@
 //! `hearth vm ssh`.
 
 use std::ffi::OsString;
-use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use anyhow::Result;
+use hearth_service::os::CommandExt;
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::types::VmState;

@@ -3,9 +3,9 @@
 use std::io::{IsTerminal as _, stdin};
 
 use anyhow::{Context as _, Result};
-use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 
 use crate::commands::secret_from_stdin;
+use crate::terminal::{self, Mode};
 
 pub(crate) fn has_terminal() -> bool {
     stdin().is_terminal()
@@ -22,15 +22,12 @@ fn read_line(prompt: &str) -> Result<String> {
 
 /// A password from the terminal, without echo, or else from standard input.
 pub(crate) fn password(prompt: &str) -> Result<String> {
-    let Ok(saved) = tcgetattr(stdin()) else {
+    if !has_terminal() {
         return secret_from_stdin();
-    };
-    let mut silent = saved.clone();
-    silent.local_flags.remove(LocalFlags::ECHO);
-    silent.local_flags.insert(LocalFlags::ECHONL);
-    tcsetattr(stdin(), SetArg::TCSANOW, &silent).context("cannot turn off the terminal's echo")?;
+    }
+    let _silent = terminal::enter(Mode::NoEcho)?;
     let line = read_line(&format!("{prompt}: "));
-    tcsetattr(stdin(), SetArg::TCSANOW, &saved).context("cannot restore the terminal")?;
+    eprintln!();
     line
 }
 

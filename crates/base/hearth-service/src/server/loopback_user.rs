@@ -8,16 +8,8 @@ use std::path::{Path, PathBuf};
 
 use tokio::net::TcpStream;
 
+use super::LoopbackUser;
 use super::socket_owner::{self, SocketOwner};
-
-/// Who sent a plain-text request. In the extensions of requests to a listener with [`super::Listener::identify_users`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LoopbackUser {
-    /// Root, the user that runs the server, or the owner of its data directory. They can read the data anyway.
-    Owner,
-    /// Any other user, a guest behind a user-mode network, or a client that cannot be identified.
-    Other,
-}
 
 /// Identifies the client of a connection that was just accepted.
 pub(super) async fn identify(stream: &TcpStream, data_dir: PathBuf) -> LoopbackUser {
