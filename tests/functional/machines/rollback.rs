@@ -49,7 +49,13 @@ const CASES: &[(&str, &str, &str, bool)] = &[
         "small",
         false,
     ),
-    ("volume delete data --wait", "trash", "trash/", false),
+    ("volume delete data --wait", "trash", "default/data", false),
+    (
+        "vm update web --start-order 1",
+        "start-order",
+        "default/web",
+        false,
+    ),
     ("project delete lab --force", "archived-zones", "www", false),
 ];
 
@@ -107,6 +113,6 @@ fn refusal(node: &Machine, release: &str) -> Result<String> {
     let output = node
         .hearth(&format!("cluster rollback --to {release}"))
         .refused()?;
-    output.says(&["nothing was rolled back", "fix: restore or purge"])?;
+    output.says(&["cannot read these records", "fix: restore or purge"])?;
     Ok(output.stdout)
 }

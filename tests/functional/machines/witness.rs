@@ -52,6 +52,9 @@ fn two_machines_and_a_witness_survive_the_loss_of_any_one() -> Result<()> {
             is_healthy(survivor)?;
             lost.cut_power(machines)?;
             serves(survivor, node, round).with_context(|| format!("without {}", lost.address))?;
+            if lost.address != witness.address {
+                witness.wait_for_failover()?;
+            }
             lost.hearth("up --no-first-vm").ok()?;
             etcdctl(lost, &format!("get /test/{round}"))
                 .ok()?

@@ -121,7 +121,7 @@ pub(crate) enum Cluster {
         /// Only check that the release can read the cluster's records
         #[arg(long)]
         dry_run: bool,
-        /// Skip that check. The release may lose or misread newer records
+        /// Roll back even if that check fails. The release may lose or misread newer records
         #[arg(long, conflicts_with = "dry_run")]
         force: bool,
     },

@@ -52,9 +52,17 @@ pub(crate) async fn run(layout: &Layout, context: &Context) -> Result<bool> {
 pub(crate) fn settings(layout: &Layout, session: Option<Session>) -> Settings {
     // A witness lacks some services, and has no relay.
     let is_witness = layout.spec.roles.contains(&hearth_node::RoleSet::Witness);
-    let nearest = |port| match layout.endpoints(port).get(1) {
-        Some(peer) if is_witness => format!("https://{peer}"),
-        _ => layout.url(port),
+    let nearest = |port| {
+        let peers = layout
+            .endpoints(port)
+            .into_iter()
+            .skip(1)
+            .map(|peer| format!("https://{peer}"));
+        if is_witness {
+            Vec::from_iter(peers).join(",")
+        } else {
+            layout.url(port)
+        }
     };
     Settings {
         aegis: layout.url(roles::AEGIS),

@@ -126,8 +126,9 @@ pub(super) async fn rollback(env: &Env, to: Option<Release>, dry_run: bool, forc
             "`hearth cluster releases` shows all machines; select a release with --to",
         )
     })?;
-    if !force {
-        check_records(env, &machines, &release).await?;
+    match check_records(env, &machines, &release).await {
+        Err(error) if force => note(format!("warning: {error:#}")),
+        checked => checked?,
     }
     if dry_run {
         return Ok(());
@@ -138,10 +139,15 @@ pub(super) async fn rollback(env: &Env, to: Option<Release>, dry_run: bool, forc
 }
 
 impl Row for UnreadableRecords {
-    const HEADER: &'static [&'static str] = &["format", "count", "resources"];
+    const HEADER: &'static [&'static str] = &["format", "blocks", "count", "resources"];
 
     fn cells(&self) -> Vec<String> {
-        vec![self.format.clone(), self.count.to_string(), self.names.join(", ")]
+        vec![
+            self.format.clone(),
+            if self.blocks { "yes" } else { "no" }.to_owned(),
+            self.count.to_string(),
+            self.names.join(", "),
+        ]
     }
 }
 
@@ -165,7 +171,7 @@ async fn check_records(env: &Env, machines: &[Machine], release: &Release) -> Re
             }
             checked => {
                 checked
-                    .context("cannot check the cluster's records (--force skips the check)")?
+                    .context("cannot check the cluster's records (--force rolls back anyway)")?
                     .unreadable
             }
         };
@@ -178,9 +184,12 @@ async fn check_records(env: &Env, machines: &[Machine], release: &Release) -> Re
             note(format!("{}: {}", records.format, records.description));
             note(format!("  fix: {}", records.fix));
         }
+        if !unreadable.iter().any(|records| records.blocks) {
+            return Ok(());
+        }
         return Err(fail(
             ErrorKind::FailedPrecondition,
-            format!("release {release} cannot read these records; nothing was rolled back"),
+            format!("release {release} cannot read these records"),
             "apply the fixes above, or take a cluster backup and use --force",
         ));
     }

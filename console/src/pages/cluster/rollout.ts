@@ -51,7 +51,8 @@ async function checkOthers(machines: Machine[], next: Machine) {
 export async function checkRecords(release: string): Promise<void> {
   const params = { path: { release } };
   const { unreadable } = await unwrap(kindling.GET('/v1/releases/{release}/compatibility', { params }));
-  const lines = unreadable.map(({ description, names, fix }) => `${description} (${names.join(', ')}): ${fix}`);
+  const blocking = unreadable.filter(({ blocks }) => blocks);
+  const lines = blocking.map(({ description, names, fix }) => `${description} (${names.join(', ')}): ${fix}`);
   if (lines.length > 0) throw new Error(`Release \`${release}\` cannot read ${lines.join('. Nor ')}`);
 }
 

@@ -123,6 +123,8 @@ pub struct UnreadableRecords {
     pub description: String,
     /// What to do before a rollback.
     pub fix: String,
+    /// Whether they prevent a rollback. Otherwise the release only ignores them.
+    pub blocks: bool,
     /// The number of resources.
     pub count: u64,
     /// The first 20 of them.
@@ -132,11 +134,12 @@ pub struct UnreadableRecords {
 impl UnreadableRecords {
     /// An empty list.
     #[must_use]
-    pub fn new(format: &str, description: &str, fix: &str) -> Self {
+    pub fn new(format: &str, description: &str, fix: &str, blocks: bool) -> Self {
         Self {
             format: format.to_owned(),
             description: description.to_owned(),
             fix: fix.to_owned(),
+            blocks,
             count: 0,
             names: Vec::new(),
         }

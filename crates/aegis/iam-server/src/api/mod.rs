@@ -191,6 +191,10 @@ fn api() -> Api<Aegis> {
             "create_service_account",
             "create_client",
             "add_own_ssh_key",
+            "add_user_ssh_key",
+            "create_organisation",
+            "set_application",
+            "set_logo",
             "import_users",
         ])
         .body_limit(MAX_BODY)

@@ -187,7 +187,11 @@ impl App {
             match formers.iter().position(|(id, _)| *id == owner) {
                 Some(first) => drop(formers.drain(..first)),
                 // Chainfire was restored from before the owner was purged, or restored under another name.
-                None => formers = vec![(owner, latest_change_ms(owner, successor))],
+                None => {
+                    formers.retain(|(id, _)| *id > owner);
+                    let next = formers.first().map(|(id, _)| *id).or(successor);
+                    formers.insert(0, (owner, latest_change_ms(owner, next)));
+                }
             }
         }
         for (index, &(former, deleted_ms)) in formers.iter().enumerate() {
@@ -217,7 +221,7 @@ impl App {
     }
 
     /// The moves of what was written up to a revision. Without one, another project has had the name since, and the history says
-    /// which was the former project's last change. A zone that an older release has passed on and that `is_in_use` keeps its records,
+    /// which was the former project's last change. A zone that was passed on before it had a recorded owner, and that `is_in_use`, keeps its records,
     /// because its project may rely on them.
     async fn archiving(
         &self,

@@ -34,7 +34,7 @@ pub(super) async fn check(app: &App, release: &Release) -> Result<Compatibility,
     let chainfire = operator_client(app)?;
     let mut compatibility = Compatibility::default();
     for format in FORMATS.iter().filter(|format| !readable.contains(format.id)) {
-        let mut found = UnreadableRecords::new(format.id, format.what, format.fix);
+        let mut found = UnreadableRecords::new(format.id, format.what, format.fix, format.blocks);
         for prefix in format.prefixes {
             let scan = |page: Vec<KeyValue>| {
                 for name in page

@@ -20,12 +20,14 @@ enum Uses {
     Always,
     KeyHas(&'static str),
     When(fn(&Value) -> bool),
-    /// The matching entries of these maps in the record.
-    Entries(&'static [&'static str], fn(&Value) -> bool),
+    /// The entries of these maps in the record.
+    Entries(&'static [&'static str]),
 }
 
 pub(super) struct Format {
     pub(super) id: &'static str,
+    /// False: it only gives a warning, because nothing is lost and every service works.
+    pub(super) blocks: bool,
     pub(super) since: Since,
     pub(super) prefixes: &'static [&'static str],
     uses: Uses,
@@ -36,6 +38,7 @@ pub(super) struct Format {
 pub(super) static FORMATS: &[Format] = &[
     Format {
         id: "vm-settings",
+        blocks: true,
         since: Second,
         prefixes: &["/plasmavmc/v1/vms/"],
         uses: Uses::When(|record| version(record) == 2),
@@ -44,6 +47,7 @@ pub(super) static FORMATS: &[Format] = &[
     },
     Format {
         id: "vm-nics",
+        blocks: true,
         since: Second,
         prefixes: &["/plasmavmc/v1/vms/"],
         uses: Uses::When(|record| version(record) == 3),
@@ -52,6 +56,7 @@ pub(super) static FORMATS: &[Format] = &[
     },
     Format {
         id: "network-options",
+        blocks: true,
         since: Second,
         prefixes: &[
             "/plasmavmc/v1/networks/",
@@ -65,6 +70,7 @@ pub(super) static FORMATS: &[Format] = &[
     },
     Format {
         id: "ova-images",
+        blocks: true,
         since: Second,
         prefixes: &["/plasmavmc/v1/images/"],
         uses: Uses::When(|record| version(record) > 1),
@@ -73,6 +79,7 @@ pub(super) static FORMATS: &[Format] = &[
     },
     Format {
         id: "private-images",
+        blocks: true,
         since: Second,
         prefixes: &["/plasmavmc/v1/images-by-project/"],
         uses: Uses::Always,
@@ -81,6 +88,7 @@ pub(super) static FORMATS: &[Format] = &[
     },
     Format {
         id: "rbd-volumes",
+        blocks: true,
         since: Second,
         prefixes: &["/plasmavmc/v1/volumes/"],
         uses: Uses::When(|record| version(record) > 1),
@@ -89,6 +97,7 @@ pub(super) static FORMATS: &[Format] = &[
     },
     Format {
         id: "rbd-nodes",
+        blocks: true,
         since: Second,
         prefixes: &["/plasmavmc/v1/nodes/"],
         uses: Uses::When(|record| {
@@ -101,6 +110,7 @@ pub(super) static FORMATS: &[Format] = &[
     },
     Format {
         id: "backup-operations",
+        blocks: true,
         since: Second,
         prefixes: &["/plasmavmc/v1/operations/"],
         uses: Uses::When(|record| version(record) > 1),
@@ -109,6 +119,7 @@ pub(super) static FORMATS: &[Format] = &[
     },
     Format {
         id: "backup-jobs",
+        blocks: true,
         since: Second,
         prefixes: &["/plasmavmc/v1/backups/jobs/", "/plasmavmc/v1/backups/schedules/"],
         uses: Uses::Always,
@@ -117,6 +128,7 @@ pub(super) static FORMATS: &[Format] = &[
     },
     Format {
         id: "resized-usage",
+        blocks: false,
         since: Second,
         prefixes: &["/plasmavmc/v1/usage/"],
         uses: Uses::When(|record| version(record) > 1),
@@ -125,14 +137,16 @@ pub(super) static FORMATS: &[Format] = &[
     },
     Format {
         id: "bridged-networks",
+        blocks: true,
         since: Second,
         prefixes: &["/plasmavmc/v1/hostnetworks/bridges"],
-        uses: Uses::Entries(&["networks"], |_| true),
+        uses: Uses::Entries(&["networks"]),
         what: "bridged networks",
         fix: "delete them",
     },
     Format {
         id: "overlay-settings",
+        blocks: true,
         since: Second,
         prefixes: &["/plasmavmc/v1/hostnetworks/overlay"],
         uses: Uses::When(|record| record["encrypted"] == true || record["always_tunnel"] == true),
@@ -141,14 +155,16 @@ pub(super) static FORMATS: &[Format] = &[
     },
     Format {
         id: "external-addresses",
+        blocks: true,
         since: Second,
         prefixes: &["/plasmavmc/v1/edge/projects/"],
-        uses: Uses::Entries(&["floating_ips", "load_balancers"], |_| true),
+        uses: Uses::Entries(&["floating_ips", "load_balancers"]),
         what: "floating IPs and load balancers",
         fix: "delete them",
     },
     Format {
         id: "primary-zones",
+        blocks: true,
         since: Second,
         prefixes: &["/flashdns/v1/primaries/"],
         uses: Uses::Always,
@@ -157,6 +173,7 @@ pub(super) static FORMATS: &[Format] = &[
     },
     Format {
         id: "dns-options",
+        blocks: true,
         since: Second,
         prefixes: &[
             "/flashdns/v1/zones/",
@@ -169,6 +186,7 @@ pub(super) static FORMATS: &[Format] = &[
     },
     Format {
         id: "database-gc",
+        blocks: true,
         since: Second,
         prefixes: &["/flaredb/v1/format"],
         uses: Uses::Always,
@@ -177,6 +195,7 @@ pub(super) static FORMATS: &[Format] = &[
     },
     Format {
         id: "oauth-restrictions",
+        blocks: true,
         since: Second,
         prefixes: &["/aegis/v1/secret/clients/"],
         uses: Uses::When(|record| version(record) > 1),
@@ -185,6 +204,7 @@ pub(super) static FORMATS: &[Format] = &[
     },
     Format {
         id: "provider-mappings",
+        blocks: true,
         since: Second,
         prefixes: &["/aegis/v1/secret/providers/"],
         uses: Uses::When(|record| version(record) > 1),
@@ -193,6 +213,7 @@ pub(super) static FORMATS: &[Format] = &[
     },
     Format {
         id: "required-mfa",
+        blocks: true,
         since: Second,
         prefixes: &["/aegis/v1/public/profiles/", "/aegis/v1/public/settings/sign-in"],
         uses: Uses::When(|record| record["require_mfa"] == true),
@@ -201,6 +222,7 @@ pub(super) static FORMATS: &[Format] = &[
     },
     Format {
         id: "directories",
+        blocks: true,
         since: Second,
         prefixes: &["/aegis/v1/secret/directories/"],
         uses: Uses::Always,
@@ -209,6 +231,7 @@ pub(super) static FORMATS: &[Format] = &[
     },
     Format {
         id: "machine-roles",
+        blocks: true,
         since: Second,
         prefixes: &["/kindling/v1/machines/"],
         uses: Uses::When(|record| record["roles"].as_array().is_some_and(|roles| !roles.is_empty())),
@@ -217,6 +240,7 @@ pub(super) static FORMATS: &[Format] = &[
     },
     Format {
         id: "metal-layouts",
+        blocks: true,
         since: Second,
         prefixes: &["/kindling/v1/metal/"],
         uses: Uses::When(|record| version(record) > 1),
@@ -225,6 +249,7 @@ pub(super) static FORMATS: &[Format] = &[
     },
     Format {
         id: "jobs",
+        blocks: true,
         since: Later,
         prefixes: &["/plasmavmc/v1/jobs/"],
         uses: Uses::Always,
@@ -233,6 +258,7 @@ pub(super) static FORMATS: &[Format] = &[
     },
     Format {
         id: "trash",
+        blocks: false,
         since: Later,
         prefixes: &["/plasmavmc/v1/trash/"],
         uses: Uses::Always,
@@ -241,14 +267,16 @@ pub(super) static FORMATS: &[Format] = &[
     },
     Format {
         id: "restored-identity",
+        blocks: false,
         since: Later,
-        prefixes: &["/plasmavmc/v1/vms/"],
-        uses: Uses::When(|record| record["inherited"].is_object()),
-        what: "restored VMs, whose guests would become new instances to cloud-init",
-        fix: "disable cloud-init in these guests, then use --force",
+        prefixes: &["/plasmavmc/v1/vms/", "/plasmavmc/v1/volumes/"],
+        uses: Uses::When(|record| record["inherited"].is_object() || record["volume"]["serial"].is_string()),
+        what: "restored VMs and volumes, which would get new instance IDs and disk serial numbers",
+        fix: "disable cloud-init in these guests, and mount their disks by file system UUID",
     },
     Format {
         id: "archived-zones",
+        blocks: false,
         since: Later,
         prefixes: &["/flashdns/deleted/v1/"],
         uses: Uses::KeyHas("/names/"),
@@ -257,21 +285,103 @@ pub(super) static FORMATS: &[Format] = &[
     },
     Format {
         id: "rotated-keys",
+        blocks: true,
         since: Later,
         prefixes: &["/aegis/v1/public/key-rotation"],
-        uses: Uses::When(|record| record["seal_key"].is_string()),
+        uses: Uses::When(|record| record["seal_key"].is_string() || record["phase"] != "idle"),
         what: "rotated seal keys, with which older services do not start",
         fix: "this cannot be undone",
     },
     Format {
         id: "witness",
+        blocks: true,
         since: Later,
-        prefixes: &["/kindling/v1/machines/"],
-        uses: Uses::When(|record| record["roles"][0] == "witness"),
-        what: "witnesses and their join tokens",
+        prefixes: &["/kindling/v1/machines/", "/kindling/v1/metal/"],
+        uses: Uses::When(is_witness),
+        what: "witnesses, their join tokens and bare-metal approvals",
         fix: "run `hearth node remove NODE`",
     },
+    Format {
+        id: "cluster-backup-schedule",
+        blocks: true,
+        since: Second,
+        prefixes: &["/plasmavmc/v1/backups/cluster"],
+        uses: Uses::When(|record| record["schedule"].is_object()),
+        what: "a schedule of cluster backups, which would stop",
+        fix: "delete it",
+    },
+    Format {
+        id: "cluster-restore",
+        blocks: true,
+        since: Second,
+        prefixes: &["/plasmavmc/v1/clusterrestore/items/"],
+        uses: Uses::When(|record| !record["pending"].is_null()),
+        what: "VMs and volumes that still wait for their data from a cluster backup",
+        fix: "let the restore finish",
+    },
+    Format {
+        id: "credential-sources",
+        blocks: false,
+        since: Later,
+        prefixes: &["/aegis/v1/secret/certificate-grants/", "/flashdns/v1/keysources/"],
+        uses: Uses::Always,
+        what: "database certificates and TSIG keys, which would work without their creators' limits, also if they were revoked with them",
+        fix: "replace those of users who have lost access",
+    },
+    Format {
+        id: "start-order",
+        blocks: true,
+        since: Later,
+        prefixes: &["/plasmavmc/v1/vms/", "/plasmavmc/v1/snapshots/"],
+        uses: Uses::When(|record| {
+            ["start_order", "start_delay_s", "shutdown_timeout_s"]
+                .iter()
+                .any(|name| has_field(record, name))
+        }),
+        what: "VMs and snapshots with a start order, start delay or shutdown timeout",
+        fix: "set these to `default` with `hearth vm update`, and delete the snapshots",
+    },
+    Format {
+        id: "bridged-ports",
+        blocks: true,
+        since: Later,
+        prefixes: &["/plasmavmc/v1/vms/"],
+        uses: Uses::When(|record| has_field(&record["nics"], "bridged")),
+        what: "bridged NICs with static addresses, IPv6, VLAN trunks or no filter",
+        fix: "remove these options",
+    },
+    Format {
+        id: "node-addresses",
+        blocks: true,
+        since: Later,
+        prefixes: &["/plasmavmc/v1/edge/pools", "/plasmavmc/v1/edge/projects/"],
+        uses: Uses::Entries(&["node_pools", "node_addresses"]),
+        what: "IP pools and port forwards on a node's own address",
+        fix: "delete them",
+    },
 ];
+
+/// Whether a field of this name is set at any depth, except among users' labels.
+fn has_field(value: &Value, name: &str) -> bool {
+    match value {
+        Value::Object(fields) => fields.iter().any(|(key, value)| {
+            (key == name && !value.is_null()) || (!key.ends_with("labels") && has_field(value, name))
+        }),
+        Value::Array(items) => items.iter().any(|item| has_field(item, name)),
+        _ => false,
+    }
+}
+
+/// A machine's record has its roles, and a bare-metal record has them in the plan of its stage.
+fn is_witness(record: &Value) -> bool {
+    let plans = record["stage"]
+        .as_object()
+        .into_iter()
+        .flat_map(|stage| stage.values());
+    plans
+        .chain([record])
+        .any(|holder| holder["roles"][0] == "witness")
+}
 
 fn version(record: &Value) -> u64 {
     record["version"]
@@ -289,7 +399,10 @@ impl Format {
     /// The names of the resources in a record that have this format.
     pub(super) fn names_in(&self, key: &str, value: &[u8]) -> Vec<String> {
         let record: Value = serde_json::from_slice(value).unwrap_or_default();
-        let subject = record.get("vm").filter(|vm| vm.is_object()).unwrap_or(&record);
+        let subject = [&record, &record["vm"], &record["volumes"][0]]
+            .into_iter()
+            .find(|one| one["name"].is_string())
+            .unwrap_or(&record);
         let project = subject["project_name"]
             .as_str()
             .or_else(|| subject["project"].as_str());
@@ -299,12 +412,9 @@ impl Format {
             Uses::Always => true,
             Uses::KeyHas(part) => key.contains(part),
             Uses::When(holds) => holds(&record),
-            Uses::Entries(maps, holds) => {
+            Uses::Entries(maps) => {
                 let entries = maps.iter().filter_map(|map| record[map].as_object()).flatten();
-                return entries
-                    .filter(|(_, entry)| holds(entry))
-                    .map(|(name, _)| qualified(name))
-                    .collect();
+                return entries.map(|(name, _)| qualified(name)).collect();
             }
         };
         let short_key = key.split_once("/v1/").map_or(key, |(_, rest)| rest);
