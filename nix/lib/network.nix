@@ -1,19 +1,32 @@
-# systemd-networkd's units for a machine's link to the cluster: one card or a bond, with or without a VLAN.
+# systemd-networkd's units for a machine's link to the cluster: one card or a bond, with or without a VLAN and a bridge.
 lib: network: own:
 let
   bond = own.bond or [ ];
   vlan = own.vlan or network.vlan or null;
-  link = if bond == [ ] then { MACAddress = own.mac; } else { Name = "bond0"; };
-  addressed = {
-    address = [ "${own.address}/${toString network.prefixLength}" ];
-    gateway = [ network.gateway ];
-    dns = network.nameservers;
-  };
+  bridge = own.bridge or network.bridge or null;
+  # Not `MACAddress`: VLANs and bridges on the card, the agent's included, have the same.
+  link = if bond == [ ] then { PermanentMACAddress = own.mac; } else { Name = "bond0"; };
+  uplink = if vlan == null then link else { Name = "cluster"; };
 in
 lib.mkMerge [
-  (lib.mkIf (vlan == null) {
-    networks."10-cluster" = addressed // {
-      matchConfig = link;
+  {
+    networks."10-cluster" = {
+      matchConfig = if bridge == null then uplink else { Name = bridge; };
+      address = [ "${own.address}/${toString network.prefixLength}" ];
+      gateway = [ network.gateway ];
+      dns = network.nameservers;
+    };
+  }
+  (lib.mkIf (bridge != null) {
+    netdevs."10-bridge".netdevConfig = {
+      Name = bridge;
+      Kind = "bridge";
+      MACAddress = own.mac;
+    };
+    networks."15-bridge-port" = {
+      matchConfig = uplink;
+      bridge = [ bridge ];
+      linkConfig.RequiredForOnline = "enslaved";
     };
   })
   (lib.mkIf (vlan != null) {
@@ -23,10 +36,6 @@ lib.mkMerge [
         Kind = "vlan";
       };
       vlanConfig.Id = vlan;
-    };
-    # The VLAN has its link's MAC address, so its own file must match first.
-    networks."10-cluster" = addressed // {
-      matchConfig.Name = "cluster";
     };
     networks."20-trunk" = {
       matchConfig = link;

@@ -10,8 +10,7 @@ in
     type = lib.types.bool;
     default = true;
     description = ''
-      Whether the machine creates or joins the cluster on its first boot. Otherwise run `hearth up` or `hearth join`,
-      then `hearth down` and `systemctl start hearth.target`.
+      Whether the machine creates or joins the cluster on its first boot. Otherwise run `hearth up` or `hearth join`.
     '';
   };
 

@@ -99,7 +99,13 @@ in
     systemd.packages = [ cfg.package ];
     systemd.targets.hearth.wantedBy = [ "multi-user.target" ];
     systemd.services = {
-      hearth-guests.wantedBy = [ "multi-user.target" ];
+      hearth-guests = {
+        overrideStrategy = "asDropin";
+        wantedBy = [ "multi-user.target" ];
+        path = cfg.programs;
+        # Stopping this unit shuts every guest down.
+        restartIfChanged = false;
+      };
       "hearth@" = dropIn;
       "hearth-agent@" = dropIn;
       "hearth-guard@" = dropIn;
@@ -116,24 +122,27 @@ in
       "kvm-intel"
       "vhost_net"
       "tun"
+      "br_netfilter"
     ];
+    # The agent turns filtering on for its own bridges. The host's firewall must not see the frames of the others.
+    boot.kernel.sysctl = {
+      "net.bridge.bridge-nf-call-iptables" = lib.mkDefault 0;
+      "net.bridge.bridge-nf-call-ip6tables" = lib.mkDefault 0;
+    };
+
+    # Otherwise a restart of networkd deletes the agent's routes and rules.
+    systemd.network.config.networkConfig = {
+      ManageForeignRoutes = lib.mkDefault false;
+      ManageForeignRoutingPolicyRules = lib.mkDefault false;
+    };
 
     # The agent's own tables are in nftables, too; the two leave each other alone.
     networking.nftables.enable = true;
     networking.firewall = {
       # Guests have routes of their own to and from their machine.
       checkReversePath = "loose";
-      # Clients, Prometheus, and machines that boot or join. Newer APIs are served on 8440 and need no entry.
-      allowedTCPPorts = lib.optionals cfg.openFirewall [
-        5300
-        8440
-        8443
-        8444
-        8445
-        8446
-        8448
-        8450
-      ];
+      # The client ports of the role table, and Kindling's network boot.
+      allowedTCPPorts = lib.optionals cfg.openFirewall (lib.importJSON ../lib/ports.json ++ [ 8446 ]);
       allowedUDPPorts = lib.optionals cfg.openFirewall [ 5300 ];
       # A drop in any table is final, so guests pass here, and the agent's tables limit what they reach.
       extraReversePathFilterRules = ''

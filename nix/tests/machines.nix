@@ -36,6 +36,7 @@ let
         address = "10.90.0.22";
         diskSerial = "first";
         mirror = "second";
+        bridge = "vmbr0";
         dataDisks = [ "data" ];
       };
     };
@@ -66,6 +67,7 @@ in
   rollout = own.packages.x86_64-linux.rollout.drvPath;
   iso = own.packages.x86_64-linux.iso.drvPath;
   vmTest = flake.checks.x86_64-linux.cluster.driver.drvPath;
+  guestsUnit = node01.systemd.units."hearth-guests.service".text;
   # What the tests run for real.
   partition = node01.disko.devices._disko;
   mirror = own.nixosConfigurations.beta.config.disko.devices._disko;

@@ -151,7 +151,18 @@ fn scenario(sandbox: &Sandbox, machine: &Booted) -> Result<()> {
         .systemctl(&format!("is-active {UNITS}"))
         .ok()?
         .says(&["active\nactive\nactive"])?;
-    machine.systemctl("restart hearth-agent@packaged").ok()?;
+    machine.systemctl("stop hearth-agent@packaged").ok()?;
+    machine.hearth("up").ok()?;
+    machine.systemctl("is-active hearth-agent@packaged").ok()?;
+    machine
+        .hearth("status --local")
+        .ok()?
+        .says(&["run by hearth.target"])?;
+    machine.hearth("config set agent.labels.rack b").ok()?;
+    machine
+        .hearth("config apply")
+        .ok()?
+        .says(&["restarting agent-packaged"])?;
     is_well(machine).context("after a restart of the agent")?;
     create_shared_volume(machine, "second")?;
     backups_work(machine, &backups, "/srv/backups")?;

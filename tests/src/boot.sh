@@ -1,13 +1,11 @@
 #!/bin/sh
 # Becomes the init of a machine that consists of this machine's files: boot.sh FOLDER, in namespaces of its own. What is
-# changed there is kept in memory; FOLDER/share is its /mnt. Nothing is started but journald and what is asked for.
+# changed there is kept in FOLDER/layer; FOLDER/share is its /mnt. Nothing is started but journald and what is asked for.
 set -eu
 folder=$1
 root=$folder/root
 mount --make-rprivate /
-mkdir -p "$folder/layer" "$folder/share" "$root"
-mount -t tmpfs -o size=4g tmpfs "$folder/layer"
-mkdir "$folder/layer/changes" "$folder/layer/work"
+mkdir -p "$folder/layer/changes" "$folder/layer/work" "$folder/share" "$root"
 mount -t overlay -o "lowerdir=/,upperdir=$folder/layer/changes,workdir=$folder/layer/work" overlay "$root"
 
 mount -t proc proc "$root/proc"
@@ -21,14 +19,19 @@ mount --rbind /dev "$root/dev"
 mount -t tmpfs tmpfs "$root/run"
 mount --bind "$folder/share" "$root/mnt"
 
-for target in basic graphical local-fs multi-user paths sockets sysinit timers; do
-  rm -rf "$root/etc/systemd/system/$target.target.wants" "$root/usr/lib/systemd/system/$target.target.wants"
-done
-mkdir -p "$root/etc/systemd/system/multi-user.target.wants"
-ln -s /usr/lib/systemd/system/systemd-journald.service "$root/etc/systemd/system/multi-user.target.wants/"
-: >"$root/etc/fstab"
-: >"$root/etc/machine-id"
-rm -rf "$root/var/lib/hearth" "$root/etc/hearth"
+if mkdir "$folder/layer/booted" 2>/dev/null; then
+  for target in basic graphical local-fs multi-user paths sockets sysinit timers; do
+    rm -rf "$root/etc/systemd/system/$target.target.wants" "$root/usr/lib/systemd/system/$target.target.wants"
+  done
+  mkdir -p "$root/etc/systemd/system/multi-user.target.wants"
+  ln -s /usr/lib/systemd/system/systemd-journald.service "$root/etc/systemd/system/multi-user.target.wants/"
+  : >"$root/etc/fstab"
+  : >"$root/etc/machine-id"
+  rm -rf "$root/var/lib/hearth" "$root/etc/hearth"
+  rm -f "$root"/etc/systemd/system/hearth*.service
+  # A watchdog in /dev is the real machine's.
+  printf '[Manager]\nRebootWatchdogSec=0\n' >"$root/etc/systemd/system.conf"
+fi
 
 cd "$root"
 mkdir run/old

@@ -36,6 +36,27 @@ impl Booted {
             );
             return Ok(None);
         }
+        sandbox.mount_small(&folder.join("layer"), 4 << 30)?;
+        Self::boot(folder).map(Some)
+    }
+
+    /// Lets systemd shut the machine down, and boots it again with the same files.
+    ///
+    /// # Errors
+    /// When it does not go down, or does not come up.
+    pub fn reboot(mut self) -> Result<Booted> {
+        // Unlike `reboot`, `exit` works only in a container. The shutdown is the same, and may kill the command.
+        self.run("sh")
+            .arg("-c")
+            .arg("grep -qx test /run/systemd/container && systemctl exit")
+            .run()?;
+        wait::until("the machine is off", 300, || Ok(self.init.try_wait()?))?;
+        let folder = self.folder.clone();
+        drop(self);
+        Self::boot(folder)
+    }
+
+    fn boot(folder: PathBuf) -> Result<Booted> {
         fs::create_dir(own_group(&folder))?;
         let script = folder.join("boot.sh");
         fs::write(&script, BOOT)?;
@@ -66,7 +87,7 @@ impl Booted {
                 .map(drop)
         });
         up.with_context(|| fs::read_to_string(machine.folder.join("boot.log")).unwrap_or_default())?;
-        Ok(Some(machine))
+        Ok(machine)
     }
 
     /// The folder that the machine sees as `/mnt`.

@@ -47,7 +47,9 @@ fn listener_name(port: u16) -> Option<String> {
 
 /// Pids of processes whose command line names a file below `folder`: the guests of its agents.
 pub(crate) fn that_use(folder: &Path) -> Vec<u32> {
-    let needle = format!("{}/", folder.display());
+    // Agents resolve symbolic links before they start a guest.
+    let resolved = folder.canonicalize().unwrap_or_else(|_| folder.to_owned());
+    let needles = [folder, &resolved].map(|path| format!("{}/", path.display()));
     let own = std::process::id();
     let Ok(entries) = fs::read_dir("/proc") else {
         return vec![];
@@ -59,11 +61,12 @@ pub(crate) fn that_use(folder: &Path) -> Vec<u32> {
         .filter(|pid| {
             fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| {
                 let line = String::from_utf8_lossy(&line).into_owned();
-                line.starts_with("qemu")
-                    || line.contains("/qemu-")
-                    || line.contains("hearthd") && line.contains(&needle)
-            }) && fs::read(format!("/proc/{pid}/cmdline"))
-                .is_ok_and(|line| String::from_utf8_lossy(&line).contains(&needle))
+                let is_ours = line.starts_with("qemu")
+                    || ["/qemu-", "firecracker", "hearthd"]
+                        .iter()
+                        .any(|name| line.contains(name));
+                is_ours && needles.iter().any(|needle| line.contains(needle))
+            })
         })
         .filter(|pid| Known::now(*pid).is_some())
         .collect()

@@ -80,6 +80,16 @@ enum Command {
         #[arg(long)]
         agent_dir: PathBuf,
     },
+    /// Shut down the guests of a stopped agent, and print the result as JSON (used by `hearth down`)
+    #[command(hide = true)]
+    StopGuests {
+        #[arg(long)]
+        config: PathBuf,
+        #[arg(long)]
+        guest_timeout: u32,
+        #[arg(long)]
+        timeout: u32,
+    },
     /// Work on stopped Chainfire members (used by `hearth chainfire`)
     #[command(subcommand, hide = true)]
     ChainfireTool(chainfire_tool::Tool),
@@ -141,6 +151,24 @@ fn run() -> Result<ExitCode> {
                 .enable_all()
                 .build()?;
             runtime.block_on(plasmavmc_agent::restore_host(&agent_dir))?;
+        }
+        Command::StopGuests {
+            config,
+            guest_timeout,
+            timeout,
+        } => {
+            let [guest, total] =
+                [guest_timeout, timeout].map(|seconds| std::time::Duration::from_secs(seconds.into()));
+            let config: plasmavmc_agent::Config = hearth_service::config::load(&config)?;
+            hearth_service::telemetry::init(&config.service);
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()?;
+            let report = runtime.block_on(plasmavmc_agent::stop_guests(
+                config,
+                plasmavmc_agent::ShutdownLimits { guest, total },
+            ))?;
+            println!("{}", serde_json::to_string(&report)?);
         }
         Command::ChainfireTool(tool) => {
             // It has already reported the reason to the program that called it.

@@ -51,6 +51,9 @@ var vms = &kind[vm, *vm]{
 		"machine_type":        text(chosen, "QEMU's machine type."),
 		"max_vcpus":           number(chosen, "Most vCPUs that the running guest can get by hot-plug."),
 		"max_memory":          byteSize(chosen, "Most memory that the running guest can get by hot-plug."),
+		"start_order":         number(optional, "Position among the project's VMs when their node boots; they shut down in reverse. Default: last."),
+		"start_delay":         number(optional, "Seconds between its start and that of the next VM in the start order."),
+		"shutdown_timeout":    number(optional, "Seconds that the guest gets to shut down. Default: 60."),
 		"image_id":            computed("ID of the image that it was created from.", stable),
 		"address":             text(chosen, "IPv4 address of its primary NIC. Default: a free one.", replaces),
 		"ipv6_address":        computed("IPv6 address of that NIC, in a dual-stack network.", stable),
@@ -113,6 +116,9 @@ type hardware struct {
 	MachineType        *string  `tfsdk:"machine_type"`
 	MaxVcpus           *int64   `tfsdk:"max_vcpus"`
 	MaxMemory          *string  `tfsdk:"max_memory"`
+	StartOrder         *int64   `tfsdk:"start_order"`
+	StartDelay         *int64   `tfsdk:"start_delay"`
+	ShutdownTimeout    *int64   `tfsdk:"shutdown_timeout"`
 }
 
 func (h *hardware) settings() *api.VmSettings {
@@ -120,6 +126,7 @@ func (h *hardware) settings() *api.VmSettings {
 		DeletionProtection: &h.DeletionProtection, Firmware: h.Firmware, SecureBoot: h.SecureBoot, TPM: h.TPM, OS: h.OS,
 		DiskBus: h.DiskBus, NICModel: h.NICModel, BootOrder: h.BootOrder, CPUModel: h.CPUModel, MachineType: h.MachineType,
 		MaxVcpus: h.MaxVcpus, MaxMemoryBytes: toBytes(h.MaxMemory),
+		StartOrder: h.StartOrder, StartDelayS: h.StartDelay, ShutdownTimeoutS: h.ShutdownTimeout,
 	}
 }
 
@@ -128,6 +135,7 @@ func hardwareOf(s api.VmSettings) hardware {
 		DeletionProtection: value(s.DeletionProtection), Firmware: s.Firmware, SecureBoot: s.SecureBoot, TPM: s.TPM, OS: s.OS,
 		DiskBus: s.DiskBus, NICModel: s.NICModel, BootOrder: s.BootOrder, CPUModel: s.CPUModel, MachineType: s.MachineType,
 		MaxVcpus: s.MaxVcpus, MaxMemory: fromBytes(s.MaxMemoryBytes),
+		StartOrder: s.StartOrder, StartDelay: s.StartDelayS, ShutdownTimeout: s.ShutdownTimeoutS,
 	}
 }
 

@@ -87,6 +87,12 @@ func (v *vm) patch(old *vm) api.VmUpdate {
 		}
 	}
 	settings, before := asMap(v.settings()), asMap(old.settings())
+	// Removing one of these from the configuration unsets it. The others keep their value.
+	for _, name := range []string{"start_order", "start_delay_s", "shutdown_timeout_s"} {
+		if _, isSet := settings[name]; !isSet {
+			settings[name] = nil
+		}
+	}
 	maps.DeleteFunc(settings, func(name string, setting any) bool { return !differs(setting, before[name]) })
 	if len(settings) > 0 {
 		patch.Settings = settings

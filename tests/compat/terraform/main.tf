@@ -95,6 +95,10 @@ resource "hearth_vm" "spare" {
   security_groups = var.changed ? [hearth_security_group.web.name] : null
   restart_policy  = var.changed ? "always" : null
   max_vcpus       = var.changed ? 4 : null
+
+  start_order      = var.changed ? 0 : 2
+  start_delay      = var.changed ? null : 30
+  shutdown_timeout = var.changed ? 300 : null
 }
 
 resource "hearth_vm_nic" "shared" {

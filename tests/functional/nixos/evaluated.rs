@@ -59,6 +59,16 @@ fn machines_evaluate_from_the_inventory_alone() -> Result<()> {
             && mounts["/var/lib/hearth"] == "/dev/disk/by-serial/data-part1",
         "{mounts:#}"
     );
+    let guests = text(&all, "guestsUnit")?;
+    ensure!(
+        guests.contains("X-RestartIfChanged=false") && guests.contains("nftables"),
+        "{guests}"
+    );
+    let port = text(&all["machines"]["beta"]["networkUnits"], "15-bridge-port.network")?;
+    ensure!(
+        port.contains("PermanentMACAddress=") && port.contains("Bridge=vmbr0"),
+        "{port}"
+    );
     let alpha = &all["machines"]["alpha"];
     ensure!(
         alpha["mounts"]["/"] == "/dev/disk/by-id/wwn-0x5000c500a1b2c3d4-part2",

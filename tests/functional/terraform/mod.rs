@@ -227,6 +227,8 @@ fn is_changed(platform: &Platform) -> Result<()> {
             ("vm show standby", "/disk_bytes", json!(1 << 30)),
             ("vm show standby", "/security_groups", json!(["web"])),
             ("vm show standby", "/settings/max_vcpus", json!(4)),
+            ("vm show standby", "/settings/start_order", json!(0)),
+            ("vm show standby", "/settings/shutdown_timeout_s", json!(300)),
             ("volume show data", "/size_bytes", json!(32 << 20)),
             ("volume show data", "/vm", json!("standby")),
             ("image show blank", "/public", json!(true)),

@@ -48,7 +48,7 @@ pub(crate) static PARTS: &[Part] = &[
     tests("metal", TEST, "test(/^functional::(metal|bmc|console)::/)"),
     tests("server-hardware", TEST, "test(/^functional::server_hardware::/)"),
     tests("power-cuts", TEST, "test(/^faults::installation::/)"),
-    tests("packages", TEST, "test(/^functional::(nixos|package|wrapper)::/)"),
+    tests("packages", TEST, "test(/^functional::(nixos|package|reboot|wrapper)::/)"),
     tests("fencing", TEST, "test(/^faults::(fencing|cut_off)::/)"),
     tests("migration", TEST, "test(/^faults::(migration|disk_copies)::/)"),
     tests("soak-sequence", TEST, "test(=faults::soak::pairs_in_sequence)"),

@@ -58,6 +58,9 @@ pub(crate) struct Join {
     /// This machine's address (default: the one that routes to the cluster)
     #[arg(long)]
     pub(crate) address: Option<IpAddr>,
+    /// Install and enable systemd units, so that Hearth starts at boot and guests shut down with the machine
+    #[arg(long)]
+    pub(crate) install_units: bool,
     /// Do not prompt before `./hearth join` installs packages
     #[arg(short, long)]
     pub(crate) yes: bool,
@@ -70,6 +73,9 @@ pub(crate) struct Join {
 pub(crate) struct Up {
     #[command(flatten)]
     pub(crate) cluster: ClusterOptions,
+    /// Install and enable systemd units, so that Hearth starts at boot and guests shut down with the machine
+    #[arg(long)]
+    pub(crate) install_units: bool,
     /// Do not prompt before `./hearth up` installs packages
     #[arg(short, long)]
     pub(crate) yes: bool,
@@ -82,6 +88,19 @@ pub(crate) struct Up {
     /// File of the image `tiny` (./hearth makes it and passes it)
     #[arg(long, env = "HEARTH_TINY_IMAGE", hide = true)]
     pub(crate) tiny_image: Option<PathBuf>,
+}
+
+#[derive(Args)]
+pub(crate) struct Down {
+    /// Seconds to wait for a guest before it is powered off, unless its VM has a shutdown timeout
+    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    pub(crate) guest_timeout: u64,
+    /// Seconds to wait for all guests together (default: 1200, or --guest-timeout if that is longer)
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    pub(crate) timeout: Option<u64>,
+    /// The machine is about to power off: give the other nodes time to begin their own shutdown
+    #[arg(long)]
+    pub(crate) host_shutdown: bool,
 }
 
 #[derive(Subcommand)]

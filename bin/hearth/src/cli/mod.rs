@@ -98,11 +98,7 @@ pub(crate) enum Command {
     /// Join this machine to a cluster (created with `hearth up --address`)
     Join(Join),
     /// Stop this machine's VMs and services, keeping all data
-    Down {
-        /// Seconds to wait for guests to shut down before they are powered off
-        #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=3600))]
-        guest_timeout: u64,
-    },
+    Down(Down),
     /// Stop this machine's VMs and services, and delete all of their data
     Reset {
         /// Do not prompt for confirmation

@@ -40,7 +40,7 @@ pub(crate) enum Vm {
         /// Power off without asking the guest
         #[arg(long)]
         force: bool,
-        /// Seconds to wait for the guest before powering off, 1 to 3600
+        /// Seconds to wait for the guest before powering off, 1 to 3600 (default: the VM's shutdown timeout)
         #[arg(long)]
         grace: Option<u32>,
         #[command(flatten)]
@@ -50,7 +50,7 @@ pub(crate) enum Vm {
     #[command(visible_alias = "restart")]
     Reboot {
         name: String,
-        /// Seconds to wait for the guest before powering off, 1 to 3600
+        /// Seconds to wait for the guest before powering off, 1 to 3600 (default: the VM's shutdown timeout)
         #[arg(long)]
         grace: Option<u32>,
         #[command(flatten)]

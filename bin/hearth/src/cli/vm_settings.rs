@@ -21,8 +21,30 @@ pub(crate) struct SettingsArgs {
     /// QEMU machine type, such as pc-q35-7.2, or latest (default: pinned at the first start)
     #[arg(long, value_name = "TYPE")]
     machine_type: Option<String>,
+    /// Position among the project's VMs when their node boots, 0 to 9999; they shut down in reverse (default: last)
+    #[arg(long, value_name = "N|default")]
+    start_order: Option<OrDefault>,
+    /// Time between this VM's start and that of the next in the start order, up to 3600 (default: 0)
+    #[arg(long, value_name = "SECONDS|default")]
+    start_delay: Option<OrDefault>,
+    /// Time that the guest gets to shut down before it is powered off, 1 to 3600 (default: 60)
+    #[arg(long, value_name = "SECONDS|default")]
+    shutdown_timeout: Option<OrDefault>,
     #[command(flatten)]
     hardware: super::vm_hardware::HardwareArgs,
+}
+
+/// A number, or `default` to unset the setting.
+#[derive(Clone, Copy)]
+struct OrDefault(Option<u32>);
+
+impl std::str::FromStr for OrDefault {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let number = (text != "default").then(|| text.parse()).transpose();
+        number.map(Self).map_err(|_| "use a whole number, or `default`")
+    }
 }
 
 impl SettingsArgs {
@@ -34,6 +56,13 @@ impl SettingsArgs {
         // `false` is the default, which the settings omit.
         if let Some(protected) = self.deletion_protection {
             patch.insert("deletion_protection".to_owned(), protected.into());
+        }
+        for (name, option) in [
+            ("start_order", self.start_order),
+            ("start_delay_s", self.start_delay),
+            ("shutdown_timeout_s", self.shutdown_timeout),
+        ] {
+            patch.extend(option.map(|given| (name.to_owned(), given.0.into())));
         }
         Ok(patch)
     }
@@ -47,6 +76,11 @@ impl SettingsArgs {
         if let Some(protected) = self.deletion_protection {
             settings.deletion_protection = protected;
         }
+        settings.start_order = self.start_order.map_or(settings.start_order, |given| given.0);
+        settings.start_delay_s = self.start_delay.map_or(settings.start_delay_s, |given| given.0);
+        settings.shutdown_timeout_s = self
+            .shutdown_timeout
+            .map_or(settings.shutdown_timeout_s, |given| given.0);
         self.hardware.apply(settings);
         Ok(())
     }
@@ -55,7 +89,11 @@ impl SettingsArgs {
 /// The rows of `hearth vm show`. Empty values are not printed.
 pub(crate) fn rows(settings: &VmSettings) -> Vec<(&'static str, String)> {
     let on = |on: bool| if on { "on" } else { "" }.to_owned();
+    let number = |value: Option<u32>, unit| value.map(|value| format!("{value}{unit}")).unwrap_or_default();
     let mut rows = vec![
+        ("start order", number(settings.start_order, "")),
+        ("start delay", number(settings.start_delay_s, " s")),
+        ("shutdown timeout", number(settings.shutdown_timeout_s, " s")),
         ("deletion protection", on(settings.deletion_protection)),
         ("cpu model", settings.cpu_model.clone().unwrap_or_default()),
         (

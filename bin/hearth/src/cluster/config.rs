@@ -331,7 +331,8 @@ fn outdated(layout: &Layout) -> Vec<Process> {
 async fn apply(layout: &Layout) -> Result<()> {
     validate(&SpecFile::path(&layout.data), &[])?;
     let outdated = outdated(layout);
-    if Known::from_file(&layout.pid_file("supervisor")).is_none() {
+    let has_units = super::systemd::runs_processes(layout);
+    if !has_units && Known::from_file(&layout.pid_file("supervisor")).is_none() {
         if outdated.is_empty() {
             note("nothing to restart");
             return Ok(());
@@ -339,14 +340,16 @@ async fn apply(layout: &Layout) -> Result<()> {
         return Err(fail(
             ErrorKind::FailedPrecondition,
             format!("no supervisor is running to restart {}", names(&outdated)),
-            "restart their systemd units",
+            "run `hearth up`, then this command again",
         ));
     }
     supervisor::start(layout)?;
     for process in &outdated {
-        // The supervisor starts it again.
-        if let Some(running) = Known::from_file(&layout.pid_file(&process.name)) {
-            note(format!("restarting {}", process.name));
+        note(format!("restarting {}", process.name));
+        if has_units {
+            super::systemd::restart(process)?;
+        } else if let Some(running) = Known::from_file(&layout.pid_file(&process.name)) {
+            // The supervisor starts it again.
             running.signal(Signal::SIGTERM);
             if !down::wait_gone(running, STOP_TIMEOUT).await {
                 running.signal(Signal::SIGKILL);

@@ -4,28 +4,43 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-pub(crate) use monitor_probe::control::accepts as answers;
 use monitor_probe::control::request;
+use plasmavmc_client::startup::StopReport;
 use serde::Deserialize;
 
-/// What became of the guests, by their ids.
-#[derive(Debug, Default, Deserialize)]
-pub(crate) struct StopReport {
-    pub(crate) stopped: Vec<String>,
-    pub(crate) forced: Vec<String>,
-    pub(crate) failed: Vec<String>,
-    /// HA VMs with a local root disk, if the control plane could not be told to wait for them.
-    #[serde(default)]
-    pub(crate) unannounced: Vec<String>,
+const RESPONSE_LIMIT: Duration = Duration::from_secs(20);
+
+/// Whether the agent responds. One that hangs still accepts connections.
+pub(crate) async fn responds(socket: &Path) -> bool {
+    matches!(
+        tokio::time::timeout(RESPONSE_LIMIT, request(socket, "GET", "/guests")).await,
+        Ok(Ok(_))
+    )
 }
 
-/// Stops the agent's guests: asks them, and switches them off at the deadline.
-pub(crate) async fn stop_guests(socket: &Path, deadline: Duration) -> Result<StopReport> {
-    let path = format!("/stop-guests?deadline_s={}", deadline.as_secs());
-    let call = request(socket, "POST", &path);
-    let body = tokio::time::timeout(deadline + Duration::from_secs(20), call)
+/// Whether the cluster lists the agent's node. `None` if the agent does not say, as an older one.
+pub(crate) async fn is_registered(socket: &Path) -> Option<bool> {
+    tokio::time::timeout(RESPONSE_LIMIT, request(socket, "GET", "/registered"))
         .await
-        .context("the agent did not respond in time")??;
+        .ok()?
+        .ok()?
+        .parse()
+        .ok()
+}
+
+/// Shuts the agent's guests down, and powers off those that take too long.
+pub(crate) async fn stop_guests(socket: &Path, guest_s: u64, total_s: u64) -> Result<StopReport> {
+    // An older agent refuses the second parameter.
+    let path = match is_registered(socket).await {
+        Some(_) => format!("/stop-guests?deadline_s={guest_s}&total_s={total_s}"),
+        None => format!("/stop-guests?deadline_s={}", guest_s.min(total_s)),
+    };
+    let body = tokio::time::timeout(
+        Duration::from_secs(total_s) + RESPONSE_LIMIT,
+        request(socket, "POST", &path),
+    )
+    .await
+    .context("the agent did not respond in time")??;
     serde_json::from_str(&body).with_context(|| format!("cannot parse the agent's response: {body}"))
 }
 

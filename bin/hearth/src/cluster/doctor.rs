@@ -162,6 +162,15 @@ async fn of_machine(data: &Path, options: &ClusterOptions, context: &Context) ->
     let Ok(probe) = Probe::open(data) else {
         return Ok(findings);
     };
+    findings.push(match super::systemd::reboot_problem(&layout) {
+        Some((problem, fix)) => finding("boot", Verdict::Warning, problem, &fix),
+        None => finding(
+            "boot",
+            Verdict::Ok,
+            "Hearth starts and stops with the machine",
+            "",
+        ),
+    });
     let mut report = health::report(Some(&probe), context).await?;
     // These ask the API, which takes long to fail.
     let api_is_down = report

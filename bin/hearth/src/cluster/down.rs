@@ -4,12 +4,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use futures::future::join_all;
 use hearth_types::ErrorKind;
 use nix::sys::signal::Signal;
 
-use super::control;
 use super::layout::Layout;
+use super::systemd::Units;
+use super::{quorum_hold, stop_guests};
+use crate::cli::Down;
 use crate::failure::fail;
 use crate::output::{Progress, note};
 use crate::processes::{Known, that_use};
@@ -17,13 +18,31 @@ use crate::processes::{Known, that_use};
 /// How long the supervisor may take for all its processes.
 const SUPERVISOR_LIMIT: Duration = Duration::from_secs(120);
 const PROCESS_LIMIT: Duration = Duration::from_secs(20);
+/// For all guests together. systemd forces a reboot that takes 30 minutes.
+const GUESTS_LIMIT_S: u64 = 1200;
 const POLL: Duration = Duration::from_millis(100);
 
-pub(crate) async fn run(data: &Path, guest_deadline: Duration) -> Result<()> {
+pub(crate) async fn run(data: &Path, options: &Down) -> Result<()> {
     // A mistake in the node spec must not prevent a clean shutdown.
     let layout = Layout::load(data).or_else(|_| Layout::as_created(data))?;
     let mut progress = Progress::new();
-    stop_guests(&layout, guest_deadline, &mut progress).await;
+    let (begin, guest_s) = (Instant::now(), options.guest_timeout);
+    let deadline =
+        begin + Duration::from_secs(options.timeout.unwrap_or_else(|| guest_s.max(GUESTS_LIMIT_S)));
+    progress.show("stopping the guests");
+    stop_guests::run(&layout, guest_s, deadline, &mut progress).await;
+    if let Err(error) = quorum_hold::wait(
+        &layout,
+        options.host_shutdown.then_some(begin),
+        deadline,
+        &mut progress,
+    )
+    .await
+    {
+        progress.done(format!(
+            "warning: cannot check whether other nodes are shutting down: {error:#}"
+        ));
+    }
     progress.show("stopping the services");
     if let Some(supervisor) = Known::from_file(&layout.pid_file("supervisor")) {
         supervisor.signal(Signal::SIGTERM);
@@ -51,6 +70,11 @@ pub(crate) async fn run(data: &Path, guest_deadline: Duration) -> Result<()> {
             }
         }
     }
+    if let Some(Err(error)) = Units::of(&layout).map(|units| units.stop()) {
+        progress.done(format!("warning: {error:#}"));
+    }
+    // Those of an agent that hung, or that was restarted meanwhile.
+    stop_guests::run(&layout, guest_s, deadline, &mut progress).await;
     drop(progress);
     verify(&layout)?;
     restore_host(&layout)?;
@@ -59,43 +83,6 @@ pub(crate) async fn run(data: &Path, guest_deadline: Duration) -> Result<()> {
         layout.data.display()
     ));
     Ok(())
-}
-
-async fn stop_guests(layout: &Layout, deadline: Duration, progress: &mut Progress) {
-    progress.show("stopping the guests");
-    let agents = layout.processes_of("agent");
-    let stops = agents.iter().map(|agent| async {
-        let socket = layout.control_socket(&agent.name);
-        if !control::answers(&socket).await {
-            return (agent.name.clone(), None);
-        }
-        (
-            agent.name.clone(),
-            Some(control::stop_guests(&socket, deadline).await),
-        )
-    });
-    for (agent, outcome) in join_all(stops).await {
-        match outcome {
-            None => {}
-            Some(Ok(report)) => {
-                if !report.stopped.is_empty() {
-                    progress.done(format!("{agent}: {} guests shut down", report.stopped.len()));
-                }
-                for vm in &report.forced {
-                    progress.done(format!(
-                        "{agent}: guest {vm} did not shut down in time and was powered off"
-                    ));
-                }
-                for vm in &report.unannounced {
-                    progress.done(format!("{agent}: warning: the control plane is unreachable; if it still runs, HA may restart guest {vm} from its image"));
-                }
-                for vm in &report.failed {
-                    progress.done(format!("{agent}: guest {vm} could not be stopped"));
-                }
-            }
-            Some(Err(error)) => progress.done(format!("{agent}: cannot stop its guests: {error:#}")),
-        }
-    }
 }
 
 pub(super) async fn wait_gone(process: Known, limit: Duration) -> bool {
@@ -141,7 +128,11 @@ fn restore_host(layout: &Layout) -> Result<()> {
 
 /// Nothing of ours may be left, guests included.
 fn verify(layout: &Layout) -> Result<()> {
-    let left = that_use(&layout.data);
+    let mut left = std::collections::BTreeSet::from_iter(that_use(&layout.data));
+    for agent in layout.processes_of("agent") {
+        // It may be a link to another disk.
+        left.extend(that_use(&layout.state(&agent.name)));
+    }
     if left.is_empty() {
         return Ok(());
     }
@@ -152,6 +143,6 @@ fn verify(layout: &Layout) -> Result<()> {
             "these processes of the cluster are still running: {}",
             pids.join(" ")
         ),
-        "an agent that is down cannot stop its guests: run `hearth up` and `hearth down` again, or stop them yourself",
+        "see the messages above; run `hearth down` again as root, or stop them yourself",
     ))
 }

@@ -33,6 +33,7 @@ use kindling_client::{KindlingClient, Token};
 use super::init;
 use super::layout::Layout;
 use super::supervisor;
+use super::unit_files::{self, InstallUnits};
 use crate::context::Context;
 use crate::failure::fail;
 use crate::output::{Progress, note, print, table};
@@ -47,6 +48,7 @@ const POLL: Duration = Duration::from_millis(500);
 pub(crate) struct Options {
     /// A machine of the cluster.
     pub(crate) at: String,
+    pub(crate) units: InstallUnits,
     pub(crate) token: Token,
     /// This machine's own address; found out when absent.
     pub(crate) address: Option<IpAddr>,
@@ -54,13 +56,15 @@ pub(crate) struct Options {
 }
 
 pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Result<()> {
-    let layout = if Layout::exists(data) {
+    let exists = Layout::exists(data);
+    let layout = if exists {
         known(data, &options.token)?
     } else {
         let layout = admitted(data, options).await?;
         note("received this node's certificates");
         layout
     };
+    unit_files::prepare(&layout, options.units, !exists).await?;
     start(&layout, options.image.as_deref(), context).await
 }
 
@@ -105,8 +109,23 @@ pub(crate) async fn start(layout: &Layout, image: Option<&Path>, context: &Conte
             "warning: {error:#}; start the missing stores, or run `hearth db recover` if their disks are lost"
         ));
     }
+    wait_registered(layout).await;
     super::orphans::report(layout, context).await;
     summary(layout)
+}
+
+/// Waits until the cluster lists this node, so that the next command can place VMs on it.
+async fn wait_registered(layout: &Layout) {
+    let (begin, mut progress) = (Instant::now(), Progress::new());
+    for agent in layout.processes_of("agent") {
+        while super::control::is_registered(&layout.control_socket(&agent.name)).await == Some(false) {
+            if begin.elapsed() > ANSWER_LIMIT {
+                return progress.done("warning: this node has not registered yet; `hearth status` shows why");
+            }
+            progress.show("waiting for this node to register");
+            tokio::time::sleep(supervisor::POLL).await;
+        }
+    }
 }
 
 /// Exchanges the token for certificates, and writes the node spec.
@@ -468,6 +487,7 @@ fn summary(layout: &Layout) -> Result<()> {
             "roles",
             Vec::from_iter(layout.spec.roles.iter().map(|role| role.as_str())).join(", "),
         ),
+        ("reboot", super::up::reboot_summary(layout)),
         ("peers", others.join(", ")),
         ("data", layout.data.display().to_string()),
         ("logs", layout.data.join("log").display().to_string()),

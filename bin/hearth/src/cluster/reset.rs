@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::io::{self, IsTerminal};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::time::Duration;
 use std::{fs, iter};
 
 use anyhow::{Context as _, Result};
@@ -12,6 +11,7 @@ use hearth_types::ErrorKind;
 
 use super::down;
 use super::layout::Layout;
+use crate::cli::Down;
 use crate::context::Context;
 use crate::failure::fail;
 use crate::output::note;
@@ -34,14 +34,19 @@ const ENTRIES: &[&str] = &[
 /// Marks the directory of a backup target.
 const REPOSITORY_FILE: &str = "repository.json";
 /// The guests are deleted anyway.
-const GUEST_TIMEOUT: Duration = Duration::from_secs(1);
+const AT_ONCE: Down = Down {
+    guest_timeout: 1,
+    timeout: Some(1),
+    host_shutdown: false,
+};
 
 pub(crate) async fn run(data: &Path, yes: bool, context: &Context) -> Result<()> {
     let layout = Layout::load(data).or_else(|_| Layout::as_created(data))?;
     if !yes {
         confirm(&layout)?;
     }
-    down::run(data, GUEST_TIMEOUT).await?;
+    down::run(data, &AT_ONCE).await?;
+    super::unit_files::remove(&layout)?;
     context.remove_with_ca(&layout.pki("ca.crt"))?;
     // `conf/` goes last, so that an interrupted reset can be repeated.
     for name in own_entries(&layout)

@@ -33,13 +33,17 @@ pub(crate) fn credentials_file(layout: &Layout) -> PathBuf {
 /// the user (the password was changed).
 pub(crate) async fn run(layout: &Layout, context: &Context) -> Result<bool> {
     if layout.data.join(hearth_node::plan::RESTORED_FILE).exists() && !credentials_file(layout).exists() {
-        note("this node does not know the administrator's password: sign in with `hearth login`");
+        note(
+            "this node does not know the administrator's password: sign in with `hearth login`, or replace a lost one with `hearth iam recover-admin`",
+        );
         return Ok(false);
     }
     let aegis = AegisClient::new(&layout.url(roles::AEGIS), &layout.pki("ca.crt"))?;
     let password = password(layout)?;
     let Some(session) = session(layout, &aegis, &password).await? else {
-        note("the administrator's password was changed: sign in with `hearth login`");
+        note(
+            "the administrator's password was changed: sign in with `hearth login`, or replace a lost one with `hearth iam recover-admin`",
+        );
         return Ok(false);
     };
     context.save(&settings(layout, Some(session)))?;

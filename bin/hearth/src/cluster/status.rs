@@ -122,7 +122,7 @@ impl Prober {
     }
 
     /// How many members answer, and how many there are: machines have come and gone since this one's files were written.
-    async fn listed_members(&self, layout: &Layout) -> Option<(usize, usize)> {
+    pub(super) async fn listed_members(&self, layout: &Layout) -> Option<(usize, usize)> {
         layout.spec.address?;
         let listed = self.chainfire.with_deadline(LIMIT).member_list().await.ok()?;
         let addresses = ClientConfig::new(listed.iter().filter_map(Member::client_address));
@@ -215,25 +215,30 @@ pub(crate) async fn run(data: &Path, local: bool, context: &Context, out: Output
 
 fn describe_node(layout: &Layout) {
     let supervisor = Known::from_file(&layout.pid_file("supervisor"));
-    match supervisor {
-        Some(known) => note(format!(
-            "node {} ({}); supervisor: pid {}; data {}; logs {}",
-            layout.spec.name,
-            layout
-                .spec
-                .roles
-                .iter()
-                .map(|set| set.as_str())
-                .collect::<Vec<_>>()
-                .join(", "),
-            known.pid,
-            layout.data.display(),
-            layout.data.join("log").display()
-        )),
-        None => note(
-            "the supervisor is not running, so it will not restart failed processes; `hearth up` starts it",
-        ),
-    }
+    let units = super::systemd::Units::of(layout);
+    let files = layout.data.join("log").display().to_string();
+    let (manager, logs) = match (supervisor, units) {
+        (Some(known), Some(units)) if units.is_active() => {
+            (format!("supervisor: pid {} in {}", known.pid, units.name), files)
+        }
+        (Some(known), _) => (format!("supervisor: pid {}", known.pid), files),
+        (None, Some(units)) if units.is_active() => {
+            (format!("run by {}", units.name), "in the journal".to_owned())
+        }
+        (None, Some(units)) => return note(format!("{} is not active; `hearth up` starts it", units.name)),
+        (None, None) => {
+            return note(
+                "the supervisor is not running, so it will not restart failed processes; `hearth up` starts it",
+            );
+        }
+    };
+    let roles: Vec<_> = layout.spec.roles.iter().map(|set| set.as_str()).collect();
+    note(format!(
+        "node {} ({}); {manager}; data {}; logs {logs}",
+        layout.spec.name,
+        roles.join(", "),
+        layout.data.display()
+    ));
 }
 
 /// Fails when a process of this machine is not ready, so that scripts can wait on it.

@@ -12,6 +12,7 @@ use hearth_types::ErrorKind;
 
 use super::layout::Layout;
 use super::status::{Prober, ProcessStatus};
+use super::systemd::Units;
 use crate::cli::TOKEN_VARIABLE;
 use crate::failure::fail;
 use crate::output::{Progress, note};
@@ -25,7 +26,7 @@ pub(super) const POLL: Duration = Duration::from_millis(200);
 /// Lines of a log that are shown when its process does not come up.
 const LOG_LINES: usize = 12;
 
-/// Starts the supervisor in its own session, or makes the running one reload its list of processes.
+/// Starts the node's systemd units, or else a supervisor in its own session. A running one reloads its list of processes.
 pub(crate) fn start(layout: &Layout) -> Result<()> {
     if let Some(running) = Known::from_file(&layout.pid_file("supervisor")) {
         if supervisor_follows_spec(&layout.data) {
@@ -54,6 +55,11 @@ pub(crate) fn start(layout: &Layout) -> Result<()> {
     // Processes that outlived their supervisor hold their ports rightly; the supervisor takes them over.
     if !adopted {
         ports_are_free(layout)?;
+    }
+    if let Some(units) = Units::of(layout)
+        && units.start()?
+    {
+        return Ok(());
     }
     let program = hearthd()?;
     let log = File::options()
@@ -97,6 +103,7 @@ pub(crate) async fn wait_for(layout: &Layout, processes: &[Process]) -> Result<(
     let prober = Prober::new(layout)?;
     let begin = Instant::now();
     let mut progress = Progress::new();
+    let units = Units::of(layout);
     let mut reported = vec![];
     loop {
         let round = Instant::now();
@@ -118,7 +125,8 @@ pub(crate) async fn wait_for(layout: &Layout, processes: &[Process]) -> Result<(
             note("FlareDB has not accepted this node's store yet; check `hearth db status`");
             return Ok(());
         }
-        let supervised = Known::from_file(&layout.pid_file("supervisor")).is_some();
+        let supervised = Known::from_file(&layout.pid_file("supervisor")).is_some()
+            || units.as_ref().is_some_and(Units::is_active);
         if begin.elapsed() > READY_LIMIT || (!supervised && begin.elapsed() > Duration::from_secs(5)) {
             drop(progress);
             return Err(not_ready(layout, &waiting, supervised));
@@ -143,6 +151,9 @@ fn not_ready(layout: &Layout, waiting: &[&ProcessStatus], supervised: bool) -> a
         for line in lines.iter().skip(lines.len().saturating_sub(LOG_LINES)) {
             note(format!("  | {line}"));
         }
+    }
+    if Units::of(layout).is_some() {
+        note("--- more is in `journalctl -u 'hearth*'`");
     }
     let why: Vec<String> = waiting
         .iter()

@@ -17,6 +17,7 @@ use super::layout::Layout;
 use super::missing_data;
 use super::sign_in::{self, PROJECT, credentials_file};
 use super::supervisor::{self, POLL, READY_LIMIT};
+use super::unit_files::{self, InstallUnits};
 use crate::cli::ClusterOptions;
 use crate::context::Context;
 use crate::failure::fail;
@@ -24,6 +25,7 @@ use crate::output::{Progress, note, print, table};
 
 pub(crate) struct Options {
     pub(crate) cluster: ClusterOptions,
+    pub(crate) units: InstallUnits,
     pub(crate) first_vm: bool,
     pub(crate) accept_data_loss: Vec<String>,
     pub(crate) image: Option<PathBuf>,
@@ -49,6 +51,7 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
         note(format!("created a new cluster in {}", layout.data.display()));
     }
     missing_data::accept(&layout, &options.accept_data_loss)?;
+    unit_files::prepare(&layout, options.units, new).await?;
     missing_data::report(&layout)?;
     if layout.spec.joined {
         return join::start(&layout, options.image.as_deref(), context).await;
@@ -162,6 +165,13 @@ async fn register_image(client: &PlasmaClient, tiny: Option<PathBuf>) -> Result<
     Ok(true)
 }
 
+pub(super) fn reboot_summary(layout: &Layout) -> String {
+    match super::systemd::reboot_problem(layout) {
+        Some((problem, fix)) => format!("{problem}: {fix}"),
+        None => "Hearth starts and stops with the machine".to_owned(),
+    }
+}
+
 fn summary(layout: &Layout, vm: Option<&Vm>) -> Result<()> {
     let spec = &layout.spec;
     let (pd, dns) = (layout.port(roles::FLAREDB_PD), layout.port(roles::DNS));
@@ -198,6 +208,7 @@ fn summary(layout: &Layout, vm: Option<&Vm>) -> Result<()> {
     let mut rows: Vec<_> = running.map(|(_, name, value)| (name, value)).collect();
     rows.push(("data directory", layout.data.display().to_string()));
     rows.push(("logs", layout.data.join("log").display().to_string()));
+    rows.push(("reboot", reboot_summary(layout)));
     if let Some(vm) = vm {
         let address = vm.address.map_or_else(|| "-".to_owned(), |a| a.to_string());
         rows.push(("first VM", format!("{} at {address}, {}", vm.name, vm.dns_name)));

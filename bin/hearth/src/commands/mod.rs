@@ -56,12 +56,12 @@ use std::ffi::OsString;
 use std::io::Read;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use plasmavmc_client::PlasmaClient;
 
 use crate::cli::{Cli, Cluster, Command, Global, Join, TOKEN_VARIABLE, Up};
+use crate::cluster::unit_files::InstallUnits;
 use crate::cluster::{config, doctor, down, init, join, status, up};
 use crate::context::Context;
 use crate::output::{Output, note};
@@ -111,7 +111,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
     match cli.command {
         Command::Up(options) => up::run(&data, &up_options(options), &env.context).await,
         Command::Join(options) => join_cluster(&data, options, &env.context).await,
-        Command::Down { guest_timeout } => down::run(&data, Duration::from_secs(guest_timeout)).await,
+        Command::Down(options) => down::run(&data, &options).await,
         Command::Reset { yes } => crate::cluster::reset::run(&data, yes, &env.context).await,
         Command::Config(command) => config::run(&data, command, env.out).await,
         Command::Status { local } => status::run(&data, local, &env.context, env.out).await,
@@ -192,9 +192,8 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
 }
 
 fn up_options(options: Up) -> up::Options {
-    // `--yes` concerns the packages that the script ./hearth installs.
-    let _ = options.yes;
     up::Options {
+        units: InstallUnits::from_flags(options.install_units, options.yes),
         cluster: options.cluster,
         first_vm: !options.no_first_vm,
         accept_data_loss: options.accept_data_loss,
@@ -204,9 +203,8 @@ fn up_options(options: Up) -> up::Options {
 
 async fn join_cluster(data: &Path, options: Join, context: &Context) -> Result<()> {
     hide_token()?;
-    // `--yes` concerns the packages that the script ./hearth installs.
-    let _ = options.yes;
     let options = join::Options {
+        units: InstallUnits::from_flags(options.install_units, options.yes),
         at: options.at,
         token: options.token,
         address: options.address,

@@ -21,6 +21,7 @@ import type { VmDialogProps } from './dialogs';
 import { about, command, track, vmPage } from './vm';
 
 const ifChanged = <T,>(next: T, old: T) => (next === old ? undefined : next);
+const orDefault = (value?: number | null) => (value === null ? 'default' : value?.toString());
 const size = (bytes?: number | null) => (bytes ? sizeArgument(bytes) : undefined);
 
 export function EditDialog({ vm, onClose }: VmDialogProps) {
@@ -36,6 +37,9 @@ export function EditDialog({ vm, onClose }: VmDialogProps) {
     ha: !!vm.ha,
     protect: !!vm.settings?.deletion_protection,
     cpuModel: vm.settings?.cpu_model ?? '',
+    startOrder: vm.settings?.start_order ?? undefined,
+    startDelay: vm.settings?.start_delay_s ?? undefined,
+    shutdownTimeout: vm.settings?.shutdown_timeout_s ?? undefined,
     sshKeys: '',
     userData: '',
   };
@@ -50,6 +54,13 @@ export function EditDialog({ vm, onClose }: VmDialogProps) {
   const memory = ifChanged(values.memory, initial.memory);
   const disk = ifChanged(values.disk, initial.disk);
   const keys = sshKeyLines(values.sshKeys);
+  const settings = {
+    deletion_protection: protect,
+    cpu_model: cpuModel,
+    start_order: ifChanged(values.startOrder ?? null, initial.startOrder ?? null),
+    start_delay_s: ifChanged(values.startDelay ?? null, initial.startDelay ?? null),
+    shutdown_timeout_s: ifChanged(values.shutdownTimeout ?? null, initial.shutdownTimeout ?? null),
+  };
   const body = {
     name: ifChanged(values.name, vm.name),
     vcpus: ifChanged(values.vcpus, vm.vcpus),
@@ -61,10 +72,7 @@ export function EditDialog({ vm, onClose }: VmDialogProps) {
       setLabels.length + removedLabels.length > 0
         ? Object.fromEntries([...setLabels, ...removedLabels.map((key) => [key, null])])
         : undefined,
-    settings:
-      protect === undefined && cpuModel === undefined
-        ? undefined
-        : { deletion_protection: protect, cpu_model: cpuModel },
+    settings: Object.values(settings).some((value) => value !== undefined) ? settings : undefined,
     ssh_keys: keys.length > 0 ? keys : undefined,
     user_data: values.userData || undefined,
   };
@@ -99,6 +107,9 @@ export function EditDialog({ vm, onClose }: VmDialogProps) {
         body.ha !== undefined && `--ha=${body.ha}`,
         protect !== undefined && `--deletion-protection=${protect}`,
         flag('cpu-model', cpuModel),
+        flag('start-order', orDefault(settings.start_order)),
+        flag('start-delay', orDefault(settings.start_delay_s)),
+        flag('shutdown-timeout', orDefault(settings.shutdown_timeout_s)),
         flag('ssh-key', body.ssh_keys && 'ssh-keys.pub'),
         flag('user-data', body.user_data && 'user-data.yaml'),
       )}
@@ -118,6 +129,9 @@ export function EditDialog({ vm, onClose }: VmDialogProps) {
         restart_policy: values.restart,
         cpu_model: values.cpuModel,
         deletion_protection: values.protect || undefined,
+        start_order: values.startOrder,
+        start_delay: values.startDelay,
+        shutdown_timeout: values.shutdownTimeout,
         ssh_keys: keys,
         user_data: values.userData,
       })}
@@ -137,6 +151,11 @@ export function EditDialog({ vm, onClose }: VmDialogProps) {
         <FieldRow>
           <SelectField label="Restart policy" options={RESTART_POLICIES} {...bind('restart')} />
           <TextField label="CPU model" placeholder="Default" required={!!initial.cpuModel} {...bind('cpuModel')} />
+        </FieldRow>
+        <FieldRow>
+          <NumberField label="Start order" hint="At a node's boot, lowest first." min={0} max={9999} {...bind('startOrder')} />
+          <NumberField label="Start delay" hint="Before the next VM starts." unit="s" min={0} max={3600} {...bind('startDelay')} />
+          <NumberField label="Shutdown timeout" hint="Default: 60." unit="s" min={1} max={3600} {...bind('shutdownTimeout')} />
         </FieldRow>
         <TextArea
           label="New SSH keys"

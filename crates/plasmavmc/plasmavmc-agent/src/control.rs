@@ -2,8 +2,9 @@
 //!
 //! * `GET /guests`: what is observed of every VM.
 //! * `GET /internal/health` and `GET /metrics`: for the monitor.
-//! * `POST /stop-guests?deadline_s=30`: stops every guest in good order, by force at the deadline, and
-//!   keeps them stopped until the agent ends. The next start of the agent starts them again.
+//! * `GET /registered`: whether the cluster lists this node as ready.
+//! * `POST /stop-guests?deadline_s=30&total_s=1200`: shuts the guests down in order, and keeps them stopped until the agent
+//!   exits. `deadline_s` is for VMs without a shutdown timeout. The next run of the agent starts them again.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -15,21 +16,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Query, State};
+use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use hearth_service::health::{Health, metrics_router};
+use hearth_service::tasks::Kind;
+use plasmavmc_client::startup::StopReport;
 use plasmavmc_hypervisor::MachineId;
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 
-use crate::command::StopOutcome;
-use crate::lifetime::announce_shutdown;
+use crate::lifetime::{ANNOUNCE_LIMIT, announce_shutdown};
 use crate::node::Node;
+use crate::shutdown::{self, ShutdownLimits};
 
 const SOCKET: &str = "control.sock";
 const DEFAULT_DEADLINE_S: u64 = 30;
 const MAX_DEADLINE_S: u64 = 3600;
-const ANNOUNCE_LIMIT: Duration = Duration::from_secs(5);
+const MAX_TOTAL_S: u64 = 86_400;
 const EXIT_ANNOUNCE_LIMIT: Duration = Duration::from_secs(2);
 
 /// One row of `GET /guests`.
@@ -50,17 +54,8 @@ struct GuestRow {
 #[serde(deny_unknown_fields)]
 struct StopQuery {
     deadline_s: Option<u64>,
-}
-
-/// Answer of `POST /stop-guests`: ids of VMs.
-#[derive(Debug, Default, Serialize)]
-struct StopReport {
-    stopped: Vec<String>,
-    forced: Vec<String>,
-    were_off: Vec<String>,
-    failed: Vec<String>,
-    /// HA VMs with a local root disk, if the control plane could not be told to wait for them.
-    unannounced: Vec<String>,
+    /// Default: `deadline_s`, which is as long as an older CLI waits.
+    total_s: Option<u64>,
 }
 
 /// Binds the socket anew; a leftover of an earlier run is replaced.
@@ -82,6 +77,7 @@ pub(crate) async fn serve(listener: UnixListener, node: Arc<Node>, health: Healt
     let tasks = node.tasks.clone();
     let router = Router::new()
         .route("/guests", get(guests))
+        .route("/registered", get(registered))
         .route("/stop-guests", post(stop_guests))
         .route("/internal/health", get(crate::health::report))
         .with_state(node.clone())
@@ -114,26 +110,34 @@ async fn guests(State(node): State<Arc<Node>>) -> Json<Vec<GuestRow>> {
     Json(rows.collect())
 }
 
-async fn stop_guests(State(node): State<Arc<Node>>, Query(query): Query<StopQuery>) -> Json<StopReport> {
+async fn stop_guests(
+    State(node): State<Arc<Node>>,
+    Query(query): Query<StopQuery>,
+) -> Result<Json<StopReport>, StatusCode> {
     let deadline_s = query.deadline_s.unwrap_or(DEFAULT_DEADLINE_S).min(MAX_DEADLINE_S);
-    let mut report = StopReport::default();
-    if !announce_shutdown(&node, true, ANNOUNCE_LIMIT).await {
-        let mut vms = node.vms.assignments();
-        vms.retain(|vm| {
-            vm.spec
-                .as_ref()
-                .is_some_and(|spec| spec.movable && spec.boot_volume.is_none())
+    let limits = ShutdownLimits {
+        guest: Duration::from_secs(deadline_s),
+        total: Duration::from_secs(query.total_s.unwrap_or(deadline_s).min(MAX_TOTAL_S)),
+    };
+    let (done, report) = tokio::sync::oneshot::channel();
+    // In a task, so that an interrupted `hearth down` does not leave the shutdown half done.
+    node.tasks
+        .clone()
+        .spawn("guest shutdown", Kind::Background, async move {
+            let (vms, stopping) = (node.vms.assignments(), &node.session.stopping_ha_guests);
+            stopping.send_replace(vms.iter().any(shutdown::is_ha));
+            let is_announced = announce_shutdown(&node, true, ANNOUNCE_LIMIT).await;
+            let outcomes = node.vms.stop_guests(limits).await;
+            stopping.send_replace(false);
+            drop(done.send(shutdown::report(outcomes, &vms, is_announced)));
+            Ok(())
         });
-        report.unannounced = vms.into_iter().map(|vm| vm.vm_id).collect();
-    }
-    for (id, held) in node.vms.stop_guests(Duration::from_secs(deadline_s)).await {
-        let list = match held {
-            Some(StopOutcome::SwitchedOff) => &mut report.stopped,
-            Some(StopOutcome::Forced) => &mut report.forced,
-            Some(StopOutcome::WasOff) => &mut report.were_off,
-            None => &mut report.failed,
-        };
-        list.push(id.to_string());
-    }
-    Json(report)
+    report
+        .await
+        .map(Json)
+        .map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
+}
+
+async fn registered(State(node): State<Arc<Node>>) -> Json<bool> {
+    Json(node.session.is_registered())
 }

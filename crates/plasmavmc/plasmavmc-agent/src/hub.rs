@@ -34,6 +34,7 @@ const WHERE_ROUTED: [&str; 3] = [plasmavmc_client::nics::FEATURE, "security_grou
 const FEATURES: &[&str] = &[
     plasmavmc_client::guest::FEATURE,
     plasmavmc_client::trash::FEATURE,
+    plasmavmc_client::startup::FEATURE,
     "pause",
     "resets",
     "volumes",
@@ -307,6 +308,10 @@ impl Session<'_> {
                     .collect();
                 strangers.iter().for_each(|id| self.node.unassigned(id));
                 self.assign(sync.assignments);
+                self.node
+                    .session
+                    .has_synced
+                    .store(true, std::sync::atomic::Ordering::Relaxed);
                 send(&side.out, agent_message::Kind::AckRevision(sync.revision)).await?;
             }
             hub_message::Kind::Delta(delta) => {

@@ -4,7 +4,7 @@
 //! to the store but for its own node's lease. It does not know how a hypervisor works
 //! (`plasmavmc-hypervisor` does).
 //!
-//! Entry points: [`Config`], [`run`].
+//! Entry points: [`Config`], [`run`]; while the agent is stopped, [`stop_guests`] and [`restore_host`].
 //!
 //! ```text
 //!   hub stream ──assign──> VmTable (journal) ──────> one task per VM ──> Hypervisor, Network, ImageCache
@@ -47,9 +47,12 @@ mod metrics;
 mod net;
 mod node;
 mod observations;
+mod offline;
 #[cfg(test)]
 mod power_tests;
 mod session;
+mod shutdown;
+mod start_order;
 mod supervisor;
 mod transfer;
 mod trash;
@@ -76,6 +79,8 @@ use hearth_service::tls::{Identity, TlsError};
 use plasmavmc_hypervisor::{Host, HypervisorError, HypervisorRegistry};
 
 pub use config::{AgentConfig, Config, MEMORY_RESERVE_MIB, NetworkPreference};
+pub use offline::stop_guests;
+pub use shutdown::ShutdownLimits;
 
 use hub_client::CurrentHub;
 use images::ImageCache;
@@ -195,7 +200,14 @@ pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
         }
         let chainfire = chainfire_client::Client::connect(&config.chainfire_client, Some(identity.clone()))?;
         let edge = node.network.edge().cloned();
-        let session = session::hold(chainfire, node_name, incarnation.clone(), edge, tasks.clone());
+        let session = session::hold(
+            chainfire,
+            node_name,
+            incarnation.clone(),
+            node.session.clone(),
+            edge,
+            tasks.clone(),
+        );
         tasks.spawn("node lease", Kind::Critical, async move {
             session.await;
             Ok(())

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use hearth_service::clock::next_tick;
 use hearth_service::tasks::{TaskError, Tasks};
+use hearth_service::tls::Identity;
 use plasmavmc_client::agent::Shutdown;
 use plasmavmc_client::agent::node_disks_client::NodeDisksClient;
 use tokio::time::timeout;
@@ -13,22 +14,28 @@ use tokio::time::timeout;
 use crate::hub_client::dial;
 use crate::node::Node;
 
+pub(crate) const ANNOUNCE_LIMIT: Duration = Duration::from_secs(5);
 const LOCK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Tells any control-plane node that this one stops on purpose. Returns whether one has recorded it within `limit`.
 pub(crate) async fn announce_shutdown(node: &Node, whole_node: bool, limit: Duration) -> bool {
-    let calls = node.config.hubs.iter().map(|hub| {
+    let request = Shutdown {
+        incarnation: node.incarnation.clone(),
+        whole_node,
+    };
+    announce(&node.config.hubs, node.identity.as_ref(), &request, limit).await
+}
+
+pub(crate) async fn announce(
+    hubs: &[String],
+    identity: Option<&Identity>,
+    request: &Shutdown,
+    limit: Duration,
+) -> bool {
+    let calls = hubs.iter().map(|hub| {
         Box::pin(async move {
-            let mut client = NodeDisksClient::new(dial(hub, node.identity.as_ref())?);
-            let incarnation = node.incarnation.clone();
-            Ok::<_, TaskError>(
-                client
-                    .announce_shutdown(Shutdown {
-                        incarnation,
-                        whole_node,
-                    })
-                    .await?,
-            )
+            let mut client = NodeDisksClient::new(dial(hub, identity)?);
+            Ok::<_, TaskError>(client.announce_shutdown(request.clone()).await?)
         })
     });
     let calls: Vec<_> = calls.collect();

@@ -18,6 +18,7 @@ use crate::images::ImageCache;
 use crate::journal::{Entry, Journal};
 use crate::net::Network;
 use crate::observations::Observations;
+use crate::start_order::StartQueue;
 use crate::vm_table::VmTable;
 use crate::volumes::Volumes;
 
@@ -34,6 +35,8 @@ pub(crate) struct Node {
     pub(crate) fail_points: FailPoints,
     pub(crate) volumes: Volumes,
     pub(crate) vms: VmTable,
+    pub(crate) start_queue: StartQueue,
+    pub(crate) session: Arc<crate::session::State>,
     pub(crate) blocked_merges: crate::blocked_merges::BlockedMerges,
     pub(crate) trash: crate::trash::Trash,
     /// Identifies this run of the agent.
@@ -79,7 +82,12 @@ impl Node {
         );
         let ceph = config.ceph.clone();
         volumes.ceph = ceph.map(|ceph| Ceph::new(ceph, config.node.to_string(), &data_dir));
+        let assigned = entries
+            .iter()
+            .filter_map(|(id, entry)| Some((id, entry.assignment.as_ref()?)));
         Arc::new(Self {
+            start_queue: StartQueue::new(assigned, tokio::time::Instant::now()),
+            session: Arc::default(),
             history: crate::usage::History::new(&data_dir),
             fail_points,
             volumes,

@@ -1,17 +1,38 @@
 //! The node's lease on Chainfire: this node is alive, whatever the control plane does.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use chainfire_client::Client;
 use hearth_service::tasks::{Tasks, chain};
+use plasmavmc_client::startup::SESSIONS;
 use plasmavmc_hypervisor::host_boot_id;
 use serde::Serialize;
+use tokio::sync::watch;
 
 use crate::net::Edge;
 
 /// Time to live of the lease; it is renewed three times within.
 const TTL_S: i64 = 15;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// How the node stands with its cluster.
+#[derive(Debug, Default)]
+pub(crate) struct State {
+    /// Published in the node's key.
+    pub(crate) stopping_ha_guests: watch::Sender<bool>,
+    /// The control plane has sent this run of the agent its assignments.
+    pub(crate) has_synced: AtomicBool,
+    has_lease: AtomicBool,
+}
+
+impl State {
+    /// Whether the cluster lists the node as ready.
+    pub(crate) fn is_registered(&self) -> bool {
+        self.has_synced.load(Ordering::Relaxed) && self.has_lease.load(Ordering::Relaxed)
+    }
+}
 
 /// Value of the node's key.
 #[derive(Debug, Serialize)]
@@ -21,6 +42,8 @@ struct SessionRecord<'a> {
     boot_id: String,
     incarnation: &'a str,
     agent_version: &'a str,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    stopping_ha_guests: bool,
 }
 
 /// Holds `/plasmavmc/v1/sessions/NODE` until the agent stops. It then expires by itself: an agent that
@@ -29,21 +52,23 @@ pub(crate) async fn hold(
     client: Client,
     node: String,
     incarnation: String,
+    state: Arc<State>,
     edge: Option<Edge>,
     tasks: Tasks,
 ) {
-    let key = format!("/plasmavmc/v1/sessions/{node}");
-    let record = SessionRecord {
+    let key = format!("{SESSIONS}{node}");
+    let record = |stopping_ha_guests| SessionRecord {
+        stopping_ha_guests,
         format: 1,
         node: &node,
         boot_id: host_boot_id(),
         incarnation: &incarnation,
         agent_version: hearth_service::VERSION,
     };
-    let value = serde_json::to_vec(&record).unwrap_or_default();
+    let value = |stopping| serde_json::to_vec(&record(stopping)).unwrap_or_default();
     while !tasks.is_stopping() {
         let held = tokio::select! {
-            held = hold_once(&client, &key, &value, edge.as_ref(), &tasks) => held,
+            held = hold_once(&client, &key, &value, &state, edge.as_ref(), &tasks) => held,
             () = tasks.stopping() => return,
         };
         match held {
@@ -63,15 +88,33 @@ pub(crate) async fn hold(
 async fn hold_once(
     client: &Client,
     key: &str,
-    value: &[u8],
+    value: &(impl Fn(bool) -> Vec<u8> + Sync),
+    state: &State,
     edge: Option<&Edge>,
     tasks: &Tasks,
 ) -> chainfire_client::Result<()> {
     let lease = client.lease_grant(TTL_S).await?;
-    client.put_with_lease(key, value, lease.id()).await?;
+    let mut stopping = state.stopping_ha_guests.subscribe();
+    let first = value(*stopping.borrow_and_update());
+    client.put_with_lease(key, first, lease.id()).await?;
     tracing::info!(key, lease = lease.id(), "node lease acquired");
     edge.inspect(|edge| edge.set_lease(true));
-    lease.keep_alive_in(tasks).lost().await;
+    state.has_lease.store(true, Ordering::Relaxed);
+    let publish = async {
+        while stopping.changed().await.is_ok() {
+            let next = value(*stopping.borrow_and_update());
+            if client.put_with_lease(key, next, lease.id()).await.is_err() {
+                stopping.mark_changed();
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+        }
+    };
+    let mut renewal = lease.keep_alive_in(tasks);
+    tokio::select! {
+        () = renewal.lost() => {}
+        () = publish => {}
+    }
+    state.has_lease.store(false, Ordering::Relaxed);
     edge.inspect(|edge| edge.set_lease(false));
     Ok(())
 }

@@ -28,6 +28,7 @@ mod presence;
 mod rbd;
 mod retire;
 mod snapshots;
+mod start_turn;
 mod stopped_volumes;
 mod transfer;
 mod update;
@@ -50,6 +51,8 @@ use crate::error::VmError;
 use crate::journal::{Progress, Running};
 use crate::net::Attachment;
 use crate::node::Node;
+use crate::shutdown::POWER_BUTTON_INTERVAL;
+use crate::start_order::power_generation;
 use crate::vm_table::Mailbox;
 use crate::volumes::Ready;
 use crate::{disks, hardware};
@@ -60,8 +63,6 @@ pub(crate) use snapshots::CloneRequest;
 
 /// How often an idle VM is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// How often the power button is pressed again: a guest that is still booting ignores it.
-const POWER_BUTTON_INTERVAL: Duration = Duration::from_secs(3);
 /// Shutdown timeout if the assignment sets none.
 const DEFAULT_GRACE: Duration = Duration::from_secs(30);
 /// Maximum shutdown timeout.
@@ -79,6 +80,8 @@ enum Next {
     Again,
     /// Wait for an event, at most until this instant.
     Wait(Instant),
+    /// Wait for the VM's turn to start.
+    Queued,
     /// The VM has been removed.
     Gone,
 }
@@ -172,7 +175,11 @@ impl VmTask {
         let tasks = self.node.tasks.clone();
         loop {
             let wanted = self.desired.borrow_and_update().clone();
-            let wait = match self.advance(&wanted).await {
+            self.node.start_queue.update(&self.id, &wanted);
+            let next = self.advance(&wanted).await;
+            self.update_start_queue(&wanted, matches!(next, Ok(Next::Queued)));
+            let wait = match next {
+                Ok(Next::Queued) => Instant::now() + start_turn::POLL_INTERVAL,
                 Ok(Next::Again) => continue,
                 Ok(Next::Wait(until)) => self.snapshots.wake_at(until),
                 Ok(Next::Gone) => {
@@ -512,6 +519,9 @@ impl VmTask {
         }
         if spec.movable {
             self.node.may_start_movable(&self.id)?;
+        }
+        if self.must_wait(wanted) {
+            return Ok(Next::Queued);
         }
         self.report(wanted, VmState::Preparing, String::new());
         let ports = self.ports(wanted)?;
@@ -855,14 +865,6 @@ fn machine_spec(
 
 fn restart(wanted: &Assignment) -> Restart {
     wanted.spec.as_ref().map(VmSpec::restart).unwrap_or_default()
-}
-
-/// The generation of the last power request. Only a newer one starts a guest that has shut itself down.
-fn power_generation(wanted: &Assignment) -> u64 {
-    match wanted.power_generation {
-        0 => wanted.generation,
-        given => given,
-    }
 }
 
 async fn machine_changed(machine: &mut Option<Box<dyn Machine>>) {

@@ -14,6 +14,7 @@ use crate::console::{Console, NoConsole, Viewer};
 use crate::fencing;
 use crate::journal::{ActionRecord, Entry, Journal, JournalError, Progress};
 use crate::observations::Observations;
+use crate::shutdown::{self, Outcomes, ShutdownLimits};
 
 /// Maximum number of VMs on one node.
 const MAX_VMS: usize = 4096;
@@ -379,30 +380,28 @@ impl VmTable {
             .map_err(|_| "the VM is busy with another request".to_owned())?
     }
 
-    /// Stops every guest and starts none until the agent exits. Guests that ignore the power button are killed after
-    /// `grace`.
-    pub(crate) async fn stop_guests(&self, grace: Duration) -> BTreeMap<MachineId, Option<StopOutcome>> {
-        let owners: Vec<_> = {
+    /// Stops every guest and starts none until the agent exits. Guests that ignore the power button are killed.
+    pub(crate) async fn stop_guests(&self, limits: ShutdownLimits) -> Outcomes {
+        let vms: Vec<_> = {
             let mut owned = self.lock();
             owned.going_down = true;
             owned
                 .handles
                 .iter()
-                .map(|(id, h)| (id.clone(), h.commands.clone()))
+                .map(|(id, handle)| (id.clone(), handle.desired.borrow().clone()))
                 .collect()
         };
-        let holds = owners.into_iter().map(|(id, commands)| async move {
+        shutdown::in_order(&vms, limits, |id, grace| async move {
+            let Some((commands, _)) = self.task(&id) else {
+                return Some(StopOutcome::WasOff);
+            };
             let (done, answer) = oneshot::channel();
             let asked = async {
                 commands.send(Command::Hold { grace, done }).await.ok()?;
                 answer.await.ok()
             };
-            let held = tokio::time::timeout(grace + COMMAND_LIMIT, asked)
-                .await
-                .ok()
-                .flatten();
-            (id, held)
-        });
-        futures::future::join_all(holds).await.into_iter().collect()
+            tokio::time::timeout(grace + COMMAND_LIMIT, asked).await.ok()?
+        })
+        .await
     }
 }

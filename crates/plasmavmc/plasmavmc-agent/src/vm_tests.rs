@@ -52,6 +52,13 @@ pub(crate) struct World {
     pub(crate) tasks: Tasks,
 }
 
+fn within(limit: Duration) -> crate::ShutdownLimits {
+    crate::ShutdownLimits {
+        guest: limit,
+        total: limit,
+    }
+}
+
 pub(crate) fn id() -> MachineId {
     MachineId::try_from("vm-1".to_owned()).unwrap()
 }
@@ -369,13 +376,13 @@ async fn guests_are_adopted_and_held_guests_come_back_with_the_next_agent() {
     world.restart().await;
     assert_eq!(world.observed(VmState::Running).await.pid, running.pid);
     assert_eq!(world.host.starts(), 1);
-    let held = world.node.vms.stop_guests(Duration::from_secs(5)).await;
+    let held = world.node.vms.stop_guests(within(Duration::from_secs(5))).await;
     assert_eq!(held, BTreeMap::from([(id(), Some(StopOutcome::SwitchedOff))]));
     assert!(world.host.running(&id()).is_none());
     world.host.deaf_guests(true);
     world.restart().await;
     world.observed(VmState::Running).await;
-    let held = world.node.vms.stop_guests(Duration::ZERO).await;
+    let held = world.node.vms.stop_guests(within(Duration::ZERO)).await;
     assert_eq!(held, BTreeMap::from([(id(), Some(StopOutcome::Forced))]));
     world.stop_agent().await;
 }
@@ -385,7 +392,7 @@ async fn a_vm_that_is_assigned_while_the_node_goes_down_waits_for_the_next_agent
     let Some(mut world) = World::new().await else {
         return;
     };
-    world.node.vms.stop_guests(Duration::ZERO).await;
+    world.node.vms.stop_guests(within(Duration::ZERO)).await;
     world.assign(wanted(Power::On)).unwrap();
     world.observed(VmState::Stopped).await;
     assert_eq!(world.host.starts(), 0);

@@ -55,6 +55,7 @@ mod security_types;
 pub mod settings;
 pub mod snapshots;
 pub mod sparse;
+pub mod startup;
 pub mod trace;
 pub mod trash;
 pub mod types;

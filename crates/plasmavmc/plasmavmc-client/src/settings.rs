@@ -71,10 +71,27 @@ pub struct VmSettings {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schema(pattern = "^[A-Za-z0-9._-]{1,64}$")]
     pub machine_type: Option<String>,
+    /// When a node boots, a project's VMs on it start in ascending order; they shut down in reverse. Default: after all others.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schema(maximum = 9999)]
+    pub start_order: Option<u32>,
+    /// Seconds between this VM's start and that of the next in the start order. Default: 0.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schema(maximum = 3600)]
+    pub start_delay_s: Option<u32>,
+    /// Seconds that the guest gets to shut down before it is powered off. Default: 60.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schema(minimum = 1, maximum = 3600)]
+    pub shutdown_timeout_s: Option<u32>,
 }
 
 /// The fields of [`VmSettings`] whose changes take effect without a restart.
-pub const LIVE_SETTINGS: &[&str] = &["deletion_protection"];
+pub const LIVE_SETTINGS: &[&str] = &[
+    "deletion_protection",
+    "start_order",
+    "start_delay_s",
+    "shutdown_timeout_s",
+];
 
 /// For `skip_serializing_if`.
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {

@@ -376,7 +376,7 @@ pub struct VmStop {
     /// Power off immediately instead of shutting down the guest.
     #[serde(default)]
     pub force: bool,
-    /// Seconds to wait for the shutdown before powering off, 1 to 3600. Default: 60.
+    /// Seconds to wait for the shutdown before powering off, 1 to 3600. Default: the VM's `shutdown_timeout_s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_s: Option<u32>,
 }

@@ -11,7 +11,7 @@ pub const OBSERVED: &str = "/plasmavmc/v1/observed/";
 pub(crate) const ASSIGN: &str = "/plasmavmc/v1/assign/";
 pub const NODES: &str = "/plasmavmc/v1/nodes/";
 pub const MAINTENANCE: &str = "/plasmavmc/v1/maintenance/";
-pub const SESSIONS: &str = "/plasmavmc/v1/sessions/";
+pub const SESSIONS: &str = plasmavmc_client::startup::SESSIONS;
 pub const ADDRESSES: &str = "/plasmavmc/v1/addresses/";
 /// Chosen MAC addresses, by network number.
 pub const MACS: &str = "/plasmavmc/v1/macs/";

@@ -154,7 +154,8 @@ impl VmView {
         let running = self
             .running()
             .and_then(|running| VmSettings::from_wire(&running.settings_json).ok());
-        running.unwrap_or_else(|| self.record.value.settings.clone())
+        let desired = &self.record.value.settings;
+        running.map_or_else(|| desired.clone(), |running| running.with_startup_of(desired))
     }
 
     /// Whether the node has reported, since the last request to start or stop the VM, that no guest runs.

@@ -10,10 +10,13 @@ use crate::records::{ImageUse, NEWEST_VERSION, VERSION, VERSION_2, VmRecord};
 
 /// The features that a node's agent must report to run a VM with these settings.
 pub fn required_features(settings: &VmSettings) -> BTreeSet<String> {
-    let needs = [(
-        settings.max_vcpus.is_some() || settings.max_memory_bytes.is_some(),
-        crate::update::VM_UPDATE,
-    )];
+    let needs = [
+        (
+            settings.max_vcpus.is_some() || settings.max_memory_bytes.is_some(),
+            crate::update::VM_UPDATE,
+        ),
+        (settings.has_startup(), plasmavmc_client::startup::FEATURE),
+    ];
     let hardware = [
         (settings.has_custom_hardware(), "virtual_hardware"),
         (settings.has_uefi() && !settings.has_secure_boot(), "uefi"),

@@ -30,7 +30,7 @@ use crate::idempotency::{IdempotencyKey, Once, other_request, sha256_of};
 use crate::media::Media;
 use crate::nic::draft::{Draft, check_devices};
 use crate::root::Root;
-use crate::vm::{DEFAULT_STOP_TIMEOUT_S, invalid};
+use crate::vm::invalid;
 use crate::{App, Scope, operation, settings, wire};
 
 /// Most members of a group: its record is written with each of them.
@@ -511,7 +511,7 @@ pub(crate) fn new_record(
             Desired::Stopped
         },
         forced: false,
-        stop_timeout_s: DEFAULT_STOP_TIMEOUT_S,
+        stop_timeout_s: settings::shutdown_timeout_s(&request.settings),
         generation: 1,
         paused: false,
         resets: 0,

@@ -2,7 +2,8 @@
 
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
-use plasmavmc_client::settings::VmDetails;
+use plasmavmc_client::settings::{VmDetails, VmSettings};
+use plasmavmc_client::startup;
 use plasmavmc_client::types::{VmRescue, VmStop};
 use plasmavmc_client::update::VmReboot;
 use plasmavmc_core::admission::Activity;
@@ -21,7 +22,7 @@ use crate::cdrom::usable_disk;
 use crate::change::{Change, Context, Planned};
 use crate::idempotency::IdempotencyKey;
 use crate::jobs::precondition;
-use crate::vm::{DEFAULT_STOP_TIMEOUT_S, MAX_STOP_TIMEOUT_S, find, invalid, runs};
+use crate::vm::{MAX_STOP_TIMEOUT_S, find, invalid, runs};
 use crate::{App, Scope, settings, wire};
 
 /// What an agent says that it can do.
@@ -100,11 +101,14 @@ async fn desired_state<'i>(
         PowerAction::Start => {
             // A guest that has shut itself down is started again.
             let off = matches!(view.phase(), Phase::Stopped | Phase::Failed);
-            (record.desired != Desired::Running || record.paused || off).then_some(running)
+            let is_queued = view
+                .seen()
+                .is_some_and(|seen| seen.reason.starts_with(startup::WAITING));
+            (record.desired != Desired::Running || record.paused || off || is_queued).then_some(running)
         }
         PowerAction::Stop(how) => {
             let stopped = DesiredState {
-                stop_timeout_s: stop_timeout(how.timeout_s)?,
+                stop_timeout_s: stop_timeout(how.timeout_s, &record.settings)?,
                 ..DesiredState::power(record, Desired::Stopped, how.force)
             };
             (record.desired != Desired::Stopped || (how.force && !record.forced)).then_some(stopped)
@@ -132,7 +136,7 @@ async fn desired_state<'i>(
             Some(DesiredState { resets: 1, ..present })
         }
         PowerAction::Reboot(how) => {
-            let stop_timeout_s = stop_timeout(how.timeout_s)?;
+            let stop_timeout_s = stop_timeout(how.timeout_s, &record.settings)?;
             is_on(view, vm)?;
             // Restarting a guest of an earlier generation came with rescue mode.
             require_feature(cx.scope, view, RESCUE, "reboot").await?;
@@ -275,8 +279,8 @@ async fn require_feature(
     Err(precondition(message).hint("upgrade the agent; its guests keep running"))
 }
 
-fn stop_timeout(timeout_s: Option<u32>) -> Result<u32, ApiError> {
-    let timeout_s = timeout_s.unwrap_or(DEFAULT_STOP_TIMEOUT_S);
+fn stop_timeout(timeout_s: Option<u32>, of_vm: &VmSettings) -> Result<u32, ApiError> {
+    let timeout_s = timeout_s.unwrap_or_else(|| settings::shutdown_timeout_s(of_vm));
     if !(1..=MAX_STOP_TIMEOUT_S).contains(&timeout_s) {
         return Err(invalid(format!("invalid stop timeout of {timeout_s} seconds"))
             .hint("use 1 to 3600 seconds, or force the stop to power off immediately"));

@@ -2,15 +2,62 @@
 
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_client::settings::VmSettings;
+use plasmavmc_client::startup;
 use plasmavmc_core::VmRequest;
+use plasmavmc_store::Store;
 use plasmavmc_store::records::VmRecord;
+
+use crate::vm::{DEFAULT_STOP_TIMEOUT_S, MAX_STOP_TIMEOUT_S, invalid};
+
+const MAX_START_ORDER: u32 = 9999;
+const MAX_START_DELAY_S: u32 = 3600;
 
 /// Checks the settings against the rest of the VM.
 pub(crate) fn validate(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError> {
     crate::hardware::validate(settings, vm)?;
     crate::resize::validate_limits(settings, vm)?;
     crate::platform::validate(settings, &vm.hypervisor)?;
+    for (name, value, least, most) in [
+        ("start_order", settings.start_order, 0, MAX_START_ORDER),
+        ("start_delay_s", settings.start_delay_s, 0, MAX_START_DELAY_S),
+        (
+            "shutdown_timeout_s",
+            settings.shutdown_timeout_s,
+            1,
+            MAX_STOP_TIMEOUT_S,
+        ),
+    ] {
+        if let Some(value) = value.filter(|value| !(least..=most).contains(value)) {
+            return Err(
+                invalid(format!("invalid `{name}` of {value}")).hint(format!("use {least} to {most}"))
+            );
+        }
+    }
     Ok(())
+}
+
+/// Refuses the start and shutdown settings during a rolling upgrade: an older server cannot read a record that has them.
+pub(crate) async fn check_upgraded(store: &Store, settings: &VmSettings) -> Result<(), ApiError> {
+    if !settings.has_startup() {
+        return Ok(());
+    }
+    let nodes = store.nodes().await?;
+    let Some(old) = nodes
+        .iter()
+        .find(|node| node.alive && !node.info.value.features.contains(startup::FEATURE))
+    else {
+        return Ok(());
+    };
+    let message = format!(
+        "node {} is too old for a start order, start delay or shutdown timeout",
+        old.name
+    );
+    Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("upgrade all nodes first"))
+}
+
+/// The seconds that a guest gets to shut down, unless the request has its own.
+pub(crate) fn shutdown_timeout_s(settings: &VmSettings) -> u32 {
+    settings.shutdown_timeout_s.unwrap_or(DEFAULT_STOP_TIMEOUT_S)
 }
 
 /// Refuses to delete or overwrite a protected VM.

@@ -162,6 +162,12 @@ pub async fn prepare(
         return Ok((DesiredState::now(old).of(old), WriteSet::default()));
     }
     check_node(scope, old, &after).await?;
+    if !old.settings.has_startup() {
+        settings::check_upgraded(scope.store, &after.settings).await?;
+    }
+    if after.settings.shutdown_timeout_s != old.settings.shutdown_timeout_s {
+        after.stop_timeout_s = settings::shutdown_timeout_s(&after.settings);
+    }
     if (&after.ssh_keys, &after.user_data) != (&old.ssh_keys, &old.user_data) {
         after.updates.guest_data_revision += 1;
     }

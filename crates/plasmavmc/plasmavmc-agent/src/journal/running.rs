@@ -25,7 +25,11 @@ impl Running {
             vcpus: spec.vcpus,
             memory_bytes: spec.memory_bytes,
             disk_bytes: spec.disk_bytes,
-            settings_json: spec.settings_json.clone(),
+            // The start and shutdown settings are not the guest's, and an older agent could not read them.
+            settings_json: match spec.settings() {
+                Ok(settings) => settings.with_startup_of(&Default::default()).to_wire(),
+                Err(_) => spec.settings_json.clone(),
+            },
             name: spec.name.clone(),
             guest_data_revision: spec.guest_data_revision,
             movable: spec.movable,

@@ -1,0 +1,89 @@
+//! Shuts this machine's guests down: through their agents, or without those that are down.
+
+use std::process::Stdio;
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+use futures::future::join_all;
+use plasmavmc_client::startup::StopReport;
+
+use super::layout::Layout;
+use super::{control, supervisor};
+use crate::output::Progress;
+use crate::processes::that_use;
+
+/// `guest_s` is the timeout of VMs without their own; `deadline` is for all.
+pub(super) async fn run(layout: &Layout, guest_s: u64, deadline: Instant, progress: &mut Progress) {
+    let total_s = deadline.saturating_duration_since(Instant::now()).as_secs() + 1;
+    let stops = layout.processes_of("agent").into_iter().map(|agent| async move {
+        let socket = layout.control_socket(&agent.name);
+        let report = if control::responds(&socket).await {
+            control::stop_guests(&socket, guest_s, total_s).await
+        } else if that_use(&layout.state(&agent.name)).is_empty() {
+            Ok(StopReport::default())
+        } else {
+            without_agent(layout, &agent.name, guest_s, total_s).await
+        };
+        (agent.name, report)
+    });
+    for (agent, report) in join_all(stops).await {
+        let lines = report.map_or_else(
+            |error| vec![format!("cannot stop its guests: {error:#}")],
+            |report| describe(&report),
+        );
+        for line in lines {
+            progress.done(format!("{agent}: {line}"));
+        }
+    }
+}
+
+async fn without_agent(layout: &Layout, agent: &str, guest_s: u64, total_s: u64) -> Result<StopReport> {
+    // What the agent last ran with, because a mistake in the node spec may be why it is down.
+    let last =
+        Some(layout.running_config(agent)).filter(|file| file.metadata().is_ok_and(|file| file.len() > 0));
+    let mut command = std::process::Command::new(supervisor::hearthd()?);
+    command
+        .args(["stop-guests", "--config"])
+        .arg(last.unwrap_or_else(|| layout.conf(agent)))
+        .args([
+            format!("--guest-timeout={guest_s}"),
+            format!("--timeout={total_s}"),
+        ])
+        .stdin(Stdio::null());
+    let output = tokio::task::spawn_blocking(move || command.output())
+        .await?
+        .context("cannot run `hearthd stop-guests`")?;
+    let log = String::from_utf8_lossy(&output.stderr);
+    ensure!(
+        output.status.success(),
+        "{}",
+        log.trim().trim_start_matches("error: ")
+    );
+    let report: StopReport =
+        serde_json::from_slice(&output.stdout).context("cannot parse the result of `hearthd stop-guests`")?;
+    if !report.failed.is_empty() {
+        crate::output::note(log.trim());
+    }
+    Ok(report)
+}
+
+fn describe(report: &StopReport) -> Vec<String> {
+    let stopped = report.stopped.len();
+    let mut lines = Vec::from_iter((stopped > 0).then(|| format!("{stopped} guests shut down")));
+    lines.extend(
+        report
+            .forced
+            .iter()
+            .map(|vm| format!("guest {vm} did not shut down in time and was powered off")),
+    );
+    for vm in &report.unannounced {
+        lines.push(format!("warning: the control plane is unreachable; if it still runs, HA may restart guest {vm} from its image"));
+    }
+    lines.extend(
+        report
+            .failed
+            .iter()
+            .map(|vm| format!("guest {vm} could not be stopped")),
+    );
+    lines
+}

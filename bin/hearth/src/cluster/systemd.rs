@@ -1,0 +1,180 @@
+//! The systemd units that run this node, if it has any.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result};
+use hearth_node::Process;
+use hearth_node::plan::RESTORING_FILE;
+use hearth_node::roles::Scale;
+use hearth_types::ErrorKind;
+
+use super::layout::Layout;
+use crate::failure::fail;
+use crate::processes::Known;
+
+pub(super) const SERVICE: &str = "hearth.service";
+pub(super) const GUESTS: &str = "hearth-guests.service";
+const TARGET: &str = "hearth.target";
+const TARGET_STARTER: &str = "hearth-units.service";
+/// Set by the first boot: the units are ordered after it, so it cannot wait for them.
+const BYPASS_VARIABLE: &str = "HEARTH_NO_SYSTEMD";
+/// What BusyBox's init runs on a bare-metal node.
+const METAL_START: &str = "/etc/hearth/start";
+
+pub(super) fn is_init() -> bool {
+    Path::new("/run/systemd/system").is_dir()
+}
+
+pub(super) fn systemctl(args: &[&str]) -> Result<String> {
+    let output = Command::new("systemctl")
+        .arg("--no-ask-password")
+        .args(args)
+        .stdin(Stdio::null())
+        .output();
+    let output = output.context("cannot run systemctl")?;
+    if !output.status.success() {
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            format!(
+                "`systemctl {}` failed: {}",
+                args.join(" "),
+                String::from_utf8_lossy(&output.stderr).trim()
+            ),
+            "this needs root; `journalctl -u 'hearth*'` has the units' logs",
+        ));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
+
+/// Empty if systemd does not know it.
+pub(super) fn property(unit: &str, name: &str) -> String {
+    systemctl(&["show", "--value", "--property", name, unit]).unwrap_or_default()
+}
+
+fn is_active(unit: &str) -> bool {
+    property(unit, "ActiveState") == "active"
+}
+
+/// Unlike `systemctl is-enabled`, this means the same on NixOS.
+fn is_enabled(unit: &str) -> bool {
+    !property(unit, "WantedBy").is_empty()
+}
+
+pub(super) struct Units {
+    /// `hearth.service`, or `hearth.target` for one unit per process.
+    pub(super) name: &'static str,
+    /// The `hearthd` that they run.
+    pub(super) program: PathBuf,
+}
+
+impl Units {
+    /// `None` also if the installed units are for another data directory.
+    pub(super) fn of(layout: &Layout) -> Option<Self> {
+        // A restore runs some of the services in turn, under a supervisor of its own.
+        if !is_init()
+            || std::env::var_os(BYPASS_VARIABLE).is_some()
+            || layout.data.join(RESTORING_FILE).exists()
+        {
+            return None;
+        }
+        let is_target = !is_active(SERVICE) && (is_active(TARGET) || is_enabled(TARGET));
+        let command = property(
+            if is_target { "hearth@any.service" } else { SERVICE },
+            "ExecStart",
+        );
+        let word_after = |marker| command.split_once(marker)?.1.split(' ').next().map(PathBuf::from);
+        let units = Self {
+            name: if is_target { TARGET } else { SERVICE },
+            program: word_after("path=")?,
+        };
+        (word_after(" --data-dir ")?.canonicalize().ok()? == layout.data.canonicalize().ok()?)
+            .then_some(units)
+    }
+
+    pub(super) fn is_per_process(&self) -> bool {
+        self.name == TARGET
+    }
+
+    pub(super) fn is_active(&self) -> bool {
+        is_active(if self.is_per_process() {
+            TARGET_STARTER
+        } else {
+            SERVICE
+        })
+    }
+
+    /// Starts what is not running. False if a condition of the units is not met.
+    pub(super) fn start(&self) -> Result<bool> {
+        let was_active = self.is_active();
+        systemctl(&["start", self.name, GUESTS])?;
+        if was_active && self.is_per_process() {
+            systemctl(&["restart", TARGET_STARTER])?;
+        }
+        Ok(self.is_active())
+    }
+
+    /// Keeps systemd from restarting a process that had failed.
+    pub(super) fn stop(&self) -> Result<()> {
+        // This is that unit's stop command, which the others wait for.
+        if property(GUESTS, "ActiveState") == "deactivating" {
+            return Ok(());
+        }
+        systemctl(&["stop", self.name]).map(drop)
+    }
+}
+
+/// Restarts a process that has a unit of its own.
+pub(super) fn restart(process: &Process) -> Result<()> {
+    let unit = match process.role.scale {
+        Scale::Nodes => format!("hearth-{}@{}.service", process.role.name, process.node),
+        _ => format!("hearth@{}.service", process.name),
+    };
+    systemctl(&["restart", &unit]).map(drop)
+}
+
+/// Whether the node runs with one unit per process.
+pub(super) fn runs_processes(layout: &Layout) -> bool {
+    Units::of(layout).is_some_and(|units| units.is_per_process() && units.is_active())
+}
+
+/// Whether a supervisor runs that is not that of `hearth.service`.
+pub(super) fn has_unmanaged_supervisor(layout: &Layout) -> bool {
+    Known::from_file(&layout.pid_file("supervisor"))
+        .is_some_and(|supervisor| supervisor.pid.to_string() != property(SERVICE, "MainPID"))
+}
+
+/// What would go wrong at a reboot, and its fix.
+pub(super) fn reboot_problem(layout: &Layout) -> Option<(&'static str, String)> {
+    const NOTHING: &str = "nothing starts Hearth at boot or stops it cleanly at shutdown";
+    if std::env::var_os(BYPASS_VARIABLE).is_some() || Path::new(METAL_START).exists() {
+        return None;
+    }
+    if !is_init() {
+        return Some((
+            NOTHING,
+            "have the init system run `hearth up` and `hearth down --host-shutdown`".to_owned(),
+        ));
+    }
+    let Some(units) = Units::of(layout) else {
+        return Some((NOTHING, "run `hearth up --install-units` as root".to_owned()));
+    };
+    if !is_enabled(units.name) {
+        Some((
+            "Hearth does not start at boot",
+            format!("run `systemctl enable {}`", units.name),
+        ))
+    } else if !is_enabled(GUESTS) || !is_active(GUESTS) {
+        Some((
+            "guests are killed at shutdown",
+            format!("run `systemctl enable --now {GUESTS}`"),
+        ))
+    } else if has_unmanaged_supervisor(layout) {
+        Some((
+            "the services run outside their systemd unit",
+            "run `hearth up`".to_owned(),
+        ))
+    } else {
+        None
+    }
+}

@@ -1,0 +1,199 @@
+//! Installs the package's systemd units for programs that come from a clone, a tarball or Cargo.
+//!
+//! The units run copies of the programs: a build directory may be cleaned, and may be writable by others than root.
+
+use std::fs::{self, File};
+use std::io::{self, IsTerminal};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use hearth_service::fs::{rename_durably, write_atomic};
+use hearth_types::ErrorKind;
+
+use super::layout::Layout;
+use super::systemd::{self, GUESTS, SERVICE, Units, systemctl};
+use super::{services, supervisor};
+use crate::failure::fail;
+use crate::output::note;
+
+const UNIT_DIRECTORY: &str = "/etc/systemd/system";
+const PROGRAMS: &str = "/usr/local/lib/hearth/bin";
+const HEADER: &str = "# Written by `hearth up --install-units`, and replaced by later builds. Change it with `systemctl edit`.";
+const UNITS: [(&str, &str); 2] = [
+    (
+        SERVICE,
+        include_str!("../../../../packaging/systemd/hearth.service"),
+    ),
+    (
+        GUESTS,
+        include_str!("../../../../packaging/systemd/hearth-guests.service"),
+    ),
+];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum InstallUnits {
+    Yes,
+    /// Offer it for a new node, in a terminal.
+    Ask,
+    No,
+}
+
+impl InstallUnits {
+    pub(crate) const fn from_flags(install: bool, no_prompts: bool) -> Self {
+        match (install, no_prompts) {
+            (true, _) => Self::Yes,
+            (false, false) => Self::Ask,
+            (false, true) => Self::No,
+        }
+    }
+}
+
+/// Installs or updates the units, and stops services that run outside them. Guests keep running.
+pub(super) async fn prepare(layout: &Layout, choice: InstallUnits, is_new: bool) -> Result<()> {
+    let mut enable = choice == InstallUnits::Yes;
+    match Units::of(layout) {
+        Some(_) if are_ours() => install(layout)?,
+        Some(units) => {
+            if units.program.canonicalize().ok() != supervisor::hearthd().ok() {
+                note(format!(
+                    "warning: {} runs `{}`, not this build",
+                    units.name,
+                    units.program.display()
+                ));
+            }
+        }
+        None => {
+            enable |= choice == InstallUnits::Ask && is_new && check_host(layout).is_ok() && ask()?;
+            if enable {
+                check_host(layout)?;
+                install(layout)?;
+            }
+        }
+    }
+    let Some(units) = Units::of(layout) else {
+        return Ok(());
+    };
+    if enable && systemd::reboot_problem(layout).is_some() {
+        systemctl(&["enable", units.name, GUESTS])?;
+    }
+    if systemd::has_unmanaged_supervisor(layout) {
+        note(format!(
+            "restarting the services under {}; guests keep running",
+            units.name
+        ));
+        services::stop(layout).await?;
+    } else if units.is_active() {
+        systemctl(&["start", GUESTS])?;
+    }
+    Ok(())
+}
+
+/// Removes what [`prepare`] has installed for this node.
+pub(super) fn remove(layout: &Layout) -> Result<()> {
+    if !are_ours() || Units::of(layout).is_none() {
+        return Ok(());
+    }
+    systemctl(&["disable", "--now", SERVICE, GUESTS])?;
+    let units = UNITS.map(|(name, _)| Path::new(UNIT_DIRECTORY).join(name));
+    for file in units
+        .into_iter()
+        .chain(["hearth", "hearthd"].map(|name| Path::new(PROGRAMS).join(name)))
+    {
+        fs::remove_file(&file).with_context(|| format!("cannot remove `{}`", file.display()))?;
+    }
+    systemctl(&["daemon-reload"]).map(drop)
+}
+
+fn are_ours() -> bool {
+    fs::read_to_string(Path::new(UNIT_DIRECTORY).join(SERVICE)).is_ok_and(|text| text.starts_with(HEADER))
+}
+
+fn ask() -> Result<bool> {
+    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+        return Ok(false);
+    }
+    eprint!("Install systemd units, so that Hearth starts at boot and guests shut down cleanly? [Y/n] ");
+    let mut answer = String::new();
+    Ok(io::stdin().read_line(&mut answer)? > 0 && matches!(answer.trim(), "" | "y" | "Y" | "yes"))
+}
+
+fn check_host(layout: &Layout) -> Result<()> {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-+".contains(c);
+    let (why, hint) = if !systemd::is_init() {
+        ("this machine does not run systemd", "omit --install-units")
+    } else if !nix::unistd::geteuid().is_root() {
+        ("that needs root", "run the command with sudo")
+    } else if !layout.data.to_string_lossy().chars().all(is_plain) {
+        (
+            "the data directory's path has special characters",
+            "use a path of letters, digits and `/._-+`",
+        )
+    } else if systemd::property(SERVICE, "LoadState") != "not-found" {
+        (
+            "hearth.service exists, and is masked or runs another data directory",
+            "see `systemctl cat hearth`; the units run one node",
+        )
+    } else {
+        return Ok(());
+    };
+    Err(fail(
+        ErrorKind::FailedPrecondition,
+        format!("cannot install the systemd units: {why}"),
+        hint,
+    ))
+}
+
+fn install(layout: &Layout) -> Result<()> {
+    let hearthd = supervisor::hearthd()?;
+    let mut changed = false;
+    for (name, from) in [("hearth", std::env::current_exe()?), ("hearthd", hearthd)] {
+        changed |= copy_program(&from, &Path::new(PROGRAMS).join(name))
+            .with_context(|| format!("cannot copy {name} to {PROGRAMS}"))?;
+    }
+    // `hearth.service` last: it marks the installation as complete.
+    for (name, packaged) in UNITS.into_iter().rev() {
+        // Only the package's earlier units had private directories to rescue backups from.
+        let lines: Vec<_> = packaged
+            .lines()
+            .filter(|line| !line.contains("rescue-backups"))
+            .collect();
+        let text = format!("{HEADER}\n{}\n", lines.join("\n"))
+            .replace("/usr/bin/hearth", &format!("{PROGRAMS}/hearth"))
+            .replace("/var/lib/hearth", &layout.data.to_string_lossy());
+        let file = Path::new(UNIT_DIRECTORY).join(name);
+        if !fs::read_to_string(&file).is_ok_and(|old| old == text) {
+            write_atomic(&file, text.as_bytes(), 0o644)
+                .with_context(|| format!("cannot write `{}`", file.display()))?;
+            changed = true;
+        }
+    }
+    if changed {
+        systemctl(&["daemon-reload"])?;
+        note(format!(
+            "installed this build in {PROGRAMS}; {SERVICE} runs it from its next start"
+        ));
+    }
+    Ok(())
+}
+
+/// False if the copy is up to date.
+fn copy_program(from: &Path, to: &Path) -> io::Result<bool> {
+    let stamp = |path: &Path| {
+        path.metadata()
+            .and_then(|file| Ok((file.len(), file.modified()?)))
+    };
+    let source = stamp(from)?;
+    if stamp(to).ok() == Some(source) {
+        return Ok(false);
+    }
+    fs::create_dir_all(PROGRAMS)?;
+    let new = to.with_extension("new");
+    let mut file = File::create(&new)?;
+    io::copy(&mut File::open(from)?, &mut file)?;
+    file.set_permissions(fs::Permissions::from_mode(0o755))?;
+    file.set_modified(source.1)?;
+    file.sync_all()?;
+    drop(file);
+    rename_durably(&new, to).map(|()| true)
+}

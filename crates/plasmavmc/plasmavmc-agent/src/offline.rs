@@ -1,0 +1,133 @@
+//! Shuts the guests down while the agent is not running. It starts no guest, and changes neither the network nor the journal.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use hearth_service::tasks::{Tasks, chain};
+use hearth_service::tls::Identity;
+use plasmavmc_client::agent::{Assignment, Shutdown};
+use plasmavmc_client::startup::StopReport;
+use plasmavmc_hypervisor::{
+    Adopted, Ended, Host, HypervisorError, HypervisorRegistry, MachineId, Preference, RunState,
+};
+use tokio::time::{Instant, timeout_at};
+
+use crate::command::StopOutcome;
+use crate::journal::{Entry, Journal};
+use crate::lifetime::{ANNOUNCE_LIMIT, announce};
+use crate::shutdown::{self, POWER_BUTTON_INTERVAL, ShutdownLimits};
+use crate::{AgentError, Config, lock, session, start_error};
+
+/// Stops the guests of a stopped agent. Its next run starts them again.
+///
+/// # Errors
+/// [`AgentError::Locked`] while the agent runs; others if the journal or a hypervisor cannot be opened.
+#[hearth_service::boxed]
+pub async fn stop_guests(config: Config, limits: ShutdownLimits) -> Result<StopReport, AgentError> {
+    let path = config.service.data_dir.clone();
+    let data_dir = path
+        .canonicalize()
+        .map_err(|source| AgentError::DataDir { path, source })?;
+    let _lock = lock(&data_dir)?;
+    let (_, entries) = Journal::open(&data_dir.join("journal")).map_err(start_error("open the journal"))?;
+    // The accelerator matters only to new guests, so KVM is not probed.
+    let host = Host {
+        verdict_dir: data_dir.clone(),
+        data_dir,
+        accelerator: Preference::Tcg,
+        probe_image: None,
+    };
+    let registry = &HypervisorRegistry::open(&host, &config.agent.hypervisors).await?;
+    let entries = &BTreeMap::from_iter(entries);
+    let vms: Vec<_> = entries
+        .iter()
+        .filter_map(|(id, entry)| Some((id.clone(), entry.assignment.clone()?)))
+        .collect();
+    let assignments: Vec<Assignment> = vms.iter().map(|(_, vm)| vm.clone()).collect();
+
+    let incarnation = uuid::Uuid::now_v7().to_string();
+    // Only HA VMs concern the rest of the cluster.
+    let identity = Identity::load(&config.tls)
+        .ok()
+        .filter(|_| assignments.iter().any(shutdown::is_ha));
+    let request = Shutdown {
+        incarnation: incarnation.clone(),
+        whole_node: true,
+    };
+    let announcing = async {
+        identity.is_some() && announce(&config.agent.hubs, identity.as_ref(), &request, ANNOUNCE_LIMIT).await
+    };
+    let stopping = shutdown::in_order(&vms, limits, |id, grace| async move {
+        let stopped = stop(registry, &id, entries.get(&id)?, grace).await;
+        stopped
+            .inspect_err(|error| tracing::error!(vm = %id, error = %chain(error), "cannot stop the guest"))
+            .ok()
+    });
+    let (is_announced, outcomes) = tokio::select! {
+        both = futures::future::join(announcing, stopping) => both,
+        never = hold_session(&config, identity.clone(), incarnation) => match never {},
+    };
+    Ok(shutdown::report(outcomes, &assignments, is_announced))
+}
+
+/// Makes the control-plane nodes wait for this one, as its agent would.
+async fn hold_session(
+    config: &Config,
+    identity: Option<Identity>,
+    incarnation: String,
+) -> std::convert::Infallible {
+    if identity.is_some()
+        && let Ok(client) = chainfire_client::Client::connect(&config.chainfire_client, identity)
+    {
+        let state = session::State::default();
+        state.stopping_ha_guests.send_replace(true);
+        session::hold(
+            client,
+            config.agent.node.to_string(),
+            incarnation,
+            state.into(),
+            None,
+            Tasks::new(),
+        )
+        .await;
+    }
+    std::future::pending().await
+}
+
+async fn stop(
+    registry: &HypervisorRegistry,
+    id: &MachineId,
+    entry: &Entry,
+    grace: Duration,
+) -> Result<StopOutcome, HypervisorError> {
+    let (vm, progress) = (entry.assignment.as_ref(), &entry.progress);
+    let hypervisor = vm
+        .and_then(|vm| vm.spec.as_ref())
+        .map_or("", |spec| &spec.hypervisor);
+    let Adopted::Running(mut machine) = registry.get(hypervisor)?.adopt(id).await? else {
+        return Ok(StopOutcome::WasOff);
+    };
+    // A migrating guest may already run on the other node.
+    let is_migrating = progress.handed_over.is_some()
+        || vm.is_some_and(|vm| vm.migrate_in.is_some() || vm.migrate_out.is_some());
+    let deadline = Instant::now() + grace;
+    while Instant::now() < deadline {
+        let state = machine.status().await?;
+        match state {
+            RunState::Running => {}
+            RunState::Paused(_) if !is_migrating && (progress.paused_by_agent || state.is_suspended()) => {
+                machine.resume().await?
+            }
+            _ => break,
+        }
+        machine.press_power_button().await?;
+        let press_at = deadline.min(Instant::now() + POWER_BUTTON_INTERVAL);
+        while timeout_at(press_at, machine.changed()).await.is_ok()
+            && matches!(machine.status().await?, RunState::Running)
+        {}
+    }
+    Ok(match machine.end().await? {
+        Ended::PoweredOff => StopOutcome::SwitchedOff,
+        _ => StopOutcome::Forced,
+    })
+}

@@ -1,0 +1,141 @@
+//! Stops a node's guests in the reverse of their start order. Projects do not wait for each other.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use plasmavmc_client::agent::Assignment;
+use plasmavmc_client::startup::StopReport;
+use plasmavmc_hypervisor::MachineId;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+use crate::command::StopOutcome;
+use crate::start_order::Position;
+
+/// How often the power button is pressed again: a guest that is still booting ignores it.
+pub(crate) const POWER_BUTTON_INTERVAL: Duration = Duration::from_secs(3);
+
+/// How long guests may take to shut down with their node.
+#[derive(Debug, Clone, Copy)]
+pub struct ShutdownLimits {
+    /// For a VM without a shutdown timeout of its own.
+    pub guest: Duration,
+    /// For all together.
+    pub total: Duration,
+}
+
+/// `None` for a guest that could not be stopped.
+pub(crate) type Outcomes = BTreeMap<MachineId, Option<StopOutcome>>;
+
+/// Calls `stop` for each VM when its turn has come, with the time that it may take.
+pub(crate) async fn in_order<F: Future<Output = Option<StopOutcome>>>(
+    vms: &[(MachineId, Assignment)],
+    limits: ShutdownLimits,
+    stop: impl Fn(MachineId, Duration) -> F,
+) -> Outcomes {
+    let deadline = Instant::now() + limits.total;
+    let positions: BTreeMap<_, _> = vms
+        .iter()
+        .map(|(id, vm)| (id.clone(), Position::of(vm)))
+        .collect();
+    let (left, stop) = (&watch::Sender::new(positions.clone()), &stop);
+    let stops = positions.into_iter().map(|(id, own)| async move {
+        let timeout = own.shutdown_timeout.unwrap_or(limits.guest);
+        // Slow guests must not use up the time of those that stop after them, which are often the databases.
+        let latest = deadline - timeout.min(limits.total / 2);
+        let mut others = left.subscribe();
+        drop(
+            timeout_at(
+                latest,
+                others.wait_for(|others| !others.values().any(|other| own.is_before(other))),
+            )
+            .await,
+        );
+        let outcome = stop(
+            id.clone(),
+            timeout.min(deadline.saturating_duration_since(Instant::now())),
+        )
+        .await;
+        left.send_modify(|left| drop(left.remove(&id)));
+        (id, outcome)
+    });
+    futures::future::join_all(stops).await.into_iter().collect()
+}
+
+pub(crate) fn is_ha(vm: &Assignment) -> bool {
+    vm.spec.as_ref().is_some_and(|spec| spec.movable)
+}
+
+pub(crate) fn report(outcomes: Outcomes, vms: &[Assignment], is_announced: bool) -> StopReport {
+    let mut report = StopReport::default();
+    for (id, outcome) in outcomes {
+        let list = match outcome {
+            Some(StopOutcome::SwitchedOff) => &mut report.stopped,
+            Some(StopOutcome::Forced) => &mut report.forced,
+            Some(StopOutcome::WasOff) => &mut report.were_off,
+            None => &mut report.failed,
+        };
+        list.push(id.to_string());
+    }
+    if !is_announced {
+        let local = vms.iter().filter(|vm| {
+            vm.spec
+                .as_ref()
+                .is_some_and(|spec| spec.movable && spec.boot_volume.is_none())
+        });
+        report.unannounced = local.map(|vm| vm.vm_id.clone()).collect();
+    }
+    report
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+    use crate::start_order::tests::vm;
+
+    /// The guests with their timeouts, as they finish. `app` hangs until `awaited` has stopped.
+    async fn finished(awaited: &str, total: Duration) -> Vec<(String, u64)> {
+        let vms = [
+            vm("a/db", r#""start_order":1,"shutdown_timeout_s":100"#),
+            vm("a/app", r#""start_order":2,"shutdown_timeout_s":900"#),
+            vm("a/plain", ""),
+            vm("b/other", r#""start_order":1"#),
+        ];
+        let log = &RefCell::new(Vec::<(String, u64)>::new());
+        let all = in_order(
+            &vms,
+            ShutdownLimits {
+                guest: Duration::from_secs(30),
+                total,
+            },
+            |id, grace| async move {
+                while id.as_str() == "app" && !log.borrow().iter().any(|(name, _)| name == awaited) {
+                    tokio::time::sleep(Duration::from_millis(1)).await;
+                }
+                log.borrow_mut().push((id.to_string(), grace.as_secs()));
+                Some(StopOutcome::SwitchedOff)
+            },
+        );
+        tokio::time::timeout(Duration::from_secs(60), all).await.unwrap();
+        log.take()
+    }
+
+    #[tokio::test]
+    async fn each_project_stops_in_reverse() {
+        let finished = finished("other", Duration::from_secs(3600)).await;
+        assert_eq!(
+            format!("{finished:?}"),
+            r#"[("other", 30), ("plain", 30), ("app", 900), ("db", 100)]"#
+        );
+    }
+
+    #[tokio::test]
+    async fn a_guest_is_asked_out_of_turn_when_time_runs_out() {
+        assert_eq!(
+            finished("db", Duration::from_millis(200)).await.last().unwrap().0,
+            "app"
+        );
+    }
+}

@@ -1,0 +1,217 @@
+//! The order in which the VMs of the journal start after a boot. Each project has its own, so no tenant delays another.
+//!
+//! ```text
+//!   Starting ──an earlier VM blocks──> Waiting ──its turn──> Starting ──its guest runs──> Started
+//! ```
+//!
+//! A VM leaves the queue when it should not run here, and skips it when a user starts it. VMs that are assigned later never enter.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use plasmavmc_client::agent::Assignment;
+use plasmavmc_hypervisor::MachineId;
+use tokio::time::Instant;
+
+/// How long a VM that could start waits for an earlier one that cannot. Longer than the back-off between failed starts.
+const BLOCKED_LIMIT: Duration = Duration::from_secs(300);
+
+/// A VM's place in the order of starts and shutdowns.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Position {
+    pub(crate) project: String,
+    pub(crate) order: u32,
+    pub(crate) shutdown_timeout: Option<Duration>,
+    name: String,
+    delay: Duration,
+}
+
+impl Position {
+    pub(crate) fn of(vm: &Assignment) -> Self {
+        let spec = vm.spec.as_ref();
+        let settings = spec.and_then(|spec| spec.settings().ok()).unwrap_or_default();
+        let seconds = |seconds: u32| Duration::from_secs(seconds.into());
+        Self {
+            project: spec.map(|spec| spec.project.clone()).unwrap_or_default(),
+            name: spec.map(|spec| spec.name.clone()).unwrap_or_default(),
+            order: settings.start_order.unwrap_or(u32::MAX),
+            delay: seconds(settings.start_delay_s.unwrap_or(0)),
+            shutdown_timeout: settings.shutdown_timeout_s.map(seconds),
+        }
+    }
+
+    pub(crate) fn is_before(&self, other: &Self) -> bool {
+        self.order < other.order && self.project == other.project
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum State {
+    Starting { since: Instant },
+    Waiting { since: Instant },
+    Started { at: Instant },
+}
+
+#[derive(Debug)]
+struct Slot {
+    position: Position,
+    /// A later one is a user's request, which does not wait.
+    power_generation: u64,
+    state: State,
+    /// Its retries do not queue again.
+    had_turn: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct StartQueue(Mutex<BTreeMap<MachineId, Slot>>);
+
+impl StartQueue {
+    pub(crate) fn new<'a>(vms: impl Iterator<Item = (&'a MachineId, &'a Assignment)>, now: Instant) -> Self {
+        let slot = |vm| Slot {
+            position: Position::of(vm),
+            power_generation: power_generation(vm),
+            state: State::Starting { since: now },
+            had_turn: false,
+        };
+        Self(Mutex::new(vms.map(|(id, vm)| (id.clone(), slot(vm))).collect()))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<MachineId, Slot>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes over a changed assignment.
+    pub(crate) fn update(&self, id: &MachineId, vm: &Assignment) {
+        if let Some(slot) = self.lock().get_mut(id) {
+            slot.position = Position::of(vm);
+            slot.had_turn |= slot.power_generation != power_generation(vm);
+        }
+    }
+
+    pub(crate) fn leave(&self, id: &MachineId) {
+        self.lock().remove(id);
+    }
+
+    pub(crate) fn started(&self, id: &MachineId, at: Instant) {
+        if let Some(slot) = self
+            .lock()
+            .get_mut(id)
+            .filter(|slot| !matches!(slot.state, State::Started { .. }))
+        {
+            (slot.state, slot.had_turn) = (State::Started { at }, true);
+        }
+    }
+
+    /// Notes that something other than the order keeps the VM from starting.
+    pub(crate) fn cannot_start(&self, id: &MachineId, now: Instant) {
+        if let Some(slot) = self
+            .lock()
+            .get_mut(id)
+            .filter(|slot| matches!(slot.state, State::Waiting { .. }))
+        {
+            slot.state = State::Starting { since: now };
+        }
+    }
+
+    /// For a VM that is ready to start: the name of the one that it must wait for.
+    pub(crate) fn blocker(&self, id: &MachineId, now: Instant) -> Option<String> {
+        let mut slots = self.lock();
+        let own = slots.get(id).filter(|own| !own.had_turn)?;
+        let ready_since = match own.state {
+            State::Waiting { since } => since,
+            _ => now,
+        };
+        let earlier = slots
+            .values()
+            .filter(|other| other.position.is_before(&own.position));
+        let blocking = earlier.filter(|other| match other.state {
+            State::Starting { since } => now < since.max(ready_since) + BLOCKED_LIMIT,
+            State::Waiting { .. } => true,
+            State::Started { at } => now < at + other.position.delay,
+        });
+        let blocker = blocking
+            .max_by_key(|other| other.position.order)
+            .map(|other| other.position.name.clone());
+        let own = slots.get_mut(id)?;
+        own.had_turn = blocker.is_none();
+        own.state = if own.had_turn {
+            State::Starting { since: now }
+        } else {
+            State::Waiting { since: ready_since }
+        };
+        blocker
+    }
+}
+
+/// The generation of the last power request. Only a newer one starts a guest that has shut itself down.
+pub(crate) fn power_generation(wanted: &Assignment) -> u64 {
+    match wanted.power_generation {
+        0 => wanted.generation,
+        given => given,
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use plasmavmc_client::agent::VmSpec;
+
+    use super::*;
+
+    /// A VM from `PROJECT/NAME` and the members of its settings.
+    pub(crate) fn vm(path: &str, settings: &str) -> (MachineId, Assignment) {
+        let (project, name) = path.split_once('/').unwrap();
+        let spec = VmSpec {
+            project: project.to_owned(),
+            name: name.to_owned(),
+            settings_json: format!("{{{settings}}}"),
+            ..VmSpec::default()
+        };
+        (
+            MachineId::try_from(name.to_owned()).unwrap(),
+            Assignment {
+                spec: Some(spec),
+                ..Assignment::default()
+            },
+        )
+    }
+
+    /// When `db`, `app`, `plain` and `other` start, given the second from which each is able to.
+    fn starts(able_from: [u64; 4]) -> [u64; 4] {
+        let vms = [
+            vm("a/db", r#""start_order":1,"start_delay_s":600"#),
+            vm("a/app", r#""start_order":2,"start_delay_s":10"#),
+            vm("a/plain", ""),
+            vm("b/other", r#""start_order":5"#),
+        ];
+        let boot = Instant::now();
+        let queue = StartQueue::new(vms.iter().map(|(id, vm)| (id, vm)), boot);
+        let mut started = [None; 4];
+        for second in 0..9000 {
+            let now = boot + Duration::from_secs(second);
+            for (index, (id, _)) in vms.iter().enumerate() {
+                if started[index].is_none() && second >= able_from[index] && queue.blocker(id, now).is_none()
+                {
+                    queue.started(id, now);
+                    started[index] = Some(second);
+                }
+            }
+        }
+        started.map(Option::unwrap)
+    }
+
+    #[test]
+    fn delays_hold_up_only_the_same_project() {
+        assert_eq!(starts([0; 4]), [0, 600, 610, 0]);
+    }
+
+    #[test]
+    fn ha_vms_keep_their_order_when_the_quorum_comes_late() {
+        assert_eq!(starts([7260, 7230, 7200, 0]), [7260, 7860, 7870, 0]);
+    }
+
+    #[test]
+    fn a_vm_that_cannot_start_holds_up_the_others_for_a_limited_time() {
+        assert_eq!(starts([8000, 0, 0, 0]), [8000, 300, 310, 0]);
+    }
+}

@@ -1,0 +1,256 @@
+//! Guests shut down cleanly with their node, and return in order.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::booted::Booted;
+use hearth_tests::{Cmd, Machines, Need, Platform, Sandbox, is_running, light_image, program, send, wait};
+use nix::sys::signal::Signal;
+use serde_json::Value;
+
+const SMALL: &str = "--image tiny --memory 96MiB --wait";
+/// In start order.
+const VMS: [(&str, &str); 3] = [
+    (
+        "db",
+        "--start-order 1 --start-delay 2 --shutdown-timeout 120 --ha",
+    ),
+    ("app", "--start-order 2 --start-delay 2"),
+    ("web", ""),
+];
+
+fn wait_for(show: impl Fn() -> Cmd, field: &str, text: &str) -> Result<()> {
+    wait::until_ok(text, 180, || {
+        let vm = show().ok()?.json()?;
+        ensure!(
+            vm[field].as_str().is_some_and(|value| value.contains(text)),
+            "{vm}"
+        );
+        Ok(())
+    })
+}
+
+/// When a VM's QEMU was started, in hundredths of a second.
+fn started_at(sandbox: &Sandbox, vm: &Value) -> Result<u64> {
+    let id = vm["id"].as_str().context("no id")?;
+    let (pid, _) = wait::until("the guest", 180, || {
+        Ok(sandbox
+            .processes()
+            .into_iter()
+            .find(|(_, line)| line.starts_with("qemu-system") && line.contains(id)))
+    })?;
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    Ok(stat.split(' ').nth(21).context("no start time")?.parse()?)
+}
+
+#[test]
+fn under_systemd_a_reboot_brings_three_vms_back_in_order() -> Result<()> {
+    let needs = [
+        Need::Program("qemu-system-x86_64", "qemu-system-x86"),
+        Need::Program("systemd-analyze", "systemd"),
+    ];
+    let image = light_image()?;
+    let Some(sandbox) = Sandbox::enter(&needs)? else {
+        return Ok(());
+    };
+    let Some(machine) = Booted::start(&sandbox)? else {
+        return Ok(());
+    };
+    let share = Booted::share(sandbox.path());
+    fs::copy(image, share.join("tiny.qcow2"))?;
+    Cmd::new("cp")
+        .arg(program("hearth")?)
+        .arg(program("hearthd")?)
+        .arg(&share)
+        .ok()?;
+    let setup = "ln -sf /mnt/hearth /usr/bin/hearth; mkdir /srv/data; ln -s /srv/data /var/lib/hearth
+        mkdir -p /etc/systemd/system/hearth-guests.service.d; cd /etc/systemd/system/hearth-guests.service.d
+        printf '[Service]\\nStandardError=append:/mnt/down.log\\n' >log.conf";
+    machine.run("sh").arg("-ec").arg(setup).ok()?;
+    let up = || {
+        machine
+            .hearth("up --nodes 1 --no-first-vm --tiny-image /mnt/tiny.qcow2")
+            .limit_s(300)
+    };
+    up().ok()?.says(&["--install-units"])?;
+    machine
+        .hearth("doctor")
+        .run()?
+        .says(&["nothing starts Hearth at boot"])?;
+    let mut vms = Vec::new();
+    for (name, options) in VMS.into_iter().rev() {
+        vms.insert(
+            0,
+            machine
+                .hearth(&format!("-o json vm create {name} {SMALL} {options}"))
+                .ok()?
+                .json()?,
+        );
+    }
+    let starts = || {
+        vms.iter()
+            .map(|vm| started_at(&sandbox, vm))
+            .collect::<Result<Vec<_>>>()
+    };
+    let before = starts()?;
+    up().arg("--install-units")
+        .ok()?
+        .says(&["starts and stops with the machine"])?;
+    machine
+        .hearth("status --local")
+        .ok()?
+        .says(&["in hearth.service"])?;
+    ensure!(starts()? == before, "the installation restarted a guest");
+    in_linux_guests(&machine, "echo kept >/data/unsynced")?;
+
+    let machine = machine.reboot()?;
+    let log = fs::read_to_string(share.join("down.log"))?;
+    ensure!(
+        log.contains("3 guests shut down") && log.contains("all services have stopped"),
+        "{log}"
+    );
+    let after = starts()?;
+    ensure!(
+        after.is_sorted_by(|earlier, later| earlier + 150 < *later),
+        "started at {after:?}"
+    );
+    in_linux_guests(
+        &machine,
+        "grep kept /data/unsynced && ! dmesg | grep -i 'unchecked fs'",
+    )
+}
+
+/// Only the guests of `--full` have a file system.
+fn in_linux_guests(machine: &Booted, script: &str) -> Result<()> {
+    for (name, _) in VMS.into_iter().take(test_env::size(0, VMS.len())) {
+        let exec = |script| {
+            machine
+                .hearth(&format!("vm exec {name} -- sh -c"))
+                .arg(script)
+                .ok()
+                .map(drop)
+        };
+        wait::until_ok("the guest has booted", 600, || exec("test -e /data/boots"))?;
+        exec(script)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn guests_shut_down_without_their_agent() -> Result<()> {
+    Platform::light_scenario(&[], |platform| {
+        let real = platform.data().with_extension("real");
+        fs::create_dir_all(platform.data())?;
+        fs::rename(platform.data(), &real)?;
+        std::os::unix::fs::symlink(real, platform.data())?;
+        platform.up("--nodes 1 --no-first-vm")?;
+        platform.hearth(&format!("vm create web {SMALL}")).ok()?;
+        platform.hearth("vm pause web --wait").ok()?;
+        let supervisor = platform.pid("supervisor")?;
+        send(supervisor, Signal::SIGTERM);
+        wait::until("the services have stopped", 120, || {
+            Ok((!is_running(supervisor)).then_some(()))
+        })?;
+        ensure!(platform.guests().len() == 1);
+        platform
+            .hearth("down --guest-timeout 200")
+            .limit_s(300)
+            .ok()?
+            .says(&["1 guests shut down"])?;
+        ensure!(platform.guests().is_empty());
+        platform.up("")?;
+        wait::until("the guest is back", 120, || Ok(platform.guests().pop())).map(drop)
+    })
+}
+
+#[test]
+fn a_delay_holds_up_only_its_project_and_a_start_request_skips_it() -> Result<()> {
+    Platform::light_scenario(&[], |platform| {
+        platform.up("--nodes 1 --no-first-vm")?;
+        let run = |words: &str| platform.hearth(words).ok();
+        let show = |name: &'static str| move || platform.hearth("-o json vm show").words(name);
+        run("iam project create other")?;
+        for vm in [
+            "db",
+            "app --start-order 2 --start-delay 3600",
+            "web",
+            "own --project other",
+        ] {
+            run(&format!("vm create {vm} {SMALL}"))?;
+        }
+        for bad in [
+            "--start-order 10000",
+            "--start-delay 3601",
+            "--shutdown-timeout 0",
+            "--start-order first",
+        ] {
+            platform
+                .hearth("vm update db")
+                .words(bad)
+                .refused()?
+                .says(&["use "])?;
+        }
+        run("vm update db --start-order 1 --start-delay 3600 --wait")?;
+        ensure!(platform.vm("db")?["pending"].is_null());
+        run("down")?;
+        platform.up("")?;
+        wait_for(show("own --project other"), "state", "running")?;
+        wait_for(show("db"), "state", "running")?;
+        wait_for(show("app"), "state_reason", "after `db`")?;
+        platform.restart("agent-node01", Signal::SIGKILL)?;
+        run("vm start web --wait")?;
+        ensure!(
+            platform.guests().len() == 3,
+            "the agent's restart ended the delay"
+        );
+        run("vm update db --start-delay default --wait")?;
+        wait_for(show("app"), "state", "running")
+    })
+}
+
+#[test]
+fn the_control_plane_stays_up_while_another_node_stops_an_ha_guest() -> Result<()> {
+    Machines::scenario(2, &[], |machines| {
+        machines.share_kvm_verdict()?;
+        let (control, compute) = (machines.get(1)?, machines.get(2)?);
+        control
+            .hearth("up --no-first-vm --address")
+            .arg(&control.address)
+            .ok()?;
+        let token = control
+            .hearth("node token create --name node02 --roles compute")
+            .ok()?;
+        compute
+            .hearth("join")
+            .arg(&control.address)
+            .arg("--token")
+            .arg(token.stdout.trim())
+            .ok()?;
+        control.hearth("node show node02").ok()?.says(&["ready"])?;
+        control.hearth("node cordon node01").ok()?;
+        // A boot sector that halts, and so ignores the power button for longer than fencing takes.
+        let mut disk = vec![0xfa, 0xf4];
+        disk.resize(510, 0);
+        disk.extend([0x55, 0xaa]);
+        disk.resize(1 << 20, 0);
+        let file = machines.path().join("slow.raw");
+        fs::write(&file, disk)?;
+        control.hearth("image import --name slow").arg(file).ok()?;
+        control
+            .hearth("vm create slow --image slow --memory 96MiB --ha --wait")
+            .ok()?;
+        std::thread::scope(|scope| {
+            let slow = scope.spawn(|| compute.hearth("down --guest-timeout 25").ok());
+            wait_for(|| control.hearth("-o json vm show slow"), "state", "stop")?;
+            control.hearth("down").ok()?;
+            slow.join()
+                .ok()
+                .context("the thread panicked")??
+                .says(&["did not shut down in time"])
+                .map(drop)
+        })?;
+        let guard = fs::read_to_string(compute.data().join("log/guard-node02.log"))?;
+        ensure!(!guard.contains("killing the guest"), "{guard}");
+        Ok(())
+    })
+}
