@@ -64,8 +64,9 @@ gzip -9n "$root"/usr/share/man/man*/*
 
 # The C library that the programs were built with, at least.
 glibc=$(objdump -T "$own/bin/hearth" "$own/bin/hearthd" | sed -n 's/.*GLIBC_\([0-9.]*\).*/\1/p' | sort -Vu | tail -1)
-# What runs with Hearth stands in one list, with reasons.
-needs=$(sed -n 's/^run \([^ ]*\) .*/\1/p' "$here/scripts/packages" | paste -sd, | sed 's/,/, /g')
+packages() { "$here/packaging/host-packages" debian "$@" | paste -sd, | sed 's/,/, /g'; }
+# An essential package is named only with a version: this one has `setpriv --pdeathsig`.
+needs=$(packages required optional | sed 's/util-linux/& (>= 2.33)/')
 cat >"$root/DEBIAN/control" <<CONTROL
 Package: hearth
 Version: $version
@@ -73,6 +74,7 @@ Architecture: $architecture
 Maintainer: $maintainer
 Installed-Size: $(du -sk "$root/usr" | cut -f1)
 Depends: libc6 (>= $glibc), libgcc-s1, $needs
+Suggests: $(packages extra)
 Section: admin
 Priority: optional
 Description: private cloud with virtual machines, DNS, IAM and databases

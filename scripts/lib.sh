@@ -36,7 +36,8 @@ as_builder() {
   "$@"
 }
 
-# missing_packages GROUP... : names of packages from scripts/packages that are not installed.
+# missing_packages GROUP... : names of packages from scripts/packages that are not installed. The group `run` is
+# packaging/host-programs.
 missing_packages() {
   local group name _ missing=()
   command -v dpkg-query >/dev/null || return 0
@@ -45,7 +46,7 @@ missing_packages() {
     if [ "$(dpkg-query -W -f '${db:Status-Status}' "$name" 2>/dev/null)" != installed ]; then
       missing+=("$name")
     fi
-  done <scripts/packages
+  done < <(packaging/host-packages debian required optional | sed 's/^/run /' && cat scripts/packages)
   echo "${missing[*]}"
 }
 

@@ -19,23 +19,24 @@ readonly CHRONY_LIBRARIES=(libgnutls30 libcap2 libseccomp2 libedit2)
 # From Debian's component non-free-firmware: for network cards and host bus adapters that do not work without, and CPU microcode.
 readonly FIRMWARE_PACKAGES=(firmware-bnx2 firmware-bnx2x firmware-qlogic firmware-realtek)
 readonly MICROCODE_PACKAGES=(intel-microcode amd64-microcode)
-readonly NODE_PACKAGES=(busybox libc6 libgcc-s1)
+readonly NODE_PACKAGES=(busybox libc6 libgcc-s1 ca-certificates)
 # What lets a first node, installed from the ISO image, boot the others from the network.
 readonly PXE_PACKAGES=(dnsmasq-base ipxe)
-readonly GUEST_PACKAGES=(qemu-system-x86 qemu-utils nftables iproute2 genisoimage)
 
 # shellcheck source=images/debian.sh
 . "$HERE/../debian.sh"
 # shellcheck source=images/metal/iso.sh
 . "$HERE/iso.sh"
 
-usage() { die "usage: build.sh [--kernel cloud] [--no-guests] [--no-firmware] [--fast] [--ssh-keys FILE] [--tiny-image FILE] [--iso [--iso-kernel-args TEXT]] PROGRAMS OUT"; }
+usage() { die "usage: build.sh [--kernel cloud] [--no-guests] [--no-extras] [--no-firmware] [--fast] [--ssh-keys FILE] [--tiny-image FILE] [--iso [--iso-kernel-args TEXT]] PROGRAMS OUT"; }
 
 kernel=linux-image-amd64 guests=yes firmware=yes level=6 ssh_keys='' tiny='' iso=no iso_args='console=tty0 console=ttyS0,115200'
+needs=(required optional extra)
 while [ $# -gt 2 ]; do
   case "$1" in
   --kernel) [ "$2" = cloud ] || usage; kernel=linux-image-cloud-amd64 firmware=no; shift ;;
   --no-guests) guests=no ;;
+  --no-extras) needs=(required optional) ;;
   --no-firmware) firmware=no ;;
   --fast) level=1 ;;
   --ssh-keys) ssh_keys=$2; shift ;;
@@ -166,15 +167,20 @@ make_initrd() { # kernel version
 
 make_system() { # kernel version
   local root=$TMP/system more=()
-  [ "$guests" = no ] || more+=("${GUEST_PACKAGES[@]}")
+  [ "$guests" = no ] || mapfile -t more < <("$HERE/../../packaging/host-packages" debian "${needs[@]}")
   [ -z "$ssh_keys" ] || more+=(dropbear-bin)
   [ "$iso" = no ] || more+=("${PXE_PACKAGES[@]}")
-  if [ ${#more[@]} -gt 0 ]; then mapfile -t more < <(with_dependencies "${more[@]}"); fi
+  if [ ${#more[@]} -gt 0 ]; then
+    with_dependencies "${more[@]}" >"$TMP/packages"
+    mapfile -t more <"$TMP/packages"
+  fi
   fetch "$root" "${NODE_PACKAGES[@]}" "${more[@]}"
   rm -rf "$root"/usr/share/{doc,man,info,locale,lintian,bug,iso-codes,xml} "$root"/usr/lib/x86_64-linux-gnu/gconv
   # Emulators and firmware for other machine types, and the file types that genisoimage needs only for HFS.
   rm -f "$root"/usr/{libexec/qemu-system-i386,bin/qemu-system-{i386,x86_64-microvm},lib/file/magic.mgc} \
     "$root"/usr/share/qemu/{skiboot.lid,slof.bin,openbios-*,opensbi-*,hppa-*,s390-*,palcode-*}
+  # Packages are only unpacked, so this stands in for update-ca-certificates.
+  awk 1 "$root"/usr/share/ca-certificates/mozilla/*.crt >"$root/etc/ssl/certs/ca-certificates.crt"
   cp -R "$HERE/system/." "$root/"
   chmod 755 "$root"/etc/{rc,hearth/*,acpi/PWRF/*} "$root/usr/sbin/hearth-replace-disk"
   add_disk_tools "$root"

@@ -23,6 +23,16 @@ let
       cp ${written} $out
     '';
 
+  # Ceph is large, and a QEMU with it has to be compiled.
+  hasCeph = cfg.spec ? overrides.agent.ceph;
+  packagesFor =
+    name:
+    {
+      ceph-client = lib.optional hasCeph pkgs.ceph-client;
+      qemu_kvm = [ (pkgs.qemu_kvm.override { cephSupport = hasCeph; }) ];
+    }
+    .${name} or [ pkgs.${name} ];
+
   dropIn = {
     overrideStrategy = "asDropin";
     restartTriggers = [ spec ];
@@ -65,23 +75,38 @@ in
 
     programs = mkOption {
       type = types.listOf types.package;
-      default = [
-        pkgs.bash
-        pkgs.cdrkit
-        pkgs.iproute2
-        pkgs.nftables
-        pkgs.qemu_kvm
-        pkgs.swtpm
-        pkgs.util-linux
-        pkgs.wireguard-tools
-      ];
-      defaultText = lib.literalMD "QEMU, nftables and others";
+      default = lib.concatMap packagesFor (lib.unique (import ../lib/programs.nix));
+      defaultText = lib.literalMD "those of `packaging/host-programs`";
       description = "Packages in the `PATH` of Hearth's units.";
     };
   };
 
   config = lib.mkIf cfg.enable {
-    environment.systemPackages = [ cfg.package ];
+    # `hearth down` and `hearth doctor` run the programs too.
+    environment.systemPackages = [ cfg.package ] ++ map lib.lowPrio cfg.programs;
+
+    # QEMU's own firmware has no Secure Boot keys.
+    environment.etc."qemu/firmware/40-hearth-secure-boot.json".text = builtins.toJSON {
+      description = "OVMF with Secure Boot and Microsoft's keys";
+      interface-types = [ "uefi" ];
+      mapping = {
+        device = "flash";
+        executable.filename = pkgs.OVMFFull.firmware;
+        executable.format = "raw";
+        nvram-template.filename = pkgs.OVMFFull.variablesMs;
+        nvram-template.format = "raw";
+      };
+      targets = lib.singleton {
+        architecture = "x86_64";
+        machines = [ "pc-q35-*" ];
+      };
+      features = [
+        "enrolled-keys"
+        "requires-smm"
+        "secure-boot"
+      ];
+      tags = [ ];
+    };
 
     systemd.tmpfiles.rules = [
       "d ${data} 0700 root root -"

@@ -107,6 +107,20 @@ fn every_file_parses() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn the_module_reads_the_list_of_host_programs() -> Result<()> {
+    if is_left_out() {
+        return Ok(());
+    }
+    let names: Vec<String> = serde_json::from_value(value("import ./lib/programs.nix")?)?;
+    ensure!(names.contains(&"cdrkit".to_owned()), "{names:?}");
+    ensure!(
+        names.iter().all(|name| name.len() > 1 && !name.contains(' ')),
+        "{names:?}"
+    );
+    Ok(())
+}
+
 /// Whoever is named there must be different from the others, and everything that is named must exist.
 #[test]
 fn the_inventory_is_sound() -> Result<()> {

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, root};
+use hearth_tests::{Cmd, Platform, program, root};
 
 fn script(path: &Path, body: &str) -> Result<()> {
     fs::create_dir_all(path.parent().context("no directory")?)?;
@@ -22,11 +22,12 @@ fn under_sudo_the_caller_builds_and_a_failed_image_is_a_warning() -> Result<()> 
     let temporary = tempfile::tempdir()?;
     let dir = temporary.path();
     Cmd::new("cp")
-        .words("--parents hearth scripts/lib.sh")
+        .words("--parents hearth scripts/lib.sh packaging/host-packages")
         .arg(dir)
         .dir(&root())
         .ok()?;
     fs::write(dir.join("scripts/packages"), "")?;
+    fs::write(dir.join("packaging/host-programs"), "")?;
     script(
         &dir.join("bin/getent"),
         &format!("echo nobody:x::::{}:", dir.display()),
@@ -75,4 +76,83 @@ fn the_tiny_image_builds_with_the_package_lists_of_debian_13() -> Result<()> {
         images/tiny/build.sh "$TMP/tiny.qcow2""#;
     let built = Cmd::new("bash").arg("-c").arg(build).arg(dir.path()).dir(&root());
     built.limit_s(900).ok()?.says(&["kernel 6.1."]).map(drop)
+}
+
+/// A `PATH` directory with this host's programs, except those whose names begin with one of `hidden`.
+fn path_without(directory: &Path, hidden: &[&str]) -> Result<()> {
+    fs::create_dir_all(directory)?;
+    for entry in fs::read_dir("/usr/bin")?
+        .chain(fs::read_dir("/usr/sbin")?)
+        .flatten()
+    {
+        let link = directory.join(entry.file_name());
+        if !link.is_symlink()
+            && !hidden
+                .iter()
+                .any(|name| entry.file_name().to_string_lossy().starts_with(name))
+        {
+            std::os::unix::fs::symlink(entry.path(), link)?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn an_rpm_host_is_told_its_packages_before_anything_is_compiled() -> Result<()> {
+    let temporary = tempfile::tempdir()?;
+    let (dir, bin) = (temporary.path(), temporary.path().join("bin"));
+    path_without(&bin, &["apt", "dpkg", "dnf", "cargo", "setpriv", "swtpm"])?;
+    script(&bin.join("dnf"), "exit 1")?;
+    // BusyBox's exists, but lacks an option.
+    script(&bin.join("setpriv"), "exit 1")?;
+    script(
+        &bin.join("cargo"),
+        "install -D /bin/echo $CARGO_TARGET_DIR/release/hearth",
+    )?;
+    let run = |program| {
+        let variables = [("PATH", &*bin), ("HOME", dir), ("CARGO_TARGET_DIR", dir)];
+        let variables = variables.map(|(name, value)| format!("{name}={}", value.display()));
+        variables
+            .iter()
+            .fold(Cmd::new("env").arg("-i"), Cmd::arg)
+            .arg(program)
+    };
+    let hints = ["dnf install util-linux", "dnf install swtpm"];
+    run(program("hearth")?)
+        .words("doctor --local --data-dir")
+        .arg(dir.join("data"))
+        .run()?
+        .says(&hints)?;
+    run(root().join("hearth")).arg("up").refused()?.says(&hints)?;
+    ensure!(
+        !dir.join("release").exists(),
+        "it compiled before it checked the host"
+    );
+    fs::copy("/usr/bin/setpriv", bin.join("setpriv"))?;
+    run(root().join("hearth"))
+        .words("up --nodes 1")
+        .ok()?
+        .says(&["there is no first VM", "up --nodes 1"])
+        .map(drop)
+}
+
+#[test]
+fn qemu_is_found_where_rhel_keeps_it() -> Result<()> {
+    Platform::light_scenario(&[], |platform| {
+        let bin = platform.data().with_extension("bin");
+        path_without(&bin, &["qemu-system"])?;
+        // Only the sandbox sees this mount.
+        Cmd::new("mount")
+            .words("-t tmpfs -o mode=755 tmpfs /usr/libexec")
+            .ok()?;
+        fs::copy("/usr/bin/qemu-system-x86_64", "/usr/libexec/qemu-kvm")?;
+        platform
+            .up_command("--nodes 1 --no-first-vm")
+            .env("PATH", &bin)
+            .ok()?;
+        platform
+            .hearth("vm create web --image tiny --memory 96MiB --wait")
+            .ok()
+            .map(drop)
+    })
 }

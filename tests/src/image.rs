@@ -158,7 +158,12 @@ pub fn metal_image_with_guests() -> Result<(PathBuf, PathBuf)> {
         None => programs()?,
     };
     Ok((
-        metal_of(&programs, "metal-image-with-guests", "--kernel cloud", &options)?,
+        metal_of(
+            &programs,
+            "metal-image-with-guests",
+            "--kernel cloud --no-extras",
+            &options,
+        )?,
         key,
     ))
 }
@@ -172,7 +177,7 @@ fn metal_of(programs: &Path, name: &str, flags: &str, options: &[&OsStr]) -> Res
     let _lock = lock(&folder)?;
     let made = folder.join("system.tar.gz");
     let mut newer = Cmd::new("find")
-        .words("images/metal images/debian.sh")
+        .words("images/metal images/debian.sh packaging/host-programs")
         .dir(&root());
     for name in ["hearth", "hearthd", "kindling-installer"] {
         newer = newer.arg(programs.join(name));

@@ -13,6 +13,7 @@ use crate::root;
 
 mod layers;
 mod manifests;
+mod programs;
 mod sizes;
 mod sources;
 #[cfg(test)]
@@ -57,10 +58,12 @@ fn check_sources(
     if lib.exists() {
         findings.extend(sources::header(&package.name, &fs::read_to_string(&lib)?));
     }
+    let host_programs = fs::read_to_string(root.join("packaging/host-programs"))?;
     for path in rust_files(folder)? {
         let text = fs::read_to_string(&path)?;
         let shown = path.strip_prefix(root).unwrap_or(&path).display().to_string();
         findings.extend(sources::unowned(&shown, &text));
+        findings.extend(programs::unlisted(&shown, &text, &host_programs));
         let in_src = path.starts_with(folder.join("src"));
         if in_src {
             findings.extend(sources::unrun_test(&shown, &text, manifest));

@@ -79,6 +79,9 @@ pub(crate) enum Metal {
 
 #[derive(Args)]
 pub(crate) struct Dhcp {
+    /// Directory with iPXE's `undionly.kpxe` and `snponly.efi` (default: that of the system's package)
+    #[arg(long, value_name = "DIRECTORY", value_parser = tftp_root)]
+    pub(crate) ipxe_dir: Option<String>,
     /// Network interface to serve
     #[arg(long)]
     pub(crate) interface: String,
@@ -100,4 +103,15 @@ pub(crate) struct Dhcp {
     /// DNS server
     #[arg(long)]
     pub(crate) dns: Option<Ipv4Addr>,
+}
+
+/// It becomes a value in dnsmasq's configuration.
+fn tftp_root(text: &str) -> Result<String, &'static str> {
+    let is_plain = text.starts_with('/')
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "/._-+".contains(c));
+    is_plain
+        .then(|| text.to_owned())
+        .ok_or("use an absolute path of letters, digits and `/._-+`")
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::process::Command;
 
 use anyhow::Result;
 use hearth_types::ErrorKind;
@@ -15,6 +14,7 @@ use serde::Serialize;
 
 use super::control;
 use super::health;
+use super::host_programs::{self, Need};
 use super::init;
 use super::layout::Layout;
 use super::orphans;
@@ -25,8 +25,6 @@ use crate::host_features;
 use crate::output::{Output, Row, bytes};
 use crate::processes::{Known, holder_of};
 
-/// The packages that a running cluster needs; the same list that `./hearth up` installs from.
-const PACKAGES: &str = include_str!("../../../../scripts/packages");
 const API_BLOCKERS: [&str; 2] = ["chainfire-no-quorum", "services-stopped"];
 const LEAST_DISK: u64 = 5 << 30;
 const LEAST_MEMORY_MIB: u64 = 2048;
@@ -153,7 +151,8 @@ async fn of_machine(data: &Path, options: &ClusterOptions, context: &Context) ->
         }
     };
     if layout.spec.runs("agent") {
-        findings.extend([packages(), kvm(), memory(layout.memory_mib)]);
+        findings.extend(packages().await);
+        findings.extend([kvm(), memory(layout.memory_mib)]);
     }
     findings.extend([disk(data), clock()]);
     findings.extend(ports(&layout));
@@ -194,36 +193,37 @@ async fn of_machine(data: &Path, options: &ClusterOptions, context: &Context) ->
     Ok(findings)
 }
 
-fn packages() -> Finding {
-    let wanted = PACKAGES
-        .lines()
-        .filter_map(|l| l.strip_prefix("run "))
-        .filter_map(|l| l.split(' ').next());
-    let missing: Vec<&str> = wanted
-        .filter(|name| {
-            let query = Command::new("dpkg-query")
-                .args(["-W", "-f", "${db:Status-Status}", name])
-                .output();
-            // Without dpkg nothing can be said; the programs are looked for when they are needed.
-            query.is_ok_and(|o| o.stdout != b"installed")
-        })
-        .collect();
-    let verdict = if missing.is_empty() {
-        Verdict::Ok
-    } else {
-        Verdict::Fault
-    };
-    let found = if missing.is_empty() {
-        "all installed".to_owned()
-    } else {
-        format!("missing: {}", missing.join(" "))
-    };
-    finding(
-        "packages",
-        verdict,
-        found,
-        &format!("apt-get install {}", missing.join(" ")),
-    )
+async fn packages() -> Vec<Finding> {
+    let (mut findings, mut extras) = (vec![], vec![]);
+    for program in host_programs::failing().await {
+        let verdict = match program.need {
+            Need::Required => Verdict::Fault,
+            Need::Optional => Verdict::Warning,
+            Need::Extra | Need::System => {
+                extras.push(program.purpose);
+                continue;
+            }
+        };
+        let found = format!("missing or broken: {}, for {}", program.name, program.purpose);
+        findings.push(finding(
+            "packages",
+            verdict,
+            found,
+            &host_programs::install_hint(program.name),
+        ));
+    }
+    extras.dedup();
+    if !extras.is_empty() {
+        findings.push(finding(
+            "packages",
+            Verdict::Ok,
+            format!("extras not installed: {}", extras.join(", ")),
+            "",
+        ));
+    } else if findings.is_empty() {
+        findings.push(finding("packages", Verdict::Ok, "all programs work", ""));
+    }
+    findings
 }
 
 fn kvm() -> Finding {

@@ -10,6 +10,7 @@ pub(crate) mod down;
 pub(crate) mod first_vm;
 pub(crate) mod guest_network;
 pub(crate) mod health;
+mod host_programs;
 pub(crate) mod init;
 pub(crate) mod join;
 pub(crate) mod layout;

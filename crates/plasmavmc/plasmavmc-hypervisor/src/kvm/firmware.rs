@@ -43,7 +43,7 @@ fn which(program: &str) -> Option<PathBuf> {
 /// The descriptors, most preferred first.
 fn descriptors() -> Vec<Value> {
     // Where QEMU is not installed below /usr, as on NixOS, its own firmware is beside it.
-    let own = which(super::PROGRAM)
+    let own = which(super::default_program())
         .and_then(|qemu| Some(qemu.canonicalize().ok()?.parent()?.join("../share/qemu/firmware")));
     let directories = own.into_iter().chain(DESCRIPTOR_DIRECTORIES.map(PathBuf::from));
     let files: BTreeMap<_, _> = directories

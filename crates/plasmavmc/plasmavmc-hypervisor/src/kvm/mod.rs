@@ -57,6 +57,16 @@ pub use settings::{Confinement, Settings};
 
 const MICROVM: &str = "microvm";
 const PROGRAM: &str = "qemu-system-x86_64";
+/// Where RHEL and its rebuilds keep QEMU.
+const RHEL_PROGRAM: &str = "/usr/libexec/qemu-kvm";
+
+/// The QEMU to run, unless the settings name one.
+fn default_program() -> &'static str {
+    [PROGRAM, RHEL_PROGRAM]
+        .into_iter()
+        .find(|program| sandbox::find_program(program).is_ok())
+        .unwrap_or(PROGRAM)
+}
 /// Its own messages, for the case that it does not come up.
 const ERRORS: &str = "qemu.log";
 

@@ -220,7 +220,7 @@ async fn try_kvm(image: &Path, memory: &Path) -> Result<Accelerator, HypervisorE
         "driver": "qcow2", "node-name": "root", "read-only": true,
         "file": { "driver": "file", "filename": image },
     });
-    let child = dying_with_parent("qemu-system-x86_64")
+    let child = dying_with_parent(super::default_program())
         .args([
             "-nodefaults",
             "-no-user-config",

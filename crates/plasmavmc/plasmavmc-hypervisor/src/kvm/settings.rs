@@ -39,7 +39,7 @@ pub struct Settings {
 impl Default for Settings {
     fn default() -> Self {
         Self {
-            program: super::PROGRAM.to_owned(),
+            program: super::default_program().to_owned(),
             confinement: Confinement::Auto,
             cgroup: "/sys/fs/cgroup/hearth".into(),
             disk_bytes_per_second: None,

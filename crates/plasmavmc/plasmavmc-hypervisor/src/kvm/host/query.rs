@@ -185,7 +185,7 @@ fn machine_types(machines: &Value) -> Vec<String> {
     let mut types = names(machines, |_| true);
     types.retain(|name| name.starts_with(Q35));
     types.sort_by_cached_key(|name| {
-        let numbers = name.trim_start_matches(Q35).split('.');
+        let numbers = name.trim_start_matches(Q35).trim_start_matches("rhel").split('.');
         numbers
             .map(|number| number.parse().ok())
             .collect::<Vec<Option<u32>>>()
@@ -212,5 +212,7 @@ mod tests {
             sorted,
             ["pc-q35-4.0", "pc-q35-4.0.1", "pc-q35-9.2", "pc-q35-10.0"]
         );
+        let rhel = json!([{ "name": "pc-q35-rhel9.4.0" }, { "name": "pc-q35-rhel8.6.0" }]);
+        assert_eq!(machine_types(&rhel), ["pc-q35-rhel8.6.0", "pc-q35-rhel9.4.0"]);
     }
 }

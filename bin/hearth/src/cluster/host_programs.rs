@@ -1,0 +1,118 @@
+//! Tries the programs of `packaging/host-programs` on this machine.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+
+use futures::future::join_all;
+
+const LIST: &str = include_str!("../../../../packaging/host-programs");
+const CHECK_LIMIT: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Need {
+    Required,
+    Optional,
+    Extra,
+    System,
+}
+
+pub(super) struct Program {
+    pub(super) name: &'static str,
+    pub(super) need: Need,
+    pub(super) purpose: &'static str,
+    debian: &'static str,
+    rpm: &'static str,
+    check: &'static str,
+}
+
+fn rows() -> impl Iterator<Item = &'static str> {
+    LIST.lines().filter(|line| !line.starts_with('#'))
+}
+
+impl Program {
+    fn parse(row: &'static str) -> Option<Self> {
+        let fields: Vec<_> = row.split(';').map(str::trim).collect();
+        let [name, need, debian, rpm, _, purpose, check] = fields.try_into().ok()?;
+        let need = match need {
+            "required" => Need::Required,
+            "optional" => Need::Optional,
+            "extra" => Need::Extra,
+            "system" => Need::System,
+            _ => return None,
+        };
+        Some(Self {
+            name,
+            need,
+            purpose,
+            debian,
+            rpm,
+            check,
+        })
+    }
+
+    async fn works(&self) -> bool {
+        let mut shell = tokio::process::Command::new("/bin/sh");
+        shell
+            .args(["-c", self.check])
+            .env("PATH", search_path())
+            .kill_on_drop(true);
+        shell
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
+        matches!(tokio::time::timeout(CHECK_LIMIT, shell.status()).await, Ok(Ok(status)) if status.success())
+    }
+}
+
+/// An ordinary user's `PATH` may lack the system's programs.
+fn search_path() -> OsString {
+    let mut path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
+    path.push(":/usr/sbin:/sbin");
+    path
+}
+
+pub(super) fn find(program: &str) -> Option<PathBuf> {
+    std::env::split_paths(&search_path())
+        .map(|directory| directory.join(program))
+        .find(|file| file.is_absolute() && file.is_file())
+}
+
+/// The programs that are missing or do not work.
+pub(super) async fn failing() -> Vec<Program> {
+    let listed = rows()
+        .filter_map(Program::parse)
+        .filter(|program| program.need != Need::System);
+    let tried = listed.map(|program| async { (!program.works().await).then_some(program) });
+    join_all(tried).await.into_iter().flatten().collect()
+}
+
+/// How to get a program of the list on this system.
+pub(super) fn install_hint(name: &str) -> String {
+    match rows()
+        .filter_map(Program::parse)
+        .find(|program| program.name == name)
+    {
+        Some(program) if find("apt-get").is_some() => format!("apt-get install {}", program.debian),
+        Some(program) if find("dnf").is_some() => format!("dnf install {}", program.rpm),
+        _ => format!("install {name}, or a system image that has it"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_row_is_complete() {
+        for row in rows() {
+            let program = Program::parse(row).expect(row);
+            assert_eq!(
+                [program.debian, program.rpm, program.check].contains(&"-"),
+                program.need == Need::System,
+                "{row}"
+            );
+        }
+    }
+}

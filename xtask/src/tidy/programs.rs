@@ -1,0 +1,71 @@
+//! Every program that the product runs by a fixed name is in `packaging/host-programs`.
+
+use super::Finding;
+
+/// The text before a program's name, without white space.
+const CALLS: [&str; 10] = [
+    "Command::new(\"",
+    "find_program(\"",
+    "ip::run(\"",
+    "ip::run(&format!(\"",
+    "ip::try_all(\"",
+    "self.run(\"",
+    "pool.run(\"",
+    "run(job,\"",
+    "constPROGRAM:&str=\"",
+    "program:\"",
+];
+/// Test support, and the installer, which runs in an image of its own.
+const EXEMPT: [&str; 4] = [
+    "/api-baseline/",
+    "/test-env/",
+    "/testkit/",
+    "/kindling-installer/",
+];
+
+pub(super) fn unlisted(path: &str, source: &str, list: &str) -> Vec<Finding> {
+    let is_product = (path.starts_with("crates/") || path.starts_with("bin/")) && path.contains("/src/");
+    if !is_product || path.contains("tests") || EXEMPT.iter().any(|part| path.contains(part)) {
+        return vec![];
+    }
+    let end = ["\nmod tests {", "\npub(crate) mod tests {"]
+        .into_iter()
+        .find_map(|start| source.find(start));
+    let code = &source[..end.unwrap_or(source.len())];
+    let is_listed = |name: &str| {
+        list.lines()
+            .any(|row| row.split(';').next().map(str::trim) == Some(name))
+    };
+    let literals = code.split_inclusive('"').zip(code.split('"').skip(1));
+    let called = literals.filter_map(|(before, literal)| {
+        let before: String = before.split_whitespace().collect();
+        let is_call =
+            CALLS.iter().any(|call| before.ends_with(call)) && !before.ends_with("clap::Command::new(\"");
+        literal
+            .split(' ')
+            .next()?
+            .rsplit('/')
+            .next()
+            .filter(|name| is_call && !name.contains('{'))
+    });
+    called
+        .filter(|name| !is_listed(name))
+        .map(|name| format!("{path} runs `{name}`; add it to packaging/host-programs"))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_products_calls_of_unlisted_programs_are_found() {
+        let source = "Command::new(\"/bin/ip\"); ip::run(\n &format!(\"ethtool -K {x}\"));\nmod tests { Command::new(\"sleep\") }";
+        let found = |path| unlisted(path, source, "ip ; required");
+        assert_eq!(
+            found("bin/a/src/b.rs"),
+            ["bin/a/src/b.rs runs `ethtool`; add it to packaging/host-programs"]
+        );
+        assert!(found("bin/a/build.rs").is_empty());
+    }
+}
