@@ -23,6 +23,16 @@ let
       cp ${written} $out
     '';
 
+  # Ceph is large, and a QEMU with it has to be compiled.
+  hasCeph = cfg.spec ? overrides.agent.ceph;
+  packagesFor =
+    name:
+    {
+      ceph-client = lib.optional hasCeph pkgs.ceph-client;
+      qemu_kvm = [ (pkgs.qemu_kvm.override { cephSupport = hasCeph; }) ];
+    }
+    .${name} or [ pkgs.${name} ];
+
   dropIn = {
     overrideStrategy = "asDropin";
     restartTriggers = [ spec ];
@@ -65,23 +75,38 @@ in
 
     programs = mkOption {
       type = types.listOf types.package;
-      default = [
-        pkgs.bash
-        pkgs.cdrkit
-        pkgs.iproute2
-        pkgs.nftables
-        pkgs.qemu_kvm
-        pkgs.swtpm
-        pkgs.util-linux
-        pkgs.wireguard-tools
-      ];
-      defaultText = lib.literalMD "QEMU, nftables and others";
+      default = lib.concatMap packagesFor (lib.unique (import ../lib/programs.nix));
+      defaultText = lib.literalMD "those of `packaging/host-programs`";
       description = "Packages in the `PATH` of Hearth's units.";
     };
   };
 
   config = lib.mkIf cfg.enable {
-    environment.systemPackages = [ cfg.package ];
+    # `hearth down` and `hearth doctor` run the programs too.
+    environment.systemPackages = [ cfg.package ] ++ map lib.lowPrio cfg.programs;
+
+    # QEMU's own firmware has no Secure Boot keys.
+    environment.etc."qemu/firmware/40-hearth-secure-boot.json".text = builtins.toJSON {
+      description = "OVMF with Secure Boot and Microsoft's keys";
+      interface-types = [ "uefi" ];
+      mapping = {
+        device = "flash";
+        executable.filename = pkgs.OVMFFull.firmware;
+        executable.format = "raw";
+        nvram-template.filename = pkgs.OVMFFull.variablesMs;
+        nvram-template.format = "raw";
+      };
+      targets = lib.singleton {
+        architecture = "x86_64";
+        machines = [ "pc-q35-*" ];
+      };
+      features = [
+        "enrolled-keys"
+        "requires-smm"
+        "secure-boot"
+      ];
+      tags = [ ];
+    };
 
     systemd.tmpfiles.rules = [
       "d ${data} 0700 root root -"
@@ -99,7 +124,13 @@ in
     systemd.packages = [ cfg.package ];
     systemd.targets.hearth.wantedBy = [ "multi-user.target" ];
     systemd.services = {
-      hearth-guests.wantedBy = [ "multi-user.target" ];
+      hearth-guests = {
+        overrideStrategy = "asDropin";
+        wantedBy = [ "multi-user.target" ];
+        path = cfg.programs;
+        # Stopping this unit shuts every guest down.
+        restartIfChanged = false;
+      };
       "hearth@" = dropIn;
       "hearth-agent@" = dropIn;
       "hearth-guard@" = dropIn;
@@ -116,24 +147,27 @@ in
       "kvm-intel"
       "vhost_net"
       "tun"
+      "br_netfilter"
     ];
+    # The agent turns filtering on for its own bridges. The host's firewall must not see the frames of the others.
+    boot.kernel.sysctl = {
+      "net.bridge.bridge-nf-call-iptables" = lib.mkDefault 0;
+      "net.bridge.bridge-nf-call-ip6tables" = lib.mkDefault 0;
+    };
+
+    # Otherwise a restart of networkd deletes the agent's routes and rules.
+    systemd.network.config.networkConfig = {
+      ManageForeignRoutes = lib.mkDefault false;
+      ManageForeignRoutingPolicyRules = lib.mkDefault false;
+    };
 
     # The agent's own tables are in nftables, too; the two leave each other alone.
     networking.nftables.enable = true;
     networking.firewall = {
       # Guests have routes of their own to and from their machine.
       checkReversePath = "loose";
-      # Clients, Prometheus, and machines that boot or join. Newer APIs are served on 8440 and need no entry.
-      allowedTCPPorts = lib.optionals cfg.openFirewall [
-        5300
-        8440
-        8443
-        8444
-        8445
-        8446
-        8448
-        8450
-      ];
+      # The client ports of the role table, and Kindling's network boot.
+      allowedTCPPorts = lib.optionals cfg.openFirewall (lib.importJSON ../lib/ports.json ++ [ 8446 ]);
       allowedUDPPorts = lib.optionals cfg.openFirewall [ 5300 ];
       # A drop in any table is final, so guests pass here, and the agent's tables limit what they reach.
       extraReversePathFilterRules = ''
