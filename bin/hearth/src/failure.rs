@@ -165,6 +165,15 @@ pub(crate) fn report(error: &anyhow::Error) -> ExitCode {
     ExitCode::from(kind.map_or(1, exit_code))
 }
 
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn needs_linux<T>() -> anyhow::Result<T> {
+    Err(fail(
+        ErrorKind::FailedPrecondition,
+        "this command manages a node on this computer, and nodes run only on Linux",
+        "run it on the node, or connect to a cluster with `hearth login --url URL`",
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -7,6 +7,16 @@
 //! Invariants: data goes to standard output, everything else to standard error; a failure says what
 //! happened, why and what to do, and its kind is the exit code (`failure`).
 
+#![cfg_attr(
+    not(target_os = "linux"),
+    expect(
+        dead_code,
+        unused_imports,
+        unused_variables,
+        reason = "the node's commands are left out"
+    )
+)]
+
 use std::process::ExitCode;
 
 use clap::FromArgMatches;

@@ -36,6 +36,7 @@ const TEST: &[&str] = &["test"];
 pub(crate) static PARTS: &[Part] = &[
     steps("lint", &["fmt", "tidy", "clippy", "deny", "lint", "console", "doc", "advisories"]),
     steps("kvm", &["release", "kvm"]),
+    steps("portable", &["portable"]),
     steps("mutants", &["mutants"]),
     steps("attacks", &["attacks"]),
     steps("speed", &["dist", "speed"]),

@@ -185,6 +185,7 @@ pub(crate) fn all(options: &Options, changed: Option<&Selection>, target: &Path)
         );
         steps.push(step("doc", Lane::Background, &doc));
         steps.push(step("advisories", Lane::Background, "scripts/check-advisories"));
+        steps.push(step("portable", Lane::Background, "scripts/check-portable"));
         steps.push(step("attacks", Lane::Background, &format!("{xtask} attacks")));
         steps.push(Step {
             kind: Kind::Figures,
@@ -243,7 +244,9 @@ mod tests {
         assert_eq!(names(&steps(Level::Standard)), format!("fmt build tidy {checks}"));
         assert_eq!(
             names(&steps(Level::Full)),
-            format!("fmt build tidy baseline dist speed release kvm {checks} doc advisories attacks mutants")
+            format!(
+                "fmt build tidy baseline dist speed release kvm {checks} doc advisories portable attacks mutants"
+            )
         );
     }
 

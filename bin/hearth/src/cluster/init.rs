@@ -11,7 +11,6 @@ use std::time::SystemTime;
 
 use anyhow::{Context, Result};
 use hearth_node::{NodeSpec, RoleSet, SpecFile, pki};
-use hearth_service::config::TlsConfig;
 use hearth_service::pki::{Authority, write_private};
 use hearth_types::ErrorKind;
 use rand::distr::{Alphanumeric, SampleString};
@@ -206,10 +205,6 @@ fn secrets(layout: &Layout) -> Result<()> {
 }
 
 /// The files of one of this node's certificates.
-pub(crate) fn tls_files(layout: &Layout, name: &str) -> TlsConfig {
-    layout.tls(name)
-}
-
 /// Writes a private file unless it exists.
 pub(crate) fn secret(path: &Path, contents: &[u8]) -> Result<()> {
     if path.exists() {
@@ -298,7 +293,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (layout, _) = run(dir.path(), &options()).unwrap();
         for part in layout.processes() {
-            let files = tls_files(&layout, &part.name);
+            let files = layout.tls(&part.name);
             let mode = fs::metadata(&files.key).unwrap().permissions().mode();
             assert_eq!(mode & 0o077, 0, "{}", files.key.display());
             assert_eq!(Identity::load(&files).unwrap().own().path, part.identity);

@@ -1,30 +1,51 @@
-//! The node on this machine: creating, configuring, starting and stopping it.
+//! The node on this machine: creating, configuring, starting and stopping it. Other systems than Linux get only what client commands share.
 
+#[cfg(target_os = "linux")]
 mod address;
+#[cfg(target_os = "linux")]
 mod boot_image;
+#[cfg(target_os = "linux")]
 pub(crate) mod config;
 pub(crate) mod control;
 pub(crate) mod database;
+#[cfg(target_os = "linux")]
 pub(crate) mod doctor;
+#[cfg(target_os = "linux")]
 pub(crate) mod down;
+#[cfg(target_os = "linux")]
 pub(crate) mod first_vm;
+#[cfg(target_os = "linux")]
 pub(crate) mod guest_network;
 pub(crate) mod health;
+#[cfg(target_os = "linux")]
 mod host_programs;
+#[cfg(target_os = "linux")]
 pub(crate) mod init;
+#[cfg(target_os = "linux")]
 pub(crate) mod join;
 pub(crate) mod layout;
+#[cfg(target_os = "linux")]
 pub(crate) mod metal;
+#[cfg(target_os = "linux")]
 mod missing_data;
 pub(crate) mod orphans;
+#[cfg(target_os = "linux")]
 mod quorum_hold;
+#[cfg(target_os = "linux")]
 pub(crate) mod reset;
+#[cfg(target_os = "linux")]
 pub(crate) mod services;
+#[cfg(target_os = "linux")]
 pub(crate) mod sign_in;
 pub(crate) mod status;
+#[cfg(target_os = "linux")]
 mod stop_guests;
+#[cfg(target_os = "linux")]
 pub(crate) mod supervisor;
 mod systemd;
+#[cfg(target_os = "linux")]
 pub(crate) mod tiny_image;
+#[cfg(target_os = "linux")]
 pub(crate) mod unit_files;
+#[cfg(target_os = "linux")]
 pub(crate) mod up;

@@ -15,7 +15,6 @@ use serde::Serialize;
 
 use super::{Env, backups, data_dir, databases};
 use crate::cli::{Db, DbKey, DbKeys, DbStore, Limit};
-use crate::cluster::init::tls_files;
 use crate::cluster::layout::Layout;
 use crate::failure::fail;
 use crate::output::{Format, bytes, note, print, table};
@@ -33,6 +32,9 @@ pub(crate) async fn run(env: &Env, command: Db) -> Result<()> {
     match command {
         Db::Status { regions } => status(env, &pd()?, regions).await,
         Db::LeaveAlone { region, seconds } => Ok(pd()?.cancel(region, seconds).await?),
+        #[cfg(not(target_os = "linux"))]
+        Db::Recover { .. } => crate::failure::needs_linux(),
+        #[cfg(target_os = "linux")]
         Db::Recover { store, yes } => {
             super::db_recover::run(&Layout::load(&data_dir(&env.global))?, env.out, store, yes).await
         }
@@ -121,7 +123,7 @@ fn operator(env: &Env) -> Result<(Pd, Identity)> {
         ));
     }
     let layout = Layout::load(&data_dir(&env.global))?;
-    let identity = Identity::load(&tls_files(&layout, layout.database_operator()))?;
+    let identity = Identity::load(&layout.tls(layout.database_operator()))?;
     let pd = Pd::with_deadline(&layout.placement_drivers(), Some(identity.clone()), LIMIT)?;
     Ok((pd, identity))
 }

@@ -15,6 +15,7 @@ use serde::Serialize;
 
 use super::Env;
 use crate::cli::metal::Metal as Command;
+#[cfg(target_os = "linux")]
 use crate::cluster::metal;
 use crate::failure::fail;
 use crate::output::{Row, escape_lines, note, print};
@@ -110,8 +111,13 @@ pub(crate) async fn run(env: &Env, data: &Path, command: Command) -> Result<()> 
             env.out.list(&kindling.metal_log(&machine, 0).await?.entries)
         }
         Command::Watch { machine } => watch(&kindling().await?, machine.as_ref()).await,
+        #[cfg(not(target_os = "linux"))]
+        Command::Publish { .. } | Command::Dhcp(_) => crate::failure::needs_linux(),
+        #[cfg(target_os = "linux")]
         Command::Publish { folder, kernel_args } => metal::publish(data, &folder, &kernel_args).await,
+        #[cfg(target_os = "linux")]
         Command::Dhcp(wanted) if wanted.serve => metal::serve_dhcp(data, &wanted).await,
+        #[cfg(target_os = "linux")]
         Command::Dhcp(wanted) => print(metal::dnsmasq(data, &wanted)?.trim_end()),
     }
 }

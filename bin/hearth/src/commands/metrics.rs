@@ -8,7 +8,6 @@ use serde::Serialize;
 
 use super::{Env, data_dir};
 use crate::cli::Metrics;
-use crate::cluster::init::tls_files;
 use crate::cluster::layout::Layout;
 use crate::failure::fail;
 use crate::output::Row;
@@ -19,7 +18,7 @@ const LEVELS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█
 
 pub(crate) async fn run(env: &Env, command: Metrics) -> Result<()> {
     let layout = Layout::load(&data_dir(&env.global))?;
-    let identity = Identity::load(&tls_files(&layout, "metrics"))?;
+    let identity = Identity::load(&layout.tls("metrics"))?;
     let raw = Raw::open(&layout.placement_drivers(), Some(identity), kept::KEYSPACE).await?;
     let names = kept::names(&raw).await?;
     let Some(metric) = command.name else {

@@ -8,10 +8,12 @@ mod bmc;
 mod bridge;
 mod cdrom;
 mod chainfire;
+#[cfg(target_os = "linux")]
 mod cluster_restore;
 mod console;
 mod databases;
 mod db;
+#[cfg(target_os = "linux")]
 mod db_recover;
 mod dns;
 mod edge;
@@ -54,6 +56,7 @@ mod volume_contents;
 
 use std::ffi::OsString;
 use std::io::Read;
+#[cfg(target_os = "linux")]
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 
@@ -61,8 +64,10 @@ use anyhow::{Context as _, Result};
 use plasmavmc_client::PlasmaClient;
 
 use crate::cli::{Cli, Cluster, Command, Global, Join, TOKEN_VARIABLE, Up};
+use crate::cluster::status;
 use crate::cluster::unit_files::InstallUnits;
-use crate::cluster::{config, doctor, down, init, join, status, up};
+#[cfg(target_os = "linux")]
+use crate::cluster::{config, doctor, down, init, join, up};
 use crate::context::Context;
 use crate::output::{Output, note};
 
@@ -109,17 +114,33 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
     };
     let data = data_dir(&env.global);
     match cli.command {
+        #[cfg(target_os = "linux")]
         Command::Up(options) => up::run(&data, &up_options(options), &env.context).await,
+        #[cfg(target_os = "linux")]
         Command::Join(options) => join_cluster(&data, options, &env.context).await,
+        #[cfg(target_os = "linux")]
         Command::Down(options) => down::run(&data, &options).await,
+        #[cfg(target_os = "linux")]
         Command::Reset { yes } => crate::cluster::reset::run(&data, yes, &env.context).await,
+        #[cfg(target_os = "linux")]
         Command::Config(command) => config::run(&data, command, env.out).await,
         Command::Status { local } => status::run(&data, local, &env.context, env.out).await,
+        #[cfg(target_os = "linux")]
         Command::Doctor { options, local } => {
             doctor::run(&data, &options, local, &env.context, env.out).await
         }
+        #[cfg(not(target_os = "linux"))]
+        Command::Doctor { local, .. } => status::run(&data, local, &env.context, env.out).await,
+        #[cfg(not(target_os = "linux"))]
+        Command::Up(_)
+        | Command::Join(_)
+        | Command::Down(_)
+        | Command::Reset { .. }
+        | Command::Config(_)
+        | Command::Cluster(Cluster::Init(_) | Cluster::Restore(_)) => crate::failure::needs_linux(),
         Command::Logs(args) => logs::run(&env, &data, args).await,
         Command::SupportBundle { file } => logs::support_bundle(&env, &data, file).await,
+        #[cfg(target_os = "linux")]
         Command::Cluster(Cluster::Init(options)) => {
             let (layout, new) = init::run(&data, &options)?;
             note(format!(
@@ -135,6 +156,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
             Ok(())
         }
         Command::Cluster(Cluster::Backup(command)) => backup::cluster::run(&env, command).await,
+        #[cfg(target_os = "linux")]
         Command::Cluster(Cluster::Restore(options)) => {
             Box::pin(cluster_restore::run(&data, *options, &env)).await
         }
@@ -193,6 +215,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
     }
 }
 
+#[cfg(target_os = "linux")]
 fn up_options(options: Up) -> up::Options {
     up::Options {
         units: InstallUnits::from_flags(options.install_units, options.yes),
@@ -203,6 +226,7 @@ fn up_options(options: Up) -> up::Options {
     }
 }
 
+#[cfg(target_os = "linux")]
 async fn join_cluster(data: &Path, options: Join, context: &Context) -> Result<()> {
     hide_token()?;
     let options = join::Options {
@@ -217,6 +241,7 @@ async fn join_cluster(data: &Path, options: Join, context: &Context) -> Result<(
 
 /// Everybody on this machine can read the command lines of its processes. With a token on it, this program starts itself
 /// again without: the environment is for its user only.
+#[cfg(target_os = "linux")]
 fn hide_token() -> Result<()> {
     let (mut words, mut token) = (vec![], None);
     let mut all = std::env::args_os().skip(1);
@@ -241,6 +266,7 @@ fn data_dir(global: &Global) -> PathBuf {
     if let Some(named) = &global.data_dir {
         return named.clone();
     }
+    #[cfg(target_os = "linux")]
     if nix::unistd::geteuid().is_root() {
         return "/var/lib/hearth".into();
     }

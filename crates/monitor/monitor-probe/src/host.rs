@@ -1,8 +1,11 @@
 //! The facts that need no running service: address, configuration, certificates and disks.
 
+#[cfg(target_os = "linux")]
 use std::collections::BTreeSet;
 use std::fs;
+#[cfg(target_os = "linux")]
 use std::net::IpAddr;
+#[cfg(target_os = "linux")]
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -10,6 +13,7 @@ use hearth_node::{Layout, NodeError, Process};
 use hearth_service::tasks::chain;
 use hearth_service::tls::Identity;
 use monitor_core::facts::{CertificateFacts, CertificateKind, DiskFacts, MissingData};
+#[cfg(target_os = "linux")]
 use nix::sys::statvfs::statvfs;
 use x509_parser::pem::parse_x509_pem;
 
@@ -27,6 +31,7 @@ pub(crate) fn missing_data(layout: &Layout) -> Vec<MissingData> {
     .collect()
 }
 
+#[cfg(target_os = "linux")]
 pub(crate) fn address_is_missing(layout: &Layout) -> bool {
     let (Some(address), Ok(interfaces)) = (layout.spec.address, nix::ifaddrs::getifaddrs()) else {
         return false;
@@ -123,6 +128,7 @@ fn validity(text: &str, kind: CertificateKind) -> Option<(u64, u64)> {
 }
 
 /// The shared directory is left out: a network file system may hang.
+#[cfg(target_os = "linux")]
 pub(crate) fn disks(layout: &Layout, processes: &[Process]) -> Vec<DiskFacts> {
     let own = processes.iter().map(|process| layout.state(&process.name));
     let mut devices = BTreeSet::new();
@@ -140,6 +146,17 @@ pub(crate) fn disks(layout: &Layout, processes: &[Process]) -> Vec<DiskFacts> {
         })
     });
     disks.collect()
+}
+
+// Other systems have no node to probe.
+#[cfg(not(target_os = "linux"))]
+pub(crate) const fn address_is_missing(_: &Layout) -> bool {
+    false
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) const fn disks(_: &Layout, _: &[Process]) -> Vec<DiskFacts> {
+    Vec::new()
 }
 
 #[cfg(test)]

@@ -92,6 +92,7 @@ impl Known {
     }
 
     /// Sends it a signal, if it still runs.
+    #[cfg(unix)]
     pub fn signal(self, signal: nix::sys::signal::Signal) {
         if self.is_alive()
             && let Ok(pid) = i32::try_from(self.pid)

@@ -10,7 +10,6 @@ use hearth_service::tls::Identity;
 use hearth_types::ErrorKind;
 
 use crate::cli::chainfire::Connection;
-use crate::cluster::init::tls_files;
 use crate::cluster::layout::Layout;
 use crate::failure::fail;
 
@@ -50,7 +49,7 @@ impl Access {
             return Access::own(connection);
         }
         let layout = Layout::load(data)?;
-        let identity = Identity::load(&tls_files(&layout, &layout.operator()))?;
+        let identity = Identity::load(&layout.tls(&layout.operator()))?;
         Ok(Access {
             endpoints: if endpoints.is_empty() {
                 layout.chainfire_endpoints()

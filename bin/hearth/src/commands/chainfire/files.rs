@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{Access, members};
 use crate::cli::chainfire::{Recover, Restore};
-use crate::cluster::supervisor::hearthd;
 use crate::failure::fail;
 use crate::output::{Output, Progress, Row, note};
 
@@ -118,7 +117,10 @@ struct Failed {
 
 /// Runs the tool and reads its answer.
 async fn tool<T: serde::de::DeserializeOwned>(arguments: Vec<std::ffi::OsString>) -> Result<T> {
-    let program = hearthd()?;
+    #[cfg(target_os = "linux")]
+    let program = crate::cluster::supervisor::hearthd()?;
+    #[cfg(not(target_os = "linux"))]
+    let program: std::path::PathBuf = crate::failure::needs_linux()?;
     let output = tokio::process::Command::new(&program)
         .arg("chainfire-tool")
         .args(arguments)
