@@ -204,7 +204,6 @@ fn secrets(layout: &Layout) -> Result<()> {
     secret(&layout.pki("bootstrap.token"), token.as_bytes())
 }
 
-/// The files of one of this node's certificates.
 /// Writes a private file unless it exists.
 pub(crate) fn secret(path: &Path, contents: &[u8]) -> Result<()> {
     if path.exists() {
