@@ -41,9 +41,17 @@ in
     ];
     loader = {
       systemd-boot.enable = true;
+      # The boot partition has 1 GiB, and a kernel with its initrd takes up to 100 MiB.
+      systemd-boot.configurationLimit = lib.mkDefault 8;
       efi.canTouchEfiVariables = true;
       timeout = 3;
     };
+  };
+
+  nix.gc = {
+    automatic = lib.mkDefault true;
+    dates = lib.mkDefault "weekly";
+    options = lib.mkDefault "--delete-older-than 30d";
   };
 
   # Certificates need clocks that agree.

@@ -43,6 +43,11 @@ in
       '')
     ];
 
+    # The generation to fall back to must outlive the trial.
+    systemd.services.nix-gc = lib.mkIf config.nix.gc.automatic {
+      unitConfig.ConditionPathExists = "!/var/lib/hearth-update/trial";
+    };
+
     systemd.services.hearth-update-gate = {
       description = "Hearth health check of a new system";
       wantedBy = [ "multi-user.target" ];

@@ -22,6 +22,8 @@ end() {
 if [ "$(readlink -f "$booted")" != "$(readlink -f "$(dirname "$profile")/system-$trial-link")" ]; then
   echo "generation $trial failed; rolled back to generation $old" >&2
   nix-env --profile "$profile" --switch-generation "$old"
+  # Boot entries are limited to the newest generations, so failed ones would displace the one that works.
+  nix-env --profile "$profile" --delete-generations "$trial" || true
   "$profile/bin/switch-to-configuration" boot
   end
   # Whoever updates one machine after the other stops here.

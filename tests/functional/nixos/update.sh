@@ -14,6 +14,7 @@ program bin/ssh 'shift 8; bash -c "$*"'
 program bin/hearth '[ ! -e booted/broken ]'
 program bin/hearth-try-system 'exec bash "$SCRIPTS/try-system.sh" "$@"'
 program bin/nix-env 'number=$4
+  [ "$3" != --delete-generations ] || exec rm "system-$number-link"
   if [ "$3" = --set ]; then number=$(($(ls -d system-*-link | wc -l) + 1)) && ln -s "$4" "system-$number-link"; fi
   ln -sfn "system-$number-link" system'
 program bin/bootctl 'echo "$2" >"$1"'
