@@ -35,6 +35,8 @@ let
 
   dropIn = {
     overrideStrategy = "asDropin";
+    # One restart after the activation, not a stop before it: HA guests survive only seconds without their lease.
+    stopIfChanged = false;
     restartTriggers = [ spec ];
     path = cfg.programs;
     # Until then there are no certificates, or the first boot still runs the processes.
@@ -178,6 +180,7 @@ in
         iifname "hbf*" accept
         iifname "hv*" accept
         oifname "hv*" accept
+        meta mark 0x484c0000 accept
       '';
       extraInputRules = ''
         iifname "hwg0" udp dport 14789 accept

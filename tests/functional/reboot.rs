@@ -4,17 +4,15 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::booted::Booted;
-use hearth_tests::{Cmd, Machines, Need, Platform, Sandbox, is_running, light_image, program, send, wait};
+use hearth_tests::machines::Machines;
+use hearth_tests::{Cmd, Need, Platform, Sandbox, is_running, light_image, program, send, wait};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
 const SMALL: &str = "--image tiny --memory 96MiB --wait";
 /// In start order.
 const VMS: [(&str, &str); 3] = [
-    (
-        "db",
-        "--start-order 1 --start-delay 2 --shutdown-timeout 120 --ha",
-    ),
+    ("db", "--start-order 1 --start-delay 2 --shutdown-timeout 120"),
     ("app", "--start-order 2 --start-delay 2"),
     ("web", ""),
 ];
@@ -102,6 +100,8 @@ fn under_systemd_a_reboot_brings_three_vms_back_in_order() -> Result<()> {
         .says(&["in hearth.service"])?;
     ensure!(starts()? == before, "the installation restarted a guest");
     in_linux_guests(&machine, "echo kept >/data/unsynced")?;
+    // An HA VM waits for the quorum, which the others must not take as their turn.
+    machine.hearth("vm update db --ha --wait").ok()?;
 
     let machine = machine.reboot()?;
     let log = fs::read_to_string(share.join("down.log"))?;
@@ -240,14 +240,10 @@ fn the_control_plane_stays_up_while_another_node_stops_an_ha_guest() -> Result<(
             .hearth("vm create slow --image slow --memory 96MiB --ha --wait")
             .ok()?;
         std::thread::scope(|scope| {
-            let slow = scope.spawn(|| compute.hearth("down --guest-timeout 25").ok());
-            wait_for(|| control.hearth("-o json vm show slow"), "state", "stop")?;
-            control.hearth("down").ok()?;
-            slow.join()
-                .ok()
-                .context("the thread panicked")??
-                .says(&["did not shut down in time"])
-                .map(drop)
+            let first = scope.spawn(|| control.hearth("down --host-shutdown").ok());
+            let slow = compute.hearth("down --guest-timeout 20").ok();
+            first.join().ok().context("the thread panicked")??;
+            slow?.says(&["did not shut down in time"]).map(drop)
         })?;
         let guard = fs::read_to_string(compute.data().join("log/guard-node02.log"))?;
         ensure!(!guard.contains("killing the guest"), "{guard}");

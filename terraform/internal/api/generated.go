@@ -811,6 +811,9 @@ type VmSettings struct {
 	MaxVcpus           *int64   `json:"max_vcpus,omitzero"`
 	MaxMemoryBytes     *int64   `json:"max_memory_bytes,omitzero"`
 	DeletionProtection *bool    `json:"deletion_protection,omitzero"`
+	StartOrder         *int64   `json:"start_order,omitzero"`
+	StartDelayS        *int64   `json:"start_delay_s,omitzero"`
+	ShutdownTimeoutS   *int64   `json:"shutdown_timeout_s,omitzero"`
 }
 
 type VmStop struct {

@@ -96,7 +96,7 @@ pub(crate) struct Down {
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub(crate) guest_timeout: u64,
     /// Seconds to wait for all guests together (default: 1200, or --guest-timeout if that is longer)
-    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    #[arg(long, env = "HEARTH_SHUTDOWN_TIMEOUT", value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub(crate) timeout: Option<u64>,
     /// The machine is about to power off: give the other nodes time to begin their own shutdown
     #[arg(long)]

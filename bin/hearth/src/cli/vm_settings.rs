@@ -24,7 +24,7 @@ pub(crate) struct SettingsArgs {
     /// Position among the project's VMs when their node boots, 0 to 9999; they shut down in reverse (default: last)
     #[arg(long, value_name = "N|default")]
     start_order: Option<OrDefault>,
-    /// Time between this VM's start and that of the next in the start order, up to 3600 (default: 0)
+    /// Time between this VM's start and that of the next in the start order, up to 3600; no effect without --start-order
     #[arg(long, value_name = "SECONDS|default")]
     start_delay: Option<OrDefault>,
     /// Time that the guest gets to shut down before it is powered off, 1 to 3600 (default: 60)

@@ -3,24 +3,20 @@
 use std::fs::File;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 use hearth_node::{Process, Setting, Source, SpecFile};
 use hearth_service::pki::write_private;
 use hearth_service::volatile::Volatility;
 use hearth_types::ErrorKind;
-use nix::sys::signal::Signal;
 use toml::Value;
 
 use super::layout::Layout;
-use super::{down, init, supervisor};
+use super::{init, supervisor};
 use crate::cli::config::Config;
 use crate::failure::fail;
 use crate::output::{Format, Output, Row, note, print};
 use crate::processes::Known;
-
-const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Row for Setting {
     const HEADER: &'static [&'static str] = &["key", "source", "value"];
@@ -331,8 +327,7 @@ fn outdated(layout: &Layout) -> Vec<Process> {
 async fn apply(layout: &Layout) -> Result<()> {
     validate(&SpecFile::path(&layout.data), &[])?;
     let outdated = outdated(layout);
-    let has_units = super::systemd::runs_processes(layout);
-    if !has_units && Known::from_file(&layout.pid_file("supervisor")).is_none() {
+    if !super::systemd::runs_processes(layout) && Known::from_file(&layout.pid_file("supervisor")).is_none() {
         if outdated.is_empty() {
             note("nothing to restart");
             return Ok(());
@@ -343,21 +338,7 @@ async fn apply(layout: &Layout) -> Result<()> {
             "run `hearth up`, then this command again",
         ));
     }
-    supervisor::start(layout)?;
-    for process in &outdated {
-        note(format!("restarting {}", process.name));
-        if has_units {
-            super::systemd::restart(process)?;
-        } else if let Some(running) = Known::from_file(&layout.pid_file(&process.name)) {
-            // The supervisor starts it again.
-            running.signal(Signal::SIGTERM);
-            if !down::wait_gone(running, STOP_TIMEOUT).await {
-                running.signal(Signal::SIGKILL);
-            }
-        }
-        supervisor::wait_for(layout, std::slice::from_ref(process)).await?;
-    }
-    supervisor::wait_ready(layout).await
+    super::services::restart(layout, &outdated).await
 }
 
 #[cfg(test)]

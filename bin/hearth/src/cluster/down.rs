@@ -73,7 +73,8 @@ pub(crate) async fn run(data: &Path, options: &Down) -> Result<()> {
     if let Some(Err(error)) = Units::of(&layout).map(|units| units.stop()) {
         progress.done(format!("warning: {error:#}"));
     }
-    // Those of an agent that hung, or that was restarted meanwhile.
+    // Those that the agent could not stop, or that a restarted agent has started again.
+    let deadline = deadline.max(Instant::now() + Duration::from_secs(guest_s));
     stop_guests::run(&layout, guest_s, deadline, &mut progress).await;
     drop(progress);
     verify(&layout)?;

@@ -89,8 +89,10 @@ pub(crate) async fn publish(data: &Path, from: &Path, kernel_args: &str) -> Resu
                 end(kindling).await;
                 supervisor::wait_ready(&layout).await?;
             }
-            // systemd does not start again what has ended in good order.
-            Some(_) => note("restart Kindling to apply this: systemctl restart hearth@kindling"),
+            Some(_) if super::systemd::runs_processes(&layout) => {
+                super::services::restart(&layout, &layout.processes_of("kindling")).await?
+            }
+            Some(_) => note("restart Kindling to apply this"),
             None => {}
         }
     }

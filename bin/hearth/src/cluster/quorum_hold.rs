@@ -38,30 +38,23 @@ pub(super) async fn wait(
     let identity = Identity::load(&layout.tls(&layout.operator()))?;
     let client = Client::connect(&ClientConfig::new(layout.chainfire_endpoints()), Some(identity))?
         .with_deadline(READ_LIMIT);
-    let not_before = match host_shutdown {
-        Some(begin) => match Prober::new(layout)?.listed_members(layout).await {
-            Some((up, all)) if up == all / 2 + 1 => begin + LAST_HEAD_START,
-            _ => begin + HEAD_START,
-        },
-        None => Instant::now(),
-    };
     let own = format!("{SESSIONS}{}", layout.spec.name);
-    let mut retry_until = not_before.min(Instant::now() + OUTAGE_LIMIT);
+    let mut retry_until = Instant::now() + host_shutdown.map_or(Duration::ZERO, |_| OUTAGE_LIMIT);
     while Instant::now() < deadline {
-        if let Ok(mut sessions) = client.list(SESSIONS).await.map(|listing| listing.kvs) {
+        if let Ok(sessions) = client.list(SESSIONS).await {
             retry_until = Instant::now() + OUTAGE_LIMIT;
-            sessions.retain(|session| session.key_text() != own);
-            let stopping = sessions.iter().find(|session| {
-                serde_json::from_slice::<Session>(&session.value)
-                    .is_ok_and(|session| session.stopping_ha_guests)
-            });
-            match stopping {
-                Some(session) => progress.show(format!(
-                    "waiting for {} to shut its HA guests down",
-                    session.key_text().trim_start_matches(SESSIONS)
-                )),
-                None if sessions.is_empty() || Instant::now() >= not_before => break,
-                None => progress.show("waiting in case other nodes shut down too"),
+            let others = sessions.kvs.iter().filter(|entry| entry.key_text() != own);
+            let others = others.filter_map(|entry| serde_json::from_slice::<Session>(&entry.value).ok());
+            match others
+                .filter(|other| other.has_ha_guests)
+                .map(|other| other.is_stopping)
+                .max()
+            {
+                Some(true) => progress.show("waiting for other nodes to shut their HA guests down"),
+                Some(false) if is_early(layout, host_shutdown).await? => {
+                    progress.show("waiting in case other nodes shut down too")
+                }
+                _ => break,
             }
         } else if Instant::now() >= retry_until {
             break;
@@ -69,4 +62,18 @@ pub(super) async fn wait(
         tokio::time::sleep(POLL).await;
     }
     Ok(())
+}
+
+async fn is_early(layout: &Layout, host_shutdown: Option<Instant>) -> Result<bool> {
+    let Some(waited) = host_shutdown
+        .map(|begin| begin.elapsed())
+        .filter(|waited| *waited < LAST_HEAD_START)
+    else {
+        return Ok(false);
+    };
+    Ok(waited < HEAD_START
+        || Prober::new(layout)?
+            .listed_members(layout)
+            .await
+            .is_none_or(|(up, all)| up <= all / 2 + 1))
 }

@@ -16,6 +16,7 @@ use crate::output::Progress;
 use crate::processes::Known;
 
 const STOP_LIMIT: Duration = Duration::from_secs(120);
+const PROCESS_STOP_LIMIT: Duration = Duration::from_secs(30);
 const REISSUE_LIMIT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(500);
 
@@ -37,6 +38,26 @@ pub(crate) async fn stop(layout: &Layout) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Restarts these processes one at a time, so that HA guests keep their lease.
+pub(super) async fn restart(layout: &Layout, processes: &[hearth_node::Process]) -> Result<()> {
+    supervisor::start(layout)?;
+    let has_units = super::systemd::runs_processes(layout);
+    for process in processes {
+        crate::output::note(format!("restarting {}", process.name));
+        if has_units {
+            super::systemd::restart(process)?;
+        } else if let Some(running) = Known::from_file(&layout.pid_file(&process.name)) {
+            // The supervisor starts it again.
+            running.signal(Signal::SIGTERM);
+            if !wait_gone(running, PROCESS_STOP_LIMIT).await {
+                running.signal(Signal::SIGKILL);
+            }
+        }
+        supervisor::wait_for(layout, std::slice::from_ref(process)).await?;
+    }
+    supervisor::wait_ready(layout).await
 }
 
 /// Makes the certificate that readiness is checked with valid. Without the CA key, its process has to ask the cluster.

@@ -1,7 +1,7 @@
 //! Shuts this machine's guests down: through their agents, or without those that are down.
 
 use std::process::Stdio;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use futures::future::join_all;
@@ -10,20 +10,21 @@ use plasmavmc_client::startup::StopReport;
 use super::layout::Layout;
 use super::{control, supervisor};
 use crate::output::Progress;
-use crate::processes::that_use;
+use crate::processes::{Known, that_use};
+
+const RETRIES: usize = 2;
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// `guest_s` is the timeout of VMs without their own; `deadline` is for all.
 pub(super) async fn run(layout: &Layout, guest_s: u64, deadline: Instant, progress: &mut Progress) {
-    let total_s = deadline.saturating_duration_since(Instant::now()).as_secs() + 1;
     let stops = layout.processes_of("agent").into_iter().map(|agent| async move {
-        let socket = layout.control_socket(&agent.name);
-        let report = if control::responds(&socket).await {
-            control::stop_guests(&socket, guest_s, total_s).await
-        } else if that_use(&layout.state(&agent.name)).is_empty() {
-            Ok(StopReport::default())
-        } else {
-            without_agent(layout, &agent.name, guest_s, total_s).await
-        };
+        let mut report = attempt(layout, &agent.name, guest_s, deadline).await;
+        // An agent may die, hang or be restarted at any point.
+        for _ in 0..RETRIES {
+            if report.is_err() {
+                report = attempt(layout, &agent.name, guest_s, deadline).await;
+            }
+        }
         (agent.name, report)
     });
     for (agent, report) in join_all(stops).await {
@@ -35,6 +36,31 @@ pub(super) async fn run(layout: &Layout, guest_s: u64, deadline: Instant, progre
             progress.done(format!("{agent}: {line}"));
         }
     }
+}
+
+async fn attempt(layout: &Layout, agent: &str, guest_s: u64, deadline: Instant) -> Result<StopReport> {
+    let left_s = || deadline.saturating_duration_since(Instant::now()).as_secs() + 1;
+    let socket = layout.control_socket(agent);
+    let unresponsive = async {
+        while control::responds(&socket).await {
+            tokio::time::sleep(PROBE_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        report = control::stop_guests(&socket, guest_s, left_s()) => if report.is_ok() || control::responds(&socket).await {
+            return report;
+        },
+        () = unresponsive => {}
+    }
+    if that_use(&layout.state(agent)).is_empty() {
+        return Ok(StopReport::default());
+    }
+    // It holds the lock of its directory.
+    if let Some(hung) = Known::from_file(&layout.pid_file(agent)) {
+        hung.signal(nix::sys::signal::Signal::SIGKILL);
+        super::down::wait_gone(hung, PROBE_INTERVAL).await;
+    }
+    without_agent(layout, agent, guest_s, left_s()).await
 }
 
 async fn without_agent(layout: &Layout, agent: &str, guest_s: u64, total_s: u64) -> Result<StopReport> {

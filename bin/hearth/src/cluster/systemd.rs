@@ -172,7 +172,7 @@ pub(super) fn reboot_problem(layout: &Layout) -> Option<(&'static str, String)> 
     } else if has_unmanaged_supervisor(layout) {
         Some((
             "the services run outside their systemd unit",
-            "run `hearth up`".to_owned(),
+            "run `hearth up --install-units`".to_owned(),
         ))
     } else {
         None

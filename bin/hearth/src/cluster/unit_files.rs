@@ -19,7 +19,10 @@ use crate::output::note;
 
 const UNIT_DIRECTORY: &str = "/etc/systemd/system";
 const PROGRAMS: &str = "/usr/local/lib/hearth/bin";
-const HEADER: &str = "# Written by `hearth up --install-units`, and replaced by later builds. Change it with `systemctl edit`.";
+const PACKAGED_PROGRAMS: &str = "/usr/lib/hearth";
+const PACKAGED_DATA: &str = "/var/lib/hearth";
+const HEADER: &str =
+    "# Written by `hearth up --install-units`, which also replaces it. Change it with `systemctl edit`.";
 const UNITS: [(&str, &str); 2] = [
     (
         SERVICE,
@@ -49,44 +52,62 @@ impl InstallUnits {
     }
 }
 
-/// Installs or updates the units, and stops services that run outside them. Guests keep running.
+/// On request installs or updates the units, and moves running services into them. Guests keep running.
 pub(super) async fn prepare(layout: &Layout, choice: InstallUnits, is_new: bool) -> Result<()> {
-    let mut enable = choice == InstallUnits::Yes;
-    match Units::of(layout) {
-        Some(_) if are_ours() => install(layout)?,
-        Some(units) => {
-            if units.program.canonicalize().ok() != supervisor::hearthd().ok() {
-                note(format!(
-                    "warning: {} runs `{}`, not this build",
-                    units.name,
-                    units.program.display()
-                ));
-            }
-        }
-        None => {
-            enable |= choice == InstallUnits::Ask && is_new && check_host(layout).is_ok() && ask()?;
-            if enable {
-                check_host(layout)?;
-                install(layout)?;
-            }
+    let is_wanted = choice == InstallUnits::Yes
+        || (choice == InstallUnits::Ask && is_new && check_host(layout).is_ok() && ask()?);
+    if is_wanted && Units::of(layout).is_none() {
+        check_host(layout)?;
+        install(layout)?;
+    } else if is_wanted && are_ours() {
+        if supervisor::hearthd()?.starts_with(PACKAGED_PROGRAMS) && layout.data == Path::new(PACKAGED_DATA) {
+            // The copies would hide the package's units and its upgrades.
+            uninstall()?;
+        } else {
+            install(layout)?;
         }
     }
     let Some(units) = Units::of(layout) else {
         return Ok(());
     };
-    if enable && systemd::reboot_problem(layout).is_some() {
-        systemctl(&["enable", units.name, GUESTS])?;
-    }
-    if systemd::has_unmanaged_supervisor(layout) {
+    let is_this_build = stamp(&units.program).ok() == stamp(&supervisor::hearthd()?).ok();
+    if !is_this_build {
+        let fix = if are_ours() {
+            "; --install-units replaces it"
+        } else {
+            ""
+        };
         note(format!(
-            "restarting the services under {}; guests keep running",
-            units.name
+            "warning: {} runs `{}`, not this build{fix}",
+            units.name,
+            units.program.display()
         ));
-        services::stop(layout).await?;
-    } else if units.is_active() {
+    }
+    if is_wanted && systemd::reboot_problem(layout).is_some() {
+        systemctl(&["enable", units.name, GUESTS])?;
+        if is_this_build && systemd::has_unmanaged_supervisor(layout) {
+            hand_over(layout, &units).await?;
+        }
+    }
+    if units.is_active() {
         systemctl(&["start", GUESTS])?;
     }
     Ok(())
+}
+
+async fn hand_over(layout: &Layout, units: &Units) -> Result<()> {
+    note(format!("moving the services into {}", units.name));
+    if units.is_per_process() {
+        return services::stop(layout).await;
+    }
+    // The processes of a killed supervisor keep running, and the unit's adopts them.
+    if let Some(old) = crate::processes::Known::from_file(&layout.pid_file("supervisor")) {
+        old.signal(nix::sys::signal::Signal::SIGKILL);
+        super::down::wait_gone(old, std::time::Duration::from_secs(10)).await;
+    }
+    let mut processes = layout.processes();
+    processes.sort_by_key(|process| process.role.stage);
+    services::restart(layout, &processes).await
 }
 
 /// Removes what [`prepare`] has installed for this node.
@@ -94,7 +115,12 @@ pub(super) fn remove(layout: &Layout) -> Result<()> {
     if !are_ours() || Units::of(layout).is_none() {
         return Ok(());
     }
-    systemctl(&["disable", "--now", SERVICE, GUESTS])?;
+    systemctl(&["stop", SERVICE, GUESTS])?;
+    uninstall()
+}
+
+fn uninstall() -> Result<()> {
+    systemctl(&["disable", SERVICE, GUESTS])?;
     let units = UNITS.map(|(name, _)| Path::new(UNIT_DIRECTORY).join(name));
     for file in units
         .into_iter()
@@ -153,14 +179,15 @@ fn install(layout: &Layout) -> Result<()> {
     }
     // `hearth.service` last: it marks the installation as complete.
     for (name, packaged) in UNITS.into_iter().rev() {
-        // Only the package's earlier units had private directories to rescue backups from.
+        // Only the package's earlier units had private directories to rescue backups from. This node may
+        // already keep backups or shared volumes in a home directory.
         let lines: Vec<_> = packaged
             .lines()
-            .filter(|line| !line.contains("rescue-backups"))
+            .filter(|line| !line.contains("rescue-backups") && !line.starts_with("ProtectHome="))
             .collect();
         let text = format!("{HEADER}\n{}\n", lines.join("\n"))
             .replace("/usr/bin/hearth", &format!("{PROGRAMS}/hearth"))
-            .replace("/var/lib/hearth", &layout.data.to_string_lossy());
+            .replace(PACKAGED_DATA, &layout.data.to_string_lossy());
         let file = Path::new(UNIT_DIRECTORY).join(name);
         if !fs::read_to_string(&file).is_ok_and(|old| old == text) {
             write_atomic(&file, text.as_bytes(), 0o644)
@@ -177,12 +204,15 @@ fn install(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
+/// Tells builds apart, as the supervisor does.
+fn stamp(program: &Path) -> io::Result<(u64, std::time::SystemTime)> {
+    program
+        .metadata()
+        .and_then(|file| Ok((file.len(), file.modified()?)))
+}
+
 /// False if the copy is up to date.
 fn copy_program(from: &Path, to: &Path) -> io::Result<bool> {
-    let stamp = |path: &Path| {
-        path.metadata()
-            .and_then(|file| Ok((file.len(), file.modified()?)))
-    };
     let source = stamp(from)?;
     if stamp(to).ok() == Some(source) {
         return Ok(false);
@@ -190,7 +220,7 @@ fn copy_program(from: &Path, to: &Path) -> io::Result<bool> {
     fs::create_dir_all(PROGRAMS)?;
     let new = to.with_extension("new");
     let mut file = File::create(&new)?;
-    io::copy(&mut File::open(from)?, &mut file)?;
+    io::copy(&mut File::open(from)?, &mut file).inspect_err(|_| drop(fs::remove_file(&new)))?;
     file.set_permissions(fs::Permissions::from_mode(0o755))?;
     file.set_modified(source.1)?;
     file.sync_all()?;

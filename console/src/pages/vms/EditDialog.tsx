@@ -153,9 +153,29 @@ export function EditDialog({ vm, onClose }: VmDialogProps) {
           <TextField label="CPU model" placeholder="Default" required={!!initial.cpuModel} {...bind('cpuModel')} />
         </FieldRow>
         <FieldRow>
-          <NumberField label="Start order" hint="At a node's boot, lowest first." min={0} max={9999} {...bind('startOrder')} />
-          <NumberField label="Start delay" hint="Before the next VM starts." unit="s" min={0} max={3600} {...bind('startDelay')} />
-          <NumberField label="Shutdown timeout" hint="Default: 60." unit="s" min={1} max={3600} {...bind('shutdownTimeout')} />
+          <NumberField
+            label="Start order"
+            hint="At a node's boot, lowest first."
+            min={0}
+            max={9999}
+            {...bind('startOrder')}
+          />
+          <NumberField
+            label="Start delay"
+            hint="Before the next VM starts."
+            unit="s"
+            min={0}
+            max={3600}
+            {...bind('startDelay')}
+          />
+          <NumberField
+            label="Shutdown timeout"
+            hint="Default: 60."
+            unit="s"
+            min={1}
+            max={3600}
+            {...bind('shutdownTimeout')}
+          />
         </FieldRow>
         <TextArea
           label="New SSH keys"

@@ -124,11 +124,12 @@ async fn stop_guests(
     node.tasks
         .clone()
         .spawn("guest shutdown", Kind::Background, async move {
-            let (vms, stopping) = (node.vms.assignments(), &node.session.stopping_ha_guests);
-            stopping.send_replace(vms.iter().any(shutdown::is_ha));
+            let vms = node.vms.assignments();
+            node.session
+                .published
+                .send_modify(|session| session.is_stopping = true);
             let is_announced = announce_shutdown(&node, true, ANNOUNCE_LIMIT).await;
             let outcomes = node.vms.stop_guests(limits).await;
-            stopping.send_replace(false);
             drop(done.send(shutdown::report(outcomes, &vms, is_announced)));
             Ok(())
         });

@@ -208,8 +208,12 @@ pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
             edge,
             tasks.clone(),
         );
+        let observed = node.clone();
         tasks.spawn("node lease", Kind::Critical, async move {
-            session.await;
+            tokio::select! {
+                () = session => {}
+                () = observed.session.follow(&observed.observations) => {}
+            }
             Ok(())
         });
         let probed = node.clone();

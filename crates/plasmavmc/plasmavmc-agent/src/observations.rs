@@ -55,6 +55,14 @@ impl Observations {
         self.latest.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    pub(crate) fn has_ha_guests(&self) -> bool {
+        let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        latest
+            .values()
+            .flat_map(|seen| &seen.running)
+            .any(|guest| guest.movable)
+    }
+
     /// Changes whenever any of them does.
     pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
         self.version.subscribe()

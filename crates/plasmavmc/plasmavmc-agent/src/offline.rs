@@ -46,16 +46,16 @@ pub async fn stop_guests(config: Config, limits: ShutdownLimits) -> Result<StopR
     let assignments: Vec<Assignment> = vms.iter().map(|(_, vm)| vm.clone()).collect();
 
     let incarnation = uuid::Uuid::now_v7().to_string();
-    // Only HA VMs concern the rest of the cluster.
-    let identity = Identity::load(&config.tls)
-        .ok()
-        .filter(|_| assignments.iter().any(shutdown::is_ha));
+    // Only running HA guests concern the rest of the cluster.
+    let identity = Identity::load(&config.tls).ok().filter(|_| {
+        plasmavmc_hypervisor::movable_machines(&host.data_dir).is_ok_and(|guests| !guests.is_empty())
+    });
     let request = Shutdown {
         incarnation: incarnation.clone(),
         whole_node: true,
     };
     let announcing = async {
-        identity.is_some() && announce(&config.agent.hubs, identity.as_ref(), &request, ANNOUNCE_LIMIT).await
+        identity.is_none() || announce(&config.agent.hubs, identity.as_ref(), &request, ANNOUNCE_LIMIT).await
     };
     let stopping = shutdown::in_order(&vms, limits, |id, grace| async move {
         let stopped = stop(registry, &id, entries.get(&id)?, grace).await;
@@ -80,7 +80,9 @@ async fn hold_session(
         && let Ok(client) = chainfire_client::Client::connect(&config.chainfire_client, identity)
     {
         let state = session::State::default();
-        state.stopping_ha_guests.send_replace(true);
+        state
+            .published
+            .send_modify(|session| (session.has_ha_guests, session.is_stopping) = (true, true));
         session::hold(
             client,
             config.agent.node.to_string(),

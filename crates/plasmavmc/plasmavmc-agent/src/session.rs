@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use chainfire_client::Client;
 use hearth_service::tasks::{Tasks, chain};
-use plasmavmc_client::startup::SESSIONS;
+use plasmavmc_client::startup::{SESSIONS, Session};
 use plasmavmc_hypervisor::host_boot_id;
 use serde::Serialize;
 use tokio::sync::watch;
@@ -21,13 +21,24 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(crate) struct State {
     /// Published in the node's key.
-    pub(crate) stopping_ha_guests: watch::Sender<bool>,
+    pub(crate) published: watch::Sender<Session>,
     /// The control plane has sent this run of the agent its assignments.
     pub(crate) has_synced: AtomicBool,
     has_lease: AtomicBool,
 }
 
 impl State {
+    /// Keeps `has_ha_guests` current. Never returns while `observations` exists.
+    pub(crate) async fn follow(&self, observations: &crate::observations::Observations) {
+        let mut changed = observations.subscribe();
+        changed.mark_changed();
+        while changed.changed().await.is_ok() {
+            let now = observations.has_ha_guests();
+            self.published
+                .send_if_modified(|session| std::mem::replace(&mut session.has_ha_guests, now) != now);
+        }
+    }
+
     /// Whether the cluster lists the node as ready.
     pub(crate) fn is_registered(&self) -> bool {
         self.has_synced.load(Ordering::Relaxed) && self.has_lease.load(Ordering::Relaxed)
@@ -42,8 +53,8 @@ struct SessionRecord<'a> {
     boot_id: String,
     incarnation: &'a str,
     agent_version: &'a str,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    stopping_ha_guests: bool,
+    has_ha_guests: bool,
+    is_stopping: bool,
 }
 
 /// Holds `/plasmavmc/v1/sessions/NODE` until the agent stops. It then expires by itself: an agent that
@@ -57,15 +68,16 @@ pub(crate) async fn hold(
     tasks: Tasks,
 ) {
     let key = format!("{SESSIONS}{node}");
-    let record = |stopping_ha_guests| SessionRecord {
-        stopping_ha_guests,
+    let record = |published: Session| SessionRecord {
+        has_ha_guests: published.has_ha_guests,
+        is_stopping: published.is_stopping,
         format: 1,
         node: &node,
         boot_id: host_boot_id(),
         incarnation: &incarnation,
         agent_version: hearth_service::VERSION,
     };
-    let value = |stopping| serde_json::to_vec(&record(stopping)).unwrap_or_default();
+    let value = |published| serde_json::to_vec(&record(published)).unwrap_or_default();
     while !tasks.is_stopping() {
         let held = tokio::select! {
             held = hold_once(&client, &key, &value, &state, edge.as_ref(), &tasks) => held,
@@ -88,23 +100,23 @@ pub(crate) async fn hold(
 async fn hold_once(
     client: &Client,
     key: &str,
-    value: &(impl Fn(bool) -> Vec<u8> + Sync),
+    value: &(impl Fn(Session) -> Vec<u8> + Sync),
     state: &State,
     edge: Option<&Edge>,
     tasks: &Tasks,
 ) -> chainfire_client::Result<()> {
     let lease = client.lease_grant(TTL_S).await?;
-    let mut stopping = state.stopping_ha_guests.subscribe();
-    let first = value(*stopping.borrow_and_update());
+    let mut published = state.published.subscribe();
+    let first = value(*published.borrow_and_update());
     client.put_with_lease(key, first, lease.id()).await?;
     tracing::info!(key, lease = lease.id(), "node lease acquired");
     edge.inspect(|edge| edge.set_lease(true));
     state.has_lease.store(true, Ordering::Relaxed);
     let publish = async {
-        while stopping.changed().await.is_ok() {
-            let next = value(*stopping.borrow_and_update());
+        while published.changed().await.is_ok() {
+            let next = value(*published.borrow_and_update());
             if client.put_with_lease(key, next, lease.id()).await.is_err() {
-                stopping.mark_changed();
+                published.mark_changed();
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
         }

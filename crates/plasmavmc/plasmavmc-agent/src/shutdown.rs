@@ -62,10 +62,6 @@ pub(crate) async fn in_order<F: Future<Output = Option<StopOutcome>>>(
     futures::future::join_all(stops).await.into_iter().collect()
 }
 
-pub(crate) fn is_ha(vm: &Assignment) -> bool {
-    vm.spec.as_ref().is_some_and(|spec| spec.movable)
-}
-
 pub(crate) fn report(outcomes: Outcomes, vms: &[Assignment], is_announced: bool) -> StopReport {
     let mut report = StopReport::default();
     for (id, outcome) in outcomes {

@@ -12,12 +12,15 @@ pub const WAITING: &str = "waiting for its turn in the start order";
 pub const SESSIONS: &str = "/plasmavmc/v1/sessions/";
 
 /// The published part of a session key's value.
-#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct Session {
-    /// The node is shutting HA guests down. Its guard kills them if Chainfire disappears meanwhile.
+    /// The node runs HA guests. Its guard kills them if Chainfire disappears.
     #[serde(default)]
-    pub stopping_ha_guests: bool,
+    pub has_ha_guests: bool,
+    /// The node is shutting down.
+    #[serde(default)]
+    pub is_stopping: bool,
 }
 
 /// What became of a node's guests at its shutdown, by VM id.

@@ -44,7 +44,7 @@ pub(crate) async fn check_upgraded(store: &Store, settings: &VmSettings) -> Resu
     let nodes = store.nodes().await?;
     let Some(old) = nodes
         .iter()
-        .find(|node| node.alive && !node.info.value.features.contains(startup::FEATURE))
+        .find(|node| !node.info.value.features.contains(startup::FEATURE))
     else {
         return Ok(());
     };
