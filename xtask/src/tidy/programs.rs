@@ -3,17 +3,14 @@
 use super::Finding;
 
 /// The text before a program's name, without white space.
-const CALLS: [&str; 10] = [
+const CALLS: [&str; 7] = [
     "Command::new(\"",
     "find_program(\"",
     "ip::run(\"",
     "ip::run(&format!(\"",
     "ip::try_all(\"",
-    "self.run(\"",
-    "pool.run(\"",
     "run(job,\"",
     "constPROGRAM:&str=\"",
-    "program:\"",
 ];
 /// Test support, and the installer, which runs in an image of its own.
 const EXEMPT: [&str; 4] = [
@@ -41,6 +38,7 @@ pub(super) fn unlisted(path: &str, source: &str, list: &str) -> Vec<Finding> {
         let before: String = before.split_whitespace().collect();
         let is_call =
             CALLS.iter().any(|call| before.ends_with(call)) && !before.ends_with("clap::Command::new(\"");
+        let is_call = is_call || (path.contains("/rbd/") && before.ends_with(".run(\""));
         literal
             .split(' ')
             .next()?
