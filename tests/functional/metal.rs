@@ -4,7 +4,7 @@
 use anyhow::{Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::metal::{self, Firmware, Metal};
-use hearth_tests::{Cmd, metal_image, send};
+use hearth_tests::{Cmd, metal_image, program, root, send, tiny_image};
 use nix::sys::signal::Signal;
 
 #[test]
@@ -82,4 +82,32 @@ fn no_token_lies_about(machines: &Machines) -> Result<()> {
         .run()?;
     ensure!(found.stdout.is_empty(), "the token lies in {}", found.stdout);
     Ok(())
+}
+
+#[test]
+fn the_readmes_commands_work_on_the_installed_system() -> Result<()> {
+    if test_env::requires_full("a bare-metal system with all host programs") {
+        return Ok(());
+    }
+    // Not in /tmp, where Hearth refuses backups.
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
+    let build = Cmd::new(root().join("images/metal/build.sh"))
+        .words("--kernel cloud --fast --tiny-image")
+        .arg(tiny_image()?);
+    build
+        .arg(program("hearth")?.with_file_name(""))
+        .arg(directory.path())
+        .limit_s(900)
+        .ok()?;
+    let scripts = root().join("tests/functional");
+    let container = Cmd::new("unshare")
+        .words("--net --mount --pid --fork --kill-child")
+        .arg(scripts.join("metal-container.sh"));
+    container
+        .arg("system.tar.gz")
+        .arg(scripts.join("readme.sh"))
+        .dir(directory.path())
+        .limit_s(1800)
+        .ok()
+        .map(drop)
 }
