@@ -5,10 +5,11 @@
 set -euo pipefail
 
 readonly HERE=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
+readonly BUILT=${SOURCE_DATE_EPOCH:-$(date +%s)}
 export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-1700000000} LC_ALL=C TZ=UTC
 
 # Kernel modules, by extended regular expressions for their paths; what they depend on is found.
-readonly BOOT_MODULES='^kernel/(drivers/(ata|block|hid/(hid-generic|usbhid/usbhid)|hv|md/raid(0|1|10)[.]|message|mmc|nvme|scsi|virtio|pci/controller|usb/(host|storage)|net/(bonding|ethernet|phy|mdio|usb|hyperv|vmxnet3|virtio_net)|char/hw_random|acpi/button)|net/8021q|fs/(efivarfs|ext4|fat|isofs|nls/nls_(ascii|cp437|utf8))|crypto/crc32c|arch/x86/crypto/crc32c)'
+readonly BOOT_MODULES='^kernel/(drivers/(ata|block|hid/(hid-generic|usbhid/usbhid)|hv|md/raid(0|1|10)[.]|message|mmc|nvme|scsi|virtio|pci/controller|usb/(host|storage)|net/(bonding|ethernet|phy|mdio|usb|hyperv|vmxnet3|virtio_net)|char/hw_random|acpi/button)|net/8021q|fs/(efivarfs|ext4|fat|isofs|overlayfs|nls/nls_(ascii|cp437|utf8))|crypto/crc32c|arch/x86/crypto/crc32c)'
 readonly NO_NODE_MODULES='^kernel/(sound|drivers/(accessibility|comedi|gpu|iio|infiniband|isdn|media|net/(can|wireless|wwan)|parport|pcmcia|staging|video)|fs/(ceph|cifs|gfs2|jfs|ocfs2|reiserfs|ubifs))/'
 # The packages of the installer's image, libraries included, and those of every node. The guests' have many libraries: apt
 # finds them.
@@ -85,7 +86,7 @@ add_disk_tools() { # root
   for program in sbin/{sfdisk,e2fsck,mkfs.fat,mdadm} bin/efibootmgr usr/bin/extlinux; do
     add_program "$1" "$TMP/pkg/$program" "$program"
   done
-  install -m 755 "$HERE/assemble-raid" "$HERE/netboot/sbin/add-boot-entry" "$1/sbin/"
+  install -m 755 "$HERE/assemble-raid" "$HERE/hearth-os" "$HERE/netboot/sbin/add-boot-entry" "$1/sbin/"
   install -D -m 644 "$TMP/pkg/usr/lib/SYSLINUX/gptmbr.bin" "$1/usr/share/hearth/gptmbr.bin"
 }
 
@@ -122,6 +123,11 @@ fetch_firmware() {
   use_image_suite non-free-firmware
   fetch "$TMP/firmware" "${FIRMWARE_PACKAGES[@]}"
   fetch "$TMP/microcode" "${MICROCODE_PACKAGES[@]}"
+  versions "${FIRMWARE_PACKAGES[@]}" "${MICROCODE_PACKAGES[@]}" >"$TMP/versions"
+}
+
+versions() { # package...
+  apt-cache show --no-all-versions "$@" | awk '/^Package: / {name = $2} /^Version: / {print name, $2}'
 }
 
 # Copies the firmware files that the modules in a root folder name.
@@ -168,12 +174,11 @@ make_initrd() { # kernel version
 make_system() { # kernel version
   local root=$TMP/system more=()
   [ "$guests" = no ] || mapfile -t more < <("$HERE/../../packaging/host-packages" debian "${needs[@]}")
-  [ -z "$ssh_keys" ] || more+=(dropbear-bin)
+  # Also without keys: a node that is updated to this image keeps its own.
+  more+=(dropbear-bin)
   [ "$iso" = no ] || more+=("${PXE_PACKAGES[@]}")
-  if [ ${#more[@]} -gt 0 ]; then
-    with_dependencies "${more[@]}" >"$TMP/packages"
-    mapfile -t more <"$TMP/packages"
-  fi
+  with_dependencies "${more[@]}" >"$TMP/packages"
+  mapfile -t more <"$TMP/packages"
   fetch "$root" "${NODE_PACKAGES[@]}" "${more[@]}"
   rm -rf "$root"/usr/share/{doc,man,info,locale,lintian,bug,iso-codes,xml} "$root"/usr/lib/x86_64-linux-gnu/gconv
   # Emulators and firmware for other machine types, and the file types that genisoimage needs only for HFS.
@@ -195,8 +200,13 @@ make_system() { # kernel version
   if [ -n "$ssh_keys" ]; then
     install -D -m 600 "$ssh_keys" "$root/root/.ssh/authorized_keys"
     chmod 700 "$root/root" "$root/root/.ssh"
-    mkdir -p "$root/etc/dropbear"
   fi
+  mkdir -p "$root/etc/dropbear"
+  echo "$BUILT" >"$root/usr/share/hearth/built"
+  # An image is named after its system.tar.gz, which must therefore change with these two.
+  cat "$OUT"/{kernel,initrd}.new | sha256sum >"$root/usr/share/hearth/boot.sha256"
+  versions "linux-image-$1" "${INSTALLER_PACKAGES[@]}" "${CHRONY_LIBRARIES[@]}" "${NODE_PACKAGES[@]}" "${more[@]}" >>"$TMP/versions"
+  sort -u "$TMP/versions" >"$root/usr/share/hearth/packages"
   tar --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner -C "$root" -c . |
     gzip -n "-$level" >"$OUT/system.tar.gz.new"
 }

@@ -10,11 +10,11 @@ use hearth_tests::metal::{self, Controller, Firmware, Metal};
 use hearth_tests::{Cmd, Need, Output, metal_image_for_servers, root, wait};
 
 const DISK_BYTES: u64 = 4 << 30;
-const ADDRESS: &str = "10.90.0.77";
+pub(super) const ADDRESS: &str = "10.90.0.77";
 const SECOND_MAC: &str = "52:54:00:00:01:07";
 const USED: [&str; 4] = ["OLDER", "SAS", "DATA1", "DATA2"];
 const ALL: [&str; 5] = ["OLDER", "DATA1", "DATA2", "SAS", "NVME"];
-const NEEDS: [Need; 3] = [
+pub(super) const NEEDS: [Need; 3] = [
     metal::NEED,
     Need::Program("ssh", "openssh-client"),
     Need::Program("python3", "python3"),
@@ -25,13 +25,13 @@ fn script(name: &str) -> PathBuf {
 }
 
 /// Root's shell on the installed machine.
-struct Ssh<'a> {
-    from: &'a Machine,
-    key: &'a Path,
+pub(super) struct Ssh<'a> {
+    pub(super) from: &'a Machine,
+    pub(super) key: &'a Path,
 }
 
 impl Ssh<'_> {
-    fn command(&self, line: &str) -> Cmd {
+    pub(super) fn command(&self, line: &str) -> Cmd {
         let ssh = self.from.run("ssh").arg("-i").arg(self.key);
         ssh.words("-F none -o BatchMode=yes -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null")
             .words("-o ConnectTimeout=30 -o LogLevel=error -l root")

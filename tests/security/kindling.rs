@@ -31,6 +31,8 @@ post   /v1/tokens                    401 403 403 400 {"ttl_s":1}
 get    /v1/machines                  401 403 200 200 {}
 get    /v1/machines/{node}           401 403 404 404 {}
 delete /v1/machines/{node}           401 403 403 404 {}
+get    /v1/machines/{node}/os        401 403 404 404 {}
+post   /v1/machines/{node}/os        401 403 403 404 {"boot":{"image":"0123456789abcdef","health_timeout_s":60}}
 get    /v1/machines/{node}/releases  401 403 404 404 {}
 post   /v1/machines/{node}/releases  401 403 403 404 {"release":"0123456789abcdef"}
 put    /v1/machines/{node}/releases/{release} 401 403 403 404 {}
@@ -41,6 +43,8 @@ get    /v1/metal/{machine}/setup     401 403 404 404 {}
 get    /v1/metal/{machine}/log       401 403 200 200 {}
 put    /v1/metal/{machine}/approval  401 403 403 404 {"node":"ghost"}
 delete /v1/metal/{machine}/approval  401 403 403 404 {}
+get    /v1/os                        401 403 200 200 {}
+post   /v1/os                        401 403 403 412 {"boot":{"image":"0123456789abcdef","health_timeout_s":60}}
 get    /v1/releases                  401 403 200 200 {}
 post   /v1/releases                  401 403 403 412 {"release":"0123456789abcdef"}
 put    /v1/releases/{release}        401 403 403 400 {}

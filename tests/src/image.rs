@@ -17,7 +17,10 @@ pub fn tiny_image() -> Result<PathBuf> {
 }
 
 /// A guest without an operating system: it starts at once, uses no CPU, and powers off when asked to.
-fn idle_image() -> Result<PathBuf> {
+///
+/// # Errors
+/// When it cannot be written.
+pub fn idle_image() -> Result<PathBuf> {
     #[rustfmt::skip]
     const BOOT_CODE: &[u8] = &[
         0xba, 0x02, 0x06, 0xb8, 0x00, 0x01, 0xef, // out PM1_EN, PWRBTN
@@ -153,10 +156,7 @@ pub fn metal_image_with_guests() -> Result<(PathBuf, PathBuf)> {
         "--tiny-image".as_ref(),
         tiny.as_os_str(),
     ];
-    let programs = match std::env::var_os("HEARTH_DIST_PROGRAMS") {
-        Some(folder) => root().join(folder),
-        None => programs()?,
-    };
+    let programs = dist_programs()?;
     Ok((
         metal_of(
             &programs,
@@ -166,6 +166,29 @@ pub fn metal_image_with_guests() -> Result<(PathBuf, PathBuf)> {
         )?,
         key,
     ))
+}
+
+/// Like [`metal_image_with_guests`] without the tiny image, so that no boot spends minutes on the KVM probe.
+///
+/// # Errors
+/// As [`metal_image`].
+pub fn metal_image_for_updates() -> Result<(PathBuf, PathBuf)> {
+    let key = metal_key()?;
+    let public = key.with_extension("pub");
+    let options = ["--ssh-keys".as_ref(), public.as_os_str()];
+    Ok((
+        metal_of(
+            &dist_programs()?,
+            "metal-image-for-updates",
+            "--kernel cloud --no-extras",
+            &options,
+        )?,
+        key,
+    ))
+}
+
+fn dist_programs() -> Result<PathBuf> {
+    std::env::var_os("HEARTH_DIST_PROGRAMS").map_or_else(programs, |folder| Ok(root().join(folder)))
 }
 
 fn metal(name: &str, flags: &str, options: &[&OsStr]) -> Result<PathBuf> {

@@ -34,8 +34,8 @@ pub mod workload;
 
 pub use cmd::{Cmd, Output};
 pub use image::{
-    cloud_image, installer_image, light_image, metal_image, metal_image_for_servers, metal_image_with_guests,
-    tiny_image,
+    cloud_image, idle_image, installer_image, light_image, metal_image, metal_image_for_servers,
+    metal_image_for_updates, metal_image_with_guests, tiny_image,
 };
 pub use platform::Platform;
 pub use repeat::repeat;

@@ -45,6 +45,7 @@ pub(crate) static PARTS: &[Part] = &[
     steps("sim-stores", &["sim-stores"]),
     tests("upgrade", &["baseline", "test"], "test(/^(functional::(baseline|upgrade|old_data)|upgrade)::/)"),
     tests("rack", &["dist", "test"], "test(/^functional::rack::/)"),
+    tests("os-update", &["dist", "test"], "test(/^functional::os_update::/)"),
     tests("metal", TEST, "test(/^functional::(metal|bmc|console)::/)"),
     tests("server-hardware", TEST, "test(/^functional::server_hardware::/)"),
     tests("power-cuts", TEST, "test(/^faults::installation::/)"),

@@ -75,6 +75,9 @@ pub(crate) enum Metal {
     },
     /// Print or run a dnsmasq configuration for DHCP and PXE
     Dhcp(Dhcp),
+    /// Show and update the operating system of installed nodes
+    #[command(subcommand)]
+    Os(super::metal_os::Os),
 }
 
 #[derive(Args)]

@@ -19,6 +19,7 @@ pub(crate) mod image;
 pub(crate) mod inventory;
 pub(crate) mod metal;
 mod metal_layout;
+pub(crate) mod metal_os;
 pub(crate) mod monitoring;
 pub(crate) mod network;
 pub(crate) mod nic;

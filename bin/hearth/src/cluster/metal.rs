@@ -70,6 +70,10 @@ pub(crate) async fn publish(data: &Path, from: &Path, kernel_args: &str) -> Resu
     // Last: a machine that finds another file than the list says asks again.
     let text = serde_json::to_vec_pretty(&Manifest::new(artifacts))?;
     write_private(&folder.join(MANIFEST), &text)?;
+    write_private(
+        &folder.join(kindling_client::manifest::PUBLIC_KEY),
+        key.public().as_bytes(),
+    )?;
     write_private(&folder.join(SIGNATURE), key.sign(&text).as_bytes())?;
 
     let netboot = toml::Table::from_iter(

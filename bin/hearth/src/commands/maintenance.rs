@@ -32,7 +32,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, command: NodeMaintenan
     }
 }
 
-async fn returned(
+pub(super) async fn returned(
     client: &PlasmaClient,
     name: &Name,
     mut now: Maintenance,

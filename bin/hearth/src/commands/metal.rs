@@ -103,6 +103,7 @@ pub(crate) async fn run(env: &Env, data: &Path, command: Command) -> Result<()> 
         }
         Command::Wipe { machine } => show(env, &kindling().await?.wipe_metal(&machine).await?).await,
         Command::Forget { machine } => Ok(kindling().await?.forget_metal(&machine).await?),
+        Command::Os(command) => super::upgrade::os::run(env, data, command).await,
         Command::Bmc(command) => super::bmc::run(env, command).await,
         Command::Log { machine } => {
             let kindling = kindling().await?;

@@ -1,6 +1,9 @@
 //! Rolling upgrades of `hearthd`. Each machine runs and rolls back its own trial, so this command can be interrupted at
 //! any point and run again.
 
+pub(super) mod os;
+mod os_image;
+
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};

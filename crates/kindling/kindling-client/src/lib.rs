@@ -14,6 +14,7 @@ pub mod bmc;
 pub mod cluster;
 pub mod manifest;
 pub mod metal;
+pub mod os;
 pub mod release;
 pub mod renewal;
 mod rest;

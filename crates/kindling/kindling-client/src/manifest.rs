@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 pub const MANIFEST: &str = "manifest.json";
 /// Name of the file with its signature.
 pub const SIGNATURE: &str = "manifest.sig";
+/// Name of the file with the public key of that signature.
+pub const PUBLIC_KEY: &str = "manifest.pub";
 /// The kernel.
 pub const KERNEL: &str = "kernel";
 /// The initramfs: the installer's, and the installed system's.

@@ -21,7 +21,7 @@ const MAX_BOOT_CODE: usize = 440;
 
 /// Formats and fills a disk's boot partition. For UEFI: systemd-boot, where every firmware looks. For BIOS: extlinux, and
 /// code in the disk's first sector.
-pub(crate) fn install(found: &Found, files: &Path, arguments: &str) -> Result<String> {
+pub(crate) fn install(found: &Found, files: &Path, image: &str, arguments: &str) -> Result<String> {
     let (boot, partition) = (Path::new(MOUNT), text(&partition_device(&found.device, 1)));
     // With larger clusters, a disk with 4 KiB sectors would have too few for FAT32, and firmware would not read it.
     let mut log = run(
@@ -31,21 +31,17 @@ pub(crate) fn install(found: &Found, files: &Path, arguments: &str) -> Result<St
     )?;
     fs::create_dir_all(boot)?;
     run("mount", &["-t", "vfat", &partition, MOUNT], "")?;
-    for name in [KERNEL, INITRD] {
-        fs::copy(files.join(name), boot.join(name)).with_context(|| format!("cannot copy `{name}`"))?;
-    }
     fs::create_dir_all(boot.join("EFI/BOOT"))?;
     fs::create_dir_all(boot.join("loader/entries"))?;
     fs::copy(BOOT_MANAGER, boot.join("EFI/BOOT/BOOTX64.EFI"))
         .with_context(|| format!("cannot copy `{BOOT_MANAGER}`"))?;
     fs::write(boot.join("loader/loader.conf"), "timeout 0\n")?;
-    let uefi = format!("title Hearth\nlinux /{KERNEL}\ninitrd /{INITRD}\noptions {arguments}\n");
-    fs::write(boot.join("loader/entries/hearth.conf"), uefi)?;
-    // On every disk, because a replacement disk gets a copy of these files.
-    let bios = format!(
-        "DEFAULT hearth\nPROMPT 0\nTIMEOUT 0\nLABEL hearth\n  KERNEL /{KERNEL}\n  INITRD /{INITRD}\n  APPEND {arguments}\n"
-    );
-    fs::write(boot.join("syslinux.cfg"), bios)?;
+    let [kernel, initrd] = [KERNEL, INITRD].map(|name| text(&files.join(name)));
+    run(
+        "hearth-os",
+        &["make-bootable", MOUNT, image, &kernel, &initrd, arguments],
+        "",
+    )?;
     if found.is_bios_bootable {
         log = format!("{log}\n{}", run("extlinux", &["--install", MOUNT], "")?);
         let code = fs::read(BOOT_CODE).with_context(|| format!("cannot read `{BOOT_CODE}`"))?;

@@ -53,6 +53,7 @@ impl Installer<'_> {
             layout,
             storage: &storage,
             files: self.memory,
+            image: system::image_id(self.memory)?,
         };
         self.step(Step::Partition, async {
             Ok(((), storage.partition(Some(&self.claim.secret))?))
@@ -65,6 +66,7 @@ impl Installer<'_> {
         self.step(Step::Configure, async {
             let lease = fs::read_to_string(LEASE).with_context(|| format!("cannot read `{LEASE}`"))?;
             let folder = system.configure(&lease, &format!("KINDLING={}\n", self.at))?;
+            fs::write(folder.join(kindling_client::os::KEY_FILE), &order.key)?;
             // The token comes last, into a file that only root reads.
             let made = patiently(async || self.kindling.claim_token(&self.claim).await).await?;
             write_private(&folder.join("token"), made.token.as_bytes())?;

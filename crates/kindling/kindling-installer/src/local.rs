@@ -168,6 +168,7 @@ fn install(host: &Host, wanted: &Install, command_line: &str) -> Result<()> {
         layout: &layout,
         storage: &storage,
         files: Path::new(MEDIUM),
+        image: system::image_id(Path::new(MEDIUM))?,
     };
     println!("hearth: partitioning");
     system::release()?;
@@ -176,7 +177,7 @@ fn install(host: &Host, wanted: &Install, command_line: &str) -> Result<()> {
     println!("hearth: copying");
     system.unpack()?;
     system.configure("", &format!("BEGIN=yes\nDOMAIN={}\n", wanted.domain))?;
-    let copies = Path::new(system::ROOT).join(PUBLISHABLE);
+    let copies = Path::new(system::SLOTS).join(&system.image).join(PUBLISHABLE);
     fs::create_dir_all(&copies)?;
     for name in ARTIFACTS {
         fs::copy(system.files.join(name), copies.join(name))

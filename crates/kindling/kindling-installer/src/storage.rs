@@ -21,6 +21,32 @@ const ROOT_TYPE: &str = "4F68BCE3-E8CD-4DB1-96E7-FBCAF984B709";
 const DATA_TYPE: &str = "0FC63DAF-8483-4772-8E79-3D69D8477DE4";
 const RAID_TYPE: &str = "A19D880F-05FC-4D3B-A006-743F0F84911E";
 
+/// The size of the partition for the system slots, and the smallest disk that gets one.
+const SLOTS_MIB: u64 = 6 << 10;
+const LEAST_DISK_FOR_SLOTS_MIB: u64 = 16 << 10;
+
+/// The last partition of a single boot disk. Without it, the slots are in the root file system.
+#[derive(Debug)]
+pub(crate) struct SlotPartition {
+    pub(crate) device: PathBuf,
+    pub(crate) uuid: String,
+    /// What it leaves for the root file system.
+    root_mib: u64,
+}
+
+impl SlotPartition {
+    fn on(disks: &[Found]) -> Option<Self> {
+        let [only] = disks else { return None };
+        let disk_mib = only.disk.size_bytes >> 20;
+        (disk_mib >= LEAST_DISK_FOR_SLOTS_MIB).then(|| Self {
+            device: partition_device(&only.device, 3),
+            uuid: new_uuid(),
+            // The boot partition and the two copies of the table take 514 MiB.
+            root_mib: disk_mib - SLOTS_MIB - 514,
+        })
+    }
+}
+
 /// A file system, on one disk or on an array of several.
 #[derive(Debug)]
 pub(crate) struct Volume {
@@ -30,6 +56,7 @@ pub(crate) struct Volume {
     /// The file system is mounted by this, because an older installation has the same labels.
     pub(crate) uuid: String,
     raid_uuid: String,
+    pub(crate) slots: Option<SlotPartition>,
 }
 
 /// The disks that an installation overwrites.
@@ -119,6 +146,7 @@ impl Storage {
 impl Volume {
     fn new(is_root: bool, disks: Vec<Found>, level: Option<RaidLevel>) -> Self {
         Self {
+            slots: SlotPartition::on(&disks).filter(|_| is_root),
             is_root,
             disks,
             level,
@@ -161,7 +189,17 @@ impl Volume {
             ("", DATA_TYPE)
         };
         let kind = self.level.map_or(plain, |_| RAID_TYPE);
-        let table = format!("label: gpt\n{first}name={}, type={kind}\n", self.label());
+        let slots = self.slots.as_ref().map(|slots| {
+            format!(
+                ", size={}MiB\nname=hearth-system, type={DATA_TYPE}",
+                slots.root_mib
+            )
+        });
+        let table = format!(
+            "label: gpt\n{first}name={}, type={kind}{}\n",
+            self.label(),
+            slots.unwrap_or_default()
+        );
         let log = run(
             "sfdisk",
             &["--wipe", "always", "--wipe-partitions", "always", &text(device)],
@@ -200,19 +238,20 @@ impl Volume {
             arguments.extend(options.iter().chain(&members).map(String::as_str));
             log = run("mdadm", &arguments, "")?;
         }
-        let arguments = [
-            "-q",
-            "-F",
-            "-b",
-            "4096",
-            "-L",
-            self.label(),
-            "-U",
-            &self.uuid,
-            &device,
-        ];
-        Ok(log + &run("mkfs.ext4", &arguments, "")?)
+        if let Some(slots) = &self.slots {
+            disk::erase(&slots.device)?;
+            log += &make_ext4(&text(&slots.device), "hearth-system", &slots.uuid)?;
+        }
+        Ok(log + &make_ext4(&device, self.label(), &self.uuid)?)
     }
+}
+
+fn make_ext4(device: &str, label: &str, uuid: &str) -> Result<String> {
+    run(
+        "mkfs.ext4",
+        &["-q", "-F", "-b", "4096", "-L", label, "-U", uuid, device],
+        "",
+    )
 }
 
 fn new_uuid() -> String {

@@ -8,13 +8,17 @@ use hearth_types::Name;
 use kindling_client::manifest::SYSTEM;
 use kindling_client::metal::Mac;
 use kindling_client::metal::layout::Layout;
+use kindling_client::release::Release;
+use sha2::{Digest, Sha256};
 
 use crate::boot;
 use crate::program::{run, text};
 use crate::storage::{self, Storage};
 
 /// Where the new root file system is mounted.
-pub(crate) const ROOT: &str = "/run/hearth/root";
+const ROOT: &str = "/run/hearth/root";
+/// Where its slots are.
+pub(crate) const SLOTS: &str = "/run/hearth/root/system";
 
 /// A system to install on formatted disks.
 pub(crate) struct System<'a> {
@@ -26,20 +30,35 @@ pub(crate) struct System<'a> {
     pub(crate) storage: &'a Storage,
     /// The directory with the verified kernel, initrd and system.
     pub(crate) files: &'a Path,
+    /// From [`image_id`].
+    pub(crate) image: String,
+}
+
+/// The name of the image in `files`, and of its slot.
+pub(crate) fn image_id(files: &Path) -> Result<String> {
+    let mut digest = Sha256::new();
+    std::io::copy(&mut fs::File::open(files.join(SYSTEM))?, &mut digest)?;
+    Ok(Release::of(digest.finalize().into()).to_string())
 }
 
 impl System<'_> {
-    /// Mounts the root file system and fills it.
+    /// Mounts the file systems and fills the first slot.
     pub(crate) fn unpack(&self) -> Result<String> {
         fs::create_dir_all(ROOT)?;
         run("mount", &["-t", "ext4", &self.storage.root.device(), ROOT], "")?;
-        run("tar", &["-xzf", &text(&self.files.join(SYSTEM)), "-C", ROOT], "")
+        if let Some(slots) = &self.storage.root.slots {
+            fs::create_dir_all(SLOTS)?;
+            run("mount", &["-t", "ext4", &text(&slots.device), SLOTS], "")?;
+        }
+        let (root, archive) = (format!("HEARTH_OS_ROOT={ROOT}"), text(&self.files.join(SYSTEM)));
+        run("env", &[&root, "hearth-os", "unpack", &self.image, &archive], "")
     }
 
     /// Writes the settings, and returns their directory. `lease` has DHCP's variables, and `cluster` those that say how
     /// to join or create the cluster.
     pub(crate) fn configure(&self, lease: &str, cluster: &str) -> Result<PathBuf> {
-        let root = Path::new(ROOT);
+        // The node's own layer of /etc is below this.
+        let root = Path::new(ROOT).join("var/lib/hearth-os");
         let folder = root.join("etc/hearth");
         fs::create_dir_all(&folder)?;
         fs::write(root.join("etc/hostname"), format!("{}\n", self.node))?;
@@ -60,10 +79,20 @@ impl System<'_> {
         let root = &self.storage.root;
         let mut arguments = vec![format!("hearth.root=UUID={}", root.uuid)];
         arguments.extend(root.array().map(|uuid| format!("hearth.raid={uuid}")));
+        arguments.extend(
+            root.slots
+                .as_ref()
+                .map(|slots| format!("hearth.system=UUID={}", slots.uuid)),
+        );
         arguments.extend(kernel_arguments(given, self.layout));
         let mut log = vec![];
         for disk in &root.disks {
-            log.push(boot::install(disk, self.files, &arguments.join(" "))?);
+            log.push(boot::install(
+                disk,
+                self.files,
+                &self.image,
+                &arguments.join(" "),
+            )?);
         }
         log.extend(is_uefi.then(|| boot::add_entries(&root.disks)));
         Ok(log.join("\n"))
@@ -73,7 +102,7 @@ impl System<'_> {
 /// Unmounts what an installation has mounted, whether it finished or failed, and stops its arrays.
 pub(crate) fn release() -> Result<()> {
     let mounts = fs::read_to_string("/proc/mounts")?;
-    for path in [boot::MOUNT, ROOT] {
+    for path in [boot::MOUNT, SLOTS, ROOT] {
         if mounts.split(' ').any(|word| word == path) {
             run("umount", &[path], "")?;
         }

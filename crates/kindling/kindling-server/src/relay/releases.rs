@@ -11,14 +11,19 @@ use axum::routing::{get, put};
 use hearth_api::{Json, Path};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tls::PeerIdentity;
+use kindling_client::os::OsUpdate;
 use kindling_client::release::{Release, Releases, Trial};
 
-use crate::release::{ask_supervisor, store_release};
+use crate::release::{ask_supervisor, os, store_release};
 
 pub(super) fn router(directory: PathBuf) -> Router {
     Router::new()
         .route("/v1/releases", get(show).post(upgrade))
         .route("/v1/releases/{release}", put(upload))
+        .route(
+            "/v1/os",
+            get(async || os::status().await.map(Json)).post(update_os),
+        )
         .route_layer(middleware::from_fn(require_kindling))
         .with_state(directory)
 }
@@ -52,4 +57,11 @@ async fn upload(
 ) -> Result<StatusCode, ApiError> {
     store_release(&directory, &release, body).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+async fn update_os(
+    State(directory): State<PathBuf>,
+    Json(step): Json<OsUpdate>,
+) -> Result<StatusCode, ApiError> {
+    os::update(&directory, &step).await.map(|()| StatusCode::ACCEPTED)
 }

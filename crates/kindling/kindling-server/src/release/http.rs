@@ -24,7 +24,7 @@ use crate::app::{App, unknown_node};
 use crate::http::NodePath;
 
 pub(crate) fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new()
+    super::os_http::routes()
         .routes(routes!(show_releases, try_release))
         .routes(routes!(put_release))
         .routes(routes!(show_node_releases, try_node_release))
@@ -151,7 +151,11 @@ async fn put_node_release(
 }
 
 /// A control-plane node authorizes the caller again, by token. A compute-only node's relay never sees the token.
-async fn client_for(app: &App, node: &Name, headers: &HeaderMap) -> Result<KindlingClient, ApiError> {
+pub(super) async fn client_for(
+    app: &App,
+    node: &Name,
+    headers: &HeaderMap,
+) -> Result<KindlingClient, ApiError> {
     let record = app
         .store
         .machine(node)
@@ -181,7 +185,7 @@ async fn client_for(app: &App, node: &Name, headers: &HeaderMap) -> Result<Kindl
 }
 
 /// The node's own refusals are passed on. Any other failure says nothing about the caller's request or credentials.
-fn forwarded(node: &Name, error: RestError) -> ApiError {
+pub(super) fn forwarded(node: &Name, error: RestError) -> ApiError {
     match error {
         RestError::Refused(detail)
             if matches!(

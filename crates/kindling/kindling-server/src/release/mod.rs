@@ -1,6 +1,8 @@
 //! Upgrades of this machine: takes programs in, and asks the supervisor to try them.
 
 pub(crate) mod http;
+pub(crate) mod os;
+mod os_http;
 
 use std::io;
 use std::path::Path;

@@ -1,0 +1,362 @@
+//! Rolling OS updates of bare-metal nodes. Each node decides about its own trial, so the command can be interrupted and run again.
+
+use std::path::Path;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use anyhow::{Context as _, Result, ensure};
+use hearth_types::{ErrorKind, Name};
+use kindling_client::os::{OsActivity, OsStatus, OsUpdate};
+use kindling_client::release::Release;
+use serde::Serialize;
+
+use super::os_image::{self, Image};
+use super::{Machine, gate, within};
+use crate::cli::Wait;
+use crate::cli::metal_os::{Os, Rollout};
+use crate::commands::{Env, maintenance, node};
+use crate::failure::fail;
+use crate::output::{Row, note};
+
+/// For staging, or for two shutdowns and boots. The health timeout is added.
+const STEP_LIMIT: Duration = Duration::from_secs(3600);
+/// For the API to return after a reboot.
+const API_LIMIT: Duration = Duration::from_secs(600);
+const MIGRATIONS: Wait = Wait {
+    wait: true,
+    timeout: 4 * 3600,
+};
+const POLL: Duration = Duration::from_secs(5);
+
+#[derive(Serialize)]
+struct Shown {
+    node: Name,
+    os: Option<OsStatus>,
+    /// Why it does not say.
+    error: Option<String>,
+}
+
+impl Row for Shown {
+    const HEADER: &'static [&'static str] = &["node", "image", "age", "kernel", "spare", "state", "error"];
+
+    fn cells(&self) -> Vec<String> {
+        let os = self.os.as_ref();
+        let now_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let cells = [
+            Some(self.node.to_string()),
+            os.map(|os| os.running.as_deref().unwrap_or("not bare metal").to_owned()),
+            os.and_then(|os| Some(format!("{}d", now_s.saturating_sub(os.built_at_s?) / 86_400))),
+            os.map(|os| os.kernel.clone()),
+            os.and_then(|os| Some(os.spare.as_ref()?.to_string())),
+            os.map(|os| format!("{:?}", os.activity).to_lowercase()),
+            os.map_or(&self.error, |os| &os.failure).clone(),
+        ];
+        cells.map(Option::unwrap_or_default).into()
+    }
+}
+
+pub(crate) async fn run(env: &Env, data: &Path, command: Os) -> Result<()> {
+    match command {
+        Os::Sign { directory, key } => os_image::sign(&directory, &key),
+        Os::List => {
+            let mut all = Vec::new();
+            for machine in Machine::all(env).await? {
+                let os = status(env, &machine).await;
+                let error = os.as_ref().err().map(|error| error.root_cause().to_string());
+                all.push(Shown {
+                    node: machine.node,
+                    os: os.ok(),
+                    error,
+                });
+            }
+            env.out.list(&all)
+        }
+        Os::Show { node } => {
+            let os = status(env, find(&Machine::all(env).await?, &node)?).await?;
+            let shown = Shown {
+                node,
+                os: Some(os.clone()),
+                error: None,
+            };
+            let mut fields: Vec<_> = Shown::HEADER.iter().copied().zip(shown.cells()).collect();
+            fields.extend(
+                os.packages
+                    .iter()
+                    .map(|(name, version)| ("package", format!("{name} {version}"))),
+            );
+            env.out.one(&os, &fields)
+        }
+        Os::Update {
+            directory,
+            replace_key,
+            rollout,
+        } => {
+            let mut image = Image::open(directory.unwrap_or_else(|| data.join("metal")))?;
+            image.signed.replace_key = replace_key;
+            roll(
+                env,
+                data,
+                &rollout,
+                Some(image.files[2].release.clone()),
+                Some(&image),
+            )
+            .await
+        }
+        Os::Rollback { to, rollout } => roll(env, data, &rollout, to, None).await,
+    }
+}
+
+fn find<'a>(machines: &'a [Machine], node: &Name) -> Result<&'a Machine> {
+    let found = machines.iter().find(|machine| machine.node == *node);
+    found.ok_or_else(|| {
+        fail(
+            ErrorKind::NotFound,
+            format!("no node `{node}`"),
+            "`hearth metal os list` lists them",
+        )
+    })
+}
+
+async fn status(env: &Env, machine: &Machine) -> Result<OsStatus> {
+    let status = machine.kindling(env).await?.os().await;
+    status.with_context(|| {
+        format!(
+            "cannot get the OS status of {}; an older node needs `hearth cluster upgrade` first",
+            machine.node
+        )
+    })
+}
+
+/// Waits for the end of the node's current step, through its reboots.
+async fn idle(env: &Env, machine: &Machine, rollout: &Rollout) -> Result<OsStatus> {
+    let deadline = Instant::now() + STEP_LIMIT + Duration::from_secs(rollout.health_timeout.into());
+    while Instant::now() < deadline {
+        match status(env, machine).await {
+            Ok(status) if status.activity == OsActivity::Idle => return Ok(status),
+            _ => tokio::time::sleep(POLL).await,
+        }
+    }
+    let message = format!("{} has not finished its update", machine.node);
+    Err(fail(
+        ErrorKind::DeadlineExceeded,
+        message,
+        "check its console; after a power cycle it boots its previous image",
+    ))
+}
+
+/// Without an `image` it is a rollback, to what the spare slots hold.
+async fn roll(
+    env: &Env,
+    data: &Path,
+    rollout: &Rollout,
+    target: Option<Release>,
+    image: Option<&Image>,
+) -> Result<()> {
+    let machines = Machine::all(env).await?;
+    let mut chosen = choose(env, &machines, &rollout.node).await?;
+    let newest = chosen.iter().max_by_key(|(_, os)| os.built_at_s);
+    let target = target.or_else(|| newest?.1.previous.clone()).ok_or_else(|| {
+        fail(
+            ErrorKind::FailedPrecondition,
+            "there is no previous image",
+            "install one with `hearth metal os update`",
+        )
+    })?;
+    if image.is_none() {
+        chosen.reverse();
+    }
+    // This command ends with its machine, which therefore is the last of its kind.
+    let own = hearth_node::Layout::load(data)
+        .ok()
+        .map(|layout| layout.spec.name);
+    let is_own = |machine: &Machine| own.as_ref() == Some(&machine.node);
+    chosen.sort_by_key(|(machine, _)| (machine.compute_only == image.is_some(), is_own(machine)));
+    for (machine, _) in chosen {
+        let (node, before) = (&machine.node, idle(env, machine, rollout).await?);
+        if before.running != Some(target.to_string()) {
+            if before.spare.as_ref() != Some(&target) {
+                let image = image.with_context(|| {
+                    format!("{node} does not have image {target}; install it with `hearth metal os update`")
+                })?;
+                stage(env, machine, image, rollout).await?;
+            }
+            if is_own(machine) {
+                note(format!(
+                    "this machine is next; afterwards run `hearth node maintenance disable {node}`, and this command again"
+                ));
+            }
+            reboot(env, &machines, machine, &target, rollout).await?;
+        }
+        note(format!("{node} runs image {target}"));
+        if env
+            .context
+            .plasmavmc()
+            .await?
+            .get_node(node)
+            .await
+            .is_ok_and(|found| !found.schedulable)
+        {
+            note(format!(
+                "{node} was already cordoned and stays so; `hearth node maintenance disable {node}` ends that"
+            ));
+        }
+    }
+    Ok(())
+}
+
+async fn choose<'a>(
+    env: &Env,
+    machines: &'a [Machine],
+    only: &[Name],
+) -> Result<Vec<(&'a Machine, OsStatus)>> {
+    only.iter().try_for_each(|node| find(machines, node).map(drop))?;
+    let mut chosen = Vec::new();
+    for machine in machines
+        .iter()
+        .filter(|machine| only.is_empty() || only.contains(&machine.node))
+    {
+        match status(env, machine).await? {
+            os if os.running.is_some() => chosen.push((machine, os)),
+            _ => note(format!(
+                "skipping {}, which does not run the bare-metal system",
+                machine.node
+            )),
+        }
+    }
+    if chosen.is_empty() {
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            "there is no bare-metal node to update",
+            "update other nodes with their package manager",
+        ));
+    }
+    Ok(chosen)
+}
+
+async fn stage(env: &Env, machine: &Machine, image: &Image, rollout: &Rollout) -> Result<()> {
+    let (node, id) = (&machine.node, &image.files[2].release);
+    note(format!("staging image {id} on {node}"));
+    for file in &image.files {
+        let bytes = std::fs::read(image.directory.join(file.name))?;
+        let sent = machine
+            .kindling(env)
+            .await?
+            .send_release(&file.release, bytes)
+            .await;
+        sent.with_context(|| format!("cannot upload {} to {node}", file.name))?;
+    }
+    machine
+        .kindling(env)
+        .await?
+        .update_os(&OsUpdate::Stage(image.signed.clone()))
+        .await?;
+    let after = idle(env, machine, rollout).await?;
+    if after.spare.as_ref() == Some(id) {
+        return Ok(());
+    }
+    let why = after.failure.as_deref().unwrap_or("staging was interrupted");
+    Err(fail(
+        ErrorKind::FailedPrecondition,
+        format!("{node}: {why}"),
+        "the node keeps running its image; remove the cause and run this command again",
+    ))
+}
+
+/// Drains the node, tries the image, and brings the VMs back, whichever image the node ends up with.
+async fn reboot(
+    env: &Env,
+    machines: &[Machine],
+    machine: &Machine,
+    image: &Release,
+    rollout: &Rollout,
+) -> Result<()> {
+    let name = &machine.node;
+    let members = machines.iter().filter(|other| !other.compute_only).count();
+    if !machine.compute_only && members < 3 && machines.len() > 1 && !rollout.restart_vms {
+        let message =
+            format!("while {name} reboots there is no quorum, so the other nodes would kill their HA guests");
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            message,
+            "stop any HA VMs, then add --restart-vms",
+        ));
+    }
+    gate(env, machines, machine).await?;
+    let client = env.context.plasmavmc().await?;
+    let host = match client.get_node(name).await {
+        Err(error) if error.is_not_found() => None,
+        found => Some(found?),
+    };
+    let was_in_service = host.as_ref().is_some_and(|host| host.schedulable);
+    if was_in_service {
+        client.set_maintenance(name, true).await?;
+    }
+    let begun = async {
+        if host.is_some()
+            && let Err(error) = node::drain(env, &client, name, &MIGRATIONS).await
+        {
+            if client
+                .node_vms(name)
+                .await?
+                .items
+                .iter()
+                .any(|vm| vm.stays.is_none())
+            {
+                return Err(error);
+            }
+            if !rollout.restart_vms {
+                let message = format!("{name} was not updated, because the VMs above cannot leave it");
+                return Err(fail(
+                    ErrorKind::FailedPrecondition,
+                    message,
+                    "--restart-vms restarts them with the node",
+                ));
+            }
+        }
+        // Again, because a drain can take hours.
+        gate(env, machines, machine).await?;
+        note(format!("rebooting {name} into image {image}"));
+        let step = OsUpdate::Boot {
+            image: image.clone(),
+            health_timeout_s: rollout.health_timeout,
+        };
+        Ok(machine.kindling(env).await?.update_os(&step).await?)
+    }
+    .await;
+    let after = idle(env, machine, rollout).await?;
+    if was_in_service {
+        end_maintenance(env, name).await?;
+    }
+    // The response may have been lost in the reboot.
+    if after.running == Some(image.to_string()) {
+        return Ok(());
+    }
+    begun?;
+    let (running, why) = (
+        after.running.unwrap_or_default(),
+        after.failure.unwrap_or_default(),
+    );
+    Err(fail(
+        ErrorKind::FailedPrecondition,
+        format!("{name} fell back to image {running}, and the update has stopped: {why}"),
+        format!(
+            "see its console and logs; `hearth metal os rollback --to {running}` returns the nodes that were already updated"
+        ),
+    ))
+}
+
+async fn end_maintenance(env: &Env, name: &Name) -> Result<()> {
+    let returning = within(API_LIMIT, async || {
+        let client = env.context.plasmavmc().await?;
+        ensure!(
+            client.get_node(name).await?.state == plasmavmc_client::types::NodeState::Ready,
+            "it is not ready"
+        );
+        Ok(client.set_maintenance(name, false).await?)
+    });
+    let returning = returning
+        .await
+        .with_context(|| format!("{name} stays in maintenance"))?;
+    maintenance::returned(&env.context.plasmavmc().await?, name, returning, &MIGRATIONS)
+        .await
+        .map(drop)
+}

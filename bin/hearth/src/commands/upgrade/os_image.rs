@@ -1,0 +1,103 @@
+//! A directory with a bare-metal image and its signed manifest.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use hearth_service::pki::write_private;
+use hearth_types::ErrorKind;
+use kindling_client::manifest::{
+    ARTIFACTS, Artifact, MANIFEST, Manifest, ManifestKey, PUBLIC_KEY, SIGNATURE,
+};
+use kindling_client::os::{ImageFile, SignedImage};
+use sha2::{Digest, Sha256};
+
+use crate::failure::fail;
+use crate::output::note;
+
+pub(super) struct Image {
+    pub(super) directory: PathBuf,
+    pub(super) signed: SignedImage,
+    pub(super) files: [ImageFile; 3],
+}
+
+impl Image {
+    /// Checks the signature and every file.
+    pub(super) fn open(directory: PathBuf) -> Result<Self> {
+        let unusable = |why: String| {
+            let message = format!(
+                "`{}` is not a signed bare-metal image: {why}",
+                directory.display()
+            );
+            fail(
+                ErrorKind::InvalidArgument,
+                message,
+                "`hearth metal publish` or `hearth metal os sign` signs one",
+            )
+        };
+        let read = |name| {
+            fs::read_to_string(directory.join(name)).map_err(|error| unusable(format!("{name}: {error}")))
+        };
+        let mut signed = SignedImage::default();
+        (signed.manifest, signed.signature, signed.key) =
+            (read(MANIFEST)?, read(SIGNATURE)?, read(PUBLIC_KEY)?);
+        let files = signed.files().map_err(|error| unusable(error.to_string()))?;
+        let files = files.ok_or_else(|| unusable("its manifest lists no system".to_owned()))?;
+        for file in &files {
+            if describe(&directory, file.name)?.sha256 != file.sha256 {
+                return Err(unusable(format!("{} has changed since it was signed", file.name)));
+            }
+        }
+        Ok(Self {
+            directory,
+            signed,
+            files,
+        })
+    }
+}
+
+fn describe(directory: &Path, name: &str) -> Result<Artifact> {
+    let (path, mut digest) = (directory.join(name), Sha256::new());
+    let read = File::open(&path).and_then(|mut file| std::io::copy(&mut file, &mut digest));
+    let size_bytes = read.with_context(|| format!("cannot read `{}`", path.display()))?;
+    Ok(Artifact {
+        name: name.to_owned(),
+        size_bytes,
+        sha256: hex::encode(digest.finalize()),
+    })
+}
+
+pub(super) fn sign(directory: &Path, key_file: &Path) -> Result<()> {
+    let files: Result<_> = ARTIFACTS
+        .into_iter()
+        .map(|name| describe(directory, name))
+        .collect();
+    let manifest = serde_json::to_string_pretty(&Manifest::new(files?))?;
+    if !key_file.try_exists()? {
+        write_private(&std::path::absolute(key_file)?, &rand::random::<[u8; 32]>())?;
+        note(format!(
+            "created the key `{}`; keep it for the next image",
+            key_file.display()
+        ));
+    }
+    let seed = fs::read(key_file).with_context(|| format!("cannot read `{}`", key_file.display()))?;
+    let seed: [u8; 32] = seed.try_into().map_err(|_| {
+        let message = format!("`{}` is not an image signing key", key_file.display());
+        fail(
+            ErrorKind::InvalidArgument,
+            message,
+            "use a node's pki/metal.key, or name a new file",
+        )
+    })?;
+    let key = ManifestKey::from_seed(&seed)?;
+    for (name, text) in [
+        (SIGNATURE, key.sign(manifest.as_bytes())),
+        (PUBLIC_KEY, key.public()),
+        (MANIFEST, manifest),
+    ] {
+        fs::write(directory.join(name), text)
+            .with_context(|| format!("cannot write {name} in `{}`", directory.display()))?;
+    }
+    note(format!("signed with the key {}", key.public()));
+    Ok(())
+}

@@ -1,0 +1,145 @@
+//! The operating system of a bare-metal node. An image's files are uploaded as [releases](crate::release), staged in the spare
+//! slot, and booted on trial.
+
+use std::collections::BTreeMap;
+
+use hearth_service::rest::RestError;
+use reqwest::Method;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::KindlingClient;
+use crate::manifest::{ARTIFACTS, Manifest, ManifestError};
+use crate::release::Release;
+
+/// In a node's `/etc/hearth`: the public key that its images must be signed with.
+pub const KEY_FILE: &str = "image-key";
+
+/// What a node is doing with its system slots.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum OsActivity {
+    /// Nothing.
+    #[default]
+    Idle,
+    /// It unpacks an image into the spare slot.
+    Staging,
+    /// It shuts down to boot the spare slot.
+    Rebooting,
+    /// It runs an image on trial, and checks its health.
+    Verifying,
+}
+
+/// The operating system of a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct OsStatus {
+    /// The running image; `original` on a node from before system slots. Absent unless the node runs Hearth's bare-metal system.
+    pub running: Option<String>,
+    /// The image in the spare slot.
+    pub spare: Option<Release>,
+    /// The same, if it has been the default before.
+    pub previous: Option<Release>,
+    /// The progress of an update.
+    pub activity: OsActivity,
+    /// Why the last update failed, if it did.
+    pub failure: Option<String>,
+    /// When the running image was built, in seconds since 1970.
+    pub built_at_s: Option<u64>,
+    /// The running kernel's release.
+    pub kernel: String,
+    /// The versions of the running image's Debian packages, by name.
+    pub packages: BTreeMap<String, String>,
+}
+
+/// The signed manifest of an image.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct SignedImage {
+    /// The text of `manifest.json`.
+    pub manifest: String,
+    /// The text of `manifest.sig`.
+    pub signature: String,
+    /// The text of `manifest.pub`.
+    pub key: String,
+    /// Trust this key from now on, instead of the node's present one.
+    #[serde(default)]
+    pub replace_key: bool,
+}
+
+/// A file of an image.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ImageFile {
+    /// Its name in the image's directory.
+    pub name: &'static str,
+    /// The name that it is uploaded under. That of the system also names the image.
+    pub release: Release,
+    /// SHA-256 in hex.
+    pub sha256: String,
+}
+
+impl SignedImage {
+    /// The kernel, the initrd and the system. `None` if the manifest lacks one, as that of a NixOS installer.
+    ///
+    /// # Errors
+    /// When `key` has not signed the manifest.
+    pub fn files(&self) -> Result<Option<[ImageFile; 3]>, ManifestError> {
+        let manifest = Manifest::verified(self.manifest.as_bytes(), &self.signature, self.key.trim())?;
+        let files = ARTIFACTS.into_iter().filter_map(|name| {
+            let listed = manifest.artifacts.iter().find(|file| file.name == name)?;
+            let digest: [u8; 32] = hex::decode(&listed.sha256).ok()?.try_into().ok()?;
+            Some(ImageFile {
+                name,
+                release: Release::of(digest),
+                sha256: hex::encode(digest),
+            })
+        });
+        Ok(files.collect::<Vec<_>>().try_into().ok())
+    }
+}
+
+/// A step of an OS update.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum OsUpdate {
+    /// Replace the spare slot with an image whose files were uploaded as releases.
+    Stage(SignedImage),
+    /// Reboot into the spare slot. It becomes the default if the node gets healthy.
+    Boot {
+        /// The image in that slot.
+        image: Release,
+        /// Seconds after the boot within which the node must be healthy.
+        #[schema(minimum = 60, maximum = 7200)]
+        health_timeout_s: u32,
+    },
+}
+
+impl KindlingClient {
+    fn os_path(&self) -> String {
+        format!("{}os", self.releases.strip_suffix("releases").unwrap_or_default())
+    }
+
+    /// The operating system of the machine that [`Self::releases`] asks.
+    ///
+    /// # Errors
+    /// [`RestError`].
+    pub async fn os(&self) -> Result<OsStatus, RestError> {
+        self.rest
+            .json(self.rest.request(Method::GET, &self.os_path()))
+            .await
+    }
+
+    /// Begins a step. It has ended when [`Self::os`] reports the node as idle.
+    ///
+    /// # Errors
+    /// [`RestError`]; a refusal during another step.
+    pub async fn update_os(&self, step: &OsUpdate) -> Result<(), RestError> {
+        self.rest
+            .body(self.rest.request(Method::POST, &self.os_path()).json(step))
+            .await
+            .map(drop)
+    }
+}

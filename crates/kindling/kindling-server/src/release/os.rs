@@ -1,0 +1,169 @@
+//! OS updates of this machine: checks an image's signature, and leaves the slots and boot loaders to `hearth-os`.
+
+use std::ffi::OsString;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::{fs, io};
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::fs::write_atomic;
+use kindling_client::os::{KEY_FILE, OsActivity, OsStatus, OsUpdate, SignedImage};
+
+use crate::app::invalid;
+
+/// Carried along, because a node from before system slots does not have it.
+const SCRIPT: &str = include_str!("../../../../../images/metal/hearth-os");
+
+fn is_bare_metal() -> bool {
+    Path::new("/etc/hearth/start").exists() && read("/proc/cmdline").contains("hearth.root=")
+}
+
+fn read(path: &str) -> String {
+    fs::read_to_string(path).unwrap_or_default().trim().to_owned()
+}
+
+fn unmet(message: impl Into<String>) -> ApiError {
+    ApiError::new(ErrorKind::FailedPrecondition, message.into())
+}
+
+async fn hearth_os(args: Vec<OsString>) -> Result<String, ApiError> {
+    // On a thread, so that a cancelled request does not interrupt it.
+    let run = move || {
+        Command::new("sh")
+            .args(["-c", SCRIPT, "hearth-os"])
+            .args(args)
+            .stdin(Stdio::null())
+            .output()
+    };
+    let output = tokio::task::spawn_blocking(run)
+        .await
+        .unwrap_or_else(|error| Err(error.into()));
+    let output = output.map_err(|error| ApiError::internal("running hearth-os", error))?;
+    if !output.status.success() {
+        return Err(unmet(String::from_utf8_lossy(&output.stderr).trim()));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+pub(crate) async fn status() -> Result<OsStatus, ApiError> {
+    let mut status = OsStatus::default();
+    status.kernel = read("/proc/sys/kernel/osrelease");
+    if !is_bare_metal() {
+        return Ok(status);
+    }
+    let text = hearth_os(vec!["status".into()]).await?;
+    let field = |name: &str| {
+        text.lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix('='))
+    };
+    status.activity = match field("activity") {
+        Some("idle") => OsActivity::Idle,
+        Some("staging") => OsActivity::Staging,
+        Some("rebooting") => OsActivity::Rebooting,
+        Some("verifying") => OsActivity::Verifying,
+        _ => return Err(ApiError::new(ErrorKind::Unavailable, "an OS update is beginning").hint("try again")),
+    };
+    [status.running, status.failure] = ["running", "failure"].map(|name| field(name).map(str::to_owned));
+    [status.spare, status.previous] = ["spare", "previous"].map(|name| field(name)?.parse().ok());
+    status.built_at_s = read("/usr/share/hearth/built").parse().ok();
+    for (name, version) in read("/usr/share/hearth/packages")
+        .lines()
+        .filter_map(|line| line.split_once(' '))
+    {
+        status.packages.insert(name.to_owned(), version.to_owned());
+    }
+    Ok(status)
+}
+
+/// Begins a step. `uploads` is the directory of releases.
+pub(crate) async fn update(uploads: &Path, step: &OsUpdate) -> Result<(), ApiError> {
+    if !is_bare_metal() {
+        return Err(unmet("this node does not run Hearth's bare-metal system")
+            .hint("update it with its package manager"));
+    }
+    let args = match step {
+        OsUpdate::Stage(image) => admit(image, uploads, &Path::new("/etc/hearth").join(KEY_FILE))?,
+        OsUpdate::Boot {
+            image,
+            health_timeout_s: seconds @ 60..=7200,
+        } => {
+            vec!["try".into(), image.to_string().into(), seconds.to_string().into()]
+        }
+        OsUpdate::Boot { .. } => {
+            return Err(invalid("invalid `health_timeout_s`").hint("use 60 to 7200 seconds"));
+        }
+    };
+    tracing::info!(?args, "OS update requested");
+    hearth_os(args).await.map(drop)
+}
+
+/// Checks the signature, and returns the arguments that stage the image. A node without a key trusts its first image's.
+fn admit(image: &SignedImage, uploads: &Path, key_file: &Path) -> Result<Vec<OsString>, ApiError> {
+    let files = image.files().map_err(|error| invalid(error.to_string()))?;
+    let files =
+        files.ok_or_else(|| invalid("the manifest does not list a kernel, an initrd and a system"))?;
+    let key = image.key.trim();
+    match fs::read_to_string(key_file) {
+        Ok(trusted) if trusted.trim() != key && !image.replace_key => {
+            let message = format!(
+                "the image is signed with the key {key}, and this node trusts {}",
+                trusted.trim()
+            );
+            return Err(unmet(message).hint("sign it with that key, or add --replace-key"));
+        }
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            return Err(ApiError::internal("reading the image key", error));
+        }
+        _ => {}
+    }
+    let mut args = vec!["stage".into(), files[2].release.to_string().into()];
+    for file in files {
+        let path = uploads.join(file.release.to_string());
+        if !path.is_file() {
+            return Err(unmet(format!(
+                "`{}` was not uploaded as release {}",
+                file.name, file.release
+            )));
+        }
+        args.extend([path.into_os_string(), file.sha256.into()]);
+    }
+    write_atomic(key_file, key.as_bytes(), 0o644)
+        .map_err(|error| ApiError::internal("storing the image key", error))?;
+    Ok(args)
+}
+
+#[cfg(test)]
+mod tests {
+    use kindling_client::manifest::{ARTIFACTS, Artifact, Manifest, ManifestKey};
+
+    use super::*;
+
+    fn signed(seed: u8) -> SignedImage {
+        let files = ARTIFACTS.map(|name| Artifact {
+            name: name.to_owned(),
+            size_bytes: 0,
+            sha256: "ab".repeat(32),
+        });
+        let (key, mut image) = (
+            ManifestKey::from_seed(&[seed; 32]).unwrap(),
+            SignedImage::default(),
+        );
+        image.manifest = serde_json::to_string(&Manifest::new(files.into())).unwrap();
+        (image.signature, image.key) = (key.sign(image.manifest.as_bytes()), key.public());
+        image
+    }
+
+    #[test]
+    fn only_the_trusted_key_signs_images() {
+        let dir = tempfile::tempdir().unwrap();
+        let admits = |image: &SignedImage| admit(image, dir.path(), &dir.path().join(KEY_FILE)).is_ok();
+        assert!(!admits(&signed(2)), "nothing was uploaded");
+        fs::write(dir.path().join("ab".repeat(8)), "").unwrap();
+        assert!(admits(&signed(1)));
+        let (mut changed, mut other) = (signed(1), signed(2));
+        changed.manifest.push(' ');
+        assert!(!admits(&changed) && !admits(&other));
+        other.replace_key = true;
+        assert!(admits(&other) && !admits(&signed(1)));
+    }
+}

@@ -1,0 +1,80 @@
+//! The REST API of OS updates: of this node, and forwarded to any other.
+
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode};
+use hearth_api::{Json, Path, routes};
+use hearth_service::error::ApiError;
+use iam_client::{OpContext, ResourceRef};
+use kindling_client::os::{OsStatus, OsUpdate};
+use utoipa_axum::router::OpenApiRouter;
+
+use super::http::{client_for, forwarded};
+use super::os;
+use crate::app::App;
+use crate::http::NodePath;
+
+pub(super) fn routes() -> OpenApiRouter<App> {
+    OpenApiRouter::new()
+        .routes(routes!(show_os, update_os))
+        .routes(routes!(show_node_os, update_node_os))
+}
+
+/// Get operating system
+///
+/// Returns the image and packages of the node that serves this request.
+#[utoipa::path(get, path = "/v1/os", tag = "releases", responses((status = 200, body = OsStatus)))]
+async fn show_os(ctx: OpContext) -> Result<Json<OsStatus>, ApiError> {
+    ctx.check("vmc.node.list", &ResourceRef::Root)?;
+    os::status().await.map(Json)
+}
+
+/// Update operating system
+///
+/// Stages or boots an image on the bare-metal node that serves this request. It does not drain the node.
+#[utoipa::path(post, path = "/v1/os", tag = "releases", request_body = OsUpdate,
+    responses((status = 202), (status = 412, description = "The node has no system slots, is busy, or trusts another key")))]
+async fn update_os(
+    ctx: OpContext,
+    State(app): State<App>,
+    Json(step): Json<OsUpdate>,
+) -> Result<StatusCode, ApiError> {
+    ctx.check("vmc.node.update", &ResourceRef::Root)?;
+    os::update(&app.releases, &step)
+        .await
+        .map(|()| StatusCode::ACCEPTED)
+}
+
+/// Get operating system of machine
+///
+/// Returns the image and packages of any node that has joined.
+#[utoipa::path(get, path = "/v1/machines/{node}/os", tag = "releases", params(NodePath),
+    responses((status = 200, body = OsStatus), (status = 503, description = "The node is unreachable")))]
+async fn show_node_os(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(NodePath { node }): Path<NodePath>,
+    headers: HeaderMap,
+) -> Result<Json<OsStatus>, ApiError> {
+    ctx.check("vmc.node.list", &ResourceRef::Root)?;
+    let status = client_for(&app, &node, &headers).await?.os().await;
+    status.map(Json).map_err(|error| forwarded(&node, error))
+}
+
+/// Update operating system of machine
+///
+/// Stages or boots an image on any bare-metal node. It does not drain the node.
+#[utoipa::path(post, path = "/v1/machines/{node}/os", tag = "releases", params(NodePath), request_body = OsUpdate,
+    responses((status = 202), (status = 412, description = "The node has no system slots, is busy, or trusts another key")))]
+async fn update_node_os(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(NodePath { node }): Path<NodePath>,
+    headers: HeaderMap,
+    Json(step): Json<OsUpdate>,
+) -> Result<StatusCode, ApiError> {
+    ctx.check("vmc.node.update", &ResourceRef::Root)?;
+    let begun = client_for(&app, &node, &headers).await?.update_os(&step).await;
+    begun
+        .map(|()| StatusCode::ACCEPTED)
+        .map_err(|error| forwarded(&node, error))
+}

@@ -1,0 +1,158 @@
+//! OS updates of bare-metal nodes.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::machines::Machines;
+use hearth_tests::metal::{self, Firmware, Metal};
+use hearth_tests::{Cmd, idle_image, metal_image_for_updates, root};
+
+use super::server_hardware::{ADDRESS, NEEDS, Ssh};
+
+#[test]
+fn slots_and_boot_entries_in_a_directory() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let script = Cmd::new("bash").arg(root().join("tests/functional/os_update/slots.sh"));
+    script
+        .arg(root().join("images/metal/hearth-os"))
+        .dir(directory.path())
+        .limit_s(300)
+        .ok()
+        .map(drop)
+}
+
+#[test]
+fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> Result<()> {
+    if test_env::requires_full("updating an emulated machine") {
+        return Ok(());
+    }
+    let ((files, key), guest) = (metal_image_for_updates()?, idle_image()?);
+    let old = std::env::var_os("HEARTH_OLD_METAL_IMAGE").map(PathBuf::from);
+    let begin = Instant::now();
+    let reached = |what: &str| println!("{what} after {:.0?}", begin.elapsed());
+    Machines::scenario(1, &NEEDS, |machines| {
+        let first = machines.get(1)?;
+        let ssh = Ssh {
+            from: first,
+            key: &key,
+        };
+        machines.share_kvm_verdict()?;
+        metal::lead_here(first, old.as_ref().unwrap_or(&files), metal::ADDRESSES)?;
+        let mut metal = Metal::new(machines, 7, Firmware::Bios, 1)?;
+        install(&ssh, &mut metal, &guest)?;
+        if old.is_none() {
+            ssh.command("cat /proc/mounts")
+                .ok()?
+                .says(&["/dev/vda3 /usr ext4 ro", "/dev/vda2 / "])?;
+        }
+        reached("installed");
+        let [good, broken] = next_images(&files, machines.path())?;
+        let os = |words: &str| first.hearth("metal os").words(words).limit_s(2400);
+        let update = |image: &Path| os("update --restart-vms").arg(image);
+        let running = || anyhow::Ok(os("show node07 -o json").ok()?.json()?["running"].clone());
+        let before = running()?;
+        update(&good).refused()?.says(&["not a signed"])?;
+        for image in [&good, &broken] {
+            os("sign --key")
+                .arg(first.data().join("pki/metal.key"))
+                .arg(image)
+                .ok()?;
+        }
+        os("update").arg(&good).refused()?.says(&["--restart-vms"])?;
+        reached("staged");
+
+        std::thread::scope(|scope| {
+            let boots = |metal: &Metal| metal.console().matches("hearth: node07 at").count();
+            let (earlier, command) = (boots(&metal), scope.spawn(|| update(&good).refused()));
+            metal.until("the trial has booted", || Ok(boots(&metal) > earlier))?;
+            metal.switch_on(&["DISK"])?;
+            command
+                .join()
+                .ok()
+                .context("the thread panicked")??
+                .says(&["fell back", "lost power"])
+                .map(drop)
+        })?;
+        ensure!(running()? == before);
+        reached("fell back from a power cut");
+
+        // The other boot loader from here on.
+        ssh.command("hearth down && sync").ok()?;
+        metal.firmware = Firmware::UefiWithNvram;
+        metal.switch_on(&["DISK"])?;
+        metal.until_says("hearth: node07 runs")?;
+        update(&good).ok()?;
+        let after = running()?;
+        ensure!(after != before);
+        os("show node07")
+            .ok()?
+            .says(&["qemu-system-x86 1:7.2", "linux-image-6.1"])?;
+        reached("updated");
+
+        update(&broken).refused()?.says(&["fell back", "did not boot"])?;
+        ensure!(running()? == after && metal.console().contains("Kernel panic"));
+        reached("fell back from a broken image");
+        metal.until("the VM runs", || {
+            Ok(first.done("-o json vm show web")?.json()?["state"] == "running")
+        })?;
+        let kept = format!("qemu-io -r -U -c 'read -P 7 64k 64k' {ROOT_DISK} && cat /etc/own /own");
+        ssh.command(&kept).ok().map(drop)
+    })
+}
+
+const ROOT_DISK: &str = "/var/lib/hearth/agent-node07/vms/*/disk.qcow2";
+
+/// Leaves a node that boots from its disk, with a VM that cannot leave it.
+fn install(ssh: &Ssh<'_>, metal: &mut Metal, guest: &Path) -> Result<()> {
+    let first = ssh.from;
+    fs::File::create(metal.disk("DISK")?)?.set_len(20 << 30)?;
+    metal.switch_on(&["DISK"])?;
+    metal.until_says("waiting for `hearth metal approve")?;
+    first.done(&format!(
+        "metal approve {} --as node07 --roles compute --address {ADDRESS}/24",
+        metal.mac
+    ))?;
+    metal.until_says("Restarting system")?;
+    metal.netboot = false;
+    metal.devices = format!(
+        "-netdev tap,id=lan,ifname=metal7,script=no,downscript=no -device virtio-net-pci,netdev=lan,mac={},romfile=",
+        metal.mac
+    );
+    metal.switch_on(&["DISK"])?;
+    metal.until_says("hearth: node07 runs")?;
+    first.hearth("image import --name idle").arg(guest).ok()?;
+    for words in [
+        "node cordon node01",
+        "vm create web --image idle --memory 64MiB --wait",
+        "vm stop web --force --wait",
+    ] {
+        first.done(words)?;
+    }
+    ssh.command(&format!(
+        "qemu-io -c 'write -P 7 64k 64k' {ROOT_DISK} && touch /etc/own /own"
+    ))
+    .ok()?;
+    first.done("vm start web --wait").map(drop)
+}
+
+/// The same system under another name, and one without an init.
+fn next_images(files: &Path, directory: &Path) -> Result<[PathBuf; 2]> {
+    let script = r#"cp -r "$0" good; mkdir broken; cp good/kernel good/initrd broken
+        mkdir empty; cd empty; mkdir -p bin etc lib lib64 sbin usr/bin; touch sbin/hearth-os usr/bin/qemu-system-x86_64
+        tar -czf ../broken/system.tar.gz ."#;
+    Cmd::new("sh")
+        .arg("-ec")
+        .arg(script)
+        .arg(files)
+        .dir(directory)
+        .ok()?;
+    // The time stamp in gzip's header.
+    fs::File::options()
+        .write(true)
+        .open(directory.join("good/system.tar.gz"))?
+        .write_all_at(&[1], 4)?;
+    Ok(["good", "broken"].map(|name| directory.join(name)))
+}
