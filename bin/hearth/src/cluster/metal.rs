@@ -70,6 +70,10 @@ pub(crate) async fn publish(data: &Path, from: &Path, kernel_args: &str) -> Resu
     // Last: a machine that finds another file than the list says asks again.
     let text = serde_json::to_vec_pretty(&Manifest::new(artifacts))?;
     write_private(&folder.join(MANIFEST), &text)?;
+    write_private(
+        &folder.join(kindling_client::manifest::PUBLIC_KEY),
+        key.public().as_bytes(),
+    )?;
     write_private(&folder.join(SIGNATURE), key.sign(&text).as_bytes())?;
 
     let netboot = toml::Table::from_iter(
@@ -89,8 +93,10 @@ pub(crate) async fn publish(data: &Path, from: &Path, kernel_args: &str) -> Resu
                 end(kindling).await;
                 supervisor::wait_ready(&layout).await?;
             }
-            // systemd does not start again what has ended in good order.
-            Some(_) => note("restart Kindling to apply this: systemctl restart hearth@kindling"),
+            Some(_) if super::systemd::runs_processes(&layout) => {
+                super::services::restart(&layout, &layout.processes_of("kindling")).await?
+            }
+            Some(_) => note("restart Kindling to apply this"),
             None => {}
         }
     }

@@ -3,6 +3,8 @@
 mod compatibility;
 pub(crate) mod formats;
 pub(crate) mod http;
+pub(crate) mod os;
+mod os_http;
 
 use std::io;
 use std::path::Path;
