@@ -8,7 +8,7 @@
 }:
 rustPlatform.buildRustPackage {
   pname = "hearth";
-  version = (lib.importTOML ../Cargo.toml).workspace.package.version;
+  version = lib.fileContents ../bin/VERSION;
 
   src = lib.fileset.toSource {
     root = ../.;

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Makes the Debian package of the built programs: packaging/build-deb.sh [FILE]
+# Makes the Debian package of the built programs: packaging/build-deb.sh [FILE | DIRECTORY/]
 #
 #   HEARTH_PROGRAMS     directory of `hearth` and `hearthd` (default: built here with the profile `dist`)
 #   HEARTH_TINY_IMAGE   the image `tiny`, with which agents try KVM (default: built here)
@@ -13,10 +13,8 @@ here=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 target=${CARGO_TARGET_DIR:-$here/target}
 programs=${HEARTH_PROGRAMS:-$target/dist}
 image=${HEARTH_TINY_IMAGE:-$target/images/tiny.qcow2}
-version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$here/Cargo.toml" | head -1)
 maintainer=${HEARTH_MAINTAINER:-The Hearth project <hearth@hearth.invalid>}
 architecture=$(dpkg --print-architecture)
-package=${1:-$target/hearth_${version}_$architecture.deb}
 
 if [ -z "${HEARTH_PROGRAMS:-}" ]; then
   HEARTH_PROFILE=dist "$here/hearth" build
@@ -27,6 +25,14 @@ for file in "$programs/hearth" "$programs/hearthd" "$image"; do
     exit 1
   fi
 done
+
+# A pre-release sorts before its release with `~`. Commits do not sort, so a development build also has its time.
+stamp=$(date -u -d "@${SOURCE_DATE_EPOCH:-$(date +%s)}" +%Y%m%d%H%M%S)
+version=$("$programs/hearth" --version | sed "s/^hearth //; s/-dev/&$stamp/; s/-/~/g")
+package=${1:-$target/}
+if [[ $package = */ ]]; then
+  package+=hearth_${version}_$architecture.deb
+fi
 
 root=$(mktemp -d)
 trap 'rm -rf "$root"' EXIT

@@ -3,7 +3,11 @@
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
+#[path = "../version.rs"]
+mod version;
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
+    version::emit();
     let images = Path::new("../../images");
     let mut files = vec![];
     for source in ["debian.sh", "tiny"] {

@@ -8,7 +8,11 @@ use std::path::{Path, PathBuf};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
+#[path = "../version.rs"]
+mod version;
+
 fn main() -> Result<(), Box<dyn Error>> {
+    version::emit();
     // Cargo runs this in the package's directory.
     let dist = Path::new("../../console/dist");
     println!("cargo::rerun-if-changed={}", dist.display());

@@ -22,6 +22,7 @@ mod processes;
 mod vm_wait;
 
 fn main() -> ExitCode {
+    hearth_service::set_version(env!("HEARTH_VERSION"));
     let cli = cli::Cli::from_arg_matches(&cli::command().get_matches()).unwrap_or_else(|error| error.exit());
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,

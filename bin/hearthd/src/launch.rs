@@ -135,7 +135,7 @@ impl Job<'_> {
         iam_client::certs::recover(&tls).context("cannot finish the renewal of the certificate")?;
         tracing::info!(
             service = service.name,
-            version = hearth_service::VERSION,
+            version = hearth_service::version(),
             "starting"
         );
         let mut builder = if SINGLE_THREADED.contains(&self.role.name) {

@@ -28,7 +28,7 @@ mod supervise;
 #[derive(Parser)]
 #[command(
     name = "hearthd",
-    version,
+    version = env!("HEARTH_VERSION"),
     about = "The servers of Hearth, one process per role"
 )]
 struct Cli {
@@ -153,6 +153,7 @@ fn run() -> Result<ExitCode> {
 }
 
 fn main() -> ExitCode {
+    hearth_service::set_version(env!("HEARTH_VERSION"));
     run().unwrap_or_else(|error| {
         // The one place where the whole chain is printed.
         eprintln!("error: {error:#}");

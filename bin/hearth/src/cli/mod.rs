@@ -61,7 +61,7 @@ const GLOBAL: &str = "Global options";
 #[derive(Parser)]
 #[command(
     name = "hearth",
-    version,
+    version = env!("HEARTH_VERSION"),
     about = "A private cloud: virtual machines, DNS, databases and identity",
     after_help = "Start with `hearth up`. `hearth help COMMAND` describes a command; docs/guides/command-line.md has the exit codes."
 )]

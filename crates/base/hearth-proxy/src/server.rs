@@ -146,7 +146,7 @@ async fn livez() -> &'static str {
 }
 
 async fn version() -> Json<Value> {
-    Json(json!({ "service": "api", "version": hearth_service::VERSION }))
+    Json(json!({ "service": "api", "version": hearth_service::version() }))
 }
 
 async fn readyz(State(proxy): Shared) -> (StatusCode, String) {

@@ -125,5 +125,5 @@ async fn metrics(State(health): State<Health>) -> ([(header::HeaderName, &'stati
 }
 
 async fn version(State(health): State<Health>) -> axum::Json<serde_json::Value> {
-    axum::Json(serde_json::json!({ "service": health.0.service, "version": crate::VERSION }))
+    axum::Json(serde_json::json!({ "service": health.0.service, "version": crate::version() }))
 }

@@ -41,5 +41,18 @@ pub mod volatile;
 pub use hearth_macros::boxed;
 pub use sync_arc::SyncArc;
 
-/// The version of this build, as `/version` and `--version` say it.
+/// The version of the crates and of the OpenAPI documents. Users see [`version`].
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+static PRODUCT_VERSION: std::sync::OnceLock<&str> = std::sync::OnceLock::new();
+
+/// Sets [`version`] at a program's start. Only the programs have it compiled in, so a new commit rebuilds no library.
+pub fn set_version(version: &'static str) {
+    PRODUCT_VERSION.get_or_init(|| version);
+}
+
+/// The version and commit of the running program.
+#[must_use]
+pub fn version() -> &'static str {
+    PRODUCT_VERSION.get().unwrap_or(&VERSION)
+}

@@ -205,7 +205,7 @@ async fn version() -> axum::Json<serde_json::Value> {
         "etcdcluster": CLUSTER_VERSION,
         "storage": CLUSTER_VERSION,
         "service": "chainfire",
-        "version": hearth_service::VERSION,
+        "version": hearth_service::version(),
     }))
 }
 

@@ -87,7 +87,7 @@ async fn redirect_to_leader(State(service): State<PdService>, request: Request, 
 
 /// Tools choose features by the version, so it is that of the protocol.
 async fn version() -> Json<Value> {
-    Json(json!({ "version": format!("v{STORE_VERSION}"), "hearth_version": env!("CARGO_PKG_VERSION") }))
+    Json(json!({ "version": format!("v{STORE_VERSION}"), "hearth_version": hearth_service::version() }))
 }
 
 fn describe_member(service: &PdService, caller: &Extensions, member: &Member) -> Value {

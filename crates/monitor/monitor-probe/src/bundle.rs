@@ -180,7 +180,7 @@ fn redact_json(value: &mut serde_json::Value, secrets: &[String]) {
 }
 
 fn host() -> String {
-    let mut text = format!("Hearth {}\n", hearth_service::VERSION);
+    let mut text = format!("Hearth {}\n", hearth_service::version());
     for path in HOST_FILES {
         let contents = fs::read_to_string(path).unwrap_or_else(|error| error.to_string());
         let _ = write!(text, "\n==> {path}\n{contents}");

@@ -210,7 +210,7 @@ impl Session<'_> {
             node: self.node.config.node.to_string(),
             boot_id: host_boot_id(),
             incarnation: self.incarnation.to_owned(),
-            agent_version: hearth_service::VERSION.to_owned(),
+            agent_version: hearth_service::version().to_owned(),
             protocol_min: PROTOCOL,
             protocol_max: PROTOCOL,
             status: Some(self.node.status()),

@@ -38,7 +38,7 @@ pub(crate) async fn hold(
         node: &node,
         boot_id: host_boot_id(),
         incarnation: &incarnation,
-        agent_version: hearth_service::VERSION,
+        agent_version: hearth_service::version(),
     };
     let value = serde_json::to_vec(&record).unwrap_or_default();
     while !tasks.is_stopping() {

@@ -41,7 +41,7 @@ pub(crate) fn take(shared: &SharedState, maker: Maker) -> Result<Picture, Storag
         applied,
         term: maker.term,
         members: members.collect(),
-        release: hearth_service::VERSION.to_owned(),
+        release: hearth_service::version().to_owned(),
         keys: keys as u64,
         leases: leases as u64,
         created_s: now.as_secs(),

@@ -43,7 +43,7 @@ pub fn main(
         return Ok(flags::help());
     }
     if words.iter().any(|word| ["-version", "--version"].contains(word)) {
-        let own = hearth_service::VERSION;
+        let own = hearth_service::version();
         return Ok(format!(
             "etcd Version: {ETCD_VERSION}\nChainfire Version: {own}\n"
         ));

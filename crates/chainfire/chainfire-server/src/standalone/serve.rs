@@ -38,7 +38,7 @@ pub(super) fn run(settings: Settings, format: Format) -> Result<(), StandaloneEr
     hearth_service::telemetry::init(&config.service);
     tracing::info!(
         member = config.chainfire.member,
-        version = hearth_service::VERSION,
+        version = hearth_service::version(),
         "starting"
     );
     for warning in &settings.warnings {

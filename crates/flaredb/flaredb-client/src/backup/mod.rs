@@ -131,7 +131,7 @@ pub async fn save(
         ts,
         quota_bytes: database.quota_bytes,
         quota_rps: database.quota_rps,
-        release: env!("CARGO_PKG_VERSION").to_owned(),
+        release: hearth_service::version().to_owned(),
     };
     let settings = Settings {
         gc_life_time_s: database.gc_life_time_s,

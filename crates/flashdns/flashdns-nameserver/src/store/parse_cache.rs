@@ -35,7 +35,7 @@ pub(crate) fn is_worthwhile(entries: &Entries) -> bool {
 
 fn origin(zones: &Zones, entries: &Entries) -> Digest {
     let mut hash = Context::new(&SHA256);
-    hash.update(format!("flashdns-parsed 1 {} {zones:?}", hearth_service::VERSION).as_bytes());
+    hash.update(format!("flashdns-parsed 1 {} {zones:?}", hearth_service::version()).as_bytes());
     entries.pages().for_each(|page| hash.update(page));
     hash.finish()
 }

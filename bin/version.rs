@@ -1,0 +1,42 @@
+//! Part of both programs' build scripts: sets `HEARTH_VERSION` to the file `VERSION` and the commit.
+
+use std::path::Path;
+use std::process::Command;
+
+pub(crate) fn emit() {
+    println!("cargo::rerun-if-env-changed=HEARTH_COMMIT");
+    let given = std::env::var_os("HEARTH_COMMIT").and_then(|commit| commit.into_string().ok());
+    let commit = given.filter(|commit| !commit.is_empty()).or_else(checked_out);
+    let suffix = commit.map(|commit| format!("+g{commit:.8}")).unwrap_or_default();
+    println!(
+        "cargo::rustc-env=HEARTH_VERSION={}{suffix}",
+        include_str!("VERSION").trim()
+    );
+}
+
+/// Debug builds name no commit, so that a commit does not rebuild them.
+fn checked_out() -> Option<String> {
+    if std::env::var_os("PROFILE")? != "release" {
+        return None;
+    }
+    for name in ["HEAD", "logs/HEAD"] {
+        let path = rev_parse(&["--git-path", name])?;
+        if Path::new(&path).exists() {
+            println!("cargo::rerun-if-changed={path}");
+        }
+    }
+    rev_parse(&["HEAD"])
+}
+
+fn rev_parse(arguments: &[&str]) -> Option<String> {
+    // An unpacked source archive may lie inside another repository.
+    let output = Command::new("git")
+        .args(["--git-dir=../../.git", "rev-parse"])
+        .args(arguments)
+        .output()
+        .ok()?;
+    output
+        .status
+        .success()
+        .then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
