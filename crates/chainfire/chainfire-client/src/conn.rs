@@ -50,6 +50,7 @@ const MAX_REPLY_BYTES: usize = 512 * 1024 * 1024;
 pub struct Client {
     shared: SyncArc<Shared>,
     deadline: Duration,
+    attempt_timeout: Duration,
 }
 
 #[derive(Debug)]
@@ -140,6 +141,7 @@ impl Client {
         Ok(Client {
             shared: SyncArc::new(shared),
             deadline: DEFAULT_DEADLINE,
+            attempt_timeout: READ_ATTEMPT,
         })
     }
 
@@ -147,8 +149,17 @@ impl Client {
     #[must_use]
     pub fn with_deadline(&self, deadline: Duration) -> Client {
         Client {
-            shared: self.shared.clone(),
             deadline,
+            ..self.clone()
+        }
+    }
+
+    /// The same client, which waits this long for one member's response to a read before it asks the next.
+    #[must_use]
+    pub fn with_attempt_timeout(&self, attempt_timeout: Duration) -> Client {
+        Client {
+            attempt_timeout,
+            ..self.clone()
         }
     }
 
@@ -197,7 +208,7 @@ impl Client {
         loop {
             let (index, channel) = self.current();
             let attempt_end = match kind {
-                CallKind::Idempotent => end.min(Instant::now() + READ_ATTEMPT),
+                CallKind::Idempotent => end.min(Instant::now() + self.attempt_timeout),
                 // A write that is given up is lost from sight: it gets all the time there is.
                 CallKind::Write | CallKind::Slow => end,
             };

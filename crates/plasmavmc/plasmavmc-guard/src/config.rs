@@ -5,7 +5,10 @@ use std::path::PathBuf;
 use chainfire_client::ClientConfig;
 use hearth_service::config::{ServiceConfig, TlsConfig};
 use hearth_types::Name;
-use serde::{Deserialize, Serialize};
+use plasmavmc_core::fence::{FENCE_TIMEOUTS_S, Times};
+use serde::{Deserialize, Deserializer, Serialize};
+
+use crate::GuardError;
 
 /// The whole file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,4 +36,21 @@ pub struct GuardConfig {
     /// `address` use `/dev/watchdog`.
     #[serde(default)]
     pub watchdog: PathBuf,
+    /// Seconds without contact to Chainfire after which the node's HA guests restart elsewhere, from 20 to 600. A longer
+    /// time tolerates slower disks and networks.
+    #[serde(default = "default_fence_timeout_s", deserialize_with = "fence_timeout_s")]
+    pub fence_timeout_s: u64,
+}
+
+const fn default_fence_timeout_s() -> u64 {
+    *FENCE_TIMEOUTS_S.start()
+}
+
+pub(crate) fn times(timeout_s: u64) -> Result<Times, GuardError> {
+    Times::with_timeout(timeout_s).ok_or(GuardError::FenceTimeout(timeout_s))
+}
+
+fn fence_timeout_s<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+    let seconds = u64::deserialize(deserializer)?;
+    times(seconds).map(|_| seconds).map_err(serde::de::Error::custom)
 }

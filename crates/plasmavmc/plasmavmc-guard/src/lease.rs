@@ -69,9 +69,17 @@ impl Holder {
         }
     }
 
+    /// A longer fence timeout allows slower responses, and still leaves the time to try three members.
+    fn client(&self, limit: Duration) -> Client {
+        let extra = Duration::from_millis(self.shared.times.grace_ms / 3);
+        self.chainfire
+            .with_deadline(limit + extra)
+            .with_attempt_timeout(RENEW_LIMIT + extra)
+    }
+
     async fn renew(&mut self, lease: i64) -> Duration {
         let sent_ms = now_ms();
-        let client = self.chainfire.with_deadline(RENEW_LIMIT);
+        let client = self.client(RENEW_LIMIT);
         match client.lease_keep_alive_once(lease).await {
             Ok(_) => {
                 self.shared.hear(GuardInput::Held { sent_ms });
@@ -130,8 +138,8 @@ impl Holder {
 
     /// Lease and revision; none: the record is not as we knew it, but now we know.
     async fn try_acquire(&mut self) -> Result<Option<(i64, i64)>, Error> {
-        let client = self.chainfire.with_deadline(ACQUIRE_LIMIT);
-        let ttl_s = i64::try_from(TIMES.lease_ms / 1000).unwrap_or(i64::MAX);
+        let client = self.client(ACQUIRE_LIMIT);
+        let ttl_s = i64::try_from(self.shared.times.lease_ms / 1000).unwrap_or(i64::MAX);
         let lease = client.lease_grant(ttl_s).await?.id();
         let value = serde_json::to_vec(&self.record).unwrap_or_default();
         let (record, held) = (guard::record_key(&self.node), guard::lease_key(&self.node));

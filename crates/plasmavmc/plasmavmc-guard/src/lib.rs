@@ -53,6 +53,9 @@ pub enum GuardError {
         /// Name in the configuration.
         node: String,
     },
+    /// The fence timeout is out of range.
+    #[error("`fence_timeout_s` is {0}; it must be between 20 and 600")]
+    FenceTimeout(u64),
     /// The data folder.
     #[error("cannot use the data directory `{path}`")]
     DataDir {
@@ -99,6 +102,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<GuardError> {
         let socket = status::bind(&data_dir).map_err(in_data_dir)?;
         let shared = Arc::new(Shared::open(
             &data_dir,
+            config::times(config.guard.fence_timeout_s)?,
             watchdog::Watchdog::open(&config.guard.watchdog),
         ));
 

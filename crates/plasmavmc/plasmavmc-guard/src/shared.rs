@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use plasmavmc_client::guard::{self, GuardState, Members, StoppedProcess};
-use plasmavmc_core::fence::{Guard, GuardInput, Level, Said, TIMES};
+use plasmavmc_core::fence::{Guard, GuardInput, Level, Said, Times};
 use plasmavmc_hypervisor::{ProcessIdentity, host_boot_id};
 use tokio::sync::Notify;
 
@@ -38,6 +38,7 @@ pub(crate) struct Shared {
     /// The lease was granted or renewed.
     pub(crate) renewed: Notify,
     boot_id: String,
+    pub(crate) times: Times,
     pub(crate) watchdog: Watchdog,
 }
 
@@ -58,7 +59,7 @@ pub(crate) struct Standing {
 
 impl Shared {
     /// Goes on where an earlier guard of this boot has stopped.
-    pub(crate) fn open(data_dir: &Path, watchdog: Watchdog) -> Self {
+    pub(crate) fn open(data_dir: &Path, times: Times, watchdog: Watchdog) -> Self {
         let boot_id = host_boot_id();
         let earlier = guard::read_state(data_dir).filter(|state| state.boot_id == boot_id);
         let earlier = earlier.unwrap_or_default();
@@ -68,7 +69,7 @@ impl Shared {
             boot_id: boot_id.clone(),
         });
         let inner = Inner {
-            guard: Guard::new(TIMES, earlier.basis_ms, earlier.held_since_ms),
+            guard: Guard::new(times, earlier.basis_ms, earlier.held_since_ms),
             still: still.collect(),
             movable: 0,
             level: Level::Kill,
@@ -81,6 +82,7 @@ impl Shared {
             changed: Notify::new(),
             renewed: Notify::new(),
             boot_id,
+            times,
             watchdog,
         }
     }
@@ -123,8 +125,8 @@ impl Shared {
 
     /// Time since the last renewal; what rounds have proved does not count.
     pub(crate) fn without_renewal_ms(&self) -> Option<u64> {
-        let until = self.lock().guard.may_start_until_ms()?;
-        Some((now_ms() + TIMES.start_ms).saturating_sub(until))
+        let renewed_ms = self.lock().guard.renewed_ms()?;
+        Some(now_ms().saturating_sub(renewed_ms))
     }
 
     /// Whether the enforcer has seen highly available guests.

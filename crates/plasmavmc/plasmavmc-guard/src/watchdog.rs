@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Guests run for at most 8 s after the last renewal and are restarted elsewhere after 20 s, so the reset comes first.
+/// With every fence timeout, guests are paused at least 12 s before they restart elsewhere, so the reset comes first.
 const TIMEOUT_S: i32 = 10;
 
 /// Armed only while there are guests to fence.

@@ -35,11 +35,13 @@ pub enum Bug {
     StartsWithoutLease,
     /// The agent starts what it was told to start before the lease was lost.
     StartsUntold,
+    /// A guard with a longer fence timeout asks for the default lease.
+    KeepsDefaultLease,
 }
 
 impl Bug {
     /// All of them, each with the number of seeds within which it must be found.
-    pub const ALL: [(Bug, u64); 16] = [
+    pub const ALL: [(Bug, u64); 17] = [
         (Bug::CountsFromAnswer, 400),
         (Bug::OneMemberIsEnough, 400),
         (Bug::AnyAbsenceIsEnough, 1000),
@@ -56,6 +58,7 @@ impl Bug {
         (Bug::OpensWithoutLock, 400),
         (Bug::StartsWithoutLease, 400),
         (Bug::StartsUntold, 1500),
+        (Bug::KeepsDefaultLease, 100),
     ];
 
     /// Its name on the command line.
@@ -78,6 +81,7 @@ impl Bug {
             Bug::OpensWithoutLock => "opens-without-lock",
             Bug::StartsWithoutLease => "starts-without-lease",
             Bug::StartsUntold => "starts-untold",
+            Bug::KeepsDefaultLease => "keeps-default-lease",
         }
     }
 }

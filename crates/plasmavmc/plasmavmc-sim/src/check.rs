@@ -75,16 +75,21 @@ pub(crate) fn each_step(world: &mut World) -> Result<(), String> {
     partition(world)
 }
 
+const fn on_slowest_clock(ms: u64) -> u64 {
+    ms * 1000 / 950
+}
+
 /// A guard that runs has killed in time.
 fn deadline(world: &World, node: usize) -> Result<(), String> {
     let now = world.now;
     let long = |since: Option<u64>, ms| since.is_some_and(|since| now - since >= ms);
-    let silent = now.saturating_sub(world.store.renewed_ms[node]) >= DEAD_BY_MS;
+    let dead_by_ms = DEAD_BY_MS + on_slowest_clock(world.nodes[node].times.grace_ms);
+    let silent = now.saturating_sub(world.store.renewed_ms[node]) >= dead_by_ms;
     if silent && long(world.judge.serving, DEAD_BY_MS) && long(world.nodes[node].sound_since, ACTED_MS) {
         let lives = movable(world, node).find(|guest| !guest.blind);
         if let Some(guest) = lives {
             return Err(format!(
-                "node {node} has not renewed for {DEAD_BY_MS} ms, and its guard has run, but {guest:?} lives"
+                "node {node} has not renewed for {dead_by_ms} ms, and its guard has run, but {guest:?} lives"
             ));
         }
     }
@@ -191,7 +196,7 @@ pub(crate) fn started(world: &mut World, node: usize, vm: usize, start: Start) -
     }
     if world.store.vms[vm].shared && !guest.blind {
         let renewed = world.store.renewed_ms[node];
-        if renewed + START_BY_MS < world.now {
+        if renewed + START_BY_MS + on_slowest_clock(world.nodes[node].longest_grace_ms) < world.now {
             return Err(format!(
                 "{guest:?} was started {} ms after the last renewal",
                 world.now - renewed

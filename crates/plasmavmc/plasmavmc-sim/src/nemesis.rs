@@ -34,6 +34,8 @@ pub(crate) struct Scenario {
     pub(crate) kind: Kind,
     /// The node that [`Kind::Partition`] is about.
     pub(crate) victim: usize,
+    /// Whether each start of a guard draws a fence timeout.
+    pub(crate) varies_timeouts: bool,
     next_ms: u64,
     /// Things to undo.
     undo: Vec<(u64, Undo)>,
@@ -75,6 +77,7 @@ impl Scenario {
         };
         Self {
             kind,
+            varies_timeouts: seed / 6 % 3 == 2,
             victim: index(rng, NODES),
             next_ms: match kind {
                 Kind::Partition => PARTITION_MS,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_core::fence::{Guard, GuardInput, Level, Owner, Said, TIMES, may_open};
+use plasmavmc_core::fence::{Guard, GuardInput, Level, Owner, Said, TIMES, Times, may_open};
 use testkit::sim::SimRng;
 
 use crate::bug::Bug;
@@ -51,6 +51,9 @@ pub(crate) struct Node {
     booted_at: u64,
     file: File,
     guard: Option<Guard>,
+    pub(crate) times: Times,
+    /// The longest grace of any of its guards so far.
+    pub(crate) longest_grace_ms: u64,
     guard_restart_at: u64,
     guard_stopped_until: u64,
     /// Since when the guard runs without having been stopped.
@@ -100,6 +103,8 @@ impl Node {
             booted_at: 0,
             file: File::default(),
             guard: None,
+            times: TIMES,
+            longest_grace_ms: 0,
             guard_restart_at: 0,
             guard_stopped_until: 0,
             sound_since: None,
@@ -219,7 +224,12 @@ pub(crate) fn act(world: &mut World, index: usize) -> Result<(), String> {
         } else {
             basis
         };
-        node.guard = Some(Guard::new(TIMES, basis, node.file.held_since));
+        if world.scenario.varies_timeouts {
+            let drawn = world.rng.pick(&[20, 25, 35, 50]).copied();
+            node.times = drawn.and_then(Times::with_timeout).unwrap_or(TIMES);
+            node.longest_grace_ms = node.longest_grace_ms.max(node.times.grace_ms);
+        }
+        node.guard = Some(Guard::new(node.times, basis, node.file.held_since));
         node.next_request = 0;
     }
     let runs = node.guard_runs(now);
@@ -345,8 +355,8 @@ fn begin_round(world: &mut World, index: usize) {
     // A proof by rounds alone must not stop the rounds: those who refuse are counted over several.
     let asks = without.is_some_and(|ms| ms > ASK_AFTER_MS) || world.nodes[index].asks;
     let renewed = guard
-        .and_then(Guard::may_start_until_ms)
-        .is_some_and(|until| clock < until.saturating_sub(TIMES.start_ms) + ASK_AFTER_MS);
+        .and_then(Guard::renewed_ms)
+        .is_some_and(|renewed| clock < renewed + ASK_AFTER_MS);
     world.nodes[index].asks = asks && !renewed;
     if !world.nodes[index].asks || world.has(Bug::QuorumLossIsPartition) {
         return;
@@ -406,7 +416,15 @@ fn request(world: &mut World, index: usize) {
     let body = if node.have {
         Body::Renew
     } else if may {
-        Body::Acquire { known: node.known }
+        let times = if world.bug == Some(Bug::KeepsDefaultLease) {
+            TIMES
+        } else {
+            node.times
+        };
+        Body::Acquire {
+            known: node.known,
+            lease_ms: times.lease_ms,
+        }
     } else {
         return;
     };

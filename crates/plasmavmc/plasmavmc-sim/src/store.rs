@@ -10,7 +10,6 @@ pub(crate) const MEMBERS: usize = 3;
 const ELECTION_MS: u64 = 1000;
 /// A leader that has not heard of a majority for so long resigns.
 const RESIGN_MS: u64 = 2 * ELECTION_MS;
-const LEASE_MS: u64 = 15_000;
 const ELECTION_LEASE_MS: u64 = 10_000;
 
 #[derive(Clone, Debug, Default)]
@@ -69,6 +68,8 @@ pub(crate) struct Store {
     pub(crate) revision: i64,
     /// Time that leaders have counted since the last renewal.
     leases: [Option<u64>; NODES],
+    /// The time to live of each lease.
+    lease_ms: [u64; NODES],
     pub(crate) records: [Option<Record>; NODES],
     pub(crate) vms: Vec<Vm>,
     pub(crate) elected: Option<Elected>,
@@ -103,6 +104,7 @@ impl Store {
             term: 1,
             revision: 1,
             leases: [None; NODES],
+            lease_ms: [0; NODES],
             records: [None; NODES],
             vms,
             elected: None,
@@ -256,7 +258,7 @@ impl Store {
         for (node, lease) in self.leases.iter_mut().enumerate() {
             let Some(counted) = lease else { continue };
             *counted += elapsed;
-            if *counted >= LEASE_MS {
+            if *counted >= self.lease_ms[node] {
                 *lease = None;
                 self.revision += 1;
                 faults.note("LeaseExpired", 1);
@@ -301,6 +303,7 @@ impl Store {
         &mut self,
         node: usize,
         known: Option<i64>,
+        lease_ms: u64,
         now: u64,
     ) -> Result<i64, Option<Record>> {
         let record = self.record(node);
@@ -308,6 +311,7 @@ impl Store {
             return Err(record);
         }
         self.revision += 1;
+        self.lease_ms[node] = lease_ms;
         let revision = self.revision;
         if let Some(slot) = self.records.get_mut(node) {
             *slot = Some(Record {

@@ -50,6 +50,7 @@ pub(crate) enum Party {
 pub(crate) enum Body {
     Renew,
     Acquire {
+        lease_ms: u64,
         known: Option<i64>,
     },
     Look,
@@ -299,9 +300,9 @@ impl World {
                 }
                 Body::Renewed(held)
             }
-            Body::Acquire { known } => {
+            Body::Acquire { known, lease_ms } => {
                 let before = self.store.record(who);
-                let outcome = self.store.acquire(who, known, now);
+                let outcome = self.store.acquire(who, known, lease_ms, now);
                 self.note(match (&outcome, before) {
                     (Ok(_), Some(record)) if record.fenced => "FenceTakenAway",
                     (Ok(_), _) => "LeaseAcquired",

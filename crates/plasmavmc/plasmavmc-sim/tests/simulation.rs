@@ -11,7 +11,12 @@ fn no_disk_is_open_twice_and_nobody_is_touched_for_nothing() {
 
 #[test]
 fn guards_that_forget_are_found() {
-    for bug in [Bug::NeverKills, Bug::QuorumLossIsPartition, Bug::KillsLocal] {
+    for bug in [
+        Bug::NeverKills,
+        Bug::QuorumLossIsPartition,
+        Bug::KillsLocal,
+        Bug::KeepsDefaultLease,
+    ] {
         let (_, budget) = Bug::ALL.into_iter().find(|(other, _)| *other == bug).unwrap();
         let found = find_bug(bug, 0, budget).unwrap();
         assert!(found.is_some(), "{} was not found in {budget} seeds", bug.name());

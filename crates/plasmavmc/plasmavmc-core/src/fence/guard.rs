@@ -161,6 +161,10 @@ impl Guard {
         let Some(basis) = self.basis_ms else {
             return Level::Kill;
         };
+        // Only this process's renewals get the grace: its lease replaces that of an earlier process, and may be shorter.
+        let basis = self.renewed_ms.map_or(basis, |renewed| {
+            basis.max(renewed.saturating_add(self.times.grace_ms))
+        });
         let mut kill_at = basis.saturating_add(self.times.kill_ms);
         match self.lease {
             Lease::Held => {}
@@ -180,8 +184,16 @@ impl Guard {
     /// by the end of the lease.
     #[must_use]
     pub fn may_start_until_ms(&self) -> Option<u64> {
-        let renewed = self.renewed_ms.filter(|_| self.lease == Lease::Held)?;
-        Some(renewed.saturating_add(self.times.start_ms))
+        Some(
+            self.renewed_ms()?
+                .saturating_add(self.times.start_ms + self.times.grace_ms),
+        )
+    }
+
+    /// When the last confirmed renewal was sent, if the lease is held.
+    #[must_use]
+    pub fn renewed_ms(&self) -> Option<u64> {
+        self.renewed_ms.filter(|_| self.lease == Lease::Held)
     }
 
     /// Since when the lease is held without a loss. Whoever was told to start a movable guest before that must be told
@@ -238,6 +250,32 @@ mod tests {
                 Level::Kill => 'K',
             })
             .collect()
+    }
+
+    #[test]
+    fn a_longer_timeout_extends_only_what_the_lease_covers() {
+        assert!(
+            super::super::FENCE_TIMEOUTS_S
+                .map(Times::with_timeout)
+                .all(|times| times.unwrap().are_safe())
+        );
+        assert_eq!([19, 20, 601].map(Times::with_timeout), [None, Some(TIMES), None]);
+        let times = Times::with_timeout(60).unwrap();
+        let mut guard = Guard::new(times, None, None);
+        guard.hear(GuardInput::Held { sent_ms: 0 }, 10);
+        assert_eq!(
+            [43_999, 44_000, 47_000].map(|ms| guard.level(ms)),
+            [Level::Run, Level::Pause, Level::Kill]
+        );
+        assert_eq!(
+            levels(&Guard::new(times, guard.basis_ms(), None)),
+            "rrrrrrrrpppKKKKK"
+        );
+        guard.hear_round(40_000, 40_000, &[Said::NoLeader { for_ms: 9000 }]);
+        assert_eq!(
+            [47_999, 51_000].map(|ms| guard.level(ms)),
+            [Level::Run, Level::Kill]
+        );
     }
 
     #[test]

@@ -24,6 +24,9 @@
 //! record's revision (so that it is the same absence as the one that was timed) and the election. It stands until the
 //! guard takes it away, and the guard does that only when no movable guest is left. So everything after the mark needs
 //! no clock: while the record is at the revision of its mark, the node runs nothing that may be taken from it.
+//!
+//! A longer fence timeout ([`Times::with_timeout`]) lengthens one guard's lease and what its renewals prove, and nothing
+//! else. The control plane waits for that lease anyway, so it needs no setting, and nodes and releases may differ.
 
 mod eligible;
 mod guard;
@@ -40,6 +43,8 @@ pub use takeover::{GuardSeen, Look, Standing, TakeOver};
 pub struct Times {
     /// Time to live of a guard's lease.
     pub lease_ms: u64,
+    /// What a renewal adds to `start_ms`, `pause_ms` and `kill_ms`, because the lease is longer than the default.
+    pub grace_ms: u64,
     /// Pause between renewals.
     pub renew_ms: u64,
     /// Without a proof for so long, movable guests stand still.
@@ -64,9 +69,13 @@ pub struct Times {
     pub killing_ms: u64,
 }
 
-/// The times in use.
+/// The valid fence timeouts, in seconds. The shortest is the default.
+pub const FENCE_TIMEOUTS_S: std::ops::RangeInclusive<u64> = 20..=600;
+
+/// The default times.
 pub const TIMES: Times = Times {
     lease_ms: 15_000,
+    grace_ms: 0,
     renew_ms: 2_000,
     pause_ms: 8_000,
     kill_ms: 11_000,
@@ -84,6 +93,20 @@ pub const TIMES: Times = Times {
 pub const DRIFT_PER_MILLE: u64 = 50;
 
 impl Times {
+    /// The times of a guard whose node is fenced `timeout_s` after its last renewal. `None` outside [`FENCE_TIMEOUTS_S`].
+    #[must_use]
+    pub fn with_timeout(timeout_s: u64) -> Option<Self> {
+        FENCE_TIMEOUTS_S.contains(&timeout_s).then(|| {
+            let lease_ms = timeout_s * 1000 - TIMES.margin_ms;
+            let grace_ms = (lease_ms - TIMES.lease_ms) * (1000 - 2 * DRIFT_PER_MILLE) / 1000;
+            Self {
+                lease_ms,
+                grace_ms,
+                ..TIMES
+            }
+        })
+    }
+
     /// Whether guests are dead before a fence can be, for clocks that differ by at most [`DRIFT_PER_MILLE`] from true
     /// time: one fast, one slow.
     #[must_use]
@@ -96,9 +119,9 @@ impl Times {
         self.renew_ms < self.start_ms
             && self.start_ms < self.pause_ms
             && self.pause_ms < self.kill_ms
-            && self.kill_ms < self.lease_ms
+            && self.kill_ms + self.grace_ms < self.lease_ms
             && gap < leaderless
-            && dead_at < fenced_by_lease
+            && dead_at + self.grace_ms * 1000 / (1000 - DRIFT_PER_MILLE) < fenced_by_lease
             && dead_at < fenced_when_steady
     }
 }
