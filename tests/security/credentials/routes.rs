@@ -50,6 +50,8 @@ const EXEMPT: &[&str] = &[
     "flashdns post /v1/zones/{zone}/promote",
     "kindling post /v1/installer/hello",
     "kindling post /v1/installer/register",
+    "monitor post /v1/notification-targets",
+    "monitor patch /v1/notification-targets/{target}",
     "plasmavmc post /v1/projects/{project}/vms/{vm}/exec",
 ];
 

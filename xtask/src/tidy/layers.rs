@@ -51,6 +51,7 @@ const TABLE: &[(&str, Layer, &str)] = &[
     ("plasmavmc-contract", Layer::Frame, "plasmavmc"),
     ("chainfire-client", Layer::Client, "chainfire"),
     ("hearth-api", Layer::Client, ""),
+    ("hearth-mail", Layer::Client, ""),
     ("iam-client", Layer::Client, "aegis"),
     ("flashdns-client", Layer::Client, "flashdns"),
     ("flaredb-client", Layer::Client, "flaredb"),

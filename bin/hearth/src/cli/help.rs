@@ -44,7 +44,14 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Cluster", &["cluster", "node", "metal", "orphan"]),
     (
         "Monitoring",
-        &["status", "doctor", "logs", "metrics", "support-bundle"],
+        &[
+            "status",
+            "doctor",
+            "logs",
+            "metrics",
+            "notification",
+            "support-bundle",
+        ],
     ),
     ("Shell", &["completion", "man"]),
 ];

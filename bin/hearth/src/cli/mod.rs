@@ -23,6 +23,7 @@ pub(crate) mod monitoring;
 pub(crate) mod network;
 pub(crate) mod nic;
 pub(crate) mod node;
+pub(crate) mod notification;
 pub(crate) mod orphan;
 pub(crate) mod quota;
 pub(crate) mod trash;
@@ -125,6 +126,9 @@ pub(crate) enum Command {
     },
     /// Show the logs of the cluster's services
     Logs(monitoring::Logs),
+    /// Manage notifications by mail and webhook
+    #[command(subcommand)]
+    Notification(notification::Notification),
     /// Collect health, settings, logs and metrics, without secrets, for a bug report
     SupportBundle {
         /// The file to create (default: `hearth-support-TIME.tar.gz`)

@@ -6,7 +6,7 @@ mod groups;
 mod project_deletion;
 pub(super) mod prompt;
 mod providers;
-mod settings;
+pub(super) mod settings;
 pub(super) mod users;
 
 use std::path::PathBuf;

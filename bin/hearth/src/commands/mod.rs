@@ -32,6 +32,7 @@ mod network;
 mod network_trace;
 mod nic;
 mod node;
+mod notification;
 pub(crate) mod op;
 mod orphan;
 mod overlay;
@@ -170,6 +171,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::SecurityGroup(command) => security::run(&env, command).await,
         Command::Quota(command) => quota::run(&env, command).await,
         Command::Chainfire(command) => chainfire::run(&env, command).await,
+        Command::Notification(command) => notification::run(&env, command).await,
         Command::Trash(command) => trash::run(&env, command).await,
         Command::Orphan(command) => orphan::run(&env, command).await,
         Command::Metrics(command) => metrics::run(&env, command).await,

@@ -132,6 +132,8 @@ pub const ACTIONS: &[Action] = &[
         mutates: false,
         everyone: false,
     },
+    read("cluster.notification.list"),
+    rule("cluster.notification.set"),
     rule("db.certificate.create"),
     rule("db.database.create"),
     rule("db.database.delete"),

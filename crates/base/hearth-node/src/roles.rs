@@ -419,7 +419,8 @@ pub static ROLES: &[Role] = &[
         identity: "service/monitor",
         ports: &[MONITOR],
         store: StoreAccess::Prefixes {
-            write: &[],
+            // Below a prefix that every release reserves: `/monitor/` may hold users' keys.
+            write: &["/aegis/monitor/"],
             read: &[POLICY],
         },
         settings: monitor,

@@ -89,6 +89,19 @@ pub fn metrics_router(health: Health) -> Router {
     Router::new().route("/metrics", get(metrics)).with_state(health)
 }
 
+/// Where a store tells the monitor how many milliseconds its disk takes for a sync.
+pub const SYNC_LATENCY_PATH: &str = "/internal/sync-latency";
+
+/// Serves [`SYNC_LATENCY_PATH`].
+pub fn sync_latency_router(
+    latency: impl Fn() -> std::time::Duration + Clone + Send + Sync + 'static,
+) -> Router {
+    Router::new().route(
+        SYNC_LATENCY_PATH,
+        get(move || std::future::ready(latency().as_millis().to_string())),
+    )
+}
+
 /// `grpc.health.v1.Health` for the whole server (the empty name) and for `service`: SERVING until the group stops. Watchers
 /// then get NOT_SERVING, and their streams end so that they do not delay the shutdown.
 #[crate::boxed]

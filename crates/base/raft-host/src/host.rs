@@ -431,6 +431,10 @@ impl<F: FileSystem> Host<F> {
         self.groups.len() - self.awake.len()
     }
 
+    pub(crate) fn sync_latency(&self) -> Arc<crate::log::SyncLatency> {
+        self.log.latency.clone()
+    }
+
     /// A group's state.
     pub fn status(&self, group: GroupId) -> Option<Status> {
         let status = self.groups.get(&group)?.status(self.now);

@@ -42,6 +42,7 @@ where
     let leases = config.lease_ticks > 0;
     let ids: Vec<GroupId> = groups.iter().map(|g| g.id).collect();
     let host = Host::open(config, file_system, groups)?;
+    let sync_latency = host.sync_latency();
     let (sender, receiver) = sync_channel(queue);
     let (failed, failed_watch) = watch::channel(None);
     let watches = Arc::new(RwLock::new(HashMap::new()));
@@ -75,6 +76,7 @@ where
         barriers,
         watches,
         overview,
+        sync_latency,
         failed: failed_watch,
     };
     Ok(HostHandle {
@@ -101,6 +103,7 @@ enum Waiter {
 }
 
 struct Inner {
+    sync_latency: Arc<crate::log::SyncLatency>,
     sender: SyncSender<Request>,
     next: Arc<AtomicU64>,
     barriers: Arc<Barriers>,
@@ -152,6 +155,11 @@ impl std::fmt::Debug for HostHandle {
 }
 
 impl HostHandle {
+    /// The median time of the latest log syncs, or the age of one that hangs. Zero while the log is idle.
+    pub fn sync_latency(&self) -> Duration {
+        self.inner.sync_latency.at(Instant::now())
+    }
+
     /// Proposes a command and waits until it is applied **on this node**; the response is this node's state
     /// machine's. On a follower the proposal is forwarded to the leader.
     pub async fn propose(&self, group: GroupId, data: Bytes) -> Result<Applied, ProposeError> {

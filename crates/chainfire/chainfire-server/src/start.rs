@@ -160,7 +160,10 @@ pub(crate) async fn member(
     let (routes, client_dispatch) = with_metrics(&node, with_admission(&node, routes), &running.health)?;
     let gateway = gateway::router(&routes, &node, policy)
         .map_err(|error| ServerError::State(format!("cannot create the JSON gateway: {error}")))?;
-    let probe_router = probes::router(&node).merge(health::metrics_router(running.health));
+    let raft = node.raft.clone();
+    let probe_router = probes::router(&node)
+        .merge(health::sync_latency_router(move || raft.sync_latency()))
+        .merge(health::metrics_router(running.health));
     Ok(Started {
         client_router: routes
             .into_axum_router()

@@ -380,6 +380,7 @@ async fn serve_in(
         raft: store.raft.clone(),
         tables: store.tables.clone(),
     };
+    let raft = store.raft.clone();
     let content = ContentService { store: store.clone() };
     let clients =
         TikvServer::new(Version1(TikvService { store })).max_decoding_message_size(MAX_MESSAGE_BYTES);
@@ -389,7 +390,10 @@ async fn serve_in(
         .add_service(health::grpc("tikvpb.Tikv", tasks).await)
         .add_service(PeerServer::new(peers).max_decoding_message_size(MAX_FRAME_BYTES));
     health.ready();
-    let router = routes.into_axum_router().merge(health::router(health));
+    let router = routes
+        .into_axum_router()
+        .merge(health::router(health))
+        .merge(health::sync_latency_router(move || raft.sync_latency()));
     let options = ServeOptions {
         plaintext_loopback: config.flaredb.plaintext_loopback,
         max_connections: MAX_CONNECTIONS,

@@ -33,6 +33,7 @@ pub struct ServerContext {
     pub metrics: Metrics,
     /// The cluster is a restore drill, so its zones' secondaries are the original's and get no NOTIFY.
     pub is_drill: bool,
+    pub rejected_notifies: crate::transfer::rejections::Rejections,
     /// TSIG keys.
     pub keys: Arc<ArcSwap<Keyring>>,
     /// Decides what they grant. Set once the API runs.

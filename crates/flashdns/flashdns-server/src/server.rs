@@ -208,6 +208,7 @@ impl Server {
         });
         let (tap, told) = tap.unzip();
         let shared = SyncArc::new(ServerContext {
+            rejected_notifies: Default::default(),
             is_drill: identity.is_drill(),
             tap,
             forwarder,
@@ -475,10 +476,11 @@ impl Api {
             Kind::Background,
             api::quota::track_store_quota(app.clone(), tasks.clone()),
         );
+        let report = api::health::router(app.clone(), self.shared.clone());
         let run = updates::run(app.clone(), self.shared, self.jobs, tasks.clone());
         tasks.spawn("updates", Kind::Critical, run);
         let others = health::router(self.health).merge(iam_client::projects::service::router(app.clone()));
-        let router = api::router(app, &tasks, others);
+        let router = api::router(app, &tasks, others.merge(report));
         let options = ServeOptions::tls(self.identity, ClientAuth::Optional);
         Ok(serve(self.listener, router, options, tasks).await?)
     }

@@ -1,10 +1,12 @@
-//! The REST client of the monitor: the cluster's health, its logs and support bundles.
+//! The REST client of the monitor: the cluster's health, its logs, support bundles and notifications.
 //!
 //! What it does not know: how health is diagnosed, or where logs are kept.
 //!
 //! Entry points: [`MonitorClient`].
 //!
-//! Invariants: every call is a read; the wire types only gain fields.
+//! Invariants: the wire types only gain fields.
+
+pub mod notifications;
 
 use std::path::Path;
 use std::time::Duration;
@@ -34,6 +36,12 @@ impl MonitorClient {
     /// When the CA file cannot be used.
     pub fn new(urls: &str, ca: &Path, token: &str) -> Result<Self, RestError> {
         RestClient::new(MONITOR, urls, anonymous_client_config(ca)?, Some(token), TIMEOUT).map(Self)
+    }
+
+    /// The same client, whose changes carry this idempotency key.
+    #[must_use]
+    pub fn with_idempotency_key(&self, key: &str) -> Self {
+        Self(self.0.with_idempotency_key(key))
     }
 
     /// Checks the whole cluster.

@@ -19,6 +19,7 @@ impl Check {
             check: self.name.to_owned(),
             severity: self.severity,
             node: node.to_owned(),
+            project: String::new(),
             cause: cause.into(),
             fix: fix.into(),
         }
@@ -54,6 +55,7 @@ checks! {
     KEY_ROTATION "key-rotation" Warning;
     DISK_FULL "disk-full" Critical;
     DISK_LOW "disk-low" Warning;
+    DISK_SLOW "disk-slow" Warning;
     MERGE_BLOCKED "merge-blocked" Warning;
     RAID_DEGRADED "raid-degraded" Warning;
     FORWARD_DROP "forward-drop" Critical;
@@ -84,6 +86,13 @@ checks! {
     TARGET_UNREACHABLE "backup-target-unreachable" Warning;
     VOLATILE_DIRECTORY "volatile-directory" Critical;
     RESTORE_DRILL "restore-drill" Warning;
+    NO_BACKUP "no-backup" Warning;
+    ZONE_UNSERVED "dns-zone-unserved" Critical;
+    ZONE_STALE "dns-zone-stale" Warning;
+    NOTIFY_REJECTED "dns-notify-rejected" Warning;
+    DS_PENDING "dns-ds-pending" Warning;
+    DIRECTORY_UNREACHABLE "directory-unreachable" Warning;
+    NOTIFICATION_FAILED "notification-failed" Warning;
     CHECK_FAILED "check-failed" Warning;
     API_UNREACHABLE "api-unreachable" Critical;
 }

@@ -93,6 +93,14 @@ pub struct NodeFacts {
     pub compute: Option<ComputeFacts>,
     /// Absent unless its Aegis responded.
     pub keys: Option<KeyFacts>,
+    /// Absent unless its FlashDNS responded.
+    pub dns: Option<DnsFacts>,
+    /// The LDAP directories that its Aegis cannot use, each with the reason. Absent unless Aegis responded.
+    pub failing_directories: Option<Vec<(String, String)>>,
+    /// The notification targets whose last delivery failed, each with the reason.
+    pub failing_targets: Vec<(String, String)>,
+    /// The disks of its Chainfire members and FlareDB stores.
+    pub sync_latencies: Vec<SyncLatency>,
     /// The agents that responded.
     pub agents: Vec<AgentFacts>,
     /// The fencing agents that responded.
@@ -259,6 +267,12 @@ pub struct ComputeFacts {
     pub superseded_disks: Vec<VolumeFacts>,
     /// The enabled backup schedules.
     pub backups: Vec<BackupFacts>,
+    /// Without a schedule: for how long a VM or volume has existed without a cluster backup.
+    pub unprotected_ms: Option<u64>,
+    /// The latest failed job of each project and kind.
+    pub failed_jobs: Vec<FailedJob>,
+    /// The latest HA restart of each VM.
+    pub ha_restarts: Vec<HaRestart>,
     /// The backup targets, as this server finds them.
     pub backup_targets: Vec<BackupTargetFacts>,
     /// VMs and volumes that are newer than a restored backup.
@@ -287,6 +301,82 @@ pub struct FailedVm {
     pub node: String,
     /// What its agent reported.
     pub reason: String,
+}
+
+/// How long a store's disk takes for a sync.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SyncLatency {
+    /// The store's role.
+    pub role: String,
+    /// Its process.
+    pub process: String,
+    /// Its directory, and the device if that is known.
+    pub disk: String,
+    /// The median of the latest syncs.
+    pub latency_ms: u64,
+}
+
+/// What a FlashDNS server knows.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DnsFacts {
+    /// The secondary zones without data.
+    pub unserved: Vec<ZoneProblem>,
+    /// Those with data that cannot be refreshed.
+    pub stale: Vec<ZoneProblem>,
+    /// One entry for each secondary that rejects a zone's NOTIFY.
+    pub rejected_notifies: Vec<ZoneProblem>,
+    /// The zones with a KSK that waits for its DS; the detail is its tag.
+    pub awaiting_ds: Vec<ZoneProblem>,
+}
+
+/// A zone with a problem.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ZoneProblem {
+    /// Its name.
+    pub zone: String,
+    /// Its project; empty for a zone of the cluster.
+    pub project: String,
+    /// What is wrong.
+    pub detail: String,
+}
+
+/// A job that has failed.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FailedJob {
+    /// When, in milliseconds since 1970.
+    pub at_ms: u64,
+    /// Its project; empty for a job of the cluster.
+    pub project: String,
+    /// Such as `restore`.
+    pub kind: String,
+    /// The ID of its operation.
+    pub operation: String,
+    /// The name of what it worked on.
+    pub subject: String,
+    /// Why it failed.
+    pub error: String,
+}
+
+/// A VM that was taken from a lost node.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HaRestart {
+    /// When, in milliseconds since 1970.
+    pub at_ms: u64,
+    /// Its project.
+    pub project: String,
+    /// Its name.
+    pub vm: String,
+    /// The lost node.
+    pub from: String,
+    /// Its new node.
+    pub to: String,
+    /// Whether it runs now.
+    pub running: bool,
 }
 
 /// A backup target.

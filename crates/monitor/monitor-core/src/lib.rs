@@ -3,13 +3,14 @@
 //! What it does not know: how facts are gathered (`monitor-probe`), or who may see them (`monitor-server`).
 //!
 //! Entry points: [`facts::ClusterFacts`], [`diagnose`], [`diagnose_endpoints`], [`HealthReport`], [`CHECKS`],
-//! [`LivenessReport`], [`exposition`], [`logs`], [`redact`].
+//! [`LivenessReport`], [`alerts`], [`exposition`], [`logs`], [`redact`].
 //!
 //! Invariants:
 //! - every finding belongs to a row of [`CHECKS`], and a healthy cluster has none;
 //! - a cause is reported instead of its consequences;
 //! - facts from an older or newer node parse: every field has a default.
 
+pub mod alerts;
 mod checks;
 mod diagnosis;
 pub mod exposition;

@@ -38,10 +38,23 @@ pub struct Finding {
     pub severity: Severity,
     /// The affected node. Empty if the finding concerns the whole cluster.
     pub node: String,
+    /// The project whose resource is affected. Absent for the cluster's own problems.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub project: String,
     /// What is wrong.
     pub cause: String,
     /// What to do.
     pub fix: String,
+}
+
+impl Finding {
+    /// Marks a tenant's problem, whose notifications are rate-limited.
+    pub(crate) fn in_project(self, project: &str) -> Self {
+        Self {
+            project: project.to_owned(),
+            ..self
+        }
+    }
 }
 
 /// The health of a cluster.

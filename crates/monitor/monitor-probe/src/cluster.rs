@@ -82,6 +82,21 @@ impl Probe {
         }
     }
 
+    /// The responses of the other control-plane monitors that give one in time, each with its node's name.
+    pub async fn ask_monitors(&self, path: &str, timeout: Duration) -> Vec<(String, String)> {
+        let mut members = self.known_members();
+        members.retain(|member| member.has_control_plane() && !self.is_self(member));
+        let requests = members.into_iter().map(|member| async move {
+            let body = self.http.text(member.ports()?.0, path, NO_QUERY, timeout).await;
+            Some((member.name, body.ok()?))
+        });
+        futures::future::join_all(requests)
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
+    }
+
     pub(crate) async fn ask_peer(
         &self,
         member: &Member,

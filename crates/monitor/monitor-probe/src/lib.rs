@@ -22,8 +22,8 @@ mod machines;
 mod metrics;
 mod node;
 mod pid;
-mod projects;
 mod raid;
+mod sync_latency;
 
 use std::path::Path;
 
@@ -40,6 +40,10 @@ pub mod paths {
     pub const FACTS: &str = "/internal/facts";
     /// Its processes that do not respond.
     pub const LIVENESS: &str = "/internal/liveness";
+    /// Its state of notifications.
+    pub const LEDGER: &str = "/internal/notifications";
+    /// The notification targets whose last delivery failed.
+    pub const FAILING_TARGETS: &str = "/internal/failing-targets";
     /// Its logs.
     pub const LOGS: &str = "/internal/logs";
     /// Its part of a support bundle.

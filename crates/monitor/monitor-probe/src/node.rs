@@ -14,7 +14,7 @@ use crate::http::{NO_QUERY, TIMED_OUT, listens, parse};
 use crate::{Known, Probe, chainfire, control, host, logs, raid};
 
 /// How long a process may take to say that it is ready.
-const READY_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const READY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long it may take to report its facts or metrics.
 pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Processes asked at a time. On a slow machine all handshakes at once take too long together, and none succeeds.
@@ -130,8 +130,17 @@ impl Probe {
             chainfire::facts(&self.layout, identity).await
         };
         let reports = join_all(ready.iter().map(|process| self.report(process)));
-        let (chainfire, reports, stranded) = tokio::join!(chainfire, reports, self.stranded_projects(&ready));
-        facts.stranded = stranded;
+        let (chainfire, reports, stranded, directories, dns, targets, latencies) = tokio::join!(
+            chainfire,
+            reports,
+            self.optional_report(&ready, "aegis", "/internal/stranded"),
+            self.optional_report(&ready, "aegis", "/internal/directories"),
+            self.optional_report(&ready, "flashdns", SERVICE_FACTS),
+            self.optional_report(&ready, "monitor", crate::paths::FAILING_TARGETS),
+            self.sync_latencies(&processes),
+        );
+        (facts.stranded, facts.failing_targets) = (stranded.unwrap_or_default(), targets.unwrap_or_default());
+        (facts.failing_directories, facts.dns, facts.sync_latencies) = (directories, dns, latencies);
         facts.chainfire = chainfire;
         for (process, report) in ready.into_iter().zip(reports) {
             if let Some(Err(why)) = report.map(|body| add_report(&mut facts, process, &body?)) {
@@ -140,6 +149,17 @@ impl Probe {
         }
         (facts.started_ms, facts.finished_ms) = (started_ms, now_ms());
         facts
+    }
+
+    /// `None` from an older release, and while the role or Chainfire does not respond, which is a finding of its own.
+    async fn optional_report<T: serde::de::DeserializeOwned>(
+        &self,
+        ready: &[&Process],
+        role: &str,
+        path: &str,
+    ) -> Option<T> {
+        let process = ready.iter().find(|process| process.role.name == role)?;
+        parse(&Box::pin(self.ask(process, path)).await.ok()?).ok()
     }
 
     async fn explain_stopped(&self, states: &mut [ProcessFacts], processes: &[Process]) {

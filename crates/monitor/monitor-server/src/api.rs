@@ -13,6 +13,7 @@ use utoipa_axum::router::OpenApiRouter;
 
 use crate::access::HealthReader;
 use crate::app::App;
+use crate::notifications;
 use crate::peers::api_error;
 use crate::targets::{self, ScrapeTargetGroup};
 
@@ -24,13 +25,17 @@ pub(crate) fn api() -> Api<App> {
         .routes(routes!(scrape_health_metrics))
         .routes(routes!(scrape_process_metrics))
         .routes(routes!(list_log_entries))
-        .routes(routes!(get_support_bundle));
-    Api::new("Monitor", "The cluster's health, metrics and logs.", routes)
-        .unaudited(
-            &["get_support_bundle"],
-            "the monitor has no write access to Chainfire",
-        )
-        .timestamp("checked_ms", TimeUnit::Milliseconds, "checked_at")
+        .routes(routes!(get_support_bundle))
+        .merge(notifications::target_api::router())
+        .merge(notifications::silence_api::router());
+    Api::new(
+        "Monitor",
+        "The cluster's health, metrics, logs and notifications.",
+        routes,
+    )
+    .timestamp("delivered_ms", TimeUnit::Milliseconds, "delivered_at")
+    .timestamp("ends_ms", TimeUnit::Milliseconds, "ends_at")
+    .timestamp("checked_ms", TimeUnit::Milliseconds, "checked_at")
 }
 
 /// The OpenAPI document, as it is committed in `openapi/monitor.json`.

@@ -10,6 +10,7 @@ use monitor_core::{HealthReport, LivenessReport};
 use tokio::sync::Mutex;
 
 use crate::access::Accepted;
+use crate::notifications::Notifier;
 use crate::peers::Node;
 use crate::shared_check::SharedCheck;
 
@@ -21,6 +22,7 @@ pub(crate) struct App {
     pub(crate) node: Node,
     pub(crate) authorizer: Authorizer,
     pub(crate) accepted: Arc<Accepted>,
+    pub(crate) notifier: Arc<Notifier>,
     health: Arc<SharedCheck<Checked>>,
     liveness: Arc<SharedCheck<LivenessReport>>,
     /// Held while a support bundle is built in memory.
@@ -34,10 +36,11 @@ impl FromRef<App> for Authorizer {
 }
 
 impl App {
-    pub(crate) fn new(node: Node, authorizer: Authorizer) -> Self {
+    pub(crate) fn new(node: Node, authorizer: Authorizer, notifier: Arc<Notifier>) -> Self {
         Self {
             node,
             authorizer,
+            notifier,
             accepted: Arc::default(),
             health: Arc::default(),
             liveness: Arc::default(),

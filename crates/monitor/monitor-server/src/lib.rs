@@ -1,7 +1,8 @@
 //! The monitor (`hearthd monitor`): the cluster's health, logs and support bundles over REST, and every process's
-//! metrics for Prometheus. On a compute-only node, `hearthd node-monitor` serves only the other monitors.
+//! metrics for Prometheus. It also sends notifications.
+//! On a compute-only node, `hearthd node-monitor` serves only the other monitors.
 //!
-//! What it does not know: how facts are gathered (`monitor-probe`) or judged (`monitor-core`). It has no state of its own.
+//! What it does not know: how facts are gathered (`monitor-probe`) or judged (`monitor-core`).
 //!
 //! Entry points: [`Config`], [`run`]; [`node`] for compute-only nodes; [`openapi_json`].
 //!
@@ -15,6 +16,7 @@ mod api;
 mod app;
 mod config;
 pub mod node;
+mod notifications;
 mod peers;
 mod shared_check;
 mod start;

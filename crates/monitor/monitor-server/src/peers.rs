@@ -49,7 +49,7 @@ pub(crate) fn api_error(error: ProbeError) -> ApiError {
 }
 
 /// The probe, for a request from a monitor.
-struct ForMonitor(Probe);
+pub(crate) struct ForMonitor(Probe);
 
 impl FromRequestParts<Node> for ForMonitor {
     type Rejection = ApiError;

@@ -12,6 +12,7 @@ use hearth_service::tls::{ClientAuth, Identity, TlsError};
 use iam_client::{Authorizer, AuthorizerConfig, StartError};
 
 use crate::app::App;
+use crate::notifications::{self, Notifier};
 use crate::peers::{self, Node};
 use crate::{Config, api};
 
@@ -47,35 +48,54 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         let chainfire = Client::connect(&config.chainfire_client, Some(identity.clone()))?;
         let policy = AuthorizerConfig::new(&own.aegis_url, &own.domain);
         let authorizer = Authorizer::start(chainfire.clone(), policy, &tasks).await?;
+        let seal_key = own.node_dir.join("pki/seal.key");
+        let notifier = Notifier::open(
+            &chainfire,
+            seal_key,
+            &config.service.data_dir,
+            identity.is_drill(),
+        );
         let node = Node::new(own.node_dir, &identity);
         if config.service.address.is_some() {
-            spawn_member_cache(node.clone(), &tasks);
+            spawn_until_stop(&tasks, "member cache", cache_members(node.clone()));
         }
         let callers = authorizer.clone();
-        // Every route is a read, so nothing is ever stored under this prefix.
-        let requests = RequestStore::new(&chainfire, "/monitor/v1/requests/", &tasks, move |parts| {
-            callers.caller_scope(parts)
-        });
-        let others = peers::router(node.clone(), &config.service.name);
-        let router = api::api().into_router(App::new(node, authorizer), requests, others);
+        let mut requests =
+            RequestStore::new(&chainfire, "/aegis/monitor/v1/requests/", &tasks, move |parts| {
+                callers.caller_scope(parts)
+            });
+        // The monitor must also start without the key, to report that it is missing.
+        if let Ok(sealer) = notifier.store.sealer() {
+            requests = requests.sealed(&sealer.derive_key("monitor requests"));
+        }
+        let others =
+            peers::router(node.clone(), &config.service.name).merge(notifier.peer_router(node.clone()));
+        let app = App::new(node, authorizer, notifier);
+        notifications::spawn(&app, &tasks);
+        let router = api::api().into_router(app, requests, others);
         spawn_server(listener, router, identity, &tasks);
         Ok(())
     })
 }
 
-fn spawn_member_cache(node: Node, tasks: &Tasks) {
-    let stop = tasks.clone();
-    tasks.spawn("member cache", Kind::Background, async move {
-        let refresh = async {
-            loop {
-                if let Ok(probe) = node.probe() {
-                    probe.members().await;
-                }
-                next_tick(MEMBERS_PERIOD).await;
-            }
-        };
+async fn cache_members(node: Node) {
+    loop {
+        if let Ok(probe) = node.probe() {
+            probe.members().await;
+        }
+        next_tick(MEMBERS_PERIOD).await;
+    }
+}
+
+pub(crate) fn spawn_until_stop(
+    tasks: &Tasks,
+    name: &'static str,
+    work: impl Future<Output = ()> + Send + 'static,
+) {
+    let (stop, work) = (tasks.clone(), Box::pin(work));
+    tasks.spawn(name, Kind::Critical, async move {
         tokio::select! {
-            () = refresh => {}
+            () = work => {}
             () = stop.stopping() => {}
         }
         Ok(())

@@ -8,8 +8,10 @@ use iam_client::OpContext;
 use plasmavmc_backups::Backups;
 use plasmavmc_core::backup::Cron;
 use plasmavmc_core::{Desired, Phase, StorageClass};
+use plasmavmc_store::incidents::{INCIDENTS, Incident, IncidentRecord, RETENTION_S};
 use plasmavmc_store::node::NodeSnapshot;
 use plasmavmc_store::records::{ObservedRecord, VmRecord, VolumeRecord};
+use plasmavmc_store::time::now_ms;
 use plasmavmc_store::{Store, Stored, keys};
 use serde_json::{Value, json};
 
@@ -41,6 +43,13 @@ async fn report(ctx: OpContext, State(app): State<Backups>) -> Result<Json<Value
         + plasmavmc_vms::trash::orphaned(&app, store).await?.len();
     let (failed_vms, missing_disks) = failed_vms(store).await?;
     let records = store.list_all::<VolumeRecord>(keys::VOLUMES).await?;
+    let backups = backups(&app, store).await?;
+    let unprotected_ms = if backups.is_empty() {
+        unprotected_ms(store, &records).await?
+    } else {
+        None
+    };
+    let (failed_jobs, ha_restarts) = incidents(store).await?;
     Ok(Json(json!({
         "disconnected_nodes": disconnected,
         "missing_images": missing_images(&app, store).await?,
@@ -50,10 +59,51 @@ async fn report(ctx: OpContext, State(app): State<Backups>) -> Result<Json<Value
         "missing_disks": missing_disks,
         "waiting_vms": waiting_vms(store, &nodes).await?,
         "superseded_disks": superseded_disks(&app, store).await?,
-        "backups": backups(&app, store).await?,
+        "backups": backups,
+        "unprotected_ms": unprotected_ms,
+        "failed_jobs": failed_jobs,
+        "ha_restarts": ha_restarts,
         "backup_targets": plasmavmc_backups::health::targets(&app).await?,
         "orphans": orphans,
     })))
+}
+
+/// For how long a VM or volume has existed without a cluster backup.
+async fn unprotected_ms(store: &Store, volumes: &[Stored<VolumeRecord>]) -> Result<Option<i64>, ApiError> {
+    let vms = store.list_all::<VmRecord>(keys::VMS).await?;
+    let created = vms
+        .iter()
+        .map(|vm| vm.value.created_at_ms)
+        .chain(volumes.iter().map(|volume| volume.value.created_at_ms));
+    let Some(oldest_ms) = created.min() else {
+        return Ok(None);
+    };
+    let backup_ms = plasmavmc_backups::cluster::load(store)
+        .await?
+        .value
+        .last_success_at_ms;
+    Ok(Some((now_ms() - oldest_ms.max(backup_ms.unwrap_or(0))).max(0)))
+}
+
+/// The recent failed jobs and HA restarts.
+async fn incidents(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError> {
+    let (mut jobs, mut restarts) = (Vec::new(), Vec::new());
+    for Stored { value: record, .. } in store.list_all::<IncidentRecord>(INCIDENTS).await? {
+        let (at_ms, project) = (record.at_ms, record.project.map(String::from).unwrap_or_default());
+        match record.incident {
+            _ if now_ms().abs_diff(at_ms) > RETENTION_S * 1000 => {}
+            Incident::JobFailed { kind, operation, subject, error } => jobs.push(json!({
+                "at_ms": at_ms, "project": project, "kind": kind, "operation": operation, "subject": subject, "error": error,
+            })),
+            Incident::HaRestart { vm, name, from, to } => {
+                let running = store.vm(record.project_id, vm).await?.is_some_and(|view| view.phase() == Phase::Running);
+                restarts.push(json!({
+                    "at_ms": at_ms, "project": project, "vm": name, "from": from, "to": to, "running": running,
+                }));
+            }
+        }
+    }
+    Ok((jobs, restarts))
 }
 
 async fn missing_images(app: &Backups, store: &Store) -> Result<Vec<String>, ApiError> {

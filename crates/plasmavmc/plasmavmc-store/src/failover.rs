@@ -250,6 +250,7 @@ impl Store {
             Op::delete(keys::assign(from, before.id)),
             encode(&keys::assign(to, before.id), &power::assignment_of(&after))?,
             encode(&keys::evicted(from, before.id), &evicted)?,
+            crate::incidents::ha_restart(before, to)?,
             Op::delete(keys::evicted(to, before.id)),
             Op::delete(plasmavmc_client::names::key(&before.project, &before.name)),
         ];

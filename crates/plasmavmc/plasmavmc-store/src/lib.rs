@@ -25,6 +25,7 @@ pub mod failover;
 pub mod hubs;
 pub mod identity;
 pub mod image;
+pub mod incidents;
 pub mod jobs;
 pub mod keys;
 pub mod maintenance;

@@ -23,11 +23,12 @@ const RESOURCES: [&str; 6] = [
     backups::SCHEDULES,
 ];
 /// The same for what an empty project may still have.
-const REMAINS: [&str; 10] = [
+const REMAINS: [&str; 11] = [
     keys::QUOTAS,
     keys::GROUPS,
     keys::SECURITY_GROUPS,
     keys::OPERATIONS,
+    crate::incidents::INCIDENTS,
     keys::REQUESTS,
     keys::IDEMPOTENCY,
     keys::USAGE,

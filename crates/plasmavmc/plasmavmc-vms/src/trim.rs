@@ -7,6 +7,7 @@ use chainfire_client::Compare;
 use hearth_service::tasks::chain;
 use plasmavmc_hub::config::PlasmaConfig;
 use plasmavmc_hub::metrics::Metrics;
+use plasmavmc_store::incidents::{self, INCIDENTS, IncidentRecord};
 use plasmavmc_store::requests::{EndTimes, RequestRecord, Retention};
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::usage::UsageRecord;
@@ -18,6 +19,7 @@ const PERIOD: Duration = Duration::from_secs(60);
 const MAX_REQUESTS: usize = 20_000;
 /// Operations remembered after their end; of more the oldest go before their time.
 const MAX_OPERATIONS: usize = 10_000;
+const MAX_INCIDENTS: usize = 1000;
 /// What VMs have taken is remembered for so long after their end: a year, and time to write the last bill.
 const USAGE_S: u64 = 400 * 24 * 3600;
 /// Accounts of VMs that are gone; of more the oldest go before their time.
@@ -114,6 +116,22 @@ impl Trimmer {
         let usage = store
             .trim(&mut times, keep(USAGE_S, MAX_USAGE), now_ms(), leader)
             .await?;
-        Ok(requests + operations + usage)
+        let mut times = EndTimes::default();
+        store
+            .read_end_times(
+                INCIDENTS,
+                |incident: &IncidentRecord| Some(incident.at_ms),
+                &mut times,
+            )
+            .await?;
+        let incidents = store
+            .trim(
+                &mut times,
+                keep(incidents::RETENTION_S, MAX_INCIDENTS),
+                now_ms(),
+                leader,
+            )
+            .await?;
+        Ok(requests + operations + usage + incidents)
     }
 }

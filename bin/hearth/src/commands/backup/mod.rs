@@ -2,7 +2,7 @@
 
 pub(crate) mod cluster;
 mod schedule;
-mod secret_file;
+pub(super) mod secret_file;
 pub(crate) mod target;
 
 use std::time::{Duration, Instant};

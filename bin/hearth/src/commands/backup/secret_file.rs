@@ -1,4 +1,4 @@
-//! Files that hold one secret: a passphrase or an S3 secret key.
+//! Files that hold one secret, such as a passphrase or a token.
 
 use std::path::Path;
 
@@ -9,8 +9,11 @@ use plasmavmc_core::decode_text;
 use crate::commands::guest_data::{read, refused};
 
 pub(super) fn load(what: &str, file: &Path) -> Result<BackupSecret> {
-    let line = parse(&read(what, file)?).map_err(|why| refused(what, file, why))?;
-    Ok(line.into())
+    load_text(what, file).map(Into::into)
+}
+
+pub(crate) fn load_text(what: &str, file: &Path) -> Result<String> {
+    parse(&read(what, file)?).map_err(|why| refused(what, file, why))
 }
 
 /// The file's only line. Its encoding and line ending are not part of the secret, so that the same passphrase saved by

@@ -16,7 +16,17 @@ use crate::commands::session::aegis_for_credentials;
 use crate::commands::{Env, guest_data};
 use crate::output::{Row, note};
 
-fn read_ca(file: Option<PathBuf>) -> Result<Option<String>> {
+impl From<SmtpSecurity> for wire::SmtpSecurity {
+    fn from(security: SmtpSecurity) -> Self {
+        match security {
+            SmtpSecurity::Starttls => Self::Starttls,
+            SmtpSecurity::Tls => Self::Tls,
+            SmtpSecurity::Plaintext => Self::Plaintext,
+        }
+    }
+}
+
+pub(crate) fn read_ca(file: Option<PathBuf>) -> Result<Option<String>> {
     const WHAT: &str = "CA file";
     let read = |file: PathBuf| {
         decode_text(&guest_data::read(WHAT, &file)?).map_err(|error| guest_data::refused(WHAT, &file, error))
@@ -81,11 +91,7 @@ pub(super) async fn smtp(env: &Env, command: Smtp) -> Result<()> {
         } => {
             let mut settings = SmtpSettings::default();
             (settings.host, settings.from, settings.port, settings.ca) = (host, from, port, read_ca(ca)?);
-            settings.security = security.map(|security| match security {
-                SmtpSecurity::Starttls => wire::SmtpSecurity::Starttls,
-                SmtpSecurity::Tls => wire::SmtpSecurity::Tls,
-                SmtpSecurity::Plaintext => wire::SmtpSecurity::Plaintext,
-            });
+            settings.security = security.map(Into::into);
             settings.password = username
                 .as_ref()
                 .map(|_| prompt::password("SMTP password"))

@@ -29,7 +29,6 @@ mod mutate;
 mod node_url;
 pub mod openid;
 mod organisation_limits;
-mod outbound;
 mod passkeys;
 mod password_policy;
 mod paths;

@@ -118,10 +118,7 @@ pub(super) fn clean_email(text: Option<&str>) -> Result<Option<String>, ApiError
         return Ok(None);
     }
     let is_plain = |c: char| c.is_alphanumeric() || c.is_ascii_graphic() && !"\"<>[]".contains(c);
-    if text.len() > names::MAX_LENGTH
-        || !text.chars().all(is_plain)
-        || text.parse::<lettre::Address>().is_err()
-    {
+    if text.len() > names::MAX_LENGTH || !text.chars().all(is_plain) || !hearth_mail::is_address(text) {
         let shown: String = text.chars().take(80).flat_map(char::escape_debug).collect();
         return Err(
             invalid(format!("`{shown}` is not an email address")).hint("use the form name@example.org")

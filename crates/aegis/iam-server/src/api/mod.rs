@@ -238,6 +238,7 @@ pub fn router(aegis: Aegis, requests: RequestStore, health: Router) -> Router {
         .merge(console::router())
         .route("/", get(branding::start_page))
         .route("/internal/stranded", get(projects::stranded))
+        .route("/internal/directories", get(settings::failing_directories))
         .route("/logo", get(branding::logo));
     let others = health
         .merge(with_state.with_state(aegis.clone()))

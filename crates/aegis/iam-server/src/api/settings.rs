@@ -216,3 +216,11 @@ async fn sync_directory(
 ) -> Result<Json<DirectorySync>, ApiError> {
     aegis.sync_directory(&context, &directory).await.map(Json)
 }
+
+/// For the monitor.
+pub(super) async fn failing_directories(
+    aegis: Aegis,
+    context: OpContext,
+) -> Result<Json<Vec<(hearth_types::Name, String)>>, ApiError> {
+    aegis.failing_directories(&context).await.map(Json)
+}

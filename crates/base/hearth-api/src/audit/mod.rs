@@ -20,7 +20,8 @@ pub use call::{AuditedCall, Origin, admit, current, in_transaction};
 pub use outbox::Outbox;
 
 /// The outbox of each service. The role table gives Aegis access to them.
-pub const OUTBOXES: [&str; 5] = [
+pub const OUTBOXES: [&str; 6] = [
+    "/aegis/monitor/v1/requests/audit/",
     "/aegis/v1/requests/audit/",
     "/flaredb/v1/requests/audit/",
     "/flashdns/requests/v1/audit/",

@@ -10,6 +10,7 @@
 //! same. So every batch also carries a digest over the records of all groups; it must fit what was found.
 
 mod group;
+mod latency;
 mod mark;
 mod times;
 
@@ -23,6 +24,7 @@ use raft_engine::env::FileSystem;
 use raft_engine::{Config, Engine, LogBatch, MessageExt, ReadableSize, RecoveryMode};
 
 pub(crate) use group::{GroupLog, Snapshotted};
+pub(crate) use latency::SyncLatency;
 use mark::Mark;
 pub use times::SYNC_CLASSES_US;
 use times::SyncTimes;
@@ -64,6 +66,7 @@ pub(crate) struct Log<F: FileSystem> {
     digest: u32,
     dir: PathBuf,
     times: SyncTimes,
+    pub(crate) latency: Arc<SyncLatency>,
 }
 
 /// What one round writes.
@@ -152,6 +155,7 @@ impl<F: FileSystem> Log<F> {
             digest: found,
             dir: dir.to_owned(),
             times: SyncTimes::default(),
+            latency: Arc::default(),
         })
     }
 
@@ -224,6 +228,7 @@ impl<F: FileSystem> Log<F> {
             digest: self.digest,
         };
         let begin = Instant::now();
+        self.latency.begin(begin);
         let written = batch
             .records
             .put(META_GROUP, KEY_META.to_vec(), meta.encode_to_vec())
@@ -232,7 +237,9 @@ impl<F: FileSystem> Log<F> {
             let what = format!("writing the raft log in `{}` failed: {e}", self.dir.display());
             return Err(Fatal { what });
         }
-        self.times.note(begin.elapsed());
+        let took = begin.elapsed();
+        self.times.note(took);
+        self.latency.end(took);
         self.mark.write(self.seq).map_err(|e| Fatal {
             what: format!("writing `{}` failed: {e}", self.dir.join("MARK").display()),
         })

@@ -3,6 +3,7 @@
 pub(crate) mod inbound;
 pub mod notify;
 pub mod outbound;
+pub mod rejections;
 pub mod secondary;
 mod source;
 pub mod zone_notify;

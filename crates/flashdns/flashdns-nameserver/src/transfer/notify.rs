@@ -152,7 +152,14 @@ impl Attempt<'_> {
                 }
             };
             let is_answer = length >= 12 && answer[2] & 0xf8 == 0xa0;
-            left.retain(|zone| !(is_answer && answer[..2] == id(*zone)));
+            let answered = left
+                .iter()
+                .copied()
+                .find(|zone| is_answer && answer[..2] == id(*zone));
+            // A rejection ends the retries too (RFC 1996, 3.6).
+            if let Some(name) = answered.and_then(|zone| zones.get(left.take(&zone)?)) {
+                shared.rejected_notifies.record(name, target, answer[3] & 0x0f);
+            }
         }
         Ok(())
     }

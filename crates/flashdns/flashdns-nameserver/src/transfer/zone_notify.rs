@@ -70,7 +70,26 @@ pub async fn run(
                 told.insert(key, entry);
             }
         }
+        if !before.is_empty() {
+            forget_removed_secondaries(&shared);
+        }
     }
+}
+
+fn forget_removed_secondaries(shared: &ServerContext) {
+    let (primaries, built_in) = (shared.primaries.load(), shared.zones.all());
+    let listed: BTreeSet<_> = primaries
+        .iter()
+        .flat_map(|zone| {
+            zone.options()
+                .notify
+                .iter()
+                .map(|target| (&zone.head.name, *target))
+        })
+        .collect();
+    shared
+        .rejected_notifies
+        .retain(|zone, target| built_in.contains(zone) || listed.contains(&(zone, target)));
 }
 
 async fn announce(

@@ -5,6 +5,7 @@ mod builtin;
 mod change;
 mod dnssec;
 mod files;
+pub(crate) mod health;
 mod history;
 mod import;
 mod keys;

@@ -26,7 +26,9 @@ pub fn diagnose_endpoints(endpoints: &[EndpointFacts]) -> Vec<Finding> {
             responses().count(),
             endpoints.len()
         );
-        findings.push(stores::no_quorum(&cause));
+        let fix =
+            "start the control-plane nodes that are down; `hearth status` on one of them names the cause";
+        findings.push(stores::no_quorum(&cause, fix));
     }
     for EndpointFacts { url, readiness } in endpoints {
         findings.push(match readiness {

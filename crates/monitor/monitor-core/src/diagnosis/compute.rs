@@ -73,11 +73,15 @@ pub(super) fn all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
         let (project, name) = vm.name.split_once('/').unwrap_or_default();
         let fix =
             format!("`hearth vm show {name} --project {project}` has the details; start or delete the VM");
-        findings.push(VM_FAILED.finding(
-            &vm.node,
-            format!("the VM {} has failed: {}", vm.name, vm.reason),
-            fix,
-        ));
+        findings.push(
+            VM_FAILED
+                .finding(
+                    &vm.node,
+                    format!("the VM {} has failed: {}", vm.name, vm.reason),
+                    fix,
+                )
+                .in_project(project),
+        );
     }
     for schedule in &compute.backups {
         backups(schedule, facts.now_ms, findings);
@@ -155,6 +159,7 @@ fn backups(schedule: &BackupFacts, now_ms: u64, findings: &mut Vec<Finding>) {
             "hearth cluster backup status".to_owned(),
         ),
     };
+    let (project, _) = schedule.name.split_once('/').unwrap_or_default();
     let deadline = if schedule.running {
         schedule.following_ms
     } else {
@@ -163,20 +168,28 @@ fn backups(schedule: &BackupFacts, now_ms: u64, findings: &mut Vec<Finding>) {
     if let (Some(due), Some(deadline)) = (schedule.due_ms, deadline)
         && now_ms > deadline.saturating_add(schedule.grace_ms.unwrap_or(BACKUP_GRACE_MS))
     {
-        findings.push(BACKUP_OVERDUE.finding(
-            "",
-            format!(
-                "{subject} was due {} ago and has not finished",
-                duration(now_ms.saturating_sub(due) / 1000)
-            ),
-            format!("check that its target is reachable and has room; `{show}` shows its progress"),
-        ));
+        findings.push(
+            BACKUP_OVERDUE
+                .finding(
+                    "",
+                    format!(
+                        "{subject} was due {} ago and has not finished",
+                        duration(now_ms.saturating_sub(due) / 1000)
+                    ),
+                    format!("check that its target is reachable and has room; `{show}` shows its progress"),
+                )
+                .in_project(project),
+        );
     }
     if let Some(error) = &schedule.error {
-        findings.push(BACKUP_FAILED.finding(
-            "",
-            format!("{subject} failed: {error}"),
-            format!("remove the cause; the next run clears this finding. `{show}` has the details"),
-        ));
+        findings.push(
+            BACKUP_FAILED
+                .finding(
+                    "",
+                    format!("{subject} failed: {error}"),
+                    format!("remove the cause; the next run clears this finding. `{show}` has the details"),
+                )
+                .in_project(project),
+        );
     }
 }

@@ -2,9 +2,12 @@
 
 use crate::Finding;
 use crate::checks::{
-    MERGE_BLOCKED, REPOSITORY_MISSING, RESTORE_DRILL, TARGET_UNREACHABLE, VOLATILE_DIRECTORY,
+    MERGE_BLOCKED, NO_BACKUP, REPOSITORY_MISSING, RESTORE_DRILL, TARGET_UNREACHABLE, VOLATILE_DIRECTORY,
 };
 use crate::facts::{BackupTargetFacts, ClusterFacts};
+
+/// A trial on its first day needs no backup.
+const UNPROTECTED_MS: u64 = 86_400_000;
 
 pub(super) fn all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     for (machine, own) in facts.reported() {
@@ -32,6 +35,20 @@ pub(super) fn all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
             "",
             "this cluster is a restore drill: its guests have no network, and it takes no backups",
             "end the drill with `hearth reset`; for a real recovery, restore again without --drill",
+        ));
+    } else if let Some(ms) = facts
+        .reported()
+        .find_map(|(_, own)| own.compute.as_ref()?.unprotected_ms)
+        && ms >= UNPROTECTED_MS
+    {
+        let cause = format!(
+            "no backup is scheduled, and the cluster has had none for {}",
+            super::duration(ms / 1000)
+        );
+        findings.push(NO_BACKUP.finding(
+            "",
+            cause,
+            "schedule cluster backups, as docs/guides/cluster-backups.md describes",
         ));
     }
 }

@@ -3,11 +3,13 @@
 mod client;
 mod compute;
 mod durability;
+mod external;
 mod guest_disks;
 mod keys;
 mod machines;
 mod node;
 mod projects;
+mod slow_disks;
 mod stores;
 #[cfg(test)]
 mod tests;
@@ -31,6 +33,7 @@ pub fn diagnose(facts: &ClusterFacts) -> Vec<Finding> {
         node::host(machine, own, &mut findings);
         node::processes(machine, own, lost_quorum, &mut findings);
     }
+    slow_disks::all(facts, &mut findings);
     stores::chainfire(facts, lost_quorum, &mut findings);
     // Everything else depends on Chainfire.
     if !lost_quorum {
@@ -39,6 +42,7 @@ pub fn diagnose(facts: &ClusterFacts) -> Vec<Finding> {
         projects::stranded(facts, &mut findings);
     }
     durability::all(facts, &mut findings);
+    external::all(facts, &mut findings);
     keys::rotation(facts, &mut findings);
     findings
 }

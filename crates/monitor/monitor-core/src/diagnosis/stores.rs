@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::slow_disks::advice;
 use super::{is_explained, list, size};
 use crate::Finding;
 use crate::checks::{
@@ -22,13 +23,30 @@ pub(super) fn lost_quorum(facts: &ClusterFacts) -> bool {
     !results.is_empty() && !results.contains(&true)
 }
 
-pub(super) fn no_quorum(cause: &str) -> Finding {
+pub(super) fn no_quorum(cause: &str, fix: &str) -> Finding {
     NO_QUORUM.finding(
         "",
         format!("Chainfire has no quorum, so sign-in and all changes fail: {cause}"),
-        "start a majority of the control-plane nodes with `hearth up`; if they are lost for good, follow \
-         docs/runbooks/lost-quorum.md",
+        fix,
     )
+}
+
+fn quorum_advice(facts: &ClusterFacts) -> String {
+    let processes = facts.reported().flat_map(|(_, own)| &own.processes);
+    let (running, stopped): (Vec<_>, Vec<_>) = processes
+        .filter(|process| process.role == "chainfire")
+        .partition(|process| process.health.pid.is_some());
+    let unknown = facts
+        .machines
+        .iter()
+        .filter(|machine| machine.facts().is_none() && machine.roles != ["compute"]);
+    let usual = if running.len() > stopped.len() + unknown.count() {
+        "most members run, so do not restore anything: check their disks and TCP port 2380 between them, and see `hearth logs chainfire`"
+    } else {
+        "start a majority of the control-plane nodes with `hearth up`; if they are lost for good, follow \
+         docs/runbooks/lost-quorum.md"
+    };
+    advice(facts, "chainfire", usual)
 }
 
 pub(super) fn chainfire(facts: &ClusterFacts, lost_quorum: bool, findings: &mut Vec<Finding>) {
@@ -44,10 +62,11 @@ pub(super) fn chainfire(facts: &ClusterFacts, lost_quorum: bool, findings: &mut 
         }
     }
     if lost_quorum {
-        findings.push(no_quorum(&match responding.len() {
+        let cause = match responding.len() {
             0 => "no member responds".to_owned(),
             _ => format!("the members that respond are {}", list(responding.keys())),
-        }));
+        };
+        findings.push(no_quorum(&cause, &quorum_advice(facts)));
     }
     for (member, observers) in silent.iter().filter(|(member, _)| !is_explained(facts, member)) {
         findings.push(MEMBER_DOWN.finding(
@@ -56,8 +75,12 @@ pub(super) fn chainfire(facts: &ClusterFacts, lost_quorum: bool, findings: &mut 
                 "the Chainfire member {member} does not respond to {}",
                 list(observers)
             ),
-            "allow TCP ports 2379 and 2380 between the machines; if the member is gone, remove it with \
+            advice(
+                facts,
+                "chainfire",
+                "allow TCP ports 2379 and 2380 between the machines; if the member is gone, remove it with \
              `hearth chainfire member remove`",
+            ),
         ));
     }
     alarms(&responding, findings);
@@ -128,9 +151,13 @@ pub(super) fn flaredb(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
         findings.push(STORE_DOWN.finding(
             "",
             format!("the FlareDB store {store} sends no heartbeats"),
-            format!(
-                "start it; if it is gone or has lost its data, run `hearth db store drain {store}`, then \
+            advice(
+                facts,
+                "flaredb-server",
+                &format!(
+                    "start it; if it is gone or has lost its data, run `hearth db store drain {store}`, then \
                  `hearth db store remove {store}`"
+                ),
             ),
         ));
     }
@@ -141,8 +168,12 @@ pub(super) fn flaredb(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
                 "{} of {} FlareDB regions have no leader, so their keys are unavailable",
                 database.leaderless_regions, database.regions
             ),
-            "start the stores that `hearth db status` shows as down; if their data is lost, run \
+            advice(
+                facts,
+                "flaredb-server",
+                "start the stores that `hearth db status` shows as down; if their data is lost, run \
              `hearth db recover` (docs/runbooks/lost-database-replicas.md)",
+            ),
         ));
     }
 }

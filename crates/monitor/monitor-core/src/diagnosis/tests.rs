@@ -191,6 +191,34 @@ const FAULTS: &[(&str, &str, Plant)] = &[
     ("node-down@b", "TLS between a and b", |c| {
         c.0.machines[1].contact = Contact::Unmonitored("invalid peer certificate".to_owned());
     }),
+    ("disk-slow@b", "700 ms for a sync: /data (sdb)", |c| {
+        c.node(1).sync_latencies.push(latency("chainfire", 700))
+    }),
+    ("no-backup@", "3 days", |c| {
+        c.compute(|compute| compute.unprotected_ms = Some(3000 * DAY_S))
+    }),
+    ("dns-zone-unserved@b", "example.org", |c| {
+        c.node(1).dns.get_or_insert_default().unserved.push(zone())
+    }),
+    ("dns-zone-stale@b", "example.org", |c| {
+        c.node(1).dns.get_or_insert_default().stale.push(zone())
+    }),
+    ("dns-notify-rejected@b", "example.org", |c| {
+        c.node(1)
+            .dns
+            .get_or_insert_default()
+            .rejected_notifies
+            .push(zone())
+    }),
+    ("dns-ds-pending@", "example.org", |c| {
+        c.each(|node| node.dns.get_or_insert_default().awaiting_ds.push(zone()))
+    }),
+    ("directory-unreachable@b", "corp", |c| {
+        c.node(1).failing_directories = Some(vec![("corp".into(), "refused".into())])
+    }),
+    ("notification-failed@", "ops", |c| {
+        c.each(|node| node.failing_targets.push(("ops".into(), "refused".into())))
+    }),
     ("node-unmonitored@b", "monitor does not respond", |c| {
         c.0.machines[1].contact = Contact::Unmonitored("refused".to_owned());
     }),
@@ -461,6 +489,8 @@ const FAULTS: &[(&str, &str, Plant)] = &[
 const HARMLESS: &[Plant] = &[
     |_| {},
     |c| c.skew(1, 9),
+    |c| c.node(1).sync_latencies.push(latency("chainfire", 499)),
+    |c| c.compute(|compute| compute.unprotected_ms = Some(3_600_000)),
     |c| {
         c.compute(|compute| {
             let late = &mut compute.backups[0];
@@ -591,6 +621,48 @@ fn a_slow_response_is_no_clock_offset() {
     assert_eq!(clock_offset_ms((0, 90_000), (80_000, 81_000)), 0);
     assert_eq!(clock_offset_ms((0, 2000), (60_500, 61_500)), 59_500);
     assert_eq!(clock_offset_ms((60_000, 62_000), (500, 1500)), -59_500);
+}
+
+#[test]
+fn only_lost_stores_get_advice_that_discards_data() {
+    let destroys = |plant: Plant| {
+        report(plant)
+            .findings
+            .iter()
+            .any(|finding| finding.fix.contains("runbooks/lost-") || finding.fix.contains("store remove"))
+    };
+    assert!(destroys(|c| c.database().leaderless_regions = 1));
+    assert!(!destroys(|c| {
+        c.database().leaderless_regions = 1;
+        c.database().down_stores.push("flaredb-1-b".into());
+        c.node(1).sync_latencies.push(latency("flaredb-server", 2000));
+    }));
+    assert!(!destroys(|c| c.each(|node| node
+        .chainfire
+        .as_mut()
+        .unwrap()
+        .quorum = false)));
+    assert!(destroys(|c| {
+        c.stop(1, 0);
+        c.stop(2, 0);
+        c.each(|node| node.chainfire.as_mut().unwrap().quorum = false);
+    }));
+}
+
+fn latency(role: &str, latency_ms: u64) -> SyncLatency {
+    SyncLatency {
+        role: role.into(),
+        process: role.into(),
+        disk: "/data (sdb)".into(),
+        latency_ms,
+    }
+}
+
+fn zone() -> ZoneProblem {
+    ZoneProblem {
+        zone: "example.org".into(),
+        ..ZoneProblem::default()
+    }
 }
 
 fn web_on_b() -> FailedVm {

@@ -190,6 +190,13 @@ impl Job {
         change
             .writes
             .extend([Op::delete(job.key()), Op::delete(job.owner_key())]);
+        if let Err(error) = &outcome {
+            change.writes.extend(plasmavmc_store::incidents::job_failed(
+                &job,
+                &ended.vm_name,
+                error,
+            )?);
+        }
         if !self.store().commit("ending a job", change).await? {
             return Err(contended());
         }

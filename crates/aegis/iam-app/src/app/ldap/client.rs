@@ -4,13 +4,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hearth_mail::{install_tls_provider, parse_ca};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::wire::settings::DirectoryKind;
 use ldap3::adapters::{Adapter, EntriesOnly, PagedResults};
 use ldap3::{Ldap, LdapConnAsync, LdapConnSettings, LdapError, Scope, SearchEntry, ldap_escape};
 
 use super::entries::{LdapGroup, LdapUser, group_attributes, user_attributes, values};
-use crate::app::outbound::{install_tls_provider, parse_ca};
 use crate::store::user_records::{DirectoryRecord, LdapServerRecord};
 
 /// For connecting, and for a bind.

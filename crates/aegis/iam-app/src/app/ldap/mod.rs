@@ -14,16 +14,17 @@ use iam_client::OpContext;
 use iam_client::wire::settings::{Directory, DirectoryKind, DirectorySettings, DirectorySync};
 
 use self::client::Connection;
-use super::outbound::service_login;
 use super::paths::no_such;
 use super::sign_in_settings::require_administrator;
 use super::{Acting, Aegis, invalid};
 use crate::store::records::VERSION;
 use crate::store::user_records::{
-    DIRECTORIES, DIRECTORY_SYNCS, DirectoryRecord, DirectorySyncRecord, LdapServerRecord,
+    DIRECTORIES, DIRECTORY_SYNCS, DirectoryRecord, DirectorySyncRecord, LdapServerRecord, ServicePassword,
 };
 use crate::store::{Commit, StoreError};
 
+/// The monitor waits 8 seconds for its report.
+const PROBE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 const MAX_DIRECTORIES: usize = 8;
 const SYNC_INTERVALS_S: std::ops::RangeInclusive<u64> = 60..=7 * 24 * 3600;
 const DEFAULT_SYNC_INTERVAL_S: u64 = 900;
@@ -143,6 +144,25 @@ fn sync_view(record: DirectorySyncRecord) -> DirectorySync {
     view
 }
 
+fn service_login(
+    field: &str,
+    account: Option<&str>,
+    password: Option<&str>,
+) -> Result<Option<(String, ServicePassword)>, ApiError> {
+    match (
+        account.filter(|text| !text.is_empty()),
+        password.filter(|text| !text.is_empty()),
+    ) {
+        (None, None) => Ok(None),
+        (Some(account), Some(password)) => {
+            Ok(Some((account.to_owned(), ServicePassword(password.to_owned()))))
+        }
+        _ => Err(invalid(format!(
+            "`{field}` and its password must be given together"
+        ))),
+    }
+}
+
 impl Aegis {
     pub(super) async fn stored_directories(&self) -> Result<Vec<StoredDirectory>, StoreError> {
         let all = self.store().list(DIRECTORIES).await?;
@@ -183,6 +203,55 @@ impl Aegis {
             (Some(record.group_base_dn), Some(record.group_filter));
         settings.username_attribute = Some(record.username_attribute);
         Ok(view)
+    }
+
+    /// For the monitor: each directory that this server cannot connect to or whose last synchronization failed, with the reason.
+    ///
+    /// # Errors
+    /// 403, 503.
+    #[hearth_service::boxed]
+    pub async fn failing_directories(&self, context: &OpContext) -> Result<Vec<(Name, String)>, ApiError> {
+        if !context.actor().is_service("monitor") {
+            context.check("iam.provider.set", &ResourceRef::Root)?;
+        }
+        // Without a quorum, fail at once.
+        self.authorizer().can_decide("iam.provider.set")?;
+        if self
+            .settings()
+            .incarnation
+            .as_ref()
+            .is_some_and(|own| own.is_drill())
+        {
+            return Ok(Vec::new());
+        }
+        let directories = self.stored_directories().await?;
+        let checks = directories
+            .into_iter()
+            .map(|stored| self.directory_problem(stored.record));
+        Ok(futures::future::try_join_all(checks)
+            .await?
+            .into_iter()
+            .flatten()
+            .collect())
+    }
+
+    async fn directory_problem(
+        &self,
+        mut record: DirectoryRecord,
+    ) -> Result<Option<(Name, String)>, StoreError> {
+        // Frequent binds with an outdated password would lock the account.
+        record.server.login = None;
+        let problem = match tokio::time::timeout(PROBE_TIMEOUT, Connection::open(&record.server)).await {
+            Err(_) => Some("it does not respond".to_owned()),
+            Ok(Err(error)) => Some(error.message),
+            Ok(Ok(_)) => self
+                .last_sync(&record.name)
+                .await?
+                .0
+                .error
+                .map(|error| format!("its last synchronization failed: {error}")),
+        };
+        Ok(problem.map(|problem| (record.name, problem)))
     }
 
     /// Lists the LDAP directories.

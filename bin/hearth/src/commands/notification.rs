@@ -1,0 +1,212 @@
+//! `hearth notification`.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use hearth_service::clock::rfc3339;
+use iam_client::wire::settings::SmtpSettings;
+use monitor_client::notifications::{
+    NotificationEndpoint, NotificationKind, NotificationSettings, NotificationTarget,
+    NotificationTargetCreate, Silence, SilenceCreate, SilenceUpdate,
+};
+use monitor_client::{MonitorClient, Severity};
+
+use super::Env;
+use super::backup::secret_file::load_text;
+use super::iam::prompt;
+use super::iam::settings::read_ca;
+use crate::cli::notification as cli;
+use crate::output::{Row, note};
+
+fn time(ms: u64) -> String {
+    rfc3339(Duration::from_secs(ms / 1000)).unwrap_or_default()
+}
+
+impl Row for NotificationTarget {
+    const HEADER: &'static [&'static str] = &["name", "kind", "destination", "state", "last delivery"];
+
+    fn cells(&self) -> Vec<String> {
+        let state = match (self.enabled, &self.error) {
+            (false, _) => "disabled",
+            (true, Some(_)) => "failing",
+            (true, None) => "enabled",
+        };
+        vec![
+            self.name.clone(),
+            self.kind.as_str().to_owned(),
+            self.destination.clone(),
+            state.to_owned(),
+            self.delivered_ms.map_or_else(|| "never".to_owned(), time),
+        ]
+    }
+}
+
+impl Row for Silence {
+    const HEADER: &'static [&'static str] = &["id", "check", "node", "project", "ends", "by", "comment"];
+
+    fn cells(&self) -> Vec<String> {
+        let [check, node, project] =
+            [&self.check, &self.node, &self.project].map(|name| name.as_deref().unwrap_or("*").to_owned());
+        vec![
+            self.id.clone(),
+            check,
+            node,
+            project,
+            time(self.ends_ms),
+            self.created_by.clone(),
+            self.comment.clone(),
+        ]
+    }
+}
+
+pub(crate) async fn run(env: &Env, command: cli::Notification) -> Result<()> {
+    let mut client = env.context.monitor().await?;
+    if let Some(key) = &env.global.idempotency_key {
+        client = client.with_idempotency_key(key);
+    }
+    match command {
+        cli::Notification::Target(command) => target(env, &client, command).await,
+        cli::Notification::Silence(command) => silence(env, &client, command).await,
+    }
+}
+
+async fn target(env: &Env, client: &MonitorClient, command: cli::Target) -> Result<()> {
+    let target = match command {
+        cli::Target::List => return env.out.list(&client.targets().await?.targets),
+        cli::Target::Show { name } => client.target(&name).await?,
+        cli::Target::Create { name, kind, settings } => {
+            let mut new = NotificationTargetCreate::default();
+            (new.name, new.settings) = (name.to_string(), read_settings(*settings)?);
+            new.kind = match kind {
+                cli::Kind::Mail => NotificationKind::Mail,
+                cli::Kind::Webhook => NotificationKind::Webhook,
+                cli::Kind::Slack => NotificationKind::Slack,
+                cli::Kind::Ntfy => NotificationKind::Ntfy,
+                cli::Kind::Heartbeat => NotificationKind::Heartbeat,
+            };
+            let created = client.create_target(&new).await?;
+            note(format!("try it with `hearth notification target test {name}`"));
+            created
+        }
+        cli::Target::Update {
+            name,
+            settings,
+            all_checks,
+        } => {
+            let mut settings = read_settings(*settings)?;
+            if all_checks {
+                settings.checks = Some(Vec::new());
+                settings.exclude_checks.get_or_insert_default();
+            }
+            client.update_target(&name, &settings).await?
+        }
+        cli::Target::Test { name } => {
+            client.test_target(&name).await?;
+            note(format!("sent a test notification to `{name}`"));
+            return Ok(());
+        }
+        cli::Target::Delete { name } => {
+            client.delete_target(&name).await?;
+            note(format!("deleted the target `{name}`"));
+            return Ok(());
+        }
+    };
+    let mut fields: Vec<_> = NotificationTarget::HEADER
+        .iter()
+        .copied()
+        .zip(target.cells())
+        .collect();
+    if let Some(smtp) = &target.smtp {
+        fields.extend([
+            (
+                "server",
+                format!("{}:{}", smtp.host, smtp.port.unwrap_or_default()),
+            ),
+            ("from", smtp.from.clone()),
+        ]);
+    }
+    fields.extend([
+        (
+            "min severity",
+            target.min_severity.map_or("", Severity::as_str).to_owned(),
+        ),
+        ("checks", target.checks.join(", ")),
+        ("excluded checks", target.exclude_checks.join(", ")),
+        ("error", target.error.clone().unwrap_or_default()),
+    ]);
+    fields.retain(|(_, value)| !value.is_empty());
+    env.out.one(&target, &fields)
+}
+
+fn read_settings(args: cli::Settings) -> Result<NotificationSettings> {
+    let (mut settings, ca) = (NotificationSettings::default(), read_ca(args.ca)?);
+    if let Some(url) = args
+        .url_file
+        .map(|file| load_text("URL file", &file))
+        .transpose()?
+        .or(args.url)
+    {
+        let mut endpoint = NotificationEndpoint::default();
+        (endpoint.url, endpoint.ca) = (url, ca);
+        endpoint.token = args
+            .token_file
+            .map(|file| load_text("token file", &file))
+            .transpose()?;
+        settings.endpoint = Some(endpoint);
+    } else if let Some((host, from)) = args.smtp_host.zip(args.from) {
+        let mut smtp = SmtpSettings::default();
+        (smtp.host, smtp.from, smtp.port, smtp.ca) = (host, from, args.smtp_port, ca);
+        smtp.password = args
+            .smtp_username
+            .as_ref()
+            .map(|_| prompt::password("SMTP password"))
+            .transpose()?;
+        (smtp.username, smtp.security) = (args.smtp_username, args.smtp_security.map(Into::into));
+        settings.smtp = Some(smtp);
+    }
+    (settings.to, settings.enabled) = (args.to, args.enabled);
+    (settings.checks, settings.exclude_checks) = (args.check, args.exclude_check);
+    settings.min_severity = args.min_severity.map(|severity| match severity {
+        cli::Severity::Warning => Severity::Warning,
+        cli::Severity::Critical => Severity::Critical,
+    });
+    Ok(settings)
+}
+
+async fn silence(env: &Env, client: &MonitorClient, command: cli::Silence) -> Result<()> {
+    let silence = match command {
+        cli::Silence::List => return env.out.list(&client.silences().await?.silences),
+        cli::Silence::Show { id } => client.silence(&id).await?,
+        cli::Silence::Create {
+            duration,
+            check,
+            node,
+            in_project,
+            comment,
+        } => {
+            if env.global.project.is_some() && in_project.is_none() {
+                note("this silence covers all projects; --in-project limits it to one");
+            }
+            let mut new = SilenceCreate::default();
+            (new.duration_s, new.comment) = (duration, comment);
+            (new.check, new.node, new.project) = (check, node, in_project);
+            client.create_silence(&new).await?
+        }
+        cli::Silence::Update {
+            id,
+            duration,
+            comment,
+        } => {
+            let mut update = SilenceUpdate::default();
+            (update.duration_s, update.comment) = (duration, comment);
+            client.update_silence(&id, &update).await?
+        }
+        cli::Silence::Delete { id } => {
+            client.delete_silence(&id).await?;
+            note("ended the silence");
+            return Ok(());
+        }
+    };
+    let fields: Vec<_> = Silence::HEADER.iter().copied().zip(silence.cells()).collect();
+    env.out.one(&silence, &fields)
+}

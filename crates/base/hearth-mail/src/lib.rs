@@ -1,0 +1,231 @@
+//! Sends plain-text mail by SMTP, for Aegis and the monitor.
+//!
+//! What it does not know: where the settings are stored, who may send, or when to retry.
+//!
+//! Entry points: [`SmtpServer`], [`is_address`], [`parse_ca`].
+//!
+//! Invariants: a password is sent only over verified TLS, and is never printed; sending has a time limit.
+
+use std::error::Error;
+use std::fmt;
+use std::time::Duration;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::wire::settings::{SmtpSecurity, SmtpSettings};
+use lettre::message::Mailbox;
+use lettre::message::header::ContentType;
+use lettre::transport::smtp::authentication::Credentials;
+use lettre::transport::smtp::client::{Certificate, CertificateStore, Tls, TlsParameters};
+use lettre::transport::smtp::extension::ClientId;
+use lettre::{AsyncSmtpTransport, AsyncTransport as _, Message, Tokio1Executor};
+use rustls::RootCertStore;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+/// The longest that sending one message may take.
+const TIMEOUT: Duration = Duration::from_secs(20);
+const MAX_SENDER_BYTES: usize = 500;
+
+/// Validated SMTP settings. Callers store them sealed.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct SmtpServer {
+    /// The host name or IP address.
+    pub host: String,
+    /// The port.
+    pub port: u16,
+    /// The encryption.
+    pub security: SmtpSecurity,
+    /// The sender.
+    pub from: String,
+    /// The username and password.
+    pub login: Option<(String, String)>,
+    /// CA certificates, PEM.
+    pub ca: Option<String>,
+}
+
+impl fmt::Debug for SmtpServer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "SmtpServer({}:{})", self.host, self.port)
+    }
+}
+
+/// A message.
+#[derive(Debug)]
+pub struct Mail<'a> {
+    /// The sender's name, unless the settings have one.
+    pub sender_name: &'a str,
+    /// The host name for `EHLO`.
+    pub client_host: Option<&'a str>,
+    /// The recipients' addresses.
+    pub to: &'a [String],
+    /// The subject.
+    pub subject: String,
+    /// The text.
+    pub body: String,
+}
+
+fn invalid(message: &str) -> ApiError {
+    ApiError::new(ErrorKind::InvalidArgument, message)
+}
+
+/// Whether `text` is a bare mail address.
+#[must_use]
+pub fn is_address(text: &str) -> bool {
+    text.parse::<lettre::Address>().is_ok()
+}
+
+/// Sets the process's default TLS provider, which client libraries use.
+pub fn install_tls_provider() {
+    // Fails if there is one already, which is as good.
+    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+}
+
+/// Reads the CA certificates of a server outside the cluster.
+///
+/// # Errors
+/// 400.
+pub fn parse_ca(pem: &str) -> Result<RootCertStore, ApiError> {
+    let mut roots = RootCertStore::empty();
+    let (added, refused) =
+        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
+    // The text is shown to viewers later.
+    if added == 0 || refused > 0 || pem.contains("PRIVATE KEY") {
+        return Err(invalid("`ca` must hold only CA certificates in PEM format")
+            .hint("convert a DER file with `openssl x509 -inform der -in FILE`"));
+    }
+    Ok(roots)
+}
+
+impl SmtpServer {
+    /// Validates the settings and fills in the defaults.
+    ///
+    /// # Errors
+    /// 400.
+    pub fn new(settings: &SmtpSettings) -> Result<Self, ApiError> {
+        let host = settings.host.trim().to_owned();
+        if host.parse::<std::net::IpAddr>().is_err()
+            && !matches!(url::Host::parse(&host), Ok(url::Host::Domain(_)))
+        {
+            return Err(invalid(
+                "the SMTP host must be a host name or an IP address, without a scheme or a port",
+            ));
+        }
+        let security = settings.security.unwrap_or(match settings.port {
+            Some(465) => SmtpSecurity::Tls,
+            _ => SmtpSecurity::Starttls,
+        });
+        let port = settings.port.unwrap_or(match security {
+            SmtpSecurity::Plaintext => 25,
+            SmtpSecurity::Tls => 465,
+            _ => 587,
+        });
+        let from = settings.from.trim().to_owned();
+        if from.len() > MAX_SENDER_BYTES
+            || from.contains(char::is_control)
+            || from.parse::<Mailbox>().is_err()
+        {
+            return Err(invalid(
+                "the sender must be an address, such as `Example <id@example.org>`",
+            ));
+        }
+        let login = match [&settings.username, &settings.password]
+            .map(|text| text.clone().filter(|text| !text.is_empty()))
+        {
+            [None, None] => None,
+            [Some(username), Some(password)] => Some((username, password)),
+            _ => return Err(invalid("`username` and its password must be given together")),
+        };
+        if port == 0 || login.is_some() && security == SmtpSecurity::Plaintext {
+            return Err(invalid(
+                "the port must not be 0, and a password requires `starttls` or `tls`",
+            ));
+        }
+        settings.ca.as_deref().map(parse_ca).transpose()?;
+        Ok(Self {
+            host,
+            port,
+            security,
+            from,
+            login,
+            ca: settings.ca.clone(),
+        })
+    }
+
+    /// The settings without the password.
+    #[must_use]
+    pub fn into_view(self) -> SmtpSettings {
+        let mut view = SmtpSettings::default();
+        (view.host, view.port, view.security) = (self.host, Some(self.port), Some(self.security));
+        (view.from, view.ca) = (self.from, self.ca);
+        view.username = self.login.map(|(username, _)| username);
+        view
+    }
+
+    fn transport(
+        &self,
+        client_host: Option<&str>,
+    ) -> Result<AsyncSmtpTransport<Tokio1Executor>, lettre::transport::smtp::Error> {
+        let parameters = || {
+            install_tls_provider();
+            let mut builder = TlsParameters::builder(self.host.clone());
+            if let Some(ca) = &self.ca {
+                builder = builder
+                    .certificate_store(CertificateStore::None)
+                    .add_root_certificate(Certificate::from_pem(ca.as_bytes())?);
+            }
+            builder.build_rustls()
+        };
+        let tls = match self.security {
+            SmtpSecurity::Plaintext => Tls::None,
+            SmtpSecurity::Tls => Tls::Wrapper(parameters()?),
+            _ => Tls::Required(parameters()?),
+        };
+        let mut builder = AsyncSmtpTransport::<Tokio1Executor>::builder_dangerous(&self.host)
+            .port(self.port)
+            .tls(tls);
+        if let Some(host) = client_host {
+            builder = builder.hello_name(ClientId::Domain(host.to_owned()));
+        }
+        if let Some((username, password)) = &self.login {
+            builder = builder.credentials(Credentials::new(username.clone(), password.clone()));
+        }
+        Ok(builder.build())
+    }
+
+    /// Sends a message.
+    ///
+    /// # Errors
+    /// The reason, on one short line.
+    #[hearth_service::boxed]
+    pub async fn send(&self, mail: Mail<'_>) -> Result<(), String> {
+        let sent = tokio::time::timeout(TIMEOUT, self.submit(mail)).await;
+        sent.map_err(|_| "the SMTP server did not respond in time")?
+            .map_err(|error| {
+                error
+                    .to_string()
+                    .chars()
+                    .take(300)
+                    .filter(|c| !c.is_control())
+                    .collect()
+            })
+    }
+
+    async fn submit(&self, mail: Mail<'_>) -> Result<(), Box<dyn Error + Send + Sync>> {
+        let mut from: Mailbox = self.from.parse()?;
+        from.name.get_or_insert_with(|| mail.sender_name.to_owned());
+        let mut message = Message::builder()
+            .message_id(Some(format!("<{}@{}>", Uuid::now_v7(), from.email.domain())))
+            .from(from)
+            .subject(mail.subject)
+            .header(ContentType::TEXT_PLAIN);
+        for address in mail.to {
+            message = message.to(Mailbox::new(None, address.parse()?));
+        }
+        self.transport(mail.client_host)?
+            .send(message.body(mail.body)?)
+            .await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,82 @@
+//! The disk's present latency, readable while the host's thread waits for that disk.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+const SAMPLES: usize = 9;
+/// Fewer samples may be one stall.
+const MIN_SAMPLES: usize = 3;
+const WINDOW: Duration = Duration::from_secs(120);
+/// A sync that has run for this long counts by itself.
+const HUNG: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub(crate) struct SyncLatency(Mutex<Samples>);
+
+#[derive(Debug, Default)]
+struct Samples {
+    running_since: Option<Instant>,
+    /// The end and duration of the latest syncs.
+    ended: VecDeque<(Instant, Duration)>,
+}
+
+impl SyncLatency {
+    fn lock(&self) -> MutexGuard<'_, Samples> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn begin(&self, now: Instant) {
+        self.lock().running_since = Some(now);
+    }
+
+    pub(crate) fn end(&self, took: Duration) {
+        let mut samples = self.lock();
+        if let Some(began) = samples.running_since.take() {
+            samples.ended.truncate(SAMPLES - 1);
+            samples.ended.push_front((began + took, took));
+        }
+    }
+
+    pub(crate) fn at(&self, now: Instant) -> Duration {
+        let samples = self.lock();
+        let recent = samples
+            .ended
+            .iter()
+            .filter(|(ended, _)| now.duration_since(*ended) < WINDOW);
+        let mut recent: Vec<Duration> = recent.map(|(_, took)| *took).collect();
+        recent.sort_unstable();
+        let median = recent
+            .get(recent.len() / 2)
+            .filter(|_| recent.len() >= MIN_SAMPLES);
+        let running = samples.running_since.map(|began| now.duration_since(began));
+        median
+            .copied()
+            .max(running.filter(|time| *time >= HUNG))
+            .unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lasting_slowness_and_a_hang_count_but_one_stall_does_not() {
+        let (latency, now) = (SyncLatency::default(), Instant::now());
+        let after = |times_ms: &[u64]| {
+            for ms in times_ms {
+                latency.begin(now);
+                latency.end(Duration::from_millis(*ms));
+            }
+            latency.at(now).as_millis()
+        };
+        assert_eq!(
+            [after(&[3000]), after(&[1; 20]), after(&[700; 4]), after(&[700])],
+            [0, 1, 1, 700]
+        );
+        assert_eq!(latency.at(now + 2 * WINDOW), Duration::ZERO);
+        latency.begin(now);
+        assert_eq!(latency.at(now + HUNG), HUNG);
+    }
+}

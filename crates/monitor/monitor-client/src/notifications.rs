@@ -1,0 +1,334 @@
+//! Notification targets and silences.
+
+use std::fmt;
+
+use hearth_service::rest::{RestError, segment};
+use hearth_types::Name;
+use iam_client::wire::settings::SmtpSettings;
+use reqwest::Method;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::{MonitorClient, Severity};
+
+const TARGETS: &str = "/v1/notification-targets";
+const SILENCES: &str = "/v1/silences";
+
+/// How a target is notified.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum NotificationKind {
+    /// By SMTP.
+    Mail,
+    /// By a POST request with Hearth's JSON.
+    #[default]
+    Webhook,
+    /// Through an incoming webhook of Slack or a compatible service.
+    Slack,
+    /// On an ntfy topic.
+    Ntfy,
+    /// By a GET request every minute, whose absence another system reports.
+    Heartbeat,
+}
+
+impl NotificationKind {
+    /// The name in the API.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Mail => "mail",
+            Self::Webhook => "webhook",
+            Self::Slack => "slack",
+            Self::Ntfy => "ntfy",
+            Self::Heartbeat => "heartbeat",
+        }
+    }
+}
+
+/// Where HTTP requests go. The URL and the token are never returned.
+#[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct NotificationEndpoint {
+    /// An `https` or `http` URL. A username and password in it are sent as basic authentication.
+    #[schema(max_length = 2048, format = Password)]
+    pub url: String,
+    /// A bearer token.
+    #[schema(max_length = 2048, format = Password)]
+    pub token: Option<String>,
+    /// CA certificates of the server, in PEM format. Default: the system's.
+    pub ca: Option<String>,
+}
+
+impl fmt::Debug for NotificationEndpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("NotificationEndpoint(..)")
+    }
+}
+
+/// The settings of a target. In an update, absent fields stay.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct NotificationSettings {
+    /// Required unless the kind is `mail`. It is replaced as a whole.
+    pub endpoint: Option<NotificationEndpoint>,
+    /// Required for `mail`. It is replaced as a whole.
+    pub smtp: Option<SmtpSettings>,
+    /// The recipients; required for `mail`.
+    pub to: Option<Vec<String>>,
+    /// The lowest severity that is sent. Default: `warning`.
+    pub min_severity: Option<Severity>,
+    /// Only these checks and events are sent. Empty: all.
+    pub checks: Option<Vec<String>>,
+    /// These are not sent.
+    pub exclude_checks: Option<Vec<String>>,
+    /// Default: true.
+    pub enabled: Option<bool>,
+}
+
+/// A new target.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct NotificationTargetCreate {
+    /// Its name.
+    #[schema(pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
+    pub name: String,
+    /// How it is notified.
+    pub kind: NotificationKind,
+    /// Its settings.
+    pub settings: NotificationSettings,
+}
+
+/// A recipient of notifications.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct NotificationTarget {
+    /// Its name.
+    pub name: String,
+    /// How it is notified.
+    pub kind: NotificationKind,
+    /// The recipients, or the URL's scheme, host and port.
+    pub destination: String,
+    /// The SMTP server, without its password.
+    pub smtp: Option<SmtpSettings>,
+    /// The recipients of mail.
+    pub to: Vec<String>,
+    /// The lowest severity that is sent. Null for a heartbeat.
+    pub min_severity: Option<Severity>,
+    /// Only these checks and events are sent. Empty: all.
+    pub checks: Vec<String>,
+    /// These are not sent.
+    pub exclude_checks: Vec<String>,
+    /// Whether anything is sent.
+    pub enabled: bool,
+    /// The last successful delivery, in milliseconds since 1970.
+    pub delivered_ms: Option<u64>,
+    /// Why the last delivery failed.
+    pub error: Option<String>,
+}
+
+/// A page of targets.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct NotificationTargetPage {
+    /// Sorted by name.
+    pub targets: Vec<NotificationTarget>,
+    /// Token of the next page. Absent on the last one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_page_token: Option<String>,
+}
+
+/// A new silence. It matches the alerts that have all of the given check, node and project.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct SilenceCreate {
+    /// How long it lasts.
+    #[schema(minimum = 1, maximum = 31536000)]
+    pub duration_s: u64,
+    /// A check or event.
+    pub check: Option<String>,
+    /// A node.
+    pub node: Option<String>,
+    /// A project.
+    pub project: Option<String>,
+    /// The reason.
+    #[schema(max_length = 200)]
+    pub comment: Option<String>,
+}
+
+/// An update of a silence. Absent fields stay.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct SilenceUpdate {
+    /// How long it lasts from now.
+    #[schema(minimum = 1, maximum = 31536000)]
+    pub duration_s: Option<u64>,
+    /// The reason.
+    #[schema(max_length = 200)]
+    pub comment: Option<String>,
+}
+
+/// A time during which matching alerts are not sent.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Silence {
+    /// Its ID.
+    pub id: String,
+    /// The check or event. Null: any.
+    pub check: Option<String>,
+    /// The node. Null: any.
+    pub node: Option<String>,
+    /// The project. Null: any.
+    pub project: Option<String>,
+    /// The reason.
+    pub comment: String,
+    /// Who created it.
+    pub created_by: String,
+    /// Its end, in milliseconds since 1970.
+    pub ends_ms: u64,
+}
+
+/// A page of silences.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct SilencePage {
+    /// Oldest first.
+    pub silences: Vec<Silence>,
+    /// Token of the next page. Absent on the last one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_page_token: Option<String>,
+}
+
+impl MonitorClient {
+    /// Lists all targets.
+    ///
+    /// # Errors
+    /// [`RestError`].
+    pub async fn targets(&self) -> Result<NotificationTargetPage, RestError> {
+        self.0.json(self.0.request(Method::GET, TARGETS)).await
+    }
+
+    /// Gets a target.
+    ///
+    /// # Errors
+    /// [`RestError`].
+    pub async fn target(&self, name: &Name) -> Result<NotificationTarget, RestError> {
+        self.0
+            .json(self.0.request(Method::GET, &format!("{TARGETS}/{name}")))
+            .await
+    }
+
+    /// Creates a target.
+    ///
+    /// # Errors
+    /// [`RestError`].
+    pub async fn create_target(
+        &self,
+        new: &NotificationTargetCreate,
+    ) -> Result<NotificationTarget, RestError> {
+        self.0.json(self.0.request(Method::POST, TARGETS).json(new)).await
+    }
+
+    /// Updates a target.
+    ///
+    /// # Errors
+    /// [`RestError`].
+    pub async fn update_target(
+        &self,
+        name: &Name,
+        settings: &NotificationSettings,
+    ) -> Result<NotificationTarget, RestError> {
+        self.0
+            .json(
+                self.0
+                    .request(Method::PATCH, &format!("{TARGETS}/{name}"))
+                    .json(settings),
+            )
+            .await
+    }
+
+    /// Deletes a target.
+    ///
+    /// # Errors
+    /// [`RestError`].
+    pub async fn delete_target(&self, name: &Name) -> Result<(), RestError> {
+        self.0
+            .body(self.0.request(Method::DELETE, &format!("{TARGETS}/{name}")))
+            .await
+            .map(drop)
+    }
+
+    /// Sends a test notification.
+    ///
+    /// # Errors
+    /// [`RestError`].
+    pub async fn test_target(&self, name: &Name) -> Result<(), RestError> {
+        self.0
+            .body(self.0.request(Method::POST, &format!("{TARGETS}/{name}/test")))
+            .await
+            .map(drop)
+    }
+
+    /// Lists all silences that have not ended.
+    ///
+    /// # Errors
+    /// [`RestError`].
+    pub async fn silences(&self) -> Result<SilencePage, RestError> {
+        self.0.json(self.0.request(Method::GET, SILENCES)).await
+    }
+
+    /// Gets a silence.
+    ///
+    /// # Errors
+    /// [`RestError`].
+    pub async fn silence(&self, id: &str) -> Result<Silence, RestError> {
+        self.0
+            .json(
+                self.0
+                    .request(Method::GET, &format!("{SILENCES}/{}", segment(id))),
+            )
+            .await
+    }
+
+    /// Creates a silence.
+    ///
+    /// # Errors
+    /// [`RestError`].
+    pub async fn create_silence(&self, new: &SilenceCreate) -> Result<Silence, RestError> {
+        self.0
+            .json(self.0.request(Method::POST, SILENCES).json(new))
+            .await
+    }
+
+    /// Updates a silence.
+    ///
+    /// # Errors
+    /// [`RestError`].
+    pub async fn update_silence(&self, id: &str, update: &SilenceUpdate) -> Result<Silence, RestError> {
+        self.0
+            .json(
+                self.0
+                    .request(Method::PATCH, &format!("{SILENCES}/{}", segment(id)))
+                    .json(update),
+            )
+            .await
+    }
+
+    /// Ends a silence.
+    ///
+    /// # Errors
+    /// [`RestError`].
+    pub async fn delete_silence(&self, id: &str) -> Result<(), RestError> {
+        self.0
+            .body(
+                self.0
+                    .request(Method::DELETE, &format!("{SILENCES}/{}", segment(id))),
+            )
+            .await
+            .map(drop)
+    }
+}

@@ -1,0 +1,290 @@
+//! The alerts of the last day, and what each target has received.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Alert, HA_RESTART, Status, observe};
+use crate::facts::ClusterFacts;
+use crate::{Finding, Severity};
+
+/// A finding must be there, or be gone, for this long.
+const CONFIRM_MS: u64 = 8000;
+/// How long an alert is remembered, and after which a critical one is repeated.
+const DAY_MS: u64 = 86_400_000;
+/// A project's alert fires at most this often, because a tenant can cause it at will.
+const TENANT_INTERVAL_MS: u64 = 3_600_000;
+const FIRST_RETRY_MS: u64 = 5000;
+const MAX_RETRY_MS: u64 = 300_000;
+/// The cluster's own alerts are bounded by its checks and nodes, and are always admitted.
+const MAX_ALERTS: usize = 5000;
+
+/// The state of notifications. Targets are named by ID. Fields are only ever added.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Ledger {
+    /// A logical clock that orders the changes of different monitors.
+    revision: u64,
+    alerts: BTreeMap<String, Entry>,
+    deliveries: BTreeMap<String, Delivery>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Entry {
+    revision: u64,
+    /// A pending alert is a resolved one that nobody has received.
+    alert: Alert,
+    /// Its number of findings.
+    count: usize,
+    seen_ms: u64,
+    /// Since when the checks contradict its status.
+    contradicted_ms: Option<u64>,
+    receipts: BTreeMap<String, Receipt>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Receipt {
+    revision: u64,
+    /// `None` after a failed delivery.
+    status: Option<Status>,
+    started_ms: u64,
+    count: usize,
+    fired_ms: Option<u64>,
+}
+
+/// How the deliveries to one target went.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Delivery {
+    revision: u64,
+    failures: u32,
+    attempted_ms: u64,
+    /// The last success, in milliseconds since 1970.
+    pub delivered_ms: Option<u64>,
+    /// Why the last attempt failed.
+    pub error: Option<String>,
+}
+
+impl Entry {
+    fn receipt(&mut self, target: &str, revision: u64) -> &mut Receipt {
+        let receipt = self.receipts.entry(target.to_owned()).or_default();
+        (receipt.revision, receipt.status) = (revision, Some(self.alert.status));
+        (receipt.started_ms, receipt.count) = (self.alert.started_ms, self.count);
+        receipt
+    }
+
+    /// Returns whether the status has changed.
+    fn confirm(&mut self, status: Status, now_ms: u64) -> bool {
+        let since_ms = self.contradicted_ms.take().unwrap_or(now_ms);
+        if status == self.alert.status {
+            return false;
+        }
+        if now_ms.abs_diff(since_ms) < CONFIRM_MS {
+            self.contradicted_ms = Some(since_ms);
+            return false;
+        }
+        self.alert.status = status;
+        true
+    }
+
+    fn update(&mut self, mut alert: Alert, count: usize, now_ms: u64) {
+        if !alert.is_event() {
+            if !self.confirm(Status::Firing, now_ms) {
+                (alert.status, alert.started_ms) = (self.alert.status, self.alert.started_ms);
+            }
+            // So that a later finding counts as an addition.
+            self.receipts
+                .values_mut()
+                .for_each(|receipt| receipt.count = receipt.count.min(count));
+            (self.alert, self.count) = (alert, count);
+        } else if alert.started_ms != self.alert.started_ms || alert.status == Status::Resolved {
+            self.alert = alert;
+        }
+        self.seen_ms = now_ms;
+    }
+
+    fn is_due(&self, target: &str, now_ms: u64) -> bool {
+        let alert = &self.alert;
+        let Some(receipt) = self.receipts.get(target) else {
+            return alert.status == Status::Firing || alert.is_event();
+        };
+        let is_news = receipt.status != Some(alert.status)
+            || alert.is_event() && receipt.started_ms != alert.started_ms;
+        if alert.status == Status::Resolved || alert.check == HA_RESTART {
+            return is_news;
+        }
+        let age_ms = receipt.fired_ms.map_or(u64::MAX, |fired| now_ms.abs_diff(fired));
+        let is_reminder = alert.severity == Severity::Critical && age_ms >= DAY_MS;
+        (is_news || is_reminder || self.count > receipt.count)
+            && (alert.project.is_empty() || age_ms >= TENANT_INTERVAL_MS)
+    }
+}
+
+impl Ledger {
+    /// Follows the wall clock, so that monitors that have not heard of each other are ordered too.
+    fn next_revision(&mut self, now_ms: u64) -> u64 {
+        self.revision = now_ms.max(self.revision + 1);
+        self.revision
+    }
+
+    /// Takes a health check into account.
+    pub fn observe(&mut self, facts: &ClusterFacts, findings: &[Finding]) {
+        let (present, now_ms) = (observe::alerts(facts, findings), facts.now_ms);
+        for id in self
+            .alerts
+            .keys()
+            .filter(|id| !present.contains_key(*id))
+            .cloned()
+            .collect::<Vec<_>>()
+        {
+            self.observe_absence(&id, facts);
+        }
+        for (id, (alert, count)) in present {
+            if self.alerts.len() >= MAX_ALERTS && !alert.project.is_empty() && !self.alerts.contains_key(&id)
+            {
+                continue;
+            }
+            let revision = self.next_revision(now_ms);
+            let status = if alert.is_event() {
+                alert.status
+            } else {
+                Status::Resolved
+            };
+            let entry = self.alerts.entry(id).or_insert_with(|| Entry {
+                revision,
+                alert: Alert {
+                    status,
+                    ..alert.clone()
+                },
+                count,
+                seen_ms: now_ms,
+                contradicted_ms: None,
+                receipts: BTreeMap::new(),
+            });
+            entry.revision = revision;
+            entry.update(alert, count, now_ms);
+        }
+    }
+
+    fn observe_absence(&mut self, id: &str, facts: &ClusterFacts) {
+        let Some(mut entry) = self.alerts.remove(id) else {
+            return;
+        };
+        let is_firing = entry.alert.status == Status::Firing;
+        if !entry.alert.is_event() && (is_firing || entry.contradicted_ms.is_some()) {
+            let lasts = is_firing && observe::is_hidden(&entry.alert, facts);
+            entry.confirm(
+                if lasts { Status::Firing } else { Status::Resolved },
+                facts.now_ms,
+            );
+            (entry.revision, entry.seen_ms) = (self.next_revision(facts.now_ms), facts.now_ms);
+        }
+        self.alerts.insert(id.to_owned(), entry);
+    }
+
+    /// The alerts to send to a target that exists since `created_ms`. An unwanted finding waits; an unwanted event is dropped.
+    pub fn due(
+        &mut self,
+        target: &str,
+        created_ms: u64,
+        now_ms: u64,
+        is_wanted: impl Fn(&Alert) -> bool,
+    ) -> Vec<Alert> {
+        let (mut due, revision) = (Vec::new(), now_ms.max(self.revision + 1));
+        for entry in self
+            .alerts
+            .values_mut()
+            .filter(|entry| entry.is_due(target, now_ms))
+        {
+            let alert = &entry.alert;
+            if is_wanted(alert) && !(alert.is_event() && alert.started_ms < created_ms) {
+                due.push(alert.clone());
+            } else if alert.is_event() {
+                entry.receipt(target, revision);
+                self.revision = revision;
+            }
+        }
+        due
+    }
+
+    /// Whether the pause after a failed delivery is over.
+    #[must_use]
+    pub fn may_attempt(&self, target: &str, now_ms: u64) -> bool {
+        self.deliveries.get(target).is_none_or(|last| {
+            let pause_ms = last
+                .failures
+                .checked_sub(1)
+                .map_or(0, |doublings| FIRST_RETRY_MS << doublings.min(10));
+            now_ms.abs_diff(last.attempted_ms) >= pause_ms.min(MAX_RETRY_MS)
+        })
+    }
+
+    /// Notes that a target has missed these alerts, so that it hears of them also if they end first.
+    pub fn defer(&mut self, target: &str, due: &[Alert], now_ms: u64) {
+        for alert in due {
+            let revision = self.next_revision(now_ms);
+            if let Some(entry) = self.alerts.get_mut(&alert.id) {
+                entry.receipt(target, revision).status = None;
+            }
+        }
+    }
+
+    /// Records the result of a delivery.
+    pub fn record(&mut self, target: &str, due: &[Alert], result: Result<(), String>, now_ms: u64) {
+        let revision = self.next_revision(now_ms);
+        let delivery = self.deliveries.entry(target.to_owned()).or_default();
+        (delivery.revision, delivery.attempted_ms, delivery.error) = (revision, now_ms, result.err());
+        if delivery.error.is_some() {
+            delivery.failures = delivery.failures.saturating_add(1);
+            return self.defer(target, due, now_ms);
+        }
+        (delivery.failures, delivery.delivered_ms) = (0, Some(now_ms));
+        for alert in due {
+            let receipt = self
+                .alerts
+                .get_mut(&alert.id)
+                .map(|entry| entry.receipt(target, revision));
+            if let Some(receipt) = receipt.filter(|_| alert.status == Status::Firing) {
+                receipt.fired_ms = Some(now_ms);
+            }
+        }
+    }
+
+    /// How the deliveries to a target went.
+    #[must_use]
+    pub fn delivery(&self, target: &str) -> Delivery {
+        self.deliveries.get(target).cloned().unwrap_or_default()
+    }
+
+    /// Takes what is newer in another monitor's ledger.
+    pub fn merge(&mut self, other: Self) {
+        self.revision = self.revision.max(other.revision);
+        keep_newer(&mut self.deliveries, other.deliveries, |delivery| {
+            delivery.revision
+        });
+        for (id, mut theirs) in other.alerts {
+            let ours = self.alerts.entry(id).or_insert_with(|| theirs.clone());
+            if theirs.revision > ours.revision {
+                std::mem::swap(ours, &mut theirs);
+            }
+            keep_newer(&mut ours.receipts, theirs.receipts, |receipt| receipt.revision);
+        }
+    }
+
+    /// Forgets old alerts and deleted targets.
+    pub fn prune(&mut self, now_ms: u64, exists: impl Fn(&str) -> bool) {
+        self.deliveries.retain(|target, _| exists(target));
+        self.alerts.retain(|_, entry| {
+            entry.receipts.retain(|target, _| exists(target));
+            now_ms.abs_diff(entry.seen_ms) < DAY_MS
+        });
+    }
+}
+
+fn keep_newer<T>(ours: &mut BTreeMap<String, T>, theirs: BTreeMap<String, T>, revision: fn(&T) -> u64) {
+    for (key, value) in theirs {
+        if ours.get(&key).is_none_or(|own| revision(own) < revision(&value)) {
+            ours.insert(key, value);
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! The alerts in one health check, and what that check could not see.
+
+use std::collections::BTreeMap;
+
+use super::{Alert, HA_RESTART, JOB_FAILED, Status};
+use crate::checks::{
+    CHECK_FAILED, DIRECTORY_UNREACHABLE, NO_QUORUM, NODE_DOWN, NODE_UNMONITORED, PROCESS_DOWN,
+    PROCESS_NOT_READY,
+};
+use crate::facts::{ClusterFacts, FailedJob, HaRestart, NodeFacts};
+use crate::{Finding, Severity};
+
+const MAX_CAUSES: usize = 10;
+const MAX_LINE_CHARS: usize = 500;
+
+/// Causes quote users' text, which must not forge further lines.
+fn line(text: &str) -> String {
+    text.chars()
+        .take(MAX_LINE_CHARS)
+        .map(|c| if c.is_control() { ' ' } else { c })
+        .collect()
+}
+
+/// Each alert with its number of findings.
+pub(super) fn alerts(facts: &ClusterFacts, findings: &[Finding]) -> BTreeMap<String, (Alert, usize)> {
+    let mut all = BTreeMap::new();
+    for finding in findings {
+        let id = format!("{}/{}/{}", finding.check, finding.node, finding.project);
+        let (alert, count) = all
+            .entry(id.clone())
+            .or_insert_with(|| (of_finding(id, finding, facts.now_ms), 0));
+        *count += 1;
+        if (2..=MAX_CAUSES).contains(count) {
+            alert.cause = format!("{}\n{}", alert.cause, line(&finding.cause));
+        } else if *count == MAX_CAUSES + 1 {
+            alert.cause.push_str("\n`hearth status` lists more");
+        }
+    }
+    for compute in facts.reported().filter_map(|(_, own)| own.compute.as_ref()) {
+        let events = compute
+            .failed_jobs
+            .iter()
+            .map(of_job)
+            .chain(compute.ha_restarts.iter().map(of_restart));
+        all.extend(events.map(|event| (event.id.clone(), (event, 1))));
+    }
+    all
+}
+
+fn of_finding(id: String, finding: &Finding, started_ms: u64) -> Alert {
+    Alert {
+        id,
+        status: Status::Firing,
+        check: finding.check.clone(),
+        severity: finding.severity,
+        node: finding.node.clone(),
+        project: finding.project.clone(),
+        cause: line(&finding.cause),
+        fix: line(&finding.fix),
+        started_ms,
+    }
+}
+
+fn of_job(job: &FailedJob) -> Alert {
+    let scope = if job.project.is_empty() {
+        "--cluster".to_owned()
+    } else {
+        format!("--project {}", job.project)
+    };
+    Alert {
+        id: format!("{JOB_FAILED}/{}/{}", job.project, job.kind),
+        status: Status::Firing,
+        check: JOB_FAILED.to_owned(),
+        severity: Severity::Warning,
+        node: String::new(),
+        project: job.project.clone(),
+        cause: line(&format!(
+            "the operation {} ({} of {}) failed: {}",
+            job.operation, job.kind, job.subject, job.error
+        )),
+        fix: format!("remove the cause and repeat it; `hearth op list {scope}` shows whether others failed"),
+        started_ms: job.at_ms,
+    }
+}
+
+fn of_restart(restart: &HaRestart) -> Alert {
+    let HaRestart {
+        project,
+        vm,
+        from,
+        to,
+        ..
+    } = restart;
+    let (status, state) = if restart.running {
+        (Status::Resolved, "runs again")
+    } else {
+        (Status::Firing, "is being restarted")
+    };
+    Alert {
+        id: format!("{HA_RESTART}/{project}/{vm}"),
+        status,
+        check: HA_RESTART.to_owned(),
+        severity: Severity::Critical,
+        node: from.clone(),
+        project: project.clone(),
+        cause: format!("{from} was lost, and the VM {project}/{vm} {state} on {to}"),
+        fix: format!("`hearth vm show {vm} --project {project}` shows its state"),
+        started_ms: restart.at_ms,
+    }
+}
+
+/// Whether the alert's absence proves nothing, because an outage hides its source.
+pub(super) fn is_hidden(alert: &Alert, facts: &ClusterFacts) -> bool {
+    let check = alert.check.as_str();
+    let machine = facts.machines.iter().find(|machine| machine.name == alert.node);
+    let any = |has: fn(&NodeFacts) -> bool| facts.reported().any(|(_, own)| has(own));
+    let source = |has: fn(&NodeFacts) -> bool| {
+        machine.map_or_else(|| any(has), |machine| machine.facts().is_some_and(has))
+    };
+    let has_quorum = any(|own| own.chainfire.as_ref().is_some_and(|chainfire| chainfire.quorum));
+    let is_visible = if [NODE_DOWN.name, NODE_UNMONITORED.name, PROCESS_DOWN.name].contains(&check) {
+        source(|_| true)
+    } else if [NO_QUORUM.name, PROCESS_NOT_READY.name, CHECK_FAILED.name].contains(&check) {
+        has_quorum && source(|_| true)
+    } else if check.starts_with("dns-") {
+        source(|own| own.dns.is_some())
+    } else if check.starts_with("flaredb-") {
+        has_quorum && any(|own| own.flaredb.is_some())
+    } else if check == DIRECTORY_UNREACHABLE.name {
+        source(|own| own.failing_directories.is_some())
+    } else {
+        has_quorum && any(|own| own.compute.is_some()) && source(has_all_reports)
+    };
+    !is_visible
+}
+
+fn has_all_reports(node: &NodeFacts) -> bool {
+    let reporters = ["aegis", "agent", "guard", "plasmavmc"];
+    node.failed_probes.is_empty()
+        && node
+            .processes
+            .iter()
+            .all(|process| process.health.ready || !reporters.contains(&process.role.as_str()))
+}

@@ -1,0 +1,182 @@
+use super::*;
+use crate::Finding;
+use crate::checks::{BACKUP_FAILED, NO_QUORUM};
+use crate::facts::*;
+
+#[derive(Clone, Default)]
+struct Monitor {
+    ledger: Ledger,
+    now_ms: u64,
+    compute: ComputeFacts,
+    target_is_down: bool,
+    is_silenced: bool,
+}
+
+impl Monitor {
+    /// Checks every 10 s, and returns the titles of the delivered messages.
+    fn run(&mut self, checks: usize, findings: &[Finding]) -> Vec<String> {
+        (0..checks).filter_map(|_| self.check(findings)).collect()
+    }
+
+    fn check(&mut self, findings: &[Finding]) -> Option<String> {
+        self.now_ms += 10_000;
+        let (now_ms, quorum) = (
+            self.now_ms,
+            findings.iter().all(|finding| finding.check != NO_QUORUM.name),
+        );
+        let facts = Box::new(NodeFacts {
+            chainfire: Some(ChainfireFacts {
+                quorum,
+                members: vec![],
+            }),
+            compute: quorum.then(|| self.compute.clone()),
+            ..NodeFacts::default()
+        });
+        let machines = vec![Machine {
+            name: "a".into(),
+            address: String::new(),
+            roles: vec![],
+            contact: Contact::Reported {
+                facts,
+                clock_offset_ms: 0,
+            },
+        }];
+        self.ledger.prune(now_ms, |_| true);
+        self.ledger.observe(
+            &ClusterFacts {
+                now_ms,
+                machines,
+                ..ClusterFacts::default()
+            },
+            findings,
+        );
+        let message = Message::new("c", self.ledger.due("ops", 1, now_ms, |_| !self.is_silenced))?;
+        self.ledger.may_attempt("ops", now_ms).then_some(())?;
+        let result = if self.target_is_down {
+            Err("down".to_owned())
+        } else {
+            Ok(())
+        };
+        self.ledger.record("ops", &message.alerts, result, now_ms);
+        (!self.target_is_down).then_some(message.title)
+    }
+}
+
+const NOTHING: [&str; 0] = [];
+const FIRING: [&str; 1] = ["[c] critical: backup-failed"];
+const RESOLVED: [&str; 1] = ["[c] resolved: backup-failed"];
+
+fn failed(project: &str, count: usize) -> Vec<Finding> {
+    (0..count)
+        .map(|n| {
+            BACKUP_FAILED
+                .finding("", format!("schedule {n}"), "fix")
+                .in_project(project)
+        })
+        .collect()
+}
+
+#[test]
+fn a_lasting_finding_is_sent_once_a_day_and_then_its_end() {
+    let (mut monitor, one) = (Monitor::default(), failed("", 1));
+    assert_eq!(
+        [monitor.run(1, &one), monitor.run(1, &[]), monitor.run(1, &one)].concat(),
+        NOTHING
+    );
+    assert_eq!(monitor.run(8000, &one), FIRING);
+    assert_eq!(monitor.run(1, &[]), NOTHING);
+    assert_eq!(monitor.run(1000, &one), FIRING);
+    assert_eq!(monitor.run(9, &failed("", 2)), FIRING);
+    assert_eq!(monitor.run(9000, &[]), RESOLVED);
+}
+
+#[test]
+fn an_outage_does_not_resolve_what_it_hides() {
+    let mut monitor = Monitor::default();
+    assert_eq!(monitor.run(2, &failed("", 1)), FIRING);
+    assert_eq!(
+        monitor.run(9, &[NO_QUORUM.finding("", "", "")]),
+        ["[c] critical: chainfire-no-quorum"]
+    );
+    assert_eq!(
+        monitor.run(9, &failed("", 1)),
+        ["[c] resolved: chainfire-no-quorum"]
+    );
+}
+
+#[test]
+fn a_target_that_was_down_hears_what_it_missed() {
+    for (later, expected) in [(failed("", 1), FIRING), (vec![], RESOLVED)] {
+        let mut monitor = Monitor {
+            target_is_down: true,
+            ..Monitor::default()
+        };
+        monitor.run(500, &failed("", 1));
+        monitor.run(5, &later);
+        monitor.target_is_down = false;
+        assert_eq!(monitor.run(30, &later), expected);
+    }
+}
+
+#[test]
+fn a_tenant_neither_floods_nor_masks_the_cluster() {
+    let (mut monitor, mut sent) = (Monitor::default(), vec![]);
+    for count in 1..50 {
+        monitor.compute.failed_jobs = vec![FailedJob {
+            at_ms: monitor.now_ms + 1,
+            project: "shop".into(),
+            ..FailedJob::default()
+        }];
+        sent.extend([monitor.run(2, &failed("shop", count)), monitor.run(2, &[])].concat());
+    }
+    assert_eq!(sent.len(), 3, "{sent:?}");
+    assert_eq!(
+        monitor.run(2, &[failed("shop", 99), failed("", 1)].concat()),
+        FIRING
+    );
+}
+
+#[test]
+fn another_monitor_continues_whatever_its_clock() {
+    let (mut first, mut second) = (
+        Monitor {
+            now_ms: 900_000,
+            ..Monitor::default()
+        },
+        Monitor::default(),
+    );
+    assert_eq!(first.run(2, &failed("", 1)), FIRING);
+    second.ledger.merge(first.ledger.clone());
+    assert_eq!(second.run(9, &failed("", 1)), NOTHING);
+    assert_eq!(second.run(2, &[]), RESOLVED);
+    second.ledger.merge(first.ledger.clone());
+    first.ledger.merge(second.ledger.clone());
+    assert_eq!([first.run(9, &[]), second.run(9, &[])].concat(), NOTHING);
+}
+
+#[test]
+fn each_ha_restart_is_sent_and_a_silence_drops_only_events() {
+    let mut monitor = Monitor::default();
+    let restart = |at_ms, running| {
+        vec![HaRestart {
+            at_ms,
+            running,
+            from: "b".into(),
+            ..HaRestart::default()
+        }]
+    };
+    for (at_ms, running, expected) in [
+        (0, true, ""),
+        (5, false, "[c] critical: ha-restart on b"),
+        (5, true, "[c] resolved: ha-restart on b"),
+        (5, false, ""),
+        (6, true, "[c] resolved: ha-restart on b"),
+    ] {
+        monitor.compute.ha_restarts = restart(at_ms, running);
+        assert_eq!(monitor.run(3, &[]).concat(), expected);
+    }
+    (monitor.is_silenced, monitor.compute.ha_restarts) = (true, restart(7, true));
+    assert_eq!(monitor.run(3, &failed("", 1)), NOTHING);
+    monitor.is_silenced = false;
+    assert_eq!(monitor.run(3, &failed("", 1)), FIRING);
+}

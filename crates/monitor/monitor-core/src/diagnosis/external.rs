@@ -1,0 +1,76 @@
+//! Servers outside the cluster: DNS primaries, secondaries and parents, LDAP directories and notification targets.
+
+use crate::Finding;
+use crate::checks::{
+    DIRECTORY_UNREACHABLE, DS_PENDING, NOTIFICATION_FAILED, NOTIFY_REJECTED, ZONE_STALE, ZONE_UNSERVED,
+};
+use crate::facts::{ClusterFacts, DnsFacts, ZoneProblem};
+
+/// The most zones of one project that one check reports for a node.
+const MAX_ZONES: usize = 20;
+
+pub(super) fn all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
+    // A drill need not reach the original's partners.
+    for (machine, own) in facts.reported().filter(|(_, own)| !own.drill) {
+        if let Some(dns) = &own.dns {
+            zones(&machine.name, dns, findings);
+        }
+        for (name, why) in own.failing_directories.iter().flatten() {
+            let cause = format!("the users of the directory {name} may be unable to sign in: {why}");
+            let fix = format!("check its server, then run `hearth iam directory sync {name}`");
+            findings.push(DIRECTORY_UNREACHABLE.finding(&machine.name, cause, fix));
+        }
+        for (name, why) in &own.failing_targets {
+            let fix =
+                format!("check its server and settings, then run `hearth notification target test {name}`");
+            findings.push(NOTIFICATION_FAILED.finding("", format!("cannot notify {name}: {why}"), fix));
+        }
+    }
+}
+
+fn limited(problems: &[ZoneProblem]) -> impl Iterator<Item = &ZoneProblem> {
+    let mut counts = std::collections::BTreeMap::new();
+    problems.iter().filter(move |problem| {
+        *counts
+            .entry(problem.project.clone())
+            .and_modify(|count| *count += 1)
+            .or_insert(1)
+            <= MAX_ZONES
+    })
+}
+
+fn zones(node: &str, dns: &DnsFacts, findings: &mut Vec<Finding>) {
+    for (check, problems, state) in [
+        (ZONE_UNSERVED, &dns.unserved, "is not served"),
+        (ZONE_STALE, &dns.stale, "cannot be refreshed, and will expire"),
+    ] {
+        for ZoneProblem { zone, detail, .. } in limited(problems) {
+            let fix = format!(
+                "check that a primary runs and allows this node's transfers; `hearth dns zone show {zone}` lists them"
+            );
+            findings.push(check.finding(node, format!("the secondary zone {zone} {state}: {detail}"), fix));
+        }
+    }
+    for ZoneProblem {
+        zone,
+        project,
+        detail,
+    } in limited(&dns.rejected_notifies)
+    {
+        let cause = format!("a secondary rejects NOTIFY for {zone}, so it sees changes late: {detail}");
+        let fix = "allow this node's address or the zone's key on the secondary; the zone's next change clears this finding";
+        findings.push(NOTIFY_REJECTED.finding(node, cause, fix).in_project(project));
+    }
+    for ZoneProblem {
+        zone,
+        project,
+        detail: tag,
+    } in limited(&dns.awaiting_ds)
+    {
+        let cause = format!("the KSK {tag} of {zone} waits for its DS in the parent zone");
+        let fix = format!(
+            "publish the output of `hearth dns ds {zone}` there, then run `hearth dns ds {zone} --seen {tag}`"
+        );
+        findings.push(DS_PENDING.finding("", cause, fix).in_project(project));
+    }
+}

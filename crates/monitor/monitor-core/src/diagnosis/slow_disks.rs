@@ -1,0 +1,46 @@
+//! Disks that are too slow for Raft.
+
+use super::list;
+use crate::Finding;
+use crate::checks::DISK_SLOW;
+use crate::facts::{ClusterFacts, SyncLatency};
+
+/// Half of an election timeout.
+const SLOW_MS: u64 = 500;
+const RELIEVE: &str =
+    "check the disk's health and load (`iostat -x 1`, `dmesg`), and move other writers to another disk";
+
+fn slow(facts: &ClusterFacts) -> impl Iterator<Item = (&str, &SyncLatency)> {
+    let all = facts.reported().flat_map(|(machine, own)| {
+        own.sync_latencies
+            .iter()
+            .map(|store| (machine.name.as_str(), store))
+    });
+    all.filter(|(_, store)| store.latency_ms >= SLOW_MS)
+}
+
+pub(super) fn all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
+    for (node, store) in slow(facts) {
+        let cause = format!(
+            "the disk of {} takes {} ms for a sync: {}",
+            store.process, store.latency_ms, store.disk
+        );
+        let fencing = if store.role == "chainfire" {
+            "; a longer `guard.fence_timeout_s` keeps HA guests running (docs/guides/fencing.md)"
+        } else {
+            ""
+        };
+        findings.push(DISK_SLOW.finding(node, cause, format!("{RELIEVE}{fencing}")));
+    }
+}
+
+/// The advice for an outage of `role`. A slow store still has its data, which the `usual` advice might discard.
+pub(super) fn advice(facts: &ClusterFacts, role: &str, usual: &str) -> String {
+    let of_role = slow(facts).filter(|(_, store)| store.role == role);
+    match list(of_role.map(|(node, store)| format!("{} on {node}", store.disk))).as_str() {
+        "" => usual.to_owned(),
+        disks => {
+            format!("start with the slow disk, and do not restore or remove anything: {disks}; {RELIEVE}")
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! Asks Chainfire members and FlareDB stores how slow their disks are.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use futures::future::join_all;
+use hearth_node::Process;
+use hearth_service::health::SYNC_LATENCY_PATH;
+use monitor_core::facts::SyncLatency;
+
+use crate::Probe;
+use crate::http::NO_QUERY;
+use crate::node::READY_TIMEOUT;
+
+impl Probe {
+    /// Also of stores that are not ready, since the disk may be the reason.
+    pub(crate) async fn sync_latencies(&self, processes: &[Process]) -> Vec<SyncLatency> {
+        let stores = processes
+            .iter()
+            .filter(|process| ["chainfire", "flaredb-server"].contains(&process.role.name));
+        let requests: Vec<_> = stores.map(|process| self.sync_latency(process)).collect();
+        join_all(requests).await.into_iter().flatten().collect()
+    }
+
+    async fn sync_latency(&self, process: &Process) -> Option<SyncLatency> {
+        let body = self
+            .http
+            .text(process.listen(0)?, SYNC_LATENCY_PATH, NO_QUERY, READY_TIMEOUT)
+            .await
+            .ok()?;
+        let directory = self.layout.state(&process.name);
+        let device = device(&directory)
+            .map(|name| format!(" (/dev/{name})"))
+            .unwrap_or_default();
+        Some(SyncLatency {
+            role: process.role.name.to_owned(),
+            process: process.name.clone(),
+            disk: format!("{}{device}", directory.display()),
+            latency_ms: body.parse().ok()?,
+        })
+    }
+}
+
+/// `None` for file systems without a block device of their own, such as ZFS.
+fn device(directory: &Path) -> Option<String> {
+    let number = fs::metadata(directory).ok()?.dev();
+    // Linux's encoding of device numbers.
+    let (major, minor) = (
+        (number >> 8) & 0xfff,
+        (number & 0xff) | ((number >> 12) & 0xf_ff00),
+    );
+    let link = fs::read_link(format!("/sys/dev/block/{major}:{minor}")).ok()?;
+    Some(link.file_name()?.to_str()?.to_owned())
+}

@@ -1,0 +1,126 @@
+//! Sends one message to one target.
+
+use std::time::Duration;
+
+use hearth_mail::Mail;
+use hearth_service::tasks::chain;
+use monitor_client::notifications::{NotificationEndpoint, NotificationKind};
+use monitor_core::Severity;
+use monitor_core::alerts::{Message, Status};
+use reqwest::{Certificate, Client, RequestBuilder};
+use serde_json::json;
+
+use super::target::Target;
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// ntfy turns more than 4096 bytes into an attachment, and Slack splits such a message.
+const MAX_CHAT_BYTES: usize = 3500;
+
+/// An error names neither the URL nor the response's body.
+pub(super) async fn send(target: &Target, message: &Message) -> Result<(), String> {
+    if let Some(server) = &target.smtp {
+        let mail = Mail {
+            sender_name: "Hearth",
+            client_host: Some(&message.cluster),
+            to: &target.to,
+            subject: message.title.clone(),
+            body: message.text.clone(),
+        };
+        return server.send(mail).await;
+    }
+    let endpoint = target.endpoint.as_ref().ok_or("the target has no URL")?;
+    let describe = |error: reqwest::Error| format!("{:.300}", chain(&error.without_url()));
+    let mut request = request(
+        &client(endpoint).map_err(describe)?,
+        &endpoint.url,
+        target.kind,
+        message,
+    );
+    if let Some(token) = &endpoint.token {
+        request = request.bearer_auth(token);
+    }
+    match request.send().await.map_err(describe)?.status() {
+        status if status.is_success() => Ok(()),
+        status => Err(format!("the server responded with {status}")),
+    }
+}
+
+fn client(endpoint: &NotificationEndpoint) -> reqwest::Result<Client> {
+    hearth_mail::install_tls_provider();
+    let builder = Client::builder()
+        .user_agent("Hearth")
+        .redirect(reqwest::redirect::Policy::none())
+        .no_proxy()
+        .timeout(TIMEOUT);
+    match &endpoint.ca {
+        Some(ca) => builder.tls_certs_only(Certificate::from_pem_bundle(ca.as_bytes())?),
+        // Plain HTTP must also work on a host without CA certificates.
+        None if endpoint.url.starts_with("http:") => builder.tls_certs_only([]),
+        None => builder,
+    }
+    .build()
+}
+
+fn request(client: &Client, url: &str, kind: NotificationKind, message: &Message) -> RequestBuilder {
+    match kind {
+        NotificationKind::Heartbeat => client.get(url),
+        NotificationKind::Slack => client
+            .post(url)
+            .json(&json!({ "text": slack_text(message), "unfurl_links": false })),
+        NotificationKind::Ntfy => {
+            let (priority, tag) = match (message.status, message.severity) {
+                (Status::Firing, Severity::Critical) => ("high", "rotating_light"),
+                (Status::Firing, Severity::Warning) => ("default", "warning"),
+                (Status::Resolved, _) => ("default", "white_check_mark"),
+            };
+            client
+                .post(url)
+                .header("Title", &message.title)
+                .header("Priority", priority)
+                .header("Tags", tag)
+                .body(shortened(&message.text))
+        }
+        NotificationKind::Webhook | NotificationKind::Mail => client.post(url).json(message),
+    }
+}
+
+fn shortened(text: &str) -> String {
+    let kept: String = text
+        .char_indices()
+        .take_while(|(at, _)| *at < MAX_CHAT_BYTES)
+        .map(|(_, c)| c)
+        .collect();
+    if kept.len() < text.len() {
+        kept + "..."
+    } else {
+        kept
+    }
+}
+
+/// In a code block and escaped, so that users' text cannot mention anybody or disguise a link.
+fn slack_text(message: &Message) -> String {
+    let text = shortened(&message.text)
+        .replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
+        .replace('`', "'");
+    format!("*{}*\n```\n{text}\n```", message.title)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chat_messages_are_short_and_have_no_foreign_markup() {
+        let message = Message {
+            text: "```<!channel> &".to_owned(),
+            ..Message::test("c")
+        };
+        assert_eq!(
+            slack_text(&message),
+            "*[c] test notification*\n```\n'''&lt;!channel&gt; &amp;\n```"
+        );
+        assert!(shortened(&"€".repeat(4000)).len() < 4096);
+    }
+}

@@ -1,0 +1,55 @@
+//! A file that is written in the background, so that a full or hung disk delays no notification.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use hearth_service::fs::write_atomic;
+use tokio::sync::watch;
+
+const RETRY: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+pub(super) struct LocalFile {
+    path: PathBuf,
+    contents: watch::Sender<Vec<u8>>,
+    /// Has seen only what was on disk at the start.
+    initial: watch::Receiver<Vec<u8>>,
+}
+
+impl LocalFile {
+    /// A file that cannot be read is empty: Chainfire or the other monitors have its contents too.
+    pub(super) fn open(path: PathBuf) -> Self {
+        let (contents, initial) = watch::channel(std::fs::read(&path).unwrap_or_default());
+        Self {
+            path,
+            contents,
+            initial,
+        }
+    }
+
+    pub(super) fn get(&self) -> Vec<u8> {
+        self.contents.borrow().clone()
+    }
+
+    pub(super) fn set(&self, bytes: Vec<u8>) {
+        self.contents
+            .send_if_modified(|known| std::mem::replace(known, bytes) != *known);
+    }
+
+    /// Never returns.
+    pub(super) async fn write_changes(&self) {
+        let mut changes = self.initial.clone();
+        while changes.changed().await.is_ok() {
+            let (path, bytes) = (self.path.clone(), self.get());
+            let write = move || {
+                path.parent().map(std::fs::create_dir_all).transpose()?;
+                write_atomic(&path, &bytes, 0o600)
+            };
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
+                tracing::warn!(path = %self.path.display(), %error, "cannot save the state of notifications; retrying");
+                tokio::time::sleep(RETRY).await;
+                changes.mark_changed();
+            }
+        }
+    }
+}

@@ -1,0 +1,32 @@
+//! Notifications by mail and webhook.
+//!
+//! They matter most when Chainfire is down, so sending does not use it: each monitor has a sealed copy of the settings and its
+//! own ledger on disk, and the first by name that responds to the others is the sender.
+
+mod deliver;
+mod local_file;
+mod notifier;
+mod silence;
+pub(crate) mod silence_api;
+mod store;
+mod target;
+pub(crate) mod target_api;
+
+use hearth_service::error::{ApiError, ErrorKind};
+
+pub(crate) use self::notifier::{Notifier, spawn};
+
+const LIST: &str = "cluster.notification.list";
+const SET: &str = "cluster.notification.set";
+
+fn invalid(message: impl Into<String>) -> ApiError {
+    ApiError::new(ErrorKind::InvalidArgument, message)
+}
+
+fn known_check(check: &str) -> Result<(), ApiError> {
+    if monitor_core::alerts::is_known(check) {
+        return Ok(());
+    }
+    Err(invalid(format!("unknown check `{check:.64}`"))
+        .hint("use `job-failed`, `ha-restart` or a check in docs/guides/health.md"))
+}

@@ -1,0 +1,264 @@
+//! The periodic round: exchange ledgers with the other monitors, check the cluster, and send what is due.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use axum::routing::get;
+use axum::{Extension, Json, Router};
+use chainfire_client::Client;
+use futures::future::join_all;
+use hearth_service::clock::now_ms;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::tasks::{Tasks, chain};
+use monitor_client::notifications::NotificationKind;
+use monitor_core::alerts::{Alert, Delivery, Ledger, Message};
+use monitor_probe::{Probe, paths};
+use serde::{Deserialize, Serialize};
+use tokio::time::MissedTickBehavior;
+
+use super::deliver;
+use super::local_file::LocalFile;
+use super::store::{Settings, Store};
+use super::target::Target;
+use crate::app::App;
+use crate::peers::{ForMonitor, Node};
+use crate::start::spawn_until_stop;
+
+const PERIOD: Duration = Duration::from_secs(10);
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
+/// A monitor that has finished no round for this long leaves the sending to the next.
+const STUCK: Duration = Duration::from_secs(90);
+/// Every sixth round.
+const HEARTBEAT_MS: u64 = 55_000;
+
+#[derive(Debug)]
+pub(crate) struct Notifier {
+    pub(crate) store: Store,
+    ledger: Mutex<Ledger>,
+    ledger_file: LocalFile,
+    last_round: Mutex<Instant>,
+    is_drill: bool,
+}
+
+/// What monitors tell each other.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct PeerState {
+    can_send: bool,
+    ledger: Ledger,
+}
+
+pub(crate) fn spawn(app: &App, tasks: &Tasks) {
+    if app.notifier.is_drill {
+        return;
+    }
+    let app = app.clone();
+    spawn_until_stop(tasks, "notifications", async move {
+        let (notifier, store) = (&app.notifier, &app.notifier.store);
+        tokio::join!(
+            store.follow(),
+            store.copy.write_changes(),
+            notifier.ledger_file.write_changes(),
+            notifier.run(&app)
+        );
+    });
+}
+
+fn cluster_name(probe: &Probe) -> String {
+    let spec = &probe.layout().spec;
+    spec.public.name.clone().unwrap_or_else(|| spec.domain.clone())
+}
+
+impl Notifier {
+    pub(crate) fn open(client: &Client, seal_key: PathBuf, data_dir: &Path, is_drill: bool) -> Arc<Self> {
+        let ledger_file = LocalFile::open(data_dir.join("alerts.json"));
+        Arc::new(Self {
+            store: Store::new(
+                client,
+                seal_key,
+                LocalFile::open(data_dir.join("notifications.sealed")),
+            ),
+            ledger: Mutex::new(serde_json::from_slice(&ledger_file.get()).unwrap_or_default()),
+            ledger_file,
+            last_round: Mutex::new(Instant::now()),
+            is_drill,
+        })
+    }
+
+    pub(crate) fn peer_router(self: &Arc<Self>, node: Node) -> Router {
+        Router::new()
+            .route(paths::LEDGER, get(peer_state))
+            .route(paths::FAILING_TARGETS, get(failing_targets))
+            .layer(Extension(self.clone()))
+            .with_state(node)
+    }
+
+    fn with_ledger<T>(&self, work: impl FnOnce(&mut Ledger) -> T) -> T {
+        work(&mut self.ledger.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn save(&self) {
+        if let Ok(bytes) = self.with_ledger(|ledger| serde_json::to_vec(ledger)) {
+            self.ledger_file.set(bytes);
+        }
+    }
+
+    pub(super) fn delivery(&self, target: &Target) -> Delivery {
+        self.with_ledger(|ledger| ledger.delivery(&target.id))
+    }
+
+    async fn run(&self, app: &App) {
+        // The first period is for the node's other processes to start, and for the present sender to notice this one.
+        let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + PERIOD, PERIOD);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            match Box::pin(self.round(app)).await {
+                Ok(()) => *self.last_round.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now(),
+                Err(error) => tracing::error!(error = chain(&error), "cannot send notifications"),
+            }
+        }
+    }
+
+    async fn round(&self, app: &App) -> Result<(), ApiError> {
+        let settings = self.store.cached()?;
+        if settings.targets.is_empty() {
+            return Ok(());
+        }
+        let probe = app.node.probe()?;
+        if self.exchange(&probe, &settings).await {
+            let (facts, report) = &*app.health().await?;
+            self.with_ledger(|ledger| ledger.observe(facts, &report.findings));
+            // During the check, a silence may have begun, or another monitor may have returned.
+            let settings = self.store.cached()?;
+            let is_anything_due = settings
+                .targets
+                .values()
+                .any(|target| self.due(target, &settings, &probe).is_some());
+            if is_anything_due && self.exchange(&probe, &settings).await {
+                join_all(
+                    settings
+                        .targets
+                        .iter()
+                        .map(|(name, target)| self.notify(name, target, &settings, &probe)),
+                )
+                .await;
+            }
+            if let Ok(Err(error)) = tokio::time::timeout(PEER_TIMEOUT, self.store.reseal()).await {
+                tracing::warn!(
+                    error = chain(&error),
+                    "cannot encrypt the notification settings with the new key"
+                );
+            }
+        }
+        self.save();
+        Ok(())
+    }
+
+    /// Merges the other monitors' ledgers, and returns whether this one is the sender.
+    async fn exchange(&self, probe: &Probe, settings: &Settings) -> bool {
+        let mut is_sender = true;
+        for (node, body) in probe.ask_monitors(paths::LEDGER, PEER_TIMEOUT).await {
+            let peer: PeerState = serde_json::from_str(&body).unwrap_or_default();
+            is_sender &= !(peer.can_send && node.as_str() < probe.layout().spec.name.as_str());
+            self.with_ledger(|ledger| ledger.merge(peer.ledger));
+        }
+        self.with_ledger(|ledger| {
+            ledger.prune(now_ms(), |id| {
+                settings.targets.values().any(|target| target.id == id)
+            })
+        });
+        is_sender
+    }
+
+    fn due(&self, target: &Target, settings: &Settings, probe: &Probe) -> Option<Message> {
+        let (cluster, now_ms) = (cluster_name(probe), now_ms());
+        if !target.enabled {
+            return None;
+        }
+        if target.kind == NotificationKind::Heartbeat {
+            let is_due = self
+                .delivery(target)
+                .delivered_ms
+                .is_none_or(|last| now_ms.abs_diff(last) >= HEARTBEAT_MS);
+            return is_due.then(|| Message::test(&cluster));
+        }
+        let is_wanted = |alert: &Alert| {
+            target.wants(alert) && !settings.silences.values().any(|silence| silence.matches(alert))
+        };
+        self.with_ledger(|ledger| {
+            let alerts = ledger.due(&target.id, target.since_ms, now_ms, is_wanted);
+            if ledger.may_attempt(&target.id, now_ms) {
+                return Message::new(&cluster, alerts);
+            }
+            ledger.defer(&target.id, &alerts, now_ms);
+            None
+        })
+    }
+
+    async fn notify(&self, name: &str, target: &Target, settings: &Settings, probe: &Probe) {
+        let Some(message) = self.due(target, settings, probe) else {
+            return;
+        };
+        let result = deliver::send(target, &message).await;
+        match &result {
+            Ok(()) if message.alerts.is_empty() => {}
+            Ok(()) => tracing::info!(to = name, title = message.title, "sent a notification"),
+            Err(error) => tracing::warn!(to = name, error, "cannot send a notification; retrying"),
+        }
+        self.with_ledger(|ledger| ledger.record(&target.id, &message.alerts, result, now_ms()));
+        self.save();
+    }
+
+    /// A success also ends the pause between retries.
+    pub(super) async fn test(&self, target: &Target, probe: &Probe) -> Result<(), ApiError> {
+        let failed = |message: String| ApiError::new(ErrorKind::FailedPrecondition, message);
+        if self.is_drill {
+            return Err(
+                failed("a restore drill sends no notifications".to_owned()).hint("use the original cluster")
+            );
+        }
+        let result = deliver::send(target, &Message::test(&cluster_name(probe))).await;
+        result.map_err(|why| {
+            failed(format!("cannot send the notification: {why}"))
+                .hint("check the target's server and settings")
+        })?;
+        self.with_ledger(|ledger| ledger.record(&target.id, &[], Ok(()), now_ms()));
+        Ok(())
+    }
+}
+
+async fn peer_state(_: ForMonitor, Extension(notifier): Extension<Arc<Notifier>>) -> Json<PeerState> {
+    let is_working = notifier
+        .last_round
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .elapsed()
+        < STUCK;
+    Json(PeerState {
+        can_send: is_working
+            && notifier
+                .store
+                .cached()
+                .is_ok_and(|settings| !settings.targets.is_empty()),
+        ledger: notifier.with_ledger(|ledger| ledger.clone()),
+    })
+}
+
+async fn failing_targets(
+    _: ForMonitor,
+    Extension(notifier): Extension<Arc<Notifier>>,
+) -> Result<Json<Vec<(String, String)>>, ApiError> {
+    let enabled = notifier
+        .store
+        .cached()?
+        .targets
+        .into_iter()
+        .filter(|(_, target)| target.enabled);
+    Ok(Json(
+        enabled
+            .filter_map(|(name, target)| Some((name, notifier.delivery(&target).error?)))
+            .collect(),
+    ))
+}

@@ -1,0 +1,164 @@
+//! The targets and silences: one sealed record in Chainfire, and a copy of it on this node.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use chainfire_client::{Client, Compare, ListWatchUpdate, Op, Retry, TableError, Txn, WatchEvent};
+use hearth_seal::Sealer;
+use hearth_service::clock::now_ms;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::format::Format;
+use serde::{Deserialize, Serialize};
+
+use super::local_file::LocalFile;
+use super::silence::SilenceRecord;
+use super::target::Target;
+
+const KEY: &str = "/aegis/monitor/v1/notifications";
+const VERSION: u32 = 1;
+const FORMAT: Format = Format::new("the notification settings", VERSION);
+const MAX_BYTES: usize = 512 << 10;
+const WATCH_RETRY: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Settings {
+    version: u32,
+    pub(super) targets: BTreeMap<String, Target>,
+    pub(super) silences: BTreeMap<String, SilenceRecord>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Store {
+    client: Client,
+    seal_key: PathBuf,
+    sealer: OnceLock<Sealer>,
+    pub(super) copy: LocalFile,
+}
+
+impl Store {
+    pub(super) fn new(client: &Client, seal_key: PathBuf, copy: LocalFile) -> Self {
+        Self {
+            client: client.clone(),
+            seal_key,
+            sealer: OnceLock::new(),
+            copy,
+        }
+    }
+
+    pub(crate) fn sealer(&self) -> Result<&Sealer, ApiError> {
+        if let Some(sealer) = self.sealer.get() {
+            return Ok(sealer);
+        }
+        let loaded = Sealer::load(&self.seal_key)
+            .map_err(|error| ApiError::internal("reading the seal key", error))?;
+        Ok(self.sealer.get_or_init(|| loaded))
+    }
+
+    fn decode(&self, sealed: &[u8]) -> Result<Settings, ApiError> {
+        if sealed.is_empty() {
+            return Ok(Settings::default());
+        }
+        let unusable = |why: String| ApiError::new(ErrorKind::FailedPrecondition, why);
+        let plain = self.sealer()?.open(KEY.as_bytes(), sealed).ok_or_else(|| {
+            unusable("cannot decrypt the notification settings".to_owned())
+                .hint("restore this node's `pki/seal.key`")
+        })?;
+        FORMAT
+            .check_json(KEY, "version", &plain)
+            .map_err(|error| unusable(error.to_string()))?;
+        let mut settings: Settings = serde_json::from_slice(&plain)
+            .map_err(|error| ApiError::internal("reading the notification settings", error))?;
+        settings.silences.retain(|_, silence| silence.ends_ms > now_ms());
+        Ok(settings)
+    }
+
+    fn encode(&self, settings: Settings) -> Result<Vec<u8>, ApiError> {
+        let plain = serde_json::to_vec(&Settings {
+            version: VERSION,
+            ..settings
+        })
+        .map_err(|error| ApiError::internal("encoding the notification settings", error))?;
+        if plain.len() > MAX_BYTES {
+            let message = format!("the notification settings would exceed {} KiB", MAX_BYTES >> 10);
+            return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
+                .hint("give only the CA certificates that a server needs"));
+        }
+        self.sealer()?
+            .seal(KEY.as_bytes(), &plain)
+            .ok_or_else(|| ApiError::new(ErrorKind::Internal, "cannot encrypt the notification settings"))
+    }
+
+    /// As last seen; needs no quorum.
+    pub(super) fn cached(&self) -> Result<Settings, ApiError> {
+        self.decode(&self.copy.get())
+    }
+
+    async fn read_with_revision(&self) -> Result<(Settings, i64), ApiError> {
+        match self.client.get(KEY).await {
+            Ok(Some(kv)) => Ok((self.decode(&kv.value)?, kv.mod_revision)),
+            Ok(None) => Ok((Settings::default(), 0)),
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => Err(ApiError::new(
+                ErrorKind::FailedPrecondition,
+                "a Chainfire member is too old for notifications",
+            )
+            .hint("finish the upgrade")),
+            Err(error) => Err(TableError::from(error).into()),
+        }
+    }
+
+    pub(super) async fn read(&self) -> Result<Settings, ApiError> {
+        Ok(self.read_with_revision().await?.0)
+    }
+
+    pub(super) async fn update<T>(
+        &self,
+        change: impl Fn(&mut Settings) -> Result<T, ApiError>,
+    ) -> Result<T, ApiError> {
+        let mut retry = Retry::new();
+        loop {
+            retry.attempt().await.map_err(TableError::from)?;
+            let (mut settings, revision) = self.read_with_revision().await?;
+            let result = change(&mut settings)?;
+            let txn = Txn::new()
+                .when([Compare::mod_revision(KEY).equal(revision)])
+                .then([Op::put(KEY, self.encode(settings)?)]);
+            if self.client.txn(txn).await.map_err(TableError::from)?.succeeded {
+                return Ok(result);
+            }
+        }
+    }
+
+    /// Encrypts the record again after a key rotation.
+    pub(super) async fn reseal(&self) -> Result<(), ApiError> {
+        let sealed = self.copy.get();
+        if sealed.is_empty() || self.sealer()?.open_current(KEY.as_bytes(), &sealed).is_some() {
+            return Ok(());
+        }
+        self.update(|_| Ok(())).await
+    }
+
+    /// Keeps the copy current. Never returns.
+    pub(super) async fn follow(&self) {
+        let mut watch = self.client.list_watch(KEY);
+        loop {
+            let latest = match watch.next().await {
+                Ok(ListWatchUpdate::Snapshot(listing)) => listing.kvs.into_iter().next(),
+                Ok(ListWatchUpdate::Events { mut events, .. }) => match events.pop() {
+                    Some(WatchEvent::Put { kv, .. }) => Some(kv),
+                    Some(_) => None,
+                    None => continue,
+                },
+                Err(error) => {
+                    tracing::debug!(%error, "cannot watch the notification settings");
+                    tokio::time::sleep(WATCH_RETRY).await;
+                    watch.reset();
+                    continue;
+                }
+            };
+            self.copy
+                .set(latest.map(|kv| kv.value.to_vec()).unwrap_or_default());
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! A stored notification target, and the validation of its settings.
+
+use std::collections::BTreeSet;
+
+use hearth_mail::SmtpServer;
+use hearth_service::clock::now_ms;
+use hearth_service::error::ApiError;
+use monitor_client::notifications::{
+    NotificationEndpoint, NotificationKind, NotificationSettings, NotificationTarget,
+};
+use monitor_core::Severity;
+use monitor_core::alerts::Alert;
+use reqwest::Url;
+use serde::{Deserialize, Serialize};
+
+use super::{invalid, known_check};
+
+const MAX_RECIPIENTS: usize = 20;
+const MAX_SECRET_BYTES: usize = 2048;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Target {
+    /// Tells it from an earlier target of its name.
+    pub(super) id: String,
+    /// When it was created or last enabled. It gets no earlier events.
+    pub(super) since_ms: u64,
+    pub(super) kind: NotificationKind,
+    pub(super) enabled: bool,
+    pub(super) endpoint: Option<NotificationEndpoint>,
+    pub(super) smtp: Option<SmtpServer>,
+    pub(super) to: Vec<String>,
+    min_severity: Severity,
+    checks: BTreeSet<String>,
+    exclude_checks: BTreeSet<String>,
+}
+
+impl Target {
+    pub(super) fn new(kind: NotificationKind, settings: &NotificationSettings) -> Result<Self, ApiError> {
+        let empty = Self {
+            id: uuid::Uuid::now_v7().to_string(),
+            since_ms: now_ms(),
+            kind,
+            enabled: true,
+            endpoint: None,
+            smtp: None,
+            to: Vec::new(),
+            min_severity: Severity::Warning,
+            checks: BTreeSet::new(),
+            exclude_checks: BTreeSet::new(),
+        };
+        empty.updated(settings.clone())
+    }
+
+    /// A server is replaced together with its secret, so that a stored secret cannot be diverted to another host.
+    pub(super) fn updated(self, new: NotificationSettings) -> Result<Self, ApiError> {
+        new.checks
+            .iter()
+            .chain(&new.exclude_checks)
+            .flatten()
+            .try_for_each(|check| known_check(check))?;
+        new.endpoint.iter().try_for_each(check_endpoint)?;
+        let target = Self {
+            since_ms: if self.enabled { self.since_ms } else { now_ms() },
+            enabled: new.enabled.unwrap_or(self.enabled),
+            endpoint: new.endpoint.or(self.endpoint),
+            smtp: new.smtp.as_ref().map(SmtpServer::new).transpose()?.or(self.smtp),
+            to: new.to.unwrap_or(self.to),
+            min_severity: new.min_severity.unwrap_or(self.min_severity),
+            checks: new.checks.map_or(self.checks, BTreeSet::from_iter),
+            exclude_checks: new
+                .exclude_checks
+                .map_or(self.exclude_checks, BTreeSet::from_iter),
+            ..self
+        };
+        target.validate().map(|()| target)
+    }
+
+    fn validate(&self) -> Result<(), ApiError> {
+        let is_mail = self.kind == NotificationKind::Mail;
+        if [self.smtp.is_some(), !self.to.is_empty(), self.endpoint.is_none()] != [is_mail; 3] {
+            let needs = if is_mail {
+                "an SMTP server and recipients, and takes no URL"
+            } else {
+                "a URL, and takes no SMTP server or recipients"
+            };
+            return Err(invalid(format!(
+                "a target of the kind `{}` needs {needs}",
+                self.kind.as_str()
+            )));
+        }
+        if self.to.len() > MAX_RECIPIENTS {
+            return Err(
+                invalid(format!("a target can have at most {MAX_RECIPIENTS} recipients"))
+                    .hint("use a mailing list"),
+            );
+        }
+        if let Some(address) = self.to.iter().find(|address| !hearth_mail::is_address(address)) {
+            return Err(invalid(format!("`{address:.80}` is not an email address"))
+                .hint("use the form name@example.org"));
+        }
+        if let Some(check) = self.checks.intersection(&self.exclude_checks).next() {
+            return Err(
+                invalid(format!("the check `{check}` is both included and excluded"))
+                    .hint("remove it from one list"),
+            );
+        }
+        let is_filtered = self.min_severity != Severity::Warning
+            || !self.checks.is_empty()
+            || !self.exclude_checks.is_empty();
+        if self.kind == NotificationKind::Heartbeat && is_filtered {
+            return Err(invalid(
+                "a heartbeat carries no alerts, so it takes no severity or checks",
+            ));
+        }
+        Ok(())
+    }
+
+    pub(super) fn wants(&self, alert: &Alert) -> bool {
+        // Critical sorts first.
+        alert.severity <= self.min_severity
+            && (self.checks.is_empty() || self.checks.contains(&alert.check))
+            && !self.exclude_checks.contains(&alert.check)
+    }
+
+    /// Without secrets and delivery status.
+    pub(super) fn into_view(self, name: &str) -> NotificationTarget {
+        let mut view = NotificationTarget::default();
+        let url = self.endpoint.and_then(|endpoint| Url::parse(&endpoint.url).ok());
+        view.destination = url.map_or_else(|| self.to.join(", "), |url| url.origin().ascii_serialization());
+        (view.name, view.kind, view.enabled) = (name.to_owned(), self.kind, self.enabled);
+        (view.smtp, view.to) = (self.smtp.map(SmtpServer::into_view), self.to);
+        view.min_severity = (self.kind != NotificationKind::Heartbeat).then_some(self.min_severity);
+        (view.checks, view.exclude_checks) =
+            (Vec::from_iter(self.checks), Vec::from_iter(self.exclude_checks));
+        view
+    }
+}
+
+/// The errors quote nothing, because the URL is a secret.
+fn check_endpoint(endpoint: &NotificationEndpoint) -> Result<(), ApiError> {
+    let is_plain = endpoint.url.len() <= MAX_SECRET_BYTES && !endpoint.url.contains(char::is_whitespace);
+    let url = Url::parse(&endpoint.url)
+        .ok()
+        .filter(|url| is_plain && ["http", "https"].contains(&url.scheme()));
+    let url = url.ok_or_else(|| invalid(format!("the URL must start with https:// or http://, and have no spaces and at most {MAX_SECRET_BYTES} bytes")))?;
+    if let Some(token) = &endpoint.token {
+        if !(1..=MAX_SECRET_BYTES).contains(&token.len())
+            || !token.bytes().all(|byte| byte.is_ascii_graphic())
+        {
+            return Err(invalid(format!(
+                "the token must be 1 to {MAX_SECRET_BYTES} ASCII characters without spaces"
+            )));
+        }
+        if url.password().is_some() || !url.username().is_empty() {
+            return Err(invalid("give either a token or credentials in the URL"));
+        }
+    }
+    if endpoint.ca.is_some() && url.scheme() != "https" {
+        return Err(invalid("a CA certificate needs an https:// URL"));
+    }
+    endpoint
+        .ca
+        .as_deref()
+        .map(hearth_mail::parse_ca)
+        .transpose()
+        .map(drop)
+}

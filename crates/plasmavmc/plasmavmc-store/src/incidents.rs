@@ -1,0 +1,91 @@
+//! Failed jobs and HA restarts, which the monitor turns into notifications.
+//!
+//! Each is written in the transaction of its cause, and replaces the last one of its VM, or of its project and kind of job.
+
+use chainfire_client::Op;
+use hearth_types::{Name, ProjectId, VmId};
+use serde::{Deserialize, Serialize};
+
+use crate::jobs::{CLUSTER, JobRecord, Task};
+use crate::records::{Record, VERSION, VmRecord};
+use crate::time::now_ms;
+use crate::{StoreError, encode};
+
+pub const INCIDENTS: &str = "/plasmavmc/v1/incidents/";
+/// Shorter than the monitors remember what they have sent.
+pub const RETENTION_S: u64 = 12 * 3600;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct IncidentRecord {
+    version: u32,
+    pub at_ms: i64,
+    pub project_id: ProjectId,
+    /// `None` for a job of the cluster.
+    pub project: Option<Name>,
+    pub incident: Incident,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Incident {
+    JobFailed {
+        kind: String,
+        operation: uuid::Uuid,
+        subject: Name,
+        error: String,
+    },
+    HaRestart {
+        vm: VmId,
+        name: Name,
+        from: Name,
+        to: Name,
+    },
+}
+
+impl Record for IncidentRecord {
+    fn version(&self) -> u32 {
+        self.version
+    }
+}
+
+fn put(project_id: ProjectId, project: &Name, name: &str, incident: Incident) -> Result<Op, StoreError> {
+    let project = (project_id != CLUSTER).then(|| project.clone());
+    let record = IncidentRecord {
+        version: VERSION,
+        at_ms: now_ms(),
+        project_id,
+        project,
+        incident,
+    };
+    encode(&format!("{INCIDENTS}{project_id}/{name}"), &record)
+}
+
+pub(crate) fn ha_restart(vm: &VmRecord, to: &Name) -> Result<Op, StoreError> {
+    let incident = Incident::HaRestart {
+        vm: vm.id,
+        name: vm.name.clone(),
+        from: vm.placed.node.clone(),
+        to: to.clone(),
+    };
+    put(vm.project_id, &vm.project, &vm.id.to_string(), incident)
+}
+
+/// `None` for a cancelled job, for a transfer, whose client gets the error, and for a scheduled VM backup, which has a finding.
+pub fn job_failed(job: &JobRecord, subject: &Name, error: &str) -> Result<Option<Op>, StoreError> {
+    let is_reported = match &job.task {
+        Task::Transfer(_) => true,
+        Task::Backup(task) => task.schedule.is_some(),
+        _ => false,
+    };
+    if is_reported || job.error.is_none() {
+        return Ok(None);
+    }
+    let (kind, _) = job.kind_and_permission();
+    let incident = Incident::JobFailed {
+        kind: kind.to_owned(),
+        operation: job.id,
+        subject: subject.clone(),
+        error: format!("{error:.500}"),
+    };
+    put(job.project_id, &job.project, kind, incident).map(Some)
+}
