@@ -1,9 +1,12 @@
 //! Cluster health, logs and metrics. Faults are really planted, and `hearth status` must name exactly those.
 
 mod machines;
+mod notifications;
 mod one_machine;
 mod prometheus;
+mod receiver;
 mod services;
+mod slow_disks;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -32,7 +35,9 @@ fn expect(status: impl Fn() -> Cmd, expected: &[&str]) -> Result<Output> {
             }
         }
         // The disk of the machine that runs the tests.
-        found.retain(|finding| !finding.starts_with("disk-low") || wanted.contains(finding));
+        found.retain(|finding| {
+            !(finding.starts_with("disk-low") || finding.starts_with("disk-slow")) || wanted.contains(finding)
+        });
         ensure!(found == wanted, "{}", output.stderr);
         ensure!(
             output.code == Some(if critical { UNHEALTHY } else { 0 }),

@@ -53,9 +53,9 @@ pub(crate) enum Target {
         name: Name,
         #[command(flatten)]
         settings: Box<Settings>,
-        /// Clear the lists of --check and --exclude-check
-        #[arg(long, conflicts_with = "check")]
-        all_checks: bool,
+        /// Clear the lists of --check and --exclude-check first
+        #[arg(long)]
+        clear_checks: bool,
     },
     /// Send a test notification
     Test { name: Name },

@@ -91,11 +91,11 @@ async fn target(env: &Env, client: &MonitorClient, command: cli::Target) -> Resu
         cli::Target::Update {
             name,
             settings,
-            all_checks,
+            clear_checks,
         } => {
             let mut settings = read_settings(*settings)?;
-            if all_checks {
-                settings.checks = Some(Vec::new());
+            if clear_checks {
+                settings.checks.get_or_insert_default();
                 settings.exclude_checks.get_or_insert_default();
             }
             client.update_target(&name, &settings).await?

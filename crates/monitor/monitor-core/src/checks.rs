@@ -87,7 +87,7 @@ checks! {
     VOLATILE_DIRECTORY "volatile-directory" Critical;
     RESTORE_DRILL "restore-drill" Warning;
     NO_BACKUP "no-backup" Warning;
-    ZONE_UNSERVED "dns-zone-unserved" Critical;
+    ZONE_UNSERVED "dns-zone-unserved" Warning;
     ZONE_STALE "dns-zone-stale" Warning;
     NOTIFY_REJECTED "dns-notify-rejected" Warning;
     DS_PENDING "dns-ds-pending" Warning;

@@ -205,7 +205,9 @@ async fn users_and_groups_follow_the_directory() {
     api.expect(200, "PATCH /v1/users/ada.king", json!({"disabled": false}))
         .await;
 
+    assert_eq!(api.get("/internal/directories").await, json!([]));
     slapd.process.kill().await.unwrap();
+    assert_eq!(api.get("/internal/directories").await[0][0], "corp");
     api.expect(412, "POST /v1/directories/corp/sync", Value::Null)
         .await;
     assert_eq!(api.get("/v1/users/ada.king").await["disabled"], false);

@@ -1,0 +1,12 @@
+import { Bell } from 'lucide-react';
+import type { Area } from '../../app/area';
+
+export default {
+  pages: [
+    {
+      path: '/notifications',
+      load: async () => (await import('./Notifications')).Notifications,
+      nav: { section: 'System', label: 'Notifications', icon: Bell, order: 65, permission: 'cluster.notification.list' },
+    },
+  ],
+} satisfies Area;

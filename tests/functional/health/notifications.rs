@@ -1,0 +1,292 @@
+//! Real faults reach a real SMTP server and webhooks.
+
+use std::fs;
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+use hearth_seal::Sealer;
+use hearth_tests::machines::{Machine, Machines};
+use hearth_tests::{Cmd, Platform, backup_target, send, store, wait};
+use nix::sys::signal::Signal;
+
+use super::receiver::{PYTHON, Receiver, SECRET};
+use super::{API, secret, viewer_key, without};
+use crate::functional::machines::token;
+
+const KEY: &str = "/aegis/monitor/v1/notifications";
+const LOCAL_COPY: &str = "monitor/notifications.sealed";
+const BACKUP_FAILED: &str = "critical: backup-failed in project default";
+const NO_QUORUM: &str = "critical: chainfire-no-quorum";
+
+#[test]
+fn a_failed_backup_and_a_lost_quorum_are_notified() -> Result<()> {
+    Platform::light_scenario(&[store::NEED], |platform| {
+        platform.up("--nodes 1 --no-first-vm")?;
+        let receiver = Receiver::start(Cmd::new(PYTHON), "127.0.0.1", platform.sandbox().path())?;
+        targets(platform, &receiver).context("targets")?;
+        bad_input(platform).context("bad input")?;
+        permissions(platform, &receiver).context("permissions")?;
+
+        let silence = platform
+            .json("notification silence create --duration 1h --node node01 --check dns-zone-unserved")?;
+        platform
+            .hearth("dns zone create copy.test --primaries 127.0.0.1:2553")
+            .ok()?;
+        platform
+            .hearth("dns zone create own.test --notify 127.0.0.1:2553")
+            .ok()?;
+        let repository = backup_target::directory(platform, "nas")?;
+        platform
+            .hearth("vm create web --image tiny --memory 96MiB --wait")
+            .ok()?;
+        platform
+            .hearth("backup schedule create nightly --all --schedule")
+            .arg("0 0 29 2 *")
+            .ok()?;
+        without(&repository, || {
+            let began = Instant::now();
+            platform.hearth("backup schedule run nightly --wait").refused()?;
+            platform.hearth("backup create web --wait").refused()?;
+            receiver.wait_for_both(BACKUP_FAILED, began)?;
+            receiver.wait_for_both("job-failed in project default", began)
+        })?;
+        receiver.wait("mail", "127.0.0.1:2553 responds with REFUSED")?;
+        platform.hearth("dns zone delete own.test --force").ok()?;
+
+        // The first attempt fails, and the monitor is killed before the next.
+        receiver.has(0, "mail", "dns-zone-unserved")?;
+        fs::write(&receiver.outage, "")?;
+        platform
+            .hearth("notification silence delete")
+            .arg(silence["id"].as_str().context("no id")?)
+            .ok()?;
+        receiver.wait("refused", "copy.test. is not served")?;
+        let (member, began) = (platform.pid("chainfire-1")?, Instant::now());
+        send(member, Signal::SIGSTOP);
+        send(platform.pid("monitor")?, Signal::SIGKILL);
+        fs::remove_file(&receiver.outage)?;
+        let notified = receiver.wait_for_both(NO_QUORUM, began);
+        send(member, Signal::SIGCONT);
+        notified?;
+        receiver.wait("webhook", "copy.test. is not served")?;
+        receiver.wait_for_both("resolved: chainfire-no-quorum", Instant::now())?;
+        receiver.wait("mail", "resolved: dns-notify-rejected")?;
+
+        receiver.has(1, "mail", BACKUP_FAILED)?;
+        receiver.has(0, "mail", "resolved: backup-failed")?;
+        receiver.wait("slack", BACKUP_FAILED)?;
+        receiver.has(0, "slack", "warning:")?;
+        receiver.wait("ntfy", "priority: high")?;
+        receiver.has(0, "ntfy", "backup-failed")?;
+        receiver.wait("heartbeat", "GET").map(drop)
+    })
+}
+
+fn targets(platform: &Platform, receiver: &Receiver) -> Result<()> {
+    for kind in ["mail", "webhook", "slack", "heartbeat"] {
+        platform.hearth(&receiver.target(kind)).ok()?;
+    }
+    let token = platform.sandbox().path().join("token");
+    fs::write(&token, format!("{SECRET}\r\n"))?;
+    platform
+        .hearth(&receiver.target("ntfy"))
+        .words("--exclude-check backup-failed --token-file")
+        .arg(token)
+        .ok()?;
+    let target = |words: &str| platform.hearth("notification target").words(words);
+    target("update slack --min-severity critical").ok()?;
+    target("test mail").ok()?;
+    receiver.has(
+        1,
+        "mail",
+        "['a@example.org', 'b@example.org'] [hearth.internal] test notification",
+    )?;
+    target("test ntfy").ok()?;
+    receiver.has(1, "ntfy", &format!("Bearer {SECRET}"))?;
+
+    target(&format!(
+        "create closed --kind webhook --enabled false --url http://127.0.0.1:9/{SECRET}"
+    ))
+    .ok()?;
+    let failure = target("test closed").refused()?;
+    failure.says(&["refused"])?;
+    let stored = store::at(&store::MEMBERS[..1])
+        .words("get --prefix /aegis/")
+        .ok()?;
+    stored.says(&[KEY])?;
+    for output in [failure, stored, target("list -o json").ok()?] {
+        ensure!(
+            !output.stdout.contains(SECRET) && !output.stderr.contains(SECRET),
+            "{output}"
+        );
+    }
+    target("delete closed").ok().map(drop)
+}
+
+fn bad_input(platform: &Platform) -> Result<()> {
+    for (words, error) in [
+        (
+            "target create mail --kind slack --url http://127.0.0.1:9",
+            "already exists",
+        ),
+        (
+            "target create x --kind mail --url http://127.0.0.1:9",
+            "needs an SMTP server",
+        ),
+        ("target create x --kind slack --url ftp://127.0.0.1", "https://"),
+        ("target update mail --to nobody", "not an email address"),
+        (
+            "target update ntfy --check backup-failed",
+            "both included and excluded",
+        ),
+        ("target update ntfy --check backup-faild", "unknown check"),
+        ("target update heartbeat --check node-down", "carries no alerts"),
+        ("target show closed", "not found"),
+        (
+            "silence create --duration 1h --node node99",
+            "node `node99` not found",
+        ),
+        (
+            "silence create --duration 1h --in-project none",
+            "project `none` not found",
+        ),
+        ("silence create --duration 400d", "365 days"),
+    ] {
+        platform
+            .hearth("notification")
+            .words(words)
+            .refused()?
+            .says(&[error])?;
+    }
+    Ok(())
+}
+
+fn permissions(platform: &Platform, receiver: &Receiver) -> Result<()> {
+    let tenant = secret(
+        &platform
+            .hearth("-o json iam key create tenant --role admin --on project/default")
+            .ok()?,
+    )?;
+    let viewer = viewer_key(platform)?;
+    let with = |key: &str, words: &str| {
+        platform
+            .hearth(words)
+            .env("HEARTH_URL", API)
+            .env("HEARTH_API_KEY", key)
+            .env("HEARTH_CA_FILE", platform.data().join("pki/ca.crt"))
+    };
+    wait::until_ok("a viewer lists targets", 60, || {
+        with(&viewer, "notification target list").ok().map(drop)
+    })?;
+    for read in [
+        "target list",
+        "target show mail",
+        "silence list",
+        "silence show x",
+    ] {
+        with(&tenant, "notification")
+            .words(read)
+            .refused()?
+            .says(&["cluster.notification.list"])?;
+    }
+    let create = receiver.target("webhook").replace("notification ", "");
+    for change in [
+        &create,
+        "target update mail",
+        "target test mail",
+        "target delete mail",
+        "silence create --duration 1h",
+        "silence update x --duration 1h",
+        "silence delete x",
+    ] {
+        with(&viewer, "notification")
+            .words(change)
+            .refused()?
+            .says(&["cluster.notification.set"])?;
+    }
+    Ok(())
+}
+
+#[test]
+fn three_machines_notify_once_and_the_last_one_still_does() -> Result<()> {
+    if test_env::requires_full("faults of machines") {
+        return Ok(());
+    }
+    Machines::scenario(4, &[], |machines| {
+        let [first, second, third, spare] = [1, 2, 3, 4].map(|number| machines.get(number));
+        let (first, second, third, spare) = (first?, second?, third?, spare?);
+        let receiver = Receiver::start(spare.run(PYTHON), &spare.address, machines.path())?;
+        first
+            .hearth(&format!("up --no-first-vm --address {}", first.address))
+            .ok()?;
+        for kind in ["mail", "webhook"] {
+            first.hearth(&receiver.target(kind)).ok()?;
+        }
+        drill(first, spare).context("a drill")?;
+        for machine in [second, third] {
+            machine
+                .hearth(&format!(
+                    "join {} --token {}",
+                    first.address,
+                    token(first, "--roles control-plane")?
+                ))
+                .ok()?;
+        }
+        first.done("cluster rotate-keys --yes")?;
+        wait::until_ok("the settings have the new key", 60, || {
+            let (sealer, sealed) = (
+                Sealer::load(&third.data().join("pki/seal.key"))?,
+                fs::read(third.data().join(LOCAL_COPY))?,
+            );
+            sealer
+                .open_current(KEY.as_bytes(), &sealed)
+                .context("the old key")
+                .map(drop)
+        })?;
+        first.done(&format!(
+            "dns zone create copy.test --primaries {}:2553",
+            spare.address
+        ))?;
+        let unserved = "warning: dns-zone-unserved on node03";
+        receiver.wait_for_both(unserved, Instant::now())?;
+        wait::until_ok("the others know what was sent", 60, || {
+            let ledger: serde_json::Value =
+                serde_json::from_slice(&fs::read(third.data().join("monitor/alerts.json"))?)?;
+            ensure!(
+                ledger["alerts"]["dns-zone-unserved/node03/"]["receipts"]
+                    .as_object()
+                    .is_some_and(|receipts| receipts.len() == 2)
+            );
+            Ok(())
+        })?;
+
+        first.cut_power(machines)?;
+        second.cut_power(machines)?;
+        receiver.wait_for_both(NO_QUORUM, Instant::now())?;
+        receiver.wait("mail", "critical: node-down on node01")?;
+        receiver.has(1, "mail", unserved)?;
+        receiver.has(0, "mail", "restore-drill")
+    })
+}
+
+/// Leaves the drill running, with the finding `restore-drill`.
+fn drill(original: &Machine, spare: &Machine) -> Result<()> {
+    let location = r#"--directory "$(realpath "$HOME/..")/nas" --passphrase-file "$HOME/../passphrase""#;
+    original
+        .shell(&format!(
+            r#"echo a-long-passphrase >"$HOME/../passphrase"; hearth backup target create nas {location}"#
+        ))
+        .ok()?;
+    original.done("cluster backup create --wait")?;
+    spare
+        .shell(&format!(
+            "hearth cluster restore --drill {location} --address {}",
+            spare.address
+        ))
+        .ok()?;
+    spare
+        .hearth("notification target test mail")
+        .refused()?
+        .says(&["drill sends no"])
+        .map(drop)
+}

@@ -1,0 +1,90 @@
+//! Slow disks are named, and a longer fence timeout keeps HA guests through them.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Cmd, Need, Platform, is_running, send, wait};
+use nix::sys::signal::Signal;
+
+use super::receiver::{Background, PYTHON, Receiver};
+
+/// Delays every sync of these processes.
+fn slow_down(platform: &Platform, processes: &[&str], delay: &str) -> Result<Background> {
+    let mut strace = Cmd::new("strace").words(&format!(
+        "-qqf -o /dev/null -e trace=fsync,fdatasync -e inject=fsync,fdatasync:delay_exit={delay}"
+    ));
+    for process in processes {
+        strace = strace.words(&format!("-p {}", platform.pid(process)?));
+    }
+    Ok(Background(strace.into_command().spawn()?))
+}
+
+#[test]
+fn slow_disks_are_named_and_an_ha_restart_is_notified() -> Result<()> {
+    if test_env::requires_full("faults of services") {
+        return Ok(());
+    }
+    Platform::light_scenario(&[Need::Program("strace", "strace")], |platform| {
+        platform.up("--nodes 3 --no-first-vm")?;
+        platform
+            .hearth("vm create web --image tiny --memory 96MiB --ha --wait")
+            .ok()?;
+        let vm = platform.vm("web")?;
+        let (node, guest) = (
+            vm["node"].as_str().context("no node")?,
+            platform.guest(vm["id"].as_str().context("no id")?)?,
+        );
+        platform
+            .hearth("config set guard.fence_timeout_s 5")
+            .refused()?
+            .says(&["between 20 and 600"])?;
+        platform.hearth("config set guard.fence_timeout_s 90").ok()?;
+        platform.restart(&format!("guard-{node}"), Signal::SIGKILL)?;
+        super::expect(|| platform.hearth(super::STATUS), &[])?;
+
+        let slow = slow_down(platform, &["flaredb-2"], "700ms")?;
+        wait::until_ok("the store's disk is named", 120, || {
+            platform
+                .hearth("status")
+                .run()?
+                .says(&["disk-slow", "the disk of flaredb-2"])
+                .map(drop)
+        })?;
+        drop(slow);
+        let (slow, began) = (
+            slow_down(platform, &["chainfire-1", "chainfire-2", "chainfire-3"], "2s")?,
+            Instant::now(),
+        );
+        let mut reports = String::new();
+        while began.elapsed() < Duration::from_secs(30) {
+            // Writes, so that there are syncs.
+            platform
+                .hearth("notification silence create --duration 1s")
+                .run()?;
+            reports += &platform.hearth("status").run()?.stdout;
+        }
+        drop(slow);
+        println!("{reports}");
+        ensure!(reports.contains("the disk of chainfire-") && !reports.contains("lost-quorum.md"));
+        super::expect(|| platform.hearth(super::STATUS), &[])?;
+        ensure!(is_running(guest), "the HA guest was killed");
+
+        let receiver = Receiver::start(Cmd::new(PYTHON), "127.0.0.1", platform.sandbox().path())?;
+        platform.hearth(&receiver.target("mail")).ok()?;
+        let frozen = [
+            platform.pid(&format!("guard-{node}"))?,
+            platform.pid(&format!("agent-{node}"))?,
+        ];
+        frozen.iter().for_each(|pid| send(*pid, Signal::SIGSTOP));
+        send(guest, Signal::SIGKILL);
+        let began = Instant::now();
+        let mail = receiver.wait("mail", &format!("resolved: ha-restart on {node}"));
+        frozen.iter().for_each(|pid| send(*pid, Signal::SIGCONT));
+        println!("after {:.0?}: {}", began.elapsed(), mail?);
+        ensure!(
+            began.elapsed() > Duration::from_secs(74),
+            "it was restarted while its guard would have let it live"
+        );
+        Ok(())
+    })
+}
