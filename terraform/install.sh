@@ -8,7 +8,8 @@ mkdir -p "$mirror"
 mirror=$(cd "$mirror" && pwd)
 cd "$(dirname "${BASH_SOURCE[0]}")"
 
-version=$(sed -n 's/^version = "\(.*\)"$/\1/p' ../Cargo.toml)
+# Without a pre-release suffix, which only an exact version constraint would select.
+version=$(cut -d - -f 1 ../bin/VERSION)
 directory=$mirror/hearth.internal/hearth/hearth/$version/$(go env GOOS)_$(go env GOARCH)
-go build -buildvcs=false -ldflags='-s -w' -o "$directory/terraform-provider-hearth_v$version" .
+go build -buildvcs=false -ldflags='-s -w' -o "$directory/terraform-provider-hearth_v$version$(go env GOEXE)" .
 echo "installed hearth.internal/hearth/hearth $version in $mirror"

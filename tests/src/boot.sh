@@ -3,12 +3,14 @@
 # changed there is kept in memory; FOLDER/share is its /mnt. Nothing is started but journald and what is asked for.
 set -eu
 folder=$1
+# FOLDER/base, if it exists, takes the place of this machine's files.
+base=$(realpath -eq "$folder/base") || base=/
 root=$folder/root
 mount --make-rprivate /
 mkdir -p "$folder/layer" "$folder/share" "$root"
 mount -t tmpfs -o size=4g tmpfs "$folder/layer"
 mkdir "$folder/layer/changes" "$folder/layer/work"
-mount -t overlay -o "lowerdir=/,upperdir=$folder/layer/changes,workdir=$folder/layer/work" overlay "$root"
+mount -t overlay -o "lowerdir=$base,upperdir=$folder/layer/changes,workdir=$folder/layer/work" overlay "$root"
 
 mount -t proc proc "$root/proc"
 # The kernel's settings belong to the real machine, but for those of this network.

@@ -1,4 +1,4 @@
-//! The project's own tools: `cargo xtask ci|tidy|sim|soak|bench|mutants|attacks`.
+//! The project's own tools: `cargo xtask ci|release|tidy|sim|soak|bench|mutants|attacks`.
 //!
 //! What it is: the checks and measurements that need more than `cargo test`. `./test` runs most of them.
 //! Does not know: which of them make up a test level; that is `hearth-ci` (`xtask/ci`).
@@ -34,6 +34,12 @@ enum Command {
         #[arg(allow_hyphen_values = true)]
         args: Vec<OsString>,
     },
+    /// Builds the packages, archives, apt repository and image of a release.
+    #[command(disable_help_flag = true)]
+    Release {
+        #[arg(allow_hyphen_values = true)]
+        args: Vec<OsString>,
+    },
     /// The consensus simulation: 500 seeds and every planted bug, or one seed with `--seed N`.
     Sim(sim::Args),
     /// Pairs of VM operations, and random ones between faults, on a real cluster and against a model.
@@ -50,10 +56,8 @@ enum Command {
 
 fn main() -> Result<std::process::ExitCode> {
     match Cli::parse().command {
-        Command::Ci { args } => Err(std::process::Command::new(root().join("test"))
-            .args(args)
-            .exec()
-            .into()),
+        Command::Ci { args } => Err(exec("test", &args)),
+        Command::Release { args } => Err(exec("packaging/release/build.sh", &args)),
         Command::Sim(args) => sim::run(&args).map(|()| std::process::ExitCode::SUCCESS),
         Command::Soak(args) => soak::run(&args).map(|()| std::process::ExitCode::SUCCESS),
         Command::Bench(args) => bench::run(&args).map(|()| std::process::ExitCode::SUCCESS),
@@ -61,6 +65,14 @@ fn main() -> Result<std::process::ExitCode> {
         Command::Attacks => attacks::run().map(|()| std::process::ExitCode::SUCCESS),
         Command::Tidy => tidy::run(),
     }
+}
+
+/// Becomes a script of the workspace, and returns only if that fails.
+fn exec(script: &str, args: &[OsString]) -> anyhow::Error {
+    std::process::Command::new(root().join(script))
+        .args(args)
+        .exec()
+        .into()
 }
 
 /// The workspace's root directory.

@@ -49,6 +49,7 @@ pub(crate) static PARTS: &[Part] = &[
     tests("server-hardware", TEST, "test(/^functional::server_hardware::/)"),
     tests("power-cuts", TEST, "test(/^faults::installation::/)"),
     tests("packages", TEST, "test(/^functional::(nixos|package|wrapper)::/)"),
+    tests("release", TEST, "test(/^functional::release::/)"),
     tests("fencing", TEST, "test(/^faults::(fencing|cut_off)::/)"),
     tests("migration", TEST, "test(/^faults::(migration|disk_copies)::/)"),
     tests("soak-sequence", TEST, "test(=faults::soak::pairs_in_sequence)"),

@@ -1,0 +1,71 @@
+//! From `apt-get install` to the README's commands, on a minimal Debian under systemd.
+
+use std::path::Path;
+use std::time::Instant;
+
+use anyhow::Result;
+use hearth_tests::booted::Booted;
+use hearth_tests::{Cmd, Sandbox, root};
+
+/// Adds the repository, after apt has refused it with a changed index.
+const ADD_REPOSITORY: &str = r#"
+if command -v cc || command -v qemu-img; then exit 1; fi
+cp /mnt/release/hearth-archive-keyring.gpg /etc/apt/keyrings/
+echo "deb [signed-by=/etc/apt/keyrings/hearth-archive-keyring.gpg] copy:/mnt/release ./" >/etc/apt/sources.list.d/hearth.list
+update="apt-get update --error-on=any --no-list-cleanup -o Dir::Etc::SourceList=sources.list.d/hearth.list -o Dir::Etc::SourceParts=-"
+sed -i s/Hearth/Hurth/ /mnt/release/InRelease
+if $update; then exit 1; fi
+sed -i s/Hurth/Hearth/ /mnt/release/InRelease
+$update
+"#;
+const INSTALL: &str = "DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends hearth $(cat /root/recommends)";
+const SERVE_VMDK: &str = "
+cd /srv
+qemu-img convert -O vmdk -o subformat=streamOptimized /usr/lib/hearth/images/tiny.qcow2 disk.vmdk
+new='openssl req -x509 -nodes -newkey rsa:2048'
+$new -subj /CN=ca -keyout ca.key -out ca.crt
+$new -subj /CN=server -keyout key -out cert -CA ca.crt -CAkey ca.key -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:127.0.0.1
+cp ca.crt /usr/local/share/ca-certificates/
+update-ca-certificates
+systemd-run -p WorkingDirectory=/srv openssl s_server -WWW -accept 127.0.0.1:4443 -cert cert -key key
+";
+
+pub(super) fn install_and_use(suite: &str, files: &Path) -> Result<()> {
+    let cache = Path::new(env!("CARGO_TARGET_TMPDIR")).join("clean-debian");
+    let base = super::script("clean-debian.sh")
+        .arg(suite)
+        .arg(files)
+        .arg(cache)
+        .ok()?
+        .stdout;
+    let Some(sandbox) = Sandbox::enter(&[])? else {
+        return Ok(());
+    };
+    std::os::unix::fs::symlink(base.trim(), sandbox.path().join("base"))?;
+    let Some(machine) = Booted::start(&sandbox)? else {
+        return Ok(());
+    };
+    let share = Booted::share(sandbox.path());
+    Cmd::new("cp")
+        .arg("-r")
+        .arg(files)
+        .arg(share.join("release"))
+        .ok()?;
+    std::fs::copy(root().join("tests/functional/readme.sh"), share.join("readme.sh"))?;
+    let shell = |script: &str| machine.run("sh").arg("-ec").arg(script).limit_s(1800).ok();
+
+    shell(ADD_REPOSITORY)?;
+    let began = Instant::now();
+    shell(INSTALL)?;
+    let installed = began.elapsed();
+    shell("hearth up --nodes 1")?;
+    println!(
+        "{suite}: installed after {installed:.0?}, first VM after {:.0?}",
+        began.elapsed()
+    );
+    machine.hearth("vm show hello").ok()?.says(&["running"])?;
+    let version = machine.hearth("--version").ok()?.stdout.replace("hearth ", "");
+    machine.hearth("status").ok()?.says(&[version.trim()])?;
+    shell(SERVE_VMDK)?;
+    shell("/mnt/readme.sh https://127.0.0.1:4443/disk.vmdk").map(drop)
+}

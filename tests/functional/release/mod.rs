@@ -1,0 +1,72 @@
+//! The files of a release, used as docs/guides/downloads.md says.
+
+mod debian;
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use hearth_tests::{Cmd, Need, Sandbox, program, root, tiny_image};
+
+fn script(name: &str) -> Cmd {
+    Cmd::new(root().join("tests/functional/release").join(name)).limit_s(3600)
+}
+
+/// A sandbox takes the network from its thread for good.
+fn in_thread(work: impl FnOnce() -> Result<()> + Send) -> Result<()> {
+    std::thread::scope(|scope| scope.spawn(work).join())
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+#[test]
+fn a_release_installs_on_clean_systems() -> Result<()> {
+    if test_env::requires_full("the release test") {
+        return Ok(());
+    }
+    let scratch = tempfile::tempdir()?;
+    let files = build(scratch.path())?;
+    in_thread(|| {
+        let Some(sandbox) =
+            Sandbox::enter(&[Need::Program("runc", "runc"), Need::Program("umoci", "umoci")])?
+        else {
+            return Ok(());
+        };
+        for name in ["archives.sh", "container.sh"] {
+            script(name)
+                .arg(&files)
+                .dir(sandbox.path())
+                .env("HOME", sandbox.path())
+                .ok()?;
+        }
+        Ok(())
+    })?;
+    for suite in ["bookworm", "trixie"] {
+        in_thread(|| debian::install_and_use(suite, &files)).context(suite)?;
+    }
+    Ok(())
+}
+
+/// `HEARTH_TEST_RELEASE` names files that are already built.
+fn build(scratch: &Path) -> Result<PathBuf> {
+    if let Some(files) = std::env::var_os("HEARTH_TEST_RELEASE") {
+        return Ok(root().join(files));
+    }
+    let (files, hearthd, image) = (scratch.join("files"), program("hearthd")?, tiny_image()?);
+    let gnupg = |command: Cmd| command.env("GNUPGHOME", scratch).limit_s(3600).ok();
+    gnupg(
+        Cmd::new("gpg")
+            .words("--batch --passphrase")
+            .arg("")
+            .words("--quick-generate-key test@example.org ed25519 sign"),
+    )?;
+    let release = Cmd::new(root().join("packaging/release/build.sh"))
+        .words("--quick --key test@example.org --out")
+        .arg(&files);
+    let built = gnupg(
+        release
+            .arg("--programs")
+            .arg(hearthd.parent().context("no directory")?)
+            .env("HEARTH_TINY_IMAGE", image),
+    );
+    gnupg(Cmd::new("gpgconf").words("--kill gpg-agent"))?;
+    built.map(|_| files)
+}
