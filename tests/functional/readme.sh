@@ -16,8 +16,8 @@ eventually() {
 }
 
 console_shows() { # VM, text
-  { sleep 3 && printf '\035'; } | hearth vm console "$1" >console || true
-  grep -aq "$2" console
+  { sleep 3 && printf '\035'; } | hearth vm console "$1" >serial.log || true
+  grep -aq "$2" serial.log
 }
 
 resolves() { [[ $(dig @127.0.0.1 -p 5300 "$1.default.hearth.internal" +short) = 10.* ]]; }

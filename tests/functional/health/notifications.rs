@@ -243,6 +243,8 @@ fn three_machines_notify_once_and_the_last_one_still_does() -> Result<()> {
                 .context("the old key")
                 .map(drop)
         })?;
+        // Another node must take the webhook over.
+        super::firewall(first.run("nft"), "output", "tcp dport 2580 reject")?;
         first.done(&format!(
             "dns zone create copy.test --primaries {}:2553",
             spare.address
@@ -265,6 +267,7 @@ fn three_machines_notify_once_and_the_last_one_still_does() -> Result<()> {
         receiver.wait_for_both(NO_QUORUM, Instant::now())?;
         receiver.wait("mail", "critical: node-down on node01")?;
         receiver.has(1, "mail", unserved)?;
+        receiver.has(1, "webhook", unserved)?;
         receiver.has(0, "mail", "restore-drill")
     })
 }

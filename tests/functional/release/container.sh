@@ -57,7 +57,7 @@ stop
 has_record() { [ "$(dig @10.90.0.1 -p 5300 www.default.hearth.internal +short)" = 192.0.2.1 ]; }
 dns="\$entry + [\"dns\", \"--address\", \"10.90.0.1\"]"
 start "$dns"
-eventually runc exec "$name" hearth dns record add www.default.hearth.internal A 192.0.2.1
+eventually runc exec "$name" hearth dns record add default.hearth.internal www A 192.0.2.1
 runc kill "$name" KILL
 wait $! || true
 

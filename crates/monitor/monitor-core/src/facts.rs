@@ -267,7 +267,7 @@ pub struct ComputeFacts {
     pub superseded_disks: Vec<VolumeFacts>,
     /// The enabled backup schedules.
     pub backups: Vec<BackupFacts>,
-    /// Without a schedule: for how long a VM or volume has existed without a cluster backup.
+    /// Without a schedule of the cluster: for how long a VM or volume has existed without a cluster backup.
     pub unprotected_ms: Option<u64>,
     /// The latest failed job of each project and kind.
     pub failed_jobs: Vec<FailedJob>,
@@ -375,6 +375,8 @@ pub struct HaRestart {
     pub from: String,
     /// Its new node.
     pub to: String,
+    /// Whether a user has stopped or deleted it since.
+    pub stopped: bool,
     /// Whether it runs now.
     pub running: bool,
 }

@@ -69,11 +69,17 @@ impl Holder {
         }
     }
 
-    /// A longer fence timeout allows slower responses, and still leaves the time to try three members.
+    /// A longer fence timeout allows slower responses: a third of the grace that is left, so that other members get their turn.
     fn client(&self, limit: Duration) -> Client {
-        let extra = Duration::from_millis(self.shared.times.grace_ms / 3);
+        let used_ms = if self.shared.has_guests() {
+            self.shared.without_renewal_ms().unwrap_or(u64::MAX)
+        } else {
+            0
+        };
+        let extra = Duration::from_millis(self.shared.times.grace_ms.saturating_sub(used_ms) / 3);
+        // The client turns to the next member only if an attempt ends before the deadline.
         self.chainfire
-            .with_deadline(limit + extra)
+            .with_deadline(limit + extra + RETRY)
             .with_attempt_timeout(RENEW_LIMIT + extra)
     }
 

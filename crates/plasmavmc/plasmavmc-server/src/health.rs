@@ -43,12 +43,6 @@ async fn report(ctx: OpContext, State(app): State<Backups>) -> Result<Json<Value
         + plasmavmc_vms::trash::orphaned(&app, store).await?.len();
     let (failed_vms, missing_disks) = failed_vms(store).await?;
     let records = store.list_all::<VolumeRecord>(keys::VOLUMES).await?;
-    let backups = backups(&app, store).await?;
-    let unprotected_ms = if backups.is_empty() {
-        unprotected_ms(store, &records).await?
-    } else {
-        None
-    };
     let (failed_jobs, ha_restarts) = incidents(store).await?;
     Ok(Json(json!({
         "disconnected_nodes": disconnected,
@@ -59,8 +53,8 @@ async fn report(ctx: OpContext, State(app): State<Backups>) -> Result<Json<Value
         "missing_disks": missing_disks,
         "waiting_vms": waiting_vms(store, &nodes).await?,
         "superseded_disks": superseded_disks(&app, store).await?,
-        "backups": backups,
-        "unprotected_ms": unprotected_ms,
+        "backups": backups(&app, store).await?,
+        "unprotected_ms": unprotected_ms(store, &records).await?,
         "failed_jobs": failed_jobs,
         "ha_restarts": ha_restarts,
         "backup_targets": plasmavmc_backups::health::targets(&app).await?,
@@ -70,19 +64,18 @@ async fn report(ctx: OpContext, State(app): State<Backups>) -> Result<Json<Value
 
 /// For how long a VM or volume has existed without a cluster backup.
 async fn unprotected_ms(store: &Store, volumes: &[Stored<VolumeRecord>]) -> Result<Option<i64>, ApiError> {
+    let backups = plasmavmc_backups::cluster::load(store).await?.value;
+    if backups.schedule.is_some() {
+        return Ok(None);
+    }
     let vms = store.list_all::<VmRecord>(keys::VMS).await?;
     let created = vms
         .iter()
         .map(|vm| vm.value.created_at_ms)
         .chain(volumes.iter().map(|volume| volume.value.created_at_ms));
-    let Some(oldest_ms) = created.min() else {
-        return Ok(None);
-    };
-    let backup_ms = plasmavmc_backups::cluster::load(store)
-        .await?
-        .value
-        .last_success_at_ms;
-    Ok(Some((now_ms() - oldest_ms.max(backup_ms.unwrap_or(0))).max(0)))
+    Ok(created
+        .min()
+        .map(|oldest_ms| (now_ms() - oldest_ms.max(backups.last_success_at_ms.unwrap_or(0))).max(0)))
 }
 
 /// The recent failed jobs and HA restarts.
@@ -96,9 +89,11 @@ async fn incidents(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError> 
                 "at_ms": at_ms, "project": project, "kind": kind, "operation": operation, "subject": subject, "error": error,
             })),
             Incident::HaRestart { vm, name, from, to } => {
-                let running = store.vm(record.project_id, vm).await?.is_some_and(|view| view.phase() == Phase::Running);
+let view = store.vm(record.project_id, vm).await?.filter(|view| view.record.value.desired == Desired::Running);
+let (stopped, running) = (view.is_none(), view.is_some_and(|view| view.phase() == Phase::Running));
                 restarts.push(json!({
-                    "at_ms": at_ms, "project": project, "vm": name, "from": from, "to": to, "running": running,
+                    "at_ms": at_ms, "project": project, "vm": name, "from": from, "to": to,
+                    "running": running, "stopped": stopped,
                 }));
             }
         }

@@ -196,7 +196,7 @@ pub(crate) fn started(world: &mut World, node: usize, vm: usize, start: Start) -
     }
     if world.store.vms[vm].shared && !guest.blind {
         let renewed = world.store.renewed_ms[node];
-        if renewed + START_BY_MS + on_slowest_clock(world.nodes[node].longest_grace_ms) < world.now {
+        if renewed + START_BY_MS < world.now {
             return Err(format!(
                 "{guest:?} was started {} ms after the last renewal",
                 world.now - renewed

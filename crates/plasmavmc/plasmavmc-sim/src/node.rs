@@ -52,8 +52,6 @@ pub(crate) struct Node {
     file: File,
     guard: Option<Guard>,
     pub(crate) times: Times,
-    /// The longest grace of any of its guards so far.
-    pub(crate) longest_grace_ms: u64,
     guard_restart_at: u64,
     guard_stopped_until: u64,
     /// Since when the guard runs without having been stopped.
@@ -104,7 +102,6 @@ impl Node {
             file: File::default(),
             guard: None,
             times: TIMES,
-            longest_grace_ms: 0,
             guard_restart_at: 0,
             guard_stopped_until: 0,
             sound_since: None,
@@ -227,7 +224,6 @@ pub(crate) fn act(world: &mut World, index: usize) -> Result<(), String> {
         if world.scenario.varies_timeouts {
             let drawn = world.rng.pick(&[20, 25, 35, 50]).copied();
             node.times = drawn.and_then(Times::with_timeout).unwrap_or(TIMES);
-            node.longest_grace_ms = node.longest_grace_ms.max(node.times.grace_ms);
         }
         node.guard = Some(Guard::new(node.times, basis, node.file.held_since));
         node.next_request = 0;

@@ -1,6 +1,6 @@
 //! The alerts of the last day, and what each target has received.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -49,6 +49,7 @@ struct Receipt {
     status: Option<Status>,
     started_ms: u64,
     count: usize,
+    subjects: BTreeSet<String>,
     fired_ms: Option<u64>,
 }
 
@@ -57,7 +58,8 @@ struct Receipt {
 #[serde(default)]
 pub struct Delivery {
     revision: u64,
-    failures: u32,
+    /// Failed attempts since the last success.
+    pub failures: u32,
     attempted_ms: u64,
     /// The last success, in milliseconds since 1970.
     pub delivered_ms: Option<u64>,
@@ -70,6 +72,7 @@ impl Entry {
         let receipt = self.receipts.entry(target.to_owned()).or_default();
         (receipt.revision, receipt.status) = (revision, Some(self.alert.status));
         (receipt.started_ms, receipt.count) = (self.alert.started_ms, self.count);
+        receipt.subjects = self.alert.subjects();
         receipt
     }
 
@@ -115,8 +118,8 @@ impl Entry {
         }
         let age_ms = receipt.fired_ms.map_or(u64::MAX, |fired| now_ms.abs_diff(fired));
         let is_reminder = alert.severity == Severity::Critical && age_ms >= DAY_MS;
-        (is_news || is_reminder || self.count > receipt.count)
-            && (alert.project.is_empty() || age_ms >= TENANT_INTERVAL_MS)
+        let has_grown = self.count > receipt.count || !alert.subjects().is_subset(&receipt.subjects);
+        (is_news || is_reminder || has_grown) && (alert.project.is_empty() || age_ms >= TENANT_INTERVAL_MS)
     }
 }
 

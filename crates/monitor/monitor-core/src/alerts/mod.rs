@@ -62,6 +62,18 @@ pub struct Alert {
 }
 
 impl Alert {
+    /// What its findings are about: each cause up to its first colon or number, since error texts and measurements keep changing.
+    fn subjects(&self) -> std::collections::BTreeSet<String> {
+        let subject = |line: &str| {
+            let words = line.split(": ").take(1).flat_map(str::split_whitespace);
+            words
+                .take_while(|word| word.parse::<u64>().is_err())
+                .collect::<Vec<_>>()
+                .join(" ")
+        };
+        self.cause.lines().map(subject).collect()
+    }
+
     fn is_event(&self) -> bool {
         [JOB_FAILED, HA_RESTART].contains(&self.check.as_str())
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{Alert, HA_RESTART, JOB_FAILED, Status};
 use crate::checks::{
-    CHECK_FAILED, DIRECTORY_UNREACHABLE, NO_QUORUM, NODE_DOWN, NODE_UNMONITORED, PROCESS_DOWN,
+    BACKUP_FAILED, CHECK_FAILED, DIRECTORY_UNREACHABLE, NO_QUORUM, NODE_DOWN, NODE_UNMONITORED, PROCESS_DOWN,
     PROCESS_NOT_READY,
 };
 use crate::facts::{ClusterFacts, FailedJob, HaRestart, NodeFacts};
@@ -93,6 +93,8 @@ fn of_restart(restart: &HaRestart) -> Alert {
     } = restart;
     let (status, state) = if restart.running {
         (Status::Resolved, "runs again")
+    } else if restart.stopped {
+        (Status::Resolved, "was since stopped or deleted")
     } else {
         (Status::Firing, "is being restarted")
     };
@@ -131,7 +133,16 @@ pub(super) fn is_hidden(alert: &Alert, facts: &ClusterFacts) -> bool {
     } else {
         has_quorum && any(|own| own.compute.is_some()) && source(has_all_reports)
     };
-    !is_visible
+    !is_visible || check == BACKUP_FAILED.name && is_backing_up(&alert.project, facts)
+}
+
+/// A schedule has no error while its next run is under way.
+fn is_backing_up(project: &str, facts: &ClusterFacts) -> bool {
+    let mut schedules = facts
+        .reported()
+        .flat_map(|(_, own)| &own.compute)
+        .flat_map(|compute| &compute.backups);
+    schedules.any(|schedule| schedule.running && schedule.name.split('/').next() == Some(project))
 }
 
 fn has_all_reports(node: &NodeFacts) -> bool {

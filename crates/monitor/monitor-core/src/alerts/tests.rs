@@ -180,3 +180,24 @@ fn each_ha_restart_is_sent_and_a_silence_drops_only_events() {
     monitor.is_silenced = false;
     assert_eq!(monitor.run(3, &failed("", 1)), FIRING);
 }
+
+#[test]
+fn another_subject_is_news_but_another_measurement_or_attempt_is_not() {
+    let mut monitor = Monitor::default();
+    for (cause, messages) in [
+        ("a is 5 s late: x", 1),
+        ("a is 9 min late: y", 0),
+        ("b is 5 s late: x", 1),
+    ] {
+        assert_eq!(
+            monitor.run(3, &[BACKUP_FAILED.finding("", cause, "")]).len(),
+            messages,
+            "{cause}"
+        );
+    }
+    monitor.compute.backups = vec![BackupFacts {
+        running: true,
+        ..BackupFacts::default()
+    }];
+    assert_eq!(monitor.run(9, &[]), NOTHING);
+}

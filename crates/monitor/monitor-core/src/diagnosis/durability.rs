@@ -42,7 +42,7 @@ pub(super) fn all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
         && ms >= UNPROTECTED_MS
     {
         let cause = format!(
-            "no backup is scheduled, and the cluster has had none for {}",
+            "no cluster backup is scheduled, and there has been none for {}",
             super::duration(ms / 1000)
         );
         findings.push(NO_BACKUP.finding(

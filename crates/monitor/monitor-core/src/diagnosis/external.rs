@@ -21,8 +21,7 @@ pub(super) fn all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
             findings.push(DIRECTORY_UNREACHABLE.finding(&machine.name, cause, fix));
         }
         for (name, why) in &own.failing_targets {
-            let fix =
-                format!("check its server and settings, then run `hearth notification target test {name}`");
+            let fix = "remove the cause, then run `hearth notification target test NAME`";
             findings.push(NOTIFICATION_FAILED.finding("", format!("cannot notify {name}: {why}"), fix));
         }
     }

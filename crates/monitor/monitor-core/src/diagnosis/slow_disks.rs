@@ -34,13 +34,11 @@ pub(super) fn all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     }
 }
 
-/// The advice for an outage of `role`. A slow store still has its data, which the `usual` advice might discard.
-pub(super) fn advice(facts: &ClusterFacts, role: &str, usual: &str) -> String {
+/// The advice for an outage of `role`. A slow store still has its data, which the `last_resort` might discard.
+pub(super) fn advice(facts: &ClusterFacts, role: &str, first: &str, last_resort: &str) -> String {
     let of_role = slow(facts).filter(|(_, store)| store.role == role);
     match list(of_role.map(|(node, store)| format!("{} on {node}", store.disk))).as_str() {
-        "" => usual.to_owned(),
-        disks => {
-            format!("start with the slow disk, and do not restore or remove anything: {disks}; {RELIEVE}")
-        }
+        "" => format!("{first}; {last_resort}"),
+        disks => format!("{first}; the cause may be a slow disk: {disks}"),
     }
 }

@@ -40,13 +40,18 @@ fn quorum_advice(facts: &ClusterFacts) -> String {
         .machines
         .iter()
         .filter(|machine| machine.facts().is_none() && machine.roles != ["compute"]);
-    let usual = if running.len() > stopped.len() + unknown.count() {
-        "most members run, so do not restore anything: check their disks and TCP port 2380 between them, and see `hearth logs chainfire`"
+    let (first, last_resort) = if running.len() > stopped.len() + unknown.count() {
+        (
+            "most members run, so do not restore anything",
+            "check their disks, TCP port 2380 between them, and `hearth logs chainfire`",
+        )
     } else {
-        "start a majority of the control-plane nodes with `hearth up`; if they are lost for good, follow \
-         docs/runbooks/lost-quorum.md"
+        (
+            "start a majority of the control-plane nodes with `hearth up`",
+            "if they are lost for good, follow docs/runbooks/lost-quorum.md",
+        )
     };
-    advice(facts, "chainfire", usual)
+    advice(facts, "chainfire", first, last_resort)
 }
 
 pub(super) fn chainfire(facts: &ClusterFacts, lost_quorum: bool, findings: &mut Vec<Finding>) {
@@ -78,7 +83,8 @@ pub(super) fn chainfire(facts: &ClusterFacts, lost_quorum: bool, findings: &mut 
             advice(
                 facts,
                 "chainfire",
-                "allow TCP ports 2379 and 2380 between the machines; if the member is gone, remove it with \
+                "allow TCP ports 2379 and 2380 between the machines",
+                "if the member is gone, remove it with \
              `hearth chainfire member remove`",
             ),
         ));
@@ -154,8 +160,9 @@ pub(super) fn flaredb(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
             advice(
                 facts,
                 "flaredb-server",
+                "start it",
                 &format!(
-                    "start it; if it is gone or has lost its data, run `hearth db store drain {store}`, then \
+                    "if it is gone or has lost its data, run `hearth db store drain {store}`, then \
                  `hearth db store remove {store}`"
                 ),
             ),
@@ -171,7 +178,8 @@ pub(super) fn flaredb(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
             advice(
                 facts,
                 "flaredb-server",
-                "start the stores that `hearth db status` shows as down; if their data is lost, run \
+                "start the stores that `hearth db status` shows as down",
+                "if their data is lost, run \
              `hearth db recover` (docs/runbooks/lost-database-replicas.md)",
             ),
         ));

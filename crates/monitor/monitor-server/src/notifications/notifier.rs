@@ -15,7 +15,7 @@ use monitor_client::notifications::NotificationKind;
 use monitor_core::alerts::{Alert, Delivery, Ledger, Message};
 use monitor_probe::{Probe, paths};
 use serde::{Deserialize, Serialize};
-use tokio::time::MissedTickBehavior;
+use tokio::time::{MissedTickBehavior, timeout};
 
 use super::deliver;
 use super::local_file::LocalFile;
@@ -39,6 +39,13 @@ pub(crate) struct Notifier {
     ledger_file: LocalFile,
     last_round: Mutex<Instant>,
     is_drill: bool,
+}
+
+/// This monitor's position by name among those that can send. The first checks the cluster.
+#[derive(Clone, Copy)]
+struct Rank {
+    own: u32,
+    monitors: u32,
 }
 
 /// What monitors tell each other.
@@ -127,41 +134,41 @@ impl Notifier {
             return Ok(());
         }
         let probe = app.node.probe()?;
-        if self.exchange(&probe, &settings).await {
+        let rank = self.exchange(&probe, &settings).await;
+        let wants_alerts = |target: &Target| target.enabled && target.kind != NotificationKind::Heartbeat;
+        if rank.own == 0 && settings.targets.values().any(wants_alerts) {
             let (facts, report) = &*app.health().await?;
             self.with_ledger(|ledger| ledger.observe(facts, &report.findings));
-            // During the check, a silence may have begun, or another monitor may have returned.
-            let settings = self.store.cached()?;
-            let is_anything_due = settings
-                .targets
-                .values()
-                .any(|target| self.due(target, &settings, &probe).is_some());
-            if is_anything_due && self.exchange(&probe, &settings).await {
-                join_all(
-                    settings
-                        .targets
-                        .iter()
-                        .map(|(name, target)| self.notify(name, target, &settings, &probe)),
-                )
-                .await;
-            }
-            if let Ok(Err(error)) = tokio::time::timeout(PEER_TIMEOUT, self.store.reseal()).await {
-                tracing::warn!(
-                    error = chain(&error),
-                    "cannot encrypt the notification settings with the new key"
-                );
-            }
+        }
+        // During the check, a silence may have begun, or another monitor may have returned.
+        let settings = self.store.cached()?;
+        if !self.own_messages(rank, &settings, &probe).is_empty() {
+            let messages = self.own_messages(self.exchange(&probe, &settings).await, &settings, &probe);
+            let deliveries: Vec<_> = messages
+                .iter()
+                .map(|(name, target, message)| self.notify(name, target, message))
+                .collect();
+            join_all(deliveries).await;
+        }
+        if rank.own == 0
+            && let Ok(Err(error)) = timeout(PEER_TIMEOUT, self.store.reseal()).await
+        {
+            tracing::warn!(
+                error = chain(&error),
+                "cannot encrypt the notification settings with the new key"
+            );
         }
         self.save();
         Ok(())
     }
 
-    /// Merges the other monitors' ledgers, and returns whether this one is the sender.
-    async fn exchange(&self, probe: &Probe, settings: &Settings) -> bool {
-        let mut is_sender = true;
+    /// Merges the other monitors' ledgers.
+    async fn exchange(&self, probe: &Probe, settings: &Settings) -> Rank {
+        let mut rank = Rank { own: 0, monitors: 1 };
         for (node, body) in probe.ask_monitors(paths::LEDGER, PEER_TIMEOUT).await {
             let peer: PeerState = serde_json::from_str(&body).unwrap_or_default();
-            is_sender &= !(peer.can_send && node.as_str() < probe.layout().spec.name.as_str());
+            rank.monitors += u32::from(peer.can_send);
+            rank.own += u32::from(peer.can_send && node.as_str() < probe.layout().spec.name.as_str());
             self.with_ledger(|ledger| ledger.merge(peer.ledger));
         }
         self.with_ledger(|ledger| {
@@ -169,7 +176,22 @@ impl Notifier {
                 settings.targets.values().any(|target| target.id == id)
             })
         });
-        is_sender
+        rank
+    }
+
+    /// Each failure passes a target to the next monitor, whose node may have a route to it.
+    fn own_messages<'a>(
+        &self,
+        rank: Rank,
+        settings: &'a Settings,
+        probe: &Probe,
+    ) -> Vec<(&'a str, &'a Target, Message)> {
+        let own = settings
+            .targets
+            .iter()
+            .filter(|(_, target)| self.delivery(target).failures % rank.monitors == rank.own);
+        own.filter_map(|(name, target)| Some((name.as_str(), target, self.due(target, settings, probe)?)))
+            .collect()
     }
 
     fn due(&self, target: &Target, settings: &Settings, probe: &Probe) -> Option<Message> {
@@ -197,11 +219,14 @@ impl Notifier {
         })
     }
 
-    async fn notify(&self, name: &str, target: &Target, settings: &Settings, probe: &Probe) {
-        let Some(message) = self.due(target, settings, probe) else {
+    async fn notify(&self, name: &str, target: &Target, message: &Message) {
+        // A node that is cut off or was removed must not vouch for the cluster.
+        if target.kind == NotificationKind::Heartbeat
+            && !matches!(timeout(PEER_TIMEOUT, self.store.read()).await, Ok(Ok(_)))
+        {
             return;
-        };
-        let result = deliver::send(target, &message).await;
+        }
+        let result = deliver::send(target, message).await;
         match &result {
             Ok(()) if message.alerts.is_empty() => {}
             Ok(()) => tracing::info!(to = name, title = message.title, "sent a notification"),
@@ -249,16 +274,14 @@ async fn peer_state(_: ForMonitor, Extension(notifier): Extension<Arc<Notifier>>
 async fn failing_targets(
     _: ForMonitor,
     Extension(notifier): Extension<Arc<Notifier>>,
-) -> Result<Json<Vec<(String, String)>>, ApiError> {
-    let enabled = notifier
-        .store
-        .cached()?
-        .targets
-        .into_iter()
-        .filter(|(_, target)| target.enabled);
-    Ok(Json(
+) -> Json<Vec<(String, String)>> {
+    let enabled = match notifier.store.cached() {
+        Ok(settings) => settings.targets.into_iter().filter(|(_, target)| target.enabled),
+        Err(error) => return Json(vec![("any target".to_owned(), chain(&error))]),
+    };
+    Json(
         enabled
             .filter_map(|(name, target)| Some((name, notifier.delivery(&target).error?)))
             .collect(),
-    ))
+    )
 }

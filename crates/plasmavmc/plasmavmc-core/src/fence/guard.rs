@@ -181,13 +181,10 @@ impl Guard {
     }
 
     /// Until when a movable guest may be started, if the lease is held: a start takes a while, and must not be caught
-    /// by the end of the lease.
+    /// by the end of the lease. There is no grace, because this is also the agent's evidence that a guard runs.
     #[must_use]
     pub fn may_start_until_ms(&self) -> Option<u64> {
-        Some(
-            self.renewed_ms()?
-                .saturating_add(self.times.start_ms + self.times.grace_ms),
-        )
+        Some(self.renewed_ms()?.saturating_add(self.times.start_ms))
     }
 
     /// When the last confirmed renewal was sent, if the lease is held.

@@ -26,7 +26,8 @@
 //! no clock: while the record is at the revision of its mark, the node runs nothing that may be taken from it.
 //!
 //! A longer fence timeout ([`Times::with_timeout`]) lengthens one guard's lease and what its renewals prove, and nothing
-//! else. The control plane waits for that lease anyway, so it needs no setting, and nodes and releases may differ.
+//! else. The control plane waits for that lease anyway, so it needs no setting, and nodes and releases may differ. Only a restore
+//! of the store can lose the lease, which the runbooks take into account.
 
 mod eligible;
 mod guard;
@@ -43,7 +44,7 @@ pub use takeover::{GuardSeen, Look, Standing, TakeOver};
 pub struct Times {
     /// Time to live of a guard's lease.
     pub lease_ms: u64,
-    /// What a renewal adds to `start_ms`, `pause_ms` and `kill_ms`, because the lease is longer than the default.
+    /// What a renewal adds to `pause_ms` and `kill_ms`, because the lease is longer than the default.
     pub grace_ms: u64,
     /// Pause between renewals.
     pub renew_ms: u64,
