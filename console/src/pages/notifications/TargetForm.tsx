@@ -1,5 +1,16 @@
 import { monitor, type Monitor } from '../../api/client';
-import { Advanced, Checkbox, FieldRow, FormDialog, NameField, SelectField, TextArea, TextField, useForm, type Option } from '../../kit';
+import {
+  Advanced,
+  Checkbox,
+  FieldRow,
+  FormDialog,
+  NameField,
+  SelectField,
+  TextArea,
+  TextField,
+  useForm,
+  type Option,
+} from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { boolFlag, words, type Closable } from '../shared';
 
@@ -36,12 +47,19 @@ const initial = (target?: Target) => ({
 function toSettings(values: ReturnType<typeof initial>): Monitor['NotificationSettings'] {
   const { kind, url, token, host, port, security, from, username, password } = values;
   const ca = values.ca || undefined;
-  const server = kind === 'mail' ? { smtp: { host, port: Number(port) || undefined, security, from, username, password, ca } } : { endpoint: { url, token: token || undefined, ca } };
+  const server =
+    kind === 'mail'
+      ? { smtp: { host, port: Number(port) || undefined, security, from, username, password, ca } }
+      : { endpoint: { url, token: token || undefined, ca } };
   return {
     enabled: values.enabled,
     ...(values.setsServer && server),
     ...(kind === 'mail' && { to: words(values.to) }),
-    ...(kind !== 'heartbeat' && { min_severity: values.severity, checks: words(values.checks), exclude_checks: words(values.excluded) }),
+    ...(kind !== 'heartbeat' && {
+      min_severity: values.severity,
+      checks: words(values.checks),
+      exclude_checks: words(values.excluded),
+    }),
   };
 }
 
@@ -65,13 +83,21 @@ export function TargetForm({ target, onClose }: { target?: Target } & Closable) 
   const { values, bind } = useForm(initial(target));
   const { name, kind, setsServer } = values;
   const settings = toSettings(values);
-  const command = target ? ['update', name, boolFlag('enabled', values.enabled), '--clear-checks'] : ['create', name, flag('kind', kind)];
-  const submit = () => target
+  const command = target
+    ? ['update', name, boolFlag('enabled', values.enabled), '--clear-checks']
+    : ['create', name, flag('kind', kind)];
+  const submit = () =>
+    target
       ? monitor.PATCH('/v1/notification-targets/{target}', { params: { path: { target: name } }, body: settings })
       : monitor.POST('/v1/notification-targets', { body: { name, kind, settings } });
   return (
-    <FormDialog title={target ? `Edit target ${name}` : 'Add notification target'} submitLabel={target ? 'Save' : 'Add target'} onClose={onClose} onSubmit={submit}
-      cli={cli('notification', 'target', command, toFlags(settings))}>
+    <FormDialog
+      title={target ? `Edit target ${name}` : 'Add notification target'}
+      submitLabel={target ? 'Save' : 'Add target'}
+      onClose={onClose}
+      onSubmit={submit}
+      cli={cli('notification', 'target', command, toFlags(settings))}
+    >
       {target ? (
         <>
           <Checkbox label="Enabled" {...bind('enabled')} />
@@ -94,13 +120,25 @@ export function TargetForm({ target, onClose }: { target?: Target } & Closable) 
           </FieldRow>
           <FieldRow>
             <TextField label="Username" {...bind('username')} />
-            <TextField label="Password" type="password" autoComplete="new-password" required={!!values.username} {...bind('password')} />
+            <TextField
+              label="Password"
+              type="password"
+              autoComplete="new-password"
+              required={!!values.username}
+              {...bind('password')}
+            />
           </FieldRow>
         </>
       )}
       {setsServer && kind !== 'mail' && (
         <>
-          <TextField label="URL" type="url" required hint="It is stored encrypted and not shown again." {...bind('url')} />
+          <TextField
+            label="URL"
+            type="url"
+            required
+            hint="It is stored encrypted and not shown again."
+            {...bind('url')}
+          />
           <TextField label="Bearer token" type="password" autoComplete="new-password" {...bind('token')} />
         </>
       )}
@@ -115,7 +153,11 @@ export function TargetForm({ target, onClose }: { target?: Target } & Closable) 
       )}
       {setsServer && (
         <Advanced>
-          <TextArea label="CA certificate" hint="In PEM format, if the system does not trust the server." {...bind('ca')} />
+          <TextArea
+            label="CA certificate"
+            hint="In PEM format, if the system does not trust the server."
+            {...bind('ca')}
+          />
         </Advanced>
       )}
     </FormDialog>

@@ -6,7 +6,13 @@ export default {
     {
       path: '/notifications',
       load: async () => (await import('./Notifications')).Notifications,
-      nav: { section: 'System', label: 'Notifications', icon: Bell, order: 65, permission: 'cluster.notification.list' },
+      nav: {
+        section: 'System',
+        label: 'Notifications',
+        icon: Bell,
+        order: 65,
+        permission: 'cluster.notification.list',
+      },
     },
   ],
 } satisfies Area;

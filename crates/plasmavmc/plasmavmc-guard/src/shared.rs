@@ -161,15 +161,20 @@ impl Shared {
             Level::Pause => "pause",
             Level::Kill => "kill",
         };
+        let lease_held = inner.guard.may_start_until_ms().is_some_and(|until| now < until);
+        let trouble = match inner.trouble.as_str() {
+            "" if !lease_held => "Chainfire is slow to confirm the renewal",
+            known => known,
+        };
         Standing {
             level,
-            lease_held: inner.guard.may_start_until_ms().is_some_and(|until| now < until),
+            lease_held,
             fenced: inner.guard.is_fenced(),
             without_proof_ms: inner.guard.without_proof_ms(now),
             movable_guests: inner.movable,
             guests_still: inner.still.len(),
             guests_killed: inner.killed,
-            trouble: inner.trouble.clone(),
+            trouble: trouble.to_owned(),
             watchdog,
         }
     }
