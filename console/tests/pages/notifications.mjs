@@ -25,7 +25,8 @@ export async function run(t) {
     assert.match(titles.join(), /test notification/);
     await ui.create('Add silence', { Check: 'node-down', Comment: MARKUP }, 'Add silence');
     await ui.look();
-    await ui.act('End', 'node-down', 'End silence');
+    const [{ id }] = await t.json('notification', 'silence', 'list');
+    await ui.act('End', id, 'End silence');
     await ui.act('Delete', 'phone', 'Delete target');
     assert.deepEqual(await t.json('notification', 'target', 'list'), []);
     server.close();
