@@ -31,6 +31,7 @@ pub(crate) mod os_update;
 mod package;
 pub(crate) mod rack;
 pub(crate) mod reboot;
+pub(crate) mod release;
 mod rescue;
 pub(crate) mod restore;
 mod server_hardware;

@@ -24,6 +24,7 @@ pub(crate) mod monitoring;
 pub(crate) mod network;
 pub(crate) mod nic;
 pub(crate) mod node;
+pub(crate) mod notification;
 pub(crate) mod orphan;
 pub(crate) mod quota;
 pub(crate) mod trash;
@@ -62,7 +63,7 @@ const GLOBAL: &str = "Global options";
 #[derive(Parser)]
 #[command(
     name = "hearth",
-    version,
+    version = env!("HEARTH_VERSION"),
     about = "A private cloud: virtual machines, DNS, databases and identity",
     after_help = "Start with `hearth up`. `hearth help COMMAND` describes a command; docs/guides/command-line.md has the exit codes."
 )]
@@ -122,6 +123,9 @@ pub(crate) enum Command {
     },
     /// Show the logs of the cluster's services
     Logs(monitoring::Logs),
+    /// Manage notifications by mail and webhook
+    #[command(subcommand)]
+    Notification(notification::Notification),
     /// Collect health, settings, logs and metrics, without secrets, for a bug report
     SupportBundle {
         /// The file to create (default: `hearth-support-TIME.tar.gz`)

@@ -430,7 +430,8 @@ pub static ROLES: &[Role] = &[
         sets: &[RoleSet::ControlPlane, RoleSet::Witness],
         ports: &[MONITOR],
         store: StoreAccess::Prefixes {
-            write: &[],
+            // Below a prefix that every release reserves: `/monitor/` may hold users' keys.
+            write: &["/aegis/monitor/"],
             read: &[POLICY],
         },
         settings: monitor,
