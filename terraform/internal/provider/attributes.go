@@ -106,6 +106,12 @@ func textSet(p presence, description string, modifiers ...modifier) schema.SetAt
 	return attribute
 }
 
+func numberSet(p presence, description string) schema.SetAttribute {
+attribute := textSet(p, description)
+attribute.ElementType = types.Int64Type
+return attribute
+}
+
 func textList(p presence, description string, modifiers ...modifier) schema.ListAttribute {
 	attribute := schema.ListAttribute{
 		Description: description, ElementType: types.StringType, PlanModifiers: planned[planmodifier.List](p, modifiers),

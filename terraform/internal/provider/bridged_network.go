@@ -27,7 +27,11 @@ var bridgedNetworks = &kind[bridgedNetwork, *bridgedNetwork]{
 		"projects":        textSet(optional, "Projects that may use it."),
 		"all_projects":    flag(false, "Offer it to every project."),
 		"custom_macs":     flag(false, "Let projects choose their NICs' MAC addresses."),
-		"addresses": schema.SingleNestedAttribute{
+		"static_ranges": textSet(optional, "IPv4 or IPv6 addresses that projects may choose: `FIRST-LAST`, a CIDR block or one address."),
+"ipv6_prefixes": textSet(optional, "The LAN's IPv6 prefixes. Default: filtered NICs carry no IPv6."),
+"trunk_vlans": numberSet(optional, "VLAN IDs that trunk NICs may carry."),
+"trusted_projects": textSet(optional, "Projects that may have unfiltered and trunk NICs."),
+"addresses": schema.SingleNestedAttribute{
 			Optional: true, Description: "Addresses that Hearth assigns. Default: the LAN's DHCP server assigns them.",
 			Attributes: attributes{
 				"subnet":      text(required, "The LAN's IPv4 subnet."),
@@ -50,6 +54,10 @@ type bridgedNetwork struct {
 	AllProjects    bool              `tfsdk:"all_projects"`
 	CustomMACs     bool              `tfsdk:"custom_macs"`
 	Addresses      *bridgedAddresses `tfsdk:"addresses"`
+StaticRanges []string `tfsdk:"static_ranges"`
+IPv6Prefixes []string `tfsdk:"ipv6_prefixes"`
+TrunkVLANs []int64 `tfsdk:"trunk_vlans"`
+TrustedProjects []string `tfsdk:"trusted_projects"`
 }
 
 type bridgedAddresses struct {
@@ -68,6 +76,8 @@ func (b *bridgedNetwork) config() api.BridgedNetworkConfig {
 	return api.BridgedNetworkConfig{
 		Bridge: b.Bridge, Uplink: b.Uplink, NodeInterfaces: b.NodeInterfaces, Vlan: b.VLAN, Projects: b.Projects,
 		AllProjects: &b.AllProjects, CustomMacs: &b.CustomMACs, Addresses: (*api.BridgedAddresses)(b.Addresses),
+StaticRanges: nonEmpty(b.StaticRanges), Ipv6Prefixes: nonEmpty(b.IPv6Prefixes),
+TrunkVlans: nonEmpty(b.TrunkVLANs), TrustedProjects: nonEmpty(b.TrustedProjects),
 	}
 }
 
@@ -110,7 +120,9 @@ func (b *bridgedNetwork) read(ctx context.Context, s *session) error {
 	b.ID, b.Bridge, b.Uplink, b.VLAN = &found.Name, config.Bridge, config.Uplink, config.Vlan
 	b.Projects, b.AllProjects, b.CustomMACs = nonEmpty(config.Projects), value(config.AllProjects), value(config.CustomMacs)
 	b.NodeInterfaces, b.Addresses = nil, (*bridgedAddresses)(config.Addresses)
-	if len(config.NodeInterfaces) > 0 {
+	b.StaticRanges, b.IPv6Prefixes = nonEmpty(config.StaticRanges), nonEmpty(config.Ipv6Prefixes)
+b.TrunkVLANs, b.TrustedProjects = nonEmpty(config.TrunkVlans), nonEmpty(config.TrustedProjects)
+if len(config.NodeInterfaces) > 0 {
 		b.NodeInterfaces = config.NodeInterfaces
 	}
 	if b.Addresses != nil {

@@ -27,9 +27,20 @@ pub(crate) enum Bridge {
         /// Leave addresses to the LAN's DHCP server again
         #[arg(long, conflicts_with_all = ["subnet", "range", "gateway", "dns"])]
         lan_dhcp: bool,
+        /// Empty a list (repeatable); a list that is given replaces the present one
+        #[arg(long, value_name = "LIST")]
+        clear: Vec<BridgeList>,
     },
     /// Delete an unused bridged network, and undo its changes on the hosts
     Delete { name: Name },
+}
+
+#[derive(Clone, Copy, clap::ValueEnum)]
+pub(crate) enum BridgeList {
+    StaticRanges,
+    Ipv6Prefixes,
+    TrunkVlans,
+    TrustedProjects,
 }
 
 /// The settings of a bridged network.
@@ -68,6 +79,18 @@ pub(crate) struct BridgeSettings {
     /// Let projects choose MAC addresses, with which they can impersonate hosts of the LAN (default: false)
     #[arg(long, value_name = "BOOL")]
     pub(crate) custom_macs: Option<bool>,
+    /// Let projects choose these IPv4 or IPv6 addresses: FIRST-LAST, a CIDR block or one address (repeatable)
+    #[arg(long, value_name = "RANGE")]
+    pub(crate) static_range: Vec<String>,
+    /// Carry IPv6, with SLAAC addresses in this prefix of the LAN (repeatable)
+    #[arg(long, value_name = "CIDR")]
+    pub(crate) ipv6_prefix: Vec<String>,
+    /// Offer these VLANs to trunk NICs, such as 10,20
+    #[arg(long, value_name = "IDS", value_delimiter = ',')]
+    pub(crate) trunk_vlan: Vec<u16>,
+    /// Let this project have unfiltered and trunk NICs, with which it can impersonate hosts of the LAN (repeatable)
+    #[arg(long, value_name = "PROJECT")]
+    pub(crate) trust_project: Vec<String>,
 }
 
 #[derive(Subcommand)]

@@ -38,6 +38,12 @@ pub(crate) enum IpPool {
         /// The nodes' interface to announce its addresses on (default: the one that routes them)
         #[arg(long, value_name = "NAME")]
         interface: Option<String>,
+        /// The range is this node's own address, which projects share for port forwards
+        #[arg(long, requires = "ports", conflicts_with = "interface")]
+        node: Option<String>,
+        /// The ports of the node's address that projects may forward, such as 80,443,9000-9099
+        #[arg(long, value_delimiter = ',', requires = "node")]
+        ports: Vec<String>,
     },
     /// Change a pool
     Update {
@@ -72,6 +78,9 @@ pub(crate) struct IpPoolChanges {
     /// The nodes' interface to announce its addresses on; '' for the one that routes them
     #[arg(long, value_name = "NAME")]
     pub(crate) interface: Option<String>,
+    /// Replace the ports of a node's address that projects may forward
+    #[arg(long, value_delimiter = ',')]
+    pub(crate) ports: Vec<String>,
 }
 
 /// Where a new address comes from.

@@ -1,6 +1,6 @@
 //! Arguments of `hearth vm nic`, and the NIC options of `hearth vm create`.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use clap::{Args, Subcommand};
 use plasmavmc_client::nics::{AllowedAddress, NicCreate};
@@ -32,6 +32,9 @@ pub(crate) enum Nic {
         /// IPv4 address (default: a free one)
         #[arg(long, value_name = "IP")]
         address: Option<Ipv4Addr>,
+        /// IPv6 address from a static range of a bridged network
+        #[arg(long, value_name = "IP")]
+        ipv6_address: Option<Ipv6Addr>,
         /// MAC address (default: a generated one)
         #[arg(long)]
         mac: Option<String>,
@@ -49,6 +52,9 @@ pub(crate) enum Nic {
         /// Remove all allowed addresses
         #[arg(long, conflicts_with = "allow_address")]
         clear_allowed_addresses: bool,
+        /// Remove all VLANs of its trunk
+        #[arg(long, conflicts_with = "trunk_vlan")]
+        clear_trunk_vlans: bool,
         #[command(flatten)]
         wait: Wait,
     },
@@ -78,6 +84,12 @@ pub(crate) struct NicOptions {
     /// Limit the traffic from the guest
     #[arg(long, value_name = "RATE", value_parser = rate)]
     pub(crate) egress_limit: Option<u64>,
+    /// On a bridged network, pass tagged frames of these VLANs unfiltered, such as 10,20
+    #[arg(long, value_name = "IDS", value_delimiter = ',')]
+    pub(crate) trunk_vlan: Vec<u16>,
+    /// On a bridged network, turn anti-spoofing and security groups off
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) unfiltered: Option<bool>,
 }
 
 #[derive(Args)]
@@ -147,7 +159,7 @@ fn nic(text: &str) -> Result<NicCreate, String> {
             Some(_) => Err("it is given twice".to_owned()),
         }
     }
-    let mut nic = NicCreate::default();
+    let (mut nic, mut unfiltered) = (NicCreate::default(), None);
     // An empty text is a NIC in the shared network.
     for item in text.split_terminator(',') {
         let (key, value) = item.split_once('=').unwrap_or(("network", item));
@@ -155,6 +167,9 @@ fn nic(text: &str) -> Result<NicCreate, String> {
             "network" => once(&mut nic.network, value.parse::<String>()),
             "index" => once(&mut nic.index, value.parse::<u8>()),
             "address" => once(&mut nic.address, value.parse::<Ipv4Addr>()),
+            "ipv6-address" => once(&mut nic.ipv6_address, value.parse::<Ipv6Addr>()),
+            "unfiltered" => once(&mut unfiltered, value.parse::<bool>()),
+            "trunk-vlan" => value.parse::<u16>().map(|vlan| nic.trunk_vlans.push(vlan)).map_err(|error| error.to_string()),
             "mac" => once(&mut nic.mac, value.parse::<String>()),
             "mtu" => once(&mut nic.mtu, value.parse::<u16>()),
             "ingress-limit" => once(&mut nic.ingress_bits_per_second, rate(value)),
@@ -164,12 +179,13 @@ fn nic(text: &str) -> Result<NicCreate, String> {
                 Ok(())
             }
             "allow-address" => allowed_address(value).map(|allowed| nic.allowed_addresses.push(allowed)),
-            _ => Err("unknown key; use network, index, address, mac, security-group, allow-address, mtu, ingress-limit or \
-                      egress-limit"
+            _ => Err("unknown key; use network, index, address, mac, security-group, allow-address, mtu, ingress-limit, \
+                      egress-limit, ipv6-address, trunk-vlan or unfiltered"
                 .to_owned()),
         };
         set.map_err(|why| format!("`{key}`: {why}"))?;
     }
+    nic.unfiltered = unfiltered.unwrap_or(false);
     Ok(nic)
 }
 

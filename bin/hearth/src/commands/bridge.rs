@@ -8,7 +8,7 @@ use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::bridges::{BridgedNetwork, BridgedNetworkConfig, BridgedNetworkCreate};
 
 use super::Env;
-use crate::cli::bridge::{Bridge as Command, BridgeSettings};
+use crate::cli::bridge::{Bridge as Command, BridgeList, BridgeSettings};
 use crate::failure::fail;
 use crate::output::{Row, note};
 
@@ -100,10 +100,19 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             settings,
             untagged,
             lan_dhcp,
+            clear,
         } => {
             let mut config = client.get_bridged_network(&name).await?.config;
             config.vlan.take_if(|_| untagged);
             config.addresses.take_if(|_| lan_dhcp);
+            for list in clear {
+                match list {
+                    BridgeList::StaticRanges => config.static_ranges.clear(),
+                    BridgeList::Ipv6Prefixes => config.ipv6_prefixes.clear(),
+                    BridgeList::TrunkVlans => config.trunk_vlans.clear(),
+                    BridgeList::TrustedProjects => config.trusted_projects.clear(),
+                }
+            }
             apply(settings, &mut config)?;
             client.update_bridged_network(&name, &config).await?;
             wait(env, &client, &name).await
@@ -113,6 +122,12 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             note(format!("deleted the bridged network `{name}`"));
             Ok(())
         }
+    }
+}
+
+fn replace<T>(list: &mut Vec<T>, given: Vec<T>) {
+    if !given.is_empty() {
+        *list = given;
     }
 }
 
@@ -140,6 +155,10 @@ fn apply(given: BridgeSettings, config: &mut BridgedNetworkConfig) -> Result<()>
         (config.all_projects, config.projects) = (given.all_projects, given.allow_project);
     }
     config.vlan = given.vlan.or(config.vlan);
+    replace(&mut config.static_ranges, given.static_range);
+    replace(&mut config.ipv6_prefixes, given.ipv6_prefix);
+    replace(&mut config.trunk_vlans, given.trunk_vlan);
+    replace(&mut config.trusted_projects, given.trust_project);
     config.custom_macs = given.custom_macs.unwrap_or(config.custom_macs);
     if given.range.is_some() || given.subnet.is_some() || given.gateway.is_some() || !given.dns.is_empty() {
         let mut addresses = config.addresses.take().unwrap_or_default();
@@ -203,7 +222,11 @@ fn show(env: &Env, network: &BridgedNetwork) -> Result<()> {
     }
     fields.extend([
         ("custom macs", config.custom_macs.to_string()),
+        ("static ranges", config.static_ranges.join(", ")),
+        ("ipv6 prefixes", config.ipv6_prefixes.join(", ")),
+        ("trunk vlans", super::nic::vlans(&config.trunk_vlans)),
         ("projects", projects(config)),
+        ("trusted projects", config.trusted_projects.join(", ")),
         ("vms", network.vms.join(", ")),
     ]);
     for node in &network.nodes {

@@ -27,6 +27,10 @@ fn addresses(nic: &Nic) -> String {
     }
 }
 
+pub(super) fn vlans(vlans: &[u16]) -> String {
+    Vec::from_iter(vlans.iter().map(u16::to_string)).join(",")
+}
+
 impl Row for Nic {
     const HEADER: &'static [&'static str] = &["index", "network", "mac", "address", "security groups"];
 
@@ -36,7 +40,11 @@ impl Row for Nic {
             network(self),
             self.mac.clone(),
             addresses(self),
-            self.security_groups.join(","),
+            if self.unfiltered {
+                "(unfiltered)".to_owned()
+            } else {
+                self.security_groups.join(",")
+            },
         ]
     }
 }
@@ -65,6 +73,8 @@ fn show(env: &Env, nic: &Nic) -> Result<()> {
         ("security groups", nic.security_groups.join(", ")),
         ("allowed addresses", allowed.collect::<Vec<_>>().join(", ")),
         ("mtu", nic.mtu.map(|mtu| mtu.to_string()).unwrap_or_default()),
+        ("trunk vlans", vlans(&nic.trunk_vlans)),
+        ("unfiltered", if nic.unfiltered { "yes" } else { "" }.to_owned()),
         ("ingress limit", limit(nic.ingress_bits_per_second)),
         ("egress limit", limit(nic.egress_bits_per_second)),
     ];
@@ -85,6 +95,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             vm,
             network,
             index,
+            ipv6_address,
             address,
             mac,
             options,
@@ -94,6 +105,8 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             (nic.index, nic.network, nic.address, nic.mac) = (index, network, address, mac);
             nic.security_groups = options.security_group;
             nic.allowed_addresses = options.allow_address;
+            (nic.ipv6_address, nic.trunk_vlans) = (ipv6_address, options.trunk_vlan);
+            nic.unfiltered = options.unfiltered.unwrap_or(false);
             nic.mtu = options.mtu.filter(|mtu| *mtu > 0);
             nic.ingress_bits_per_second = options.ingress_limit;
             nic.egress_bits_per_second = options.egress_limit;
@@ -103,6 +116,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             vm,
             index,
             options,
+            clear_trunk_vlans,
             clear_allowed_addresses,
             wait,
         } => {
@@ -111,6 +125,9 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             update.allowed_addresses =
                 Some(options.allow_address).filter(|allowed| clear_allowed_addresses || !allowed.is_empty());
             update.mtu = options.mtu;
+            update.trunk_vlans =
+                Some(options.trunk_vlan).filter(|vlans| clear_trunk_vlans || !vlans.is_empty());
+            update.unfiltered = options.unfiltered;
             update.ingress_bits_per_second = options.ingress_limit;
             update.egress_bits_per_second = options.egress_limit;
             (

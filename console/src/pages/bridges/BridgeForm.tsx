@@ -23,6 +23,15 @@ const ADDRESSING = [
   { value: 'range', label: 'A range that Hearth assigns' },
 ];
 
+const LISTS = [
+  ['static_ranges', 'static-range'],
+  ['ipv6_prefixes', 'ipv6-prefix'],
+  ['trunk_vlans', 'trunk-vlan'],
+  ['trusted_projects', 'trust-project'],
+] as const;
+
+const list = (text: string) => (words(text).length > 0 ? words(text) : undefined);
+
 /** Creates a bridged network, or edits `existing`. */
 export function BridgeForm({ existing, onClose }: { existing?: Vmc['BridgedNetwork'] } & Closable) {
   const old = existing?.config ?? {};
@@ -40,6 +49,10 @@ export function BridgeForm({ existing, onClose }: { existing?: Vmc['BridgedNetwo
     all: old.all_projects ?? false,
     projects: old.projects ?? [],
     customMacs: old.custom_macs ?? false,
+    staticRanges: old.static_ranges?.join(', ') ?? '',
+    prefixes: old.ipv6_prefixes?.join(', ') ?? '',
+    trunkVlans: old.trunk_vlans?.join(', ') ?? '',
+    trusted: old.trusted_projects?.join(', ') ?? '',
   });
   const { name, kind, device, vlan, subnet, range, gateway, all, customMacs } = values;
   const [exceptions, projects] = [words(values.exceptions), all ? [] : values.projects];
@@ -55,6 +68,10 @@ export function BridgeForm({ existing, onClose }: { existing?: Vmc['BridgedNetwo
     all_projects: all,
     projects,
     custom_macs: customMacs,
+    static_ranges: list(values.staticRanges),
+    ipv6_prefixes: list(values.prefixes),
+    trunk_vlans: list(values.trunkVlans)?.map(Number),
+    trusted_projects: list(values.trusted),
   };
   const options = [
     flag(kind, device),
@@ -68,6 +85,9 @@ export function BridgeForm({ existing, onClose }: { existing?: Vmc['BridgedNetwo
       : flag('lan-dhcp', !!old.addresses),
     flag('all-projects', all),
     flag('allow-project', projects),
+    LISTS.map(([key, option]) =>
+      config[key] ? flag(option, config[key].map(String)) : flag('clear', old[key] && key.replace('_', '-')),
+    ),
     customMacs !== (old.custom_macs ?? false) && boolFlag('custom-macs', customMacs),
   ];
   return (
@@ -129,6 +149,14 @@ export function BridgeForm({ existing, onClose }: { existing?: Vmc['BridgedNetwo
           label="Let projects choose MAC addresses"
           hint="They can then impersonate hosts of the LAN."
           {...bind('customMacs')}
+        />
+        <TextField label="Static addresses" placeholder="192.0.2.20-192.0.2.29" {...bind('staticRanges')} />
+        <TextField label="IPv6 prefixes" placeholder="2001:db8:1::/64" {...bind('prefixes')} />
+        <TextField label="Trunk VLANs" placeholder="10, 20" pattern="[\d\s,]*" {...bind('trunkVlans')} />
+        <TextField
+          label="Trusted projects"
+          hint="They may have unfiltered and trunk NICs, and can then impersonate hosts of the LAN."
+          {...bind('trusted')}
         />
       </Advanced>
     </FormDialog>

@@ -59,6 +59,12 @@ checks! {
     FORWARD_DROP "forward-drop" Critical;
     INPUT_DROP "input-drop" Critical;
     NETWORK_OVERLAP "network-overlap" Critical;
+    NETWORK_DRIFT "host-network-drift" Critical;
+    FAILS_OPEN "firewall-fails-open" Warning;
+    UPLINK_DOWN "uplink-down" Critical;
+    GUESTS_UNREACHABLE "guests-unreachable" Critical;
+    ADDRESS_UNREACHABLE "address-unreachable" Critical;
+    BALANCER_UNHEALTHY "balancer-unhealthy" Warning;
     HOST_NETWORK "host-network" Warning;
     NO_QUORUM "chainfire-no-quorum" Critical;
     MEMBER_DOWN "chainfire-member-down" Critical;

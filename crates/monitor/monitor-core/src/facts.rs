@@ -339,6 +339,22 @@ pub struct AgentFacts {
     pub blocked_merges: Vec<String>,
     /// What on the host is in the way of guests' traffic.
     pub network: Vec<NetworkProblem>,
+    /// Which other nodes it reaches in each network of its guests.
+    pub network_probes: Vec<NetworkProbe>,
+}
+
+/// The result of a probe through one guest network.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NetworkProbe {
+    /// The network's number.
+    pub network: u16,
+    /// The network, for people.
+    pub name: String,
+    /// The MAC address with which the node replies.
+    pub mac: String,
+    /// Those of the nodes that have replied.
+    pub heard: Vec<String>,
 }
 
 /// A problem of the host's network.

@@ -30,7 +30,8 @@ pub(crate) async fn report(State(node): State<Arc<Node>>) -> Result<Json<Value>,
             volatility,
         )
     });
-    let findings = node.network.host_findings().await.into_iter();
+    let (findings, probes) = tokio::join!(node.network.host_findings(), node.network.probe_networks());
+    let findings = findings.into_iter();
     let network =
         findings.map(|found| json!({ "check": found.check, "cause": found.cause, "fix": found.cure }));
     let network: Vec<Value> = network.collect();
@@ -44,6 +45,7 @@ pub(crate) async fn report(State(node): State<Arc<Node>>) -> Result<Json<Value>,
         "shared_volatility": shared_volatility,
         "blocked_merges": node.blocked_merges.causes(),
         "network": network,
+        "network_probes": probes,
     })))
 }
 

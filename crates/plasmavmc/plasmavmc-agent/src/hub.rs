@@ -223,6 +223,18 @@ impl Session<'_> {
                         .filter(|_| self.node.network.has_firewall()),
                 )
                 .chain(self.node.network.edge().map(|_| plasmavmc_client::edge::FEATURE))
+                .chain(
+                    self.node
+                        .network
+                        .edge()
+                        .map(|_| plasmavmc_client::edge::NODE_ADDRESS_FEATURE),
+                )
+                .chain(
+                    self.node
+                        .network
+                        .has_firewall()
+                        .then_some(plasmavmc_client::nics::BRIDGED_FEATURE),
+                )
                 .chain(self.node.network.has_ipv6().then_some("ipv6"))
                 .chain(self.node.network.can_isolate().then_some("isolated_guests"))
                 .chain(plasmavmc_hypervisor::kvm::firmware::host_features())

@@ -40,6 +40,19 @@ pub struct BridgedNetworkConfig {
     /// The projects that may use the network.
     #[serde(default)]
     pub projects: Vec<String>,
+    /// Addresses that projects may choose for their NICs: `FIRST-LAST`, a CIDR block or one address, in IPv4 or IPv6. Nothing else on
+    /// the LAN may use them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub static_ranges: Vec<String>,
+    /// The LAN's IPv6 prefixes, in which guests may use their EUI-64 addresses. Default: filtered NICs carry no IPv6.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ipv6_prefixes: Vec<String>,
+    /// The VLAN IDs that trunk NICs may carry.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub trunk_vlans: Vec<u16>,
+    /// The projects that may have unfiltered and trunk NICs. They can then impersonate any host of the LAN and of those VLANs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub trusted_projects: Vec<String>,
 }
 
 /// The addresses that Hearth assigns on a bridged network.
@@ -78,7 +91,7 @@ pub struct BridgedNetworkCreate {
 pub struct BridgedNetwork {
     /// Name, which VMs give as their `network`.
     pub name: String,
-    /// Its settings. A project sees only `vlan`, `addresses` and `custom_macs`.
+    /// Its settings. A project sees neither the nodes' interfaces nor the projects.
     pub config: BridgedNetworkConfig,
     /// Its state on each node that runs VMs. Empty for a project.
     #[serde(default)]

@@ -12,6 +12,8 @@ use crate::{ClientError, PlasmaClient};
 
 /// The agent feature for secondary NICs and for the options of any NIC.
 pub const FEATURE: &str = "nics";
+/// The agent feature for static addresses, IPv6, trunks and unfiltered NICs on bridged networks.
+pub const BRIDGED_FEATURE: &str = "bridged_options";
 
 /// Addresses that a NIC may use besides its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -70,6 +72,16 @@ pub struct NicCreate {
     /// Limit of the traffic from the guest. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress_bits_per_second: Option<u64>,
+    /// An IPv6 address from a static range of its bridged network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, format = "ipv6")]
+    pub ipv6_address: Option<Ipv6Addr>,
+    /// The VLANs whose tagged frames pass, unfiltered. Only for a trusted project of a bridged network.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub trunk_vlans: Vec<u16>,
+    /// Neither anti-spoofing nor security groups apply. Only for a trusted project of a bridged network.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unfiltered: bool,
 }
 
 /// Changes to a NIC. What is omitted stays as it is.
@@ -93,6 +105,12 @@ pub struct NicUpdate {
     /// Limit of the traffic from the guest; 0 removes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress_bits_per_second: Option<u64>,
+    /// Replaces the VLANs of its trunk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trunk_vlans: Option<Vec<u16>>,
+    /// Neither anti-spoofing nor security groups apply. Only for a trusted project of a bridged network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unfiltered: Option<bool>,
 }
 
 /// A NIC of a VM.
@@ -129,6 +147,12 @@ pub struct Nic {
     /// Limit of the traffic from the guest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress_bits_per_second: Option<u64>,
+    /// The VLANs whose tagged frames pass, unfiltered. Only for a trusted project of a bridged network.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub trunk_vlans: Vec<u16>,
+    /// Neither anti-spoofing nor security groups apply. Only for a trusted project of a bridged network.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unfiltered: bool,
 }
 
 /// The NICs of a VM.

@@ -44,7 +44,7 @@ impl TraceRequest {
 /// What would happen to a packet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Trace {
-    /// `allowed`, `dropped`, or `unknown` if it depends on another project.
+    /// `allowed`, `dropped`, or `unknown` if it depends on another project or a node differs from its configuration.
     #[schema(example = "dropped")]
     pub verdict: String,
     /// Source address. Absent if the sender has none of the packet's family.
@@ -60,7 +60,7 @@ pub struct Trace {
 /// One decision about a traced packet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TraceStep {
-    /// `source`, `route`, `egress`, `ingress` or `destination`.
+    /// `source`, `route`, `egress`, `ingress`, `destination`, or `node` if a node may not do what is configured.
     pub stage: String,
     /// `allowed`, `dropped` or `unknown`.
     pub verdict: String,

@@ -16,6 +16,7 @@ pub mod admission;
 mod alloc;
 pub mod backup;
 pub mod bridge;
+pub mod bridged_port;
 pub mod edge;
 pub mod fence;
 mod firewall;

@@ -38,6 +38,7 @@ pub(super) fn node_network(status: &HostNetworkStatus) -> NodeNetwork {
         encrypted: status.encrypted,
         overlay_error: text(&status.overlay_error),
         bridges: bridges.collect(),
+        has_drifted: !status.differences.is_empty(),
     }
 }
 

@@ -1,17 +1,17 @@
 //! The bridged networks and the overlay as agents are told of them, kept by watch.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use chainfire_client::{KeyValue, Listing, WatchEvent};
-use hearth_types::Name;
+use hearth_types::{Name, ProjectId};
 use plasmavmc_client::agent::{BridgedDhcp, BridgedNetwork, HostNetworks, Overlay, OverlayPeer};
 use plasmavmc_core::Network;
 use plasmavmc_store::background::Cache;
 use plasmavmc_store::bridge::{BRIDGES, BridgeRecord, BridgesRecord, HOST_NETWORKS};
 use plasmavmc_store::node::name_of;
 use plasmavmc_store::overlay::{NodeNetwork, OVERLAY, OverlayRecord};
-use plasmavmc_store::records::NodeRecord;
+use plasmavmc_store::records::{ClaimRecord, NodeRecord};
 use plasmavmc_store::{StoreError, decode, keys};
 use tokio::sync::watch;
 
@@ -31,8 +31,8 @@ struct State {
     overlay: OverlayRecord,
     /// The routed nodes.
     nodes: BTreeMap<Name, Option<NodeNetwork>>,
-    /// The claimed MAC addresses, by network.
-    macs: BTreeMap<u16, BTreeSet<String>>,
+    /// The claimed MAC addresses with their projects, by network.
+    macs: BTreeMap<u16, BTreeMap<String, Option<ProjectId>>>,
 }
 
 fn mac_of(key: &[u8]) -> Option<(u16, String)> {
@@ -54,10 +54,11 @@ impl State {
             self.overlay = record.map(|record| record.value).unwrap_or_default();
         } else if let Some((number, mac)) = mac_of(key) {
             let macs = self.macs.entry(number).or_default();
-            return Ok(if kv.is_some() {
-                macs.insert(mac)
+            return Ok(if let Some(kv) = kv {
+                let project = decode::<ClaimRecord>(kv).ok().map(|claim| claim.value.project_id);
+                macs.insert(mac, project) != Some(project)
             } else {
-                macs.remove(&mac)
+                macs.remove(&mac).is_some()
             });
         } else if let Some(name) = name_of(key, "/info") {
             // A node whose record cannot be read is no peer, and must not hold up the others.
@@ -74,6 +75,10 @@ impl State {
 
     fn bridge(&self, name: &Name, bridge: &BridgeRecord) -> BridgedNetwork {
         let settings = &bridge.settings;
+        let macs = self.macs.get(&bridge.number).into_iter().flatten();
+        let trusted = macs
+            .clone()
+            .filter(|(_, project)| project.is_some_and(|id| settings.trusted_projects.contains(&id)));
         BridgedNetwork {
             name: name.to_string(),
             number: bridge.number.into(),
@@ -90,12 +95,26 @@ impl State {
                     .unwrap_or_default(),
                 dns_servers: addresses.dns_servers.iter().map(ToString::to_string).collect(),
             }),
-            macs: self
-                .macs
-                .get(&bridge.number)
-                .into_iter()
-                .flatten()
-                .cloned()
+            macs: macs.map(|(mac, _)| mac.clone()).collect(),
+            trusted_macs: trusted.map(|(mac, _)| mac.clone()).collect(),
+            static_ranges: settings
+                .grants
+                .static_ranges
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
+            ipv6_prefixes: settings
+                .grants
+                .ipv6_prefixes
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
+            trunk_vlans: settings
+                .grants
+                .trunk_vlans
+                .iter()
+                .copied()
+                .map(u32::from)
                 .collect(),
             generation: bridge.generation,
         }

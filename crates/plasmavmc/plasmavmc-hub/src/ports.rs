@@ -40,6 +40,20 @@ pub(super) fn nic(vm: &VmRecord, port: &Port, config: &PlasmaConfig) -> Nic {
             .unwrap_or_default(),
         index: port.index.into(),
         serial: options.serial,
+        static_ipv4: options.bridged.static_ipv4,
+        static_ipv6: options
+            .bridged
+            .static_ipv6
+            .map(|address| address.to_string())
+            .unwrap_or_default(),
+        trunk_vlans: options
+            .bridged
+            .trunk_vlans
+            .iter()
+            .copied()
+            .map(u32::from)
+            .collect(),
+        unfiltered: options.bridged.unfiltered,
         security_groups: match port.index {
             0 => Vec::new(),
             _ => ids(vm.project_id, &port.security_groups),

@@ -22,6 +22,8 @@ use plasmavmc_vms::App;
 use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
 use plasmavmc_vms::vm::invalid;
 
+use crate::bridge_grants;
+
 /// Most projects, and most nodes, that a network names. All networks must fit into one record.
 const MAX_NAMED: usize = 128;
 
@@ -48,6 +50,10 @@ fn projects(app: &App, config: &BridgedNetworkConfig) -> Result<Option<BTreeSet<
         let both = || invalid("give either `all_projects` or `projects`");
         return config.projects.is_empty().then_some(None).ok_or_else(both);
     }
+    project_ids(app, &config.projects).map(Some)
+}
+
+fn project_ids(app: &App, names: &[String]) -> Result<BTreeSet<ProjectId>, ApiError> {
     let id = |text: &String| {
         let project = app.authorizer().project(&name(text)?);
         let missing = || {
@@ -55,12 +61,7 @@ fn projects(app: &App, config: &BridgedNetworkConfig) -> Result<Option<BTreeSet<
         };
         project.map(|project| project.id).ok_or_else(missing)
     };
-    config
-        .projects
-        .iter()
-        .map(id)
-        .collect::<Result<_, ApiError>>()
-        .map(Some)
+    names.iter().map(id).collect()
 }
 
 fn addresses(app: &App, given: &BridgedAddresses) -> Result<LanAddresses, ApiError> {
@@ -90,7 +91,13 @@ fn settings(app: &App, config: &BridgedNetworkConfig) -> Result<BridgeSettings, 
             invalid(format!("invalid VLAN ID {vlan}")).hint("use 1 to 4094, or omit it for untagged frames")
         );
     }
-    if config.projects.len().max(config.node_interfaces.len()) > MAX_NAMED {
+    if config
+        .projects
+        .len()
+        .max(config.node_interfaces.len())
+        .max(config.trusted_projects.len())
+        > MAX_NAMED
+    {
         return Err(invalid(format!(
             "a bridged network can name at most {MAX_NAMED} projects and {MAX_NAMED} nodes"
         ))
@@ -106,6 +113,8 @@ fn settings(app: &App, config: &BridgedNetworkConfig) -> Result<BridgeSettings, 
         node_interfaces,
         vlan: config.vlan,
         projects: projects(app, config)?,
+        grants: bridge_grants::parse(app, config)?,
+        trusted_projects: project_ids(app, &config.trusted_projects)?,
         ports: VmBridge {
             addresses: config
                 .addresses
@@ -141,6 +150,10 @@ fn summary(name: &Name, bridge: &BridgeRecord) -> BridgedNetwork {
     shown.created_at = rfc3339(bridge.created_at_ms);
     shown.config.vlan = bridge.settings.vlan;
     shown.config.custom_macs = ports.custom_macs;
+    let grants = &bridge.settings.grants;
+    shown.config.static_ranges = grants.static_ranges.iter().map(ToString::to_string).collect();
+    shown.config.ipv6_prefixes = grants.ipv6_prefixes.iter().map(ToString::to_string).collect();
+    shown.config.trunk_vlans = grants.trunk_vlans.iter().copied().collect();
     shown.config.addresses = ports.addresses.as_ref().map(|addresses| {
         let mut shown = BridgedAddresses::default();
         shown.subnet = addresses.subnet.to_string();
@@ -193,6 +206,12 @@ fn details(app: &App, name: &Name, bridge: &BridgeRecord, nodes: &[NodeSnapshot]
     let projects = projects.filter_map(|id| app.authorizer().project_by_id(*id));
     shown.config.projects = projects.map(|project| project.name.to_string()).collect();
     shown.config.projects.sort();
+    let trusted = settings
+        .trusted_projects
+        .iter()
+        .filter_map(|id| app.authorizer().project_by_id(*id));
+    shown.config.trusted_projects = trusted.map(|project| project.name.to_string()).collect();
+    shown.config.trusted_projects.sort();
     shown.nodes = nodes.iter().map(|node| on_node(name, bridge, node)).collect();
     shown
 }
@@ -357,10 +376,10 @@ pub async fn update(
         let mut bridges = store.bridges().await?;
         let (name, mut bridge) = find(&bridges.value, name)?;
         check_unique(&bridges.value, &name, &settings)?;
-        let mut unused = None;
+        let mut unused = bridge_grants::check_withdrawn(store, &bridge, &settings.grants).await?;
         if moves_ports(&bridge.settings, &settings) {
             let refusal = "its interface, VLAN and subnet cannot change, and its range can only grow";
-            unused = Some(check_unused(store, &name, &bridge, refusal).await?);
+            unused.push(check_unused(store, &name, &bridge, refusal).await?);
         }
         bridge.settings = settings.clone();
         bridge.generation += 1;

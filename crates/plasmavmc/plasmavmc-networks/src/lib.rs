@@ -13,6 +13,7 @@
 )]
 
 pub mod bridge;
+mod bridge_grants;
 pub mod edge;
 pub mod network;
 pub mod network_ipv6;

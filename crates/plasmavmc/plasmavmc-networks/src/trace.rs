@@ -7,7 +7,7 @@ use iam_client::OpContext;
 use plasmavmc_client::edge::TransportProtocol;
 use plasmavmc_client::trace::{Trace, TraceRequest, TraceStep};
 use plasmavmc_client::types::SecurityRule;
-use plasmavmc_core::trace::{self, Endpoint, External, Forward, Packet, Segment, Step, Topology};
+use plasmavmc_core::trace::{self, Endpoint, External, Forward, Packet, Segment, Step, Topology, Verdict};
 use plasmavmc_core::{DEFAULT_GROUP, NetworkMode, Phase, Traffic};
 use plasmavmc_hub::config::PlasmaConfig;
 use plasmavmc_store::Stored;
@@ -177,6 +177,62 @@ fn candidates<'a>(
     Ok(ports)
 }
 
+/// The NICs that an end of a trace stands for, also behind a floating IP.
+fn ports_of<'a>(end: Endpoint<'a>, topology: &'a Topology) -> Vec<&'a String> {
+    match end {
+        Endpoint::Port(port) => vec![&port.name],
+        Endpoint::Address(address) => {
+            let own = topology
+                .ports
+                .iter()
+                .filter(|port| port.address == address || port.ipv6.is_some_and(|own| own == address));
+            let external = topology
+                .external
+                .iter()
+                .filter(|external| external.address == address);
+            let targets = external
+                .flat_map(|external| external.forwards.iter().flatten())
+                .map(|forward| &forward.target);
+            own.map(|port| &port.name).chain(targets).collect()
+        }
+    }
+}
+
+/// A step for each node of these NICs whose kernel may not do what the configuration says. The details are for administrators.
+async fn node_steps(
+    scope: &Scope<'_>,
+    views: &[VmView],
+    ports: &[&String],
+) -> Result<Vec<TraceStep>, ApiError> {
+    let vms = views.iter().map(|view| &view.record.value);
+    let involved = vms.filter(|vm| {
+        ports
+            .iter()
+            .any(|port| port.split('/').next() == Some(vm.name.as_str()))
+    });
+    let mut steps = Vec::new();
+    for name in std::collections::BTreeSet::from_iter(involved.map(|vm| &vm.placed.node)) {
+        let node = scope.store.node(name).await?.filter(|node| node.alive);
+        let detail = match node.map(|node| node.info.value.network.unwrap_or_default()) {
+            None => {
+                format!("the agent of node {name} is down, so its kernel may differ from this configuration")
+            }
+            Some(network) if network.has_drifted || network.overlay_error.is_some() => {
+                format!("the kernel of node {name} differs from this configuration; `hearth status` says how")
+            }
+            Some(_) => continue,
+        };
+        steps.push(TraceStep {
+            stage: "node".to_owned(),
+            verdict: Verdict::Unknown.as_str().to_owned(),
+            detail,
+            security_group: None,
+            rule: None,
+        });
+    }
+    Ok(steps)
+}
+
 fn wire_step(step: Step) -> TraceStep {
     let (group, rule) = step.rule.unzip();
     TraceStep {
@@ -238,10 +294,21 @@ pub async fn trace(
         },
     )
     .map_err(|error| refused(&error))?;
+    let doubts = node_steps(
+        &scope,
+        &views,
+        &[from, to].map(|end| ports_of(end, &topology)).concat(),
+    )
+    .await?;
+    let verdict = if doubts.is_empty() {
+        traced.verdict()
+    } else {
+        Verdict::Unknown
+    };
     Ok(Trace {
-        verdict: traced.verdict().as_str().to_owned(),
+        verdict: verdict.as_str().to_owned(),
         source: traced.source.map(|address| address.to_string()),
         destination: traced.destination.map(|address| address.to_string()),
-        steps: traced.steps.into_iter().map(wire_step).collect(),
+        steps: traced.steps.into_iter().map(wire_step).chain(doubts).collect(),
     })
 }

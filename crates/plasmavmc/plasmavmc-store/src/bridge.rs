@@ -8,6 +8,7 @@ use std::net::Ipv4Addr;
 use chainfire_client::Compare;
 use hearth_types::{Name, ProjectId};
 use plasmavmc_core::bridge::{InterfaceName, LanAddresses};
+use plasmavmc_core::bridged_port::Grants;
 use plasmavmc_core::nic::MacAddress;
 use plasmavmc_core::{Desired, Network, Phase};
 use serde::{Deserialize, Serialize};
@@ -56,6 +57,11 @@ pub struct BridgeSettings {
     /// `None`: all.
     pub projects: Option<BTreeSet<ProjectId>>,
     pub ports: VmBridge,
+    #[serde(default)]
+    pub grants: Grants,
+    /// Those that may have unfiltered and trunk NICs.
+    #[serde(default)]
+    pub trusted_projects: BTreeSet<ProjectId>,
 }
 
 /// What a port's record has about its bridged network.
@@ -146,7 +152,8 @@ impl Store {
             (port.network_number(), port.mac()) == (Some(number), mac)
                 && port.bridge().is_some_and(|bridge| bridge.addresses.is_none())
         });
-        let Some(mut port) = port.filter(|port| port.address != address) else {
+        let Some(mut port) = port.filter(|port| port.address != address && !port.options.bridged.static_ipv4)
+        else {
             return Ok(true);
         };
         let mut after = before.clone();

@@ -3,6 +3,8 @@
 //! All pools are one record, and so are all external addresses of a project. An allocation rewrites the record of the pools,
 //! so no two allocations, and no allocation and change of a pool, can pass each other.
 
+mod stored;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -15,6 +17,7 @@ use plasmavmc_client::edge::{
 use plasmavmc_core::edge::PoolRange;
 use serde::{Deserialize, Serialize};
 
+use self::stored::{StoredEdge, StoredPools};
 use crate::records::{Record, VERSION};
 use crate::requests::WriteSet;
 use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, unchanged};
@@ -34,6 +37,7 @@ pub fn status_key(node: &Name) -> String {
 
 /// All IP pools.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredPools", into = "StoredPools")]
 pub struct PoolsRecord {
     version: u32,
     pub pools: BTreeMap<Name, Pool>,
@@ -63,11 +67,23 @@ pub struct Pool {
     pub default: bool,
     pub interface: Option<String>,
     pub created_at_ms: i64,
+    /// The node whose own address it holds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<Name>,
+    /// The first and last ports of that address that may be forwarded; sorted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<(u16, u16)>,
 }
 
 impl Pool {
     pub fn contains(&self, address: IpAddr) -> bool {
         self.ranges.iter().any(|range| range.contains(address))
+    }
+
+    pub fn grants(&self, forward: &Forward) -> bool {
+        self.ports
+            .iter()
+            .any(|(first, last)| *first <= forward.port && forward.last_port <= *last)
     }
 
     pub fn is_offered_to(&self, project: ProjectId) -> bool {
@@ -77,6 +93,7 @@ impl Pool {
 
 /// The external addresses of a project.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredEdge", into = "StoredEdge")]
 pub struct EdgeRecord {
     version: u32,
     pub project: Name,
@@ -97,6 +114,9 @@ pub struct Allocation {
     pub address: IpAddr,
     pub pool: Name,
     pub created_at_ms: i64,
+    /// It is a node's own address.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_nodes: bool,
 }
 
 /// A NIC of a VM. It may have been deleted since; then it counts as absent.
@@ -123,6 +143,12 @@ pub struct Forward {
     pub last_port: u16,
     pub target: Target,
     pub target_port: u16,
+}
+
+impl Forward {
+    pub fn overlaps(&self, other: &Self) -> bool {
+        self.protocol == other.protocol && self.port <= other.last_port && other.port <= self.last_port
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -206,6 +232,9 @@ pub struct StatusRecord {
     /// `None`: the cluster has one machine.
     pub node_address: Option<IpAddr>,
     pub addresses: BTreeMap<IpAddr, AddressStatus>,
+    /// The addresses for which it has no working link.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unreachable: BTreeSet<IpAddr>,
 }
 
 impl Record for StatusRecord {

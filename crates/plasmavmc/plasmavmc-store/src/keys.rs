@@ -15,6 +15,7 @@ pub const SESSIONS: &str = "/plasmavmc/v1/sessions/";
 pub const ADDRESSES: &str = "/plasmavmc/v1/addresses/";
 /// Chosen MAC addresses, by network number.
 pub const MACS: &str = "/plasmavmc/v1/macs/";
+pub const STATIC_IPV6: &str = "/plasmavmc/v1/staticipv6/";
 pub(crate) const VM_NAMES: &str = "/plasmavmc/v1/vmnames/";
 pub(crate) const IDEMPOTENCY: &str = "/plasmavmc/v1/idempotency/";
 pub const REQUESTS: &str = "/plasmavmc/v1/requests/";

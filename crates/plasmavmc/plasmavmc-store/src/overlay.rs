@@ -45,6 +45,9 @@ pub struct NodeNetwork {
     pub encrypted: bool,
     pub overlay_error: Option<String>,
     pub bridges: Vec<NodeBridge>,
+    /// Its kernel differs from the desired state, and the agent cannot repair that.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_drifted: bool,
 }
 
 /// The state of a bridged network on a node.

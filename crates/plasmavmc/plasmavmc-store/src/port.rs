@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use hearth_types::Name;
 use plasmavmc_client::nics::{self, NicCreate};
+use plasmavmc_core::bridged_port::BridgedOptions;
 use plasmavmc_core::nic::{AllowedAddress, MacAddress};
 use serde::{Deserialize, Serialize};
 
@@ -55,6 +56,8 @@ pub struct PortOptions {
     pub ingress_bits_per_second: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub egress_bits_per_second: Option<u64>,
+    #[serde(skip_serializing_if = "BridgedOptions::is_default")]
+    pub bridged: BridgedOptions,
 }
 
 /// What a VM's record has about its NICs beyond the first release's fields.
@@ -107,11 +110,28 @@ impl Port {
         self.options.ipv6 = subnet.map(|subnet| subnet.address_for(self.address));
     }
 
+    pub fn ipv6(&self) -> Option<Ipv6Addr> {
+        self.options.ipv6.or(self.options.bridged.static_ipv6)
+    }
+
+    /// The addresses that it has from the static ranges of its bridged network.
+    pub fn static_addresses(&self) -> Vec<IpAddr> {
+        let has_lan_dhcp = self.bridge().is_some_and(|bridge| bridge.addresses.is_none());
+        let own = Some(self.address).filter(|_| self.options.bridged.static_ipv4);
+        let ipv4 = self
+            .virtual_ips()
+            .filter(|_| has_lan_dhcp)
+            .chain(own)
+            .map(IpAddr::V4);
+        ipv4.chain(self.options.bridged.static_ipv6.map(IpAddr::V6))
+            .collect()
+    }
+
     /// The addresses that its DNS records have.
     pub fn addresses(&self) -> Vec<IpAddr> {
         let ipv4 = Some(self.address).filter(|address| !address.is_unspecified());
         let ipv4 = ipv4.map(IpAddr::V4).into_iter();
-        ipv4.chain(self.options.ipv6.map(IpAddr::V6)).collect()
+        ipv4.chain(self.ipv6().map(IpAddr::V6)).collect()
     }
 
     /// Its allowed single addresses.
@@ -133,6 +153,9 @@ impl Port {
             })
             .collect();
         request.mtu = options.mtu;
+        request.ipv6_address = options.bridged.static_ipv6;
+        request.trunk_vlans = options.bridged.trunk_vlans.iter().copied().collect();
+        request.unfiltered = options.bridged.unfiltered;
         request.ingress_bits_per_second = options.ingress_bits_per_second;
         request.egress_bits_per_second = options.egress_bits_per_second;
         if self.index == 0 && request == NicCreate::default() {
@@ -150,6 +173,7 @@ impl Port {
         let needs = [
             (!self.security_groups.is_empty(), SECURITY_GROUPS),
             (self.network.is_some(), NETWORKS),
+            (!self.options.bridged.is_default(), nics::BRIDGED_FEATURE),
             (self.options.ipv6.is_some(), "ipv6"),
             (has_options || self.options_request().is_some(), nics::FEATURE),
         ];
@@ -204,7 +228,14 @@ impl VmRecord {
     }
 
     /// Adds a port, or replaces the one with its index.
-    pub fn set_port(&mut self, port: Port) {
+    pub fn set_port(&mut self, mut port: Port) {
+        // A restored NIC may have lost its bridged network, or its static address to another VM.
+        if port.bridge().is_none() {
+            port.options.bridged = BridgedOptions::default();
+        } else if port.address.is_unspecified() {
+            (port.options.bridged.static_ipv4, port.options.fixed_address) = (false, false);
+        }
+
         if port.index == 0 {
             self.network = port.network;
             self.placed.address = port.address;

@@ -37,7 +37,7 @@ fn plain_claim(project_id: ProjectId, vm: VmId) -> ClaimRecord {
 pub fn address_claim(project: ProjectId, vm: VmId, port: &Port) -> ClaimRecord {
     ClaimRecord {
         security_groups: port.security_groups.clone(),
-        ipv6: port.options.ipv6,
+        ipv6: port.ipv6(),
         ..plain_claim(project, vm)
     }
 }
@@ -51,6 +51,12 @@ pub fn claims_of(project: ProjectId, vm: VmId, ports: &[Port]) -> Claims {
             claims.insert(
                 keys::address(network, port.address),
                 address_claim(project, vm, port),
+            );
+        }
+        if let Some((network, address)) = network.zip(port.options.bridged.static_ipv6) {
+            claims.insert(
+                format!("{}{network}/{address}", keys::STATIC_IPV6),
+                plain_claim(project, vm),
             );
         }
         if let Some(mac) = port.options.mac {

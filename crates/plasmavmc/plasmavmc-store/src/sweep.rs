@@ -78,6 +78,7 @@ impl Store {
             keys::ADDRESSES,
             keys::NETWORK_ADDRESSES,
             keys::MACS,
+            keys::STATIC_IPV6,
             keys::IDEMPOTENCY,
         ] {
             for kv in list(prefix).await? {

@@ -83,7 +83,9 @@ pub async fn restore_nics(
         let Some(saved) = saved.iter().find(|saved| saved.matches(&port)) else {
             continue;
         };
-        let address = saved.address.filter(|address| *address != port.address);
+        let address = saved
+            .address
+            .filter(|address| *address != port.address && !port.options.bridged.static_ipv4);
         if let Some(next) = address.and_then(|address| with_address(app, &port, mode, address))
             && is_free(scope, vm, &next).await?
         {

@@ -59,7 +59,9 @@ pub fn nic(vm: &VmRecord, port: &Port) -> Nic {
     nic.network = port.network.as_ref().map(|network| network.name.to_string());
     nic.mac = port.mac().to_string();
     nic.address = Some(port.address).filter(|address| !address.is_unspecified());
-    nic.ipv6_address = port.options.ipv6;
+    nic.ipv6_address = port.ipv6();
+    nic.trunk_vlans = port.options.bridged.trunk_vlans.iter().copied().collect();
+    nic.unfiltered = port.options.bridged.unfiltered;
     nic.security_groups = security_groups(vm, &port.security_groups);
     nic.allowed_addresses = (port.options.allowed.iter())
         .map(|allowed| AllowedAddress::new(allowed.range.to_string(), allowed.mac.map(String::from)))

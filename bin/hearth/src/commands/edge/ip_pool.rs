@@ -14,6 +14,14 @@ fn yes_or_no(value: bool) -> String {
     if value { "yes" } else { "no" }.to_owned()
 }
 
+fn ranges(pool: &IpPool) -> String {
+    let ports = pool
+        .node
+        .as_ref()
+        .map(|node| format!(" ({node}, ports {})", pool.ports.join(",")));
+    pool.ranges.join(", ") + &ports.unwrap_or_default()
+}
+
 fn usage(pool: &IpPool) -> String {
     format!("{} of {}", pool.allocated, pool.size)
 }
@@ -24,7 +32,7 @@ impl Row for IpPool {
     fn cells(&self) -> Vec<String> {
         vec![
             self.name.clone(),
-            self.ranges.join(", "),
+            ranges(self),
             usage(self),
             yes_or_no(self.default),
         ]
@@ -47,12 +55,15 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             all_projects,
             default,
             interface,
+            node,
+            ports,
         } => {
             if allow_project.is_empty() && !all_projects {
                 allow_project.push(project()?.into());
             }
             let mut pool = IpPoolCreate::default();
             (pool.name, pool.ranges, pool.interface) = (name, range, interface);
+            (pool.node, pool.ports) = (node, ports);
             (pool.projects, pool.all_projects, pool.default) = (allow_project, all_projects, default);
             show(env, &client.create_ip_pool(&pool).await?)
         }
@@ -92,6 +103,7 @@ async fn update(client: &PlasmaClient, name: &Name, changes: IpPoolChanges) -> R
     update.ranges = Some(changes.range).filter(|ranges| !ranges.is_empty());
     (update.all_projects, update.default) = (changes.all_projects, changes.default);
     update.interface = changes.interface;
+    update.ports = Some(changes.ports).filter(|ports| !ports.is_empty());
     Ok(client.update_ip_pool(name, &update).await?)
 }
 
@@ -103,7 +115,7 @@ fn show(env: &Env, pool: &IpPool) -> Result<()> {
     };
     let mut people = vec![
         ("name", pool.name.clone()),
-        ("ranges", pool.ranges.join(", ")),
+        ("ranges", ranges(pool)),
         ("projects", projects),
         ("default", yes_or_no(pool.default)),
         ("interface", pool.interface.clone().unwrap_or_default()),

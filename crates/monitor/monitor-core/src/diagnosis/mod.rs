@@ -6,6 +6,7 @@ mod durability;
 mod guest_disks;
 mod keys;
 mod machines;
+mod network;
 mod node;
 mod projects;
 mod stores;
@@ -31,6 +32,7 @@ pub fn diagnose(facts: &ClusterFacts) -> Vec<Finding> {
         node::host(machine, own, &mut findings);
         node::processes(machine, own, lost_quorum, &mut findings);
     }
+    network::reachability(facts, &mut findings);
     stores::chainfire(facts, lost_quorum, &mut findings);
     // Everything else depends on Chainfire.
     if !lost_quorum {

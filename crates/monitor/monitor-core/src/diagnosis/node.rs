@@ -49,7 +49,9 @@ pub(super) fn host(machine: &Machine, facts: &NodeFacts, findings: &mut Vec<Find
     findings.extend(facts.disks.iter().filter_map(|one| disk(node, one)));
     findings.extend(facts.degraded_arrays.iter().map(|one| array(node, one)));
     for problem in facts.agents.iter().flat_map(|agent| &agent.network) {
-        let mut known = [FORWARD_DROP, INPUT_DROP, NETWORK_OVERLAP].into_iter();
+        let mut known = [FORWARD_DROP, INPUT_DROP, NETWORK_OVERLAP]
+            .into_iter()
+            .chain(super::network::OF_AGENTS);
         let check = known.find(|check| check.name == problem.check);
         findings.push(
             check

@@ -91,6 +91,16 @@ fn healthy_node(name: &str) -> NodeFacts {
             shared_volatility: None,
             blocked_merges: vec![],
             network: vec![],
+            network_probes: vec![crate::facts::NetworkProbe {
+                network: 0,
+                name: "the shared network".to_owned(),
+                mac: name.to_owned(),
+                heard: ["a", "b", "c"]
+                    .into_iter()
+                    .filter(|other| *other != name)
+                    .map(str::to_owned)
+                    .collect(),
+            }],
         }],
         guards: vec![GuardFacts {
             node: name.to_owned(),
@@ -296,6 +306,30 @@ const FAULTS: &[(&str, &str, Plant)] = &[
     ("network-overlap@b", "as the agent says", |c| {
         c.network("network-overlap")
     }),
+    ("host-network-drift@b", "as the agent says", |c| {
+        c.network("host-network-drift")
+    }),
+    ("firewall-fails-open@b", "as the agent says", |c| {
+        c.network("firewall-fails-open")
+    }),
+    ("uplink-down@b", "as the agent says", |c| c.network("uplink-down")),
+    ("address-unreachable@b", "as the agent says", |c| {
+        c.network("address-unreachable")
+    }),
+    ("balancer-unhealthy@b", "as the agent says", |c| {
+        c.network("balancer-unhealthy")
+    }),
+    (
+        "guests-unreachable@b",
+        "cannot reach those on a, c in the shared network",
+        |c| {
+            for node in 0..3 {
+                c.node(node).agents[0].network_probes[0]
+                    .heard
+                    .retain(|mac| node != 1 && mac != "b");
+            }
+        },
+    ),
     ("host-network@b", "as the agent says", |c| {
         c.network("of-a-later-release")
     }),

@@ -75,15 +75,15 @@ pub(super) async fn flush(tap: &str, network: u16) {
     ip::try_all("ip", &script).await;
 }
 
-/// An ARP request (RFC 826) from the gateway.
-fn probe(mac: [u8; 6], gateway: Ipv4Addr, address: Ipv4Addr) -> Vec<u8> {
+/// An ARP request (RFC 826) for `address`.
+pub(super) fn probe(mac: [u8; 6], sender: Ipv4Addr, address: Ipv4Addr) -> Vec<u8> {
     let ethernet = [&[0xff; 6][..], &mac, &ETHERTYPE_ARP.to_be_bytes()].concat();
     let head = [0, 1, 8, 0, 6, 4, 0, 1];
     [
         &ethernet[..],
         &head,
         &mac,
-        &gateway.octets(),
+        &sender.octets(),
         &[0; 6],
         &address.octets(),
     ]

@@ -29,6 +29,12 @@ pub(crate) enum NetError {
     Seed(#[from] SeedError),
 }
 
+impl NetError {
+    pub(super) fn io(action: &'static str) -> impl FnOnce(std::io::Error) -> Self {
+        move |source| Self::Io { action, source }
+    }
+}
+
 /// A failure to create a seed drive.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SeedError {

@@ -10,9 +10,20 @@ use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressHe
 use rtnetlink::packet_route::route::{RouteMessage, RouteProtocol, RouteScope, RouteType};
 use rtnetlink::{Error, Handle, RouteMessageBuilder};
 
+use super::kernel::{Fact, LOCAL_TABLE};
 use super::layout::mark;
 
-const LOCAL_TABLE: u32 = 255;
+/// What [`assign`] establishes. The kernel puts the address into the table `local` again whenever the tap comes up.
+pub(super) fn facts(tap: &str, network: u16, gateway: IpAddr) -> Vec<Fact> {
+    let mut facts = vec![Fact::Address(tap.to_owned(), gateway)];
+    if network > 0 {
+        facts.extend([
+            Fact::Route(mark(network), gateway.into(), tap.to_owned()),
+            Fact::NotLocal(tap.to_owned(), gateway),
+        ]);
+    }
+    facts
+}
 
 /// The network's routing rule must exist: without any rule, the kernel treats `local` and `main` as one table.
 pub(super) async fn assign(netlink: &Handle, tap: u32, network: u16, gateway: Ipv4Addr) -> Result<(), Error> {

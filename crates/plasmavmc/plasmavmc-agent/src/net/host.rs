@@ -13,7 +13,7 @@ use plasmavmc_hypervisor::host_boot_id;
 use serde::{Deserialize, Serialize};
 
 use super::error::NetError;
-use super::layout::{BALANCED_MARK, Subnet, is_ours};
+use super::layout::{BALANCED_MARK, Subnet, is_hairpin, is_ours};
 use super::sysctl::{read_sysctl, write_sysctl};
 use super::table;
 
@@ -188,6 +188,7 @@ impl Host {
         // nft has no way to quote these characters.
         let is_off = |name: &&String| {
             !is_ours(name)
+                && !is_hairpin(name)
                 && !name.contains(['"', '\\', '*'])
                 && read_sysctl(&forwarding_setting(name)).is_some_and(|value| value == "0")
         };
@@ -215,15 +216,8 @@ impl Host {
         Ok(())
     }
 
-    /// Like [`Self::forward_for_guests`], and restores the rule if it was flushed.
-    pub(super) async fn check(&mut self) -> Result<(), NetError> {
-        if !self.changes.forwarding.is_empty() {
-            let name = table::name_of(&self.changes.node);
-            let listed = table::run(&["list", "chain", "ip", &name, "guests_only"], "").await?;
-            if !String::from_utf8_lossy(&listed.stdout).contains("drop") {
-                self.rules = None;
-            }
-        }
-        self.forward_for_guests().await
+    /// Makes the next [`Self::forward_for_guests`] write its table.
+    pub(super) fn forget_rules(&mut self) {
+        self.rules = None;
     }
 }

@@ -10,6 +10,8 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 
 use super::error::NetError;
+use super::layout::BALANCED_MARK;
+use super::sysctl::read_sysctl;
 use super::table::{self, objects, text};
 
 /// nftables' own limit on nested jumps.
@@ -23,83 +25,149 @@ pub(crate) struct HostFinding {
     pub(crate) cure: String,
 }
 
-/// The first packet of a connection from or to a guest.
-#[derive(Debug, Clone, Copy)]
-struct Probe {
-    hook: &'static str,
-    /// The prefix of the interface's name.
-    device: &'static str,
-    /// The match on the guest's interface, and that on its address.
-    interface: &'static str,
-    address: &'static str,
-    /// The same in iptables' and ufw's syntax.
-    iptables: &'static str,
-    ufw: &'static str,
+/// The kinds of guest traffic that cross this host.
+#[derive(Debug, Default)]
+pub(super) struct Traffic {
+    /// An address of the shared network.
+    pub(super) guest: Option<Ipv4Addr>,
+    /// The host's bridges of bridged networks.
+    pub(super) bridges: BTreeSet<String>,
+    pub(super) has_balancers: bool,
+    pub(super) has_ipv6: bool,
+    pub(super) has_bridged_ipv6: bool,
 }
 
-/// The prefixes of taps, and of the bridges that filter the frames of bridged ports.
-const TAP: &str = "hv";
-const FILTER_BRIDGE: &str = "hbf";
+/// The first packet of a connection from or to a guest.
+#[derive(Debug, Clone)]
+struct Probe {
+    hook: &'static str,
+    /// Its interfaces, as `iifname` or `oifname` with a name or a pattern. A load balancer's packet to another node may have any, and
+    /// is known by its mark.
+    interfaces: Vec<(&'static str, String)>,
+}
 
-const PROBES: [Probe; 4] = [
-    Probe {
-        hook: "forward",
-        device: TAP,
-        interface: "iifname",
-        address: "saddr",
-        iptables: "-i",
-        ufw: "route allow in",
-    },
-    Probe {
-        hook: "forward",
-        device: TAP,
-        interface: "oifname",
-        address: "daddr",
-        iptables: "-o",
-        ufw: "route allow out",
-    },
-    Probe {
-        hook: "input",
-        device: TAP,
-        interface: "iifname",
-        address: "saddr",
-        iptables: "-i",
-        ufw: "allow in",
-    },
-    // Frames in both directions enter and leave through that bridge.
-    Probe {
-        hook: "forward",
-        device: FILTER_BRIDGE,
-        interface: "iifname",
-        address: "saddr",
-        iptables: "-i",
-        ufw: "route allow in",
-    },
-];
+const TAPS: &str = "hv*";
+/// The bridges that filter the frames of bridged ports. Frames in both directions enter and leave through them.
+const FILTER_BRIDGES: &str = "hbf*";
 
-/// Firewalls that drop the traffic of a guest, which has the address `guest` if one is known. With `bridged`, those that
-/// drop the traffic of bridged ports count too.
-pub(super) async fn findings(guest: Option<Ipv4Addr>, bridged: bool) -> Result<Vec<HostFinding>, NetError> {
-    let probes: Vec<Probe> = PROBES
-        .into_iter()
-        .filter(|probe| bridged || probe.device == TAP)
-        .collect();
+impl Probe {
+    fn new(hook: &'static str, keys: &[&'static str], device: &str) -> Self {
+        Self {
+            hook,
+            interfaces: keys.iter().map(|key| (*key, device.to_owned())).collect(),
+        }
+    }
+
+    fn is_balanced(&self) -> bool {
+        self.interfaces.is_empty()
+    }
+
+    /// Its interfaces for a program that has these words for them, and `+` as its wildcard.
+    fn words(&self, input: &str, output: &str) -> String {
+        let words = self.interfaces.iter().map(|(key, device)| {
+            format!(
+                "{} {}",
+                if *key == "iifname" { input } else { output },
+                device.replace('*', "+")
+            )
+        });
+        Vec::from_iter(words).join(" ")
+    }
+
+    fn iptables(&self) -> String {
+        if self.is_balanced() {
+            return format!("-m mark --mark {BALANCED_MARK:#x} -j ACCEPT");
+        }
+        self.words("-i", "-o") + " -j ACCEPT"
+    }
+
+    fn nft(&self) -> String {
+        if self.is_balanced() {
+            return format!("meta mark {BALANCED_MARK:#x}");
+        }
+        Vec::from_iter(
+            self.interfaces
+                .iter()
+                .map(|(key, device)| format!("{key} \"{device}\"")),
+        )
+        .join(" ")
+    }
+
+    fn ufw(&self) -> String {
+        if self.is_balanced() {
+            return format!("iptables -I ufw-before-forward {}", self.iptables());
+        }
+        let route = if self.hook == "forward" { "route " } else { "" };
+        format!("ufw {route}allow {}", self.words("in on", "out on"))
+    }
+}
+
+impl Traffic {
+    /// `program` is `iptables` or `ip6tables`.
+    fn probes(&self, program: &str) -> Vec<Probe> {
+        let (is_ipv4, mut probes) = (program == "iptables", Vec::new());
+        if is_ipv4 || self.has_ipv6 {
+            let routed = [
+                ("forward", "iifname"),
+                ("forward", "oifname"),
+                ("input", "iifname"),
+            ];
+            probes.extend(routed.map(|(hook, key)| Probe::new(hook, &[key], TAPS)));
+        }
+        if !self.bridges.is_empty() && (is_ipv4 || self.has_bridged_ipv6) {
+            probes.push(Probe::new("forward", &["iifname"], FILTER_BRIDGES));
+            // Docker and Kubernetes pass the frames of every bridge to the firewall.
+            if read_sysctl(&format!("net/bridge/bridge-nf-call-{program}")).as_deref() == Some("1") {
+                probes.extend(
+                    self.bridges
+                        .iter()
+                        .map(|bridge| Probe::new("forward", &["iifname", "oifname"], bridge)),
+                );
+            }
+        }
+        probes.extend((is_ipv4 && self.has_balancers).then(|| Probe::new("forward", &[], "")));
+        probes
+    }
+}
+
+fn program_of(family: &str) -> &'static str {
+    if family == "ip6" { "ip6tables" } else { "iptables" }
+}
+
+/// The firewalls that drop some of this traffic.
+pub(super) async fn findings(traffic: &Traffic) -> Result<Vec<HostFinding>, NetError> {
     let chains = list(&["chains"]).await?;
     let tables: BTreeSet<(&str, &str)> = objects(&chains, "chain")
         .filter(|chain| matches!(text(chain, "hook"), "forward" | "input"))
         .map(|chain| (text(chain, "family"), text(chain, "table")))
-        .filter(|(family, table)| matches!(*family, "ip" | "inet") && !table.starts_with("hearth_"))
+        .filter(|(family, table)| matches!(*family, "ip" | "ip6" | "inet") && !table.starts_with("hearth_"))
         .collect();
     let mut found = Vec::new();
     for (family, table) in tables {
-        found.extend(in_table(&list(&["table", family, table]).await?, &probes, guest));
+        let probes = traffic.probes(program_of(family));
+        if !probes.is_empty() {
+            found.extend(in_table(
+                &list(&["table", family, table]).await?,
+                &probes,
+                traffic.guest,
+            ));
+        }
     }
-    // Listing a legacy table that is not loaded would load it.
-    let legacy = std::fs::read_to_string("/proc/thread-self/net/ip_tables_names").unwrap_or_default();
-    if legacy.lines().any(|table| table == "filter")
-        && let Ok(listed) = Command::new("iptables-legacy").arg("-S").output().await
-    {
-        found.extend(in_legacy_table(&String::from_utf8_lossy(&listed.stdout), &probes));
+    for family in ["ip", "ip6"] {
+        // Listing a legacy table that is not loaded would load it.
+        let loaded = std::fs::read_to_string(format!("/proc/thread-self/net/{family}_tables_names"))
+            .unwrap_or_default();
+        let program = format!("{}-legacy", program_of(family));
+        if loaded.lines().any(|table| table == "filter")
+            && let Ok(listed) = Command::new(&program).arg("-S").output().await
+        {
+            let probes = traffic.probes(program_of(family));
+            found.extend(in_legacy_table(
+                &program,
+                &String::from_utf8_lossy(&listed.stdout),
+                &probes,
+            ));
+        }
     }
     Ok(found)
 }
@@ -133,33 +201,19 @@ fn in_table(listing: &Value, probes: &[Probe], guest: Option<Ipv4Addr>) -> Vec<H
             probe.hook == hook && !accepts().unwrap_or(text(chain, "policy") != "drop")
         });
         let commands = |command: &dyn Fn(&Probe) -> String| dropped.clone().map(command).collect();
-        let iptables = |chain: &str| {
-            commands(&|probe| {
-                format!(
-                    "iptables -I {chain} {} {}+ -j ACCEPT",
-                    probe.iptables, probe.device
-                )
-            })
-        };
+        let program = program_of(family);
+        let iptables = |chain: &str| commands(&|probe| format!("{program} -I {chain} {}", probe.iptables()));
         let (firewall, commands) = if table == "firewalld" {
             ("firewalld".to_owned(), commands(&firewalld))
-        } else if has_chain("ufw-") {
-            (
-                "ufw".to_owned(),
-                commands(&|probe| format!("ufw {} on {}+", probe.ufw, probe.device)),
-            )
+        } else if has_chain("ufw-") || has_chain("ufw6-") {
+            ("ufw".to_owned(), commands(&Probe::ufw))
         } else if hook == "forward" && has_chain("DOCKER-USER") {
             ("Docker's FORWARD chain".to_owned(), iptables("DOCKER-USER"))
         } else if table == "filter" && name == hook.to_uppercase() {
-            (format!("the {name} chain of iptables"), iptables(name))
+            (format!("the {name} chain of {program}"), iptables(name))
         } else {
             let chain = format!("{family} {table} {name}");
-            let insert = |probe: &Probe| {
-                format!(
-                    "nft 'insert rule {chain} {} \"{}*\" accept'",
-                    probe.interface, probe.device
-                )
-            };
+            let insert = |probe: &Probe| format!("nft 'insert rule {chain} {} accept'", probe.nft());
             (format!("the nftables chain `{chain}`"), commands(&insert))
         };
         finding(&firewall, hook, commands)
@@ -168,12 +222,19 @@ fn in_table(listing: &Value, probes: &[Probe], guest: Option<Ipv4Addr>) -> Vec<H
 }
 
 fn firewalld(probe: &Probe) -> String {
+    let [(key, device)] = probe.interfaces.as_slice() else {
+        // Trusting one of the host's own interfaces would open the host itself to the LAN.
+        return format!(
+            "nft 'insert rule inet firewalld filter_FORWARD {} accept'",
+            probe.nft()
+        );
+    };
     let trust = format!(
-        "firewall-cmd --permanent --zone=trusted --add-interface={}+",
-        probe.device
+        "firewall-cmd --permanent --zone=trusted --add-interface={}",
+        device.replace('*', "+")
     );
     let policy = "firewall-cmd --permanent --policy=hearth";
-    match probe.interface {
+    match *key {
         "iifname" => format!("{trust}; firewall-cmd --reload"),
         _ => format!(
             "firewall-cmd --permanent --new-policy=hearth; {policy} --add-ingress-zone=ANY; \
@@ -240,13 +301,28 @@ fn always_matches(condition: &Value, probe: &Probe, guest: Option<Ipv4Addr>) -> 
         .iter();
     if !matches!(text(condition, "op"), "==" | "in") {
         false
-    } else if left["meta"]["key"] == probe.interface {
-        let mut prefixes = values.filter_map(|name| name.as_str()?.strip_suffix('*'));
-        prefixes.any(|prefix| probe.device.starts_with(prefix))
+    } else if let Some((_, device)) = probe
+        .interfaces
+        .iter()
+        .find(|(key, _)| left["meta"]["key"] == *key)
+    {
+        values.filter_map(Value::as_str).any(|name| {
+            name == device
+                || name
+                    .strip_suffix('*')
+                    .is_some_and(|prefix| device.starts_with(prefix))
+        })
+    } else if left["meta"]["key"] == "mark" {
+        probe.is_balanced() && *right == BALANCED_MARK
+    } else if left["ct"]["key"] == "status" {
+        probe.is_balanced() && right == "dnat"
     } else if left["ct"]["key"] == "state" {
         let mut states = right.as_array().into_iter().flatten().chain(values);
         states.any(|state| state == "new")
-    } else if left["payload"]["field"] == probe.address && probe.device == TAP {
+    } else if let [(key, device)] = probe.interfaces.as_slice()
+        && device == TAPS
+        && left["payload"]["field"] == if *key == "iifname" { "saddr" } else { "daddr" }
+    {
         values.any(|value| {
             let network = format!("{}/{}", text(&value["prefix"], "addr"), value["prefix"]["len"]);
             let network = network.parse::<Ipv4Net>().ok();
@@ -260,20 +336,20 @@ fn always_matches(condition: &Value, probe: &Probe, guest: Option<Ipv4Addr>) -> 
 }
 
 /// Judges the output of `iptables-legacy -S` by its policies.
-fn in_legacy_table(rules: &str, probes: &[Probe]) -> Vec<HostFinding> {
+fn in_legacy_table(program: &str, rules: &str, probes: &[Probe]) -> Vec<HostFinding> {
     let findings = ["forward", "input"].into_iter().filter_map(|hook| {
         let chain = hook.to_uppercase();
         let drops = rules.lines().any(|rule| rule == format!("-P {chain} DROP"));
         let missing = probes.iter().filter(|probe| drops && probe.hook == hook);
         let commands = missing
-            .map(|probe| format!("{} {}+ -j ACCEPT", probe.iptables, probe.device))
+            .map(Probe::iptables)
             .filter(|allow| {
                 let in_hook = |rule: &&str| rule.to_lowercase().contains("input") == (hook == "input");
                 !rules.lines().filter(in_hook).any(|rule| rule.ends_with(allow))
             })
-            .map(|allow| format!("iptables-legacy -I {chain} {allow}"));
+            .map(|allow| format!("{program} -I {chain} {allow}"));
         finding(
-            &format!("the {chain} chain of iptables-legacy"),
+            &format!("the {chain} chain of {program}"),
             hook,
             commands.collect(),
         )

@@ -79,28 +79,28 @@ async fn inside() {
     ip_forward(0);
     let (_lan, guest) = (Neighbor::plug("eth0", LAN), Neighbor::plug("hv0", GUEST));
     let mut host = Host::open("node01", dir.path()).unwrap();
-    host.check().await.unwrap();
+    host.forward_for_guests().await.unwrap();
     let second = Neighbor::plug("eth1", SECOND);
-    host.check().await.unwrap();
+    host.forward_for_guests().await.unwrap();
     assert!(guest.reaches(LAN) && guest.reaches(SECOND) && second.is_cut_off_from(LAN));
 
     sh("nft flush ruleset");
     assert!(second.reaches(LAN), "it is the rule that stops the packet");
     host = Host::open("node01", dir.path()).unwrap();
-    host.check().await.unwrap();
+    host.forward_for_guests().await.unwrap();
     assert!(second.is_cut_off_from(LAN));
 
     // Docker starts, or the administrator makes the host a router, and later stops that.
     ip_forward(1);
-    host.check().await.unwrap();
+    host.forward_for_guests().await.unwrap();
     assert!(second.reaches(LAN));
     ip_forward(0);
-    host.check().await.unwrap();
+    host.forward_for_guests().await.unwrap();
     assert!(guest.reaches(LAN) && second.is_cut_off_from(LAN));
 
     firewalls(&guest, dir.path()).await;
 
-    host.check().await.unwrap();
+    host.forward_for_guests().await.unwrap();
     restore_host(dir.path()).await.unwrap();
     assert_eq!(
         sh("cd /proc/sys/net/ipv4/conf; cat eth0/forwarding eth1/forwarding; nft list ruleset"),

@@ -14,6 +14,7 @@ use rtnetlink::{Handle, RouteMessageBuilder};
 
 use super::error::NetError;
 use super::host::{GuestRoute, Host, forwarding_setting};
+use super::kernel::Fact;
 use super::{layout, overlay, wireguard};
 use crate::config::LanConfig;
 
@@ -111,6 +112,36 @@ async fn interface(netlink: &Handle, address: IpAddr) -> Result<Link, NetError> 
     )))
 }
 
+/// The kernel settings of a device on which the node answers for its guests.
+pub(super) fn settings(device: &str) -> Vec<(String, &'static str)> {
+    vec![
+        (forwarding_setting(device), "1"),
+        (format!("net/ipv4/conf/{device}/proxy_arp"), "1"),
+        // Otherwise the kernel waits up to a second before it answers as a proxy.
+        (format!("net/ipv4/neigh/{device}/proxy_delay"), "0"),
+        // A tunnel has a smaller MTU, and "fragmentation needed" must find the routing table of the sender's private network.
+        ("net/ipv4/fwmark_reflect".to_owned(), "1"),
+    ]
+}
+
+/// What [`join`] finds and establishes.
+pub(super) fn facts(link: &Link, lan: &LanConfig) -> Vec<Fact> {
+    let mut facts = vec![
+        Fact::Up(link.name.clone()),
+        Fact::Address(link.name.clone(), link.address),
+    ];
+    facts.extend(
+        settings(&link.name)
+            .into_iter()
+            .map(|(path, value)| Fact::Sysctl(path, value)),
+    );
+    let guests = ipnet::IpNet::new(lan.guests.into(), lan.guests_prefix)
+        .ok()
+        .filter(|_| !link.tunnels_shared);
+    facts.extend(guests.map(|guests| Fact::Route(layout::table(0), guests, link.name.clone())));
+    facts
+}
+
 /// Sets the link up for guests. Done again it changes nothing.
 pub(super) async fn join(
     netlink: &Handle,
@@ -128,12 +159,9 @@ pub(super) async fn join(
         interface: name.clone(),
     });
     host.forward_for_guests().await?;
-    host.set(&forwarding_setting(name), "1")?;
-    host.set(&format!("net/ipv4/conf/{name}/proxy_arp"), "1")?;
-    // Else the kernel waits up to a second before it answers for somebody else.
-    host.set(&format!("net/ipv4/neigh/{name}/proxy_delay"), "0")?;
-    // A tunnel has a smaller MTU, and "fragmentation needed" must find the routing table of the sender's private network.
-    host.set("net/ipv4/fwmark_reflect", "1")?;
+    for (path, value) in settings(name) {
+        host.set(&path, value)?;
+    }
     if link.tunnels_shared {
         return Ok(link);
     }

@@ -14,6 +14,13 @@ pub(super) const TUNNEL_PREFIX: &str = "hx";
 const MARK: u32 = 0x4848_0000;
 /// The mark of a load balancer's packets, which the host forwards although neither interface is a guest's.
 pub(super) const BALANCED_MARK: u32 = 0x484c_0000;
+/// High bits of the marks and stamps of the `gate`; the low bits are the firewall's generation.
+pub(super) const GATE_MARK: u32 = 0x4847_0000;
+/// The mark of the frames that the agent writes to a tap, which no firewall sees.
+pub(super) const AGENT_MARK: u32 = 0x4846_0000;
+/// Prefix of the veth pair through which a node reaches its own external addresses.
+pub(super) const HAIRPIN_PREFIX: &str = "hl";
+const MAIN_TABLE: u32 = 254;
 
 /// A network address and its prefix length.
 pub(super) type Subnet = (Ipv4Addr, u8);
@@ -46,6 +53,16 @@ pub(super) fn is_ours(interface: &str) -> bool {
 /// The packet mark and routing table of a private network.
 pub(super) const fn mark(network: u16) -> u32 {
     MARK | network as u32
+}
+
+/// The routing table of a network.
+pub(super) const fn table(network: u16) -> u32 {
+    if network == 0 { MAIN_TABLE } else { mark(network) }
+}
+
+pub(super) fn is_hairpin(interface: &str) -> bool {
+    let id = interface.strip_prefix(HAIRPIN_PREFIX);
+    id.is_some_and(|id| id.len() == 9 && id.bytes().all(|digit| digit.is_ascii_hexdigit()))
 }
 
 /// The address of the network that contains `address`.

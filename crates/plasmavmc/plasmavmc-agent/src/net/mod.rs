@@ -8,6 +8,8 @@ mod dhcp;
 mod dns;
 mod edge;
 mod error;
+mod events;
+mod gate;
 mod gateway;
 mod groups;
 mod guest;
@@ -20,15 +22,18 @@ mod ip;
 mod ipv6;
 #[cfg(test)]
 mod isolation_tests;
+mod kernel;
 mod lan;
 mod layout;
 mod metadata;
+mod netlink;
 mod overlay;
 mod own;
 mod port;
 #[cfg(test)]
 mod port_tests;
 mod ports;
+mod reachability;
 mod resolvers;
 mod restore;
 mod routed;
@@ -218,31 +223,20 @@ impl Network {
         }
     }
 
-    /// What is wrong with the host's own network for guests: other firewalls, and overlapping addresses.
+    /// What is wrong with the host's own network for guests.
     pub(crate) async fn host_findings(&self) -> Vec<HostFinding> {
-        let Self::Routed(routed) = self else {
-            return Vec::new();
-        };
-        let subnet = routed.shared_subnet().await;
-        let guest = subnet.map(|(network, _)| (network.to_bits() + 2).into());
-        let bridged = routed.has_bridged_networks().await;
-        let mut findings = host_firewall::findings(guest, bridged)
-            .await
-            .unwrap_or_else(|error| {
-                tracing::warn!(error = %chain(&error), "cannot check the host's firewall");
-                Vec::new()
-            });
-        let overlap = subnet.and_then(|subnet| own::overlap_with_host(subnet).ok()?);
-        findings.extend(overlap.map(|overlap| {
-            HostFinding {
-                check: "network-overlap",
-                cause: format!("the guests' range {overlap}"),
-                cure: "give that interface other addresses, or delete the VMs of the shared network and run \
-                   `hearth config set networks.routed CIDR` on every node"
-                    .to_owned(),
-            }
-        }));
-        findings
+        match self {
+            Self::Routed(routed) => routed.findings().await,
+            Self::User(_) => Vec::new(),
+        }
+    }
+
+    /// Which other nodes this one reaches in each network of its guests.
+    pub(crate) async fn probe_networks(&self) -> Vec<reachability::NetworkProbe> {
+        match self {
+            Self::Routed(routed) => routed.probe_networks().await,
+            Self::User(_) => Vec::new(),
+        }
     }
 
     /// Packets of or to a guest that were dropped, by reason.

@@ -10,6 +10,7 @@ use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{HostNetworkStatus, Overlay, OverlayPeer};
 
 use super::error::NetError;
+use super::kernel::Fact;
 use super::lan::Link;
 use super::layout::{Subnet, TUNNEL_PORT, WIREGUARD_DEVICE, mark, tunnel_device};
 use super::sysctl::write_sysctl;
@@ -149,6 +150,25 @@ impl Transport {
         ip::batch(&script).await
     }
 
+    /// What [`Self::connect`] and [`Self::route_replies`] establish.
+    pub(super) fn facts(&self, network: u16) -> Vec<Fact> {
+        let device = tunnel_device(network);
+        let mut facts = Vec::from_iter(
+            self.remotes
+                .iter()
+                .map(|remote| Fact::Floods(device.clone(), *remote)),
+        );
+        if network == 0 {
+            facts.push(Fact::Rule {
+                priority: REPLY_PRIORITY,
+                table: mark(0),
+            });
+            let nodes = self.nodes.iter().filter(|node| node.is_ipv4());
+            facts.extend(nodes.map(|node| Fact::Route(mark(0), (*node).into(), device.clone())));
+        }
+        facts
+    }
+
     /// The script that admits tunnels' packets only from the other nodes, and only through the transport's device.
     fn rules(&self, table: &str) -> String {
         if self.multicast {
@@ -214,7 +234,7 @@ pub(super) struct Endpoint {
     kernel: Option<Result<(), String>>,
     /// The node's WireGuard key, or why it has none.
     public_key: Result<String, String>,
-    /// The rules of the current transport, unless it needs none.
+    /// The rules of the current transport.
     rules: Option<String>,
     encrypted: bool,
 }
@@ -296,23 +316,30 @@ impl Endpoint {
         }
         let rules = transport.rules(&table_name(&self.node));
         outcome = outcome.and(table::apply(&rules).await);
-        self.rules = Some(rules).filter(|_| !transport.multicast);
+        self.rules = Some(rules);
         if transport.shared.is_none() {
             outcome = outcome.and(delete_reply_rule().await);
         }
         (transport, outcome)
     }
 
-    /// Restores the rules if they were flushed.
-    pub(super) async fn check(&self) -> Result<(), NetError> {
-        let Some(rules) = &self.rules else {
-            return Ok(());
-        };
-        let listed = table::run(&["list", "chain", "inet", &table_name(&self.node), "input"], "").await?;
-        if String::from_utf8_lossy(&listed.stdout).contains("drop") {
-            return Ok(());
+    pub(super) fn facts(&self) -> Vec<Fact> {
+        if !self.encrypted {
+            return Vec::new();
         }
-        table::apply(rules).await
+        let device = WIREGUARD_DEVICE.to_owned();
+        vec![
+            Fact::Up(device.clone()),
+            Fact::Address(device, wireguard::address(&self.node).into()),
+        ]
+    }
+
+    /// Writes its table again.
+    pub(super) async fn restore_rules(&self) -> Result<(), NetError> {
+        match &self.rules {
+            Some(rules) => table::apply(rules).await,
+            None => Ok(()),
+        }
     }
 }
 

@@ -11,6 +11,7 @@ use rtnetlink::{Handle, IpVersion};
 use sha2::{Digest, Sha256};
 
 use super::error::NetError;
+use super::kernel::Fact;
 use super::layout::{self, mark};
 
 /// Priorities of rules, in front of the main table's.
@@ -85,6 +86,13 @@ impl Rules {
             netlink,
             family,
             priority: priority(node),
+        }
+    }
+
+    pub(super) const fn fact(&self, network: u16) -> Fact {
+        Fact::Rule {
+            priority: self.priority,
+            table: mark(network),
         }
     }
 

@@ -2,6 +2,7 @@
 
 use ipnet::Ipv4Net;
 use plasmavmc_client::agent::Nic;
+use plasmavmc_core::bridged_port::BridgedOptions;
 use plasmavmc_core::nic::{AddressRange, MAX_NICS, MTU_RANGE, MacAddress};
 use plasmavmc_hypervisor::MachineId;
 
@@ -28,6 +29,7 @@ pub(crate) struct PortOptions {
     pub(crate) ingress_bits_per_second: u64,
     /// Limit of the traffic from the guest; 0 for none.
     pub(crate) egress_bits_per_second: u64,
+    pub(crate) bridged: BridgedOptions,
 }
 
 /// What each port of a VM knows about all its NICs.
@@ -96,6 +98,16 @@ impl PortOptions {
             mtu: mtu.transpose()?,
             ingress_bits_per_second: nic.ingress_bits_per_second,
             egress_bits_per_second: nic.egress_bits_per_second,
+            bridged: BridgedOptions {
+                static_ipv4: nic.static_ipv4,
+                static_ipv6: nic.static_ipv6.parse().ok(),
+                trunk_vlans: nic
+                    .trunk_vlans
+                    .iter()
+                    .filter_map(|vlan| u16::try_from(*vlan).ok())
+                    .collect(),
+                unfiltered: nic.unfiltered,
+            },
         })
     }
 }

@@ -87,6 +87,7 @@ impl Routed {
             }
             other => other.map(|applied| applied.guest.options),
         };
+        let reconciler = self.exclude_reconciler().await;
         // A tap that this process has not set up may have anything.
         if before
             .as_ref()
@@ -98,6 +99,7 @@ impl Routed {
             allowed::flush(&tap, guest.network).await;
         }
         shaping::apply(&tap, options.rates()).await?;
+        drop(reconciler);
         let stop = CancellationToken::new();
         if options.has_routes() && !guest.bridged {
             let follower =

@@ -11,7 +11,7 @@ use super::error::NetError;
 use super::host::{self, Changes};
 use super::sysctl::{read_sysctl, write_sysctl};
 use super::table::{self, Table};
-use super::{bridged, layout, overlay, own};
+use super::{bridged, gate, layout, overlay, own};
 
 /// Removes the agent's devices, routes and rules, and resets the kernel settings that it changed. Safe to repeat.
 /// The agent's guests must have stopped.
@@ -30,6 +30,11 @@ pub(crate) async fn restore_host(data_dir: &Path) -> Result<(), NetError> {
         }
         // Last, because the changes above may be on an uplink's bridge.
         bridged::restore_host(&changes.node, data_dir).await?;
+        let name = format!("{}.{}", table::name_of(&changes.node), gate::TABLE_SUFFIX);
+        for (family, _) in table::list().await?.iter().filter(|(_, table)| *table == name) {
+            table::apply(&format!("delete table {family} {name}\n")).await?;
+        }
+        gate::release()?;
     }
     match std::fs::remove_file(Changes::path(data_dir)) {
         Err(source) if source.kind() != std::io::ErrorKind::NotFound => Err(NetError::Io {
@@ -53,6 +58,7 @@ async fn undo(netlink: &Handle, changes: &Changes) -> Result<(), NetError> {
     }
     let name = table::name_of(&changes.node);
     let mut devices = Table::open(name.clone()).await?.strangers();
+    devices.extend(gate::taps_of(&changes.node)?);
     let shapers: Vec<String> = devices.iter().map(|tap| super::shaping::device(tap)).collect();
     devices.extend(
         shapers

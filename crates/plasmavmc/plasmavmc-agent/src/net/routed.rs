@@ -3,7 +3,10 @@
 //! Nothing here is shared between taps, so several agents may work in one network namespace: devices
 //! are named after VM ids, sockets are bound to their device, and each node has its own nftables table.
 
+mod findings;
 mod host_networks;
+mod reconcile;
+mod tap_setup;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,13 +16,13 @@ use std::sync::{Arc, Mutex as StdMutex, PoisonError};
 use std::time::Duration;
 
 use futures::TryStreamExt;
+use hearth_service::clock::next_tick;
 use hearth_service::tasks::{Kind, Tasks, chain};
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
 use plasmavmc_client::agent::{Firewall, HostNetworkStatus};
 use plasmavmc_hypervisor::{MachineId, NetBackend, NicSpec, tap};
-use rtnetlink::packet_route::route::RouteScope;
-use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
+use rtnetlink::Handle;
 use sha2::{Digest, Sha256};
 use socket2::Type;
 use tokio::net::{TcpListener, UdpSocket};
@@ -29,6 +32,8 @@ use tokio_util::sync::CancellationToken;
 use super::bridged::{Bridged, Setup, Uplinks};
 use super::edge::Edge;
 use super::error::NetError;
+use super::events::Events;
+use super::gate::Gate;
 use super::groups::{self, Groups};
 use super::guest::{Attachment, Guest};
 use super::host::{Host, forwarding_setting};
@@ -38,16 +43,14 @@ use super::rules::GuestRules;
 use super::sysctl::write_sysctl;
 use super::table::{self, Drops, Part, Table};
 use super::tunnel::{self, Tunnels};
-use super::{announce, dhcp, dns, gateway, identity, lan, layout, metadata, own, seed};
+use super::{announce, dhcp, dns, identity, lan, layout, metadata, own, seed};
 use host_networks::HostState;
 
 /// Waiting connections of a guest's own services.
 const BACKLOG: i32 = 16;
 /// Longest wait for a device to vanish after its deletion.
 const VANISH_LIMIT: Duration = Duration::from_secs(5);
-/// The routing table of the network that all projects share.
-const MAIN_TABLE: u32 = 254;
-/// How often the counters of dropped packets are read, and the tables looked at.
+/// How often the counters of dropped packets are read, and the host is checked without an event.
 const LOOK: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -57,6 +60,9 @@ struct Attached {
     /// Ids of its security groups; none: nobody has said what may pass, so everything may.
     groups: Vec<String>,
     stop: CancellationToken,
+    mtu: u16,
+    /// False while its guest is still migrating here.
+    is_routed: bool,
 }
 
 impl Drop for Attached {
@@ -79,11 +85,19 @@ struct State {
     bridged: Bridged,
     host_networks: HostState,
     ipv6: Ipv6,
+    netlink: Handle,
+    edge: Edge,
+    gate: Gate,
+    events: Arc<Events>,
+    repairs: reconcile::Repairs,
     /// The tables could not be made what they should be.
     behind: bool,
     /// The tables are left alone for now.
     #[cfg(test)]
     paused: bool,
+    /// Only events start a repair.
+    #[cfg(test)]
+    is_period_off: bool,
 }
 
 impl State {
@@ -126,6 +140,7 @@ impl State {
         let bridged = self.bridged.settle(&self.groups).await;
         self.report_leases();
         let settled = self.settle_as(wanted, &own).await.and(bridged);
+        self.advance_gate().await;
         self.behind = settled.is_err();
         settled
     }
@@ -150,7 +165,7 @@ impl State {
     async fn regroup(&mut self, id: &MachineId, groups: &[String]) -> Result<(), NetError> {
         if self.bridged.has(&tap_name(id)) {
             self.bridged.regroup(&tap_name(id), groups);
-            return self.bridged.settle(&self.groups).await;
+            return self.settle().await;
         }
         match self.attached.get_mut(id) {
             Some(attached) if attached.groups != groups => attached.groups = groups.to_vec(),
@@ -159,35 +174,14 @@ impl State {
         self.settle().await
     }
 
-    /// Reads the counters. What somebody else has removed from the tables is written again.
-    async fn look(&mut self, recent: Option<Drops>) -> Result<Drops, NetError> {
-        if let Err(error) = self.host.check().await {
-            tracing::warn!(error = %chain(&error), "cannot enable forwarding for guests; retrying");
+    /// Reads the counters. A missing one shows that the tables were changed.
+    async fn count(&mut self, recent: Option<Drops>) -> Result<Drops, NetError> {
+        let counted = [self.table.drops(recent).await?, self.bridged.drops().await?];
+        if counted.contains(&None) {
+            self.repairs.is_firewall_lost = true;
+            self.events.wake();
         }
-        let strangers = !self.table.strangers().is_empty();
-        if let Err(error) = self
-            .ipv6
-            .check(&mut self.host, self.tunnels.as_ref(), strangers)
-            .await
-        {
-            tracing::warn!(error = %chain(&error), "cannot set up IPv6 for guests; retrying");
-        }
-        if self.behind {
-            self.settle().await?;
-        }
-        let bridged = self.bridged.check(&self.groups).await.unwrap_or_else(|error| {
-            tracing::warn!(error = %chain(&error), "cannot check the bridged ports; retrying");
-            Drops::new()
-        });
-        self.report_leases();
-        if let Some(mut drops) = self.table.drops(recent).await? {
-            drops.extend(bridged);
-            return Ok(drops);
-        }
-        tracing::warn!("the guests' firewall rules were removed; restoring them");
-        self.table.lost();
-        self.settle().await?;
-        Ok(Drops::new())
+        Ok(counted.into_iter().flatten().flatten().collect())
     }
 }
 
@@ -291,7 +285,10 @@ impl Routed {
             }
             Ok(())
         });
+        let events = Arc::new(Events::subscribe(node).map_err(NetError::io("watch the host's network"))?);
         let mut table = Table::open(table::name_of(node)).await?;
+        let (gate, is_current) = Gate::resume(node).await?;
+        let edge = Edge::new(node, data_dir, netlink.clone(), tasks);
         for tap in table.strangers() {
             if nix::net::if_::if_nametoindex(tap.as_str()).is_err() {
                 table.forget(&tap);
@@ -313,13 +310,20 @@ impl Routed {
             bridged,
             host_networks,
             ipv6: Ipv6::new(netlink.clone(), node),
+            netlink: netlink.clone(),
+            edge: edge.clone(),
+            gate,
+            events,
+            repairs: reconcile::Repairs::new(!is_current),
             behind: false,
             #[cfg(test)]
             paused: false,
+            #[cfg(test)]
+            is_period_off: false,
         };
         let routed = Self {
             hub: None,
-            edge: Edge::new(node, data_dir, netlink.clone(), tasks),
+            edge,
             host_status,
             cluster_link,
             ports: Default::default(),
@@ -332,7 +336,9 @@ impl Routed {
         };
         routed.try_all(node).await?;
         routed.state.lock().await.host.forward_for_guests().await?;
+        routed.state.lock().await.remove_unused_tables().await?;
         routed.keep_looking();
+        routed.start_reconciler();
         routed.follow_host_networks(setup, leases);
         Ok(routed)
     }
@@ -351,10 +357,11 @@ impl Routed {
             .spawn("counters of dropped packets", Kind::Background, async move {
                 loop {
                     tokio::select! {
-                        () = tokio::time::sleep(LOOK) => {}
+                        () = next_tick(LOOK) => {}
                         () = stopping.stopping() => return Ok(()),
                     }
-                    // With many ports this takes seconds, for which no change of rules may wait.
+                    #[cfg(test)] if state.lock().await.is_period_off { continue; }
+// With many ports this takes seconds, for which no change of rules may wait.
                     let name = Some(&state.lock().await.table)
                         .filter(|table| table.is_used())
                         .map(|table| table.name().to_owned());
@@ -369,7 +376,7 @@ impl Routed {
                         },
                         None => None,
                     };
-                    match state.lock().await.look(recent).await {
+                    match state.lock().await.count(recent).await {
                         Ok(seen) => *drops.lock().unwrap_or_else(PoisonError::into_inner) = seen,
                         Err(error) => {
                             tracing::warn!(error = %chain(&error), "cannot read the guests' firewall rules; retrying");
@@ -402,6 +409,7 @@ impl Routed {
                 source,
             })?;
             write_sysctl(&forwarding_setting(&trial), "1")?;
+            self.state.lock().await.gate.try_on(&trial).await;
             let trial_rules = GuestRules {
                 tap: trial.clone(),
                 macs: vec![[2, 0, 0, 0, 0, 1]],
@@ -452,7 +460,7 @@ impl Routed {
             seed_url: Some(metadata::SEED_URL.to_owned()),
         };
         let mut state = self.state.lock().await;
-        if state.attached.get(&guest.id).is_some_and(|a| a.guest == *guest) {
+        if state.attached.get(&guest.id).is_some_and(|a| a.guest == *guest) && super::ip::exists(&tap) {
             state.regroup(&guest.id, groups).await?;
             return Ok(attachment);
         }
@@ -460,21 +468,15 @@ impl Routed {
         self.make_tap(&tap, guest.multiqueue).await?;
         let made = async {
             state.host.forward_for_guests().await?;
-            if guest.network > 0 {
-                state.routing.set(&[guest.network].into(), true).await?;
-                // The gateway's replies to pings must find the network's table too.
-                state.host.set("net/ipv4/fwmark_reflect", "1")?;
-            }
             let link = state.tunnels.as_ref().map(Tunnels::link);
             let mtu = lan::guest_mtu(link, guest.network, guest.options.mtu);
-            self.configure(&tap, guest, mtu).await?;
-            let State { ipv6, host, .. } = &mut *state;
-            ipv6.configure(host, &tap, guest).await?;
+            state.configure_tap(&tap, guest, mtu).await?;
             let mut now = self.serve(&tap, guest, mtu)?;
             now.groups = groups.to_vec();
             state.attached.insert(guest.id.clone(), now);
             // Before the guest is started; one that runs already has the rules of before until now.
-            state.settle().await
+            state.settle().await?;
+            state.gate.attach(&tap, None).await
         };
         if let Err(error) = made.await {
             state.attached.remove(&guest.id);
@@ -496,10 +498,12 @@ impl Routed {
             self.state.lock().await.bridged.announce(&tap);
             return Ok(());
         }
-        let index = self.index(&tap).await?.ok_or_else(|| missing(&tap))?;
-        self.route_to(&tap, index, guest).await?;
+        tap_setup::route(&self.netlink, &tap, guest).await?;
         self.edge.activate(&tap, guest).await;
         let mut state = self.state.lock().await;
+        if let Some(attached) = state.attached.get_mut(&guest.id) {
+            attached.is_routed = true;
+        }
         if guest.ipv6.is_some() {
             state.ipv6.route(&tap).await?;
             state.settle().await?;
@@ -535,7 +539,19 @@ impl Routed {
     /// Packets dropped so far, by tap and reason.
     #[cfg(test)]
     pub(super) async fn count_now(&self) -> Drops {
-        self.state.lock().await.look(None).await.unwrap()
+        let mut state = self.state.lock().await;
+        state.reconcile(true).await;
+        state.count(None).await.unwrap()
+    }
+
+    #[cfg(test)]
+    pub(super) async fn switch_period_off(&self) {
+        self.state.lock().await.is_period_off = true;
+    }
+
+    /// Nothing is repaired until the result is dropped.
+    pub(super) async fn exclude_reconciler(&self) -> impl Send + use<'_> {
+        self.state.lock().await
     }
 
     /// Attaches many guests, and writes their rules in one transaction.
@@ -608,55 +624,6 @@ impl Routed {
             })
     }
 
-    async fn configure(&self, tap: &str, guest: &Guest, mtu: u16) -> Result<(), NetError> {
-        let index = self.index(tap).await?.ok_or_else(|| missing(tap))?;
-        if let Some(mac) = guest.gateway_mac {
-            let same = LinkUnspec::new_with_index(index).address(mac.to_vec()).build();
-            let set = self.netlink.link().set(same).execute().await;
-            set.map_err(tap_error("set the gateway's MAC address on", tap))?;
-        }
-        // The guest may sit in a larger network than its link: questions for other members of it are
-        // answered by this machine, which routes to them.
-        write_sysctl(&format!("net/ipv4/conf/{tap}/proxy_arp"), "1")?;
-        write_sysctl(&forwarding_setting(tap), "1")?;
-        // Without an MTU of its own the tap takes full frames, for guests that ignore the one that DHCP announces.
-        let mtu = guest.options.mtu.map_or(lan::ETHERNET_MTU, |_| mtu);
-        let up = LinkUnspec::new_with_index(index).mtu(mtu.into()).up().build();
-        self.netlink
-            .link()
-            .set(up)
-            .execute()
-            .await
-            .map_err(tap_error("bring up", tap))?;
-        gateway::assign(&self.netlink, index, guest.network, guest.gateway)
-            .await
-            .map_err(tap_error("assign the gateway's address to", tap))?;
-        if guest.standby {
-            return Ok(());
-        }
-        self.route_to(tap, index, guest).await
-    }
-
-    async fn route_to(&self, tap: &str, index: u32, guest: &Guest) -> Result<(), NetError> {
-        let route = RouteMessageBuilder::<Ipv4Addr>::new()
-            .destination_prefix(guest.address, 32)
-            .output_interface(index)
-            .pref_source(guest.gateway)
-            .scope(RouteScope::Link)
-            .table_id(match guest.network {
-                0 => MAIN_TABLE,
-                own => layout::mark(own),
-            })
-            .build();
-        self.netlink
-            .route()
-            .add(route)
-            .replace()
-            .execute()
-            .await
-            .map_err(tap_error("route to", tap))
-    }
-
     /// Opens the guest's own services; they end when the value is dropped.
     fn serve(&self, tap: &str, guest: &Guest, mtu: u16) -> Result<Attached, NetError> {
         let io = |action| move |source| NetError::Io { action, source };
@@ -708,6 +675,8 @@ impl Routed {
             rules,
             groups: Vec::new(),
             stop,
+            mtu,
+            is_routed: !guest.standby,
         })
     }
 

@@ -52,7 +52,7 @@ const fn place(name: &'static str, hook: &'static str, device: &'static str, map
 }
 
 /// Sending and receiving are two base chains: what is accepted in one is still judged by the other.
-pub(super) const PLACES: [Place; 9] = [
+pub(super) const PLACES: [Place; 10] = [
     place(
         "speaks",
         "filter hook prerouting priority raw",
@@ -82,6 +82,13 @@ pub(super) const PLACES: [Place; 9] = [
         "receives",
     ),
     place("hears", "filter hook output priority 0", "oifname", "receives"),
+    // The node's connections to a forwarded port of its own address. The output hook sees them on their way to loopback.
+    place(
+        "redirected",
+        "filter hook postrouting priority 0",
+        "meta iif 0 ct status dnat ct direction original oifname",
+        "receives",
+    ),
 ];
 
 /// One port of a guest.

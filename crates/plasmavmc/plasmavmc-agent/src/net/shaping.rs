@@ -1,10 +1,12 @@
 //! Rate limits of a port, as token buckets (`tc-tbf(8)`).
 //!
 //! Linux can only queue what a device sends. So the tap's own queue limits the traffic to the guest, and the traffic from the
-//! guest passes through an `ifb` device with a second queue.
+//! guest passes through an `ifb` device with a second queue. The tap's root qdisc is `htb` only because that takes the filter of the
+//! `gate`: without a class, it sends packets straight on.
 
 use super::error::NetError;
 use super::ip;
+use super::kernel::{Fact, Hook};
 use super::sysctl::write_sysctl;
 
 /// How long a packet may wait in the queue.
@@ -25,16 +27,42 @@ pub(super) fn device(tap: &str) -> String {
     format!("hvi{}", tap.get(2..).unwrap_or(tap))
 }
 
-fn bucket(device: &str, bits_per_second: u64) -> String {
+/// The commands that give a tap its qdiscs, and remove an older agent's limits. They fail where there is nothing to do.
+pub(super) fn qdiscs(tap: &str) -> String {
+    format!(
+        "qdisc replace dev {tap} root handle 1: htb default 1\nqdisc add dev {tap} ingress\n\
+         filter del dev {tap} ingress prio 1 u32\n"
+    )
+}
+
+/// What [`apply`] establishes.
+pub(super) fn facts(tap: &str, rates: Rates) -> Vec<Fact> {
+    let mut facts = Vec::from_iter((rates.to_guest > 0).then(|| Fact::Qdisc(tap.to_owned(), "tbf")));
+    if rates.from_guest > 0 {
+        facts.extend([
+            Fact::Up(device(tap)),
+            Fact::Qdisc(device(tap), "tbf"),
+            Fact::Filter(tap.to_owned(), Hook::Ingress, "u32".to_owned()),
+        ]);
+    }
+    facts
+}
+
+fn bucket(device: &str, parent: &str, bits_per_second: u64) -> String {
     let burst = (bits_per_second / 8 / BURSTS_PER_SECOND).max(MIN_BURST_BYTES);
-    format!("qdisc replace dev {device} root tbf rate {bits_per_second}bit burst {burst} latency {LATENCY}\n")
+    format!(
+        "qdisc replace dev {device} {parent} tbf rate {bits_per_second}bit burst {burst} latency {LATENCY}\n"
+    )
 }
 
 /// Removes a tap's limits, if it has any.
 pub(super) async fn clear(tap: &str) {
     ip::try_all(
         "tc",
-        &format!("qdisc del dev {tap} root\nqdisc del dev {tap} ingress\n"),
+        &format!(
+            "{}class del dev {tap} classid 1:1\nfilter del dev {tap} ingress prio 2\n",
+            qdiscs(tap)
+        ),
     )
     .await;
     let ifb = device(tap);
@@ -47,7 +75,10 @@ pub(super) async fn clear(tap: &str) {
 pub(super) async fn apply(tap: &str, rates: Rates) -> Result<(), NetError> {
     let mut script = String::new();
     if rates.to_guest > 0 {
-        script += &bucket(tap, rates.to_guest);
+        script += &format!(
+            "class replace dev {tap} parent 1: classid 1:1 htb rate 200gbit burst 256m cburst 256m quantum 65536\n"
+        );
+        script += &bucket(tap, "parent 1:1", rates.to_guest);
     }
     if rates.from_guest > 0 {
         let ifb = device(tap);
@@ -58,15 +89,15 @@ pub(super) async fn apply(tap: &str, rates: Rates) -> Result<(), NetError> {
             tracing::debug!(%error, ifb, "IPv6 stays on");
         }
         ip::batch(&format!("link set {ifb} up\n")).await?;
-        script += &bucket(&ifb, rates.from_guest);
+        script += &bucket(&ifb, "root", rates.from_guest);
         script += &format!(
-            "qdisc replace dev {tap} ingress\n\
-             filter replace dev {tap} ingress protocol all prio 1 handle 800::1 u32 match u32 0 0 \
+            "filter replace dev {tap} ingress protocol all prio 2 handle 800::1 u32 match u32 0 0 \
              action mirred egress redirect dev {ifb}\n"
         );
     }
     if script.is_empty() {
         return Ok(());
     }
+    ip::try_all("tc", &qdiscs(tap)).await;
     ip::run("tc -batch -", &script).await.map(drop)
 }

@@ -21,6 +21,8 @@ use super::own::RETURNS;
 use super::rules::{GuestRules, PLACES, REASONS};
 
 const LIMIT: Duration = Duration::from_secs(30);
+/// The table by which `events` recognizes an agent's transactions.
+pub(super) const MARKER: &str = "hearth.transaction";
 
 /// Something in the tables. In this order they can be made, and in the opposite one removed: what comes later refers to
 /// what comes earlier.
@@ -278,6 +280,19 @@ impl Table {
         .collect()
     }
 
+    /// The taps that have rules.
+    pub(super) fn taps(&self) -> BTreeSet<String> {
+        let taps = self.written.keys().filter_map(|part| match part {
+            Part::Guest(tap) => Some(tap.clone()),
+            _ => None,
+        });
+        taps.collect()
+    }
+
+    pub(super) const fn is_lost(&self) -> bool {
+        self.lost
+    }
+
     /// The guest of a tap is gone: if an earlier agent has left rules for it, they go with the next change.
     pub(super) fn forget(&mut self, tap: &str) {
         if let Some(text) = self.written.get_mut(&Part::Guest(tap.to_owned())) {
@@ -450,9 +465,25 @@ fn parts_in(listing: &[u8]) -> BTreeSet<Part> {
     chains.chain(sets).collect()
 }
 
+/// A script that does not count as another program's change.
+pub(super) fn marked(script: &str) -> String {
+    format!("add table inet {MARKER}\ndelete table inet {MARKER}\n{script}")
+}
+
+/// The family and name of each table of the host.
+pub(super) async fn list() -> Result<Vec<(String, String)>, NetError> {
+    let listed = super::ip::run("nft list tables", "").await?;
+    let tables = listed
+        .lines()
+        .filter_map(|line| line.strip_prefix("table ")?.split_once(' '));
+    Ok(tables
+        .map(|(family, name)| (family.to_owned(), name.to_owned()))
+        .collect())
+}
+
 /// Runs a script; all of it or nothing.
 pub(super) async fn apply(script: &str) -> Result<(), NetError> {
-    let output = run(&["-f", "-"], script).await?;
+    let output = run(&["-f", "-"], &marked(script)).await?;
     if output.status.success() {
         return Ok(());
     }

@@ -14,13 +14,11 @@ use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 
 use super::error::NetError;
 use super::ipv6::rules::TUNNEL_CALLS;
-use super::lan::Link;
-use super::layout::{Subnet, TUNNEL_PREFIX, mark, tunnel_device};
+use super::kernel::Fact;
+use super::lan::{self, Link};
+use super::layout::{self, Subnet, TUNNEL_PREFIX, mark, tunnel_device};
 use super::overlay::Transport;
 use super::sysctl::write_sysctl;
-
-/// The routing table of the shared network.
-const MAIN_TABLE: u32 = 254;
 
 /// The tunnels of one machine.
 #[derive(Debug)]
@@ -37,6 +35,18 @@ fn failed(action: &'static str) -> impl FnOnce(rtnetlink::Error) -> NetError {
         action,
         source: std::io::Error::other(error.to_string()),
     }
+}
+
+fn settings(network: u16) -> Vec<(String, &'static str)> {
+    let name = tunnel_device(network);
+    let mut settings = lan::settings(&name);
+    // The sender is looked up in the network's table: another network may have the same address.
+    settings.push((format!("net/ipv4/conf/{name}/src_valid_mark"), "1"));
+    if network == 0 {
+        // Hosts and floating IPs reach guests through it, and replies take another route.
+        settings.push((format!("net/ipv4/conf/{name}/rp_filter"), "2"));
+    }
+    settings
 }
 
 impl Tunnels {
@@ -61,6 +71,33 @@ impl Tunnels {
     /// The device through which a network reaches the other nodes.
     pub(super) fn device(&self, network: u16) -> String {
         self.link.device(network)
+    }
+
+    /// What [`Self::set`] has established.
+    pub(super) fn facts(&self) -> Vec<Fact> {
+        let mut facts = Vec::new();
+        for (&network, subnet) in self.made.iter().flatten() {
+            let Some((first, prefix)) = *subnet else { continue };
+            let name = tunnel_device(network);
+            facts.push(Fact::Up(name.clone()));
+            facts.extend(
+                settings(network)
+                    .into_iter()
+                    .map(|(path, value)| Fact::Sysctl(path, value)),
+            );
+            facts.extend(
+                self.link
+                    .address
+                    .is_ipv4()
+                    .then(|| Fact::Address(name.clone(), self.link.address)),
+            );
+            facts.extend(
+                ipnet::IpNet::new(first.into(), prefix)
+                    .map(|to| Fact::Route(layout::table(network), to, name)),
+            );
+            facts.extend(self.transport.facts(network));
+        }
+        facts
     }
 
     /// Makes the tunnels those of these networks. Others stay when `keep` says that somebody may still need them.
@@ -121,14 +158,8 @@ impl Tunnels {
             action: "find the tunnel of a network",
             source: error.into(),
         })?;
-        write_sysctl(&format!("net/ipv4/conf/{name}/forwarding"), "1")?;
-        write_sysctl(&format!("net/ipv4/conf/{name}/proxy_arp"), "1")?;
-        write_sysctl(&format!("net/ipv4/neigh/{name}/proxy_delay"), "0")?;
-        // Who sends is looked up in the network's table, where this machine may have the same address for another guest.
-        write_sysctl(&format!("net/ipv4/conf/{name}/src_valid_mark"), "1")?;
-        if network == 0 {
-            // Hosts and floating IPs reach guests through it, and the way back to them is another.
-            write_sysctl(&format!("net/ipv4/conf/{name}/rp_filter"), "2")?;
+        for (path, value) in settings(network) {
+            write_sysctl(&path, value)?;
         }
         let up = LinkUnspec::new_with_index(index).up().build();
         let up = self.netlink.link().set(up).execute().await;
@@ -143,7 +174,7 @@ impl Tunnels {
             .destination_prefix(first, prefix)
             .output_interface(index)
             .scope(RouteScope::Link)
-            .table_id(if network == 0 { MAIN_TABLE } else { mark(network) })
+            .table_id(layout::table(network))
             .build();
         let routed = self.netlink.route().add(route).replace().execute().await;
         routed.map_err(failed("route to a network's guests on other machines"))?;

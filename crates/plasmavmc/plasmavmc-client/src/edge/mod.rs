@@ -18,3 +18,5 @@ pub use pool::{IpPool, IpPoolAllocation, IpPoolCreate, IpPoolList, IpPoolUpdate}
 
 /// The feature of agents that serve external addresses.
 pub const FEATURE: &str = "edge";
+/// The feature of agents that forward ports of a node's own address.
+pub const NODE_ADDRESS_FEATURE: &str = "node_addresses";

@@ -26,6 +26,12 @@ pub struct IpPoolCreate {
     /// The nodes' interface on which its addresses are announced. Default: the one that routes them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interface: Option<String>,
+    /// The node whose own IPv4 address is the pool's only one. Projects share it, and it takes only port forwards.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// With `node`, the ports that projects may forward: `PORT` or `FIRST-LAST`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<String>,
 }
 
 /// Changes to an IP pool. Omitted fields are unchanged.
@@ -48,6 +54,9 @@ pub struct IpPoolUpdate {
     /// The interface on which its addresses are announced; empty for the one that routes them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interface: Option<String>,
+    /// All ports of a node's address that projects may forward. They must contain every forwarded port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ports: Option<Vec<String>>,
 }
 
 /// External addresses that projects allocate floating IPs and load balancers from.
@@ -76,6 +85,12 @@ pub struct IpPool {
     pub allocations: Vec<IpPoolAllocation>,
     /// Creation time (RFC 3339).
     pub created_at: String,
+    /// The node whose own IPv4 address is the pool's only one. Projects share it, and it takes only port forwards.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// With `node`, the ports that projects may forward: `PORT` or `FIRST-LAST`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<String>,
 }
 
 /// An allocated address of a pool.

@@ -93,7 +93,9 @@ impl EdgeState {
         {
             let mut after = record.value.clone();
             for balancer in after.load_balancers.values_mut() {
-                balancer.node = pass.node(balancer.node.as_ref());
+                balancer.node = pass.node(balancer.node.as_ref(), |node| {
+                    self.is_cut_off(node, balancer.allocation.address)
+                });
                 balancer.relays = self.wanted_relays(*project, balancer, &mut pass);
             }
             if after != record.value {
@@ -135,10 +137,11 @@ impl EdgeState {
 
 impl Pass<'_> {
     /// A load balancer stays on its node while it can, because a move resets its connections.
-    fn node(&mut self, current: Option<&Name>) -> Option<Name> {
+    fn node(&mut self, current: Option<&Name>, is_cut_off: impl Fn(&Name) -> bool) -> Option<Name> {
         let load = |node: &Name| self.load.get(node).copied().unwrap_or(0);
         let candidates = self.candidates.iter();
-        let best = candidates.min_by_key(|&(node, draining)| (*draining, Some(node) != current, load(node)));
+        let best = candidates
+            .min_by_key(|&(node, draining)| (is_cut_off(node), *draining, Some(node) != current, load(node)));
         let node = best.map(|(node, _)| node).or(current)?.clone();
         if Some(&node) != current {
             *self.load.entry(node.clone()).or_default() += 1;

@@ -7,11 +7,11 @@ use plasmavmc_client::agent::{
 };
 use plasmavmc_client::edge::{LoadBalancerHealthCheck, TransportProtocol};
 use plasmavmc_store::edge::{
-    AddressStatus, Allocation, FloatingIp, LoadBalancer, Service, StatusRecord, Target,
+    AddressStatus, Allocation, FloatingIp, Forward, LoadBalancer, Pool, Service, StatusRecord, Target,
 };
 use plasmavmc_store::records::VERSION;
 
-use super::state::EdgeState;
+use super::state::{EdgeState, VmSummary};
 
 fn nic(target: Target) -> EdgeNic {
     EdgeNic {
@@ -35,18 +35,76 @@ impl EdgeState {
     pub(super) fn plan(&self, node: &Name) -> EdgePlan {
         let mut plan = EdgePlan::default();
         for (project, record) in &self.projects {
-            for ip in record.value.floating_ips.values() {
-                plan.addresses.extend(self.attached(node, *project, ip));
-                plan.addresses.extend(self.forwarded(node, *project, ip));
+            let named = |name: &Name, address| EdgeAddress {
+                name: format!("{}/{name}", record.value.project),
+                ..address
+            };
+            for (name, ip) in record
+                .value
+                .floating_ips
+                .iter()
+                .filter(|(_, ip)| !ip.allocation.is_nodes)
+            {
+                let address = self
+                    .attached(node, *project, ip)
+                    .or_else(|| self.forwarded(node, *project, ip));
+                plan.addresses.extend(address.map(|address| named(name, address)));
             }
-            for balancer in record.value.load_balancers.values() {
+            for (name, balancer) in &record.value.load_balancers {
                 if balancer.node.as_ref() == Some(node) {
-                    plan.addresses.push(self.balancer(node, *project, balancer));
+                    plan.addresses
+                        .push(named(name, self.balancer(node, *project, balancer)));
+                } else {
+                    plan.standby.push(self.address(&balancer.allocation));
                 }
                 plan.relays.extend(self.relays(node, *project, balancer));
             }
         }
+        plan.node_addresses = self
+            .pools
+            .pools
+            .iter()
+            .filter_map(|(name, pool)| self.node_address(node, name, pool))
+            .collect();
         plan
+    }
+
+    /// The node that has the address gets the forwards of all projects, and every other node those to its own VMs.
+    fn node_address(&self, node: &Name, name: &Name, pool: &Pool) -> Option<EdgeAddress> {
+        let mut entry = EdgeAddress {
+            announce_forwards: pool.node.as_ref()? == node,
+            ..EdgeAddress::default()
+        };
+        for (project, record) in &self.projects {
+            for ip in record
+                .value
+                .floating_ips
+                .values()
+                .filter(|ip| ip.allocation.pool == *name && pool.contains(ip.allocation.address))
+            {
+                entry.address = ip.allocation.address.to_string();
+                for forward in ip.forwards.iter().filter(|forward| pool.grants(forward)) {
+                    let vm = self
+                        .target(*project, forward.target)
+                        .filter(|vm| entry.announce_forwards || vm.concerns(node));
+                    entry
+                        .forwards
+                        .extend(vm.map(|vm| self.forward(node, forward, vm)));
+                }
+            }
+        }
+        Some(entry).filter(|entry| !entry.forwards.is_empty())
+    }
+
+    fn forward(&self, node: &Name, forward: &Forward, vm: &VmSummary) -> EdgeForward {
+        EdgeForward {
+            udp: forward.protocol == TransportProtocol::Udp,
+            first_port: forward.port.into(),
+            last_port: forward.last_port.into(),
+            target_port: forward.target_port.into(),
+            nic: Some(nic(forward.target)),
+            peer: self.peer(node, &vm.node).unwrap_or_default(),
+        }
     }
 
     /// How `node` addresses `other`: empty on the same machine, `None` until `other` has reported.
@@ -75,7 +133,7 @@ impl EdgeState {
         })
     }
 
-    /// Every node with a target gets all forwards. The first such node that is alive announces the address.
+    /// Every node with a target gets all forwards. The first such node that is alive and has a link announces the address.
     fn forwarded(&self, node: &Name, project: ProjectId, ip: &FloatingIp) -> Option<EdgeAddress> {
         let forwards = ip.forwards.iter();
         let forwards: Vec<_> = forwards
@@ -87,15 +145,12 @@ impl EdgeState {
         let serving = forwards
             .iter()
             .filter(|(_, vm)| vm.running && self.alive.contains(&vm.node));
-        let announcer = serving.map(|(_, vm)| &vm.node).min();
-        let forwards = forwards.iter().map(|(forward, vm)| EdgeForward {
-            udp: forward.protocol == TransportProtocol::Udp,
-            first_port: forward.port.into(),
-            last_port: forward.last_port.into(),
-            target_port: forward.target_port.into(),
-            nic: Some(nic(forward.target)),
-            peer: self.peer(node, &vm.node).unwrap_or_default(),
-        });
+        let announcer = serving
+            .map(|(_, vm)| &vm.node)
+            .min_by_key(|node| (self.is_cut_off(node, ip.allocation.address), *node));
+        let forwards = forwards
+            .iter()
+            .map(|(forward, vm)| self.forward(node, forward, vm));
         Some(EdgeAddress {
             forwards: forwards.collect(),
             announce_forwards: announcer == Some(node),
@@ -172,6 +227,11 @@ pub fn status_record(status: &EdgeStatus) -> Option<StatusRecord> {
     };
     status.active.then(|| StatusRecord {
         version: VERSION,
+        unreachable: status
+            .unreachable
+            .iter()
+            .filter_map(|address| address.parse().ok())
+            .collect(),
         node_address: status.node_address.parse().ok(),
         addresses: status.addresses.iter().filter_map(address).collect(),
     })

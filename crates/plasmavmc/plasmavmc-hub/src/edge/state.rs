@@ -77,6 +77,13 @@ impl EdgeState {
         self.vms.get(&project)?.get(&vm)
     }
 
+    /// Whether a node has reported that it has no working link for an address.
+    pub(super) fn is_cut_off(&self, node: &Name, address: std::net::IpAddr) -> bool {
+        self.statuses
+            .get(node)
+            .is_some_and(|status| status.unreachable.contains(&address))
+    }
+
     pub(super) fn target(&self, project: ProjectId, target: Target) -> Option<&VmSummary> {
         self.vm(project, target.vm).filter(|vm| vm.has(target))
     }

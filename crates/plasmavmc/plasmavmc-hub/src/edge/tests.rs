@@ -38,6 +38,7 @@ fn allocation() -> Allocation {
         address: "192.0.2.7".parse().unwrap(),
         pool: name("public"),
         created_at_ms: 0,
+        is_nodes: false,
     }
 }
 
@@ -50,6 +51,7 @@ fn state(edit: impl FnOnce(&mut EdgeRecord)) -> EdgeState {
             version: 1,
             node_address: Some([10, 0, 0, number].into()),
             addresses: BTreeMap::new(),
+            unreachable: [].into(),
         };
         state.statuses.insert(name(node), status);
     }
@@ -183,4 +185,54 @@ fn a_load_balancer_moves_only_when_it_must_and_backends_keep_their_ports() {
     vm(&mut state, 1).running = false;
     assert_eq!(place(&mut state, &[("a", false), ("b", true)]), "a [61002]");
     assert_eq!(place(&mut state, &[]), "a [61002]");
+
+    // It leaves a node without carrier, even for one that is being drained, and stays put if no node has any.
+    assert_eq!(state.plan(&name("c")).standby[0].address, "192.0.2.7");
+    for node in ["a", "b"] {
+        state
+            .statuses
+            .get_mut(&name(node))
+            .unwrap()
+            .unreachable
+            .insert(allocation().address);
+        assert_eq!(
+            place(&mut state, &[("a", false), ("b", node == "a")]),
+            "b [61002]"
+        );
+    }
+}
+
+#[test]
+fn a_nodes_address_is_served_by_that_node_and_the_vms_within_the_granted_ports() {
+    let forward = |port: u16, vm| Forward {
+        protocol: TransportProtocol::Tcp,
+        port,
+        last_port: port,
+        target: target(vm),
+        target_port: 22,
+    };
+    let mut state = with_floating_ip(None, vec![forward(80, 1), forward(81, 2)]);
+    let record = &mut state.projects.get_mut(&PROJECT).unwrap().value;
+    record
+        .floating_ips
+        .get_mut(&name("ip"))
+        .unwrap()
+        .allocation
+        .is_nodes = true;
+    let pool = plasmavmc_store::edge::Pool {
+        ranges: vec!["192.0.2.7".parse().unwrap()],
+        node: Some(name("c")),
+        ports: vec![(80, 80)],
+        ..Default::default()
+    };
+    state.pools.pools.insert(name("public"), pool);
+    let entries = ["a", "b", "c"].map(|node| {
+        state
+            .plan(&name(node))
+            .node_addresses
+            .pop()
+            .map(|entry| (entry.announce_forwards, entry.forwards.len()))
+    });
+    assert_eq!(entries, [Some((false, 1)), None, Some((true, 1))]);
+    assert_eq!(addresses(&state), [0, 0, 0]);
 }

@@ -54,7 +54,20 @@ impl Project {
         };
         self.limits.admit_one(kind, used)?;
         let (name, pool) = self.choose_pool(request)?;
-        let records = self.snapshot.projects.values();
+        let is_nodes = pool.node.is_some();
+        if is_nodes && kind == ResourceKind::LoadBalancers {
+            return Err(precondition(format!(
+                "IP pool `{name}` is a node's own address, which takes only port forwards"
+            ))
+            .hint("choose another pool with `--pool`"));
+        }
+        // Each project may hold a node's address once.
+        let records = self
+            .snapshot
+            .projects
+            .iter()
+            .filter(|(id, _)| !is_nodes || **id == self.id)
+            .map(|(_, record)| record);
         let allocations = records.flat_map(|record| record.value.allocations().into_values());
         let taken: BTreeSet<IpAddr> = allocations.map(|allocation| allocation.address).collect();
         let address = match request.address {
@@ -85,6 +98,7 @@ impl Project {
         Ok(Allocation {
             address,
             pool: name.clone(),
+            is_nodes,
             created_at_ms: now_ms(),
         })
     }

@@ -71,6 +71,14 @@ impl Project {
             .chain(ip.forwards.iter().map(|forward| &forward.target));
         let nodes: Vec<&Name> = targets
             .filter_map(|target| Some(&self.vms.get(&target.vm)?.node))
+            .chain(
+                self.snapshot
+                    .pools
+                    .value
+                    .pools
+                    .get(&ip.allocation.pool)
+                    .and_then(|pool| pool.node.as_ref()),
+            )
             .collect();
         // Other nodes have not yet reported that they gave it up.
         let statuses: Vec<_> = self
@@ -102,6 +110,12 @@ impl Project {
 
     fn attach(&self, name: &Name, ip: &mut FloatingIp, vm: &str, nic: u8) -> Result<(), ApiError> {
         let address = ip.allocation.address;
+        if ip.allocation.is_nodes {
+            return Err(precondition(format!(
+                "{address} is a node's own address, which takes only port forwards"
+            ))
+            .hint("create one with `hearth port-forward create`"));
+        }
         let target = self.target(vm, nic, address)?;
         if !ip.forwards.is_empty() {
             return Err(

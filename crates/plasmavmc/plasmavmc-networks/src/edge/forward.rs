@@ -44,7 +44,7 @@ pub async fn create(
     let scope = app.in_project(ctx, "vmc.portforward.create", project)?;
     let (last_port, target_port) = ports(request)?;
     check_agents(scope.store).await?;
-    let change = Change::new(&scope, key, "create_port_forward", &(name, request))?;
+    let change = Change::new(&scope, key, "create_port_forward", &(name, request))?.allocating();
     let edit = |project: &mut Project| {
         let (name, mut ip) = project.floating_ip(name)?;
         if let Some(target) = ip.attached {
@@ -70,10 +70,10 @@ pub async fn create(
         if ip.forwards.contains(&new) {
             return Ok(project.show_forward(&new));
         }
-        let overlaps = |old: &&Forward| {
-            old.protocol == new.protocol && old.port <= last_port && new.port <= old.last_port
-        };
-        if let Some(old) = ip.forwards.iter().find(overlaps) {
+        if ip.allocation.is_nodes {
+            project.check_node_forward(&ip.allocation, &new)?;
+        }
+        if let Some(old) = ip.forwards.iter().find(|old| old.overlaps(&new)) {
             let (port, vm) = (old.port.max(new.port), project.vm_name(old.target));
             let message = format!(
                 "{}:{port} of floating IP `{name}` is already forwarded to VM `{vm}`",

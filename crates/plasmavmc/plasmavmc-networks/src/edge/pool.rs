@@ -20,13 +20,40 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::allocate::parse_address;
-use super::overlap;
 use super::project::{count, parse_name, precondition};
+use super::{node_ports, overlap};
 
 const MAX_POOLS: usize = 64;
 const MAX_RANGES: usize = 64;
 /// Most projects that a pool names.
 const MAX_PROJECTS: usize = 128;
+
+/// A range of addresses that hosts of the nodes' LAN can have.
+pub(crate) fn lan_range(app: &App, text: &str) -> Result<PoolRange, ApiError> {
+    let config = app.config();
+    let guests = [config.routed_network.to_string(), config.user_network.to_string()];
+    let guests = guests
+        .into_iter()
+        .chain(config.routed_network6.iter().map(ToString::to_string));
+    let guests: Vec<String> = guests.collect();
+    let range = text.parse::<PoolRange>().map_err(|error| {
+        invalid(error.to_string()).hint("write it like 192.0.2.100-192.0.2.150, 192.0.2.64/27 or 192.0.2.7")
+    })?;
+    if range.is_reserved() {
+        return Err(invalid(format!(
+            "{range} contains loopback, link-local, multicast or reserved addresses"
+        ))
+        .hint("use unicast addresses of the nodes' network"));
+    }
+    if let Some(network) = guests
+        .iter()
+        .find(|text| text.parse().is_ok_and(|other| range.overlaps(other)))
+    {
+        return Err(invalid(format!("{range} overlaps the guests' range {network}"))
+            .hint("use addresses of the nodes' network"));
+    }
+    Ok(range)
+}
 
 fn ranges(app: &App, texts: &[String]) -> Result<Vec<PoolRange>, ApiError> {
     if !(1..=MAX_RANGES).contains(&texts.len()) {
@@ -35,31 +62,9 @@ fn ranges(app: &App, texts: &[String]) -> Result<Vec<PoolRange>, ApiError> {
             texts.len()
         )));
     }
-    let config = app.config();
-    let guests = [config.routed_network.to_string(), config.user_network.to_string()];
-    let guests = guests
-        .into_iter()
-        .chain(config.routed_network6.iter().map(ToString::to_string));
-    let guests: Vec<String> = guests.collect();
     let mut ranges: Vec<PoolRange> = Vec::new();
     for text in texts {
-        let range = text.parse::<PoolRange>().map_err(|error| {
-            invalid(error.to_string())
-                .hint("write it like 192.0.2.100-192.0.2.150, 192.0.2.64/27 or 192.0.2.7")
-        })?;
-        if range.is_reserved() {
-            return Err(invalid(format!(
-                "{range} contains loopback, link-local, multicast or reserved addresses"
-            ))
-            .hint("use unicast addresses of the nodes' network"));
-        }
-        if let Some(network) = guests
-            .iter()
-            .find(|text| text.parse().is_ok_and(|other| range.overlaps(other)))
-        {
-            return Err(invalid(format!("{range} overlaps the guests' range {network}"))
-                .hint("use addresses of the nodes' network"));
-        }
+        let range = lan_range(app, text)?;
         if let Some(other) = ranges.iter().find(|other| other.overlaps(range)) {
             return Err(invalid(format!("the ranges {other} and {range} overlap")).hint("merge them"));
         }
@@ -165,18 +170,21 @@ fn show_pool(snapshot: &EdgeSnapshot, name: &Name, pool: &Pool) -> IpPool {
     shown.projects.sort();
     shown.all_projects = pool.all_projects;
     shown.default = pool.default;
+    shown.node = pool.node.as_ref().map(Name::to_string);
+    shown.ports = pool.ports.iter().map(node_ports::text).collect();
     shown.interface.clone_from(&pool.interface);
     shown.size = pool
         .ranges
         .iter()
         .fold(0, |size: u32, range| size.saturating_add(range.size()));
     shown.allocations = allocated(snapshot, name).into_iter().map(allocation).collect();
-    shown.allocated = count(shown.allocations.len());
+    shown.allocated = count(shown.allocations.len()).min(shown.size);
     shown.created_at = rfc3339(pool.created_at_ms);
     shown
 }
 
 fn put_pool(snapshot: &mut EdgeSnapshot, name: &Name, pool: Pool) -> Result<IpPool, ApiError> {
+    node_ports::check_pool(snapshot, name, &pool)?;
     if let Some((_, holder, allocation)) = allocated(snapshot, name)
         .into_iter()
         .find(|(_, _, allocation)| !pool.contains(allocation.address))
@@ -223,6 +231,7 @@ where
 {
     once.run(|| async {
         let mut snapshot = store.edge(None).await?;
+        node_ports::drop_dead_forwards(store, &mut snapshot).await?;
         let before = all_ranges(&snapshot);
         let (response, mut further) = edit(&mut snapshot)?;
         let added: Vec<PoolRange> = all_ranges(&snapshot).difference(&before).copied().collect();
@@ -254,7 +263,12 @@ pub async fn create(
         default: request.default,
         interface: interface(request.interface.as_deref().unwrap_or_default())?,
         created_at_ms: now_ms(),
+        node: request.node.as_deref().map(parse_name).transpose()?,
+        ports: node_ports::parse(&request.ports)?,
     };
+    if let Some(node) = &pool.node {
+        node_ports::check_node(store, node).await?;
+    }
     let edit = |snapshot: &mut EdgeSnapshot| {
         let (pools, mut pool) = (&snapshot.pools.value.pools, pool.clone());
         if let Some(known) = pools.get(&name) {
@@ -334,6 +348,9 @@ pub async fn update(
         if let Some(names) = &request.projects {
             pool.projects = projects(app, names, &pool)?;
         }
+        if let Some(texts) = &request.ports {
+            pool.ports = node_ports::parse(texts)?;
+        }
         if let Some(text) = &request.interface {
             pool.interface = interface(text)?;
         }
@@ -385,7 +402,7 @@ pub async fn release(
 ) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, "vmc.ippool.delete")?;
     let edit = |snapshot: &mut EdgeSnapshot| {
-        let (name, _) = find_pool(snapshot, name)?;
+        let (name, pool) = find_pool(snapshot, name)?;
         let address = parse_address(address)?;
         let missing = || {
             ApiError::new(
@@ -394,10 +411,18 @@ pub async fn release(
             )
             .hint(format!("`hearth ip-pool show {name}` lists them"))
         };
-        let found = allocated(snapshot, &name)
-            .into_iter()
-            .find(|(_, _, allocation)| allocation.address == address);
-        let (project, holder, _) = found.ok_or_else(missing)?;
+        let mut holders = allocated(snapshot, &name);
+        holders.retain(|(_, _, allocation)| allocation.address == address);
+        // Several projects may hold a node's address. Only those that have lost the pool lose it.
+        if holders.len() > 1 {
+            holders.retain(|(project, ..)| {
+                !pool.is_offered_to(*project) || app.authorizer().project_by_id(*project).is_none()
+            });
+            if holders.is_empty() {
+                return Err(precondition(format!("several projects hold {address}")).hint(format!("first take the pool from one with `hearth ip-pool update {name} --remove-project NAME`")));
+            }
+        }
+        let (project, holder, _) = holders.pop().ok_or_else(missing)?;
         let before = snapshot.projects.get(&project).ok_or_else(missing)?;
         let mut after = before.value.clone();
         match holder.kind {

@@ -170,7 +170,8 @@ impl<'a> Change<'a> {
         let (store, id) = (self.scope.store, self.scope.project.id);
         self.once
             .run(|| async {
-                let snapshot = store.edge((!self.allocates).then_some(id)).await?;
+                let mut snapshot = store.edge((!self.allocates).then_some(id)).await?;
+                super::node_ports::drop_dead_forwards(store, &mut snapshot).await?;
                 let mut project = Project::from_snapshot(self.scope, snapshot).await?;
                 let response = edit(&mut project)?;
                 let mut write = self.once.write_set(&response)?;

@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use hearth_types::Name;
 use plasmavmc_client::agent::Nic;
 use plasmavmc_core::DEFAULT_GROUP;
+use plasmavmc_core::bridged_port::BridgedOptions;
 use plasmavmc_core::nic::{AllowedAddress, MacAddress};
 
 use crate::port::{Port, PortOptions};
@@ -38,7 +39,17 @@ pub fn port(nic: &Nic, groups: &[String]) -> Option<Port> {
         options: PortOptions {
             serial: nic.serial,
             mac: Some(mac).filter(|mac| !mac.is_reserved()),
-            fixed_address: false,
+            fixed_address: nic.static_ipv4,
+            bridged: BridgedOptions {
+                static_ipv4: nic.static_ipv4,
+                static_ipv6: nic.static_ipv6.parse().ok(),
+                trunk_vlans: nic
+                    .trunk_vlans
+                    .iter()
+                    .filter_map(|vlan| u16::try_from(*vlan).ok())
+                    .collect(),
+                unfiltered: nic.unfiltered,
+            },
             ipv6: nic.ipv6_address.parse().ok(),
             allowed: allowed.collect::<Option<_>>()?,
             mtu: mtu(nic.mtu),
@@ -89,6 +100,13 @@ impl Store {
         let is_bridged = vm.primary_port().bridge().is_some();
         if !((same_place || is_bridged) && self.is_free(vm, &vm.primary_port()).await?) {
             let primary = &mut vm.nics.primary;
+            notes.extend(
+                primary
+                    .bridged
+                    .static_ipv6
+                    .take()
+                    .map(|address| format!("NIC 0 lost its address {address}")),
+            );
             if primary.mac.take().is_some() | !std::mem::take(&mut primary.allowed).is_empty() {
                 notes.push("NIC 0 lost its chosen MAC address and its allowed addresses".to_owned());
                 vm.boot_generation = vm.generation;

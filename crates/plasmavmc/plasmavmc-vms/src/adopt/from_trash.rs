@@ -350,6 +350,9 @@ impl Plan<'_> {
                 ));
                 port.options.mac = port.bridge().map(|_| MacAddress::bridged(rand::random()));
                 port.options.allowed.clear();
+                let ipv6 = port.options.bridged.static_ipv6.take();
+                self.notes
+                    .extend(ipv6.map(|address| format!("NIC {} lost its address {address}", port.index)));
             }
             vm.set_port(port);
         }

@@ -1,6 +1,7 @@
 //! Ports on bridged networks. A project must not be able to take the address of one of the LAN's own hosts.
 
 use hearth_service::error::{ApiError, ErrorKind};
+use plasmavmc_core::bridged_port::Grants;
 use plasmavmc_core::nic::MacAddress;
 use plasmavmc_store::bridge::{BRIDGES, VmBridge};
 use plasmavmc_store::port::Port;
@@ -24,6 +25,87 @@ pub async fn offered(scope: &Scope<'_>, name: &str) -> Result<Option<(VmNetwork,
     Ok(found.map(|(name, bridge)| (bridge.of_vm(name), guard)))
 }
 
+fn lan_assigns() -> ApiError {
+    invalid("the LAN's DHCP server assigns the addresses of this bridged network").hint("reserve one for the NIC's MAC address on that server, or choose single addresses from a static range")
+}
+
+fn not_static(address: std::net::IpAddr, grants: &Grants, network: &str) -> ApiError {
+    let ranges = grants
+        .static_ranges
+        .iter()
+        .filter(|range| range.is_ipv4() == address.is_ipv4());
+    let ranges = Vec::from_iter(ranges.map(ToString::to_string)).join(", ");
+    let error = if ranges.is_empty() && address.is_ipv4() {
+        lan_assigns()
+    } else {
+        invalid(format!(
+            "{address} is not a static address of bridged network `{network}`"
+        ))
+    };
+    error.hint(if ranges.is_empty() { format!("a cluster administrator can grant addresses with `hearth bridge update {network} --static-range RANGE`") } else { format!("choose one from {ranges}; an IPv6 address must not have the form of EUI-64") })
+}
+
+/// Checks what a port asks for, and did not have `before`, against its network's current grants. Returns the guard that they stay.
+/// The node checks them too, so a withdrawn grant need not block other changes.
+pub(super) async fn check_grants(
+    scope: &Scope<'_>,
+    port: &Port,
+    before: Option<&Port>,
+) -> Result<WriteSet, ApiError> {
+    let (wanted, had) = (
+        &port.options.bridged,
+        before
+            .map(|port| port.options.bridged.clone())
+            .unwrap_or_default(),
+    );
+    let mut addresses = port.static_addresses();
+    addresses.retain(|address| before.is_none_or(|port| !port.static_addresses().contains(address)));
+    let vlans = &wanted.trunk_vlans - &had.trunk_vlans;
+    let needs_trust = (wanted.unfiltered && !had.unfiltered) || !vlans.is_empty();
+    if addresses.is_empty() && !needs_trust {
+        return Ok(WriteSet::default());
+    }
+    let bridges = scope.store.bridges().await?;
+    let network = port.network.as_ref().filter(|_| port.bridge().is_some());
+    let Some((name, bridge)) =
+        network.and_then(|network| bridges.value.networks.get_key_value(&network.name))
+    else {
+        return Err(invalid(
+            "only a bridged NIC can have a chosen IPv6 address or a trunk, or be unfiltered",
+        )
+        .hint("name a network from `hearth bridge list`"));
+    };
+    let (grants, project) = (&bridge.settings.grants, &scope.project);
+    if !bridge.is_offered_to(project.id) {
+        return Err(super::lookup::no_network(name.as_str(), &project.name));
+    }
+    if let Some(address) = addresses.into_iter().find(|address| !grants.is_static(*address)) {
+        return Err(not_static(address, grants, name.as_str()));
+    }
+    if needs_trust && !bridge.settings.trusted_projects.contains(&project.id) {
+        let message = format!(
+            "project `{}` may not have unfiltered or trunk NICs on `{name}`",
+            project.name
+        );
+        return Err(ApiError::new(ErrorKind::PermissionDenied, message).hint(format!(
+            "a cluster administrator can allow them with `hearth bridge update {name} --trust-project {}`",
+            project.name
+        )));
+    }
+    if let Some(vlan) = vlans.difference(&grants.trunk_vlans).next() {
+        return Err(invalid(format!(
+            "bridged network `{name}` does not offer VLAN {vlan} to trunks"
+        ))
+        .hint(format!(
+            "a cluster administrator can offer it with `hearth bridge update {name} --trunk-vlan IDS`"
+        )));
+    }
+    Ok(WriteSet {
+        guards: vec![unchanged(BRIDGES, bridges.revision)],
+        writes: Vec::new(),
+    })
+}
+
 /// Checks the addresses that a user has chosen.
 pub(super) fn check(port: &Port, bridge: &VmBridge) -> Result<(), ApiError> {
     let options = &port.options;
@@ -39,14 +121,18 @@ pub(super) fn check(port: &Port, bridge: &VmBridge) -> Result<(), ApiError> {
     let allowed = options.allowed.iter().map(|allowed| allowed.range.single());
     let mut chosen = allowed.chain(options.fixed_address.then_some(Some(port.address)));
     match &bridge.addresses {
-        None if chosen.next().is_some() => Err(invalid("the LAN's DHCP server assigns the addresses of this bridged network")
-            .hint("omit the address and the allowed addresses, and reserve one for the NIC's MAC address on that server")),
-        Some(range) if !chosen.all(|address| address.is_some_and(|address| range.contains(address))) => {
-            Err(invalid("an address of the NIC is outside the range of its bridged network")
-                .hint(format!("choose single addresses from {}", range.range())))
+        None if (options.fixed_address && !options.bridged.static_ipv4)
+            || port.virtual_ips().count() < options.allowed.len() =>
+        {
+            Err(lan_assigns())
         }
+        Some(range) if !chosen.all(|address| address.is_some_and(|address| range.contains(address))) => Err(
+            invalid("an address of the NIC is outside the range of its bridged network")
+                .hint(format!("choose single addresses from {}", range.range())),
+        ),
         _ if port.virtual_ips().any(|address| address == port.address) => {
-            Err(invalid(format!("{} is the NIC's own address", port.address)).hint("omit it from the allowed addresses"))
+            Err(invalid(format!("{} is the NIC's own address", port.address))
+                .hint("omit it from the allowed addresses"))
         }
         _ => Ok(()),
     }

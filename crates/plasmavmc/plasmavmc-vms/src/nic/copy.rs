@@ -20,6 +20,7 @@ pub(crate) async fn for_clone(app: &App, scope: &Scope<'_>, source: &VmRecord) -
 fn without_identity(nic: &NicCreate) -> NicCreate {
     let mut bare = nic.clone();
     (bare.address, bare.mac, bare.allowed_addresses) = (None, None, Vec::new());
+    bare.ipv6_address = None;
     bare
 }
 
@@ -39,6 +40,7 @@ pub async fn fit_restored(
         };
         let mut kept = without_identity(&saved);
         kept.network.clone_from(network);
+        (kept.trunk_vlans, kept.unfiltered) = (Vec::new(), false);
         let obstacle = if index > 0 && kept.network == config.vm.network {
             Some("NIC 0 is in its network now".to_owned())
         } else {
@@ -50,12 +52,25 @@ pub async fn fit_restored(
             ));
             continue;
         }
-        for part in ["address", "MAC address", "allowed addresses"] {
+        for part in [
+            "address",
+            "IPv6 address",
+            "MAC address",
+            "trunk",
+            "exemption from filtering",
+            "allowed addresses",
+        ] {
             let mut next = kept.clone();
             match part {
                 "address" => next.address = saved.address,
+                "IPv6 address" => next.ipv6_address = saved.ipv6_address,
+                "trunk" => next.trunk_vlans.clone_from(&saved.trunk_vlans),
+                "exemption from filtering" => next.unfiltered = saved.unfiltered,
                 "MAC address" => next.mac.clone_from(&saved.mac),
                 _ => next.allowed_addresses.clone_from(&saved.allowed_addresses),
+            }
+            if next == kept && part != "address" {
+                continue;
             }
             match obstacle_to(app, scope, &next).await? {
                 None => kept = next,
@@ -80,9 +95,10 @@ async fn obstacle_to(app: &App, scope: &Scope<'_>, nic: &NicCreate) -> Result<Op
     match checked.await {
         Ok(_) => Ok(None),
         Err(error) => match error.kind {
-            ErrorKind::NotFound | ErrorKind::AlreadyExists | ErrorKind::InvalidArgument => {
-                Ok(Some(error.message))
-            }
+            ErrorKind::NotFound
+            | ErrorKind::AlreadyExists
+            | ErrorKind::InvalidArgument
+            | ErrorKind::PermissionDenied => Ok(Some(error.message)),
             _ => Err(error),
         },
     }

@@ -7,6 +7,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId};
 use plasmavmc_client::nics::{self, NicCreate};
 use plasmavmc_client::settings::VmConfig;
+use plasmavmc_core::bridged_port::BridgedOptions;
 use plasmavmc_core::nic::{
     AddressRange, AllowedAddress, MAX_ALLOWED_ADDRESSES, MAX_NICS, MAX_PLUGGED_DEVICES, MTU_RANGE,
     MacAddress, NicValueError, RATE_RANGE,
@@ -100,6 +101,12 @@ fn options(request: &NicCreate) -> Result<PortOptions, ApiError> {
     Ok(PortOptions {
         mac,
         fixed_address: request.address.is_some(),
+        bridged: BridgedOptions {
+            static_ipv4: false,
+            static_ipv6: request.ipv6_address,
+            trunk_vlans: request.trunk_vlans.iter().copied().collect(),
+            unfiltered: request.unfiltered,
+        },
         allowed: allowed(&request.allowed_addresses)?,
         mtu: mtu(request.mtu.unwrap_or(0))?,
         ingress_bits_per_second: rate(request.ingress_bits_per_second.unwrap_or(0))?,
@@ -193,7 +200,12 @@ impl Draft {
         };
         // Placement must know that it is dual-stack; `assign` sets the final address.
         port.derive_ipv6(app.config().routed_network6);
+        port.options.bridged.static_ipv4 =
+            request.address.is_some() && port.bridge().is_some_and(|bridge| bridge.addresses.is_none());
         check_addresses(app, &port)?;
+        self.guards
+            .guards
+            .extend(bridged::check_grants(scope, &port, None).await?.guards);
         self.ports.push(port);
         Ok(())
     }

@@ -96,7 +96,9 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, change: &NicChange) -> Resu
         }
         NicChange::Update(index, request) => {
             let port = find_port(old, index)?;
-            after.set_port(updated(app, scope, port.clone(), request).await?);
+            let next = updated(app, scope, port.clone(), request).await?;
+            write_set = write_set.and(bridged::check_grants(scope, &next, Some(&port)).await?);
+            after.set_port(next);
             (port.index, Some(port))
         }
         NicChange::Remove(index) => {
@@ -137,6 +139,12 @@ async fn updated(
         port.security_groups = lookup::group_names(groups)?;
     }
     lookup::check_groups(scope, &port.security_groups).await?;
+    if let Some(vlans) = &request.trunk_vlans {
+        port.options.bridged.trunk_vlans = vlans.iter().copied().collect();
+    }
+    if let Some(unfiltered) = request.unfiltered {
+        port.options.bridged.unfiltered = unfiltered;
+    }
     if let Some(mtu) = request.mtu {
         port.options.mtu = draft::mtu(mtu)?;
     }

@@ -7,10 +7,13 @@
 //! Only the filter bridge passes its frames to conntrack and the IP rules (br_netfilter), so the host's own bridge is unchanged.
 //! Frames cross the host bridge with their VLAN tag, so a VLAN needs no change of the uplink.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 
 use crate::net::error::NetError;
 use crate::net::ip;
+use crate::net::kernel::Fact;
 use crate::net::sysctl::{read_sysctl, write_sysctl};
 
 const ETHERNET_MTU: u16 = 1500;
@@ -42,7 +45,13 @@ impl Devices {
     }
 
     /// Creates what is missing and connects the tap to `bridge`. Returns the bridge's MTU. The port's rules must be in place.
-    pub(super) async fn connect(&self, tap: &str, bridge: &str, vlan: Option<u16>) -> Result<u16, NetError> {
+    pub(super) async fn connect(
+        &self,
+        tap: &str,
+        bridge: &str,
+        vlan: Option<u16>,
+        trunk: &BTreeSet<u16>,
+    ) -> Result<u16, NetError> {
         let Self {
             filter,
             inner,
@@ -54,7 +63,9 @@ impl Devices {
         let mtu = mtu.unwrap_or(ETHERNET_MTU);
         let mut create = String::new();
         if !ip::exists(filter) {
-            create += &format!("link add name {filter} type bridge nf_call_iptables 1 mcast_snooping 0\n");
+            create += &format!(
+                "link add name {filter} type bridge nf_call_iptables 1 nf_call_ip6tables 1 mcast_snooping 0\n"
+            );
         }
         if !ip::exists(inner) {
             // A bridge without a fixed MAC address takes the lowest of its ports, which must not be this one.
@@ -84,18 +95,40 @@ impl Devices {
              link set dev {outer} master {bridge} up\n"
         ))
         .await?;
-        let filters_vlans = host["linkinfo"]["info_data"]["vlan_filtering"] == 1;
-        if let Some(vlan) = vlan.filter(|_| filters_vlans) {
-            ip::run(&format!("bridge vlan add dev {outer} vid {vlan}"), "").await?;
+        let settings = &host["linkinfo"]["info_data"];
+        if settings["vlan_filtering"] == 1 {
+            // The bridge's default VLAN stays untagged. The port's rules drop the VLANs that it no longer has.
+            let tagged = vlan.iter().chain(
+                trunk
+                    .iter()
+                    .filter(|vlan| settings["vlan_default_pvid"] != **vlan),
+            );
+            let lines = Vec::from_iter(tagged.map(|vlan| format!("vlan add dev {outer} vid {vlan}\n")));
+            ip::run("bridge -batch -", &lines.concat()).await?;
         }
         Ok(mtu)
     }
 
-    /// Whether the port is in `bridge`, according to a listing of all links. `ifreload` and the like may take it out.
-    pub(super) fn is_connected(&self, links: &[Value], bridge: &str) -> bool {
-        links
-            .iter()
-            .any(|link| link["ifname"] == self.outer.as_str() && link["master"] == bridge)
+    /// An older agent's filter bridge keeps IPv6 from the security groups.
+    pub(super) async fn filter_ipv6(&self) -> Result<(), NetError> {
+        if !ip::exists(&self.filter) {
+            return Ok(());
+        }
+        ip::batch(&format!(
+            "link set dev {} type bridge nf_call_ip6tables 1\n",
+            self.filter
+        ))
+        .await
+    }
+
+    /// What [`Self::connect`] establishes.
+    pub(super) fn facts(&self, tap: &str, bridge: &str, vlan: Option<u16>) -> Vec<Fact> {
+        let (filter, port) = (self.filter.as_str(), self.lan_port(vlan));
+        let up = [tap, filter, &self.inner, &self.outer, port].map(|device| Fact::Up(device.to_owned()));
+        let members = [(tap, filter), (port, filter), (&self.outer, bridge)];
+        let members =
+            members.map(|(device, bridge)| Fact::Master(device.to_owned(), Some(bridge.to_owned())));
+        up.into_iter().chain(members).collect()
     }
 
     pub(super) async fn delete(&self) -> Result<(), NetError> {

@@ -70,6 +70,7 @@ pub(super) fn socket(tap: &str, to_guest: bool) -> io::Result<AsyncFd<Socket>> {
     ];
     let socket = packet_socket(tap, Some(i32::from(ETH_P_ALL.to_be()).into()))?;
     socket.attach_filter(&filter)?;
+    socket.set_mark(crate::net::layout::AGENT_MARK)?;
     // Until it was bound and filtered, it received the frames of all devices.
     while (&socket).read(&mut [0]).is_ok() {}
     crate::net::async_socket::register(socket)

@@ -1,5 +1,6 @@
 //! Bridged ports: guests on a LAN of the host, behind the same anti-spoofing rules and security groups as routed ones.
 
+mod access;
 mod addressing;
 mod devices;
 mod dhcp;
@@ -16,7 +17,7 @@ use std::path::{Path, PathBuf};
 use hearth_service::clock::now_s;
 use hearth_service::format::Format;
 use hearth_service::tasks::{Kind, Tasks};
-use plasmavmc_client::agent::{BridgedLease, HostNetworks};
+use plasmavmc_client::agent::{BridgeStatus, BridgedLease, HostNetworks};
 use plasmavmc_core::nic::MacAddress;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -25,13 +26,16 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::error::NetError;
 use super::groups::Groups;
 use super::guest::Guest;
+use super::kernel::Fact;
 use super::table::{self, Drops};
 use super::{ip, stored};
+use access::Access;
 use devices::Devices;
 use networks::Networks;
 pub(super) use networks::Setup;
 pub(super) use rules::Lease;
 use rules::{Context, Port};
+pub(super) use sharing::Lock as UplinkLock;
 pub(super) use uplink::Uplinks;
 
 const FILE: &str = "bridged-ports.json";
@@ -65,6 +69,10 @@ pub(super) struct Bridged {
     stored: Record,
     served: BTreeMap<String, Served>,
     networks: Networks,
+    /// The numbers and generations of those that the host is ready for.
+    ready: BTreeSet<(u32, u64)>,
+    /// The taps whose rules are in the kernel.
+    filtered: BTreeSet<String>,
     context: Context,
     /// The rules as last written, without counts. `None`: unknown.
     written: Option<String>,
@@ -77,6 +85,11 @@ fn mac(octets: [u8; 6]) -> Result<MacAddress, NetError> {
     let text = octets.map(|byte| format!("{byte:02x}")).join(":");
     text.parse()
         .map_err(|_| NetError::Invalid(format!("MAC address `{text}`")))
+}
+
+/// The device through which the frames of a port leave, if it is bridged.
+pub(super) fn veth(tap: &str, guest: &Guest) -> Option<String> {
+    guest.bridged.then(|| Devices::of(tap).inner)
 }
 
 impl Bridged {
@@ -98,6 +111,8 @@ impl Bridged {
                 .is_empty()
                 .then(|| rules::removal(&rules::table_name(node))),
             stored: record.clone(),
+            filtered: record.ports.keys().cloned().collect(),
+            ready: BTreeSet::new(),
             record,
             served: BTreeMap::new(),
             networks: Networks::new(),
@@ -124,6 +139,67 @@ impl Bridged {
 
     pub(super) const fn networks(&self) -> &Networks {
         &self.networks
+    }
+
+    pub(super) fn taps(&self) -> BTreeSet<String> {
+        self.record.ports.keys().cloned().collect()
+    }
+
+    pub(super) fn filtered_taps(&self) -> BTreeSet<String> {
+        self.filtered.clone()
+    }
+
+    pub(super) fn guests(&self) -> impl Iterator<Item = &Guest> {
+        self.served.values().map(|served| &served.guest)
+    }
+
+    pub(super) fn set_ready(&mut self, states: &[BridgeStatus]) {
+        let ready = states.iter().filter(|state| state.error.is_empty());
+        self.ready = ready.map(|state| (state.number, state.generation)).collect();
+    }
+
+    fn ready_networks(&self) -> impl Iterator<Item = &networks::Network> {
+        let ready = self
+            .networks
+            .iter()
+            .filter(|(number, network)| self.ready.contains(&((**number).into(), network.generation)));
+        ready.map(|(_, network)| network)
+    }
+
+    /// The bridge and the name of each network that is ready.
+    pub(super) fn bridges(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.ready_networks()
+            .map(|network| (network.bridge.as_str(), network.name.as_str()))
+    }
+
+    pub(super) fn has_ipv6(&self) -> bool {
+        self.context
+            .access
+            .values()
+            .any(|access| access.is_unfiltered || access.ipv6.is_some())
+    }
+
+    /// What [`Setup`] has established.
+    pub(super) fn bridge_facts(&self) -> Vec<Fact> {
+        let uplinks = self.ready_networks().filter_map(|network| {
+            Some(Fact::Master(
+                network.uplink.clone()?,
+                Some(network.bridge.clone()),
+            ))
+        });
+        uplinks.collect()
+    }
+
+    /// What [`Self::connect`] has established.
+    pub(super) fn port_facts(&self, tap: &str) -> Vec<Fact> {
+        let network = self
+            .record
+            .ports
+            .get(tap)
+            .and_then(|port| self.networks.get(&port.network));
+        network.map_or_else(Vec::new, |network| {
+            Devices::of(tap).facts(tap, &network.bridge, network.vlan)
+        })
     }
 
     pub(super) fn has(&self, tap: &str) -> bool {
@@ -169,7 +245,11 @@ impl Bridged {
                 .map(mac)
                 .collect::<Result<_, _>>()?,
             groups: ids.to_vec(),
+            options: Some(guest.options.bridged.clone()),
         };
+        if before.is_some_and(|port| port.options.is_none()) {
+            Devices::of(tap).filter_ipv6().await?;
+        }
         if before.is_none() {
             self.served.remove(tap);
             Devices::of(tap).delete().await?;
@@ -183,12 +263,17 @@ impl Bridged {
     }
 
     /// Connects a port to its bridge, and starts its DHCP service anew.
-    async fn connect(&mut self, tap: &str, guest: Guest) -> Result<(), NetError> {
+    pub(super) async fn connect(&mut self, tap: &str, guest: Guest) -> Result<(), NetError> {
         let Some(network) = self.networks.get(&guest.network) else {
             return Ok(());
         };
         let bridge_mtu = Devices::of(tap)
-            .connect(tap, &network.bridge, network.vlan)
+            .connect(
+                tap,
+                &network.bridge,
+                network.vlan,
+                &guest.options.bridged.trunk_vlans,
+            )
             .await?;
         let socket = dhcp::socket(tap, network.dhcp.is_none()).map_err(|source| NetError::Io {
             action: "listen for DHCP on a bridged port",
@@ -286,6 +371,16 @@ impl Bridged {
             .iter()
             .map(|(part, text)| part.write(&table, text))
             .collect();
+        let access = |port: &Port| Access::of(port, self.networks.get(&port.network));
+        self.context.access = ports
+            .iter()
+            .map(|(tap, port)| (tap.clone(), access(port)))
+            .collect();
+        self.context.shared_ipv6 = groups
+            .shared_ranges()
+            .iter()
+            .find(|range| range.addr().is_ipv6())
+            .copied();
         let wanted = rules::script(&table, ports, &self.context, &Drops::new());
         if self.written.as_ref() != Some(&wanted) {
             self.written = None;
@@ -293,49 +388,49 @@ impl Bridged {
             self.drops.retain(|tap, _| ports.contains_key(tap));
             table::apply(&rules::script(&table, ports, &self.context, &self.drops)).await?;
             self.written = Some(wanted);
+            self.filtered = ports.keys().cloned().collect();
         }
         stored
     }
 
     /// Makes the next [`Self::settle`] write all rules.
-    #[cfg(test)]
     pub(super) fn forget_rules(&mut self) {
-        self.written = None;
+        self.filtered.clear();
+        self.written.take_if(|_| !self.record.ports.is_empty());
     }
 
-    /// Expires leases, repairs what others have changed, and reads the counters of dropped packets.
-    pub(super) async fn check(&mut self, groups: &Groups) -> Result<Drops, NetError> {
-        if !self.record.ports.is_empty() {
-            let leases = self
-                .record
-                .ports
-                .values_mut()
-                .filter_map(|port| port.lease.as_mut());
-            for lease in leases.filter(|lease| lease.expires_s < now_s()) {
-                lease.address = Ipv4Addr::UNSPECIFIED;
-            }
-            let drops = rules::drops(&rules::table_name(&self.node)).await?;
-            let reasons: usize = rules::REASONS.iter().map(|(_, reasons)| reasons.len()).sum();
-            if drops.values().map(BTreeMap::len).sum::<usize>() != reasons * self.record.ports.len() {
-                self.written = None;
-            }
-            self.drops.extend(drops);
+    /// True if a lease has expired; [`Self::settle`] applies that.
+    pub(super) fn expire_leases(&mut self) -> bool {
+        let leases = self
+            .record
+            .ports
+            .values_mut()
+            .filter_map(|port| port.lease.as_mut());
+        let mut has_expired = false;
+        for lease in leases.filter(|lease| lease.expires_s < now_s() && !lease.address.is_unspecified()) {
+            (lease.address, has_expired) = (Ipv4Addr::UNSPECIFIED, true);
         }
-        self.settle(groups).await?;
-        if !self.served.is_empty() {
-            self.reconnect().await?;
-        }
-        Ok(self.drops.clone())
+        has_expired
     }
 
-    /// Connects the ports again that have left their bridge, or whose DHCP settings have changed.
-    async fn reconnect(&mut self) -> Result<(), NetError> {
-        let links = ip::list("ip -j link show type veth").await?;
-        let stale = self.served.iter().filter(|(tap, served)| {
-            self.networks.get(&served.guest.network).is_some_and(|network| {
-                let is_connected = Devices::of(tap).is_connected(&links, &network.bridge);
-                ip::exists(&network.bridge) && (!is_connected || network.dhcp != served.dhcp)
-            })
+    /// The counters of dropped packets. `None` if some are missing.
+    pub(super) async fn drops(&mut self) -> Result<Option<Drops>, NetError> {
+        if self.filtered.is_empty() {
+            return Ok(Some(Drops::new()));
+        }
+        let drops = rules::drops(&rules::table_name(&self.node)).await?;
+        let reasons: usize = rules::REASONS.iter().map(|(_, reasons)| reasons.len()).sum();
+        let is_whole = drops.values().map(BTreeMap::len).sum::<usize>() == reasons * self.filtered.len();
+        self.drops.extend(drops);
+        Ok(is_whole.then(|| self.drops.clone()))
+    }
+
+    /// Connects the ports again whose DHCP settings have changed.
+    pub(super) async fn reconnect_changed(&mut self) -> Result<(), NetError> {
+        let stale = self.served.iter().filter(|(_, served)| {
+            self.networks
+                .get(&served.guest.network)
+                .is_some_and(|network| network.dhcp != served.dhcp)
         });
         let stale: Vec<(String, Guest)> = stale
             .map(|(tap, served)| (tap.clone(), served.guest.clone()))

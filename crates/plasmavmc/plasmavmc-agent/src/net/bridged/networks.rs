@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{BridgeStatus, BridgedNetwork};
 use plasmavmc_core::bridge::{InterfaceName, VLAN_RANGE};
+use plasmavmc_core::bridged_port::Grants;
 use plasmavmc_core::nic::MacAddress;
 
 use super::uplink::{Uplinks, bridge_of};
@@ -16,19 +17,27 @@ use crate::net::ip;
 /// A bridged network on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::net) struct Network {
-    name: String,
-    generation: u64,
+    pub(super) name: String,
+    pub(super) generation: u64,
     /// The host's bridge.
     pub(super) bridge: String,
     /// The interface that the agent puts into that bridge.
-    uplink: Option<String>,
+    pub(super) uplink: Option<String>,
     pub(super) vlan: Option<u16>,
     pub(super) dhcp: Option<dhcp::Settings>,
     pub(super) macs: BTreeSet<MacAddress>,
+    pub(super) grants: Grants,
+    /// The ports whose project may go unfiltered.
+    pub(super) trusted_macs: BTreeSet<MacAddress>,
 }
 
 /// By number.
 pub(in crate::net) type Networks = BTreeMap<u16, Network>;
+
+/// What cannot be read grants nothing.
+fn parsed<T: std::str::FromStr + Ord>(texts: &[String]) -> BTreeSet<T> {
+    texts.iter().filter_map(|text| text.parse().ok()).collect()
+}
 
 fn network(node: &str, sent: &BridgedNetwork) -> Option<(u16, Network)> {
     let interface = sent.node_interfaces.get(node).unwrap_or(&sent.interface);
@@ -55,7 +64,17 @@ fn network(node: &str, sent: &BridgedNetwork) -> Option<(u16, Network)> {
                 .filter_map(|server| server.parse().ok())
                 .collect(),
         }),
-        macs: sent.macs.iter().filter_map(|mac| mac.parse().ok()).collect(),
+        macs: parsed(&sent.macs),
+        trusted_macs: parsed(&sent.trusted_macs),
+        grants: Grants {
+            static_ranges: parsed(&sent.static_ranges),
+            ipv6_prefixes: parsed(&sent.ipv6_prefixes),
+            trunk_vlans: sent
+                .trunk_vlans
+                .iter()
+                .filter_map(|vlan| u16::try_from(*vlan).ok())
+                .collect(),
+        },
     };
     Some((sent.number.try_into().ok()?, network))
 }
@@ -150,6 +169,9 @@ impl Setup {
         moved: &mut bool,
     ) -> Result<(), NetError> {
         devices::require_br_netfilter().await?;
+        if let Some(interface) = &network.uplink {
+            *moved |= self.uplinks.reset_if_broken(interface).await?;
+        }
         let prepared = async {
             if network.vlan.is_some() && !self.has_vlans {
                 devices::require_vlans(&self.node).await?;

@@ -6,9 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use plasmavmc_core::Network;
+use plasmavmc_core::bridged_port::BridgedOptions;
 use plasmavmc_core::nic::{AddressRange, MacAddress};
 use serde::{Deserialize, Serialize};
 
+use super::access::{Access, RECEIVES6};
 use super::devices::Devices;
 use crate::net::table::{self, Drops};
 use crate::net::{groups, layout};
@@ -49,6 +51,9 @@ pub(super) struct Port {
     pub(super) allowed_macs: Vec<MacAddress>,
     /// As in `VmSpec`: without any, all may pass.
     pub(super) groups: Vec<String>,
+    /// `None`: an older agent has made its devices.
+    #[serde(default)]
+    pub(super) options: Option<BridgedOptions>,
 }
 
 /// What the rules of all ports depend on.
@@ -57,6 +62,9 @@ pub(super) struct Context {
     /// The MAC addresses of all VMs, by network.
     pub(super) vms: BTreeMap<u16, BTreeSet<MacAddress>>,
     pub(super) shared_subnet: Option<Network>,
+    pub(super) shared_ipv6: Option<ipnet::IpNet>,
+    /// By tap.
+    pub(super) access: BTreeMap<String, Access>,
     pub(super) resolver_ports: BTreeSet<u16>,
     /// The script that creates the security groups' chains and sets.
     pub(super) groups: String,
@@ -88,19 +96,42 @@ impl Port {
     }
 
     /// Chains for the frames from the guest, to the guest, and from either side to the filter bridge itself.
-    fn frame_chains(&self, tap: &str) -> String {
+    fn frame_chains(&self, tap: &str, access: &Access) -> String {
         let macs = self.macs();
-        let address = self.lease.map_or(self.address, |lease| lease.address);
-        let address = Some(address.to_string()).filter(|_| !address.is_unspecified());
-        let own: String = (self.allowed.iter().map(ToString::to_string).chain(address))
+        let local = format!("chain {tap}_local {{\nmeta pkttype host counter name {tap}_host\ndrop\n}}\n");
+        let trunk = match access.trunk_vlans.is_empty() {
+            true => String::new(),
+            false => format!(
+                "ether type 0x8100 vlan id {{ {} }} accept\n",
+                join(&access.trunk_vlans)
+            ),
+        };
+        if access.is_unfiltered {
+            return format!(
+                "chain {tap}_from {{\n{trunk}ether type 0x8100 counter name {tap}_ethertype drop\n\
+         ether type 0x88a8 counter name {tap}_ethertype drop\n}}\n\
+         chain {tap}_to {{\n{trunk}ether type 0x8100 drop\nether type 0x88a8 drop\n}}\n{local}"
+            );
+        }
+        let (chain6, from6, to6) = match &access.ipv6 {
+            Some(ipv6) => (
+                ipv6.frame_chain(tap),
+                format!("goto {tap}_from6"),
+                "ether type != ip6 ",
+            ),
+            None => (String::new(), format!("counter name {tap}_ipv6 drop"), ""),
+        };
+        let own: String = access
+            .sources
+            .iter()
             .map(|own| format!("arp saddr ip {own} accept\nip saddr {own} accept\n"))
             .collect();
         // 0x8035 is RARP, with which a migrated guest is announced. A guest whose lease has expired may still ask for a new one.
         format!(
-            "chain {tap}_from {{\n\
+            "{chain6}chain {tap}_from {{\n{trunk}\
              ether saddr != {macs} counter name {tap}_mac drop\n\
              ether type 0x8035 accept\n\
-             ether type ip6 counter name {tap}_ipv6 drop\n\
+             ether type ip6 {from6}\n\
              ether type != ip ether type != arp counter name {tap}_ethertype drop\n\
              ether type arp @nh,0,48 != 0x000108000604 counter name {tap}_arp drop\n\
              arp saddr ether != {macs} counter name {tap}_arp drop\n\
@@ -110,17 +141,26 @@ impl Port {
              ip daddr 255.255.255.255 udp sport 68 udp dport 67 accept\n\
              counter name {tap}_source drop\n}}\n\
              chain {tap}_to {{\n\
-             ether type != ip ether type != arp drop\n\
+             {trunk}ether type != ip ether type != arp {to6}drop\n\
              ether saddr {macs} drop\n\
              ether daddr != {macs} ether daddr & 01:00:00:00:00:00 == 00:00:00:00:00:00 drop\n}}\n\
-             chain {tap}_local {{\n\
-             meta pkttype host counter name {tap}_host\n\
-             drop\n}}\n"
+             {local}"
         )
     }
 
     /// Chains for its IP packets: `_tracks` before conntrack, and `_passes` after it.
-    fn packet_chains(&self, tap: &str, context: &Context) -> String {
+    fn packet_chains(&self, tap: &str, access: &Access, context: &Context) -> String {
+        if access.is_unfiltered {
+            return format!("chain {tap}_tracks {{\nnotrack\n}}\nchain {tap}_passes {{\n}}\n");
+        }
+        let (chains6, sends6, receives6) = match &access.ipv6 {
+            Some(ipv6) => (
+                ipv6.packet_chains(tap),
+                format!("meta nfproto ipv6 jump {tap}_sends6\n"),
+                RECEIVES6,
+            ),
+            None => Default::default(),
+        };
         let (network, macs) = (self.network, self.macs());
         let (to_server, from_server) = if self.lan_dhcp {
             // Only for its own hardware address (`chaddr`), and not as a relay (`giaddr`).
@@ -143,6 +183,7 @@ impl Port {
             );
         }
         internal.extend(context.shared_subnet.map(|subnet| format!("ip daddr {subnet}")));
+        internal.extend(context.shared_ipv6.map(|subnet| format!("ip6 daddr {subnet}")));
         let internal: String = (internal.iter())
             .map(|packets| format!("{packets} counter name {tap}_egress drop\n"))
             .collect();
@@ -162,15 +203,15 @@ impl Port {
             )
         };
         format!(
-            "chain {tap}_tracks {{\nct zone set {network}\n}}\n\
-             chain {tap}_sends {{\n\
+            "{chains6}chain {tap}_tracks {{\nct zone set {network}\n}}\n\
+             chain {tap}_sends {{\n{sends6}\
              ip daddr 169.254.169.254 counter name {tap}_metadata drop\n\
              udp sport 67 counter name {tap}_dhcp_server drop\n\
              udp dport 68 counter name {tap}_dhcp_server drop\n\
              {to_server}\n{internal}{}}}\n\
              chain {tap}_passes {{\n\
              ether saddr {macs} goto {tap}_sends\n\
-             udp sport 67 udp dport 68 {from_server}\n{}}}\n",
+             {receives6}meta nfproto ipv4 udp sport 67 udp dport 68 {from_server}\n{}}}\n",
             decide("egress", "daddr"),
             decide("ingress", "saddr"),
         )
@@ -210,8 +251,10 @@ pub(super) fn script(
         );
     }
     for (tap, port) in ports {
-        frames += &port.frame_chains(tap);
-        packets += &port.packet_chains(tap, context);
+        let nothing = Access::default();
+        let access = context.access.get(tap).unwrap_or(&nothing);
+        frames += &port.frame_chains(tap, access);
+        packets += &port.packet_chains(tap, access, context);
     }
     let each = |element: fn(&str, &Devices, Option<u16>) -> String| {
         join(
@@ -240,6 +283,18 @@ pub(super) fn script(
     });
     let passing = each(|tap, devices, _| format!("\"{}\" : jump {tap}_passes", devices.filter));
     let filters = each(|_, devices, _| format!("\"{}\"", devices.filter));
+    let has_ipv6 = context.access.values().any(|access| access.ipv6.is_some());
+    let [no_dnat6, no_snat6] = [
+        ("iifname", "dnat ip6 to ip6 daddr"),
+        ("oifname", "snat ip6 to ip6 saddr"),
+    ]
+    .map(|(device, nat)| {
+        if has_ipv6 {
+            format!("{device} {{ {filters} }} meta nfproto ipv6 {nat}\n")
+        } else {
+            String::new()
+        }
+    });
     // The NAT rules change nothing. They come first, and so keep the host's other NAT rules away from frames in transit.
     format!(
         "{}add table inet {table}\n{}\
@@ -250,9 +305,9 @@ pub(super) fn script(
          chain prerouting {{\ntype filter hook prerouting priority raw;\niifname vmap {{ {tracked} }}\n}}\n\
          chain forward {{\ntype filter hook forward priority 0;\niifname vmap {{ {passing} }}\n}}\n\
          chain no_dnat {{\ntype nat hook prerouting priority -199;\n\
-         iifname {{ {filters} }} meta nfproto ipv4 dnat ip to ip daddr\n}}\n\
+         iifname {{ {filters} }} meta nfproto ipv4 dnat ip to ip daddr\n{no_dnat6}}}\n\
          chain no_snat {{\ntype nat hook postrouting priority -199;\n\
-         oifname {{ {filters} }} meta nfproto ipv4 snat ip to ip saddr\n}}\n}}\n",
+         oifname {{ {filters} }} meta nfproto ipv4 snat ip to ip saddr\n{no_snat6}}}\n}}\n",
         removal(table),
         context.groups
     )

@@ -18,7 +18,7 @@ const ALIAS_PREFIX: &str = "Hearth uplink ";
 
 /// The exclusive right to change this machine's uplinks.
 #[derive(Debug)]
-pub(super) struct Lock(File);
+pub(in crate::net) struct Lock(File);
 
 fn lock_error(source: std::io::Error) -> NetError {
     NetError::Io {
@@ -28,6 +28,12 @@ fn lock_error(source: std::io::Error) -> NetError {
 }
 
 impl Lock {
+    /// Keeps the uplinks as they are. `None` while one is being changed.
+    pub(in crate::net) fn try_shared() -> Option<Self> {
+        let namespace = File::open("/proc/thread-self/ns/net").ok()?;
+        namespace.try_lock_shared().ok().map(|()| Self(namespace))
+    }
+
     pub(super) async fn acquire() -> Result<Self, NetError> {
         let namespace = File::open("/proc/thread-self/ns/net").map_err(lock_error)?;
         let deadline = Instant::now() + LOCK_TIMEOUT;

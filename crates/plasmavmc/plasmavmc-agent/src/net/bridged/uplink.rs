@@ -176,6 +176,30 @@ impl Uplinks {
         uplink.is_some_and(|uplink| !uplink.pending) && ip::exists(&bridge_of(interface))
     }
 
+    /// Gives an interface its addresses back if another program has taken it out of its bridge or deleted that, so that
+    /// [`Self::bridge`] can start again. True if it did.
+    pub(super) async fn reset_if_broken(&mut self, interface: &str) -> Result<bool, NetError> {
+        let Some(mut uplink) = self.record.uplinks.get(interface).cloned() else {
+            return Ok(false);
+        };
+        let is_loose = |link: Option<Value>| link.is_some_and(|link| link["master"].is_null());
+        if !is_loose(ip::link(interface).await?) {
+            return Ok(false);
+        }
+        let (bridge, lock) = (bridge_of(interface), Lock::acquire().await?);
+        // Another agent of this machine may have been first.
+        if is_loose(ip::link(interface).await?) {
+            if ip::exists(&bridge) {
+                uplink.addressing = Addressing::of(&bridge).await?.0;
+            }
+            uplink.pending = true;
+            self.roll_back(interface, &uplink, &lock).await?;
+        } else {
+            self.write(interface, None)?;
+        }
+        Ok(true)
+    }
+
     /// Puts an interface into its bridge, or leaves it as it was. `peers` are other nodes' addresses.
     pub(super) async fn bridge(&mut self, interface: &str, peers: &[IpAddr]) -> Result<(), NetError> {
         let (bridge, lock) = (bridge_of(interface), Lock::acquire().await?);

@@ -18,7 +18,7 @@ use crate::net::error::NetError;
 use crate::net::host::forwarding_setting;
 use crate::net::sysctl::write_sysctl;
 
-pub(super) const PREFIX: &str = "hl";
+pub(super) const PREFIX: &str = crate::net::layout::HAIRPIN_PREFIX;
 /// Both ends have it: without ARP, a device sends to its own MAC address.
 const MAC: [u8; 6] = [0x02, 0x48, 0x48, 0x48, 0x48, 0x48];
 /// Unused, but the loose reverse-path filter drops everything on a device without an address.
@@ -80,12 +80,14 @@ impl Hairpin {
             return self.remove(netlink).await;
         }
         let routed = host.routed_to(&self.entry);
-        if routed.is_empty() {
+        if routed.is_empty() || host.devices.lacks_carrier(&self.exit) || !host.has(EXIT_ADDRESS.into()) {
             self.create(netlink).await?;
         }
         for device in [&self.entry, &self.exit] {
             write_sysctl(&forwarding_setting(device), "1")?;
         }
+        // The sources of what comes out are routed to the other end. Loose mode overrides a strict `all`.
+        write_sysctl(&format!("net/ipv4/conf/{}/rp_filter", self.exit), "2")?;
         let entry = index(&self.entry)?;
         for address in addresses.difference(&routed) {
             let added = netlink
@@ -112,8 +114,6 @@ impl Hairpin {
                 .await;
             added.map_err(failed("create the hairpin device"))?;
         }
-        // The sources of what comes out are routed to the other end. Loose mode overrides a strict `all`.
-        write_sysctl(&format!("net/ipv4/conf/{}/rp_filter", self.exit), "2")?;
         let mut address = netlink
             .address()
             .add(index(&self.exit)?, EXIT_ADDRESS.into(), 32)

@@ -8,8 +8,10 @@
 //! while the plan is empty.
 
 mod conntrack;
+mod findings;
 mod hairpin;
 mod health;
+mod listeners;
 mod network;
 mod plan;
 mod responder;
@@ -24,7 +26,6 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use hearth_service::tasks::{Kind, Tasks, chain};
 use plasmavmc_client::agent::{EdgeAddressStatus, EdgeBackendStatus, EdgePlan, EdgeStatus};
@@ -41,9 +42,6 @@ use network::HostNetwork;
 use plan::Plan;
 use responder::Claims;
 use setup::{ActivePort, Inputs, Setup, Translation};
-
-/// How often the host's interfaces and the tables are checked.
-const PERIOD: Duration = Duration::from_secs(5);
 
 /// The node's external addresses. Clones share them.
 #[derive(Debug, Clone)]
@@ -75,6 +73,8 @@ struct State {
     flows: Option<BTreeSet<(FlowFilter, Option<Translation>)>>,
     /// The host may have tables or devices for external addresses.
     in_use: bool,
+    /// The interfaces of its addresses, and of those that it may have to take over.
+    uplinks: BTreeSet<String>,
 }
 
 impl Edge {
@@ -95,6 +95,7 @@ impl Edge {
             script: None,
             flows: Some(BTreeSet::new()),
             in_use: false,
+            uplinks: BTreeSet::new(),
         };
         Self {
             state: Arc::new(Mutex::new(state)),
@@ -125,18 +126,9 @@ impl Edge {
             .tasks
             .spawn("external addresses", Kind::Background, async move {
                 let maintain = async {
-                    let mut ticks = tokio::time::interval(PERIOD);
-                    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
                     loop {
-                        let is_periodic = tokio::select! {
-                            _ = ticks.tick() => true,
-                            () = health_changed.notified() => false,
-                        };
-                        let mut state = edge.state.lock().await;
-                        if is_periodic {
-                            state.notice_flush().await;
-                        }
-                        edge.reconcile(&mut state).await;
+                        health_changed.notified().await;
+                        edge.check().await;
                     }
                 };
                 tokio::select! {
@@ -146,6 +138,24 @@ impl Edge {
                 }
                 Ok(())
             });
+    }
+
+    /// Follows the host's interfaces, routes and listening ports.
+    pub(super) async fn check(&self) {
+        self.reconcile(&mut *self.state.lock().await).await;
+    }
+
+    /// Whether it has tables, or will continue those of an earlier agent.
+    pub(super) async fn is_used(&self) -> bool {
+        let state = self.state.lock().await;
+        state.in_use || state.path.exists()
+    }
+
+    /// Writes the tables again, and deletes the connections that were tracked without them.
+    pub(super) async fn restore_rules(&self) {
+        let mut state = self.state.lock().await;
+        (state.script, state.flows) = (None, Some(BTreeSet::new()));
+        self.reconcile(&mut state).await;
     }
 
     /// Replaces the plan with the control plane's.
@@ -192,7 +202,7 @@ impl Edge {
         }
     }
 
-    /// A failure never stops a guest: it is reported, and tried again after [`PERIOD`].
+    /// A failure never stops a guest: it is reported, and tried again by [`Self::check`].
     async fn reconcile(&self, state: &mut State) {
         if state.plan.is_empty() && !state.in_use {
             return;
@@ -214,6 +224,7 @@ impl Edge {
             }
         });
         let status = state.status(&setup);
+        state.uplinks = setup.uplinks;
         self.claims.send_if_modified(|claims| {
             std::mem::replace(&mut claims.addresses, setup.announced) != claims.addresses
         });
@@ -231,25 +242,20 @@ impl State {
         (self.stored, self.flows, self.in_use) = (stored, None, true);
     }
 
-    async fn notice_flush(&mut self) {
-        if self
-            .script
-            .as_ref()
-            .is_some_and(|script| script.contains(rules::FROM_GUESTS))
-        {
-            let listed = table::run(&["list", "chain", "inet", &self.table, "incoming"], "").await;
-            if listed
-                .is_ok_and(|listed| !String::from_utf8_lossy(&listed.stdout).contains(rules::FROM_GUESTS))
-            {
-                tracing::warn!("the rules of external addresses were removed; restoring them");
-                (self.script, self.flows) = (None, Some(BTreeSet::new()));
-            }
-        }
-    }
-
     async fn apply(&mut self) -> Result<Setup, NetError> {
         let host = HostNetwork::read(&self.netlink).await?;
+        let has_own = self
+            .plan
+            .addresses
+            .iter()
+            .any(|entry| matches!(entry.role, plan::Role::OfNode { .. }));
+        let listeners = has_own
+            .then(listeners::read)
+            .transpose()
+            .map_err(NetError::io("list the host's listening ports"))?
+            .unwrap_or_default();
         let inputs = Inputs {
+            listeners: &listeners,
             ports: &self.ports,
             host: &host,
             own: self.own,
@@ -263,7 +269,9 @@ impl State {
             self.persist();
         }
         if self.script.as_ref() != Some(&script) {
-            table::apply(&script).await?;
+            // Tables that this agent has not written may have further chains.
+            let removal = self.script.is_none().then(|| rules::removal(&self.table));
+            table::apply(&(removal.unwrap_or_default() + &script)).await?;
             self.script = Some(script);
         }
         self.hairpin.set(&self.netlink, &host, &setup.addresses).await?;
@@ -314,13 +322,14 @@ impl State {
             });
             EdgeAddressStatus {
                 address: address.to_string(),
-                announced: setup.announced.contains_key(&address),
+                announced: setup.announced.contains_key(&address) || setup.own.contains(&address),
                 problem: setup.problems.get(&address).cloned().unwrap_or_default(),
                 backends: backends.collect(),
             }
         };
         EdgeStatus {
             active: !self.plan.is_empty(),
+            unreachable: setup.unreachable.iter().map(IpAddr::to_string).collect(),
             node_address: self.own.map(|own| own.to_string()).unwrap_or_default(),
             addresses: self
                 .plan

@@ -13,6 +13,7 @@ use rtnetlink::{Handle, RouteMessageBuilder};
 
 use super::hairpin;
 use crate::net::error::NetError;
+use crate::net::kernel::Links;
 use crate::net::layout;
 
 /// An Ethernet interface on which an address is announced.
@@ -36,6 +37,9 @@ pub(super) struct HostNetwork {
     links: BTreeMap<String, LinkAddr>,
     routes: Vec<Route>,
     own: BTreeSet<IpAddr>,
+    /// Also of interfaces that are down, which have no routes.
+    subnets: Vec<(IpNet, String)>,
+    pub(super) devices: Links,
 }
 
 pub(super) fn failed(action: &'static str) -> impl FnOnce(rtnetlink::Error) -> NetError {
@@ -108,6 +112,7 @@ impl HostNetwork {
             routes.extend(all.filter_map(|message| route(message, any, &names)));
         }
         host.routes = routes;
+        host.devices = Links::read().map_err(NetError::io("list the network devices"))?;
         Ok(host)
     }
 
@@ -117,6 +122,13 @@ impl HostNetwork {
             // Projects choose the addresses of their gateways, which must not block another project's floating IP.
             let address = entry.address.filter(|_| !layout::is_ours(&entry.interface_name));
             let Some(address) = address else { continue };
+            let mask = entry.netmask.and_then(|mask| Some(mask.as_sockaddr_in()?.ip()));
+            let subnet = address
+                .as_sockaddr_in()
+                .zip(mask)
+                .and_then(|(own, mask)| IpNet::with_netmask(own.ip().into(), mask.into()).ok());
+            host.subnets
+                .extend(subnet.map(|subnet| (subnet, entry.interface_name.clone())));
             host.own
                 .extend(address.as_sockaddr_in().map(|own| IpAddr::V4(own.ip())));
             host.own
@@ -142,6 +154,26 @@ impl HostNetwork {
         self.own.contains(&address) || self.routes.iter().any(|route| route.gateway == Some(address))
     }
 
+    pub(super) fn has(&self, address: IpAddr) -> bool {
+        self.own.contains(&address)
+    }
+
+    /// The interface that routes `address`, or would if it were up.
+    pub(super) fn interface_for(&self, address: IpAddr) -> Option<&str> {
+        let subnets = self
+            .subnets
+            .iter()
+            .filter(|(subnet, _)| subnet.contains(&address))
+            .map(|(subnet, name)| (subnet, name));
+        let routed = self
+            .route_to(address)
+            .map(|route| (&route.destination, &route.interface));
+        subnets
+            .chain(routed)
+            .max_by_key(|(subnet, _)| subnet.prefix_len())
+            .map(|(_, name)| name.as_str())
+    }
+
     pub(super) fn is_neighbor(&self, address: IpAddr) -> bool {
         self.route_to(address)
             .is_some_and(|route| route.gateway.is_none())
@@ -157,10 +189,13 @@ impl HostNetwork {
 
     /// Where `address` is announced, or why it cannot be.
     pub(super) fn uplink(&self, address: IpAddr, interface: Option<&str>) -> Result<Uplink, String> {
-        let routed = self.route_to(address).map(|route| route.interface.as_str());
+        let routed = self.interface_for(address);
         let name = interface
             .or(routed)
             .ok_or("the node has no route to it, and its pool names no interface")?;
+        if self.devices.lacks_carrier(name) {
+            return Err(format!("`{name}` has no carrier"));
+        }
         let link = self.links.get(name).filter(|link| link.halen() == 6);
         link.and_then(|link| {
             Some(Uplink {

@@ -25,6 +25,8 @@ pub(super) type NicId = (VmId, u8);
 pub(super) struct Plan {
     pub(super) addresses: Vec<Address>,
     pub(super) relays: Vec<Relay>,
+    /// The addresses and interfaces of other nodes' load balancers.
+    pub(super) standby: Vec<(IpAddr, Option<String>)>,
 }
 
 #[derive(Debug)]
@@ -37,8 +39,16 @@ pub(super) struct Address {
 #[derive(Debug)]
 pub(super) enum Role {
     Attached(NicId),
-    Forwarded { forwards: Vec<Forward>, announce: bool },
+    Forwarded {
+        forwards: Vec<Forward>,
+        announce: bool,
+    },
     Balanced(Balancer),
+    /// Ports of this or another node's own address. Its other ports are left alone.
+    OfNode {
+        forwards: Vec<Forward>,
+        is_own: bool,
+    },
 }
 
 #[derive(Debug)]
@@ -163,6 +173,7 @@ fn address(given: &EdgeAddress) -> Option<Address> {
         (Some(attached), _) => Role::Attached(nic(attached)?),
         _ if address.is_ipv6() => return None,
         (None, Some(given)) => Role::Balanced(balancer(given)?),
+
         (None, None) => Role::Forwarded {
             forwards: given.forwards.iter().map(forward).collect::<Option<_>>()?,
             announce: given.announce_forwards,
@@ -175,6 +186,18 @@ fn address(given: &EdgeAddress) -> Option<Address> {
         })?,
         role,
     })
+}
+
+fn node_address(given: &EdgeAddress) -> Option<Address> {
+    let mut entry = address(given)?;
+    let Role::Forwarded { forwards, announce } = entry.role else {
+        return None;
+    };
+    entry.role = Role::OfNode {
+        forwards,
+        is_own: announce,
+    };
+    Some(entry)
 }
 
 fn relay(relay: &EdgeRelay) -> Option<Relay> {
@@ -191,16 +214,32 @@ impl Plan {
     /// An entry that is invalid is left out, and the others count.
     pub(super) fn parse(given: &EdgePlan) -> Self {
         let plan = Self {
-            addresses: given.addresses.iter().filter_map(address).collect(),
+            addresses: given
+                .addresses
+                .iter()
+                .filter_map(address)
+                .chain(given.node_addresses.iter().filter_map(node_address))
+                .collect(),
             relays: given.relays.iter().filter_map(relay).collect(),
+            standby: given
+                .standby
+                .iter()
+                .filter_map(address)
+                .map(|entry| (entry.address, entry.interface))
+                .collect(),
         };
-        if (plan.addresses.len(), plan.relays.len()) != (given.addresses.len(), given.relays.len()) {
+        if (plan.addresses.len(), plan.relays.len())
+            != (
+                given.addresses.len() + given.node_addresses.len(),
+                given.relays.len(),
+            )
+        {
             tracing::warn!("ignoring invalid external addresses; the server may be newer than this agent");
         }
         plan
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.addresses.is_empty() && self.relays.is_empty()
+        self.addresses.is_empty() && self.relays.is_empty() && self.standby.is_empty()
     }
 }

@@ -14,8 +14,9 @@ use super::setup::{Destination, Setup, Translation};
 use crate::net::{layout, table};
 
 const FAMILIES: [&str; 3] = ["inet", "ip", "arp"];
-/// A line that the table `inet` has until someone flushes it.
-pub(super) const FROM_GUESTS: &str = "iifname \"hv*\" return";
+const ROUTE_BY_NETWORK: &str =
+    "ct status dnat ct direction original ct mark and 0xffff0000 == 0x48480000 meta mark set ct mark";
+const FROM_GUESTS: &str = "iifname \"hv*\" return";
 
 pub(super) fn table_name(node: &str) -> String {
     format!("{}.edge", table::name_of(node))
@@ -90,6 +91,8 @@ struct Chains {
     /// ICMP errors that belong to no connection here, such as those of path MTU discovery.
     handoff_errors: BTreeSet<String>,
     destinations: Vec<String>,
+    /// The node's connections to its own address, which take no hairpin.
+    local_destinations: Vec<String>,
     invalid_in: Vec<String>,
     invalid_out: Vec<String>,
     sources: Vec<String>,
@@ -116,6 +119,12 @@ impl Chains {
                     "ip daddr {address} {selector} {}dnat ip to {target}",
                     to.marking("ct")
                 ));
+                if setup.own.contains(address) {
+                    let marks = to.marking("ct") + &to.marking("meta");
+                    self.local_destinations.push(format!(
+                        "ip daddr {address} {selector} {marks}dnat ip to {target}"
+                    ));
+                }
                 // After a migration the guest may be the first to send.
                 let last = target_port.saturating_add(ports.last - ports.first);
                 let from = Ports {
@@ -135,7 +144,7 @@ impl Chains {
                 self.handoff
                     .push(format!("{selector} ip ttl > 1 dup to {peer} drop"));
                 // Only from the node that gets them first, or the nodes would copy them to each other.
-                if setup.announced.contains_key(address) {
+                if setup.announced.contains_key(address) || setup.own.contains(address) {
                     let errors = "ct state invalid icmp type destination-unreachable ip ttl > 1";
                     self.handoff_errors
                         .insert(format!("ip daddr {address} {errors} dup to {peer}"));
@@ -279,7 +288,7 @@ fn inet(chains: Chains, setup: &Setup, hairpin: &Hairpin) -> String {
         .filter(|(_, all)| !all.is_empty());
     let incoming = lines(&[
         FROM_GUESTS,
-        "ct status dnat ct direction original ct mark and 0xffff0000 == 0x48480000 meta mark set ct mark",
+        ROUTE_BY_NETWORK,
         "ct status dnat return",
         "ct state invalid meta l4proto tcp jump invalid_in",
     ]);
@@ -314,6 +323,16 @@ fn inet(chains: Chains, setup: &Setup, hairpin: &Hairpin) -> String {
             "destinations",
             "nat hook prerouting priority dstnat - 5",
             lines(&[FROM_GUESTS]).chain(chains.destinations),
+        ),
+        chain(
+            "local_destinations",
+            "nat hook output priority -105",
+            chains.local_destinations,
+        ),
+        chain(
+            "local_routes",
+            "filter hook output priority -110",
+            lines(&[ROUTE_BY_NETWORK]),
         ),
         chain("incoming", "filter hook prerouting priority dstnat + 5", incoming),
         chain(

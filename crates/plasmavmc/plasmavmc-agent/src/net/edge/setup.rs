@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::conntrack::FlowFilter;
 use super::health::{BackendId, Health, Probe};
+use super::listeners::Listener;
 use super::network::{HostNetwork, Uplink};
 use super::plan::{Address, Balancer, Forward, NicId, Plan, Ports, Relay, Role};
 
@@ -80,6 +81,11 @@ pub(super) struct Setup {
     pub(super) probes: BTreeMap<BackendId, Probe>,
     pub(super) health: Health,
     pub(super) problems: BTreeMap<IpAddr, String>,
+    /// The node's own addresses that have port forwards.
+    pub(super) own: BTreeSet<IpAddr>,
+    /// The addresses that the node could not announce, and the interfaces that it would use for any.
+    pub(super) unreachable: BTreeSet<IpAddr>,
+    pub(super) uplinks: BTreeSet<String>,
 }
 
 /// What a [`Setup`] depends on besides the plan.
@@ -87,6 +93,7 @@ pub(super) struct Inputs<'a> {
     /// By tap.
     pub(super) ports: &'a BTreeMap<String, ActivePort>,
     pub(super) host: &'a HostNetwork,
+    pub(super) listeners: &'a [Listener],
     /// This node's cluster address, if the cluster has several machines.
     pub(super) own: Option<IpAddr>,
     pub(super) hubs: &'a BTreeSet<IpAddr>,
@@ -119,20 +126,67 @@ impl Setup {
         for address in &plan.addresses {
             setup.add(address, inputs);
         }
+        for (address, interface) in &plan.standby {
+            setup.check_uplink(*address, interface.as_deref(), inputs.host);
+        }
         for relay in &plan.relays {
             setup.add_relay(relay, inputs);
         }
         setup
     }
 
+    fn check_uplink(&mut self, address: IpAddr, interface: Option<&str>, host: &HostNetwork) {
+        self.uplinks.extend(
+            interface
+                .or_else(|| host.interface_for(address))
+                .map(str::to_owned),
+        );
+        self.unreachable
+            .extend(host.uplink(address, interface).err().map(|_| address));
+    }
+
+    fn add_node_forwards(
+        &mut self,
+        address: IpAddr,
+        forwards: &[Forward],
+        is_own: bool,
+        inputs: &Inputs<'_>,
+    ) {
+        let is_local = inputs.host.has(address);
+        if is_own && !is_local {
+            self.problems.insert(
+                address,
+                "no interface of the pool's node has this address".to_owned(),
+            );
+            return;
+        }
+        self.own.extend(is_local.then_some(address));
+        for forward in forwards {
+            let mut listeners = inputs.listeners.iter().filter(|_| is_local);
+            if let Some(taken) = listeners.find(|listener| listener.receives(address, forward.ports)) {
+                let port = taken.socket.port();
+                self.problems.insert(
+                    address,
+                    format!("port {port} is not forwarded, because a program of the node listens on it"),
+                );
+            } else if is_own || inputs.destination(forward.nic, address).is_some() {
+                self.add_forward(address, forward, inputs);
+            }
+        }
+    }
+
     fn add(&mut self, entry: &Address, inputs: &Inputs<'_>) {
         let address = entry.address;
-        if inputs.host.depends_on(address) || inputs.hubs.contains(&address) {
+        let is_taken = inputs.host.depends_on(address) || inputs.hubs.contains(&address);
+        if is_taken && !matches!(entry.role, Role::OfNode { .. }) {
             let problem = "it is the address of a node or of its router; remove it from the pool";
             self.problems.insert(address, problem.to_owned());
             return;
         }
         let announce = match &entry.role {
+            Role::OfNode { forwards, is_own } => {
+                return self.add_node_forwards(address, forwards, *is_own, inputs);
+            }
             Role::Attached(nic) => {
                 let Some(to) = inputs.destination(*nic, address) else {
                     return;
@@ -152,6 +206,7 @@ impl Setup {
             }
         };
         self.addresses.insert(address);
+        self.check_uplink(address, entry.interface.as_deref(), inputs.host);
         if announce {
             match inputs.host.uplink(address, entry.interface.as_deref()) {
                 Ok(uplink) => self.announced.extend([(address, uplink)]),

@@ -77,7 +77,7 @@ fn rules(node: &str) -> String {
     format!(
         "{}table ip6 {} {{\nchain guests_only {{\ntype filter hook forward priority 0; policy accept;\n\
          iifname \"hv*\" accept\noifname \"hv*\" accept\niifname \"hx*\" accept\noifname \"hx*\" accept\n\
-         ct status dnat accept\n{}counter drop\n}}\n}}\n",
+         iifname \"hbf*\" accept\nct status dnat accept\n{}counter drop\n}}\n}}\n",
         removal(node),
         table::name_of(node),
         same.concat()
@@ -121,19 +121,12 @@ impl Forwarding {
         Ok(())
     }
 
-    /// Follows changes of the host's interfaces and role, and restores the rule if it was flushed.
-    pub(super) async fn check(&mut self, host: &Host) -> Result<(), NetError> {
-        if host.enabled_ipv6_forwarding() && !is_router() {
-            let name = table::name_of(host.node());
-            let listed = table::run(&["list", "chain", "ip6", &name, "guests_only"], "").await?;
-            if !String::from_utf8_lossy(&listed.stdout).contains("drop") {
-                self.written = None;
-            }
-        }
-        self.limit(host).await
+    pub(super) fn forget_rules(&mut self) {
+        self.written = None;
     }
 
-    async fn limit(&mut self, host: &Host) -> Result<(), NetError> {
+    /// Follows changes of the host's interfaces and role.
+    pub(super) async fn limit(&mut self, host: &Host) -> Result<(), NetError> {
         if !host.enabled_ipv6_forwarding() {
             return Ok(());
         }

@@ -11,7 +11,7 @@ pub(super) mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::if_nametoindex;
@@ -24,6 +24,7 @@ use tokio::net::{TcpListener, UdpSocket};
 use super::error::NetError;
 use super::guest::Guest;
 use super::host::{Changes, Host};
+use super::kernel::Fact;
 use super::sysctl::write_sysctl;
 use super::tunnel::Tunnels;
 use super::{dns, layout, own};
@@ -34,7 +35,7 @@ use rules::Rules6;
 
 /// The link-local address of every tap, so that a guest keeps its router when it migrates.
 const ROUTER: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
-const MAIN_TABLE: u32 = 254;
+
 /// Waiting connections of a guest's DNS relay.
 const BACKLOG: i32 = 16;
 
@@ -47,13 +48,6 @@ fn failed<E: std::error::Error>(action: &'static str) -> impl FnOnce(E) -> NetEr
 
 fn index_of(device: &str) -> Result<u32, NetError> {
     if_nametoindex(device).map_err(failed("find a device for IPv6"))
-}
-
-const fn table_of(network: u16) -> u32 {
-    match network {
-        0 => MAIN_TABLE,
-        own => layout::mark(own),
-    }
 }
 
 /// Fails if the host has an address in a guest's subnet.
@@ -170,7 +164,7 @@ impl Ipv6 {
         let route = RouteMessageBuilder::<Ipv6Addr>::new()
             .destination_prefix(port.address, 128)
             .output_interface(index_of(tap)?)
-            .table_id(table_of(port.network))
+            .table_id(layout::table(port.network))
             .build();
         let added = self.netlink.route().add(route).replace().execute().await;
         added.map_err(failed("route IPv6 to a guest"))?;
@@ -187,6 +181,36 @@ impl Ipv6 {
         if let Err(error) = index.and_then(|index| ndp::announce(&device, index, port.address)) {
             tracing::warn!(%error, device, address = %port.address, "cannot announce the guest's new location");
         }
+    }
+
+    /// What [`Self::configure`] and [`Self::route`] establish.
+    pub(super) fn facts(tap: &str, guest: &Guest, is_routed: bool) -> Vec<Fact> {
+        let Some(address) = guest.ipv6 else {
+            return Vec::new();
+        };
+        let (table, gateway) = (
+            layout::table(guest.network),
+            IpAddr::V6(Subnet6::of(address).gateway()),
+        );
+        let mut facts = vec![
+            Fact::Address(tap.to_owned(), ROUTER.into()),
+            Fact::Sysctl(setting(tap, "forwarding"), "1"),
+            Fact::Sysctl(setting(tap, "accept_ra"), "0"),
+        ];
+        if guest.network == 0 {
+            facts.push(Fact::Address(tap.to_owned(), gateway));
+        } else {
+            facts.extend([
+                Fact::Route(table, gateway.into(), tap.to_owned()),
+                Fact::Sysctl("net/ipv6/fwmark_reflect".to_owned(), "1"),
+            ]);
+        }
+        facts.extend(is_routed.then(|| Fact::GuestRoute(table, address.into())));
+        facts
+    }
+
+    pub(super) fn forget_rules(&mut self) {
+        self.forwarding.forget_rules();
     }
 
     pub(super) fn forget(&mut self, tap: &str) {
@@ -212,7 +236,7 @@ impl Ipv6 {
                 for port in self.ports.values().filter(|port| port.network == *network) {
                     peers
                         .routes
-                        .insert((Subnet6::of(port.address), index, table_of(*network)));
+                        .insert((Subnet6::of(port.address), index, layout::table(*network)));
                     peers.proxies.extend(port.routed.then_some((port.address, index)));
                 }
             }
@@ -242,7 +266,7 @@ impl Ipv6 {
         tunnels: Option<&Tunnels>,
         keep: bool,
     ) -> Result<(), NetError> {
-        self.forwarding.check(host).await?;
+        self.forwarding.limit(host).await?;
         if self.ports.is_empty() {
             return self.forwarding.release(host).await;
         }

@@ -18,9 +18,10 @@ use tokio::sync::{Mutex, Notify, watch};
 
 use super::{LOOK, Routed, State, tap_name};
 use crate::config::LanConfig;
-use crate::net::bridged::{Leases, Setup};
+use crate::net::bridged::{self, Leases, Setup};
 use crate::net::error::NetError;
 use crate::net::guest::{Attachment, Guest};
+use crate::net::kernel::Fact;
 use crate::net::overlay::Endpoint;
 use crate::net::tunnel::Tunnels;
 use crate::net::{lan, stored};
@@ -41,12 +42,12 @@ pub(super) struct HostState {
     netlink: Handle,
     pub(super) wanted: HostNetworks,
     lan: Option<LanConfig>,
-    endpoint: Endpoint,
+    pub(super) endpoint: Endpoint,
     /// The last attempt to set up the overlay has failed.
     is_behind: bool,
     pub(super) status: watch::Sender<HostNetworkStatus>,
     pub(super) link: watch::Sender<Option<lan::Link>>,
-    changed: Arc<Notify>,
+    pub(super) changed: Arc<Notify>,
 }
 
 impl HostState {
@@ -73,7 +74,7 @@ impl HostState {
         })
     }
 
-    fn report(&self, change: impl FnOnce(&mut HostNetworkStatus)) {
+    pub(super) fn report(&self, change: impl FnOnce(&mut HostNetworkStatus)) {
         self.status.send_if_modified(|status| {
             let before = status.clone();
             change(status);
@@ -81,7 +82,7 @@ impl HostState {
         });
     }
 
-    fn peers(&self) -> Vec<IpAddr> {
+    pub(super) fn peers(&self) -> Vec<IpAddr> {
         let peers = self.wanted.overlay.iter().flat_map(|overlay| &overlay.peers);
         let peers = peers.filter_map(|peer| peer.address.parse().ok());
         peers
@@ -92,7 +93,7 @@ impl HostState {
 
 impl State {
     /// Finds the cluster link and sets up the tunnels over it. Fails only if there is no link; other errors are reported.
-    async fn join(&mut self) -> Result<(), NetError> {
+    pub(super) async fn join(&mut self) -> Result<(), NetError> {
         let host = &mut self.host_networks;
         let Some(lan) = host.lan else {
             return Ok(());
@@ -125,14 +126,27 @@ impl State {
         Ok(())
     }
 
-    /// Repairs the overlay. `moved` says that the cluster link may be another device now.
+    /// Repeats a failed setup of the overlay. `moved` says that the cluster link may be another device now.
     async fn check_overlay(&mut self, moved: bool) -> Result<(), NetError> {
         let host = &mut self.host_networks;
         if moved || host.is_behind || (host.lan.is_some() && host.endpoint.find_key().await) {
             self.host.forward_for_guests().await?;
             self.join().await?;
         }
-        self.host_networks.endpoint.check().await
+        Ok(())
+    }
+
+    /// What [`Self::join`] has established.
+    pub(super) fn cluster_facts(&self) -> Vec<Fact> {
+        let (Some(tunnels), Some(config)) = (&self.tunnels, &self.host_networks.lan) else {
+            return Vec::new();
+        };
+        [
+            lan::facts(tunnels.link(), config),
+            self.host_networks.endpoint.facts(),
+            tunnels.facts(),
+        ]
+        .concat()
     }
 
     pub(super) fn report_leases(&self) {
@@ -157,6 +171,10 @@ async fn follow_networks(state: &Mutex<State>, mut setup: Setup) {
         let mut state = state.lock().await;
         if let Err(error) = state.check_overlay(moved).await {
             tracing::warn!(error = %chain(&error), "cannot set up the link to other nodes; retrying");
+        }
+        state.bridged.set_ready(&bridges);
+        if moved {
+            state.events.wake();
         }
         state.host_networks.report(|status| status.bridges = bridges);
         drop(state);
@@ -217,15 +235,11 @@ impl Routed {
         host.wanted = wanted.clone();
         host.changed.notify_one();
         state.bridged.set_networks(&wanted);
+        state.events.wake();
         if has_other_overlay {
             state.join().await?;
         }
         state.settle().await.and(stored)
-    }
-
-    /// Whether the node has a bridged network.
-    pub(in crate::net) async fn has_bridged_networks(&self) -> bool {
-        !self.state.lock().await.bridged.networks().is_empty()
     }
 
     /// [`Self::attach`] for a port on a bridged network. The guest has no metadata service there, only its NoCloud drive.
@@ -238,6 +252,11 @@ impl Routed {
         let state = &mut *self.state.lock().await;
         self.make_tap(&tap, guest.multiqueue).await?;
         state.bridged.attach(&tap, guest, groups, &state.groups).await?;
+        state.advance_gate().await;
+        state
+            .gate
+            .attach(&tap, bridged::veth(&tap, guest).as_deref())
+            .await?;
         Ok(Attachment {
             nic: NicSpec {
                 mac: guest.mac_text(),

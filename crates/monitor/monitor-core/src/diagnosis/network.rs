@@ -1,0 +1,65 @@
+//! Whether guests reach each other across nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::list;
+use crate::Finding;
+use crate::checks::{
+    ADDRESS_UNREACHABLE, BALANCER_UNHEALTHY, Check, FAILS_OPEN, GUESTS_UNREACHABLE, NETWORK_DRIFT,
+    UPLINK_DOWN,
+};
+use crate::facts::{ClusterFacts, NetworkProbe};
+
+/// Checks that agents make themselves.
+pub(super) const OF_AGENTS: [Check; 5] = [
+    NETWORK_DRIFT,
+    FAILS_OPEN,
+    UPLINK_DOWN,
+    ADDRESS_UNREACHABLE,
+    BALANCER_UNHEALTHY,
+];
+
+/// Two nodes count as apart only if neither has heard the other: one may have joined the network between their probes.
+pub(super) fn reachability(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
+    let mut networks = BTreeMap::<u16, Vec<(&str, &NetworkProbe)>>::new();
+    for agent in facts.reported().flat_map(|(_, own)| &own.agents) {
+        for probe in &agent.network_probes {
+            networks
+                .entry(probe.network)
+                .or_default()
+                .push((&agent.node, probe));
+        }
+    }
+    let mut apart = BTreeMap::<&str, [BTreeSet<&str>; 2]>::new();
+    for members in networks.values() {
+        // A bond may reply with another MAC address than its own, so enough replies are as good as the right ones.
+        let misses = |one: &NetworkProbe, other: &NetworkProbe| {
+            one.mac != other.mac && one.heard.len() + 1 < members.len() && !one.heard.contains(&other.mac)
+        };
+        for (node, own) in members {
+            for (peer, theirs) in members {
+                // The node that hears fewer is the likelier cause.
+                if misses(own, theirs)
+                    && misses(theirs, own)
+                    && (own.heard.len(), node) < (theirs.heard.len(), peer)
+                {
+                    let [peers, names] = apart.entry(node).or_default();
+                    peers.insert(peer);
+                    names.insert(&own.name);
+                }
+            }
+        }
+    }
+    for (node, [peers, names]) in apart {
+        findings.push(GUESTS_UNREACHABLE.finding(
+            node,
+            format!(
+                "guests on {node} cannot reach those on {} in {}",
+                list(peers),
+                list(names)
+            ),
+            "allow UDP ports 14789 and 14790 between the nodes; if their switch filters ARP, run \
+             `hearth overlay update --always-tunnel true`",
+        ));
+    }
+}

@@ -1,0 +1,124 @@
+//! What a bridged port may do beyond IPv4 from its assigned address: what its NIC asks for, as far as its network grants it now.
+//!
+//! The node decides this, so a grant that is withdrawn ends at once, and no copy of a VM can bring one along.
+
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use plasmavmc_core::bridged_port::{Ipv6Prefix, interface_id};
+
+use super::networks::Network;
+use super::rules::Port;
+
+#[derive(Debug, Default)]
+pub(super) struct Access {
+    pub(super) is_unfiltered: bool,
+    pub(super) trunk_vlans: BTreeSet<u16>,
+    /// Its IPv4 addresses and ranges.
+    pub(super) sources: Vec<String>,
+    pub(super) ipv6: Option<Ipv6Access>,
+}
+
+#[derive(Debug)]
+pub(super) struct Ipv6Access {
+    /// The low half of its link-local address, and of its SLAAC addresses in `prefixes`.
+    interface_id: u64,
+    prefixes: BTreeSet<Ipv6Prefix>,
+    address: Option<Ipv6Addr>,
+}
+
+impl Access {
+    /// Without a network, which a restored control plane may lack, nothing is granted.
+    pub(super) fn of(port: &Port, network: Option<&Network>) -> Self {
+        let grants = network.map(|network| network.grants.clone()).unwrap_or_default();
+        let is_trusted = network.is_some_and(|network| network.trusted_macs.contains(&port.mac));
+        let wanted = port.options.clone().unwrap_or_default();
+        let is_granted = |address: &Ipv4Addr| !port.lan_dhcp || grants.is_static((*address).into());
+        let assigned = Some(port.address).filter(|address| {
+            if wanted.static_ipv4 {
+                is_granted(address)
+            } else {
+                port.lease.is_none()
+            }
+        });
+        let own = assigned
+            .into_iter()
+            .chain(port.lease.map(|lease| lease.address))
+            .filter(|address| !address.is_unspecified());
+        let allowed = port
+            .allowed
+            .iter()
+            .filter(|range| is_granted(&range.net().addr()));
+        Self {
+            is_unfiltered: is_trusted && wanted.unfiltered,
+            trunk_vlans: wanted
+                .trunk_vlans
+                .intersection(&grants.trunk_vlans)
+                .copied()
+                .filter(|_| is_trusted)
+                .collect(),
+            sources: allowed
+                .map(ToString::to_string)
+                .chain(own.map(|address| address.to_string()))
+                .collect(),
+            ipv6: (port.options.is_some() && !grants.ipv6_prefixes.is_empty()).then(|| Ipv6Access {
+                interface_id: interface_id(port.mac),
+                prefixes: grants.ipv6_prefixes.clone(),
+                address: wanted
+                    .static_ipv6
+                    .filter(|address| grants.is_static((*address).into())),
+            }),
+        }
+    }
+}
+
+impl Ipv6Access {
+    /// Rules that give `verdict` if the address at this bit of a header is the port's.
+    fn own(&self, header: &str, bit: u32, verdict: &str) -> String {
+        let at =
+            |offset: u32, length: u8, value: u128| format!("@{header},{},{length} {value:#x}", bit + offset);
+        let id = at(64, 64, self.interface_id.into());
+        let mut matches = vec![format!("{} {id}", at(0, 64, 0xfe80 << 48))];
+        for net in self.prefixes.iter().map(|prefix| prefix.net()) {
+            let (mask, prefix) = (net.netmask().to_bits() >> 64, net.network().to_bits() >> 64);
+            matches.push(format!("@{header},{bit},64 & {mask:#x} == {prefix:#x} {id}"));
+        }
+        matches.extend(self.address.map(|address| at(0, 128, address.to_bits())));
+        Vec::from_iter(matches.iter().map(|own| format!("{own} {verdict}\n"))).concat()
+    }
+
+    /// The chain `TAP_from6`, for every IPv6 frame from the guest. It sees fragments, so it checks only the source.
+    pub(super) fn frame_chain(&self, tap: &str) -> String {
+        format!(
+            "chain {tap}_from6 {{\n{}ip6 saddr :: ip6 daddr ff02::/16 meta l4proto 58 accept\ncounter name {tap}_source drop\n}}\n",
+            self.own("nh", 64, "accept")
+        )
+    }
+
+    /// The chain `TAP_sends6`, for its reassembled packets: the guest is no router, and advertises only its own addresses.
+    pub(super) fn packet_chains(&self, tap: &str) -> String {
+        let drop = format!("counter name {tap}_egress drop");
+        let [ec2, gce] = plasmavmc_core::trace::FOREIGN_METADATA;
+        format!(
+            "chain {tap}_advertises {{\n{}{drop}\n}}\n\
+             chain {tap}_sends6 {{\n\
+             exthdr rt exists {drop}\nexthdr frag exists {drop}\n\
+             icmpv6 type nd-router-advert {drop}\nicmpv6 type nd-redirect {drop}\nicmpv6 type mld-listener-query {drop}\n\
+             udp sport 547 counter name {tap}_dhcp_server drop\nudp dport 546 counter name {tap}_dhcp_server drop\n\
+             udp dport 67 {drop}\n\
+             ip6 daddr {ec2} counter name {tap}_metadata drop\nip6 daddr {gce} counter name {tap}_metadata drop\n\
+             icmpv6 type nd-neighbor-advert goto {tap}_advertises\n\
+             ip6 hoplimit 255 icmpv6 type 133-135 accept\n\
+             ip6 daddr ff00::/8 icmpv6 type 131-132 accept\nip6 daddr ff02::16 icmpv6 type 143 accept\n\
+             ip6 saddr :: {drop}\n\
+             ip6 daddr ff02::1:2 udp dport 547 @th,64,8 11 accept\n\
+             udp dport 547 counter name {tap}_dhcp_client drop\n}}\n",
+            self.own("th", 64, "ip6 hoplimit 255 accept")
+        )
+    }
+}
+
+/// What a guest with IPv6 receives whatever its security groups say: neighbor discovery, multicast queries and stateless DHCPv6.
+pub(super) const RECEIVES6: &str = "ip6 hoplimit 255 icmpv6 type 134-137 accept\n\
+    ip6 saddr fe80::/64 icmpv6 type mld-listener-query accept\n\
+    ip6 saddr fe80::/64 udp sport 547 udp dport 546 accept\n";

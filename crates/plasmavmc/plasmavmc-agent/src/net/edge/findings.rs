@@ -1,0 +1,73 @@
+//! External addresses that do not answer, for `hearth status`.
+
+use std::collections::BTreeSet;
+
+use super::Edge;
+use crate::net::HostFinding;
+
+pub(in crate::net) struct Report {
+    pub(in crate::net) findings: Vec<HostFinding>,
+    pub(in crate::net) uplinks: BTreeSet<String>,
+    /// The node has a load balancer, or may have to take one over, whose backends may be on other machines.
+    pub(in crate::net) has_balancers: bool,
+}
+
+impl Edge {
+    pub(in crate::net) async fn report(&self) -> Report {
+        let state = self.state.lock().await;
+        let (given, mut findings) = (&state.given, Vec::new());
+        for status in &self.status.borrow().addresses {
+            let Some(entry) = given
+                .addresses
+                .iter()
+                .chain(&given.node_addresses)
+                .find(|entry| entry.address == status.address)
+            else {
+                continue;
+            };
+            let kind = if entry.balancer.is_some() {
+                "load balancer"
+            } else {
+                "floating IP"
+            };
+            let (subject, show) = match entry.name.split_once('/') {
+                Some((project, name)) => (
+                    format!("the {kind} {project}/{name} ({})", entry.address),
+                    format!(
+                        "hearth {} show {name} --project {project}",
+                        kind.to_lowercase().replace(' ', "-")
+                    ),
+                ),
+                None => (
+                    format!("the address {}", entry.address),
+                    "hearth ip-pool list --all".to_owned(),
+                ),
+            };
+            let backends = entry
+                .balancer
+                .as_ref()
+                .map_or(0, |balancer| balancer.backends.len());
+            let unhealthy = status.backends.iter().filter(|backend| !backend.healthy).count();
+            if !status.problem.is_empty() {
+                findings.push(HostFinding {
+                    check: "address-unreachable",
+                    cause: format!("{subject} does not answer: {}", status.problem),
+                    cure: format!("remove the cause; see `{show}`"),
+                });
+            } else if let Some(first) = status.backends.first().filter(|_| unhealthy == backends) {
+                findings.push(HostFinding {
+                    check: "balancer-unhealthy",
+                    cause: format!("{subject} does not answer: no backend passes its health check ({})", first.reason),
+                    cure: format!("check the backends' service and security groups, and the firewalls between the nodes; see `{show}`"),
+                });
+            }
+        }
+        let has_balancers =
+            !given.standby.is_empty() || given.addresses.iter().any(|entry| entry.balancer.is_some());
+        Report {
+            findings,
+            uplinks: state.uplinks.clone(),
+            has_balancers: has_balancers && state.own.is_some(),
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! The ports on which the host's own programs listen (`proc_net(5)`). A port forward must not take one of them.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+use super::plan::Ports;
+
+/// From here on, an unconnected UDP socket is most likely a client.
+const FIRST_EPHEMERAL_PORT: u16 = 32_768;
+
+#[derive(Debug)]
+pub(super) struct Listener {
+    udp: bool,
+    pub(super) socket: SocketAddr,
+}
+
+impl Listener {
+    pub(super) fn receives(&self, address: IpAddr, ports: Ports) -> bool {
+        self.udp == ports.udp
+            && (ports.first..=ports.last).contains(&self.socket.port())
+            && (self.socket.ip().is_unspecified() || self.socket.ip() == address)
+    }
+}
+
+fn parse(line: &str, udp: bool) -> Option<Listener> {
+    let mut columns = line.split_whitespace();
+    let ((address, port), state) = (columns.nth(1)?.split_once(':')?, columns.nth(1)?);
+    let (words, port) = (hex::decode(address).ok()?, u16::from_str_radix(port, 16).ok()?);
+    let bytes = Vec::from_iter(
+        words
+            .as_chunks::<4>()
+            .0
+            .iter()
+            .flat_map(|word| u32::from_be_bytes(*word).to_ne_bytes()),
+    );
+    let address = match bytes.first_chunk::<16>() {
+        Some(ipv6) => IpAddr::from(*ipv6).to_canonical(),
+        None => IpAddr::from(*bytes.first_chunk::<4>()?),
+    };
+    let listens = if udp {
+        state == "07" && port < FIRST_EPHEMERAL_PORT
+    } else {
+        state == "0A"
+    };
+    listens.then(|| Listener {
+        udp,
+        socket: SocketAddr::new(address, port),
+    })
+}
+
+pub(super) fn read() -> io::Result<Vec<Listener>> {
+    let mut all = Vec::new();
+    for (file, udp) in [("tcp", false), ("tcp6", false), ("udp", true), ("udp6", true)] {
+        match std::fs::read_to_string(format!("/proc/thread-self/net/{file}")) {
+            Ok(table) => all.extend(table.lines().filter_map(|line| parse(line, udp))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && file.ends_with('6') => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(all)
+}

@@ -1,0 +1,174 @@
+//! The kernel's notifications of changes to the host's network.
+//!
+//! nftables announces every change of a table, or reports that an announcement was lost. So the node's tables are known to be as
+//! the agent wrote them without listing them, which takes seconds with many ports. The agent's own transactions begin by creating
+//! and deleting a marker table, which no saved ruleset can contain.
+
+use std::io::{self, Read};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use nix::libc;
+use nix::sys::socket::{setsockopt, sockopt};
+use socket2::Socket;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::Notify;
+
+use super::netlink::{self, Client};
+use super::table;
+
+const ROUTING_GROUPS: [u32; 10] = [
+    libc::RTNLGRP_LINK,
+    libc::RTNLGRP_TC,
+    libc::RTNLGRP_IPV4_IFADDR,
+    libc::RTNLGRP_IPV4_ROUTE,
+    libc::RTNLGRP_IPV4_RULE,
+    libc::RTNLGRP_IPV4_NETCONF,
+    libc::RTNLGRP_IPV6_IFADDR,
+    libc::RTNLGRP_IPV6_ROUTE,
+    libc::RTNLGRP_IPV6_RULE,
+    libc::RTNLGRP_IPV6_NETCONF,
+];
+const NFNLGRP_NFTABLES: u32 = 7;
+const NFT_MSG_NEWGEN: u16 = 0x0a0f;
+const NFT_MSG_GETGEN: u16 = 0x0a10;
+/// Every nftables object names its table in this attribute.
+const TABLE_ATTRIBUTE: u16 = 1;
+/// A limit, not an allocation.
+const QUEUE_BYTES: usize = 32 << 20;
+/// Most datagrams that are read at once.
+const MAX_READS: usize = 100_000;
+
+#[derive(Debug, Default)]
+struct Seen {
+    /// The ruleset generation of the last transaction, if an agent made it.
+    own_generation: Option<[u8; 2]>,
+    is_written: bool,
+    is_tampered: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Events {
+    table: String,
+    routing: AsyncFd<Socket>,
+    ruleset: AsyncFd<Socket>,
+    seen: Mutex<Seen>,
+    wake: Notify,
+}
+
+/// `res_id` of `struct nfgenmsg`.
+fn generation(body: &[u8]) -> Option<[u8; 2]> {
+    body.get(2..)?.first_chunk().copied()
+}
+
+fn current_generation() -> Option<[u8; 2]> {
+    let (mut client, mut found) = (Client::open(libc::NETLINK_NETFILTER).ok()?, None);
+    client
+        .request(NFT_MSG_GETGEN, netlink::ACK, &[0; 4], |body| {
+            found = generation(body)
+        })
+        .ok()?;
+    found
+}
+
+/// Reads all queued datagrams. False if some were lost.
+fn drain(mut socket: &Socket, mut each: impl FnMut(&[u8])) -> bool {
+    let (mut buffer, mut is_complete) = (vec![0; netlink::BUFFER_BYTES], true);
+    for _ in 0..MAX_READS {
+        match socket.read(&mut buffer) {
+            Ok(length) => each(buffer.get(..length).unwrap_or_default()),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return is_complete,
+            Err(_) => is_complete = false,
+        }
+    }
+    false
+}
+
+impl Events {
+    pub(super) fn subscribe(node: &str) -> io::Result<Self> {
+        let ruleset = netlink::subscribe(libc::NETLINK_NETFILTER, &[NFNLGRP_NFTABLES])?;
+        if setsockopt(ruleset.get_ref(), sockopt::RcvBufForce, &QUEUE_BYTES).is_err() {
+            ruleset.get_ref().set_recv_buffer_size(QUEUE_BYTES)?;
+        }
+        Ok(Self {
+            table: table::name_of(node),
+            routing: netlink::subscribe(libc::NETLINK_ROUTE, &ROUTING_GROUPS)?,
+            ruleset,
+            seen: Mutex::default(),
+            wake: Notify::new(),
+        })
+    }
+
+    /// What has happened to the node's tables, up to this moment.
+    fn seen(&self) -> MutexGuard<'_, Seen> {
+        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = (seen.is_written, seen.is_tampered);
+        let is_complete = drain(self.ruleset.get_ref(), |datagram| {
+            for (kind, body) in netlink::messages(datagram) {
+                self.note(&mut seen, kind, body);
+            }
+        });
+        if !is_complete {
+            // Harmless only if the lost notifications were the rest of an agent's transaction.
+            let own = seen.own_generation.take();
+            seen.is_tampered |= own.is_none() || own != current_generation();
+            seen.is_written = true;
+        }
+        if before != (seen.is_written, seen.is_tampered) {
+            self.wake.notify_one();
+        }
+        seen
+    }
+
+    fn note(&self, seen: &mut Seen, kind: u16, body: &[u8]) {
+        // It ends each transaction.
+        if kind == NFT_MSG_NEWGEN {
+            seen.own_generation = None;
+            return;
+        }
+        let name = body
+            .get(4..)
+            .and_then(|all| netlink::text(all, TABLE_ATTRIBUTE))
+            .unwrap_or_default();
+        let (base, suffix) = name.split_once('.').unwrap_or((name, ""));
+        if name == table::MARKER {
+            seen.own_generation = generation(body);
+        } else if base == self.table && seen.own_generation.is_none() {
+            seen.is_tampered = true;
+        } else if base == self.table && suffix != super::gate::TABLE_SUFFIX {
+            seen.is_written = true;
+        }
+    }
+
+    /// Whether the agent has changed the node's firewall since the last call.
+    pub(super) fn take_written(&self) -> bool {
+        std::mem::take(&mut self.seen().is_written)
+    }
+
+    /// Whether another program has changed it since the last call.
+    pub(super) fn take_tampered(&self) -> bool {
+        std::mem::take(&mut self.seen().is_tampered)
+    }
+
+    /// Ends the current or next [`Self::wait`].
+    pub(super) fn wake(&self) {
+        self.wake.notify_one();
+    }
+
+    /// Waits until something may differ from the desired state. Cancel-safe.
+    pub(super) async fn wait(&self) -> io::Result<()> {
+        loop {
+            tokio::select! {
+                () = self.wake.notified() => return Ok(()),
+                ready = self.routing.readable() => {
+                    ready?.clear_ready();
+                    drain(self.routing.get_ref(), |_| {});
+                    return Ok(());
+                }
+                ready = self.ruleset.readable() => {
+                    ready?.clear_ready();
+                    drop(self.seen());
+                }
+            }
+        }
+    }
+}

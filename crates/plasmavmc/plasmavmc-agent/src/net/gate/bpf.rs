@@ -1,0 +1,240 @@
+//! The gate's three eBPF programs, and the map that tells them the firewall's generation (`bpf(2)`, RFC 9669).
+
+use std::io;
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+
+use nix::libc;
+
+use crate::net::kernel::{Hook, TCA_BPF_NAME};
+use crate::net::layout::{AGENT_MARK, GATE_MARK};
+use crate::net::netlink::{CREATE, Client, REPLACE, encode, u32_at};
+
+const MAP_CREATE: u32 = 0;
+const MAP_LOOKUP_ELEM: u32 = 1;
+const MAP_UPDATE_ELEM: u32 = 2;
+const PROG_LOAD: u32 = 5;
+const MAP_GET_FD_BY_ID: u32 = 14;
+const OBJ_GET_INFO_BY_FD: u32 = 15;
+const MAP_TYPE_ARRAY: u32 = 2;
+const PROG_TYPE_SCHED_CLS: u32 = 3;
+
+/// The start of `union bpf_attr` for the commands above: two numbers, and two pointers or pairs of numbers.
+#[repr(C)]
+struct Attributes([u32; 2], [u64; 2]);
+
+/// # Safety
+/// The pointers among the attributes must be valid for what the command reads and writes.
+unsafe fn bpf(command: u32, mut attributes: Attributes) -> io::Result<i32> {
+    // SAFETY: the attributes are valid for their size, and the caller vouches for what they point to.
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_bpf,
+            command,
+            &raw mut attributes,
+            size_of::<Attributes>(),
+        )
+    };
+    i32::try_from(result)
+        .ok()
+        .filter(|result| *result >= 0)
+        .ok_or_else(io::Error::last_os_error)
+}
+
+/// # Safety
+/// As for [`bpf`], and the command must return a new file descriptor.
+unsafe fn open(command: u32, attributes: Attributes) -> io::Result<OwnedFd> {
+    // SAFETY: the caller's contract.
+    unsafe { Ok(OwnedFd::from_raw_fd(bpf(command, attributes)?)) }
+}
+
+fn descriptor(fd: &OwnedFd) -> u32 {
+    fd.as_raw_fd().unsigned_abs()
+}
+
+/// An array with one 32-bit value. The attached programs keep it alive while no agent runs.
+#[derive(Debug)]
+pub(super) struct Map {
+    fd: OwnedFd,
+    id: u32,
+}
+
+impl Map {
+    pub(super) fn create() -> io::Result<Self> {
+        let size_and_entries = if cfg!(target_endian = "little") {
+            4 | (1 << 32)
+        } else {
+            (4 << 32) | 1
+        };
+        // SAFETY: there are no pointers, and the command returns a descriptor.
+        Self::checked(unsafe { open(MAP_CREATE, Attributes([MAP_TYPE_ARRAY, 4], [size_and_entries, 0])) }?)
+    }
+
+    /// The map of a filter that has this [name](Self::filter_name).
+    pub(super) fn of_filter(name: &str) -> Option<Self> {
+        let id = name.strip_prefix("hearth-gate-")?.parse().ok()?;
+        // SAFETY: there are no pointers, and the command returns a descriptor.
+        Self::checked(unsafe { open(MAP_GET_FD_BY_ID, Attributes([id, 0], [0, 0])) }.ok()?).ok()
+    }
+
+    fn checked(fd: OwnedFd) -> io::Result<Self> {
+        let mut info = [0_u8; 16];
+        // SAFETY: the kernel writes at most the 16 bytes that it is told of.
+        unsafe {
+            bpf(
+                OBJ_GET_INFO_BY_FD,
+                Attributes([descriptor(&fd), 16], [info.as_mut_ptr() as u64, 0]),
+            )
+        }?;
+        match [0, 4, 8, 12].map(|offset| u32_at(&info, offset)) {
+            [Some(MAP_TYPE_ARRAY), Some(id), Some(4), Some(4)] => Ok(Self { fd, id }),
+            _ => Err(io::ErrorKind::InvalidData.into()),
+        }
+    }
+
+    pub(super) fn filter_name(&self) -> String {
+        format!("hearth-gate-{}", self.id)
+    }
+
+    fn access(&self, command: u32, mut value: u32) -> io::Result<u32> {
+        let key = 0_u32;
+        let pointers = [&raw const key as u64, &raw mut value as u64];
+        // SAFETY: `checked` has verified that keys and values have four bytes.
+        unsafe { bpf(command, Attributes([descriptor(&self.fd), 0], pointers)) }?;
+        Ok(value)
+    }
+
+    pub(super) fn get(&self) -> io::Result<u16> {
+        self.access(MAP_LOOKUP_ELEM, 0)?
+            .try_into()
+            .map_err(io::Error::other)
+    }
+
+    pub(super) fn set(&self, generation: u16) -> io::Result<()> {
+        self.access(MAP_UPDATE_ELEM, generation.into()).map(drop)
+    }
+}
+
+#[derive(Clone, Copy)]
+#[repr(C)]
+struct Instruction {
+    opcode: u8,
+    registers: u8,
+    offset: i16,
+    immediate: u32,
+}
+
+const fn op(opcode: u8, destination: u8, source: u8, offset: i16, immediate: u32) -> Instruction {
+    let registers = if cfg!(target_endian = "little") {
+        (source << 4) | destination
+    } else {
+        (destination << 4) | source
+    };
+    Instruction {
+        opcode,
+        registers,
+        offset,
+        immediate,
+    }
+}
+
+const LOAD_WIDE: u8 = 0x18;
+const PSEUDO_MAP_VALUE: u8 = 2;
+const LOAD: u8 = 0x61;
+const STORE: u8 = 0x63;
+const SET: u8 = 0xb7;
+const OR: u8 = 0x44;
+const AND: u8 = 0x54;
+const XOR: u8 = 0xa4;
+const SUBTRACT: u8 = 0x1c;
+const SKIP_IF_EQUAL: u8 = 0x15;
+const SKIP_IF_ABOVE: u8 = 0x25;
+const EXIT: Instruction = op(0x95, 0, 0, 0, 0);
+/// `TC_ACT_UNSPEC`: the next filter or the default class takes the packet.
+const PASS: [Instruction; 2] = [op(SET, 0, 0, 0, u32::MAX), EXIT];
+/// `TC_ACT_SHOT`.
+const DROP: [Instruction; 2] = [op(SET, 0, 0, 0, 2), EXIT];
+/// Offsets in `struct __sk_buff`, to which register 1 points.
+const MARK: i16 = 8;
+const PROTOCOL: i16 = 16;
+const PRIORITY: i16 = 32;
+
+fn load(parts: &[&[Instruction]]) -> io::Result<OwnedFd> {
+    let code = parts.concat();
+    let count = code.len().try_into().map_err(io::Error::other)?;
+    // The programs call no helper, so they need not declare a license.
+    let pointers = [code.as_ptr() as u64, c"".as_ptr() as u64];
+    // SAFETY: the kernel reads `count` instructions and a C string, and returns a descriptor.
+    unsafe { open(PROG_LOAD, Attributes([PROG_TYPE_SCHED_CLS, count], pointers)) }
+}
+
+#[derive(Debug)]
+pub(super) struct Programs {
+    pub(super) map: Map,
+    /// Marks a guest's packet as unchecked.
+    mark: OwnedFd,
+    /// Drops a packet that still has that mark.
+    drop_marked: OwnedFd,
+    /// Passes only ARP, the agent's own frames, and packets with the stamp of this generation or the next.
+    require_stamp: OwnedFd,
+}
+
+impl Programs {
+    pub(super) fn load(map: Map) -> io::Result<Self> {
+        let generation_to_r3 = [
+            op(LOAD_WIDE, 3, PSEUDO_MAP_VALUE, 0, descriptor(&map.fd)),
+            op(0, 0, 0, 0, 0),
+            op(LOAD, 3, 3, 0, 0),
+        ];
+        let mark = [op(OR, 3, 0, 0, GATE_MARK), op(STORE, 1, 3, MARK, 0)];
+        let is_marked = [
+            op(LOAD, 2, 1, MARK, 0),
+            op(XOR, 2, 0, 0, GATE_MARK),
+            op(SKIP_IF_ABOVE, 2, 0, 2, 0xffff),
+        ];
+        let is_stamped = [
+            op(LOAD, 2, 1, PROTOCOL, 0),
+            op(SKIP_IF_EQUAL, 2, 0, 8, 0x0806_u16.to_be().into()), // pass
+            op(LOAD, 2, 1, MARK, 0),
+            op(SKIP_IF_EQUAL, 2, 0, 6, AGENT_MARK), // pass
+            op(LOAD, 2, 1, PRIORITY, 0),
+            op(XOR, 2, 0, 0, GATE_MARK),
+            op(SKIP_IF_ABOVE, 2, 0, 5, 0xffff), // drop
+            op(SUBTRACT, 2, 3, 0, 0),
+            op(AND, 2, 0, 0, 0xffff),
+            op(SKIP_IF_ABOVE, 2, 0, 2, 1), // drop
+        ];
+        Ok(Self {
+            mark: load(&[&generation_to_r3, &mark, &PASS])?,
+            drop_marked: load(&[&is_marked, &DROP, &PASS])?,
+            require_stamp: load(&[&generation_to_r3, &is_stamped, &PASS, &DROP])?,
+            map,
+        })
+    }
+
+    /// Makes the hook's program its first filter, atomically replacing an earlier one. The qdisc must exist.
+    pub(super) fn attach(&self, index: u32, hook: Hook) -> io::Result<()> {
+        const TCA_BPF_FD: u16 = 6;
+        const TCA_BPF_FLAGS: u16 = 8;
+        const DIRECT_ACTION: u32 = 1;
+        const ETH_P_ALL: u16 = 3;
+        let program = match hook {
+            Hook::Ingress => &self.mark,
+            Hook::Egress => &self.drop_marked,
+            Hook::Root => &self.require_stamp,
+        };
+        let options = [
+            encode(TCA_BPF_FD, &descriptor(program).to_ne_bytes()),
+            encode(TCA_BPF_NAME, (self.map.filter_name() + "\0").as_bytes()),
+            encode(TCA_BPF_FLAGS, &DIRECT_ACTION.to_ne_bytes()),
+        ];
+        let priority_and_protocol = (1 << 16) | u32::from(ETH_P_ALL.to_be());
+        let body = [
+            [0, index, 1, hook as u32, priority_and_protocol]
+                .map(u32::to_ne_bytes)
+                .concat(),
+            encode(libc::TCA_KIND, b"bpf\0"),
+            encode(libc::TCA_OPTIONS, &options.concat()),
+        ];
+        Client::open(libc::NETLINK_ROUTE)?.change(libc::RTM_NEWTFILTER, CREATE | REPLACE, &body.concat())
+    }
+}

@@ -1,0 +1,278 @@
+//! Drops guests' traffic while the node's firewall is missing or outdated, also while no agent runs.
+//!
+//! ```text
+//! from a guest:  tc marks the packet ──> nftables clears the mark ──> a routing rule drops what is still marked
+//!                                                                     (on a bridged port, tc on its veth)
+//! to a guest:                            nftables stamps the packet ──> tc drops what has no stamp
+//! ```
+//!
+//! Marks and stamps carry a generation, which rises with every change of the firewall. The tc filters read it from a map that no
+//! ruleset contains, so a saved ruleset passes nothing once it is outdated. The stamp is the packet's priority: its mark selects the
+//! routing table of ICMP errors.
+//!
+//! After a rollback, an agent that knows rate limits deletes a tap's root and ingress qdiscs and so these filters; it would leave a
+//! `clsact` qdisc. An even older one leaves both the filters and the gate's own tables alone.
+
+mod blackhole;
+#[expect(unsafe_code, reason = "`bpf` has no wrapper in nix")]
+mod bpf;
+
+use std::collections::BTreeSet;
+use std::io;
+
+use nix::net::if_::if_nametoindex;
+
+use super::error::NetError;
+use super::kernel::{self, Fact, Hook, Links};
+use super::layout::GATE_MARK;
+use super::{ip, shaping, table};
+use bpf::{Map, Programs};
+
+pub(super) const TABLE_SUFFIX: &str = "gate";
+/// The highest byte of the device group of every agent's taps.
+const GROUP_PREFIX: u8 = 0x48;
+
+/// The taps whose firewall rules are in place.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Ports {
+    pub(super) routed: BTreeSet<String>,
+    pub(super) bridged: BTreeSet<String>,
+}
+
+#[derive(Debug)]
+pub(super) struct Gate {
+    table: String,
+    /// The device group of the node's taps. After a failover within one machine, two nodes have rules for the same tap.
+    group: u32,
+    /// Or why this host has none.
+    programs: Result<Programs, String>,
+    /// Of the tables.
+    generation: u16,
+    /// `None`: an earlier agent wrote the tables.
+    ports: Option<Ports>,
+    /// The families in which the table exists.
+    families: BTreeSet<String>,
+}
+
+fn group_of(node: &str) -> u32 {
+    let [a, b, c] = ip::digest(node);
+    u32::from_be_bytes([GROUP_PREFIX, a, b, c])
+}
+
+fn is_agents(group: u32) -> bool {
+    group >> 24 == u32::from(GROUP_PREFIX)
+}
+
+fn links() -> Result<Links, NetError> {
+    Links::read().map_err(NetError::io("list the network devices"))
+}
+
+/// The taps of a node, whether or not it has rules for them.
+pub(super) fn taps_of(node: &str) -> Result<Vec<String>, NetError> {
+    let own = links()?
+        .0
+        .into_iter()
+        .filter(|(name, link)| name.starts_with("hv") && link.group == group_of(node));
+    Ok(own.map(|(name, _)| name).collect())
+}
+
+/// Removes the routing rule, unless an agent of this machine still has a tap.
+pub(super) fn release() -> Result<(), NetError> {
+    if links()?.0.values().any(|link| is_agents(link.group)) {
+        return Ok(());
+    }
+    blackhole::remove().map_err(NetError::io("delete the routing rule for unchecked packets"))
+}
+
+impl Gate {
+    /// Continues an earlier agent's gate. The second value is false if the firewall was replaced while no agent ran.
+    pub(super) async fn resume(node: &str) -> Result<(Self, bool), NetError> {
+        let earlier = taps_of(node)?.into_iter().find_map(|tap| {
+            let names = kernel::filters(if_nametoindex(tap.as_str()).ok()?, Hook::Root).ok()?;
+            names.iter().find_map(|name| Map::of_filter(name))
+        });
+        let known = earlier.as_ref().and_then(|map| map.get().ok());
+        let programs = earlier.map_or_else(Map::create, Ok).and_then(Programs::load);
+        let mut gate = Self {
+            table: format!("{}.{TABLE_SUFFIX}", table::name_of(node)),
+            group: group_of(node),
+            programs: programs.map_err(|error| format!("cannot load an eBPF program: {error}")),
+            generation: known.unwrap_or_else(rand::random),
+            ports: Some(Ports::default()),
+            families: BTreeSet::new(),
+        };
+        let Some(known) = known else {
+            return Ok((gate, true));
+        };
+        let listed = table::run(&["-t", "list", "table", "inet", &gate.table], "").await?;
+        let listed = String::from_utf8_lossy(&listed.stdout);
+        let written: Vec<u16> = listed
+            .split_whitespace()
+            .filter_map(|word| word.strip_prefix("generation_")?.parse().ok())
+            .collect();
+        // The earlier agent may have ended between the tables and the map.
+        let current = [known, known.wrapping_add(1)]
+            .into_iter()
+            .find(|generation| written == [*generation]);
+        if let Some(generation) = current {
+            (gate.generation, gate.ports) = (generation, None);
+            gate.open()?;
+        }
+        Ok((gate, current.is_some()))
+    }
+
+    /// Tries the filters on an unused tap, and goes without them if the kernel refuses.
+    pub(super) async fn try_on(&mut self, tap: &str) {
+        if let Err(error) = self.attach_filters(tap, None).await {
+            self.programs = Err(format!("cannot attach a tc filter: {error}"));
+        }
+    }
+
+    /// Why the firewall does not fail closed on this host.
+    pub(super) fn missing(&self) -> Option<&String> {
+        self.programs.as_ref().err()
+    }
+
+    /// Whether a tap in this device group belongs to another agent of the machine.
+    pub(super) fn is_anothers(&self, group: u32) -> bool {
+        is_agents(group) && group != self.group
+    }
+
+    /// Takes note of which of the host's tables are the gate's.
+    pub(super) fn find_tables(&mut self, tables: &[(String, String)]) {
+        let own = tables.iter().filter(|(_, name)| *name == self.table);
+        self.families = own.map(|(family, _)| family.clone()).collect();
+    }
+
+    fn is_used(&self) -> bool {
+        self.programs.is_ok() && self.ports != Some(Ports::default())
+    }
+
+    /// Admits these ports without interrupting any, and outdates every saved ruleset if the firewall `has_changed`. Fails if the
+    /// kernel's ruleset is not the current one.
+    pub(super) async fn advance(&mut self, ports: Ports, has_changed: bool) -> Result<(), NetError> {
+        let is_left_over = !self.is_used() && !self.families.is_empty();
+        if self.ports.as_ref() == Some(&ports) && !has_changed && !is_left_over {
+            return Ok(());
+        }
+        let guard = self.is_used().then(|| {
+            format!(
+                "delete chain inet {} generation_{}\n",
+                self.table, self.generation
+            )
+        });
+        self.write(guard.unwrap_or_default(), ports, 1).await?;
+        self.open()
+    }
+
+    /// Writes tables that pass nothing until [`Self::open`]. A flush in between removes them, so the gate then stays closed.
+    pub(super) async fn close(&mut self, ports: Ports) -> Result<(), NetError> {
+        self.write(String::new(), ports, 2).await
+    }
+
+    pub(super) fn open(&self) -> Result<(), NetError> {
+        let opened = self
+            .programs
+            .as_ref()
+            .map_or(Ok(()), |programs| programs.map.set(self.generation));
+        opened.map_err(NetError::io("update the firewall's generation"))
+    }
+
+    async fn write(&mut self, mut script: String, ports: Ports, step: u16) -> Result<(), NetError> {
+        let (table, generation) = (&self.table, self.generation.wrapping_add(step));
+        for family in &self.families {
+            script += &format!("add table {family} {table}\ndelete table {family} {table}\n");
+        }
+        let mut families = BTreeSet::new();
+        for (family, taps) in [
+            ("inet", &ports.routed),
+            ("arp", &ports.routed),
+            ("bridge", &ports.bridged),
+        ] {
+            let holds_generation = family == "inet" && !ports.bridged.is_empty();
+            if self.programs.is_ok() && (holds_generation || !taps.is_empty()) {
+                script += &self.table_text(family, taps, generation);
+                families.insert(family.to_owned());
+            }
+        }
+        if !script.is_empty() {
+            table::apply(&script).await?;
+        }
+        (self.generation, self.ports, self.families) = (generation, Some(ports), families);
+        if self.is_used() || script.is_empty() {
+            self.check_rule()
+        } else {
+            release()
+        }
+    }
+
+    /// A ruleset that is loaded without a flush appends its rules. Its check then drops the current mark, and its stamp wins.
+    fn table_text(&self, family: &str, taps: &BTreeSet<String>, generation: u16) -> String {
+        let Self { table, group, .. } = self;
+        let [previous, current] =
+            [generation.wrapping_sub(1), generation].map(|number| GATE_MARK | u32::from(number));
+        let marked = format!("meta mark and 0xffff0000 == {GATE_MARK} iifgroup {group}");
+        let hook = if family == "arp" { "input" } else { "prerouting" };
+        let mut text = format!(
+            "table {family} {table} {{\nset ports {{ type ifname; }}\nchain generation_{generation} {{\n}}\n\
+             chain outdated {{\ntype filter hook {hook} priority -460;\n{marked} meta mark != {previous} meta mark != {current} drop\n}}\n\
+             chain checked {{\ntype filter hook {hook} priority -459;\n{marked} iifname @ports meta mark set 0\n}}\n"
+        );
+        if family != "arp" {
+            text += &format!(
+                "chain stamp {{\ntype filter hook postrouting priority 460;\n\
+                 oifgroup {group} oifname @ports meta priority set {current:#x}\n}}\n"
+            );
+        }
+        text += "}\n";
+        if !taps.is_empty() {
+            let taps = Vec::from_iter(taps.iter().map(|tap| format!("\"{tap}\""))).join(", ");
+            text += &format!("add element {family} {table} ports {{ {taps} }}\n");
+        }
+        text
+    }
+
+    /// Restores the routing rule.
+    pub(super) fn check_rule(&self) -> Result<(), NetError> {
+        if !self.is_used() {
+            return Ok(());
+        }
+        blackhole::add().map_err(NetError::io("add the routing rule for unchecked packets"))
+    }
+
+    /// Puts a tap behind the gate. A bridged port's frames leave through `veth`.
+    pub(super) async fn attach(&self, tap: &str, veth: Option<&str>) -> Result<(), NetError> {
+        ip::batch(&format!("link set dev {tap} group {}\n", self.group)).await?;
+        self.attach_filters(tap, veth)
+            .await
+            .map_err(NetError::io("attach the tc filters of a tap"))
+    }
+
+    async fn attach_filters(&self, tap: &str, veth: Option<&str>) -> io::Result<()> {
+        let Ok(programs) = &self.programs else {
+            return Ok(());
+        };
+        let mut script = shaping::qdiscs(tap);
+        script.extend(veth.map(|veth| format!("qdisc add dev {veth} clsact\n")));
+        ip::try_all("tc", &script).await;
+        hooks(tap, veth).try_for_each(|(device, hook)| programs.attach(if_nametoindex(device)?, hook))
+    }
+
+    /// What [`Self::attach`] establishes.
+    pub(super) fn facts(&self, tap: &str, veth: Option<&str>) -> Vec<Fact> {
+        let mut facts = vec![Fact::Group(tap.to_owned(), self.group)];
+        if let Ok(programs) = &self.programs {
+            facts.extend(
+                hooks(tap, veth)
+                    .map(|(device, hook)| Fact::Filter(device.to_owned(), hook, programs.map.filter_name())),
+            );
+        }
+        facts
+    }
+}
+
+fn hooks<'a>(tap: &'a str, veth: Option<&'a str>) -> impl Iterator<Item = (&'a str, Hook)> {
+    [(tap, Hook::Root), (tap, Hook::Ingress)]
+        .into_iter()
+        .chain(veth.map(|veth| (veth, Hook::Egress)))
+}

@@ -1,0 +1,283 @@
+//! The kernel's links, addresses, routes, routing rules and traffic filters, and the facts that the agent expects of them.
+//!
+//! Attribute numbers are those of `linux/{if_link,if_addr,rtnetlink,fib_rules,neighbour}.h`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::{fmt, io};
+
+use ipnet::IpNet;
+use nix::libc;
+
+use super::layout;
+use super::netlink::{Client, attribute, number, text, u32_at};
+use super::sysctl::read_sysctl;
+
+pub(super) const IPV4: u8 = 2;
+pub(super) const IPV6: u8 = 10;
+const BRIDGE: u8 = 7;
+pub(super) const LOCAL_TABLE: u32 = 255;
+const IFF_UP: u32 = 1;
+const IFF_LOWER_UP: u32 = 1 << 16;
+
+#[derive(Debug)]
+pub(super) struct Link {
+    pub(super) index: u32,
+    pub(super) group: u32,
+
+    flags: u32,
+    mtu: u32,
+    master: Option<u32>,
+    /// Empty for hardware.
+    kind: String,
+}
+
+/// The host's links, by name.
+#[derive(Debug, Default)]
+pub(super) struct Links(pub(super) BTreeMap<String, Link>);
+
+fn link(body: &[u8]) -> Option<(String, Link)> {
+    let attributes = body.get(16..)?;
+    let kind = attribute(attributes, libc::IFLA_LINKINFO).and_then(|info| text(info, libc::IFLA_INFO_KIND));
+    let link = Link {
+        index: u32_at(body, 4)?,
+        flags: u32_at(body, 8)?,
+        group: number(attributes, libc::IFLA_GROUP)?,
+        mtu: number(attributes, libc::IFLA_MTU)?,
+        master: number(attributes, libc::IFLA_MASTER),
+        kind: kind.unwrap_or_default().to_owned(),
+    };
+    Some((text(attributes, libc::IFLA_IFNAME)?.to_owned(), link))
+}
+
+impl Links {
+    pub(super) fn read() -> io::Result<Self> {
+        let links = Client::open(libc::NETLINK_ROUTE)?.dump(libc::RTM_GETLINK, &[0; 16], link)?;
+        Ok(Self(links.into_iter().collect()))
+    }
+
+    pub(super) fn get(&self, name: &str) -> Option<&Link> {
+        self.0.get(name)
+    }
+
+    /// Whether an interface exists and is down or unplugged. A bridge keeps its own carrier while any guest is attached, so its
+    /// outward ports decide; one without any is a host-only bridge.
+    pub(super) fn lacks_carrier(&self, name: &str) -> bool {
+        let Some(link) = self.get(name) else { return false };
+        if link.kind != "bridge" || link.flags & IFF_UP == 0 {
+            return link.flags & IFF_LOWER_UP == 0;
+        }
+        let ports = self.0.iter().filter(|(name, port)| {
+            port.master == Some(link.index) && port.kind != "tun" && !layout::is_ours(name)
+        });
+        let (veths, others): (Vec<_>, Vec<_>) = ports.partition(|(_, port)| port.kind == "veth");
+        let outward = if others.is_empty() { veths } else { others };
+        !outward.is_empty() && outward.iter().all(|(_, port)| port.flags & IFF_LOWER_UP == 0)
+    }
+}
+
+/// A routing rule.
+#[derive(Debug)]
+pub(super) struct Rule {
+    pub(super) family: u8,
+    pub(super) priority: u32,
+    pub(super) table: u32,
+    pub(super) mark: Option<u32>,
+    pub(super) is_kernels: bool,
+}
+
+pub(super) const FRA_PRIORITY: u16 = 6;
+pub(super) const FRA_FWMARK: u16 = 10;
+const FRA_TABLE: u16 = 15;
+pub(super) const FRA_FWMASK: u16 = 16;
+pub(super) const FRA_PROTOCOL: u16 = 21;
+
+/// The routing rules, in the order in which they apply.
+pub(super) fn rules(client: &mut Client) -> io::Result<Vec<Rule>> {
+    client.dump(libc::RTM_GETRULE, &[0; 12], |body| {
+        let attributes = body.get(12..)?;
+        Some(Rule {
+            family: *body.first()?,
+            priority: number(attributes, FRA_PRIORITY).unwrap_or(0),
+            table: number(attributes, FRA_TABLE)?,
+            mark: number(attributes, FRA_FWMARK),
+            is_kernels: attribute(attributes, FRA_PROTOCOL) == Some(&[libc::RTPROT_KERNEL]),
+        })
+    })
+}
+
+/// Where a traffic filter is attached: the handle of its parent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u32)]
+pub(super) enum Hook {
+    Ingress = 0xffff_fff2,
+    /// Of a `clsact` qdisc.
+    Egress = 0xffff_fff3,
+    /// The root qdisc `1:`.
+    Root = 0x1_0000,
+}
+
+pub(super) const TCA_BPF_NAME: u16 = 7;
+
+/// The filters at a hook: BPF filters by their name, others by their kind.
+pub(super) fn filters(index: u32, hook: Hook) -> io::Result<Vec<String>> {
+    let header = [0, index, 0, hook as u32, 0].map(u32::to_ne_bytes).concat();
+    Client::open(libc::NETLINK_ROUTE)?.dump(libc::RTM_GETTFILTER, &header, |body| {
+        let attributes = body.get(20..)?;
+        match text(attributes, libc::TCA_KIND)? {
+            "bpf" => text(attribute(attributes, libc::TCA_OPTIONS)?, TCA_BPF_NAME).map(str::to_owned),
+            kind => Some(kind.to_owned()),
+        }
+    })
+}
+
+fn ip(bytes: &[u8]) -> Option<IpAddr> {
+    let ipv4 = <[u8; 4]>::try_from(bytes).map(Ipv4Addr::from).map(IpAddr::V4);
+    ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(Ipv6Addr::from).map(IpAddr::V6))
+        .ok()
+}
+
+/// Something that must be true of the kernel. It is displayed as what is wrong if it is not.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Fact {
+    Up(String),
+    Mtu(String, u16),
+    Group(String, u32),
+    /// A device is a port of this bridge, or of none.
+    Master(String, Option<String>),
+    Address(String, IpAddr),
+    /// A table routes a destination to a device.
+    Route(u32, IpNet, String),
+    /// A table routes an address to any tap: on a machine with several nodes, a migration's target takes the route over.
+    GuestRoute(u32, IpAddr),
+    /// An address of a device is not one of the whole host.
+    NotLocal(String, IpAddr),
+    /// An IPv4 rule of this priority leads to a table.
+    Rule {
+        priority: u32,
+        table: u32,
+    },
+    /// A tunnel sends broadcasts to a node.
+    Floods(String, IpAddr),
+    Qdisc(String, &'static str),
+    Filter(String, Hook, String),
+    Sysctl(String, &'static str),
+}
+
+impl fmt::Display for Fact {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Up(device) => write!(f, "`{device}` is down or missing"),
+            Self::Mtu(device, mtu) => write!(f, "the MTU of `{device}` is not {mtu}"),
+            Self::Group(device, group) => write!(f, "`{device}` is not in device group {group}"),
+            Self::Master(device, Some(bridge)) => write!(f, "`{device}` is not a port of `{bridge}`"),
+            Self::Master(device, None) => write!(f, "`{device}` is a port of another device"),
+            Self::Address(device, address) => write!(f, "`{device}` lacks the address {address}"),
+            Self::Route(_, to, device) => write!(f, "the route to {to} through `{device}` is missing"),
+            Self::GuestRoute(_, to) => write!(f, "the route to {to} is missing"),
+            Self::NotLocal(_, address) => write!(f, "the private gateway {address} is in the table `local`"),
+            Self::Rule { table, .. } => write!(f, "the routing rule for table {table} is missing"),
+            Self::Floods(device, node) => write!(f, "`{device}` has no forwarding entry for {node}"),
+            Self::Qdisc(device, kind) => write!(f, "`{device}` has no `{kind}` qdisc"),
+            Self::Filter(device, _, name) => write!(f, "`{device}` lacks the tc filter `{name}`"),
+            Self::Sysctl(path, value) => write!(f, "/proc/sys/{path} is not {value}"),
+        }
+    }
+}
+
+/// What the kernel has now. Devices are given by their index.
+#[derive(Debug)]
+pub(super) struct Snapshot {
+    pub(super) links: Links,
+    taps: BTreeSet<u32>,
+    addresses: BTreeSet<(u32, IpAddr)>,
+    /// Table, destination and device.
+    routes: BTreeSet<(u32, IpNet, u32)>,
+    rules: Vec<Rule>,
+    floods: BTreeSet<(u32, IpAddr)>,
+    qdiscs: BTreeSet<(u32, String)>,
+}
+
+fn address(body: &[u8]) -> Option<(u32, IpAddr)> {
+    let attributes = body.get(8..)?;
+    let own = attribute(attributes, libc::IFA_LOCAL).or_else(|| attribute(attributes, libc::IFA_ADDRESS));
+    Some((u32_at(body, 4)?, ip(own?)?))
+}
+
+/// None of the agent's routes has a gateway.
+fn route(body: &[u8]) -> Option<(u32, IpNet, u32)> {
+    let attributes = body
+        .get(12..)
+        .filter(|all| attribute(all, libc::RTA_GATEWAY).is_none())?;
+    let to = IpNet::new(ip(attribute(attributes, libc::RTA_DST)?)?, *body.get(1)?).ok()?;
+    Some((
+        number(attributes, libc::RTA_TABLE)?,
+        to,
+        number(attributes, libc::RTA_OIF)?,
+    ))
+}
+
+fn flood(body: &[u8]) -> Option<(u32, IpAddr)> {
+    let attributes = body
+        .get(12..)
+        .filter(|all| attribute(all, libc::NDA_LLADDR) == Some(&[0; 6]))?;
+    Some((u32_at(body, 4)?, ip(attribute(attributes, libc::NDA_DST)?)?))
+}
+
+fn qdisc(body: &[u8]) -> Option<(u32, String)> {
+    Some((
+        u32_at(body, 4)?,
+        text(body.get(20..)?, libc::TCA_KIND)?.to_owned(),
+    ))
+}
+
+impl Snapshot {
+    /// Blocks for as long as the routing tables take to list.
+    pub(super) fn read() -> io::Result<Self> {
+        let (links, mut client) = (Links::read()?, Client::open(libc::NETLINK_ROUTE)?);
+        let taps = links.0.iter().filter(|(name, _)| name.starts_with("hv"));
+        let forwarding_entries = [&[BRIDGE][..], &[0; 11]].concat();
+        Ok(Self {
+            taps: taps.map(|(_, link)| link.index).collect(),
+            addresses: BTreeSet::from_iter(client.dump(libc::RTM_GETADDR, &[0; 8], address)?),
+            routes: BTreeSet::from_iter(client.dump(libc::RTM_GETROUTE, &[0; 12], route)?),
+            rules: rules(&mut client)?,
+            floods: BTreeSet::from_iter(client.dump(libc::RTM_GETNEIGH, &forwarding_entries, flood)?),
+            qdiscs: BTreeSet::from_iter(client.dump(libc::RTM_GETQDISC, &[0; 20], qdisc)?),
+            links,
+        })
+    }
+
+    pub(super) fn has(&self, fact: &Fact) -> bool {
+        let link = |name: &str, is_right: &dyn Fn(&Link) -> bool| self.links.get(name).is_some_and(is_right);
+        let index = |name: &str| self.links.get(name).map_or(0, |link| link.index);
+        match fact {
+            Fact::Up(device) => link(device, &|link| link.flags & IFF_UP != 0),
+            Fact::Mtu(device, mtu) => link(device, &|link| link.mtu == u32::from(*mtu)),
+            Fact::Group(device, group) => link(device, &|link| link.group == *group),
+            Fact::Master(device, bridge) => link(device, &|link| link.master == bridge.as_deref().map(index)),
+            Fact::Address(device, address) => self.addresses.contains(&(index(device), *address)),
+            Fact::Route(table, to, device) => self.routes.contains(&(*table, *to, index(device))),
+            Fact::GuestRoute(table, to) => {
+                let to = IpNet::from(*to);
+                let mut routes = self.routes.range((*table, to, 0)..=(*table, to, u32::MAX));
+                routes.any(|(_, _, device)| self.taps.contains(device))
+            }
+            Fact::NotLocal(device, address) => {
+                !self
+                    .routes
+                    .contains(&(LOCAL_TABLE, (*address).into(), index(device)))
+            }
+            Fact::Rule { priority, table } => self
+                .rules
+                .iter()
+                .any(|rule| (rule.family, rule.priority, rule.table) == (IPV4, *priority, *table)),
+            Fact::Floods(device, node) => self.floods.contains(&(index(device), *node)),
+            Fact::Qdisc(device, kind) => self.qdiscs.contains(&(index(device), (*kind).to_owned())),
+            Fact::Filter(device, hook, name) => {
+                filters(index(device), *hook).is_ok_and(|all| all.contains(name))
+            }
+            Fact::Sysctl(path, value) => read_sysctl(path).as_deref() == Some(*value),
+        }
+    }
+}

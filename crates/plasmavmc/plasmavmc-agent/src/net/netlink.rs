@@ -1,0 +1,156 @@
+//! Netlink requests and notifications that the crate `rtnetlink` lacks, or parses in more detail than a frequent check can afford.
+
+use std::io::{self, Read};
+use std::os::fd::AsRawFd;
+use std::time::Duration;
+
+use nix::libc;
+use nix::sys::socket::{NetlinkAddr, bind};
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::io::unix::AsyncFd;
+
+const HEADER_BYTES: usize = 16;
+/// No datagram of the kernel is larger.
+pub(super) const BUFFER_BYTES: usize = 64 << 10;
+const NLMSG_ERROR: u16 = 2;
+const NLMSG_DONE: u16 = 3;
+const REQUEST: u16 = 0x1;
+pub(super) const ACK: u16 = 0x4;
+pub(super) const REPLACE: u16 = 0x100;
+pub(super) const EXCLUSIVE: u16 = 0x200;
+pub(super) const CREATE: u16 = 0x400;
+pub(super) const DUMP: u16 = 0x300;
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+fn socket(protocol: i32) -> io::Result<Socket> {
+    Socket::new(
+        Domain::from(libc::AF_NETLINK),
+        Type::RAW,
+        Some(Protocol::from(protocol)),
+    )
+}
+
+/// A socket that receives the notifications of these multicast groups.
+pub(super) fn subscribe(protocol: i32, groups: &[u32]) -> io::Result<AsyncFd<Socket>> {
+    let socket = socket(protocol)?;
+    socket.set_nonblocking(true)?;
+    let mask = groups.iter().fold(0, |mask, group| mask | (1 << (group - 1)));
+    bind(socket.as_raw_fd(), &NetlinkAddr::new(0, mask))?;
+    super::async_socket::register(socket)
+}
+
+/// The type and body of each message in a datagram.
+pub(super) fn messages(mut rest: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    std::iter::from_fn(move || {
+        let &[l0, l1, l2, l3, k0, k1] = rest.first_chunk::<6>()?;
+        let length = usize::try_from(u32::from_ne_bytes([l0, l1, l2, l3])).ok()?;
+        let body = rest.get(HEADER_BYTES..length)?;
+        rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some((u16::from_ne_bytes([k0, k1]), body))
+    })
+}
+
+/// The payload of the attribute `kind` among `attributes`.
+pub(super) fn attribute(mut attributes: &[u8], kind: u16) -> Option<&[u8]> {
+    loop {
+        let &[l0, l1, k0, k1] = attributes.first_chunk::<4>()?;
+        let length = usize::from(u16::from_ne_bytes([l0, l1]));
+        let payload = attributes.get(4..length)?;
+        // The two highest bits are flags.
+        if u16::from_ne_bytes([k0, k1]) & 0x3fff == kind {
+            return Some(payload);
+        }
+        attributes = attributes.get(length.next_multiple_of(4)..)?;
+    }
+}
+
+pub(super) fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+    Some(u32::from_ne_bytes(*bytes.get(offset..)?.first_chunk()?))
+}
+
+pub(super) fn number(attributes: &[u8], kind: u16) -> Option<u32> {
+    u32_at(attribute(attributes, kind)?, 0)
+}
+
+pub(super) fn text(attributes: &[u8], kind: u16) -> Option<&str> {
+    Some(
+        std::str::from_utf8(attribute(attributes, kind)?)
+            .ok()?
+            .trim_end_matches('\0'),
+    )
+}
+
+/// Encodes an attribute.
+pub(super) fn encode(kind: u16, payload: &[u8]) -> Vec<u8> {
+    let length = u16::try_from(4 + payload.len()).unwrap_or(u16::MAX);
+    let mut bytes = [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), payload].concat();
+    bytes.resize(bytes.len().next_multiple_of(4), 0);
+    bytes
+}
+
+/// A socket for requests. The kernel handles each within the system call.
+pub(super) struct Client {
+    socket: Socket,
+    buffer: Vec<u8>,
+}
+
+impl Client {
+    pub(super) fn open(protocol: i32) -> io::Result<Self> {
+        let socket = socket(protocol)?;
+        socket.set_read_timeout(Some(TIMEOUT))?;
+        Ok(Self {
+            socket,
+            buffer: vec![0; BUFFER_BYTES],
+        })
+    }
+
+    /// Passes the body of each message of the response to `each`. `flags` must have [`ACK`] or [`DUMP`].
+    pub(super) fn request(
+        &mut self,
+        kind: u16,
+        flags: u16,
+        body: &[u8],
+        mut each: impl FnMut(&[u8]),
+    ) -> io::Result<()> {
+        let length = u32::try_from(HEADER_BYTES + body.len()).map_err(io::Error::other)?;
+        let flags = (REQUEST | flags).to_ne_bytes();
+        self.socket.send(
+            &[
+                &length.to_ne_bytes()[..],
+                &kind.to_ne_bytes(),
+                &flags,
+                &[0; 8],
+                body,
+            ]
+            .concat(),
+        )?;
+        loop {
+            let length = self.socket.read(&mut self.buffer)?;
+            for (kind, body) in messages(self.buffer.get(..length).unwrap_or_default()) {
+                if matches!(kind, NLMSG_ERROR | NLMSG_DONE) {
+                    return match body.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code)) {
+                        0 => Ok(()),
+                        code => Err(io::Error::from_raw_os_error(-code)),
+                    };
+                }
+                each(body);
+            }
+        }
+    }
+
+    /// The objects of a dump that `parse` accepts.
+    pub(super) fn dump<T>(
+        &mut self,
+        kind: u16,
+        header: &[u8],
+        parse: impl Fn(&[u8]) -> Option<T>,
+    ) -> io::Result<Vec<T>> {
+        let mut all = Vec::new();
+        self.request(kind, DUMP, header, |body| all.extend(parse(body)))?;
+        Ok(all)
+    }
+
+    pub(super) fn change(&mut self, kind: u16, flags: u16, body: &[u8]) -> io::Result<()> {
+        self.request(kind, flags | ACK, body, |_| {})
+    }
+}

@@ -1,0 +1,125 @@
+//! Probes the path of guests' traffic to the other nodes.
+//!
+//! Every node with guests in a network has its gateway's address. So an ARP request for it, sent like a guest's packet, is answered by
+//! each such node whose link, tunnel, firewall and routing rule work. No guest takes part. The monitor compares the nodes' results.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::fd::AsRawFd;
+use std::time::Duration;
+
+use nix::ifaddrs::getifaddrs;
+use nix::sys::socket::{LinkAddr, MsgFlags, recvfrom, sendto};
+use serde::Serialize;
+use socket2::{Domain, Protocol, Socket, Type};
+
+use super::allowed;
+use super::sysctl::read_sysctl;
+
+/// How long each round waits for replies. A round that has heard all nodes is the last.
+const ROUNDS_MS: [u64; 4] = [10, 40, 100, 250];
+const MAX_NETWORKS: usize = 256;
+/// Most frames that are read at once.
+const MAX_FRAMES: usize = 4096;
+
+pub(super) struct Target {
+    pub(super) name: String,
+    pub(super) device: String,
+    pub(super) gateway: Ipv4Addr,
+}
+
+/// The result for one network. The field names are read by monitors of other releases.
+#[derive(Debug, Serialize)]
+pub(crate) struct NetworkProbe {
+    pub(super) network: u16,
+    name: String,
+    /// The MAC address with which this node replies.
+    pub(super) mac: String,
+    /// Those of the nodes that have replied.
+    pub(super) heard: BTreeSet<String>,
+}
+
+/// Whether the host's settings let it answer for an address of another interface.
+fn replies_on(device: &str) -> bool {
+    let paths = ["all", device]
+        .map(|device| ["arp_ignore", "arp_filter"].map(|name| format!("net/ipv4/conf/{device}/{name}")));
+    paths
+        .iter()
+        .flatten()
+        .all(|path| read_sysctl(path).as_deref() == Some("0"))
+}
+
+/// Adds the queued replies to the probes of their devices.
+fn collect(socket: &Socket, probes: &mut [(LinkAddr, Ipv4Addr, NetworkProbe)]) {
+    let mut frame = [0; 42];
+    for _ in 0..MAX_FRAMES {
+        let Ok((_, Some(from))) = recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut frame) else {
+            return;
+        };
+        for (link, gateway, probe) in probes.iter_mut() {
+            if link.ifindex() == from.ifindex()
+                && frame[20..22] == [0, 2]
+                && frame[28..32] == gateway.octets()
+            {
+                probe.heard.insert(hex::encode(&frame[22..28]));
+            }
+        }
+    }
+}
+
+/// `own` is the node's cluster address, and `peers` the number of other nodes.
+pub(super) async fn probe(
+    own: IpAddr,
+    targets: BTreeMap<u16, Target>,
+    peers: usize,
+) -> io::Result<Vec<NetworkProbe>> {
+    let (IpAddr::V4(own), 1.., false) = (own, peers, targets.is_empty()) else {
+        return Ok(Vec::new());
+    };
+    let links: BTreeMap<String, LinkAddr> = getifaddrs()?
+        .filter_map(|entry| Some((entry.interface_name, *entry.address?.as_link_addr()?)))
+        .collect();
+    let probes = targets
+        .into_iter()
+        .take(MAX_NETWORKS)
+        .filter_map(|(network, target)| {
+            let link = *links
+                .get(&target.device)
+                .filter(|link| link.halen() == 6 && replies_on(&target.device))?;
+            let probe = NetworkProbe {
+                network,
+                name: target.name,
+                mac: hex::encode(link.addr()?),
+                heard: BTreeSet::new(),
+            };
+            Some((link, target.gateway, probe))
+        });
+    let mut probes = Vec::from_iter(probes);
+    let socket = Socket::new(
+        Domain::PACKET,
+        Type::RAW,
+        Some(Protocol::from(i32::from(0x0806_u16.to_be()))),
+    )?;
+    socket.set_nonblocking(true)?;
+    // Without the privilege for this, only very large clusters lose replies.
+    let _ = nix::sys::socket::setsockopt(
+        &socket,
+        nix::sys::socket::sockopt::RcvBufForce,
+        &(MAX_FRAMES << 10),
+    );
+    for wait_ms in ROUNDS_MS {
+        let open = Vec::from_iter(probes.iter().filter(|(_, _, probe)| probe.heard.len() < peers));
+        if open.is_empty() {
+            break;
+        }
+        for (link, gateway, _) in open {
+            let request = allowed::probe(link.addr().unwrap_or_default(), own, *gateway);
+            // A device that is down reaches nobody, which is the result.
+            let _ = sendto(socket.as_raw_fd(), &request, link, MsgFlags::empty());
+        }
+        tokio::time::sleep(Duration::from_millis(wait_ms)).await;
+        collect(&socket, &mut probes);
+    }
+    Ok(probes.into_iter().map(|(_, _, probe)| probe).collect())
+}

@@ -1,0 +1,126 @@
+//! What is wrong with the host's network, for `hearth status`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hearth_service::tasks::chain;
+
+use super::{Routed, State};
+use crate::net::host_firewall::{self, HostFinding, Traffic};
+use crate::net::kernel::Links;
+use crate::net::own;
+use crate::net::reachability::{self, NetworkProbe, Target};
+
+impl State {
+    fn findings(&self) -> Vec<HostFinding> {
+        let status = self.host_networks.status.borrow();
+        let overlay = Some(&status.overlay_error).filter(|error| !error.is_empty());
+        let differences = status
+            .differences
+            .iter()
+            .chain(overlay)
+            .map(|difference| HostFinding {
+                check: "host-network-drift",
+                cause: format!("the agent cannot repair the host's network: {difference}"),
+                cure: "remove the cause, and the agent repairs the rest by itself; its log has the details"
+                    .to_owned(),
+            });
+        let gate = self.gate.missing().map(|why| HostFinding {
+            check: "firewall-fails-open",
+            cause: format!("guests are unfiltered for a moment whenever the host's ruleset is reloaded: {why}"),
+            cure: "give the agent CAP_SYS_ADMIN and a kernel with cls_bpf, sch_htb and sch_ingress, then restart it".to_owned(),
+        });
+        differences.chain(gate).collect()
+    }
+}
+
+impl Routed {
+    pub(in crate::net) async fn findings(&self) -> Vec<HostFinding> {
+        let (subnet, edge) = (self.shared_subnet().await, self.edge.report().await);
+        let state = self.state.lock().await;
+        let mut findings = state.findings();
+        let traffic = Traffic {
+            guest: subnet.map(|(network, _)| (network.to_bits() + 2).into()),
+            bridges: state
+                .bridged
+                .bridges()
+                .map(|(bridge, _)| bridge.to_owned())
+                .collect(),
+            has_balancers: edge.has_balancers,
+            has_ipv6: state.attached.values().any(|port| port.guest.ipv6.is_some()),
+            has_bridged_ipv6: state.bridged.has_ipv6(),
+        };
+        let mut users = BTreeMap::<String, BTreeSet<String>>::new();
+        let bridges = state
+            .bridged
+            .bridges()
+            .map(|(bridge, name)| (bridge.to_owned(), format!("the bridged network `{name}`")));
+        let cluster = state
+            .tunnels
+            .iter()
+            .map(|tunnels| (tunnels.link().name.clone(), "the other nodes".to_owned()));
+        let external = edge
+            .uplinks
+            .into_iter()
+            .map(|uplink| (uplink, "external addresses".to_owned()));
+        for (interface, user) in bridges.chain(cluster).chain(external) {
+            users.entry(interface).or_default().insert(user);
+        }
+        drop(state);
+
+        match Links::read() {
+            Ok(links) => findings.extend(users.into_iter().filter(|(name, _)| links.lacks_carrier(name)).map(|(name, users)| HostFinding {
+                check: "uplink-down",
+                cause: format!("`{name}` has no carrier; it is the link for {}", Vec::from_iter(users).join(" and ")),
+                cure: format!("check the cable, the switch port and `ip link show {name}`; until then, migrate the VMs that need it"),
+            })),
+            Err(error) => tracing::warn!(%error, "cannot check the host's links"),
+        }
+        findings.extend(edge.findings);
+        match host_firewall::findings(&traffic).await {
+            Ok(found) => findings.extend(found),
+            Err(error) => tracing::warn!(error = %chain(&error), "cannot check the host's firewall"),
+        }
+        let overlap = subnet.and_then(|subnet| own::overlap_with_host(subnet).ok()?);
+        findings.extend(overlap.map(|overlap| {
+            HostFinding {
+                check: "network-overlap",
+                cause: format!("the guests' range {overlap}"),
+                cure: "give that interface other addresses, or delete the VMs of the shared network and run \
+                   `hearth config set networks.routed CIDR` on every node"
+                    .to_owned(),
+            }
+        }));
+        findings
+    }
+
+    /// Finds out which other nodes this one reaches in each network of its guests.
+    pub(in crate::net) async fn probe_networks(&self) -> Vec<NetworkProbe> {
+        let state = self.state.lock().await;
+        let Some(link) = state.tunnels.as_ref().map(|tunnels| tunnels.link().clone()) else {
+            return Vec::new();
+        };
+        let guests = state.attached.values().map(|port| &port.guest);
+        let targets = guests.map(|guest| {
+            let name = match (guest.network, guest.subnet()) {
+                (0, _) => "the shared network".to_owned(),
+                (_, (first, prefix)) => format!("{first}/{prefix} of project {}", guest.project),
+            };
+            (
+                guest.network,
+                Target {
+                    name,
+                    device: link.device(guest.network),
+                    gateway: guest.gateway,
+                },
+            )
+        });
+        let (targets, peers) = (targets.collect(), state.host_networks.peers().len());
+        drop(state);
+        reachability::probe(link.address, targets, peers)
+            .await
+            .unwrap_or_else(|error| {
+                tracing::warn!(%error, "cannot probe the other nodes");
+                Vec::new()
+            })
+    }
+}

@@ -1,0 +1,344 @@
+//! The reconciler of the host's network. It runs after kernel events, and by period for the settings that have none.
+//!
+//! Each part of the desired state lists the [`Fact`]s that its setup establishes. A part that lacks one is set up again, and what
+//! still differs afterwards is reported. A pass that finds no difference changes nothing, so it causes no further pass.
+
+use std::time::Duration;
+
+use hearth_service::clock::next_tick;
+use hearth_service::tasks::{Kind, chain};
+use plasmavmc_hypervisor::MachineId;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use super::{LOOK, Routed, State, tap_name};
+use crate::net::bridged::{self, UplinkLock};
+use crate::net::error::NetError;
+use crate::net::gate::Ports;
+use crate::net::guest::Guest;
+use crate::net::kernel::{Fact, Snapshot};
+use crate::net::{ip, shaping, table};
+
+/// The pause after a pass is twice its duration, within these bounds. It limits the cost of a storm of events.
+const MIN_PAUSE: Duration = Duration::from_millis(100);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+const MAX_REPORTED: usize = 8;
+
+/// What is set up as a whole.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Part {
+    /// The cluster link and the tunnels.
+    Cluster,
+    /// The bridges and uplinks of bridged networks.
+    Bridges,
+    /// A port's devices, addresses and routes.
+    Port(MachineId),
+    /// Its gate and rate limits.
+    Filters(MachineId),
+}
+
+/// The parts that differ, each with the facts that it lacks.
+type Differences = Vec<(Part, Vec<Fact>)>;
+
+#[derive(Debug, Default)]
+pub(super) struct Repairs {
+    /// The node's tables are not known to be as they were written.
+    pub(super) is_firewall_lost: bool,
+    /// What the last repair has left. Events do not repeat it, because a failing repair causes events itself.
+    left: Differences,
+    problems: Vec<String>,
+    /// What the last pass has found.
+    tried: Differences,
+    /// Why the tables or tunnels are behind.
+    settle_error: Option<String>,
+}
+
+impl Repairs {
+    pub(super) fn new(is_firewall_lost: bool) -> Self {
+        Self {
+            is_firewall_lost,
+            ..Self::default()
+        }
+    }
+}
+
+impl State {
+    /// Follows every change of the tables.
+    pub(super) async fn advance_gate(&mut self) {
+        self.repairs.is_firewall_lost |= self.events.take_tampered();
+        if self.repairs.is_firewall_lost {
+            return;
+        }
+        let ports = Ports {
+            routed: self.table.taps(),
+            bridged: self.bridged.filtered_taps(),
+        };
+        // Stays set if the caller is cancelled, which leaves the generation unknown.
+        self.repairs.is_firewall_lost = true;
+        match self.gate.advance(ports, self.events.take_written()).await {
+            Ok(()) => self.repairs.is_firewall_lost = false,
+            Err(error) => {
+                tracing::warn!(error = %chain(&error), "cannot advance the firewall's generation");
+                self.events.wake();
+            }
+        }
+    }
+
+    /// Deletes the tables that a saved ruleset has brought back, and that nothing else would replace.
+    pub(super) async fn remove_unused_tables(&mut self) -> Result<(), NetError> {
+        let tables = table::list().await?;
+        self.gate.find_tables(&tables);
+        for (family, name) in tables {
+            let is_unused = match name.strip_prefix(self.table.name()) {
+                Some("") => family == "ip6" && !self.host.enabled_ipv6_forwarding(),
+                Some(".bridged") => self.bridged.taps().is_empty(),
+                Some(".overlay") => self.host_networks.wanted.overlay.is_none(),
+                Some(".edge") => !self.edge.is_used().await,
+                _ => false,
+            };
+            if is_unused {
+                table::apply(&format!(
+                    "add table {family} {name}\ndelete table {family} {name}\n"
+                ))
+                .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes all tables again, behind the closed gate. Guests that this agent has not adopted yet stay cut off until it does.
+    async fn restore_firewall(&mut self) -> Result<(), NetError> {
+        tracing::warn!("the node's nftables tables were changed by another program; restoring them");
+        self.host.forget_rules();
+        self.ipv6.forget_rules();
+        self.bridged.forget_rules();
+        self.table.lost();
+        self.remove_unused_tables().await?;
+        let routed = self
+            .attached
+            .values()
+            .map(|port| port.rules.tap.clone())
+            .collect();
+        self.gate
+            .close(Ports {
+                routed,
+                bridged: self.bridged.taps(),
+            })
+            .await?;
+        self.host_networks.endpoint.restore_rules().await?;
+        let settled = self.settle().await;
+        if self.table.is_lost() || self.bridged.filtered_taps() != self.bridged.taps() {
+            return settled;
+        }
+        self.edge.restore_rules().await;
+        self.gate.open()?;
+        self.repairs.is_firewall_lost = false;
+        Ok(())
+    }
+
+    fn guests(&self) -> impl Iterator<Item = &Guest> {
+        self.attached
+            .values()
+            .map(|port| &port.guest)
+            .chain(self.bridged.guests())
+    }
+
+    /// `has_uplinks` is false while an uplink is being moved, with its addresses and routes.
+    async fn differences(&self, has_uplinks: bool) -> Result<Differences, NetError> {
+        let mut parts = Vec::new();
+        if has_uplinks {
+            parts.extend([
+                (Part::Bridges, self.bridged.bridge_facts()),
+                (Part::Cluster, self.cluster_facts()),
+            ]);
+        }
+        if parts.iter().all(|(_, facts)| facts.is_empty()) && self.guests().next().is_none() {
+            return Ok(Vec::new());
+        }
+        let kernel = tokio::task::spawn_blocking(Snapshot::read)
+            .await
+            .map_err(std::io::Error::other);
+        let kernel = kernel
+            .and_then(|read| read)
+            .map_err(NetError::io("read the host's network"))?;
+        for guest in self.guests() {
+            let (id, tap) = (&guest.id, tap_name(&guest.id));
+            let link = kernel.links.get(&tap);
+            if link.is_some_and(|link| self.gate.is_anothers(link.group)) {
+                continue;
+            }
+            let facts = self
+                .attached
+                .get(id)
+                .map_or_else(|| self.bridged.port_facts(&tap), |port| self.tap_facts(port));
+            parts.push((Part::Port(id.clone()), facts));
+            if link.is_some() {
+                let mut facts = self.gate.facts(&tap, bridged::veth(&tap, guest).as_deref());
+                facts.extend(shaping::facts(&tap, guest.options.rates()));
+                parts.push((Part::Filters(id.clone()), facts));
+            }
+        }
+        parts.retain_mut(|(_, facts)| {
+            facts.retain(|fact| !kernel.has(fact));
+            !facts.is_empty()
+        });
+        Ok(parts)
+    }
+
+    async fn repair(&mut self, part: &Part) -> Result<(), NetError> {
+        let id = match part {
+            Part::Cluster => return self.join().await,
+            Part::Bridges => {
+                // Moving an uplink takes seconds, so another task does it.
+                self.host_networks.changed.notify_one();
+                return Ok(());
+            }
+            Part::Port(id) | Part::Filters(id) => id,
+        };
+        let Some(mut guest) = self.guests().find(|guest| guest.id == *id).cloned() else {
+            return Ok(());
+        };
+        let tap = tap_name(id);
+        if !ip::exists(&tap) {
+            let (project, name) = (&guest.project, &guest.hostname);
+            return Err(NetError::Host(format!(
+                "a tap of the VM {project}/{name} was deleted; stop and start that VM"
+            )));
+        }
+        match (part, self.attached.get(id)) {
+            (Part::Filters(_), _) => {
+                self.gate
+                    .attach(&tap, bridged::veth(&tap, &guest).as_deref())
+                    .await?;
+                shaping::apply(&tap, guest.options.rates()).await
+            }
+            (_, Some(port)) => {
+                guest.standby = !port.is_routed;
+                self.configure_tap(&tap, &guest, port.mtu).await
+            }
+            (_, None) => self.bridged.connect(&tap, guest).await,
+        }
+    }
+
+    async fn repair_parts(&mut self, is_periodic: bool, has_uplinks: bool) -> Result<(), NetError> {
+        let found = self.differences(has_uplinks).await?;
+        if found == self.repairs.left && (found.is_empty() || !is_periodic) {
+            self.repairs.tried = found;
+            return Ok(());
+        }
+        let mut errors = Vec::new();
+        for (part, facts) in &found {
+            if found != self.repairs.left {
+                tracing::info!(
+                    difference = facts.first().map(Fact::to_string),
+                    "repairing the host's network"
+                );
+            }
+            errors.extend(
+                Box::pin(self.repair(part))
+                    .await
+                    .err()
+                    .map(|error| (part, chain(&error))),
+            );
+        }
+        // A part may have broken again during this pass, so it counts as failed only after an error or a second attempt.
+        let mut left = self.differences(has_uplinks).await?;
+        left.retain(|difference| {
+            errors.iter().any(|(part, _)| **part == difference.0) || self.repairs.tried.contains(difference)
+        });
+        let describe = |(part, facts): &(Part, Vec<Fact>)| {
+            let error = errors.iter().find(|(failed, _)| *failed == part);
+            Some(format!(
+                "{}{}",
+                facts.first()?,
+                error.map(|(_, error)| format!(" ({error})")).unwrap_or_default()
+            ))
+        };
+        self.repairs.problems = left.iter().filter_map(describe).collect();
+        (self.repairs.left, self.repairs.tried) = (left, found);
+        Ok(())
+    }
+
+    /// One pass. No step waits for another to succeed.
+    pub(super) async fn reconcile(&mut self, is_periodic: bool) {
+        let mut results = Vec::new();
+        self.repairs.is_firewall_lost |= self.events.take_tampered();
+        if self.repairs.is_firewall_lost {
+            results.push(Box::pin(self.restore_firewall()).await);
+        }
+        results.push(self.gate.check_rule());
+        results.push(self.host.forward_for_guests().await);
+        let uplinks = UplinkLock::try_shared();
+        results.push(self.repair_parts(is_periodic, uplinks.is_some()).await);
+        if uplinks.is_some() {
+            let keep = !self.table.strangers().is_empty();
+            results.push(self.ipv6.check(&mut self.host, self.tunnels.as_ref(), keep).await);
+        }
+        drop(uplinks);
+        if self.bridged.expire_leases() || (self.behind && is_periodic) {
+            self.repairs.settle_error = Box::pin(self.settle()).await.err().map(|error| chain(&error));
+        }
+        results.push(self.bridged.reconnect_changed().await);
+        self.edge.check().await;
+        self.advance_gate().await;
+
+        let mut problems = self.repairs.problems.clone();
+        self.repairs.settle_error.take_if(|_| !self.behind);
+        problems.extend(self.repairs.settle_error.clone());
+        problems.extend(
+            results
+                .iter()
+                .filter_map(|result| Some(chain(result.as_ref().err()?))),
+        );
+        problems.truncate(MAX_REPORTED);
+        if !problems.is_empty() && problems != self.host_networks.status.borrow().differences {
+            tracing::warn!(?problems, "cannot repair the host's network; retrying");
+        }
+        self.host_networks.report(|status| status.differences = problems);
+    }
+}
+
+async fn run(state: &Mutex<State>) -> std::io::Result<()> {
+    let events = state.lock().await.events.clone();
+    let mut last_periodic = Instant::now();
+    loop {
+        let is_tick = tokio::select! {
+            () = next_tick(LOOK) => true,
+            woken = events.wait() => woken.map(|()| false)?,
+        };
+        let mut state = state.lock().await;
+        #[cfg(test)]
+        if state.paused || (is_tick && state.is_period_off) {
+            continue;
+        }
+        let started = Instant::now();
+        let is_periodic = is_tick || last_periodic.elapsed() > LOOK;
+        if is_periodic {
+            last_periodic = started;
+        }
+        Box::pin(state.reconcile(is_periodic)).await;
+        let pause = if state.repairs.is_firewall_lost {
+            MAX_PAUSE
+        } else {
+            started.elapsed() * 2
+        };
+        drop(state);
+        // An idle node does without this timer.
+        if !is_tick {
+            tokio::time::sleep(pause.clamp(MIN_PAUSE, MAX_PAUSE)).await;
+        }
+    }
+}
+
+impl Routed {
+    pub(super) fn start_reconciler(&self) {
+        let (state, tasks) = (self.state.clone(), self.tasks.clone());
+        self.tasks
+            .spawn("host network reconciler", Kind::Background, async move {
+                tokio::select! {
+                    ended = run(&state) => Ok(ended?),
+                    () = tasks.stopping() => Ok(()),
+                }
+            });
+    }
+}

@@ -1,0 +1,103 @@
+//! The settings, addresses and routes of a routed port's tap: how they are made, and what the kernel has afterwards.
+
+use std::net::Ipv4Addr;
+
+use nix::net::if_::if_nametoindex;
+use rtnetlink::packet_route::route::RouteScope;
+use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
+
+use super::{Attached, State, missing, tap_error};
+use crate::net::error::NetError;
+use crate::net::guest::Guest;
+use crate::net::host::forwarding_setting;
+use crate::net::ipv6::Ipv6;
+use crate::net::kernel::Fact;
+use crate::net::sysctl::write_sysctl;
+use crate::net::{gateway, lan, layout};
+
+/// Lets the gateway's replies to pings find a private network's table.
+const REFLECT_MARKS: &str = "net/ipv4/fwmark_reflect";
+
+/// The guest's subnet is larger than its link, so the node answers ARP for the other members and routes to them.
+fn enabled_settings(tap: &str) -> [String; 2] {
+    [format!("net/ipv4/conf/{tap}/proxy_arp"), forwarding_setting(tap)]
+}
+
+/// Without an MTU of its own the tap takes full frames, for guests that ignore the one that DHCP announces.
+fn tap_mtu(guest: &Guest, announced: u16) -> u16 {
+    guest.options.mtu.map_or(lan::ETHERNET_MTU, |_| announced)
+}
+
+pub(super) async fn route(netlink: &Handle, tap: &str, guest: &Guest) -> Result<(), NetError> {
+    let route = RouteMessageBuilder::<Ipv4Addr>::new()
+        .destination_prefix(guest.address, 32)
+        .output_interface(if_nametoindex(tap).map_err(|_| missing(tap))?)
+        .pref_source(guest.gateway)
+        .scope(RouteScope::Link)
+        .table_id(layout::table(guest.network))
+        .build();
+    netlink
+        .route()
+        .add(route)
+        .replace()
+        .execute()
+        .await
+        .map_err(tap_error("route to", tap))
+}
+
+impl State {
+    pub(super) async fn configure_tap(&mut self, tap: &str, guest: &Guest, mtu: u16) -> Result<(), NetError> {
+        let index = if_nametoindex(tap).map_err(|_| missing(tap))?;
+        if guest.network > 0 {
+            self.routing.set(&[guest.network].into(), true).await?;
+            self.host.set(REFLECT_MARKS, "1")?;
+        }
+        if let Some(mac) = guest.gateway_mac {
+            let same = LinkUnspec::new_with_index(index).address(mac.to_vec()).build();
+            let set = self.netlink.link().set(same).execute().await;
+            set.map_err(tap_error("set the gateway's MAC address on", tap))?;
+        }
+        for setting in enabled_settings(tap) {
+            write_sysctl(&setting, "1")?;
+        }
+        let up = LinkUnspec::new_with_index(index)
+            .mtu(tap_mtu(guest, mtu).into())
+            .nocontroller()
+            .up();
+        self.netlink
+            .link()
+            .set(up.build())
+            .execute()
+            .await
+            .map_err(tap_error("bring up", tap))?;
+        let assigned = gateway::assign(&self.netlink, index, guest.network, guest.gateway).await;
+        assigned.map_err(tap_error("assign the gateway's address to", tap))?;
+        if !guest.standby {
+            route(&self.netlink, tap, guest).await?;
+        }
+        self.ipv6.configure(&mut self.host, tap, guest).await
+    }
+
+    pub(super) fn tap_facts(&self, port: &Attached) -> Vec<Fact> {
+        let (tap, guest) = (&port.rules.tap, &port.guest);
+        let mut facts = vec![
+            Fact::Up(tap.clone()),
+            Fact::Master(tap.clone(), None),
+            Fact::Mtu(tap.clone(), tap_mtu(guest, port.mtu)),
+        ];
+        facts.extend(enabled_settings(tap).map(|setting| Fact::Sysctl(setting, "1")));
+        facts.extend(gateway::facts(tap, guest.network, guest.gateway.into()));
+        if guest.network > 0 {
+            facts.extend([
+                self.routing.fact(guest.network),
+                Fact::Sysctl(REFLECT_MARKS.to_owned(), "1"),
+            ]);
+        }
+        facts.extend(
+            port.is_routed
+                .then(|| Fact::GuestRoute(layout::table(guest.network), guest.address.into())),
+        );
+        facts.extend(Ipv6::facts(tap, guest, port.is_routed));
+        facts
+    }
+}

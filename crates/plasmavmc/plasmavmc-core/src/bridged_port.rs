@@ -1,0 +1,125 @@
+//! Static addresses, IPv6, VLAN trunks and unfiltered NICs on a bridged network: what a NIC asks for, and what the network grants.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::{IpAddr, Ipv6Addr};
+use std::str::FromStr;
+
+use ipnet::Ipv6Net;
+use serde::{Deserialize, Serialize};
+
+use crate::edge::PoolRange;
+use crate::nic::MacAddress;
+
+/// Most static ranges, and most IPv6 prefixes, of a network.
+pub const MAX_RANGES: usize = 16;
+/// Most VLANs of a trunk.
+pub const MAX_TRUNK_VLANS: usize = 256;
+
+/// What a NIC asks for.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BridgedOptions {
+    /// Its IPv4 address is not a lease, although the LAN has a DHCP server.
+    pub static_ipv4: bool,
+    /// An IPv6 address besides those of SLAAC.
+    pub static_ipv6: Option<Ipv6Addr>,
+    /// The VLANs whose tagged frames pass, unfiltered.
+    pub trunk_vlans: BTreeSet<u16>,
+    /// Neither anti-spoofing nor security groups apply to its untagged frames.
+    pub unfiltered: bool,
+}
+
+impl BridgedOptions {
+    /// Whether it asks for nothing.
+    #[must_use]
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// What an administrator has granted on a network.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Grants {
+    /// The addresses that projects may choose.
+    pub static_ranges: BTreeSet<PoolRange>,
+    /// The prefixes of SLAAC addresses. Without any, filtered NICs carry no IPv6.
+    pub ipv6_prefixes: BTreeSet<Ipv6Prefix>,
+    /// The VLANs that trunks may carry.
+    pub trunk_vlans: BTreeSet<u16>,
+}
+
+impl Grants {
+    /// Whether a project may choose this address. One with the form of EUI-64 belongs to whoever has that MAC address.
+    #[must_use]
+    pub fn is_static(&self, address: IpAddr) -> bool {
+        let is_eui64 =
+            matches!(address, IpAddr::V6(address) if matches!(address.octets(), [.., 0xff, 0xfe, _, _, _]));
+        !is_eui64 && self.static_ranges.iter().any(|range| range.contains(address))
+    }
+}
+
+/// The modified EUI-64 interface identifier of a MAC address (RFC 4291, appendix A).
+#[must_use]
+pub const fn interface_id(mac: MacAddress) -> u64 {
+    let [a, b, c, d, e, f] = mac.octets();
+    u64::from_be_bytes([a ^ 2, b, c, 0xff, 0xfe, d, e, f])
+}
+
+/// Text that is no [`Ipv6Prefix`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("`{0:.60}` is not a global or unique local IPv6 prefix of at most 64 bits")]
+pub struct Ipv6PrefixError(String);
+
+/// A global or unique local prefix of at most 64 bits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Ipv6Prefix(Ipv6Net);
+
+impl Ipv6Prefix {
+    /// The prefix as a network.
+    #[must_use]
+    pub const fn net(self) -> Ipv6Net {
+        self.0
+    }
+}
+
+impl FromStr for Ipv6Prefix {
+    type Err = Ipv6PrefixError;
+
+    fn from_str(text: &str) -> Result<Self, Ipv6PrefixError> {
+        let is_unicast = |address: Ipv6Addr| matches!(address.octets(), [0x20..=0x3f | 0xfc | 0xfd, ..]);
+        let is_valid = |net: &Ipv6Net| {
+            *net == net.trunc()
+                && net.prefix_len() <= 64
+                && is_unicast(net.network())
+                && is_unicast(net.broadcast())
+        };
+        text.parse()
+            .ok()
+            .filter(is_valid)
+            .map(Self)
+            .ok_or_else(|| Ipv6PrefixError(text.to_owned()))
+    }
+}
+
+impl fmt::Display for Ipv6Prefix {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl TryFrom<String> for Ipv6Prefix {
+    type Error = Ipv6PrefixError;
+
+    fn try_from(text: String) -> Result<Self, Ipv6PrefixError> {
+        text.parse()
+    }
+}
+
+impl From<Ipv6Prefix> for String {
+    fn from(prefix: Ipv6Prefix) -> Self {
+        prefix.to_string()
+    }
+}

@@ -1,0 +1,100 @@
+//! Validates the static ranges, IPv6 prefixes and trunk VLANs of a bridged network.
+
+use chainfire_client::Compare;
+use hearth_service::error::{ApiError, ErrorKind};
+use plasmavmc_client::bridges::BridgedNetworkConfig;
+use plasmavmc_core::bridge::VLAN_RANGE;
+use plasmavmc_core::bridged_port::{Grants, Ipv6Prefix, MAX_RANGES, MAX_TRUNK_VLANS};
+use plasmavmc_store::bridge::BridgeRecord;
+use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::{Store, keys};
+use plasmavmc_vms::App;
+use plasmavmc_vms::vm::invalid;
+
+use crate::edge::pool::lan_range;
+
+pub(crate) fn parse(app: &App, config: &BridgedNetworkConfig) -> Result<Grants, ApiError> {
+    if config.static_ranges.len().max(config.ipv6_prefixes.len()) > MAX_RANGES
+        || config.trunk_vlans.len() > MAX_TRUNK_VLANS
+    {
+        let limits = format!(
+            "{MAX_RANGES} static ranges, {MAX_RANGES} IPv6 prefixes and {MAX_TRUNK_VLANS} trunk VLANs"
+        );
+        return Err(invalid(format!("a bridged network has at most {limits}")).hint("merge or remove some"));
+    }
+    if let Some(vlan) = config.trunk_vlans.iter().find(|vlan| !VLAN_RANGE.contains(vlan)) {
+        return Err(invalid(format!("invalid VLAN ID {vlan}")).hint("use 1 to 4094"));
+    }
+    if config.vlan.is_some() && !config.trunk_vlans.is_empty() {
+        return Err(invalid("a network on a VLAN cannot have trunks")
+            .hint("offer the trunk VLANs on an untagged network"));
+    }
+    let mut grants = Grants {
+        trunk_vlans: config.trunk_vlans.iter().copied().collect(),
+        ..Grants::default()
+    };
+    for text in &config.ipv6_prefixes {
+        let prefix = text
+            .parse::<Ipv6Prefix>()
+            .map_err(|error| invalid(error.to_string()).hint("write it like 2001:db8:1::/64"))?;
+        grants.ipv6_prefixes.insert(prefix);
+    }
+    for text in &config.static_ranges {
+        let range = lan_range(app, text)?;
+        if range.is_ipv4() && config.addresses.is_some() {
+            return Err(
+                invalid("a network whose addresses Hearth assigns has no static IPv4 ranges")
+                    .hint("projects can already choose addresses from its range"),
+            );
+        }
+        if !range.is_ipv4() && grants.ipv6_prefixes.is_empty() {
+            return Err(invalid(format!("the static range {range} needs IPv6"))
+                .hint("give the LAN's IPv6 prefix too"));
+        }
+        grants.static_ranges.insert(range);
+    }
+    Ok(grants)
+}
+
+/// Refuses to withdraw a static address that a VM has. Returns the guards that no address is taken meanwhile.
+pub(crate) async fn check_withdrawn(
+    store: &Store,
+    bridge: &BridgeRecord,
+    new: &Grants,
+) -> Result<Vec<Compare>, ApiError> {
+    let old = &bridge.settings.grants;
+    if old.static_ranges.is_subset(&new.static_ranges) {
+        return Ok(Vec::new());
+    }
+    let (revision, _) = store.all_networks().await?;
+    for claim in store.bridged_ports(bridge.number).await? {
+        let Some(vm) = store
+            .get::<VmRecord>(&keys::vm(claim.project_id, claim.vm))
+            .await?
+        else {
+            continue;
+        };
+        let ports = vm
+            .value
+            .ports()
+            .into_iter()
+            .filter(|port| port.network_number() == Some(bridge.number));
+        if let Some(address) = ports
+            .flat_map(|port| port.static_addresses())
+            .find(|address| old.is_static(*address) && !new.is_static(*address))
+        {
+            let message = format!(
+                "the static ranges omit {address}, which VM {}/{} has",
+                vm.value.project, vm.value.name
+            );
+            return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+                .hint("keep it in a range, or delete that VM or NIC first"));
+        }
+    }
+    let unchanged = |prefix| {
+        Compare::mod_revision(format!("{prefix}{}/", bridge.number))
+            .of_prefix()
+            .less(revision + 1)
+    };
+    Ok([keys::NETWORK_ADDRESSES, keys::STATIC_IPV6].map(unchanged).into())
+}

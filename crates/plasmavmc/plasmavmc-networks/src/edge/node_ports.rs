@@ -1,0 +1,177 @@
+//! The ports of a node's own address that projects may forward.
+
+use hearth_node::roles::ROLES;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use plasmavmc_client::edge::{NODE_ADDRESS_FEATURE, TransportProtocol};
+use plasmavmc_store::Store;
+use plasmavmc_store::edge::{Allocation, EdgeSnapshot, Forward, Pool};
+use plasmavmc_vms::vm::invalid;
+
+use super::project::{Project, precondition};
+
+const MAX_RANGES: usize = 64;
+/// Besides those of the role table. A node also keeps any port on which one of its programs listens.
+const RESERVED: [((u16, u16), &str); 3] = [
+    ((22, 22), "SSH"),
+    ((14_789, 14_790), "the overlay"),
+    ((61_000, 65_535), "load balancers"),
+];
+/// The target of a migration listens on an ephemeral TCP port.
+const FIRST_EPHEMERAL_PORT: u16 = 32_768;
+
+pub(super) fn text(&(first, last): &(u16, u16)) -> String {
+    if first == last {
+        first.to_string()
+    } else {
+        format!("{first}-{last}")
+    }
+}
+
+pub(super) fn parse(texts: &[String]) -> Result<Vec<(u16, u16)>, ApiError> {
+    if texts.len() > MAX_RANGES {
+        return Err(invalid(format!("an IP pool has at most {MAX_RANGES} port ranges")).hint("merge some"));
+    }
+    let mut ranges = Vec::new();
+    for given in texts {
+        let (first, last) = given.split_once('-').unwrap_or((given, given));
+        let range = first
+            .parse::<u16>()
+            .ok()
+            .zip(last.parse().ok())
+            .filter(|(first, last)| (1..=*last).contains(first));
+        let (first, last) = range.ok_or_else(|| {
+            invalid(format!("`{given:.40}` is not a port or a port range"))
+                .hint("write it like 443 or 9000-9099")
+        })?;
+        let roles = ROLES.iter().flat_map(|role| {
+            role.ports
+                .iter()
+                .map(|port| ((port.standard, port.standard), role.name))
+        });
+        if let Some(((port, _), user)) = RESERVED
+            .into_iter()
+            .chain(roles)
+            .find(|((from, to), _)| *from <= last && first <= *to)
+        {
+            return Err(invalid(format!(
+                "port {} of a node is reserved for {user}",
+                port.max(first)
+            ))
+            .hint("grant ports or ranges without it"));
+        }
+        ranges.push((first, last));
+    }
+    ranges.sort_unstable();
+    ranges.dedup();
+    Ok(ranges)
+}
+
+/// Fails unless the node exists, and every node could serve forwards of its address.
+pub(super) async fn check_node(store: &Store, name: &Name) -> Result<(), ApiError> {
+    let nodes = store.nodes().await?;
+    if !nodes.iter().any(|node| node.name == *name) {
+        return Err(invalid(format!("node `{name}` not found")).hint("list nodes with `hearth node list`"));
+    }
+    let mut involved = nodes
+        .iter()
+        .filter(|node| node.name == *name || node.info.value.is_routed());
+    match involved.find(|node| !node.info.value.features.contains(NODE_ADDRESS_FEATURE)) {
+        Some(node) => Err(precondition(format!(
+            "the agent of node {} cannot forward ports of a node's address",
+            node.name
+        ))
+        .hint("upgrade it, and run it as root")),
+        None => Ok(()),
+    }
+}
+
+/// Checks a new or changed pool.
+pub(super) fn check_pool(snapshot: &EdgeSnapshot, name: &Name, pool: &Pool) -> Result<(), ApiError> {
+    if pool.node.is_some() == pool.ports.is_empty() {
+        return Err(invalid("`node` and `ports` need each other")
+            .hint("give both for a node's own address, and neither for other addresses"));
+    }
+    if pool.node.is_none() {
+        return Ok(());
+    }
+    if !matches!(pool.ranges.as_slice(), [only] if only.is_ipv4() && only.size() == 1)
+        || pool.interface.is_some()
+    {
+        return Err(
+            invalid("the pool of a node has one IPv4 address and no interface")
+                .hint("give an address from `ip address` on that node"),
+        );
+    }
+    for record in snapshot.projects.values().map(|record| &record.value) {
+        let ips = record
+            .floating_ips
+            .values()
+            .filter(|ip| ip.allocation.pool == *name);
+        if let Some(forward) = ips
+            .flat_map(|ip| &ip.forwards)
+            .find(|forward| !pool.grants(forward))
+        {
+            let message = format!(
+                "the ports omit {}, which project `{}` forwards",
+                text(&(forward.port, forward.last_port)),
+                record.project
+            );
+            return Err(precondition(message).hint("keep it, or delete that forward first"));
+        }
+    }
+    Ok(())
+}
+
+impl Project {
+    /// Checks a new forward of a node's address. Needs the addresses of all projects in the snapshot.
+    pub(super) fn check_node_forward(&self, allocation: &Allocation, new: &Forward) -> Result<(), ApiError> {
+        let (name, ports) = (&allocation.pool, text(&(new.port, new.last_port)));
+        let pool = self.snapshot.pools.value.pools.get(name);
+        if !pool.is_some_and(|pool| pool.is_offered_to(self.id) && pool.grants(new)) {
+            return Err(invalid(format!(
+                "IP pool `{name}` does not grant port {ports} to this project"
+            ))
+            .hint("`hearth ip-pool list` shows its ports"));
+        }
+        if new.protocol == TransportProtocol::Tcp && new.last_port >= FIRST_EPHEMERAL_PORT {
+            return Err(invalid(format!(
+                "a node's TCP ports from {FIRST_EPHEMERAL_PORT} are reserved for migrations"
+            ))
+            .hint("choose a lower port"));
+        }
+        let others = self.snapshot.projects.iter().filter(|(id, _)| **id != self.id);
+        let ips = others
+            .flat_map(|(_, record)| record.value.floating_ips.values())
+            .filter(|ip| ip.allocation.address == allocation.address);
+        if ips.flat_map(|ip| &ip.forwards).any(|old| old.overlaps(new)) {
+            let message = format!(
+                "{}:{ports} of {} is taken by another project",
+                new.protocol, allocation.address
+            );
+            return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another port"));
+        }
+        Ok(())
+    }
+}
+
+/// Drops the forwards of nodes' addresses whose VM or NIC is gone from a snapshot of all projects, so that their ports are free.
+pub(super) async fn drop_dead_forwards(store: &Store, snapshot: &mut EdgeSnapshot) -> Result<(), ApiError> {
+    for (project, record) in &mut snapshot.projects {
+        for ip in record
+            .value
+            .floating_ips
+            .values_mut()
+            .filter(|ip| ip.allocation.is_nodes && !ip.forwards.is_empty())
+        {
+            let (_, vms) = store.vms_of(*project).await?;
+            ip.forwards.retain(|forward| {
+                vms.iter()
+                    .filter(|vm| vm.id == forward.target.vm)
+                    .filter_map(plasmavmc_hub::edge::VmSummary::of)
+                    .any(|vm| vm.has(forward.target))
+            });
+        }
+    }
+    Ok(())
+}
