@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use hearth_tests::{guest, wait};
+use hearth_tests::{Cmd, guest, wait};
 use serde_json::json;
 
 use super::Guests;
@@ -45,6 +45,17 @@ pub(super) fn step(guests: &mut Guests<'_>) -> Result<()> {
     done("floating-ip detach site")?;
     done("port-forward create site tcp:8080 a:80")?;
     reaches("192.0.2.10:8080", "a")?;
+
+    Cmd::new("ip").words("address add 198.51.100.1/32 dev lo").ok()?;
+    done("ip-pool create host --range 198.51.100.1 --node node01 --ports 80,9000-9009")?;
+    done("floating-ip create host --pool host")?;
+    done("port-forward create host tcp:9001 b:80")?;
+    reaches("198.51.100.1:9001", "b")?;
+    done("ip-pool release host 198.51.100.1")?;
+    done("ip-pool delete host")?;
+    Cmd::new("ip")
+        .words("address delete 198.51.100.1/32 dev lo")
+        .ok()?;
 
     for vm in ["a", "b"] {
         done(&format!("vm update {vm} --label app=web"))?;

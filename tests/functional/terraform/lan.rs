@@ -12,6 +12,9 @@ use super::{configuration, expect, import_blocks, shows_in};
 /// Every resource of lan/main.tf, with its ID for an import.
 const RESOURCES: &[(&str, &str)] = &[
     ("hearth_bridged_network.office", "office"),
+    ("hearth_bridged_network.wan", "wan"),
+    ("hearth_ip_pool.host", "host"),
+    ("hearth_vm_nic.wan", "default/printer/1"),
     ("hearth_floating_ip.door", "default/door"),
     ("hearth_ip_pool.edge", "edge"),
     ("hearth_port_forward.calls", "default/door/udp/5000"),
@@ -38,6 +41,7 @@ fn opentofu_manages_port_forwards_and_bridged_networks() -> Result<()> {
 fn life_cycle(platform: &Platform, mirror: &Path) -> Result<()> {
     platform.up("--nodes 1 --no-first-vm")?;
     Cmd::new("ip").words("link add lan0 up type bridge").ok()?;
+    Cmd::new("ip").words("link add lan1 up type bridge").ok()?;
     let main = configuration("lan/main.tf")?;
     let first = Tofu::init(platform, mirror, "lan-first", &[("main.tf", &main)])?;
     let created = first.converge()?;
@@ -50,7 +54,7 @@ fn life_cycle(platform: &Platform, mirror: &Path) -> Result<()> {
 
     let changed = ("changed.auto.tfvars", "changed = true");
     first.write(changed.0, changed.1)?;
-    let updated = "bridged_network.office vm.voice port_forward.calls";
+    let updated = "bridged_network.office vm.voice port_forward.calls ip_pool.host vm_nic.wan";
     expect(
         &first.converge()?,
         &[("update", updated), ("replace", "port_forward.ssh")],
@@ -95,6 +99,8 @@ fn is_changed(platform: &Platform) -> Result<()> {
         (bridge, "/config/addresses/dns_servers", json!(["198.51.100.53"])),
         (door, "/forwards/0/target_port", json!(2222)),
         (door, "/forwards/1/last_port", json!(5100)),
+        ("vm nic show printer 1", "/unfiltered", json!(true)),
+        ("ip-pool show host", "/ports/1", json!("9000-9009")),
         (door, "/forwards/1/vm", json!("phones")),
     ];
     shows_in(platform, "default", &checks)

@@ -220,9 +220,13 @@ impl<'a> Cluster<'a> {
         let findings = output
             .stdout
             .lines()
-            .filter(|line| line.starts_with("critical") || line.starts_with("warning"));
+            .filter(|line| line.starts_with("critical") || line.starts_with("warning"))
+            // That depends on the test host.
+            .filter(|line| !line.starts_with("warning: disk-slow"));
         let (count, expected) = if *lock(&self.has_exposed_keys) {
             (1, "warning: keys-exposed")
+        } else if output.stdout.contains("warning: disk-slow") {
+            (0, "warning: disk-slow")
         } else {
             (0, "no problems found")
         };

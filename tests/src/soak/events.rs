@@ -30,9 +30,31 @@ pub(super) enum Event {
     MissingMount,
     FullDisk,
     Drill,
+    LinkFlap,
+    RoutesDeleted,
+    SysctlsReset,
+    RulesetFlushed,
+    RulesetStale,
+    ForwardDrop,
+    ArpFiltered,
+    TapDeleted,
+    CablePulled,
 }
 
 impl Event {
+    /// Those of a host's network.
+    pub(super) const OF_HOSTS: [Event; 9] = [
+        Event::LinkFlap,
+        Event::RoutesDeleted,
+        Event::SysctlsReset,
+        Event::RulesetFlushed,
+        Event::RulesetStale,
+        Event::ForwardDrop,
+        Event::ArpFiltered,
+        Event::TapDeleted,
+        Event::CablePulled,
+    ];
+
     pub(super) fn is_join(self) -> bool {
         matches!(self, Event::Join | Event::JoinCompute)
     }
@@ -106,6 +128,7 @@ impl Runner<'_> {
                 machine.resize_disk(MEMORY_DISK_BYTES)?;
             }
             Event::Drill => self.drill(number).context("in a restore drill")?,
+            _ => super::host_events::run(cluster, event, number)?,
         }
         cluster.journal.count("events");
         self.check_recovered()

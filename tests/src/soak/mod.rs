@@ -13,6 +13,7 @@ mod disk;
 mod events;
 mod group;
 mod guest;
+mod host_events;
 mod interrupt;
 mod model;
 mod pairs;

@@ -84,6 +84,9 @@ impl Generator {
         ] {
             episodes.push(vec![Some((fault, self.rng.random_range(1..=3)))]);
         }
+        for fault in Event::OF_HOSTS {
+            episodes.push(vec![Some((fault, self.rng.random_range(1..=3)))]);
+        }
         episodes.shuffle(&mut self.rng);
         episodes.concat()
     }

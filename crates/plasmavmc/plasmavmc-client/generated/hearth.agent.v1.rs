@@ -594,6 +594,12 @@ pub struct EdgePlan {
     pub addresses: ::prost::alloc::vec::Vec<EdgeAddress>,
     #[prost(message, repeated, tag = "2")]
     pub relays: ::prost::alloc::vec::Vec<EdgeRelay>,
+    /// the address and interface of other nodes' load balancers
+    #[prost(message, repeated, tag = "3")]
+    pub standby: ::prost::alloc::vec::Vec<EdgeAddress>,
+    /// Port forwards on nodes' own addresses (feature "node_addresses"). `announce_forwards` is set for the node that has the address.
+    #[prost(message, repeated, tag = "4")]
+    pub node_addresses: ::prost::alloc::vec::Vec<EdgeAddress>,
 }
 /// Exactly one of attached, forwards and balancer is set.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -614,6 +620,9 @@ pub struct EdgeAddress {
     /// sent only to the node that runs it
     #[prost(message, optional, tag = "6")]
     pub balancer: ::core::option::Option<EdgeBalancer>,
+    /// PROJECT/NAME, for findings
+    #[prost(string, tag = "7")]
+    pub name: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EdgeNic {
@@ -714,6 +723,9 @@ pub struct EdgeStatus {
     pub node_address: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "3")]
     pub addresses: ::prost::alloc::vec::Vec<EdgeAddressStatus>,
+    /// the addresses of its plan for which the node has no working link
+    #[prost(string, repeated, tag = "4")]
+    pub unreachable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct EdgeAddressStatus {
@@ -1601,6 +1613,15 @@ pub struct BridgedNetwork {
     /// rises with each update, so that a failed setup is tried again
     #[prost(uint64, tag = "9")]
     pub generation: u64,
+    #[prost(string, repeated, tag = "10")]
+    pub static_ranges: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, repeated, tag = "11")]
+    pub ipv6_prefixes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(uint32, repeated, tag = "12")]
+    pub trunk_vlans: ::prost::alloc::vec::Vec<u32>,
+    /// of the NICs whose project may have trunks and unfiltered NICs
+    #[prost(string, repeated, tag = "13")]
+    pub trusted_macs: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// What the agent's DHCP server tells guests besides their address.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1655,6 +1676,9 @@ pub struct HostNetworkStatus {
     pub bridges: ::prost::alloc::vec::Vec<BridgeStatus>,
     #[prost(message, repeated, tag = "7")]
     pub leases: ::prost::alloc::vec::Vec<BridgedLease>,
+    /// from the desired state, which the agent cannot repair
+    #[prost(string, repeated, tag = "8")]
+    pub differences: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BridgeStatus {
@@ -2264,6 +2288,17 @@ pub struct Nic {
     pub ingress_bits_per_second: u64,
     #[prost(uint64, tag = "48")]
     pub egress_bits_per_second: u64,
+    /// What a bridged NIC asks for (feature "bridged_options"). It gets what its BridgedNetwork grants.
+    ///
+    /// `address` is not a lease
+    #[prost(bool, tag = "61")]
+    pub static_ipv4: bool,
+    #[prost(string, tag = "62")]
+    pub static_ipv6: ::prost::alloc::string::String,
+    #[prost(uint32, repeated, tag = "63")]
+    pub trunk_vlans: ::prost::alloc::vec::Vec<u32>,
+    #[prost(bool, tag = "64")]
+    pub unfiltered: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AllowedAddress {

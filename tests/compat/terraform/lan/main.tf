@@ -1,4 +1,4 @@
-# Port forwards, and a VM on a bridged network. The hosts need the bridge `lan0`.
+# Port forwards, and a VM on a bridged network. The hosts need the bridges `lan0` and `lan1`.
 
 terraform {
   required_providers {
@@ -18,6 +18,34 @@ resource "hearth_bridged_network" "office" {
     range       = var.changed ? "198.51.100.10-198.51.100.30" : "198.51.100.10-198.51.100.20"
     dns_servers = var.changed ? ["198.51.100.53"] : null
   }
+}
+
+resource "hearth_bridged_network" "wan" {
+  name             = "wan"
+  bridge           = "lan1"
+  projects         = ["default"]
+  trusted_projects = ["default"]
+  static_ranges    = ["192.0.2.20-192.0.2.29", "2001:db8::10-2001:db8::1f"]
+  ipv6_prefixes    = ["2001:db8::/64"]
+  trunk_vlans      = [10, 20]
+}
+
+resource "hearth_vm_nic" "wan" {
+  vm           = hearth_vm.printer.name
+  index        = 1
+  network      = hearth_bridged_network.wan.name
+  address      = "192.0.2.20"
+  ipv6_address = "2001:db8::10"
+  trunk_vlans  = var.changed ? null : [10]
+  unfiltered   = var.changed
+}
+
+resource "hearth_ip_pool" "host" {
+  name         = "host"
+  ranges       = ["203.0.113.1"]
+  node         = "node01"
+  ports        = var.changed ? ["80", "9000-9009"] : ["80"]
+  all_projects = true
 }
 
 resource "hearth_vm" "printer" {

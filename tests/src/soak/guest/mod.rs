@@ -60,6 +60,8 @@ pub(super) struct Guest {
     address: Ipv4Addr,
     sequence: u32,
     service_replied: bool,
+    /// Also late, and to any request.
+    pub(super) service_ever_replied: bool,
 }
 
 impl Guest {
@@ -70,6 +72,7 @@ impl Guest {
             address,
             sequence: 0,
             service_replied: false,
+            service_ever_replied: false,
         })
     }
 
@@ -132,6 +135,7 @@ impl Guest {
                 .socket
                 .recv_from(&mut datagram)
                 .context("the guest does not reply")?;
+            self.service_ever_replied |= from.port() == SERVICE_PORT;
             let mut reply: Vec<u32> = words(&datagram).collect();
             match reply[HEADER_WORDS - 1] {
                 _ if reply[0] != self.sequence => {}

@@ -110,7 +110,12 @@ async fn inside() {
 
 /// Each firewall blocks the guest and is named, and the suggested commands let the guest through.
 async fn firewalls(guest: &Neighbor, dir: &Path) {
-    let findings = async || host_firewall::findings(GUEST.parse().ok(), false).await.unwrap();
+    let traffic = |bridges: &[&str]| host_firewall::Traffic {
+        guest: GUEST.parse().ok(),
+        bridges: bridges.iter().map(ToString::to_string).collect(),
+        ..Default::default()
+    };
+    let findings = async || host_firewall::findings(&traffic(&[])).await.unwrap();
     let docker =
         "iptables -N DOCKER-USER; iptables -A DOCKER-USER -j RETURN; iptables -A FORWARD -j DOCKER-USER
                   iptables -A FORWARD -i docker0 -j ACCEPT; iptables -P FORWARD DROP";
@@ -165,7 +170,8 @@ async fn firewalls(guest: &Neighbor, dir: &Path) {
         "iptables -P FORWARD DROP; iptables -A FORWARD -s 10.77.0.0/16 -j ACCEPT; iptables -A FORWARD -d 10.77.0.0/16 -j ACCEPT",
     );
     assert_eq!(findings().await, [], "the guests are allowed by address");
-    let bridged = host_firewall::findings(GUEST.parse().ok(), true).await.unwrap();
+    sh("[ ! -d /proc/sys/net/bridge ] || echo 0 >/proc/sys/net/bridge/bridge-nf-call-iptables");
+    let bridged = host_firewall::findings(&traffic(&["br0"])).await.unwrap();
     let cures: Vec<&str> = bridged.iter().map(|finding| finding.cure.as_str()).collect();
     // The legacy table still has its policy from above.
     let expected = ["iptables", "iptables-legacy"];

@@ -282,7 +282,7 @@ async fn namesakes_are_told_apart(node: &Node, shared: &Wire) {
         node.routed.detach(&wire.guest.id).await.unwrap();
     }
     let rules = shell("ip rule") + &ipv6_state("ip -6 rule");
-    assert!(!rules.contains("fwmark"), "{rules}");
+    assert!(!rules.contains("fwmark 0x4848"), "{rules}");
 }
 
 /// The rules stand while no agent runs, a new one keeps them for guests that it does not know yet, and removes all with the
@@ -300,7 +300,7 @@ async fn an_agent_that_comes_back_finds_all(counted: u64, [ann, bob, eve]: [&Wir
         .await;
     ann.text_arrives(9001, bob, 10, "still ann").await;
     // Somebody flushes the machine's rules: they are written again.
-    node.nft("flush ruleset", ann);
+    shell("nft flush ruleset");
     let started = Instant::now();
     while node.routed.drops(&ann.guest.id).is_empty() {
         assert!(started.elapsed() < LIMIT, "the rules did not come back");

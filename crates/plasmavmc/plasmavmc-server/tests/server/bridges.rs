@@ -15,7 +15,13 @@ use crate::lifecycle::gone;
 
 async fn start_node(cluster: &Cluster, server: &Server, node: &str, address: &str) -> SimAgent {
     let size = Size {
-        features: &["security_groups", "networks", "nics"],
+        features: &[
+            "security_groups",
+            "networks",
+            "nics",
+            "bridged_options",
+            "snapshots",
+        ],
         ..NETWORKED
     };
     let mut memory = Memory::default();
@@ -319,4 +325,122 @@ async fn the_overlay_follows_the_nodes_and_encrypts_only_if_all_can() {
     assert!(older.memory.lock().unwrap().heard.is_empty());
     let nodes = client.get_overlay().await.unwrap().nodes;
     assert_eq!((nodes.len(), nodes[2].transport.as_str()), (3, "blocked"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    cluster.world.project("other").unwrap();
+    let agent = start_node(&cluster, &server, "node01", "").await;
+    let settings = |range: &str, trusted: &[&str]| {
+        json!({
+            "bridge": "br0", "all_projects": true, "static_ranges": [range, "2001:db8::/64"],
+            "ipv6_prefixes": ["2001:db8::/64"], "trunk_vlans": [10], "trusted_projects": trusted,
+        })
+    };
+    offer(&client, &agent, settings("192.0.2.10-192.0.2.19", &["default"])).await;
+    for (fields, reason) in [
+        (
+            json!({"bridge": "b", "ipv6_prefixes": ["fe80::/64"]}),
+            "not a global or unique local",
+        ),
+        (
+            json!({"bridge": "b", "static_ranges": ["10.77.0.9"]}),
+            "guests' range",
+        ),
+        (json!({"bridge": "b", "trunk_vlans": [0]}), "invalid VLAN ID"),
+        (
+            json!({"bridge": "b", "trunk_vlans": [2], "vlan": 3}),
+            "cannot have trunks",
+        ),
+    ] {
+        is_refused(
+            client.create_bridged_network(&request("bad", fields)).await,
+            reason,
+        );
+    }
+    let (other, router, untrusted) = (
+        name("other"),
+        name("router"),
+        "may not have unfiltered or trunk NICs",
+    );
+    let nic = json!({"address": "192.0.2.10", "ipv6_address": "2001:db8::10", "trunk_vlans": [10], "unfiltered": true});
+    let nic = client
+        .create_vm_from(&project, &vm("router", nic))
+        .await
+        .unwrap()
+        .nics
+        .remove(0);
+    assert_eq!(
+        (nic.unfiltered, nic.trunk_vlans, nic.ipv6_address),
+        (true, vec![10], "2001:db8::10".parse().ok())
+    );
+    for (nic, reason) in [
+        (json!({"unfiltered": true}), untrusted),
+        (json!({"trunk_vlans": [10]}), untrusted),
+        (json!({"address": "192.0.2.1"}), "not a static address"),
+        (
+            json!({"allowed_addresses": [{"address": "192.0.2.1"}]}),
+            "not a static address",
+        ),
+        (
+            json!({"ipv6_address": "2001:db8::848:ff:fe00:1"}),
+            "not a static address",
+        ),
+        (json!({"address": "192.0.2.10"}), "already in use"),
+        (json!({"ipv6_address": "2001:db8::10"}), "already in use"),
+    ] {
+        is_refused(client.create_vm_from(&other, &vm("web", nic)).await, reason);
+    }
+    client
+        .create_vm_from(&other, &vm("web", json!({})))
+        .await
+        .unwrap();
+    let change = async |project, vm: &str, fields| {
+        client
+            .update_nic(project, &name(vm), 0, &serde_json::from_value(fields).unwrap())
+            .await
+    };
+    is_refused(
+        change(&other, "web", json!({"unfiltered": true})).await,
+        untrusted,
+    );
+    is_refused(
+        change(&project, "router", json!({"trunk_vlans": [20]})).await,
+        "does not offer VLAN 20",
+    );
+    let routed = serde_json::from_value(json!({"unfiltered": true})).unwrap();
+    is_refused(
+        client.add_nic(&project, &router, &routed).await,
+        "only a bridged NIC",
+    );
+    assert_eq!(
+        sent(&agent, |sent| sent.bridges[0].macs.len() == 2).await.bridges[0].trusted_macs,
+        [nic.mac]
+    );
+
+    let update = async |range: &str| {
+        client
+            .update_bridged_network(&name("lan"), &config(settings(range, &[])))
+            .await
+    };
+    is_refused(update("192.0.2.11").await, "which VM default/router has");
+    update("192.0.2.10").await.unwrap();
+    // The node now filters the NIC, whatever its record or a snapshot says.
+    sent(&agent, |sent| sent.bridges[0].trusted_macs.is_empty()).await;
+    let clone = serde_json::from_value(json!({"name": "copy"})).unwrap();
+    is_refused(client.clone_vm(&project, &router, &clone).await, untrusted);
+    client.delete_vm(&project, &router).await.unwrap();
+    gone(&client, &project, "router").await;
+    update("192.0.2.11").await.unwrap();
+    assert!(
+        cluster
+            .store
+            .list("/plasmavmc/v1/staticipv6/")
+            .await
+            .unwrap()
+            .kvs
+            .is_empty()
+    );
 }

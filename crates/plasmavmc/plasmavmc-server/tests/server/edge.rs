@@ -13,7 +13,7 @@ use crate::agent::{SMALL, SimAgent, Size};
 use crate::harness::{Cluster, name, until};
 
 const EDGE: Size = Size {
-    features: &["pause", "resets", "edge"],
+    features: &["pause", "resets", "edge", "node_addresses"],
     ..SMALL
 };
 
@@ -324,4 +324,87 @@ async fn a_load_balancer_is_validated_and_leaves_a_dead_node() {
     assert_eq!((updated.backends.len(), updated.address), (0, balancer.address));
     client.delete_load_balancer(&project, &front).await.unwrap();
     assert_eq!(client.get_ip_pool(&name("public")).await.unwrap().allocated, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn projects_share_the_granted_ports_of_a_nodes_address() {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], EDGE).await;
+    cluster.world.project("other").unwrap();
+    let (other, host) = (name("other"), name("host"));
+    for project in [&project, &other] {
+        create_vms(&client, project, &["web"]).await;
+    }
+    let create = async |node: &str, range: &str, ports: &[&str]| {
+        client.create_ip_pool(&body(json!({"name": "host", "ranges": [range], "all_projects": true, "node": node, "ports": ports}))).await
+    };
+    for (ports, why) in [
+        ("1-100", "port 22 of a node is reserved"),
+        ("8440", "reserved for api"),
+        ("14789", "the overlay"),
+        ("62000", "load balancers"),
+        ("0", "not a port"),
+        ("90-80", "not a port"),
+    ] {
+        refused(create("node01", "192.0.2.1", &[ports]).await, why);
+    }
+    refused(create("node01", "192.0.2.1", &[]).await, "need each other");
+    refused(
+        create("node01", "192.0.2.0/29", &["80"]).await,
+        "one IPv4 address",
+    );
+    refused(create("ghost", "192.0.2.1", &["80"]).await, "not found");
+    create("node01", "192.0.2.1", &["80-82", "40000"]).await.unwrap();
+
+    refused(
+        client
+            .create_floating_ip(&project, &body(json!({"name": "host", "vm": "web"})))
+            .await,
+        "only port forwards",
+    );
+    let balancer =
+        json!({"name": "lb", "selector": {"app": "web"}, "listeners": [{"protocol": "tcp", "port": 80}]});
+    refused(
+        client.create_load_balancer(&project, &body(balancer)).await,
+        "only port forwards",
+    );
+    for project in [&project, &other] {
+        client
+            .create_floating_ip(project, &body(json!({"name": "host"})))
+            .await
+            .unwrap();
+    }
+    let forward = async |project: &Name, port: u16| {
+        client
+            .create_port_forward(
+                project,
+                &host,
+                &body(json!({"protocol": "tcp", "port": port, "vm": "web"})),
+            )
+            .await
+    };
+    refused(forward(&project, 22).await, "does not grant port 22");
+    refused(forward(&project, 40_000).await, "reserved for migrations");
+    let (first, second) = tokio::join!(forward(&project, 81), forward(&other, 81));
+    assert_ne!(first.is_ok(), second.is_ok(), "{first:?} {second:?}");
+    forward(&other, 80).await.unwrap();
+    refused(forward(&project, 80).await, "taken by another project");
+    refused(
+        client
+            .update_ip_pool(&host, &body(json!({"ports": ["81"]})))
+            .await,
+        "the ports omit 80",
+    );
+    client.delete_vm(&other, &name("web")).await.unwrap();
+    forward(&project, 80).await.unwrap();
+
+    // An older release must not find the address where it would announce it.
+    for kv in cluster.store.list("/plasmavmc/v1/edge/p").await.unwrap().kvs {
+        let record: Value = serde_json::from_slice(&kv.value).unwrap();
+        assert!(
+            record["pools"] == json!({}) || record["floating_ips"] == json!({}),
+            "{record}"
+        );
+    }
 }

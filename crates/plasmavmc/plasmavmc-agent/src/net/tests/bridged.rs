@@ -9,7 +9,7 @@ use super::*;
 use crate::net::isolation_tests::{
     in_namespace, nobody_speaks_as_another, projects_are_apart, rules_change_live, three_guests,
 };
-use crate::net::{host_firewall, layout, restore_host};
+use crate::net::{layout, restore_host};
 
 const NETWORK: u16 = 7;
 const BROADCAST: [u8; 6] = [0xff; 6];
@@ -124,7 +124,7 @@ pub(super) async fn until(what: &str, mut is_done: impl FnMut() -> bool) {
     }
 }
 
-fn bridged(id: &str, last: u8) -> Guest {
+pub(super) fn bridged(id: &str, last: u8) -> Guest {
     Guest {
         mac: [0x0a, 0x48, 0, 0, 0, last],
         address: Ipv4Addr::new(192, 0, 2, last),
@@ -221,7 +221,7 @@ async fn kept_apart_inside() {
         .unwrap();
     assert_eq!(node.count(&bob, "ingress").await, counted);
     ann.text_arrives(9001, &bob, 10, "still ann").await;
-    node.nft("flush ruleset", &ann);
+    shell("nft flush ruleset");
     is_refused(&node, &ann, (9002, 9), &bob).await;
     // A reload of the host's network configuration takes foreign ports out of the bridge.
     shell(
@@ -366,8 +366,9 @@ async fn no_ipv6_passes(node: &Node, ann: &Wire, eve: &Wire, lan: &Wire) {
 
 /// A firewall that allows routed guests still drops the frames of bridged ones, until the suggested command is run.
 async fn a_host_firewall_is_reported(node: &Node, ann: &Wire, lan: &Wire) {
-    let bridged = node.routed.has_bridged_networks().await;
-    let findings = async || host_firewall::findings(None, bridged).await.unwrap();
+    // As Docker does: the host's own bridge passes its frames to the firewall too.
+    shell("echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables");
+    let findings = async || node.routed.findings().await;
     assert_eq!(findings().await, []);
     shell(
         "nft 'table inet mine { chain pass { type filter hook forward priority 10; policy drop;
@@ -385,7 +386,7 @@ async fn a_host_firewall_is_reported(node: &Node, ann: &Wire, lan: &Wire) {
     ann.text_arrives(6100, lan, 7, "let out").await;
     lan.text_arrives(7, ann, 6100, "let in").await;
     assert_eq!(findings().await, []);
-    shell("nft delete table inet mine");
+    shell("nft delete table inet mine; echo 0 >/proc/sys/net/bridge/bridge-nf-call-iptables");
 }
 
 async fn only_the_lan_grants_leases(node: &Node, ann: &Wire, eve: &Wire, lan: &Wire) {

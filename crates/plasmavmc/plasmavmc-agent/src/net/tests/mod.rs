@@ -3,7 +3,9 @@
 
 mod bench;
 mod bridged;
+mod bridged_options;
 mod dual_stack;
+mod fail_closed;
 mod gateway;
 mod overlay;
 pub(super) mod packets;
@@ -330,12 +332,15 @@ impl Node {
         );
     }
 
-    /// Runs nft commands in which `TABLE` is the node's table and `TAP` the wire's tap.
+    /// Runs nft commands in which `TABLE` is the node's table and `TAP` the wire's tap. The agent takes them for its own.
     pub(super) fn nft(&self, script: &str, wire: &Wire) {
         let script = script
             .replace("TABLE", &self.table)
             .replace("TAP", &tap_name(&wire.guest.id));
-        let done = Command::new("nft").arg(&script).output().unwrap();
+        let done = Command::new("nft")
+            .arg(super::table::marked(&script))
+            .output()
+            .unwrap();
         assert!(
             done.status.success(),
             "{script}: {}",

@@ -66,6 +66,16 @@ async fn inside() {
     assert_eq!(routes(), routes_before.replace("eth0", "hbr-eth0"));
     assert!(shell("ip link show hbr-eth0").contains("mtu 1400"));
     is_reachable();
+    for fault in ["ip link set eth0 nomaster", "ip link delete hbr-eth0"] {
+        shell(fault);
+        until(fault, || {
+            shell("ip link").contains("Hearth uplink")
+                && shell("ip link show eth0").contains("master hbr-eth0")
+                && routes() == routes_before.replace("eth0", "hbr-eth0")
+        })
+        .await;
+        is_reachable();
+    }
     set_networks(&node, Vec::new()).await;
     until("the deleted network is undone", || host_network() == before).await;
 

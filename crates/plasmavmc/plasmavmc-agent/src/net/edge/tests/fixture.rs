@@ -53,7 +53,7 @@ impl Namespace {
         thread::spawn(create).join().unwrap()
     }
 
-    fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+    pub(super) fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let inside = || {
             setns(&self.file, CloneFlags::CLONE_NEWNET).unwrap();
             work()
@@ -61,7 +61,7 @@ impl Namespace {
         thread::scope(|scope| scope.spawn(inside).join().unwrap())
     }
 
-    fn block_on<T: Send>(&self, work: impl Future<Output = T> + Send) -> T {
+    pub(super) fn block_on<T: Send>(&self, work: impl Future<Output = T> + Send) -> T {
         let work = Box::pin(work);
         self.enter(|| self.runtime.block_on(work))
     }
@@ -281,6 +281,7 @@ fn groups() -> Firewall {
     Firewall {
         groups: vec![
             group("outside", from("10.77.0.0/16", true)),
+            group("all", FirewallRule::default()),
             group("client", from("192.0.2.254/32", false)),
         ],
         full: true,
@@ -335,11 +336,11 @@ impl Node {
 
     fn attach(&self, guest: &Guest, group: &str) {
         self.namespace
-            .block_on(self.routed.attach(guest, &[group.to_owned()]))
+            .block_on(self.routed.attach_port(guest, &[group.to_owned()]))
             .unwrap();
     }
 
-    /// Runs a VM in the security group `outside` or `client`.
+    /// Runs a VM in the security group `all`, `outside` or `client`.
     pub(super) fn run(&self, vm: &Vm, group: &str) {
         self.attach(&vm.guest, group);
         vm.plug(self);
@@ -349,8 +350,19 @@ impl Node {
         let plan = EdgePlan {
             addresses: addresses.to_vec(),
             relays: relays.to_vec(),
+            ..EdgePlan::default()
         };
         self.namespace.block_on(self.routed.edge.set_plan(plan));
+    }
+
+    pub(super) fn findings(&self) -> Vec<crate::net::HostFinding> {
+        self.namespace.block_on(self.routed.findings())
+    }
+
+    pub(super) fn reports(&self, checks: &[&str]) {
+        eventually(&format!("the findings are {checks:?}"), || {
+            self.findings().iter().map(|finding| &finding.check).eq(checks)
+        });
     }
 
     pub(super) fn restart_agent(&mut self) {

@@ -1,6 +1,7 @@
 //! External addresses, through a real kernel.
 
 mod fixture;
+mod host;
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -265,6 +266,8 @@ fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
         client.reaches(WEB, &format!("near {ADDRESS}"));
         client.reaches(WEB, "far 198.51.100.1");
     }
+    host::docker_is_reported(&lan, &one);
+    has_health(["", ""]);
     // Relays are for the load balancer alone.
     assert_eq!(lan.greeting("192.0.2.100:61000"), None);
     for relay in ["192.0.2.100:61000", "198.51.100.2:61010"] {
@@ -289,4 +292,6 @@ fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
     }
     plan("203.0.113.0/24");
     assert_eq!(lan.greeting(WEB), None);
+    far.freeze();
+    one.reports(&["balancer-unhealthy"]);
 }

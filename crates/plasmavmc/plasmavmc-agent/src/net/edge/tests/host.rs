@@ -1,0 +1,247 @@
+//! What happens to a node's own network: repairs, findings, and port forwards on its address.
+
+use std::net::TcpListener;
+use std::time::Instant;
+
+use plasmavmc_client::agent::{EdgePlan, HostNetworks, Overlay, OverlayPeer};
+
+use super::fixture::Namespace;
+use super::*;
+use crate::net::routed::tap_name;
+
+/// What the agent sets up, as the usual tools show it, without what differs each time.
+const STATE: &str = r#"
+    { ip -o link | cut -d' ' -f2-7 | sed 's/NO-CARRIER,//'; ip -o address show scope global | cut -d: -f2-
+      ip -4 route show table all; ip -6 route show table all | grep fd00; ip -6 neighbor show proxy
+      bridge fdb | grep ^00:00; tc qdisc | cut -d' ' -f2,5
+      for tap in $(ip -o link | grep -o 'hv[0-9a-f]\{12\}'); do tc filter show dev $tap; tc filter show dev $tap ingress; done
+      cd /proc/sys/net; grep . ipv4/conf/[eh]*/forwarding ipv4/conf/*/proxy_arp ipv?/fwmark_reflect ipv6/conf/all/forwarding
+      nft -s list ruleset | grep -v '4847\|generation_\|elements\|^\s*"'
+    } | sed 's/index [0-9]*//' | sort; ip rule; ip -6 rule"#;
+
+/// `TAP` is a private network's. Each causes a kernel event.
+const FAULTS: &[&str] = &[
+    "ip link set eth1 down; ip link set eth1 up",
+    "ip link set TAP down",
+    "ip link set TAP down; ip link set TAP up",
+    "ip link set TAP mtu 1300",
+    "ip address flush dev TAP",
+    "ip link delete hx1",
+    "ip link set $(ip -o link | grep -o -m1 'hl[0-9a-f]*b') down",
+    "ip route delete 10.77.0.0/16; ip rule delete table 0x48480001; ip -6 rule delete table 0x48480001",
+    "ip route flush table 0x48480001; ip -6 route flush table 0x48480001",
+    "ip rule delete fwmark 0x48470000/0xffff0000",
+    "cd /proc/sys/net; echo 0 | tee ipv?/fwmark_reflect ipv4/conf/*/proxy_arp ipv4/conf/[eh]*/forwarding ipv6/conf/all/forwarding",
+    "tc qdisc delete dev TAP root; tc qdisc delete dev TAP ingress",
+    "nft flush ruleset",
+    "nft insert rule inet hearth_node1 TAP_receives accept",
+    "nft 'add chain inet hearth_node1.edge more { type filter hook forward priority 0; policy drop; }'",
+    "nft delete table inet hearth_node1.overlay",
+    "nft add table inet hearth_node1.bridged",
+];
+
+fn set_overlay(nodes: [&Node; 2], tunnel_shared: bool) {
+    let peers = [1, 2].map(|number| OverlayPeer {
+        node: format!("node{number}"),
+        address: format!("198.51.100.{number}"),
+        ..Default::default()
+    });
+    let networks = HostNetworks {
+        overlay: Some(Overlay {
+            peers: peers.into(),
+            tunnel_shared,
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    for node in nodes {
+        node.namespace
+            .block_on(node.routed.set_host_networks(networks.clone()))
+            .unwrap();
+    }
+}
+
+/// The networks in which a node's probe hears the other node.
+fn reached(node: &Node) -> Vec<u16> {
+    let probes = node.namespace.block_on(node.routed.probe_networks());
+    probes
+        .iter()
+        .filter(|probe| !probe.heard.is_empty())
+        .map(|probe| probe.network)
+        .collect()
+}
+
+#[test]
+fn kernel_events_repair_the_host_and_the_rest_is_reported() {
+    let Some((lan, one, two)) = cluster() else { return };
+    let (mut private, shared) = (
+        Vm::new("private", 1, 5, Some("fd00:1::a00:5")),
+        Vm::new("shared", 0, 5, None),
+    );
+    let (far_private, far_shared) = (Vm::new("far", 1, 6, None), Vm::new("far", 0, 6, None));
+    private.guest.options.ingress_bits_per_second = 100_000_000;
+    set_overlay([&one, &two], false);
+    one.namespace.block_on(one.routed.switch_period_off());
+    for (node, vm) in [
+        (&one, &private),
+        (&one, &shared),
+        (&two, &far_private),
+        (&two, &far_shared),
+    ] {
+        node.run(vm, "all");
+    }
+    one.plan(&[attached(ADDRESS, &private)], &[]);
+    let works = || {
+        private.namespace.reaches("10.0.0.6:80", "far 10.0.0.5");
+        shared.namespace.reaches("10.77.0.6:80", "far 10.77.0.5");
+        lan.reaches(WEB, &format!("private {CLIENT}"));
+    };
+    let tap = tap_name(&private.guest.id);
+    let repairs = |faults: &[&str]| {
+        works();
+        one.namespace.block_on(one.routed.count_now());
+        let before = one.namespace.sh(STATE);
+        for fault in faults {
+            let late = one.namespace.block_on(one.routed.exclude_reconciler());
+            one.namespace.sh(&fault.replace("TAP", &tap));
+            assert_ne!(one.namespace.sh(STATE), before, "{fault}");
+            drop(late);
+            let started = Instant::now();
+            loop {
+                // Between two passes, so that the tools see no half-made change.
+                let _between = one.namespace.block_on(one.routed.exclude_reconciler());
+                let now = one.namespace.sh(STATE);
+                if now == before {
+                    break;
+                }
+                let [now, before] = [&now, &before].map(|state| BTreeSet::from_iter(state.lines()));
+                assert!(
+                    started.elapsed() < fixture::LIMIT,
+                    "{fault}: {:#?} instead of {:#?}",
+                    &now - &before,
+                    &before - &now
+                );
+            }
+            println!("repaired within {:?}: {fault}", started.elapsed());
+            works();
+        }
+        one.reports(&[]);
+        assert_eq!(reached(&one), [0, 1]);
+    };
+    repairs(FAULTS);
+    set_overlay([&one, &two], true);
+    repairs(&["ip link set hx0 down", "ip rule delete priority 999"]);
+
+    two.namespace
+        .sh("nft 'table ip wall { chain c { type filter hook input priority 0; udp dport 14789 drop; }; }'");
+    assert_eq!(
+        (
+            private.namespace.greeting("10.0.0.6:80"),
+            reached(&one),
+            reached(&two)
+        ),
+        (None, vec![], vec![])
+    );
+
+    let unreachable = || one.routed.edge.status().borrow().unreachable.clone();
+    lan.sh("ip link set lan1 down");
+    one.reports(&["uplink-down", "address-unreachable"]);
+    assert_eq!(unreachable(), [ADDRESS]);
+    lan.sh("ip link set lan1 up");
+    one.reports(&[]);
+    assert!(unreachable().is_empty());
+
+    one.namespace.sh(&format!("ip link delete {tap}"));
+    one.reports(&["host-network-drift"]);
+    one.namespace
+        .block_on(one.routed.detach(&private.guest.id))
+        .unwrap();
+    one.reports(&[]);
+}
+
+/// With only the rules for taps, a load balancer does not reach the other node's backend.
+pub(super) fn docker_is_reported(lan: &Namespace, node: &Node) {
+    node.namespace.sh("iptables -N DOCKER-USER; iptables -A FORWARD -j DOCKER-USER
+        iptables -I DOCKER-USER -i hv+ -j ACCEPT; iptables -I DOCKER-USER -o hv+ -j ACCEPT; iptables -P FORWARD DROP");
+    for _ in 0..2 {
+        assert_ne!(lan.greeting(WEB).as_deref(), Some("far 198.51.100.1"));
+    }
+    let found = node
+        .findings()
+        .into_iter()
+        .find(|finding| finding.check == "forward-drop")
+        .unwrap();
+    node.namespace.sh(found.cure.strip_prefix("run: ").unwrap());
+    lan.reaches(WEB, "far 198.51.100.1");
+    node.reports(&[]);
+}
+
+#[test]
+fn ports_of_a_nodes_own_address_are_forwarded_unless_the_node_listens() {
+    let Some((lan, one, two)) = cluster() else { return };
+    let (near, far, closed) = (
+        Vm::new("near", 1, 5, None),
+        Vm::new("far", 0, 6, None),
+        Vm::new("closed", 0, 7, None),
+    );
+    one.run(&near, "outside");
+    one.run(&closed, "client");
+    two.run(&far, "outside");
+    let own_service = one.namespace.enter(|| TcpListener::bind("[::]:2222")).unwrap();
+    let forward = |vm: &Vm, port, peer: &str| EdgeForward {
+        udp: false,
+        first_port: port,
+        last_port: port,
+        target_port: 80,
+        nic: nic(vm),
+        peer: peer.to_owned(),
+    };
+    let plan = |node: &Node, announce_forwards, forwards| {
+        let node_addresses = vec![EdgeAddress {
+            address: "192.0.2.1".to_owned(),
+            forwards,
+            announce_forwards,
+            ..Default::default()
+        }];
+        node.namespace.block_on(node.routed.edge.set_plan(EdgePlan {
+            node_addresses,
+            ..Default::default()
+        }));
+    };
+    plan(
+        &one,
+        true,
+        vec![
+            forward(&near, 80, ""),
+            forward(&far, 81, "198.51.100.2"),
+            forward(&closed, 82, ""),
+            forward(&near, 2222, ""),
+        ],
+    );
+    plan(&two, false, vec![forward(&far, 81, "")]);
+    for (port, name) in [(80, "near"), (81, "far"), (82, "closed")] {
+        lan.reaches(&format!("192.0.2.1:{port}"), &format!("{name} {CLIENT}"));
+    }
+    assert!(echoes(&one.namespace.reaches("192.0.2.1:80", "near 192.0.2.1")));
+    for refused in [&one, &two] {
+        assert_eq!(refused.namespace.greeting("192.0.2.1:82"), None);
+    }
+    one.namespace.reaches("192.0.2.254:80", "client 192.0.2.1");
+    near.namespace.reaches("192.0.2.254:80", "client 192.0.2.1");
+    one.namespace
+        .sh("(echo flush ruleset; nft list ruleset) | nft --check -f -");
+
+    let _client = lan
+        .enter(|| std::net::TcpStream::connect("192.0.2.1:2222"))
+        .unwrap();
+    own_service.set_nonblocking(true).unwrap();
+    eventually("the node's own service gets the connection", || {
+        own_service.accept().is_ok()
+    });
+    one.reports(&["address-unreachable"]);
+    // No event tells of this, so it takes the periodic pass.
+    drop(own_service);
+    lan.reaches("192.0.2.1:2222", &format!("near {CLIENT}"));
+    one.plan(&[], &[]);
+    assert_eq!(lan.greeting("192.0.2.1:80"), None);
+}

@@ -1,0 +1,196 @@
+//! Static addresses, IPv6, trunks and unfiltered ports on a bridged network, with and without its grants.
+
+use plasmavmc_client::agent::BridgedNetwork;
+use plasmavmc_core::bridged_port::BridgedOptions;
+
+use super::bridged::{bridged, network, offer, set_networks, set_up, start};
+use super::packets::{ALL_NODES, fragments, icmp, ndp, with_header};
+use super::*;
+
+#[test]
+fn a_bridged_port_gets_what_its_network_grants() {
+    Variant::default().run("tests::bridged_options::inside");
+}
+
+/// The names of the frames that arrive. Each list of frames is followed by one that always does.
+fn passing(from: &Wire, to: &Wire, cases: &[(&'static str, Vec<Vec<u8>>)]) -> String {
+    let last = frame(
+        [0xff; 6],
+        from.guest.mac,
+        &packets::arp(
+            packets::ASK,
+            (from.guest.mac, Ipv4Addr::UNSPECIFIED),
+            [0; 6],
+            Ipv4Addr::new(192, 0, 2, 99),
+        ),
+    );
+    let arrived = cases.iter().filter(|(_, frames)| {
+        frames
+            .iter()
+            .chain([&last])
+            .for_each(|frame| from.send_frame(frame));
+        let heard = std::iter::repeat_with(|| to.heard.recv_timeout(LIMIT).unwrap())
+            .take_while(|frame| *frame != last);
+        heard.filter(|frame| frame[6..14] == frames[0][6..14]).count() > 0
+    });
+    Vec::from_iter(arrived.map(|(name, _)| *name)).join(" ")
+}
+
+fn tagged(mut frame: Vec<u8>, vlan: u8) -> Vec<Vec<u8>> {
+    frame.splice(12..12, [0x81, 0, 0, vlan]);
+    vec![frame]
+}
+
+fn ip(text: &str) -> IpAddr {
+    text.parse().unwrap()
+}
+
+const SLAAC: &str = "2001:db8::848:ff:fe00:b";
+const LINK_LOCAL: &str = "fe80::848:ff:fe00:b";
+const ROUTER: &str = "2001:db8::1";
+
+fn sent(guest: &Wire, lan: &Wire) -> String {
+    let framed = |packet: Vec<u8>| vec![guest.frame_for(lan, &packet)];
+    let from = |source: &str| {
+        framed(udp(
+            (ip(source), 1),
+            (
+                if ip(source).is_ipv6() {
+                    ip(ROUTER)
+                } else {
+                    lan.address
+                },
+                7,
+            ),
+            "hello",
+        ))
+    };
+    let claim = |target: &str| {
+        framed(ndp(
+            136,
+            (guest.guest.mac, ip(LINK_LOCAL)),
+            ALL_NODES.into(),
+            ip(target),
+        ))
+    };
+    let advertisement = icmp(134, ip(LINK_LOCAL), ALL_NODES.into(), &[0; 28]);
+    let hidden = with_header(&advertisement, 60, [1, 4, 0, 0, 0, 0]);
+    let mut other_mac = from("192.0.2.11");
+    other_mac[0][11] = 0x77;
+    passing(
+        guest,
+        lan,
+        &[
+            ("static4", from("192.0.2.11")),
+            ("slaac", from(SLAAC)),
+            ("static6", from("2001:db8::11")),
+            ("own-claim", claim(SLAAC)),
+            (
+                "dad",
+                framed(icmp(
+                    135,
+                    ip("::"),
+                    ip("ff02::1:ff00:b"),
+                    &[vec![0; 4], packets::octets(ip(SLAAC))].concat(),
+                )),
+            ),
+            ("vlan10", tagged(other_mac[0].clone(), 10)),
+            ("vlan20", tagged(other_mac[0].clone(), 20)),
+            ("vlan30", tagged(other_mac[0].clone(), 30)),
+            ("vlan0", tagged(other_mac[0].clone(), 0)),
+            ("forged4", from("192.0.2.66")),
+            ("forged6", from("2001:db8::66")),
+            ("other-prefix", from("2001:db9::848:ff:fe00:b")),
+            ("other-mac", other_mac),
+            ("routers-claim", claim(ROUTER)),
+            ("ra", framed(advertisement)),
+            ("ra-behind-header", framed(hidden.clone())),
+            ("ra-in-fragments", fragments(&hidden, 16, 1).map(framed).concat()),
+            (
+                "ra-in-second-fragment",
+                fragments(&hidden, 8, 2).map(framed).concat(),
+            ),
+            (
+                "dhcp6-server",
+                framed(udp((ip(LINK_LOCAL), 547), (ip("fe80::2"), 546), "offer")),
+            ),
+        ],
+    )
+}
+
+fn received(guest: &Wire, lan: &Wire) -> String {
+    let framed = |packet: Vec<u8>| vec![lan.frame_for(guest, &packet)];
+    let to_port = |port| framed(udp((ip(ROUTER), 2), (ip(SLAAC), port), "hello"));
+    passing(
+        lan,
+        guest,
+        &[
+            ("ra", framed(icmp(134, ip("fe80::1"), ALL_NODES.into(), &[0; 12]))),
+            ("open", to_port(7)),
+            ("vlan10", tagged(to_port(8).remove(0), 10)),
+            ("vlan30", tagged(to_port(7).remove(0), 30)),
+            ("closed", to_port(8)),
+        ],
+    )
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by `a_bridged_port_gets_what_its_network_grants` in a network namespace of its own"]
+async fn inside() {
+    set_up(
+        "ip link add br0 up type bridge mcast_snooping 0; ip tuntap add lan0 mode tap; ip link set lan0 master br0 up",
+    );
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path()).await;
+    let mut port = bridged("router", 11);
+    port.options.bridged = BridgedOptions {
+        static_ipv4: true,
+        static_ipv6: "2001:db8::11".parse().ok(),
+        trunk_vlans: [10, 20].into(),
+        unfiltered: true,
+    };
+    let mut granting = BridgedNetwork {
+        static_ranges: vec!["192.0.2.11".to_owned(), "2001:db8::10-2001:db8::70".to_owned()],
+        ipv6_prefixes: vec!["2001:db8::/48".to_owned()],
+        trunk_vlans: vec![10, 30],
+        ..network("br0")
+    };
+    assert_eq!(offer(&node, granting.clone()).await, "");
+    shell("cd /proc/sys/net/bridge; echo 0 | tee bridge-nf-call-iptables bridge-nf-call-ip6tables");
+    // A routed dual-stack guest makes the host restrict IPv6 forwarding.
+    let _routed = node
+        .plug(&Variant { ipv6: true, nic: 0 }.neighbor("routed", 5), "web")
+        .await;
+    node.tell(vec![group("web", vec![allow("udp", 7, "")], &[])])
+        .await;
+    let (mut guest, mut lan) = (
+        node.plug(&port, "web").await,
+        Wire::plug_into("lan0", &bridged("lan", 254)),
+    );
+    (guest.bridged, lan.bridged) = (true, true);
+    // Both taps are ready once one frame has passed in each direction.
+    guest.text_arrives(1, &lan, 7, "first").await;
+    lan.text_arrives(7, &guest, 1, "first").await;
+    passing(&guest, &lan, &[("rest", vec![vec![0; 14]])]);
+    let seen = || [sent(&guest, &lan), received(&guest, &lan)];
+    let own = "static4 slaac static6 own-claim dad";
+    assert_eq!(seen(), [own, "ra open"]);
+
+    granting.trusted_macs.push(port.mac_text());
+    set_networks(&node, vec![granting]).await;
+    let forged = "forged4 forged6 other-prefix other-mac routers-claim ra ra-behind-header ra-in-fragments ra-in-second-fragment dhcp6-server";
+    assert_eq!(
+        seen(),
+        [&format!("{own} vlan10 {forged}"), "ra open vlan10 closed"]
+    );
+
+    port.options.bridged.unfiltered = false;
+    node.routed.attach(&port, &["web".to_owned()]).await.unwrap();
+    assert_eq!(seen(), [&format!("{own} vlan10"), "ra open vlan10"]);
+    // An administrator's saved ruleset must load again.
+    shell("(echo flush ruleset; nft list ruleset) | nft --check -f -");
+
+    set_networks(&node, vec![network("br0")]).await;
+    assert_eq!(seen(), ["", ""]);
+    node.stop().await;
+}

@@ -1,0 +1,145 @@
+//! Guests' traffic while the firewall is missing or outdated, and no agent repairs it.
+
+use std::net::UdpSocket;
+
+use super::bridged::{bridged, network, offer, start};
+use super::*;
+
+#[test]
+fn routed_ports_fail_closed() {
+    for ipv6 in [false, true] {
+        Variant { ipv6, nic: 0 }.run("tests::fail_closed::routed_inside");
+    }
+}
+
+#[test]
+fn bridged_ports_fail_closed() {
+    Variant::default().run("tests::fail_closed::bridged_inside");
+}
+
+/// The guest's group admits only these ports.
+async fn open_ports(node: &Node, ports: &[u32]) {
+    node.tell(vec![group(
+        "web",
+        ports.iter().map(|port| allow("udp", *port, "")).collect(),
+        &[],
+    )])
+    .await;
+}
+
+/// Sends a last datagram, and fails if a forbidden one has arrived before it.
+async fn nothing_has_leaked(from: &Wire, to: &Wire, case: &str) {
+    let started = Instant::now();
+    loop {
+        from.send_frame(&from.text((from.address, 5000), to, 7, case));
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        let heard = Vec::from_iter(to.heard.try_iter());
+        assert!(!heard.iter().any(|frame| frame.ends_with(b"forbidden")), "{case}");
+        if heard.iter().any(|frame| frame.ends_with(case.as_bytes())) {
+            return;
+        }
+        assert!(started.elapsed() < LIMIT, "not repaired: {case}");
+    }
+}
+
+async fn scenario(mut node: Node, dir: &Path, guest: &Wire, outside: &Wire) {
+    let variant = Variant::current();
+    let (anywhere, forged) = if variant.ipv6 {
+        ("[::]:9999", "2001:db8::66")
+    } else {
+        ("0.0.0.0:9999", "192.0.2.66")
+    };
+    let host = UdpSocket::bind(anywhere).unwrap();
+    host.set_nonblocking(true).unwrap();
+    let to_closed_port = outside.text((outside.address, 5001), guest, 8, "forbidden");
+    let spoofed = guest.text((forged.parse().unwrap(), 5001), outside, 8, "forbidden");
+    let to_host = guest.frame(&udp(
+        (guest.address, 5001),
+        (variant.gateway(&guest.guest), 9999),
+        "forbidden",
+    ));
+    let send_all = || {
+        outside.send_frame(&to_closed_port);
+        guest.send_frame(&spoofed);
+        guest.send_frame(&to_host);
+    };
+    let saved = dir.join("saved.nft").display().to_string();
+    let faults = [
+        "nft flush ruleset".to_owned(),
+        format!("(echo flush ruleset; cat {saved}) | nft -f -"),
+        format!("nft -f {saved}"),
+    ];
+    for (fault, is_stopped) in faults.iter().flat_map(|fault| [(fault, false), (fault, true)]) {
+        node.routed.switch_period_off().await;
+        open_ports(&node, &[7, 8]).await;
+        outside.text_arrives(5001, guest, 8, "open").await;
+        guest.text_arrives(5000, outside, 7, "open").await;
+        shell(&format!("nft list ruleset >{saved}"));
+        open_ports(&node, &[7]).await;
+        if is_stopped {
+            node.stop().await;
+            shell(fault);
+            send_all();
+            node = Node::start("node01", dir).await;
+            node.routed.count_now().await;
+            send_all();
+            node.routed
+                .attach_port(&guest.guest, &["web".to_owned()])
+                .await
+                .unwrap();
+        } else {
+            let _late = node.routed.exclude_reconciler().await;
+            shell(fault);
+            send_all();
+        }
+        let (started, case) = (Instant::now(), format!("{fault}, agent stopped: {is_stopped}"));
+        nothing_has_leaked(outside, guest, &case).await;
+        println!("{case}: repaired after {:?}", started.elapsed());
+        send_all();
+        nothing_has_leaked(guest, outside, &case).await;
+        nothing_has_leaked(outside, guest, &format!("after {case}")).await;
+        assert!(host.recv(&mut [0; 16]).is_err(), "{case}");
+    }
+
+    // What an older agent does to a running guest's tap. The gate must go with it, and then all of these packets do arrive.
+    node.stop().await;
+    let tap = tap_name(&guest.guest.id);
+    shell(&format!(
+        "tc qdisc del dev {tap} root; tc qdisc del dev {tap} ingress"
+    ));
+    outside.text_arrives(5000, guest, 7, "rolled back").await;
+    guest.text_arrives(5000, outside, 7, "rolled back").await;
+    shell("nft flush ruleset");
+    outside.arrives(&to_closed_port, guest, b"forbidden").await;
+    guest.arrives(&spoofed, outside, b"forbidden").await;
+    guest.send_frame(&to_host);
+    super::bridged::until("the host hears the guest", || host.recv(&mut [0; 16]).is_ok()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by `routed_ports_fail_closed` in a network namespace of its own"]
+async fn routed_inside() {
+    let (outside, dir) = (Wire::outside(), tempfile::tempdir().unwrap());
+    let node = Node::start("node01", dir.path()).await;
+    let guest = node.plug(&Variant::current().neighbor("web", 11), "web").await;
+    scenario(node, dir.path(), &guest, &outside).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by `bridged_ports_fail_closed` in a network namespace of its own"]
+async fn bridged_inside() {
+    super::bridged::set_up(
+        "echo 0 >/proc/sys/net/ipv4/conf/default/rp_filter
+        ip link add br0 up type bridge; ip address add 192.0.2.1/24 dev br0
+        ip tuntap add lan0 mode tap; ip link set lan0 master br0 up",
+    );
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path()).await;
+    assert_eq!(offer(&node, network("br0")).await, "");
+    let (mut guest, mut lan) = (
+        node.plug(&bridged("web", 11), "web").await,
+        Wire::plug_into("lan0", &bridged("lan", 254)),
+    );
+    (guest.bridged, lan.bridged) = (true, true);
+    scenario(node, dir.path(), &guest, &lan).await;
+}
