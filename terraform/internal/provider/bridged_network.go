@@ -3,7 +3,8 @@ package provider
 import (
 	"context"
 	"fmt"
-	"slices"
+	"reflect"
+"slices"
 	"time"
 
 	"github.com/hashicorp/terraform-plugin-framework-validators/stringvalidator"
@@ -72,17 +73,28 @@ func (b *bridgedNetwork) locate(id string) error {
 	return nil
 }
 
-func (b *bridgedNetwork) config() api.BridgedNetworkConfig {
+func (b *bridgedNetwork) config(old *bridgedNetwork) api.BridgedNetworkConfig {
+grants := b.grants()
+// Older servers refuse the field.
+if reflect.DeepEqual(grants, old.grants()) {
+grants = nil
+}
 	return api.BridgedNetworkConfig{
 		Bridge: b.Bridge, Uplink: b.Uplink, NodeInterfaces: b.NodeInterfaces, Vlan: b.VLAN, Projects: b.Projects,
 		AllProjects: &b.AllProjects, CustomMacs: &b.CustomMACs, Addresses: (*api.BridgedAddresses)(b.Addresses),
+Grants: grants,
+}
+}
+
+func (b *bridgedNetwork) grants() *api.BridgedGrants {
+return &api.BridgedGrants{
 StaticRanges: nonEmpty(b.StaticRanges), Ipv6Prefixes: nonEmpty(b.IPv6Prefixes),
 TrunkVlans: nonEmpty(b.TrunkVLANs), TrustedProjects: nonEmpty(b.TrustedProjects),
-	}
+}
 }
 
 func (b *bridgedNetwork) create(ctx context.Context, s *session) error {
-	if _, err := s.CreateBridgedNetwork(ctx, api.BridgedNetworkCreate{Name: b.Name, Config: b.config()}); err != nil {
+	if _, err := s.CreateBridgedNetwork(ctx, api.BridgedNetworkCreate{Name: b.Name, Config: b.config(&bridgedNetwork{})}); err != nil {
 		return err
 	}
 	b.ID = &b.Name
@@ -116,12 +128,12 @@ func (b *bridgedNetwork) read(ctx context.Context, s *session) error {
 	if err != nil {
 		return err
 	}
-	config := found.Config
+	config, grants := found.Config, value(found.Grants)
 	b.ID, b.Bridge, b.Uplink, b.VLAN = &found.Name, config.Bridge, config.Uplink, config.Vlan
 	b.Projects, b.AllProjects, b.CustomMACs = nonEmpty(config.Projects), value(config.AllProjects), value(config.CustomMacs)
 	b.NodeInterfaces, b.Addresses = nil, (*bridgedAddresses)(config.Addresses)
-	b.StaticRanges, b.IPv6Prefixes = nonEmpty(config.StaticRanges), nonEmpty(config.Ipv6Prefixes)
-b.TrunkVLANs, b.TrustedProjects = nonEmpty(config.TrunkVlans), nonEmpty(config.TrustedProjects)
+	b.StaticRanges, b.IPv6Prefixes = nonEmpty(grants.StaticRanges), nonEmpty(grants.Ipv6Prefixes)
+b.TrunkVLANs, b.TrustedProjects = nonEmpty(grants.TrunkVlans), nonEmpty(grants.TrustedProjects)
 if len(config.NodeInterfaces) > 0 {
 		b.NodeInterfaces = config.NodeInterfaces
 	}
@@ -131,8 +143,8 @@ if len(config.NodeInterfaces) > 0 {
 	return nil
 }
 
-func (b *bridgedNetwork) update(ctx context.Context, s *session, _ *bridgedNetwork) error {
-	if _, err := s.UpdateBridgedNetwork(ctx, b.Name, b.config()); err != nil {
+func (b *bridgedNetwork) update(ctx context.Context, s *session, old *bridgedNetwork) error {
+	if _, err := s.UpdateBridgedNetwork(ctx, b.Name, b.config(old)); err != nil {
 		return err
 	}
 	return b.awaitNodes(ctx, s)

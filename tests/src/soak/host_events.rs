@@ -77,15 +77,14 @@ impl Scene<'_> {
                 "name": name, "image": IMAGE, "memory_bytes": 64 << 20, "disk_bytes": self.cluster.image.size(),
                 "security_groups": ["closed"], "nics": [{ "network": "back" }], "labels": { "soak": name },
             });
-            let nodes = self.cluster.api(self.observer, PROXY, "/v1/nodes")?;
             let others = |verb: &str| {
                 self.cluster
                     .members()
                     .into_iter()
                     .filter(|number| *number != host)
                     .try_for_each(|number| {
-                        nodes
-                            .post(&format!("{}/{verb}", node_name(number)), &json!(null))
+                        self.observer
+                            .done(&format!("node {verb} {}", node_name(number)))
                             .map(drop)
                     })
             };

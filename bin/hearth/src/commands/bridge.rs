@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::PlasmaClient;
-use plasmavmc_client::bridges::{BridgedNetwork, BridgedNetworkConfig, BridgedNetworkCreate};
+use plasmavmc_client::bridges::{BridgedGrants, BridgedNetwork, BridgedNetworkConfig, BridgedNetworkCreate};
 
 use super::Env;
 use crate::cli::bridge::{Bridge as Command, BridgeList, BridgeSettings};
@@ -91,7 +91,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             if settings.allow_project.is_empty() && !settings.all_projects {
                 network.config.projects.push(project()?.to_string());
             }
-            apply(settings, &mut network.config)?;
+            apply(settings, &mut network.config, BridgedGrants::default())?;
             client.create_bridged_network(&network).await?;
             wait(env, &client, &name).await
         }
@@ -102,18 +102,20 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             lan_dhcp,
             clear,
         } => {
-            let mut config = client.get_bridged_network(&name).await?.config;
+            let network = client.get_bridged_network(&name).await?;
+            let mut config = network.config;
             config.vlan.take_if(|_| untagged);
             config.addresses.take_if(|_| lan_dhcp);
             for list in clear {
+                let grants = config.grants.get_or_insert_with(|| network.grants.clone());
                 match list {
-                    BridgeList::StaticRanges => config.static_ranges.clear(),
-                    BridgeList::Ipv6Prefixes => config.ipv6_prefixes.clear(),
-                    BridgeList::TrunkVlans => config.trunk_vlans.clear(),
-                    BridgeList::TrustedProjects => config.trusted_projects.clear(),
+                    BridgeList::StaticRanges => grants.static_ranges.clear(),
+                    BridgeList::Ipv6Prefixes => grants.ipv6_prefixes.clear(),
+                    BridgeList::TrunkVlans => grants.trunk_vlans.clear(),
+                    BridgeList::TrustedProjects => grants.trusted_projects.clear(),
                 }
             }
-            apply(settings, &mut config)?;
+            apply(settings, &mut config, network.grants)?;
             client.update_bridged_network(&name, &config).await?;
             wait(env, &client, &name).await
         }
@@ -132,7 +134,7 @@ fn replace<T>(list: &mut Vec<T>, given: Vec<T>) {
 }
 
 /// Replaces the settings that were given.
-fn apply(given: BridgeSettings, config: &mut BridgedNetworkConfig) -> Result<()> {
+fn apply(given: BridgeSettings, config: &mut BridgedNetworkConfig, current: BridgedGrants) -> Result<()> {
     if given.bridge.is_some() || given.uplink.is_some() {
         (config.bridge, config.uplink) = (given.bridge, given.uplink);
     }
@@ -155,10 +157,13 @@ fn apply(given: BridgeSettings, config: &mut BridgedNetworkConfig) -> Result<()>
         (config.all_projects, config.projects) = (given.all_projects, given.allow_project);
     }
     config.vlan = given.vlan.or(config.vlan);
-    replace(&mut config.static_ranges, given.static_range);
-    replace(&mut config.ipv6_prefixes, given.ipv6_prefix);
-    replace(&mut config.trunk_vlans, given.trunk_vlan);
-    replace(&mut config.trusted_projects, given.trust_project);
+    let mut grants = config.grants.take().unwrap_or_else(|| current.clone());
+    replace(&mut grants.static_ranges, given.static_range);
+    replace(&mut grants.ipv6_prefixes, given.ipv6_prefix);
+    replace(&mut grants.trunk_vlans, given.trunk_vlan);
+    replace(&mut grants.trusted_projects, given.trust_project);
+    // Older servers refuse the field.
+    config.grants = Some(grants).filter(|grants| *grants != current);
     config.custom_macs = given.custom_macs.unwrap_or(config.custom_macs);
     if given.range.is_some() || given.subnet.is_some() || given.gateway.is_some() || !given.dns.is_empty() {
         let mut addresses = config.addresses.take().unwrap_or_default();
@@ -206,7 +211,7 @@ async fn wait(env: &Env, client: &PlasmaClient, name: &Name) -> Result<()> {
 }
 
 fn show(env: &Env, network: &BridgedNetwork) -> Result<()> {
-    let config = &network.config;
+    let (config, grants) = (&network.config, &network.grants);
     let mut fields = vec![
         ("name", network.name.clone()),
         ("interface", interface(config)),
@@ -222,11 +227,11 @@ fn show(env: &Env, network: &BridgedNetwork) -> Result<()> {
     }
     fields.extend([
         ("custom macs", config.custom_macs.to_string()),
-        ("static ranges", config.static_ranges.join(", ")),
-        ("ipv6 prefixes", config.ipv6_prefixes.join(", ")),
-        ("trunk vlans", super::nic::vlans(&config.trunk_vlans)),
+        ("static ranges", grants.static_ranges.join(", ")),
+        ("ipv6 prefixes", grants.ipv6_prefixes.join(", ")),
+        ("trunk vlans", super::nic::vlans(&grants.trunk_vlans)),
         ("projects", projects(config)),
-        ("trusted projects", config.trusted_projects.join(", ")),
+        ("trusted projects", grants.trusted_projects.join(", ")),
         ("vms", network.vms.join(", ")),
     ]);
     for node in &network.nodes {

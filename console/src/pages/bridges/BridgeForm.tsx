@@ -35,6 +35,7 @@ const list = (text: string) => (words(text).length > 0 ? words(text) : undefined
 /** Creates a bridged network, or edits `existing`. */
 export function BridgeForm({ existing, onClose }: { existing?: Vmc['BridgedNetwork'] } & Closable) {
   const old = existing?.config ?? {};
+  const granted = existing?.grants ?? {};
   const { values, bind } = useForm({
     name: existing?.name ?? '',
     kind: old.uplink ? 'uplink' : 'bridge',
@@ -49,10 +50,10 @@ export function BridgeForm({ existing, onClose }: { existing?: Vmc['BridgedNetwo
     all: old.all_projects ?? false,
     projects: old.projects ?? [],
     customMacs: old.custom_macs ?? false,
-    staticRanges: old.static_ranges?.join(', ') ?? '',
-    prefixes: old.ipv6_prefixes?.join(', ') ?? '',
-    trunkVlans: old.trunk_vlans?.join(', ') ?? '',
-    trusted: old.trusted_projects?.join(', ') ?? '',
+    staticRanges: granted.static_ranges?.join(', ') ?? '',
+    prefixes: granted.ipv6_prefixes?.join(', ') ?? '',
+    trunkVlans: granted.trunk_vlans?.join(', ') ?? '',
+    trusted: granted.trusted_projects?.join(', ') ?? '',
   });
   const { name, kind, device, vlan, subnet, range, gateway, all, customMacs } = values;
   const [exceptions, projects] = [words(values.exceptions), all ? [] : values.projects];
@@ -68,6 +69,8 @@ export function BridgeForm({ existing, onClose }: { existing?: Vmc['BridgedNetwo
     all_projects: all,
     projects,
     custom_macs: customMacs,
+  };
+  const grants = {
     static_ranges: list(values.staticRanges),
     ipv6_prefixes: list(values.prefixes),
     trunk_vlans: list(values.trunkVlans)?.map(Number),
@@ -86,7 +89,7 @@ export function BridgeForm({ existing, onClose }: { existing?: Vmc['BridgedNetwo
     flag('all-projects', all),
     flag('allow-project', projects),
     LISTS.map(([key, option]) =>
-      config[key] ? flag(option, config[key].map(String)) : flag('clear', old[key] && key.replace('_', '-')),
+      grants[key] ? flag(option, grants[key].map(String)) : flag('clear', granted[key] && key.replace('_', '-')),
     ),
     customMacs !== (old.custom_macs ?? false) && boolFlag('custom-macs', customMacs),
   ];
@@ -100,13 +103,14 @@ export function BridgeForm({ existing, onClose }: { existing?: Vmc['BridgedNetwo
       terraform={terraform('hearth_bridged_network', name, {
         name,
         ...config,
+        ...grants,
         all_projects: all || undefined,
         custom_macs: customMacs || undefined,
       })}
       onSubmit={() =>
         existing
-          ? vmc.PUT('/v1/bridged-networks/{network}', { params: { path: { network: name } }, body: config })
-          : vmc.POST('/v1/bridged-networks', { body: { name, config } })
+          ? vmc.PUT('/v1/bridged-networks/{network}', { params: { path: { network: name } }, body: { ...config, grants } })
+          : vmc.POST('/v1/bridged-networks', { body: { name, config: { ...config, grants } } })
       }
     >
       {!existing && <NameField {...bind('name')} />}

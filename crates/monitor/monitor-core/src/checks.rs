@@ -64,6 +64,7 @@ checks! {
     UPLINK_DOWN "uplink-down" Critical;
     GUESTS_UNREACHABLE "guests-unreachable" Critical;
     ADDRESS_UNREACHABLE "address-unreachable" Critical;
+    FORWARD_SUSPENDED "port-forward-suspended" Warning;
     BALANCER_UNHEALTHY "balancer-unhealthy" Warning;
     HOST_NETWORK "host-network" Warning;
     NO_QUORUM "chainfire-no-quorum" Critical;

@@ -40,6 +40,16 @@ pub struct BridgedNetworkConfig {
     /// The projects that may use the network.
     #[serde(default)]
     pub projects: Vec<String>,
+    /// Replaces the network's grants. Default: they stay as they are. A response has them next to `config`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grants: Option<BridgedGrants>,
+}
+
+/// What NICs on a bridged network may do beyond IPv4 from an assigned address.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct BridgedGrants {
     /// Addresses that projects may choose for their NICs: `FIRST-LAST`, a CIDR block or one address, in IPv4 or IPv6. Nothing else on
     /// the LAN may use them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -91,8 +101,11 @@ pub struct BridgedNetworkCreate {
 pub struct BridgedNetwork {
     /// Name, which VMs give as their `network`.
     pub name: String,
-    /// Its settings. A project sees neither the nodes' interfaces nor the projects.
+    /// Its settings. A project sees only `vlan`, `addresses` and `custom_macs`.
     pub config: BridgedNetworkConfig,
+    /// Its grants. A project does not see `trusted_projects`.
+    #[serde(default)]
+    pub grants: BridgedGrants,
     /// Its state on each node that runs VMs. Empty for a project.
     #[serde(default)]
     pub nodes: Vec<BridgedNetworkNode>,

@@ -82,6 +82,7 @@ fn addresses(app: &App, given: &BridgedAddresses) -> Result<LanAddresses, ApiErr
 }
 
 fn settings(app: &App, config: &BridgedNetworkConfig) -> Result<BridgeSettings, ApiError> {
+    let grants = config.grants.clone().unwrap_or_default();
     let ((Some(interface), None) | (None, Some(interface))) = (&config.bridge, &config.uplink) else {
         return Err(invalid("a bridged network needs either `bridge` or `uplink`")
             .hint("name an existing bridge such as vmbr0, or an interface to put into a new one"));
@@ -95,7 +96,7 @@ fn settings(app: &App, config: &BridgedNetworkConfig) -> Result<BridgeSettings, 
         .projects
         .len()
         .max(config.node_interfaces.len())
-        .max(config.trusted_projects.len())
+        .max(grants.trusted_projects.len())
         > MAX_NAMED
     {
         return Err(invalid(format!(
@@ -114,7 +115,7 @@ fn settings(app: &App, config: &BridgedNetworkConfig) -> Result<BridgeSettings, 
         vlan: config.vlan,
         projects: projects(app, config)?,
         grants: bridge_grants::parse(app, config)?,
-        trusted_projects: project_ids(app, &config.trusted_projects)?,
+        trusted_projects: project_ids(app, &grants.trusted_projects)?,
         ports: VmBridge {
             addresses: config
                 .addresses
@@ -151,9 +152,9 @@ fn summary(name: &Name, bridge: &BridgeRecord) -> BridgedNetwork {
     shown.config.vlan = bridge.settings.vlan;
     shown.config.custom_macs = ports.custom_macs;
     let grants = &bridge.settings.grants;
-    shown.config.static_ranges = grants.static_ranges.iter().map(ToString::to_string).collect();
-    shown.config.ipv6_prefixes = grants.ipv6_prefixes.iter().map(ToString::to_string).collect();
-    shown.config.trunk_vlans = grants.trunk_vlans.iter().copied().collect();
+    shown.grants.static_ranges = grants.static_ranges.iter().map(ToString::to_string).collect();
+    shown.grants.ipv6_prefixes = grants.ipv6_prefixes.iter().map(ToString::to_string).collect();
+    shown.grants.trunk_vlans = grants.trunk_vlans.iter().copied().collect();
     shown.config.addresses = ports.addresses.as_ref().map(|addresses| {
         let mut shown = BridgedAddresses::default();
         shown.subnet = addresses.subnet.to_string();
@@ -210,8 +211,8 @@ fn details(app: &App, name: &Name, bridge: &BridgeRecord, nodes: &[NodeSnapshot]
         .trusted_projects
         .iter()
         .filter_map(|id| app.authorizer().project_by_id(*id));
-    shown.config.trusted_projects = trusted.map(|project| project.name.to_string()).collect();
-    shown.config.trusted_projects.sort();
+    shown.grants.trusted_projects = trusted.map(|project| project.name.to_string()).collect();
+    shown.grants.trusted_projects.sort();
     shown.nodes = nodes.iter().map(|node| on_node(name, bridge, node)).collect();
     shown
 }
@@ -370,18 +371,23 @@ pub async fn update(
     key: &IdempotencyKey,
 ) -> Result<BridgedNetwork, ApiError> {
     let store = app.in_cluster(ctx, "vmc.bridge.set")?;
-    let settings = settings(app, config)?;
+    settings(app, config)?;
     let once = Once::new(store, None, key, "update_bridged_network", &(name, config))?;
     once.run(|| async {
         let mut bridges = store.bridges().await?;
         let (name, mut bridge) = find(&bridges.value, name)?;
+        let mut config = config.clone();
+        config
+            .grants
+            .get_or_insert_with(|| details(app, &name, &bridge, &[]).grants);
+        let settings = settings(app, &config)?;
         check_unique(&bridges.value, &name, &settings)?;
         let mut unused = bridge_grants::check_withdrawn(store, &bridge, &settings.grants).await?;
         if moves_ports(&bridge.settings, &settings) {
             let refusal = "its interface, VLAN and subnet cannot change, and its range can only grow";
             unused.push(check_unused(store, &name, &bridge, refusal).await?);
         }
-        bridge.settings = settings.clone();
+        bridge.settings = settings;
         bridge.generation += 1;
         let answer = details(app, &name, &bridge, &store.nodes().await?);
         bridges.value.networks.insert(name, bridge);

@@ -14,32 +14,33 @@ use plasmavmc_vms::vm::invalid;
 use crate::edge::pool::lan_range;
 
 pub(crate) fn parse(app: &App, config: &BridgedNetworkConfig) -> Result<Grants, ApiError> {
-    if config.static_ranges.len().max(config.ipv6_prefixes.len()) > MAX_RANGES
-        || config.trunk_vlans.len() > MAX_TRUNK_VLANS
+    let given = config.grants.clone().unwrap_or_default();
+    if given.static_ranges.len().max(given.ipv6_prefixes.len()) > MAX_RANGES
+        || given.trunk_vlans.len() > MAX_TRUNK_VLANS
     {
         let limits = format!(
             "{MAX_RANGES} static ranges, {MAX_RANGES} IPv6 prefixes and {MAX_TRUNK_VLANS} trunk VLANs"
         );
         return Err(invalid(format!("a bridged network has at most {limits}")).hint("merge or remove some"));
     }
-    if let Some(vlan) = config.trunk_vlans.iter().find(|vlan| !VLAN_RANGE.contains(vlan)) {
+    if let Some(vlan) = given.trunk_vlans.iter().find(|vlan| !VLAN_RANGE.contains(vlan)) {
         return Err(invalid(format!("invalid VLAN ID {vlan}")).hint("use 1 to 4094"));
     }
-    if config.vlan.is_some() && !config.trunk_vlans.is_empty() {
+    if config.vlan.is_some() && !given.trunk_vlans.is_empty() {
         return Err(invalid("a network on a VLAN cannot have trunks")
             .hint("offer the trunk VLANs on an untagged network"));
     }
     let mut grants = Grants {
-        trunk_vlans: config.trunk_vlans.iter().copied().collect(),
+        trunk_vlans: given.trunk_vlans.iter().copied().collect(),
         ..Grants::default()
     };
-    for text in &config.ipv6_prefixes {
+    for text in &given.ipv6_prefixes {
         let prefix = text
             .parse::<Ipv6Prefix>()
             .map_err(|error| invalid(error.to_string()).hint("write it like 2001:db8:1::/64"))?;
         grants.ipv6_prefixes.insert(prefix);
     }
-    for text in &config.static_ranges {
+    for text in &given.static_ranges {
         let range = lan_range(app, text)?;
         if range.is_ipv4() && config.addresses.is_some() {
             return Err(

@@ -67,8 +67,8 @@ fn port(view: &VmView, port: &Port, config: &PlasmaConfig) -> trace::Port {
     }
 }
 
-/// The project's floating IPs and load balancers.
-fn external(record: &EdgeRecord, views: &[VmView]) -> Vec<External> {
+/// The project's floating IPs and load balancers. For a guest, a node's address is the node's.
+fn external(record: &EdgeRecord, views: &[VmView], from_guest: bool) -> Vec<External> {
     let forward = |target: Target, traffic, target_port| {
         let view = views.iter().find(|view| view.record.value.id == target.vm)?;
         let nic = view.record.value.port(target.nic)?;
@@ -78,21 +78,25 @@ fn external(record: &EdgeRecord, views: &[VmView]) -> Vec<External> {
             target_port,
         })
     };
-    let floating = record.floating_ips.iter().map(|(name, ip)| {
-        let attached = ip.attached.and_then(|target| forward(target, Traffic::Any, 0));
-        let ports = ip.forwards.iter().filter_map(|ports| {
-            let traffic = match ports.protocol {
-                TransportProtocol::Tcp => Traffic::Tcp(ports.port, ports.last_port),
-                TransportProtocol::Udp => Traffic::Udp(ports.port, ports.last_port),
-            };
-            forward(ports.target, traffic, ports.target_port)
+    let floating = record
+        .floating_ips
+        .iter()
+        .filter(|(_, ip)| !(from_guest && ip.allocation.is_nodes))
+        .map(|(name, ip)| {
+            let attached = ip.attached.and_then(|target| forward(target, Traffic::Any, 0));
+            let ports = ip.forwards.iter().filter_map(|ports| {
+                let traffic = match ports.protocol {
+                    TransportProtocol::Tcp => Traffic::Tcp(ports.port, ports.last_port),
+                    TransportProtocol::Udp => Traffic::Udp(ports.port, ports.last_port),
+                };
+                forward(ports.target, traffic, ports.target_port)
+            });
+            External {
+                name: name.clone(),
+                address: ip.allocation.address,
+                forwards: Some(attached.into_iter().chain(ports).collect()),
+            }
         });
-        External {
-            name: name.clone(),
-            address: ip.allocation.address,
-            forwards: Some(attached.into_iter().chain(ports).collect()),
-        }
-    });
     let balancers = record.load_balancers.iter().map(|(name, balancer)| External {
         name: name.clone(),
         address: balancer.allocation.address,
@@ -101,7 +105,12 @@ fn external(record: &EdgeRecord, views: &[VmView]) -> Vec<External> {
     floating.chain(balancers).collect()
 }
 
-async fn topology(scope: &Scope<'_>, views: &[VmView], config: &PlasmaConfig) -> Result<Topology, ApiError> {
+async fn topology(
+    scope: &Scope<'_>,
+    views: &[VmView],
+    config: &PlasmaConfig,
+    from: &str,
+) -> Result<Topology, ApiError> {
     let mut ports = Vec::new();
     for view in views {
         let all = view.record.value.ports();
@@ -111,6 +120,9 @@ async fn topology(scope: &Scope<'_>, views: &[VmView], config: &PlasmaConfig) ->
                 .map(|nic| port(view, nic, config)),
         );
     }
+    let from_guest = ports.iter().any(|port| {
+        port.name.split('/').next() == from.split('/').next() || port.address.to_string() == from
+    });
     let edge = scope.store.edge(Some(scope.project.id)).await?;
     let groups = scope.store.security_groups(scope.project.id).await?.into_iter();
     Ok(Topology {
@@ -120,7 +132,7 @@ async fn topology(scope: &Scope<'_>, views: &[VmView], config: &PlasmaConfig) ->
         external: edge
             .projects
             .values()
-            .flat_map(|project| external(&project.value, views))
+            .flat_map(|project| external(&project.value, views, from_guest))
             .collect(),
         groups: groups
             .map(|group| (group.name, Vec::from_iter(group.rules)))
@@ -277,7 +289,7 @@ pub async fn trace(
     let (_, vms) = scope.store.vms_of(scope.project.id).await?;
     let vms = vms.into_iter().map(|value| Stored { value, revision: 0 });
     let views = scope.store.with_observations(vms.collect()).await?;
-    let topology = topology(&scope, &views, app.config()).await?;
+    let topology = topology(&scope, &views, app.config(), &request.from).await?;
     let names_ipv6 = |text: &str| text.parse::<IpAddr>().is_ok_and(|address| address.is_ipv6());
     let ipv6 =
         request.ipv6 || traffic == Traffic::ICMPV6 || names_ipv6(&request.from) || names_ipv6(&request.to);

@@ -5,18 +5,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::list;
 use crate::Finding;
 use crate::checks::{
-    ADDRESS_UNREACHABLE, BALANCER_UNHEALTHY, Check, FAILS_OPEN, GUESTS_UNREACHABLE, NETWORK_DRIFT,
-    UPLINK_DOWN,
+    ADDRESS_UNREACHABLE, BALANCER_UNHEALTHY, Check, FAILS_OPEN, FORWARD_SUSPENDED, GUESTS_UNREACHABLE,
+    NETWORK_DRIFT, UPLINK_DOWN,
 };
 use crate::facts::{ClusterFacts, NetworkProbe};
 
 /// Checks that agents make themselves.
-pub(super) const OF_AGENTS: [Check; 5] = [
+pub(super) const OF_AGENTS: [Check; 6] = [
     NETWORK_DRIFT,
     FAILS_OPEN,
     UPLINK_DOWN,
     ADDRESS_UNREACHABLE,
     BALANCER_UNHEALTHY,
+    FORWARD_SUSPENDED,
 ];
 
 /// Two nodes count as apart only if neither has heard the other: one may have joined the network between their probes.

@@ -330,6 +330,9 @@ const FAULTS: &[(&str, &str, Plant)] = &[
             }
         },
     ),
+    ("port-forward-suspended@b", "as the agent says", |c| {
+        c.network("port-forward-suspended")
+    }),
     ("host-network@b", "as the agent says", |c| {
         c.network("of-a-later-release")
     }),

@@ -56,7 +56,7 @@ pub(crate) struct Guest {
     pub(crate) multiqueue: bool,
     pub(crate) ipv6: Option<Ipv6Addr>,
     pub(crate) options: PortOptions,
-    /// All NICs of its VM, if that has several or is dual-stack.
+    /// All NICs of its VM, if that has several, a static address or IPv6.
     pub(crate) nics: Vec<NicSummary>,
 }
 
@@ -136,7 +136,12 @@ impl Guest {
             ipv6: ipv6.transpose()?,
             options,
             nics: (spec.nic.iter().chain(&spec.secondary_nics))
-                .filter(|nic| !spec.secondary_nics.is_empty() || !nic.ipv6_address.is_empty())
+                .filter(|nic| {
+                    !spec.secondary_nics.is_empty()
+                        || !nic.ipv6_address.is_empty()
+                        || nic.static_ipv4
+                        || !nic.static_ipv6.is_empty()
+                })
                 .filter_map(NicSummary::of)
                 .collect(),
         })

@@ -17,6 +17,8 @@ pub(super) const IPV4: u8 = 2;
 pub(super) const IPV6: u8 = 10;
 const BRIDGE: u8 = 7;
 pub(super) const LOCAL_TABLE: u32 = 255;
+/// For iptables and ip6tables.
+const IFLA_BR_NF_CALL: [u16; 2] = [36, 37];
 const IFF_UP: u32 = 1;
 const IFF_LOWER_UP: u32 = 1 << 16;
 
@@ -30,6 +32,8 @@ pub(super) struct Link {
     master: Option<u32>,
     /// Empty for hardware.
     kind: String,
+    /// A bridge that passes its IPv4 and IPv6 frames to the firewall.
+    calls_firewall: bool,
 }
 
 /// The host's links, by name.
@@ -39,7 +43,12 @@ pub(super) struct Links(pub(super) BTreeMap<String, Link>);
 fn link(body: &[u8]) -> Option<(String, Link)> {
     let attributes = body.get(16..)?;
     let kind = attribute(attributes, libc::IFLA_LINKINFO).and_then(|info| text(info, libc::IFLA_INFO_KIND));
+    let data =
+        attribute(attributes, libc::IFLA_LINKINFO).and_then(|info| attribute(info, libc::IFLA_INFO_DATA));
     let link = Link {
+        calls_firewall: IFLA_BR_NF_CALL
+            .iter()
+            .all(|kind| data.and_then(|data| attribute(data, *kind)) == Some(&[1])),
         index: u32_at(body, 4)?,
         flags: u32_at(body, 8)?,
         group: number(attributes, libc::IFLA_GROUP)?,
@@ -143,6 +152,7 @@ pub(super) enum Fact {
     Up(String),
     Mtu(String, u16),
     Group(String, u32),
+    CallsFirewall(String),
     /// A device is a port of this bridge, or of none.
     Master(String, Option<String>),
     Address(String, IpAddr),
@@ -168,6 +178,7 @@ impl fmt::Display for Fact {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Up(device) => write!(f, "`{device}` is down or missing"),
+            Self::CallsFirewall(bridge) => write!(f, "`{bridge}` bypasses the firewall"),
             Self::Mtu(device, mtu) => write!(f, "the MTU of `{device}` is not {mtu}"),
             Self::Group(device, group) => write!(f, "`{device}` is not in device group {group}"),
             Self::Master(device, Some(bridge)) => write!(f, "`{device}` is not a port of `{bridge}`"),
@@ -253,6 +264,7 @@ impl Snapshot {
         let index = |name: &str| self.links.get(name).map_or(0, |link| link.index);
         match fact {
             Fact::Up(device) => link(device, &|link| link.flags & IFF_UP != 0),
+            Fact::CallsFirewall(bridge) => link(bridge, &|link| link.calls_firewall),
             Fact::Mtu(device, mtu) => link(device, &|link| link.mtu == u32::from(*mtu)),
             Fact::Group(device, group) => link(device, &|link| link.group == *group),
             Fact::Master(device, bridge) => link(device, &|link| link.master == bridge.as_deref().map(index)),

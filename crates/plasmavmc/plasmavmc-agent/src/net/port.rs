@@ -41,6 +41,8 @@ pub(crate) struct NicSummary {
     pub(crate) network: u16,
     pub(crate) address: Ipv4Net,
     pub(crate) has_ipv6: bool,
+    /// Of a bridged NIC; no DHCP server tells the guest of them.
+    pub(crate) static_addresses: Vec<std::net::IpAddr>,
 }
 
 impl NicSummary {
@@ -52,6 +54,13 @@ impl NicSummary {
             network: nic.network.try_into().ok()?,
             address: Ipv4Net::new(nic.address.parse().ok()?, nic.prefix_length.try_into().ok()?).ok()?,
             has_ipv6: !nic.ipv6_address.is_empty(),
+            static_addresses: nic
+                .static_ipv4
+                .then_some(&nic.address)
+                .into_iter()
+                .chain([&nic.static_ipv6])
+                .filter_map(|text| text.parse().ok())
+                .collect(),
         })
     }
 }

@@ -95,6 +95,14 @@ fn nic_config(nic: &NicSummary) -> String {
     if nic.has_ipv6 {
         text += "    dhcp6: true\n";
     }
+    if !nic.static_addresses.is_empty() {
+        // The LAN's DHCP server and router still supply the routes.
+        let addresses = nic
+            .static_addresses
+            .iter()
+            .map(|address| quote(&ipnet::IpNet::from(*address).to_string()));
+        text += &format!("    addresses: [{}]\n", Vec::from_iter(addresses).join(", "));
+    }
     if *index > 0 {
         // The DHCP server of a LAN may offer a second default route. And the NIC may be gone at a later boot.
         text += &format!(
@@ -195,6 +203,28 @@ mod tests {
         );
         guest.user_data = "#!/bin/sh\n".to_owned();
         assert_eq!(drive_user_data(&guest), b"#!/bin/sh\n");
+    }
+
+    #[test]
+    fn static_addresses_reach_cloud_init() {
+        use plasmavmc_client::agent::{Nic, VmSpec};
+        let nic = Nic {
+            mac: "0a:48:00:00:00:01".to_owned(),
+            address: "192.0.2.20".to_owned(),
+            static_ipv4: true,
+            static_ipv6: "2001:db8::20".to_owned(),
+            ..Default::default()
+        };
+        let spec = VmSpec {
+            hostname: "nas".to_owned(),
+            nic: Some(nic),
+            ..Default::default()
+        };
+        let config = network_config(&Guest::from_spec(&guest("vm").id, &spec).unwrap());
+        assert!(
+            config.ends_with("    addresses: [\"192.0.2.20/32\", \"2001:db8::20/128\"]\n"),
+            "{config}"
+        );
     }
 
     #[test]

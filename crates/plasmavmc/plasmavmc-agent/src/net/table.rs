@@ -228,6 +228,7 @@ fn foundation(table: &str) -> String {
         "speaks",
     );
     script
+        + &super::gate::proof_of_presence(table)
         + &format!(
             "add rule inet {table} at_marks {RETURNS}\n\
              add set inet {table} links {{ type ifname; }}\n\
@@ -287,10 +288,6 @@ impl Table {
             _ => None,
         });
         taps.collect()
-    }
-
-    pub(super) const fn is_lost(&self) -> bool {
-        self.lost
     }
 
     /// The guest of a tap is gone: if an earlier agent has left rules for it, they go with the next change.

@@ -335,23 +335,26 @@ async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
     let agent = start_node(&cluster, &server, "node01", "").await;
     let settings = |range: &str, trusted: &[&str]| {
         json!({
-            "bridge": "br0", "all_projects": true, "static_ranges": [range, "2001:db8::/64"],
-            "ipv6_prefixes": ["2001:db8::/64"], "trunk_vlans": [10], "trusted_projects": trusted,
+            "bridge": "br0", "all_projects": true, "grants": {"static_ranges": [range, "2001:db8::/64"],
+            "ipv6_prefixes": ["2001:db8::/64"], "trunk_vlans": [10], "trusted_projects": trusted},
         })
     };
     offer(&client, &agent, settings("192.0.2.10-192.0.2.19", &["default"])).await;
     for (fields, reason) in [
         (
-            json!({"bridge": "b", "ipv6_prefixes": ["fe80::/64"]}),
+            json!({"bridge": "b", "grants": {"ipv6_prefixes": ["fe80::/64"]}}),
             "not a global or unique local",
         ),
         (
-            json!({"bridge": "b", "static_ranges": ["10.77.0.9"]}),
+            json!({"bridge": "b", "grants": {"static_ranges": ["10.77.0.9"]}}),
             "guests' range",
         ),
-        (json!({"bridge": "b", "trunk_vlans": [0]}), "invalid VLAN ID"),
         (
-            json!({"bridge": "b", "trunk_vlans": [2], "vlan": 3}),
+            json!({"bridge": "b", "grants": {"trunk_vlans": [0]}}),
+            "invalid VLAN ID",
+        ),
+        (
+            json!({"bridge": "b", "grants": {"trunk_vlans": [2]}, "vlan": 3}),
             "cannot have trunks",
         ),
     ] {
@@ -420,6 +423,20 @@ async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
         [nic.mac]
     );
 
+    // An older client neither sees the grants in `config` nor removes them.
+    let lan = client.get_bridged_network(&name("lan")).await.unwrap();
+    assert_eq!(
+        (&lan.config.grants, lan.grants.trusted_projects.len()),
+        (&None, 1)
+    );
+    assert_eq!(
+        client
+            .update_bridged_network(&name("lan"), &lan.config)
+            .await
+            .unwrap()
+            .grants,
+        lan.grants
+    );
     let update = async |range: &str| {
         client
             .update_bridged_network(&name("lan"), &config(settings(range, &[])))

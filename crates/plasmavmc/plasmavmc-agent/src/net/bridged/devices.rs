@@ -88,7 +88,7 @@ impl Devices {
         }
         // Without `arp off`, the host would answer for its own addresses on these devices too.
         ip::batch(&format!(
-            "link set dev {filter} arp off up\n\
+            "link set dev {filter} arp off up type bridge nf_call_iptables 1 nf_call_ip6tables 1\n\
              link set dev {inner} arp off up\n\
              link set dev {port} master {filter} up\n\
              link set dev {tap} mtu {mtu} master {filter} up\n\
@@ -128,7 +128,10 @@ impl Devices {
         let members = [(tap, filter), (port, filter), (&self.outer, bridge)];
         let members =
             members.map(|(device, bridge)| Fact::Master(device.to_owned(), Some(bridge.to_owned())));
-        up.into_iter().chain(members).collect()
+        up.into_iter()
+            .chain(members)
+            .chain([Fact::CallsFirewall(self.filter.clone())])
+            .collect()
     }
 
     pub(super) async fn delete(&self) -> Result<(), NetError> {

@@ -14,6 +14,9 @@ use super::{devices, dhcp};
 use crate::net::error::NetError;
 use crate::net::ip;
 
+/// A network manager may still be at work during the first attempts to repair an uplink.
+const REPAIR_RETRIES: u8 = 3;
+
 /// A bridged network on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::net) struct Network {
@@ -102,6 +105,8 @@ pub(in crate::net) struct Setup {
     /// Failures that last until the network is updated, by number and generation: each attempt may interrupt the host's traffic.
     failures: BTreeMap<(u16, u64), String>,
     has_vlans: bool,
+    /// How often the move of an uplink that has worked before may still fail, by network.
+    retries: BTreeMap<u16, u8>,
 }
 
 impl Setup {
@@ -111,6 +116,7 @@ impl Setup {
             uplinks,
             failures: BTreeMap::new(),
             has_vlans: false,
+            retries: BTreeMap::new(),
         }
     }
 
@@ -169,8 +175,11 @@ impl Setup {
         moved: &mut bool,
     ) -> Result<(), NetError> {
         devices::require_br_netfilter().await?;
-        if let Some(interface) = &network.uplink {
-            *moved |= self.uplinks.reset_if_broken(interface).await?;
+        if let Some(interface) = &network.uplink
+            && self.uplinks.reset_if_broken(interface).await?
+        {
+            *moved = true;
+            self.retries.insert(number, REPAIR_RETRIES);
         }
         let prepared = async {
             if network.vlan.is_some() && !self.has_vlans {
@@ -187,9 +196,13 @@ impl Setup {
         };
         if let Err(error) = prepared.await {
             tracing::warn!(error = %chain(&error), network = network.name, "cannot set up a bridged network");
-            self.failures.insert((number, network.generation), chain(&error));
+            match self.retries.get_mut(&number) {
+                Some(left @ 1..) => *left -= 1,
+                _ => drop(self.failures.insert((number, network.generation), chain(&error))),
+            }
             return Err(error);
         }
+        self.retries.remove(&number);
         // An interface that is missing may still appear.
         match &network.uplink {
             Some(interface) if !ip::exists(interface) => {

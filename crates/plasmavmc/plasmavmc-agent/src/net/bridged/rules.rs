@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::access::{Access, RECEIVES6};
 use super::devices::Devices;
 use crate::net::table::{self, Drops};
-use crate::net::{groups, layout};
+use crate::net::{gate, groups, layout};
 
 /// Reasons for dropped packets, by the family that counts them.
 pub(super) const REASONS: [(&str, &[&str]); 2] = [
@@ -106,9 +106,14 @@ impl Port {
                 join(&access.trunk_vlans)
             ),
         };
+        // With a node's source address, a tunnel's packet would reach any project's private network.
+        let no_tunnels = match access.is_unfiltered || !trunk.is_empty() {
+            true => format!("udp dport {} counter name {tap}_host drop\n", layout::TUNNEL_PORT),
+            false => String::new(),
+        };
         if access.is_unfiltered {
             return format!(
-                "chain {tap}_from {{\n{trunk}ether type 0x8100 counter name {tap}_ethertype drop\n\
+                "chain {tap}_from {{\n{no_tunnels}{trunk}ether type 0x8100 counter name {tap}_ethertype drop\n\
          ether type 0x88a8 counter name {tap}_ethertype drop\n}}\n\
          chain {tap}_to {{\n{trunk}ether type 0x8100 drop\nether type 0x88a8 drop\n}}\n{local}"
             );
@@ -128,7 +133,7 @@ impl Port {
             .collect();
         // 0x8035 is RARP, with which a migrated guest is announced. A guest whose lease has expired may still ask for a new one.
         format!(
-            "{chain6}chain {tap}_from {{\n{trunk}\
+            "{chain6}chain {tap}_from {{\n{no_tunnels}{trunk}\
              ether saddr != {macs} counter name {tap}_mac drop\n\
              ether type 0x8035 accept\n\
              ether type ip6 {from6}\n\
@@ -283,6 +288,7 @@ pub(super) fn script(
     });
     let passing = each(|tap, devices, _| format!("\"{}\" : jump {tap}_passes", devices.filter));
     let filters = each(|_, devices, _| format!("\"{}\"", devices.filter));
+    let group = gate::group_of(table);
     let has_ipv6 = context.access.values().any(|access| access.ipv6.is_some());
     let [no_dnat6, no_snat6] = [
         ("iifname", "dnat ip6 to ip6 daddr"),
@@ -299,11 +305,11 @@ pub(super) fn script(
     format!(
         "{}add table inet {table}\n{}\
          table bridge {table} {{\n{frames}\
-         chain prerouting {{\ntype filter hook prerouting priority -300;\niifname vmap {{ {entering} }}\n}}\n\
+         chain prerouting {{\ntype filter hook prerouting priority -300;\niifgroup {group} meta priority set {group}\niifname vmap {{ {entering} }}\n}}\n\
          chain input {{\ntype filter hook input priority 0;\niifname vmap {{ {local} }}\n}}\n}}\n\
          table inet {table} {{\n{packets}\
          chain prerouting {{\ntype filter hook prerouting priority raw;\niifname vmap {{ {tracked} }}\n}}\n\
-         chain forward {{\ntype filter hook forward priority 0;\niifname vmap {{ {passing} }}\n}}\n\
+         chain forward {{\ntype filter hook forward priority 0;\niifname {{ {filters} }} meta priority set {group}\niifname vmap {{ {passing} }}\n}}\n\
          chain no_dnat {{\ntype nat hook prerouting priority -199;\n\
          iifname {{ {filters} }} meta nfproto ipv4 dnat ip to ip daddr\n{no_dnat6}}}\n\
          chain no_snat {{\ntype nat hook postrouting priority -199;\n\

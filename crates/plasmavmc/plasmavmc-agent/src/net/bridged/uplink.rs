@@ -176,8 +176,8 @@ impl Uplinks {
         uplink.is_some_and(|uplink| !uplink.pending) && ip::exists(&bridge_of(interface))
     }
 
-    /// Gives an interface its addresses back if another program has taken it out of its bridge or deleted that, so that
-    /// [`Self::bridge`] can start again. True if it did.
+    /// Puts an interface back into its bridge. If that is gone, or another program has configured the interface again, it undoes the
+    /// move instead and returns true, so that [`Self::bridge`] can start again.
     pub(super) async fn reset_if_broken(&mut self, interface: &str) -> Result<bool, NetError> {
         let Some(mut uplink) = self.record.uplinks.get(interface).cloned() else {
             return Ok(false);
@@ -190,6 +190,11 @@ impl Uplinks {
         // Another agent of this machine may have been first.
         if is_loose(ip::link(interface).await?) {
             if ip::exists(&bridge) {
+                if Addressing::of(interface).await? == (Addressing::default(), None) {
+                    return ip::batch(&format!("link set dev {interface} master {bridge}\n"))
+                        .await
+                        .map(|()| false);
+                }
                 uplink.addressing = Addressing::of(&bridge).await?.0;
             }
             uplink.pending = true;

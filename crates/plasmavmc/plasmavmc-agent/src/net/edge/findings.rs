@@ -8,7 +8,7 @@ use crate::net::HostFinding;
 pub(in crate::net) struct Report {
     pub(in crate::net) findings: Vec<HostFinding>,
     pub(in crate::net) uplinks: BTreeSet<String>,
-    /// The node has a load balancer, or may have to take one over, whose backends may be on other machines.
+    /// The node has a load balancer, or may have to take one over.
     pub(in crate::net) has_balancers: bool,
 }
 
@@ -48,7 +48,9 @@ impl Edge {
                 .as_ref()
                 .map_or(0, |balancer| balancer.backends.len());
             let unhealthy = status.backends.iter().filter(|backend| !backend.healthy).count();
-            if !status.problem.is_empty() {
+            if status.announced && !status.problem.is_empty() {
+                findings.push(HostFinding { check: "port-forward-suspended", cause: format!("a port forward of {subject} does not work: {}", status.problem), cure: "remove the cause or the forward; `hearth ip-pool show` names the projects that hold the address".to_owned() });
+            } else if !status.problem.is_empty() {
                 findings.push(HostFinding {
                     check: "address-unreachable",
                     cause: format!("{subject} does not answer: {}", status.problem),
@@ -66,8 +68,8 @@ impl Edge {
             !given.standby.is_empty() || given.addresses.iter().any(|entry| entry.balancer.is_some());
         Report {
             findings,
-            uplinks: state.uplinks.clone(),
-            has_balancers: has_balancers && state.own.is_some(),
+            uplinks: state.uplinks.values().cloned().collect(),
+            has_balancers,
         }
     }
 }

@@ -5,9 +5,6 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::plan::Ports;
 
-/// From here on, an unconnected UDP socket is most likely a client.
-const FIRST_EPHEMERAL_PORT: u16 = 32_768;
-
 #[derive(Debug)]
 pub(super) struct Listener {
     udp: bool,
@@ -37,11 +34,8 @@ fn parse(line: &str, udp: bool) -> Option<Listener> {
         Some(ipv6) => IpAddr::from(*ipv6).to_canonical(),
         None => IpAddr::from(*bytes.first_chunk::<4>()?),
     };
-    let listens = if udp {
-        state == "07" && port < FIRST_EPHEMERAL_PORT
-    } else {
-        state == "0A"
-    };
+    // Unconnected, or listening.
+    let listens = state == if udp { "07" } else { "0A" };
     listens.then(|| Listener {
         udp,
         socket: SocketAddr::new(address, port),

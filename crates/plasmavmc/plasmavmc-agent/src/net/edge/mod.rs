@@ -74,7 +74,7 @@ struct State {
     /// The host may have tables or devices for external addresses.
     in_use: bool,
     /// The interfaces of its addresses, and of those that it may have to take over.
-    uplinks: BTreeSet<String>,
+    uplinks: BTreeMap<IpAddr, String>,
 }
 
 impl Edge {
@@ -95,7 +95,7 @@ impl Edge {
             script: None,
             flows: Some(BTreeSet::new()),
             in_use: false,
-            uplinks: BTreeSet::new(),
+            uplinks: BTreeMap::new(),
         };
         Self {
             state: Arc::new(Mutex::new(state)),
@@ -220,6 +220,14 @@ impl Edge {
             Setup {
                 announced,
                 problems: problems.collect(),
+                uplinks: state.uplinks.clone(),
+                unreachable: self
+                    .status
+                    .borrow()
+                    .unreachable
+                    .iter()
+                    .filter_map(|address| address.parse().ok())
+                    .collect(),
                 ..Setup::default()
             }
         });
@@ -243,7 +251,8 @@ impl State {
     }
 
     async fn apply(&mut self) -> Result<Setup, NetError> {
-        let host = HostNetwork::read(&self.netlink).await?;
+        let mut host = HostNetwork::read(&self.netlink).await?;
+        host.last_uplinks.clone_from(&self.uplinks);
         let has_own = self
             .plan
             .addresses

@@ -40,6 +40,8 @@ pub(super) struct HostNetwork {
     /// Also of interfaces that are down, which have no routes.
     subnets: Vec<(IpNet, String)>,
     pub(super) devices: Links,
+    /// Network managers remove the addresses of an interface that has lost its carrier.
+    pub(super) last_uplinks: BTreeMap<IpAddr, String>,
 }
 
 pub(super) fn failed(action: &'static str) -> impl FnOnce(rtnetlink::Error) -> NetError {
@@ -160,6 +162,13 @@ impl HostNetwork {
 
     /// The interface that routes `address`, or would if it were up.
     pub(super) fn interface_for(&self, address: IpAddr) -> Option<&str> {
+        if let Some(last) = self
+            .last_uplinks
+            .get(&address)
+            .filter(|last| self.devices.lacks_carrier(last) && !self.is_neighbor(address))
+        {
+            return Some(last);
+        }
         let subnets = self
             .subnets
             .iter()

@@ -85,7 +85,7 @@ pub(super) struct Setup {
     pub(super) own: BTreeSet<IpAddr>,
     /// The addresses that the node could not announce, and the interfaces that it would use for any.
     pub(super) unreachable: BTreeSet<IpAddr>,
-    pub(super) uplinks: BTreeSet<String>,
+    pub(super) uplinks: BTreeMap<IpAddr, String>,
 }
 
 /// What a [`Setup`] depends on besides the plan.
@@ -139,7 +139,7 @@ impl Setup {
         self.uplinks.extend(
             interface
                 .or_else(|| host.interface_for(address))
-                .map(str::to_owned),
+                .map(|name| (address, name.to_owned())),
         );
         self.unreachable
             .extend(host.uplink(address, interface).err().map(|_| address));

@@ -54,9 +54,24 @@ pub(super) struct Gate {
     families: BTreeSet<String>,
 }
 
-fn group_of(node: &str) -> u32 {
-    let [a, b, c] = ip::digest(node);
+/// The device group of the node that has this table.
+pub(super) fn group_of(table: &str) -> u32 {
+    let [a, b, c] = ip::digest(table.split_once('.').map_or(table, |(base, _)| base));
     u32::from_be_bytes([GROUP_PREFIX, a, b, c])
+}
+
+/// The chains by which the table of routed ports shows the gate that it exists: they set a packet's priority to the device group.
+pub(super) fn proof_of_presence(table: &str) -> String {
+    let group = group_of(table);
+    let chains =
+        [("prerouting", -470, "iifgroup"), ("postrouting", 450, "oifgroup")].map(|(hook, priority, key)| {
+            let chain = format!("inet {table} at_{hook}");
+            format!(
+                "add chain {chain} {{ type filter hook {hook} priority {priority}; }}\nflush chain {chain}\n\
+             add rule {chain} {key} {group} meta priority set {group}\n"
+            )
+        });
+    chains.concat()
 }
 
 fn is_agents(group: u32) -> bool {
@@ -72,7 +87,7 @@ pub(super) fn taps_of(node: &str) -> Result<Vec<String>, NetError> {
     let own = links()?
         .0
         .into_iter()
-        .filter(|(name, link)| name.starts_with("hv") && link.group == group_of(node));
+        .filter(|(name, link)| name.starts_with("hv") && link.group == group_of(&table::name_of(node)));
     Ok(own.map(|(name, _)| name).collect())
 }
 
@@ -95,7 +110,7 @@ impl Gate {
         let programs = earlier.map_or_else(Map::create, Ok).and_then(Programs::load);
         let mut gate = Self {
             table: format!("{}.{TABLE_SUFFIX}", table::name_of(node)),
-            group: group_of(node),
+            group: group_of(&table::name_of(node)),
             programs: programs.map_err(|error| format!("cannot load an eBPF program: {error}")),
             generation: known.unwrap_or_else(rand::random),
             ports: Some(Ports::default()),
@@ -165,12 +180,12 @@ impl Gate {
         self.open()
     }
 
-    /// Writes tables that pass nothing until [`Self::open`]. A flush in between removes them, so the gate then stays closed.
+    /// Writes tables that pass nothing until [`Self::advance`]. A flush in between removes them, so the gate then stays closed.
     pub(super) async fn close(&mut self, ports: Ports) -> Result<(), NetError> {
         self.write(String::new(), ports, 2).await
     }
 
-    pub(super) fn open(&self) -> Result<(), NetError> {
+    fn open(&self) -> Result<(), NetError> {
         let opened = self
             .programs
             .as_ref()
@@ -206,30 +221,54 @@ impl Gate {
         }
     }
 
-    /// A ruleset that is loaded without a flush appends its rules. Its check then drops the current mark, and its stamp wins.
+    /// A ruleset that is loaded without a flush appends its rules. No mark or stamp passes the checks of both generations.
     fn table_text(&self, family: &str, taps: &BTreeSet<String>, generation: u16) -> String {
         let Self { table, group, .. } = self;
         let [previous, current] =
             [generation.wrapping_sub(1), generation].map(|number| GATE_MARK | u32::from(number));
         let marked = format!("meta mark and 0xffff0000 == {GATE_MARK} iifgroup {group}");
         let hook = if family == "arp" { "input" } else { "prerouting" };
+        let unproven = |key: &str| format!("{key} @strict meta priority != {group} return\n");
+        // A bridged port's anti-spoofing rules come first. Its security groups see only IP.
+        let (priority, unproven_in, unproven_out) = match family {
+            "bridge" => (
+                -290,
+                unproven("iifname"),
+                unproven("ether type { ip, ip6 } oifname"),
+            ),
+            "inet" => (-460, unproven("iifname"), unproven("oifname")),
+            _ => (-460, String::new(), String::new()),
+        };
         let mut text = format!(
-            "table {family} {table} {{\nset ports {{ type ifname; }}\nchain generation_{generation} {{\n}}\n\
-             chain outdated {{\ntype filter hook {hook} priority -460;\n{marked} meta mark != {previous} meta mark != {current} drop\n}}\n\
-             chain checked {{\ntype filter hook {hook} priority -459;\n{marked} iifname @ports meta mark set 0\n}}\n"
+            "table {family} {table} {{\nset ports {{ type ifname; }}\nset strict {{ type ifname; }}\nchain generation_{generation} {{\n}}\n\
+             chain outdated {{\ntype filter hook {hook} priority -480;\n{marked} meta mark != {previous} meta mark != {current} drop\n}}\n\
+             chain checked {{\ntype filter hook {hook} priority {priority};\n\
+             {unproven_in}{marked} iifname @ports meta mark set 0 meta priority set 0\n}}\n"
         );
         if family != "arp" {
             text += &format!(
                 "chain stamp {{\ntype filter hook postrouting priority 460;\n\
-                 oifgroup {group} oifname @ports meta priority set {current:#x}\n}}\n"
+                 {unproven_out}oifgroup {group} oifname @ports meta priority set {current:#x}\n}}\n\
+                 chain outdated_stamp {{\ntype filter hook postrouting priority 461;\n\
+                 oifgroup {group} meta priority != {current:#x} meta priority set 0\n}}\n"
             );
         }
         text += "}\n";
         if !taps.is_empty() {
             let taps = Vec::from_iter(taps.iter().map(|tap| format!("\"{tap}\""))).join(", ");
-            text += &format!("add element {family} {table} ports {{ {taps} }}\n");
+            for set in ["ports", "strict"] {
+                text += &format!("add element {family} {table} {set} {{ {taps} }}\n");
+            }
         }
         text
+    }
+
+    /// Stops requiring the [`proof_of_presence`], which the next agent may be too old to write.
+    pub(super) async fn hand_over(&self) -> Result<(), NetError> {
+        if !self.is_used() {
+            return Ok(());
+        }
+        table::apply(&format!("flush set inet {} strict\n", self.table)).await
     }
 
     /// Restores the routing rule.

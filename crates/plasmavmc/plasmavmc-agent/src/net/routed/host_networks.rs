@@ -44,7 +44,7 @@ pub(super) struct HostState {
     lan: Option<LanConfig>,
     pub(super) endpoint: Endpoint,
     /// The last attempt to set up the overlay has failed.
-    is_behind: bool,
+    pub(super) is_behind: bool,
     pub(super) status: watch::Sender<HostNetworkStatus>,
     pub(super) link: watch::Sender<Option<lan::Link>>,
     pub(super) changed: Arc<Notify>,

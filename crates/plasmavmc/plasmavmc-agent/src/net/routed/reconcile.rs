@@ -69,10 +69,7 @@ impl State {
         if self.repairs.is_firewall_lost {
             return;
         }
-        let ports = Ports {
-            routed: self.table.taps(),
-            bridged: self.bridged.filtered_taps(),
-        };
+        let ports = self.filtered_ports();
         // Stays set if the caller is cancelled, which leaves the generation unknown.
         self.repairs.is_firewall_lost = true;
         match self.gate.advance(ports, self.events.take_written()).await {
@@ -125,15 +122,22 @@ impl State {
                 bridged: self.bridged.taps(),
             })
             .await?;
-        self.host_networks.endpoint.restore_rules().await?;
-        let settled = self.settle().await;
-        if self.table.is_lost() || self.bridged.filtered_taps() != self.bridged.taps() {
-            return settled;
-        }
+        // A table that fails to load is tried again by period, and cuts off only its own ports meanwhile.
+        let overlay = self.host_networks.endpoint.restore_rules().await;
+        self.host_networks.is_behind |= overlay.is_err();
+        self.repairs.settle_error = self.settle().await.err().map(|error| chain(&error));
         self.edge.restore_rules().await;
-        self.gate.open()?;
+        self.events.take_written();
+        self.gate.advance(self.filtered_ports(), true).await?;
         self.repairs.is_firewall_lost = false;
-        Ok(())
+        overlay
+    }
+
+    fn filtered_ports(&self) -> Ports {
+        Ports {
+            routed: self.table.taps(),
+            bridged: self.bridged.filtered_taps(),
+        }
     }
 
     fn guests(&self) -> impl Iterator<Item = &Guest> {
@@ -336,9 +340,10 @@ impl Routed {
         self.tasks
             .spawn("host network reconciler", Kind::Background, async move {
                 tokio::select! {
-                    ended = run(&state) => Ok(ended?),
-                    () = tasks.stopping() => Ok(()),
+                        ended = run(&state) => ended?,
+                        () = tasks.stopping() => {}
                 }
+                Ok(state.lock().await.gate.hand_over().await?)
             });
     }
 }

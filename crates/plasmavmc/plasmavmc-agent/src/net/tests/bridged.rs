@@ -225,10 +225,12 @@ async fn kept_apart_inside() {
     is_refused(&node, &ann, (9002, 9), &bob).await;
     // A reload of the host's network configuration takes foreign ports out of the bridge.
     shell(
-        "for port in $(ip -br link show master br0 | grep -o '^hbo[0-9a-f]*'); do ip link set $port nomaster; done",
+        "for port in $(ip -br link show master br0 | grep -o '^hbo[0-9a-f]*'); do ip link set $port nomaster; done
+         for bridge in $(ip -br link | grep -o '^hbf[0-9a-f]*'); do ip link set $bridge type bridge nf_call_iptables 0; done",
     );
     node.routed.count_now().await;
     ann.text_arrives(9003, &lan, 7, "connected again").await;
+    lan.text_arrives(7, &ann, 9003, "filtered again").await;
 
     node.routed.detach(&ann.guest.id).await.unwrap();
     assert_eq!(host_network().matches(": hb").count(), 2 * 3);

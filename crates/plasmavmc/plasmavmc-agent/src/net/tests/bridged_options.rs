@@ -75,6 +75,11 @@ fn sent(guest: &Wire, lan: &Wire) -> String {
     };
     let advertisement = icmp(134, ip(LINK_LOCAL), ALL_NODES.into(), &[0; 28]);
     let hidden = with_header(&advertisement, 60, [1, 4, 0, 0, 0, 0]);
+    let tunnel = framed(udp(
+        (guest.address, 1),
+        (lan.address, crate::net::layout::TUNNEL_PORT),
+        "hello",
+    ));
     let mut other_mac = from("192.0.2.11");
     other_mac[0][11] = 0x77;
     passing(
@@ -98,6 +103,8 @@ fn sent(guest: &Wire, lan: &Wire) -> String {
             ("vlan20", tagged(other_mac[0].clone(), 20)),
             ("vlan30", tagged(other_mac[0].clone(), 30)),
             ("vlan0", tagged(other_mac[0].clone(), 0)),
+            ("tunnel", tunnel.clone()),
+            ("tagged-tunnel", tagged(tunnel[0].clone(), 10)),
             ("forged4", from("192.0.2.66")),
             ("forged6", from("2001:db8::66")),
             ("other-prefix", from("2001:db9::848:ff:fe00:b")),

@@ -69,7 +69,22 @@ async fn scenario(mut node: Node, dir: &Path, guest: &Wire, outside: &Wire) {
         format!("(echo flush ruleset; cat {saved}) | nft -f -"),
         format!("nft -f {saved}"),
     ];
-    for (fault, is_stopped) in faults.iter().flat_map(|fault| [(fault, false), (fault, true)]) {
+    let families = if guest.bridged {
+        &["inet", "bridge"][..]
+    } else {
+        &["inet"]
+    };
+    let deletion = Vec::from_iter(
+        families
+            .iter()
+            .map(|family| format!("nft delete table {family} {}", node.table)),
+    )
+    .join("; ");
+    for (fault, is_stopped) in faults
+        .iter()
+        .flat_map(|fault| [(fault, false), (fault, true)])
+        .chain([(&deletion, false)])
+    {
         node.routed.switch_period_off().await;
         open_ports(&node, &[7, 8]).await;
         outside.text_arrives(5001, guest, 8, "open").await;

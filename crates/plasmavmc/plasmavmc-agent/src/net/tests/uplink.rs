@@ -66,7 +66,11 @@ async fn inside() {
     assert_eq!(routes(), routes_before.replace("eth0", "hbr-eth0"));
     assert!(shell("ip link show hbr-eth0").contains("mtu 1400"));
     is_reachable();
-    for fault in ["ip link set eth0 nomaster", "ip link delete hbr-eth0"] {
+    for fault in [
+        "ip link set eth0 nomaster",
+        "ip link delete hbr-eth0",
+        "ip address add 192.0.2.1/24 dev eth0; ip link set eth0 nomaster",
+    ] {
         shell(fault);
         until(fault, || {
             shell("ip link").contains("Hearth uplink")

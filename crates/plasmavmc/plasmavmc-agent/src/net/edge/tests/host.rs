@@ -27,7 +27,7 @@ const FAULTS: &[&str] = &[
     "ip link set TAP mtu 1300",
     "ip address flush dev TAP",
     "ip link delete hx1",
-    "ip link set $(ip -o link | grep -o -m1 'hl[0-9a-f]*b') down",
+    "ip link set $(ip -o link | grep -o -m1 'hl........b') down",
     "ip route delete 10.77.0.0/16; ip rule delete table 0x48480001; ip -6 rule delete table 0x48480001",
     "ip route flush table 0x48480001; ip -6 route flush table 0x48480001",
     "ip rule delete fwmark 0x48470000/0xffff0000",
@@ -146,7 +146,11 @@ fn kernel_events_repair_the_host_and_the_rest_is_reported() {
     let unreachable = || one.routed.edge.status().borrow().unreachable.clone();
     lan.sh("ip link set lan1 down");
     one.reports(&["uplink-down", "address-unreachable"]);
+    one.namespace
+        .sh("ip -4 address flush dev eth0; ip route replace default via 198.51.100.2");
+    one.namespace.block_on(one.routed.count_now());
     assert_eq!(unreachable(), [ADDRESS]);
+    one.namespace.sh("ip address add 192.0.2.1/24 dev eth0");
     lan.sh("ip link set lan1 up");
     one.reports(&[]);
     assert!(unreachable().is_empty());
@@ -238,7 +242,7 @@ fn ports_of_a_nodes_own_address_are_forwarded_unless_the_node_listens() {
     eventually("the node's own service gets the connection", || {
         own_service.accept().is_ok()
     });
-    one.reports(&["address-unreachable"]);
+    one.reports(&["port-forward-suspended"]);
     // No event tells of this, so it takes the periodic pass.
     drop(own_service);
     lan.reaches("192.0.2.1:2222", &format!("near {CLIENT}"));
