@@ -437,9 +437,17 @@ type BridgedAddresses struct {
 	DNSServers []string `json:"dns_servers,omitzero"`
 }
 
+type BridgedGrants struct {
+	StaticRanges    []string `json:"static_ranges,omitzero"`
+	Ipv6Prefixes    []string `json:"ipv6_prefixes,omitzero"`
+	TrunkVlans      []int64  `json:"trunk_vlans,omitzero"`
+	TrustedProjects []string `json:"trusted_projects,omitzero"`
+}
+
 type BridgedNetwork struct {
 	Name   string               `json:"name"`
 	Config BridgedNetworkConfig `json:"config"`
+	Grants *BridgedGrants       `json:"grants,omitzero"`
 	Nodes  []BridgedNetworkNode `json:"nodes,omitzero"`
 }
 
@@ -452,6 +460,7 @@ type BridgedNetworkConfig struct {
 	AllProjects    *bool             `json:"all_projects,omitzero"`
 	CustomMacs     *bool             `json:"custom_macs,omitzero"`
 	Addresses      *BridgedAddresses `json:"addresses,omitzero"`
+	Grants         *BridgedGrants    `json:"grants,omitzero"`
 }
 
 type BridgedNetworkCreate struct {
@@ -525,6 +534,8 @@ type IpPool struct {
 	AllProjects bool     `json:"all_projects"`
 	Default     bool     `json:"default"`
 	Interface   *string  `json:"interface,omitzero"`
+	Node        *string  `json:"node,omitzero"`
+	Ports       []string `json:"ports,omitzero"`
 }
 
 type IpPoolCreate struct {
@@ -534,6 +545,8 @@ type IpPoolCreate struct {
 	AllProjects *bool    `json:"all_projects,omitzero"`
 	Default     *bool    `json:"default,omitzero"`
 	Interface   *string  `json:"interface,omitzero"`
+	Node        *string  `json:"node,omitzero"`
+	Ports       []string `json:"ports,omitzero"`
 }
 
 type IpPoolUpdate struct {
@@ -542,6 +555,7 @@ type IpPoolUpdate struct {
 	AllProjects *bool    `json:"all_projects,omitzero"`
 	Default     *bool    `json:"default,omitzero"`
 	Interface   *string  `json:"interface,omitzero"`
+	Ports       []string `json:"ports,omitzero"`
 }
 
 type LoadBalancer struct {
@@ -630,6 +644,8 @@ type Nic struct {
 	MTU                  *int64           `json:"mtu,omitzero"`
 	IngressBitsPerSecond *int64           `json:"ingress_bits_per_second,omitzero"`
 	EgressBitsPerSecond  *int64           `json:"egress_bits_per_second,omitzero"`
+	TrunkVlans           []int64          `json:"trunk_vlans,omitzero"`
+	Unfiltered           *bool            `json:"unfiltered,omitzero"`
 }
 
 type NicCreate struct {
@@ -642,6 +658,9 @@ type NicCreate struct {
 	MTU                  *int64           `json:"mtu,omitzero"`
 	IngressBitsPerSecond *int64           `json:"ingress_bits_per_second,omitzero"`
 	EgressBitsPerSecond  *int64           `json:"egress_bits_per_second,omitzero"`
+	Ipv6Address          *string          `json:"ipv6_address,omitzero"`
+	TrunkVlans           []int64          `json:"trunk_vlans,omitzero"`
+	Unfiltered           *bool            `json:"unfiltered,omitzero"`
 }
 
 type NicUpdate struct {
@@ -650,6 +669,8 @@ type NicUpdate struct {
 	MTU                  *int64           `json:"mtu,omitzero"`
 	IngressBitsPerSecond *int64           `json:"ingress_bits_per_second,omitzero"`
 	EgressBitsPerSecond  *int64           `json:"egress_bits_per_second,omitzero"`
+	TrunkVlans           []int64          `json:"trunk_vlans,omitzero"`
+	Unfiltered           *bool            `json:"unfiltered,omitzero"`
 }
 
 type Operation struct {

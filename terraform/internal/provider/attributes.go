@@ -107,9 +107,9 @@ func textSet(p presence, description string, modifiers ...modifier) schema.SetAt
 }
 
 func numberSet(p presence, description string) schema.SetAttribute {
-attribute := textSet(p, description)
-attribute.ElementType = types.Int64Type
-return attribute
+	attribute := textSet(p, description)
+	attribute.ElementType = types.Int64Type
+	return attribute
 }
 
 func textList(p presence, description string, modifiers ...modifier) schema.ListAttribute {

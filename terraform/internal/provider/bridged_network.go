@@ -4,7 +4,7 @@ import (
 	"context"
 	"fmt"
 	"reflect"
-"slices"
+	"slices"
 	"time"
 
 	"github.com/hashicorp/terraform-plugin-framework-validators/stringvalidator"
@@ -20,19 +20,19 @@ const bridgeSetup = time.Minute
 var bridgedNetworks = &kind[bridgedNetwork, *bridgedNetwork]{
 	name: "bridged_network", description: "A network that puts VMs on a LAN of the hosts.",
 	attributes: attributes{
-		"name":            text(required, "Name, unique in the cluster.", replaces),
-		"bridge":          checked(text(optional, "An existing Linux bridge of the nodes."), stringvalidator.ExactlyOneOf(path.MatchRoot("uplink"))),
-		"uplink":          text(optional, "An interface that each node puts into a new bridge."),
-		"node_interfaces": textMap(optional, "The name of the bridge or uplink on nodes where it differs, by node."),
-		"vlan":            number(optional, "VLAN ID. Default: untagged."),
-		"projects":        textSet(optional, "Projects that may use it."),
-		"all_projects":    flag(false, "Offer it to every project."),
-		"custom_macs":     flag(false, "Let projects choose their NICs' MAC addresses."),
-		"static_ranges": textSet(optional, "IPv4 or IPv6 addresses that projects may choose: `FIRST-LAST`, a CIDR block or one address."),
-"ipv6_prefixes": textSet(optional, "The LAN's IPv6 prefixes. Default: filtered NICs carry no IPv6."),
-"trunk_vlans": numberSet(optional, "VLAN IDs that trunk NICs may carry."),
-"trusted_projects": textSet(optional, "Projects that may have unfiltered and trunk NICs."),
-"addresses": schema.SingleNestedAttribute{
+		"name":             text(required, "Name, unique in the cluster.", replaces),
+		"bridge":           checked(text(optional, "An existing Linux bridge of the nodes."), stringvalidator.ExactlyOneOf(path.MatchRoot("uplink"))),
+		"uplink":           text(optional, "An interface that each node puts into a new bridge."),
+		"node_interfaces":  textMap(optional, "The name of the bridge or uplink on nodes where it differs, by node."),
+		"vlan":             number(optional, "VLAN ID. Default: untagged."),
+		"projects":         textSet(optional, "Projects that may use it."),
+		"all_projects":     flag(false, "Offer it to every project."),
+		"custom_macs":      flag(false, "Let projects choose their NICs' MAC addresses."),
+		"static_ranges":    textSet(optional, "IPv4 or IPv6 addresses that projects may choose: `FIRST-LAST`, a CIDR block or one address."),
+		"ipv6_prefixes":    textSet(optional, "The LAN's IPv6 prefixes. Default: filtered NICs carry no IPv6."),
+		"trunk_vlans":      numberSet(optional, "VLAN IDs that trunk NICs may carry."),
+		"trusted_projects": textSet(optional, "Projects that may have unfiltered and trunk NICs."),
+		"addresses": schema.SingleNestedAttribute{
 			Optional: true, Description: "Addresses that Hearth assigns. Default: the LAN's DHCP server assigns them.",
 			Attributes: attributes{
 				"subnet":      text(required, "The LAN's IPv4 subnet."),
@@ -46,19 +46,19 @@ var bridgedNetworks = &kind[bridgedNetwork, *bridgedNetwork]{
 
 type bridgedNetwork struct {
 	common
-	Name           string            `tfsdk:"name"`
-	Bridge         *string           `tfsdk:"bridge"`
-	Uplink         *string           `tfsdk:"uplink"`
-	NodeInterfaces map[string]string `tfsdk:"node_interfaces"`
-	VLAN           *int64            `tfsdk:"vlan"`
-	Projects       []string          `tfsdk:"projects"`
-	AllProjects    bool              `tfsdk:"all_projects"`
-	CustomMACs     bool              `tfsdk:"custom_macs"`
-	Addresses      *bridgedAddresses `tfsdk:"addresses"`
-StaticRanges []string `tfsdk:"static_ranges"`
-IPv6Prefixes []string `tfsdk:"ipv6_prefixes"`
-TrunkVLANs []int64 `tfsdk:"trunk_vlans"`
-TrustedProjects []string `tfsdk:"trusted_projects"`
+	Name            string            `tfsdk:"name"`
+	Bridge          *string           `tfsdk:"bridge"`
+	Uplink          *string           `tfsdk:"uplink"`
+	NodeInterfaces  map[string]string `tfsdk:"node_interfaces"`
+	VLAN            *int64            `tfsdk:"vlan"`
+	Projects        []string          `tfsdk:"projects"`
+	AllProjects     bool              `tfsdk:"all_projects"`
+	CustomMACs      bool              `tfsdk:"custom_macs"`
+	Addresses       *bridgedAddresses `tfsdk:"addresses"`
+	StaticRanges    []string          `tfsdk:"static_ranges"`
+	IPv6Prefixes    []string          `tfsdk:"ipv6_prefixes"`
+	TrunkVLANs      []int64           `tfsdk:"trunk_vlans"`
+	TrustedProjects []string          `tfsdk:"trusted_projects"`
 }
 
 type bridgedAddresses struct {
@@ -74,23 +74,23 @@ func (b *bridgedNetwork) locate(id string) error {
 }
 
 func (b *bridgedNetwork) config(old *bridgedNetwork) api.BridgedNetworkConfig {
-grants := b.grants()
-// Older servers refuse the field.
-if reflect.DeepEqual(grants, old.grants()) {
-grants = nil
-}
+	grants := b.grants()
+	// Older servers refuse the field.
+	if reflect.DeepEqual(grants, old.grants()) {
+		grants = nil
+	}
 	return api.BridgedNetworkConfig{
 		Bridge: b.Bridge, Uplink: b.Uplink, NodeInterfaces: b.NodeInterfaces, Vlan: b.VLAN, Projects: b.Projects,
 		AllProjects: &b.AllProjects, CustomMacs: &b.CustomMACs, Addresses: (*api.BridgedAddresses)(b.Addresses),
-Grants: grants,
-}
+		Grants: grants,
+	}
 }
 
 func (b *bridgedNetwork) grants() *api.BridgedGrants {
-return &api.BridgedGrants{
-StaticRanges: nonEmpty(b.StaticRanges), Ipv6Prefixes: nonEmpty(b.IPv6Prefixes),
-TrunkVlans: nonEmpty(b.TrunkVLANs), TrustedProjects: nonEmpty(b.TrustedProjects),
-}
+	return &api.BridgedGrants{
+		StaticRanges: nonEmpty(b.StaticRanges), Ipv6Prefixes: nonEmpty(b.IPv6Prefixes),
+		TrunkVlans: nonEmpty(b.TrunkVLANs), TrustedProjects: nonEmpty(b.TrustedProjects),
+	}
 }
 
 func (b *bridgedNetwork) create(ctx context.Context, s *session) error {
@@ -133,8 +133,8 @@ func (b *bridgedNetwork) read(ctx context.Context, s *session) error {
 	b.Projects, b.AllProjects, b.CustomMACs = nonEmpty(config.Projects), value(config.AllProjects), value(config.CustomMacs)
 	b.NodeInterfaces, b.Addresses = nil, (*bridgedAddresses)(config.Addresses)
 	b.StaticRanges, b.IPv6Prefixes = nonEmpty(grants.StaticRanges), nonEmpty(grants.Ipv6Prefixes)
-b.TrunkVLANs, b.TrustedProjects = nonEmpty(grants.TrunkVlans), nonEmpty(grants.TrustedProjects)
-if len(config.NodeInterfaces) > 0 {
+	b.TrunkVLANs, b.TrustedProjects = nonEmpty(grants.TrunkVlans), nonEmpty(grants.TrustedProjects)
+	if len(config.NodeInterfaces) > 0 {
 		b.NodeInterfaces = config.NodeInterfaces
 	}
 	if b.Addresses != nil {

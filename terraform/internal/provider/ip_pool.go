@@ -15,8 +15,8 @@ var ipPools = &kind[ipPool, *ipPool]{
 		"all_projects": flag(false, "Let every project allocate from it."),
 		"default":      flag(false, "Use it when a request names no pool."),
 		"interface":    text(optional, "The nodes' interface on which its addresses are announced."),
-"node": text(optional, "The node whose own address is its only one, for port forwards.", replaces),
-"ports": textSet(optional, "With `node`, the ports that projects may forward: `PORT` or `FIRST-LAST`."),
+		"node":         text(optional, "The node whose own address is its only one, for port forwards.", replaces),
+		"ports":        textSet(optional, "With `node`, the ports that projects may forward: `PORT` or `FIRST-LAST`."),
 	},
 }
 
@@ -28,8 +28,8 @@ type ipPool struct {
 	AllProjects bool     `tfsdk:"all_projects"`
 	Default     bool     `tfsdk:"default"`
 	Interface   *string  `tfsdk:"interface"`
-Node *string `tfsdk:"node"`
-Ports []string `tfsdk:"ports"`
+	Node        *string  `tfsdk:"node"`
+	Ports       []string `tfsdk:"ports"`
 }
 
 func (p *ipPool) locate(id string) error {
@@ -40,7 +40,7 @@ func (p *ipPool) locate(id string) error {
 func (p *ipPool) create(ctx context.Context, s *session) error {
 	_, err := s.CreateIPPool(ctx, api.IpPoolCreate{
 		Name: p.Name, Ranges: p.Ranges, Projects: p.Projects, AllProjects: &p.AllProjects, Default: &p.Default, Interface: p.Interface,
-Node: p.Node, Ports: nonEmpty(p.Ports),
+		Node: p.Node, Ports: nonEmpty(p.Ports),
 	})
 	if err == nil {
 		p.ID = &p.Name
@@ -53,7 +53,7 @@ func (p *ipPool) read(ctx context.Context, s *session) error {
 	if err == nil {
 		p.ID, p.Ranges, p.Projects = &found.Name, found.Ranges, nonEmpty(found.Projects)
 		p.AllProjects, p.Default, p.Interface = found.AllProjects, found.Default, found.Interface
-p.Node, p.Ports = found.Node, nonEmpty(found.Ports)
+		p.Node, p.Ports = found.Node, nonEmpty(found.Ports)
 	}
 	return err
 }
@@ -61,7 +61,7 @@ p.Node, p.Ports = found.Node, nonEmpty(found.Ports)
 func (p *ipPool) update(ctx context.Context, s *session, _ *ipPool) error {
 	_, err := s.UpdateIPPool(ctx, p.Name, api.IpPoolUpdate{
 		Ranges: p.Ranges, Projects: orEmpty(p.Projects), AllProjects: &p.AllProjects, Default: &p.Default, Interface: ptr(value(p.Interface)),
-Ports: nonEmpty(p.Ports),
+		Ports: nonEmpty(p.Ports),
 	})
 	return err
 }

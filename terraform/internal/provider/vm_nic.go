@@ -36,8 +36,8 @@ var vmNics = &kind[vmNic, *vmNic]{
 		},
 		"vm_id":        computed("ID of the VM.", stable),
 		"ipv6_address": text(chosen, "IPv6 address. It can be chosen from a static range of a bridged network.", replaces),
-"trunk_vlans": numberSet(optional, "On a bridged network, the VLANs whose tagged frames pass, unfiltered."),
-"unfiltered": flag(false, "On a bridged network, turn anti-spoofing and security groups off."),
+		"trunk_vlans":  numberSet(optional, "On a bridged network, the VLANs whose tagged frames pass, unfiltered."),
+		"unfiltered":   flag(false, "On a bridged network, turn anti-spoofing and security groups off."),
 	},
 }
 
@@ -62,8 +62,8 @@ type vmNic struct {
 	AllowedAddresses []allowedAddress `tfsdk:"allowed_addresses"`
 	VMID             *string          `tfsdk:"vm_id"`
 	IPv6Address      *string          `tfsdk:"ipv6_address"`
-TrunkVLANs []int64 `tfsdk:"trunk_vlans"`
-Unfiltered *bool `tfsdk:"unfiltered"`
+	TrunkVLANs       []int64          `tfsdk:"trunk_vlans"`
+	Unfiltered       *bool            `tfsdk:"unfiltered"`
 }
 
 type allowedAddress struct {
@@ -109,10 +109,10 @@ func (n *vmNic) allowed() []api.AllowedAddress {
 
 // unfilteredUnless omits a setting that is already in effect, because older servers refuse the field.
 func (n *vmNic) unfilteredUnless(current bool) *bool {
-if value(n.Unfiltered) == current {
-return nil
-}
-return ptr(!current)
+	if value(n.Unfiltered) == current {
+		return nil
+	}
+	return ptr(!current)
 }
 
 func (n *vmNic) create(ctx context.Context, s *session) error {
@@ -120,7 +120,7 @@ func (n *vmNic) create(ctx context.Context, s *session) error {
 		return s.AddNIC(ctx, *n.Project, vm, api.NicCreate{
 			Index: &n.Index, Network: n.Network, Address: n.Address, MAC: n.MAC, SecurityGroups: n.SecurityGroups,
 			AllowedAddresses: n.allowed(), MTU: n.MTU, IngressBitsPerSecond: n.Ingress, EgressBitsPerSecond: n.Egress,
-Ipv6Address: n.IPv6Address, TrunkVlans: nonEmpty(n.TrunkVLANs), Unfiltered: n.unfilteredUnless(false),
+			Ipv6Address: n.IPv6Address, TrunkVlans: nonEmpty(n.TrunkVLANs), Unfiltered: n.unfilteredUnless(false),
 		})
 	})
 }
@@ -145,21 +145,21 @@ func (n *vmNic) read(ctx context.Context, s *session) error {
 	n.Network, n.Address, n.IPv6Address, n.MAC = found.Network, found.Address, found.Ipv6Address, &found.MAC
 	n.SecurityGroups, n.MTU = withoutDefault(found.SecurityGroups), found.MTU
 	n.TrunkVLANs, n.Unfiltered = nonEmpty(found.TrunkVlans), ptr(value(found.Unfiltered))
-n.Ingress, n.Egress = found.IngressBitsPerSecond, found.EgressBitsPerSecond
+	n.Ingress, n.Egress = found.IngressBitsPerSecond, found.EgressBitsPerSecond
 	n.AllowedAddresses = convert(found.AllowedAddresses, func(a api.AllowedAddress) allowedAddress { return allowedAddress(a) })
 	return nil
 }
 
 func (n *vmNic) update(ctx context.Context, s *session, old *vmNic) error {
-var vlans []int64
-if !slices.Equal(n.TrunkVLANs, old.TrunkVLANs) {
-vlans = orEmpty(n.TrunkVLANs)
-}
+	var vlans []int64
+	if !slices.Equal(n.TrunkVLANs, old.TrunkVLANs) {
+		vlans = orEmpty(n.TrunkVLANs)
+	}
 	return n.change(ctx, s, func(vm string) (*api.Vm, error) {
 		return s.UpdateNIC(ctx, *n.Project, vm, fmt.Sprint(n.Index), api.NicUpdate{
 			SecurityGroups: orEmpty(n.SecurityGroups), AllowedAddresses: n.allowed(), MTU: ptr(value(n.MTU)),
 			IngressBitsPerSecond: ptr(value(n.Ingress)), EgressBitsPerSecond: ptr(value(n.Egress)),
-TrunkVlans: vlans, Unfiltered: n.unfilteredUnless(value(old.Unfiltered)),
+			TrunkVlans: vlans, Unfiltered: n.unfilteredUnless(value(old.Unfiltered)),
 		})
 	})
 }

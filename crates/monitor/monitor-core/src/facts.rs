@@ -355,6 +355,8 @@ pub struct NetworkProbe {
     pub mac: String,
     /// Those of the nodes that have replied.
     pub heard: Vec<String>,
+    /// The same of its previous probe, if the node was in the network then.
+    pub heard_before: Option<Vec<String>>,
 }
 
 /// A problem of the host's network.

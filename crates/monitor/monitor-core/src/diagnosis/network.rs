@@ -20,7 +20,8 @@ pub(super) const OF_AGENTS: [Check; 6] = [
     FORWARD_SUSPENDED,
 ];
 
-/// Two nodes count as apart only if neither has heard the other: one may have joined the network between their probes.
+/// One missing reply proves nothing: a node may have joined or left the network between two nodes' probes. It must be missing in
+/// both directions, or twice in a row.
 pub(super) fn reachability(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     let mut networks = BTreeMap::<u16, Vec<(&str, &NetworkProbe)>>::new();
     for agent in facts.reported().flat_map(|(_, own)| &own.agents) {
@@ -34,16 +35,22 @@ pub(super) fn reachability(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     let mut apart = BTreeMap::<&str, [BTreeSet<&str>; 2]>::new();
     for members in networks.values() {
         // A bond may reply with another MAC address than its own, so enough replies are as good as the right ones.
-        let misses = |one: &NetworkProbe, other: &NetworkProbe| {
-            one.mac != other.mac && one.heard.len() + 1 < members.len() && !one.heard.contains(&other.mac)
+        let misses = |heard: &[String], other: &NetworkProbe| {
+            heard.len() + 1 < members.len() && !heard.contains(&other.mac)
         };
         for (node, own) in members {
             for (peer, theirs) in members {
-                // The node that hears fewer is the likelier cause.
-                if misses(own, theirs)
-                    && misses(theirs, own)
-                    && (own.heard.len(), node) < (theirs.heard.len(), peer)
-                {
+                let is_confirmed = if misses(&own.heard, theirs) {
+                    // The node that hears fewer is the likelier cause.
+                    (own.heard.len(), node) < (theirs.heard.len(), peer)
+                } else {
+                    own.heard_before.is_some()
+                        && theirs
+                            .heard_before
+                            .as_ref()
+                            .is_some_and(|heard| misses(heard, own))
+                };
+                if own.mac != theirs.mac && misses(&theirs.heard, own) && is_confirmed {
                     let [peers, names] = apart.entry(node).or_default();
                     peers.insert(peer);
                     names.insert(&own.name);

@@ -95,6 +95,7 @@ fn healthy_node(name: &str) -> NodeFacts {
                 network: 0,
                 name: "the shared network".to_owned(),
                 mac: name.to_owned(),
+                heard_before: None,
                 heard: ["a", "b", "c"]
                     .into_iter()
                     .filter(|other| *other != name)
@@ -332,6 +333,14 @@ const FAULTS: &[(&str, &str, Plant)] = &[
     ),
     ("port-forward-suspended@b", "as the agent says", |c| {
         c.network("port-forward-suspended")
+    }),
+    ("guests-unreachable@b", "cannot reach those on a in", |c| {
+        for node in 0..3 {
+            let probe = &mut c.node(node).agents[0].network_probes[0];
+            probe.heard_before = Some(probe.heard.clone());
+            probe.heard.retain(|mac| mac != "b");
+        }
+        c.node(0).agents[0].network_probes[0].heard_before = Some(vec![]);
     }),
     ("host-network@b", "as the agent says", |c| {
         c.network("of-a-later-release")

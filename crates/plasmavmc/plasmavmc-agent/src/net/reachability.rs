@@ -38,6 +38,8 @@ pub(crate) struct NetworkProbe {
     pub(super) mac: String,
     /// Those of the nodes that have replied.
     pub(super) heard: BTreeSet<String>,
+    /// The same of the previous probe, if the node was in the network then.
+    pub(super) heard_before: Option<BTreeSet<String>>,
 }
 
 /// Whether the host's settings let it answer for an address of another interface.
@@ -92,6 +94,7 @@ pub(super) async fn probe(
                 name: target.name,
                 mac: hex::encode(link.addr()?),
                 heard: BTreeSet::new(),
+                heard_before: None,
             };
             Some((link, target.gateway, probe))
         });

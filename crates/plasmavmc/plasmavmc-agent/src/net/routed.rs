@@ -8,7 +8,7 @@ mod host_networks;
 mod reconcile;
 mod tap_setup;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -90,6 +90,8 @@ struct State {
     gate: Gate,
     events: Arc<Events>,
     repairs: reconcile::Repairs,
+    /// The replies to the last probe of each network.
+    heard: BTreeMap<u16, BTreeSet<String>>,
     /// The tables could not be made what they should be.
     behind: bool,
     /// The tables are left alone for now.
@@ -316,6 +318,7 @@ impl Routed {
             events,
             repairs: reconcile::Repairs::new(!is_current),
             behind: false,
+            heard: BTreeMap::new(),
             #[cfg(test)]
             paused: false,
             #[cfg(test)]

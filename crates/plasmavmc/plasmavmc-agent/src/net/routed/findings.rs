@@ -116,11 +116,20 @@ impl Routed {
         });
         let (targets, peers) = (targets.collect(), state.host_networks.peers().len());
         drop(state);
-        reachability::probe(link.address, targets, peers)
+        let mut probes = reachability::probe(link.address, targets, peers)
             .await
             .unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot probe the other nodes");
                 Vec::new()
-            })
+            });
+        let heard = probes
+            .iter()
+            .map(|probe| (probe.network, probe.heard.clone()))
+            .collect();
+        let mut before = std::mem::replace(&mut self.state.lock().await.heard, heard);
+        for probe in &mut probes {
+            probe.heard_before = before.remove(&probe.network);
+        }
+        probes
     }
 }

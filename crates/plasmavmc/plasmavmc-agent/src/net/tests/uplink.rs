@@ -69,7 +69,7 @@ async fn inside() {
     for fault in [
         "ip link set eth0 nomaster",
         "ip link delete hbr-eth0",
-        "ip address add 192.0.2.1/24 dev eth0; ip link set eth0 nomaster",
+        "ip address add 192.0.2.1/24 broadcast + dev eth0; ip link set eth0 nomaster",
     ] {
         shell(fault);
         until(fault, || {
