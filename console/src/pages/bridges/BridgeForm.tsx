@@ -109,7 +109,10 @@ export function BridgeForm({ existing, onClose }: { existing?: Vmc['BridgedNetwo
       })}
       onSubmit={() =>
         existing
-          ? vmc.PUT('/v1/bridged-networks/{network}', { params: { path: { network: name } }, body: { ...config, grants } })
+          ? vmc.PUT('/v1/bridged-networks/{network}', {
+              params: { path: { network: name } },
+              body: { ...config, grants },
+            })
           : vmc.POST('/v1/bridged-networks', { body: { name, config: { ...config, grants } } })
       }
     >
