@@ -363,6 +363,8 @@ pub struct NetworkProbe {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NetworkProblem {
+    /// The project that has caused it, if any.
+    pub project: String,
     /// The name of a check.
     pub check: String,
     /// What is wrong.

@@ -33,7 +33,7 @@ pub(crate) async fn report(State(node): State<Arc<Node>>) -> Result<Json<Value>,
     let (findings, probes) = tokio::join!(node.network.host_findings(), node.network.probe_networks());
     let findings = findings.into_iter();
     let network =
-        findings.map(|found| json!({ "check": found.check, "cause": found.cause, "fix": found.cure }));
+        findings.map(|found| json!({ "check": found.check, "cause": found.cause, "fix": found.cure, "project": found.project.unwrap_or_default() }));
     let network: Vec<Value> = network.collect();
     let (volumes, shared_mounted, shared_volatility) =
         scan.await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;

@@ -188,9 +188,12 @@ impl Cluster {
             "as the agent says".to_owned(),
             "allow it".to_owned(),
         );
-        self.node(1).agents[0]
-            .network
-            .push(NetworkProblem { check, cause, fix });
+        self.node(1).agents[0].network.push(NetworkProblem {
+            check,
+            cause,
+            fix,
+            project: String::new(),
+        });
     }
 }
 

@@ -23,6 +23,8 @@ pub(crate) struct HostFinding {
     pub(crate) check: &'static str,
     pub(crate) cause: String,
     pub(crate) cure: String,
+    /// The tenant that can cause it at will.
+    pub(crate) project: Option<String>,
 }
 
 /// The kinds of guest traffic that cross this host.
@@ -186,6 +188,7 @@ fn finding(firewall: &str, hook: &str, mut commands: Vec<String>) -> Option<Host
     };
     (!commands.is_empty()).then(|| HostFinding {
         check,
+        project: None,
         cause: format!("{firewall} drops {lost}"),
         cure: format!("run: {}", commands.join("; ")),
     })

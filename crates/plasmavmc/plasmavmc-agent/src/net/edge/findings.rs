@@ -53,12 +53,14 @@ impl Edge {
             } else if !status.problem.is_empty() {
                 findings.push(HostFinding {
                     check: "address-unreachable",
+                    project: None,
                     cause: format!("{subject} does not answer: {}", status.problem),
                     cure: format!("remove the cause; see `{show}`"),
                 });
             } else if let Some(first) = status.backends.first().filter(|_| unhealthy == backends) {
                 findings.push(HostFinding {
                     check: "balancer-unhealthy",
+                    project: entry.name.split_once('/').map(|(project, _)| project.to_owned()),
                     cause: format!("{subject} does not answer: no backend passes its health check ({})", first.reason),
                     cure: format!("check the backends' service and security groups, and the firewalls between the nodes; see `{show}`"),
                 });

@@ -20,12 +20,14 @@ impl State {
             .chain(overlay)
             .map(|difference| HostFinding {
                 check: "host-network-drift",
+                project: None,
                 cause: format!("the agent cannot repair the host's network: {difference}"),
                 cure: "remove the cause, and the agent repairs the rest by itself; its log has the details"
                     .to_owned(),
             });
         let gate = self.gate.missing().map(|why| HostFinding {
             check: "firewall-fails-open",
+            project: None,
             cause: format!("guests are unfiltered for a moment whenever the host's ruleset is reloaded: {why}"),
             cure: "give the agent CAP_SYS_ADMIN and a kernel with cls_bpf, sch_htb and sch_ingress, then restart it".to_owned(),
         });
@@ -70,6 +72,7 @@ impl Routed {
         match Links::read() {
             Ok(links) => findings.extend(users.into_iter().filter(|(name, _)| links.lacks_carrier(name)).map(|(name, users)| HostFinding {
                 check: "uplink-down",
+                project: None,
                 cause: format!("`{name}` has no carrier; it is the link for {}", Vec::from_iter(users).join(" and ")),
                 cure: format!("check the cable, the switch port and `ip link show {name}`; until then, migrate the VMs that need it"),
             })),
@@ -84,6 +87,7 @@ impl Routed {
         findings.extend(overlap.map(|overlap| {
             HostFinding {
                 check: "network-overlap",
+                project: None,
                 cause: format!("the guests' range {overlap}"),
                 cure: "give that interface other addresses, or delete the VMs of the shared network and run \
                    `hearth config set networks.routed CIDR` on every node"
