@@ -91,7 +91,7 @@ fn healthy_node(name: &str) -> NodeFacts {
             shared_volatility: None,
             blocked_merges: vec![],
             network: vec![],
-            network_probes: vec![crate::facts::NetworkProbe {
+            network_probes: vec![NetworkProbe {
                 network: 0,
                 name: "the shared network".to_owned(),
                 mac: name.to_owned(),

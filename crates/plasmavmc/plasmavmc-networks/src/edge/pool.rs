@@ -419,7 +419,11 @@ pub async fn release(
                 !pool.is_offered_to(*project) || app.authorizer().project_by_id(*project).is_none()
             });
             if holders.is_empty() {
-                return Err(precondition(format!("several projects hold {address}")).hint(format!("first take the pool from one with `hearth ip-pool update {name} --remove-project NAME`")));
+                return Err(
+                    precondition(format!("several projects hold {address}")).hint(format!(
+                        "first run `hearth ip-pool update {name} --remove-project NAME`"
+                    )),
+                );
             }
         }
         let (project, holder, _) = holders.pop().ok_or_else(missing)?;

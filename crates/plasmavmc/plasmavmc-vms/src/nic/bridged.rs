@@ -26,7 +26,8 @@ pub async fn offered(scope: &Scope<'_>, name: &str) -> Result<Option<(VmNetwork,
 }
 
 fn lan_assigns() -> ApiError {
-    invalid("the LAN's DHCP server assigns the addresses of this bridged network").hint("reserve one for the NIC's MAC address on that server, or choose single addresses from a static range")
+    invalid("the LAN's DHCP server assigns the addresses of this bridged network")
+        .hint("reserve one on that server, or choose single addresses from a static range")
 }
 
 fn not_static(address: std::net::IpAddr, grants: &Grants, network: &str) -> ApiError {
@@ -42,7 +43,11 @@ fn not_static(address: std::net::IpAddr, grants: &Grants, network: &str) -> ApiE
             "{address} is not a static address of bridged network `{network}`"
         ))
     };
-    error.hint(if ranges.is_empty() { format!("a cluster administrator can grant addresses with `hearth bridge update {network} --static-range RANGE`") } else { format!("choose one from {ranges}; an IPv6 address must not have the form of EUI-64") })
+    error.hint(if ranges.is_empty() {
+        format!("ask an administrator for `hearth bridge update {network} --static-range RANGE`")
+    } else {
+        format!("choose one from {ranges}; an IPv6 address must not have the form of EUI-64")
+    })
 }
 
 /// Checks what a port asks for, and did not have `before`, against its network's current grants. Returns the guard that they stay.

@@ -305,11 +305,13 @@ pub(super) fn script(
     format!(
         "{}add table inet {table}\n{}\
          table bridge {table} {{\n{frames}\
-         chain prerouting {{\ntype filter hook prerouting priority -300;\niifgroup {group} meta priority set {group}\niifname vmap {{ {entering} }}\n}}\n\
+         chain prerouting {{\ntype filter hook prerouting priority -300;\n\
+         iifgroup {group} meta priority set {group}\niifname vmap {{ {entering} }}\n}}\n\
          chain input {{\ntype filter hook input priority 0;\niifname vmap {{ {local} }}\n}}\n}}\n\
          table inet {table} {{\n{packets}\
          chain prerouting {{\ntype filter hook prerouting priority raw;\niifname vmap {{ {tracked} }}\n}}\n\
-         chain forward {{\ntype filter hook forward priority 0;\niifname {{ {filters} }} meta priority set {group}\niifname vmap {{ {passing} }}\n}}\n\
+         chain forward {{\ntype filter hook forward priority 0;\n\
+         iifname {{ {filters} }} meta priority set {group}\niifname vmap {{ {passing} }}\n}}\n\
          chain no_dnat {{\ntype nat hook prerouting priority -199;\n\
          iifname {{ {filters} }} meta nfproto ipv4 dnat ip to ip daddr\n{no_dnat6}}}\n\
          chain no_snat {{\ntype nat hook postrouting priority -199;\n\

@@ -49,7 +49,13 @@ impl Edge {
                 .map_or(0, |balancer| balancer.backends.len());
             let unhealthy = status.backends.iter().filter(|backend| !backend.healthy).count();
             if status.announced && !status.problem.is_empty() {
-                findings.push(HostFinding { check: "port-forward-suspended", cause: format!("a port forward of {subject} does not work: {}", status.problem), cure: "remove the cause or the forward; `hearth ip-pool show` names the projects that hold the address".to_owned() });
+                findings.push(HostFinding {
+                    check: "port-forward-suspended",
+                    project: None,
+                    cause: format!("a port forward of {subject} does not work: {}", status.problem),
+                    cure: "remove the cause or the forward; `hearth ip-pool show` names its holders"
+                        .to_owned(),
+                });
             } else if !status.problem.is_empty() {
                 findings.push(HostFinding {
                     check: "address-unreachable",

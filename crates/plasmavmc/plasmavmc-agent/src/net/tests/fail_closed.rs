@@ -2,7 +2,7 @@
 
 use std::net::UdpSocket;
 
-use super::bridged::{bridged, network, offer, start};
+use super::bridged::{bridged, network, offer, set_up, start, until};
 use super::*;
 
 #[test]
@@ -128,7 +128,7 @@ async fn scenario(mut node: Node, dir: &Path, guest: &Wire, outside: &Wire) {
     outside.arrives(&to_closed_port, guest, b"forbidden").await;
     guest.arrives(&spoofed, outside, b"forbidden").await;
     guest.send_frame(&to_host);
-    super::bridged::until("the host hears the guest", || host.recv(&mut [0; 16]).is_ok()).await;
+    until("the host hears the guest", || host.recv(&mut [0; 16]).is_ok()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -143,7 +143,7 @@ async fn routed_inside() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `bridged_ports_fail_closed` in a network namespace of its own"]
 async fn bridged_inside() {
-    super::bridged::set_up(
+    set_up(
         "echo 0 >/proc/sys/net/ipv4/conf/default/rp_filter
         ip link add br0 up type bridge; ip address add 192.0.2.1/24 dev br0
         ip tuntap add lan0 mode tap; ip link set lan0 master br0 up",
