@@ -53,6 +53,7 @@ pub(super) struct Events {
     ruleset: AsyncFd<Socket>,
     seen: Mutex<Seen>,
     wake: Notify,
+    written: Notify,
 }
 
 /// `res_id` of `struct nfgenmsg`.
@@ -95,13 +96,14 @@ impl Events {
             ruleset,
             seen: Mutex::default(),
             wake: Notify::new(),
+            written: Notify::new(),
         })
     }
 
     /// What has happened to the node's tables, up to this moment.
     fn seen(&self) -> MutexGuard<'_, Seen> {
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = (seen.is_written, seen.is_tampered);
+        let (was_written, was_tampered) = (seen.is_written, seen.is_tampered);
         let is_complete = drain(self.ruleset.get_ref(), |datagram| {
             for (kind, body) in netlink::messages(datagram) {
                 self.note(&mut seen, kind, body);
@@ -113,7 +115,10 @@ impl Events {
             seen.is_tampered |= own.is_none() || own != current_generation();
             seen.is_written = true;
         }
-        if before != (seen.is_written, seen.is_tampered) {
+        if seen.is_written && !was_written {
+            self.written.notify_one();
+        }
+        if seen.is_tampered && !was_tampered {
             self.wake.notify_one();
         }
         seen
@@ -147,6 +152,11 @@ impl Events {
     /// Whether another program has changed it since the last call.
     pub(super) fn take_tampered(&self) -> bool {
         std::mem::take(&mut self.seen().is_tampered)
+    }
+
+    /// Waits, next to [`Self::wait`], until the agent has changed the firewall. Cancel-safe.
+    pub(super) async fn written(&self) {
+        self.written.notified().await;
     }
 
     /// Ends the current or next [`Self::wait`].

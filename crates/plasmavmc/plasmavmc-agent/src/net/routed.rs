@@ -536,6 +536,8 @@ impl Routed {
         state.table.forget(&tap);
         state.ipv6.forget(&tap);
         state.attached.remove(id);
+        // It may have been the port that could not be repaired.
+        state.events.wake();
         state.settle().await
     }
 

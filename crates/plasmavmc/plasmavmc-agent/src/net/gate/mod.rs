@@ -228,6 +228,12 @@ impl Gate {
             [generation.wrapping_sub(1), generation].map(|number| GATE_MARK | u32::from(number));
         let marked = format!("meta mark and 0xffff0000 == {GATE_MARK} iifgroup {group}");
         let hook = if family == "arp" { "input" } else { "prerouting" };
+        let names = Vec::from_iter(taps.iter().map(|tap| format!("\"{tap}\""))).join(", ");
+        let elements = if taps.is_empty() {
+            names
+        } else {
+            format!("elements = {{ {names} }}")
+        };
         let unproven = |key: &str| format!("{key} @strict meta priority != {group} return\n");
         // A bridged port's anti-spoofing rules come first. Its security groups see only IP.
         let (priority, unproven_in, unproven_out) = match family {
@@ -240,7 +246,8 @@ impl Gate {
             _ => (-460, String::new(), String::new()),
         };
         let mut text = format!(
-            "table {family} {table} {{\nset ports {{ type ifname; }}\nset strict {{ type ifname; }}\nchain generation_{generation} {{\n}}\n\
+            "table {family} {table} {{\nset ports {{ type ifname; {elements} }}\nset strict {{ type ifname; {elements} }}\n\
+             chain generation_{generation} {{\n}}\n\
              chain outdated {{\ntype filter hook {hook} priority -480;\n{marked} meta mark != {previous} meta mark != {current} drop\n}}\n\
              chain checked {{\ntype filter hook {hook} priority {priority};\n\
              {unproven_in}{marked} iifname @ports meta mark set 0 meta priority set 0\n}}\n"
@@ -253,14 +260,7 @@ impl Gate {
                  oifgroup {group} meta priority != {current:#x} meta priority set 0\n}}\n"
             );
         }
-        text += "}\n";
-        if !taps.is_empty() {
-            let taps = Vec::from_iter(taps.iter().map(|tap| format!("\"{tap}\""))).join(", ");
-            for set in ["ports", "strict"] {
-                text += &format!("add element {family} {table} {set} {{ {taps} }}\n");
-            }
-        }
-        text
+        text + "}\n"
     }
 
     /// Stops requiring the [`proof_of_presence`], which the next agent may be too old to write.

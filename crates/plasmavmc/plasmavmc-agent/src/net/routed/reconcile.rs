@@ -309,6 +309,10 @@ async fn run(state: &Mutex<State>) -> std::io::Result<()> {
         let is_tick = tokio::select! {
             () = next_tick(LOOK) => true,
             woken = events.wait() => woken.map(|()| false)?,
+            () = events.written() => {
+                state.lock().await.advance_gate().await;
+                continue;
+            }
         };
         let mut state = state.lock().await;
         #[cfg(test)]
