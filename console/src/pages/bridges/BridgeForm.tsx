@@ -23,9 +23,19 @@ const ADDRESSING = [
   { value: 'range', label: 'A range that Hearth assigns' },
 ];
 
+const LISTS = [
+  ['static_ranges', 'static-range'],
+  ['ipv6_prefixes', 'ipv6-prefix'],
+  ['trunk_vlans', 'trunk-vlan'],
+  ['trusted_projects', 'trust-project'],
+] as const;
+
+const list = (text: string) => (words(text).length > 0 ? words(text) : undefined);
+
 /** Creates a bridged network, or edits `existing`. */
 export function BridgeForm({ existing, onClose }: { existing?: Vmc['BridgedNetwork'] } & Closable) {
   const old = existing?.config ?? {};
+  const granted = existing?.grants ?? {};
   const { values, bind } = useForm({
     name: existing?.name ?? '',
     kind: old.uplink ? 'uplink' : 'bridge',
@@ -40,6 +50,10 @@ export function BridgeForm({ existing, onClose }: { existing?: Vmc['BridgedNetwo
     all: old.all_projects ?? false,
     projects: old.projects ?? [],
     customMacs: old.custom_macs ?? false,
+    staticRanges: granted.static_ranges?.join(', ') ?? '',
+    prefixes: granted.ipv6_prefixes?.join(', ') ?? '',
+    trunkVlans: granted.trunk_vlans?.join(', ') ?? '',
+    trusted: granted.trusted_projects?.join(', ') ?? '',
   });
   const { name, kind, device, vlan, subnet, range, gateway, all, customMacs } = values;
   const [exceptions, projects] = [words(values.exceptions), all ? [] : values.projects];
@@ -56,6 +70,12 @@ export function BridgeForm({ existing, onClose }: { existing?: Vmc['BridgedNetwo
     projects,
     custom_macs: customMacs,
   };
+  const grants = {
+    static_ranges: list(values.staticRanges),
+    ipv6_prefixes: list(values.prefixes),
+    trunk_vlans: list(values.trunkVlans)?.map(Number),
+    trusted_projects: list(values.trusted),
+  };
   const options = [
     flag(kind, device),
     flag('node-interface', [
@@ -68,6 +88,9 @@ export function BridgeForm({ existing, onClose }: { existing?: Vmc['BridgedNetwo
       : flag('lan-dhcp', !!old.addresses),
     flag('all-projects', all),
     flag('allow-project', projects),
+    LISTS.map(([key, option]) =>
+      grants[key] ? flag(option, grants[key].map(String)) : flag('clear', granted[key] && key.replace('_', '-')),
+    ),
     customMacs !== (old.custom_macs ?? false) && boolFlag('custom-macs', customMacs),
   ];
   return (
@@ -80,13 +103,17 @@ export function BridgeForm({ existing, onClose }: { existing?: Vmc['BridgedNetwo
       terraform={terraform('hearth_bridged_network', name, {
         name,
         ...config,
+        ...grants,
         all_projects: all || undefined,
         custom_macs: customMacs || undefined,
       })}
       onSubmit={() =>
         existing
-          ? vmc.PUT('/v1/bridged-networks/{network}', { params: { path: { network: name } }, body: config })
-          : vmc.POST('/v1/bridged-networks', { body: { name, config } })
+          ? vmc.PUT('/v1/bridged-networks/{network}', {
+              params: { path: { network: name } },
+              body: { ...config, grants },
+            })
+          : vmc.POST('/v1/bridged-networks', { body: { name, config: { ...config, grants } } })
       }
     >
       {!existing && <NameField {...bind('name')} />}
@@ -129,6 +156,14 @@ export function BridgeForm({ existing, onClose }: { existing?: Vmc['BridgedNetwo
           label="Let projects choose MAC addresses"
           hint="They can then impersonate hosts of the LAN."
           {...bind('customMacs')}
+        />
+        <TextField label="Static addresses" placeholder="192.0.2.20-192.0.2.29" {...bind('staticRanges')} />
+        <TextField label="IPv6 prefixes" placeholder="2001:db8:1::/64" {...bind('prefixes')} />
+        <TextField label="Trunk VLANs" placeholder="10, 20" pattern="[\d\s,]*" {...bind('trunkVlans')} />
+        <TextField
+          label="Trusted projects"
+          hint="They may have unfiltered and trunk NICs, and can then impersonate hosts of the LAN."
+          {...bind('trusted')}
         />
       </Advanced>
     </FormDialog>

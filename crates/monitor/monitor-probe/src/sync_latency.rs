@@ -1,7 +1,5 @@
 //! Asks Chainfire members and FlareDB stores how slow their disks are.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use futures::future::join_all;
@@ -42,14 +40,20 @@ impl Probe {
     }
 }
 
+#[cfg(not(target_os = "linux"))]
+const fn device(_: &Path) -> Option<String> {
+    None
+}
+
 /// `None` for file systems without a block device of their own, such as ZFS.
+#[cfg(target_os = "linux")]
 fn device(directory: &Path) -> Option<String> {
-    let number = fs::metadata(directory).ok()?.dev();
+    let number = std::os::unix::fs::MetadataExt::dev(&std::fs::metadata(directory).ok()?);
     // Linux's encoding of device numbers.
     let (major, minor) = (
         (number >> 8) & 0xfff,
         (number & 0xff) | ((number >> 12) & 0xf_ff00),
     );
-    let link = fs::read_link(format!("/sys/dev/block/{major}:{minor}")).ok()?;
+    let link = std::fs::read_link(format!("/sys/dev/block/{major}:{minor}")).ok()?;
     Some(link.file_name()?.to_str()?.to_owned())
 }

@@ -40,6 +40,29 @@ pub struct BridgedNetworkConfig {
     /// The projects that may use the network.
     #[serde(default)]
     pub projects: Vec<String>,
+    /// Replaces the network's grants. Default: they stay as they are. A response has them next to `config`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grants: Option<BridgedGrants>,
+}
+
+/// What NICs on a bridged network may do beyond IPv4 from an assigned address.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct BridgedGrants {
+    /// Addresses that projects may choose for their NICs: `FIRST-LAST`, a CIDR block or one address, in IPv4 or IPv6. Nothing else on
+    /// the LAN may use them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub static_ranges: Vec<String>,
+    /// The LAN's IPv6 prefixes, in which guests may use their EUI-64 addresses. Default: filtered NICs carry no IPv6.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ipv6_prefixes: Vec<String>,
+    /// The VLAN IDs that trunk NICs may carry.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub trunk_vlans: Vec<u16>,
+    /// The projects that may have unfiltered and trunk NICs. They can then impersonate any host of the LAN and of those VLANs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub trusted_projects: Vec<String>,
 }
 
 /// The addresses that Hearth assigns on a bridged network.
@@ -80,6 +103,9 @@ pub struct BridgedNetwork {
     pub name: String,
     /// Its settings. A project sees only `vlan`, `addresses` and `custom_macs`.
     pub config: BridgedNetworkConfig,
+    /// Its grants. A project does not see `trusted_projects`.
+    #[serde(default)]
+    pub grants: BridgedGrants,
     /// Its state on each node that runs VMs. Empty for a project.
     #[serde(default)]
     pub nodes: Vec<BridgedNetworkNode>,

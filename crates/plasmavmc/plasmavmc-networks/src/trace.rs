@@ -7,7 +7,7 @@ use iam_client::OpContext;
 use plasmavmc_client::edge::TransportProtocol;
 use plasmavmc_client::trace::{Trace, TraceRequest, TraceStep};
 use plasmavmc_client::types::SecurityRule;
-use plasmavmc_core::trace::{self, Endpoint, External, Forward, Packet, Segment, Step, Topology};
+use plasmavmc_core::trace::{self, Endpoint, External, Forward, Packet, Segment, Step, Topology, Verdict};
 use plasmavmc_core::{DEFAULT_GROUP, NetworkMode, Phase, Traffic};
 use plasmavmc_hub::config::PlasmaConfig;
 use plasmavmc_store::Stored;
@@ -67,8 +67,8 @@ fn port(view: &VmView, port: &Port, config: &PlasmaConfig) -> trace::Port {
     }
 }
 
-/// The project's floating IPs and load balancers.
-fn external(record: &EdgeRecord, views: &[VmView]) -> Vec<External> {
+/// The project's floating IPs and load balancers. For a guest, a node's address is the node's.
+fn external(record: &EdgeRecord, views: &[VmView], from_guest: bool) -> Vec<External> {
     let forward = |target: Target, traffic, target_port| {
         let view = views.iter().find(|view| view.record.value.id == target.vm)?;
         let nic = view.record.value.port(target.nic)?;
@@ -78,21 +78,25 @@ fn external(record: &EdgeRecord, views: &[VmView]) -> Vec<External> {
             target_port,
         })
     };
-    let floating = record.floating_ips.iter().map(|(name, ip)| {
-        let attached = ip.attached.and_then(|target| forward(target, Traffic::Any, 0));
-        let ports = ip.forwards.iter().filter_map(|ports| {
-            let traffic = match ports.protocol {
-                TransportProtocol::Tcp => Traffic::Tcp(ports.port, ports.last_port),
-                TransportProtocol::Udp => Traffic::Udp(ports.port, ports.last_port),
-            };
-            forward(ports.target, traffic, ports.target_port)
+    let floating = record
+        .floating_ips
+        .iter()
+        .filter(|(_, ip)| !(from_guest && ip.allocation.is_nodes))
+        .map(|(name, ip)| {
+            let attached = ip.attached.and_then(|target| forward(target, Traffic::Any, 0));
+            let ports = ip.forwards.iter().filter_map(|ports| {
+                let traffic = match ports.protocol {
+                    TransportProtocol::Tcp => Traffic::Tcp(ports.port, ports.last_port),
+                    TransportProtocol::Udp => Traffic::Udp(ports.port, ports.last_port),
+                };
+                forward(ports.target, traffic, ports.target_port)
+            });
+            External {
+                name: name.clone(),
+                address: ip.allocation.address,
+                forwards: Some(attached.into_iter().chain(ports).collect()),
+            }
         });
-        External {
-            name: name.clone(),
-            address: ip.allocation.address,
-            forwards: Some(attached.into_iter().chain(ports).collect()),
-        }
-    });
     let balancers = record.load_balancers.iter().map(|(name, balancer)| External {
         name: name.clone(),
         address: balancer.allocation.address,
@@ -101,7 +105,12 @@ fn external(record: &EdgeRecord, views: &[VmView]) -> Vec<External> {
     floating.chain(balancers).collect()
 }
 
-async fn topology(scope: &Scope<'_>, views: &[VmView], config: &PlasmaConfig) -> Result<Topology, ApiError> {
+async fn topology(
+    scope: &Scope<'_>,
+    views: &[VmView],
+    config: &PlasmaConfig,
+    from: &str,
+) -> Result<Topology, ApiError> {
     let mut ports = Vec::new();
     for view in views {
         let all = view.record.value.ports();
@@ -111,6 +120,9 @@ async fn topology(scope: &Scope<'_>, views: &[VmView], config: &PlasmaConfig) ->
                 .map(|nic| port(view, nic, config)),
         );
     }
+    let from_guest = ports.iter().any(|port| {
+        port.name.split('/').next() == from.split('/').next() || port.address.to_string() == from
+    });
     let edge = scope.store.edge(Some(scope.project.id)).await?;
     let groups = scope.store.security_groups(scope.project.id).await?.into_iter();
     Ok(Topology {
@@ -120,7 +132,7 @@ async fn topology(scope: &Scope<'_>, views: &[VmView], config: &PlasmaConfig) ->
         external: edge
             .projects
             .values()
-            .flat_map(|project| external(&project.value, views))
+            .flat_map(|project| external(&project.value, views, from_guest))
             .collect(),
         groups: groups
             .map(|group| (group.name, Vec::from_iter(group.rules)))
@@ -177,6 +189,62 @@ fn candidates<'a>(
     Ok(ports)
 }
 
+/// The NICs that an end of a trace stands for, also behind a floating IP.
+fn ports_of<'a>(end: Endpoint<'a>, topology: &'a Topology) -> Vec<&'a String> {
+    match end {
+        Endpoint::Port(port) => vec![&port.name],
+        Endpoint::Address(address) => {
+            let own = topology
+                .ports
+                .iter()
+                .filter(|port| port.address == address || port.ipv6.is_some_and(|own| own == address));
+            let external = topology
+                .external
+                .iter()
+                .filter(|external| external.address == address);
+            let targets = external
+                .flat_map(|external| external.forwards.iter().flatten())
+                .map(|forward| &forward.target);
+            own.map(|port| &port.name).chain(targets).collect()
+        }
+    }
+}
+
+/// A step for each node of these NICs whose kernel may not do what the configuration says. The details are for administrators.
+async fn node_steps(
+    scope: &Scope<'_>,
+    views: &[VmView],
+    ports: &[&String],
+) -> Result<Vec<TraceStep>, ApiError> {
+    let vms = views.iter().map(|view| &view.record.value);
+    let involved = vms.filter(|vm| {
+        ports
+            .iter()
+            .any(|port| port.split('/').next() == Some(vm.name.as_str()))
+    });
+    let mut steps = Vec::new();
+    for name in std::collections::BTreeSet::from_iter(involved.map(|vm| &vm.placed.node)) {
+        let node = scope.store.node(name).await?.filter(|node| node.alive);
+        let detail = match node.map(|node| node.info.value.network.unwrap_or_default()) {
+            None => {
+                format!("the agent of node {name} is down, so its kernel may differ from this configuration")
+            }
+            Some(network) if network.has_drifted || network.overlay_error.is_some() => {
+                format!("the kernel of node {name} differs from this configuration; `hearth status` says how")
+            }
+            Some(_) => continue,
+        };
+        steps.push(TraceStep {
+            stage: "node".to_owned(),
+            verdict: Verdict::Unknown.as_str().to_owned(),
+            detail,
+            security_group: None,
+            rule: None,
+        });
+    }
+    Ok(steps)
+}
+
 fn wire_step(step: Step) -> TraceStep {
     let (group, rule) = step.rule.unzip();
     TraceStep {
@@ -221,7 +289,7 @@ pub async fn trace(
     let (_, vms) = scope.store.vms_of(scope.project.id).await?;
     let vms = vms.into_iter().map(|value| Stored { value, revision: 0 });
     let views = scope.store.with_observations(vms.collect()).await?;
-    let topology = topology(&scope, &views, app.config()).await?;
+    let topology = topology(&scope, &views, app.config(), &request.from).await?;
     let names_ipv6 = |text: &str| text.parse::<IpAddr>().is_ok_and(|address| address.is_ipv6());
     let ipv6 =
         request.ipv6 || traffic == Traffic::ICMPV6 || names_ipv6(&request.from) || names_ipv6(&request.to);
@@ -238,10 +306,21 @@ pub async fn trace(
         },
     )
     .map_err(|error| refused(&error))?;
+    let doubts = node_steps(
+        &scope,
+        &views,
+        &[from, to].map(|end| ports_of(end, &topology)).concat(),
+    )
+    .await?;
+    let verdict = if doubts.is_empty() {
+        traced.verdict()
+    } else {
+        Verdict::Unknown
+    };
     Ok(Trace {
-        verdict: traced.verdict().as_str().to_owned(),
+        verdict: verdict.as_str().to_owned(),
         source: traced.source.map(|address| address.to_string()),
         destination: traced.destination.map(|address| address.to_string()),
-        steps: traced.steps.into_iter().map(wire_step).collect(),
+        steps: traced.steps.into_iter().map(wire_step).chain(doubts).collect(),
     })
 }

@@ -7,6 +7,7 @@ mod external;
 mod guest_disks;
 mod keys;
 mod machines;
+mod network;
 mod node;
 mod projects;
 mod slow_disks;
@@ -34,6 +35,7 @@ pub fn diagnose(facts: &ClusterFacts) -> Vec<Finding> {
         node::processes(machine, own, lost_quorum, &mut findings);
     }
     slow_disks::all(facts, &mut findings);
+    network::reachability(facts, &mut findings);
     stores::chainfire(facts, lost_quorum, &mut findings);
     // Everything else depends on Chainfire.
     if !lost_quorum {

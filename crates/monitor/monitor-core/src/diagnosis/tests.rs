@@ -91,6 +91,17 @@ fn healthy_node(name: &str) -> NodeFacts {
             shared_volatility: None,
             blocked_merges: vec![],
             network: vec![],
+            network_probes: vec![NetworkProbe {
+                network: 0,
+                name: "the shared network".to_owned(),
+                mac: name.to_owned(),
+                heard_before: None,
+                heard: ["a", "b", "c"]
+                    .into_iter()
+                    .filter(|other| *other != name)
+                    .map(str::to_owned)
+                    .collect(),
+            }],
         }],
         guards: vec![GuardFacts {
             node: name.to_owned(),
@@ -177,9 +188,12 @@ impl Cluster {
             "as the agent says".to_owned(),
             "allow it".to_owned(),
         );
-        self.node(1).agents[0]
-            .network
-            .push(NetworkProblem { check, cause, fix });
+        self.node(1).agents[0].network.push(NetworkProblem {
+            check,
+            cause,
+            fix,
+            project: String::new(),
+        });
     }
 }
 
@@ -323,6 +337,41 @@ const FAULTS: &[(&str, &str, Plant)] = &[
     ("input-drop@b", "as the agent says", |c| c.network("input-drop")),
     ("network-overlap@b", "as the agent says", |c| {
         c.network("network-overlap")
+    }),
+    ("host-network-drift@b", "as the agent says", |c| {
+        c.network("host-network-drift")
+    }),
+    ("firewall-fails-open@b", "as the agent says", |c| {
+        c.network("firewall-fails-open")
+    }),
+    ("uplink-down@b", "as the agent says", |c| c.network("uplink-down")),
+    ("address-unreachable@b", "as the agent says", |c| {
+        c.network("address-unreachable")
+    }),
+    ("balancer-unhealthy@b", "as the agent says", |c| {
+        c.network("balancer-unhealthy")
+    }),
+    (
+        "guests-unreachable@b",
+        "cannot reach those on a, c in the shared network",
+        |c| {
+            for node in 0..3 {
+                c.node(node).agents[0].network_probes[0]
+                    .heard
+                    .retain(|mac| node != 1 && mac != "b");
+            }
+        },
+    ),
+    ("port-forward-suspended@b", "as the agent says", |c| {
+        c.network("port-forward-suspended")
+    }),
+    ("guests-unreachable@b", "cannot reach those on a in", |c| {
+        for node in 0..3 {
+            let probe = &mut c.node(node).agents[0].network_probes[0];
+            probe.heard_before = Some(probe.heard.clone());
+            probe.heard.retain(|mac| mac != "b");
+        }
+        c.node(0).agents[0].network_probes[0].heard_before = Some(vec![]);
     }),
     ("host-network@b", "as the agent says", |c| {
         c.network("of-a-later-release")

@@ -79,28 +79,28 @@ async fn inside() {
     ip_forward(0);
     let (_lan, guest) = (Neighbor::plug("eth0", LAN), Neighbor::plug("hv0", GUEST));
     let mut host = Host::open("node01", dir.path()).unwrap();
-    host.check().await.unwrap();
+    host.forward_for_guests().await.unwrap();
     let second = Neighbor::plug("eth1", SECOND);
-    host.check().await.unwrap();
+    host.forward_for_guests().await.unwrap();
     assert!(guest.reaches(LAN) && guest.reaches(SECOND) && second.is_cut_off_from(LAN));
 
     sh("nft flush ruleset");
     assert!(second.reaches(LAN), "it is the rule that stops the packet");
     host = Host::open("node01", dir.path()).unwrap();
-    host.check().await.unwrap();
+    host.forward_for_guests().await.unwrap();
     assert!(second.is_cut_off_from(LAN));
 
     // Docker starts, or the administrator makes the host a router, and later stops that.
     ip_forward(1);
-    host.check().await.unwrap();
+    host.forward_for_guests().await.unwrap();
     assert!(second.reaches(LAN));
     ip_forward(0);
-    host.check().await.unwrap();
+    host.forward_for_guests().await.unwrap();
     assert!(guest.reaches(LAN) && second.is_cut_off_from(LAN));
 
     firewalls(&guest, dir.path()).await;
 
-    host.check().await.unwrap();
+    host.forward_for_guests().await.unwrap();
     restore_host(dir.path()).await.unwrap();
     assert_eq!(
         sh("cd /proc/sys/net/ipv4/conf; cat eth0/forwarding eth1/forwarding; nft list ruleset"),
@@ -110,7 +110,12 @@ async fn inside() {
 
 /// Each firewall blocks the guest and is named, and the suggested commands let the guest through.
 async fn firewalls(guest: &Neighbor, dir: &Path) {
-    let findings = async || host_firewall::findings(GUEST.parse().ok(), false).await.unwrap();
+    let traffic = |bridges: &[&str]| host_firewall::Traffic {
+        guest: GUEST.parse().ok(),
+        bridges: bridges.iter().map(ToString::to_string).collect(),
+        ..Default::default()
+    };
+    let findings = async || host_firewall::findings(&traffic(&[])).await.unwrap();
     let docker =
         "iptables -N DOCKER-USER; iptables -A DOCKER-USER -j RETURN; iptables -A FORWARD -j DOCKER-USER
                   iptables -A FORWARD -i docker0 -j ACCEPT; iptables -P FORWARD DROP";
@@ -165,7 +170,8 @@ async fn firewalls(guest: &Neighbor, dir: &Path) {
         "iptables -P FORWARD DROP; iptables -A FORWARD -s 10.77.0.0/16 -j ACCEPT; iptables -A FORWARD -d 10.77.0.0/16 -j ACCEPT",
     );
     assert_eq!(findings().await, [], "the guests are allowed by address");
-    let bridged = host_firewall::findings(GUEST.parse().ok(), true).await.unwrap();
+    sh("[ ! -d /proc/sys/net/bridge ] || echo 0 >/proc/sys/net/bridge/bridge-nf-call-iptables");
+    let bridged = host_firewall::findings(&traffic(&["br0"])).await.unwrap();
     let cures: Vec<&str> = bridged.iter().map(|finding| finding.cure.as_str()).collect();
     // The legacy table still has its policy from above.
     let expected = ["iptables", "iptables-legacy"];

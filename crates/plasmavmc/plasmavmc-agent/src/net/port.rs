@@ -2,6 +2,7 @@
 
 use ipnet::Ipv4Net;
 use plasmavmc_client::agent::Nic;
+use plasmavmc_core::bridged_port::BridgedOptions;
 use plasmavmc_core::nic::{AddressRange, MAX_NICS, MTU_RANGE, MacAddress};
 use plasmavmc_hypervisor::MachineId;
 
@@ -28,6 +29,7 @@ pub(crate) struct PortOptions {
     pub(crate) ingress_bits_per_second: u64,
     /// Limit of the traffic from the guest; 0 for none.
     pub(crate) egress_bits_per_second: u64,
+    pub(crate) bridged: BridgedOptions,
 }
 
 /// What each port of a VM knows about all its NICs.
@@ -39,6 +41,8 @@ pub(crate) struct NicSummary {
     pub(crate) network: u16,
     pub(crate) address: Ipv4Net,
     pub(crate) has_ipv6: bool,
+    /// Of a bridged NIC; no DHCP server tells the guest of them.
+    pub(crate) static_addresses: Vec<std::net::IpAddr>,
 }
 
 impl NicSummary {
@@ -50,6 +54,13 @@ impl NicSummary {
             network: nic.network.try_into().ok()?,
             address: Ipv4Net::new(nic.address.parse().ok()?, nic.prefix_length.try_into().ok()?).ok()?,
             has_ipv6: !nic.ipv6_address.is_empty(),
+            static_addresses: nic
+                .static_ipv4
+                .then_some(&nic.address)
+                .into_iter()
+                .chain([&nic.static_ipv6])
+                .filter_map(|text| text.parse().ok())
+                .collect(),
         })
     }
 }
@@ -96,6 +107,16 @@ impl PortOptions {
             mtu: mtu.transpose()?,
             ingress_bits_per_second: nic.ingress_bits_per_second,
             egress_bits_per_second: nic.egress_bits_per_second,
+            bridged: BridgedOptions {
+                static_ipv4: nic.static_ipv4,
+                static_ipv6: nic.static_ipv6.parse().ok(),
+                trunk_vlans: nic
+                    .trunk_vlans
+                    .iter()
+                    .filter_map(|vlan| u16::try_from(*vlan).ok())
+                    .collect(),
+                unfiltered: nic.unfiltered,
+            },
         })
     }
 }

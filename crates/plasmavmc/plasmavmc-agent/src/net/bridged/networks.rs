@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{BridgeStatus, BridgedNetwork};
 use plasmavmc_core::bridge::{InterfaceName, VLAN_RANGE};
+use plasmavmc_core::bridged_port::Grants;
 use plasmavmc_core::nic::MacAddress;
 
 use super::uplink::{Uplinks, bridge_of};
@@ -13,22 +14,33 @@ use super::{devices, dhcp};
 use crate::net::error::NetError;
 use crate::net::ip;
 
+/// A network manager may still be at work during the first attempts to repair an uplink.
+const REPAIR_RETRIES: u8 = 3;
+
 /// A bridged network on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::net) struct Network {
-    name: String,
-    generation: u64,
+    pub(super) name: String,
+    pub(super) generation: u64,
     /// The host's bridge.
     pub(super) bridge: String,
     /// The interface that the agent puts into that bridge.
-    uplink: Option<String>,
+    pub(super) uplink: Option<String>,
     pub(super) vlan: Option<u16>,
     pub(super) dhcp: Option<dhcp::Settings>,
     pub(super) macs: BTreeSet<MacAddress>,
+    pub(super) grants: Grants,
+    /// The ports whose project may go unfiltered.
+    pub(super) trusted_macs: BTreeSet<MacAddress>,
 }
 
 /// By number.
 pub(in crate::net) type Networks = BTreeMap<u16, Network>;
+
+/// What cannot be read grants nothing.
+fn parsed<T: std::str::FromStr + Ord>(texts: &[String]) -> BTreeSet<T> {
+    texts.iter().filter_map(|text| text.parse().ok()).collect()
+}
 
 fn network(node: &str, sent: &BridgedNetwork) -> Option<(u16, Network)> {
     let interface = sent.node_interfaces.get(node).unwrap_or(&sent.interface);
@@ -55,7 +67,17 @@ fn network(node: &str, sent: &BridgedNetwork) -> Option<(u16, Network)> {
                 .filter_map(|server| server.parse().ok())
                 .collect(),
         }),
-        macs: sent.macs.iter().filter_map(|mac| mac.parse().ok()).collect(),
+        macs: parsed(&sent.macs),
+        trusted_macs: parsed(&sent.trusted_macs),
+        grants: Grants {
+            static_ranges: parsed(&sent.static_ranges),
+            ipv6_prefixes: parsed(&sent.ipv6_prefixes),
+            trunk_vlans: sent
+                .trunk_vlans
+                .iter()
+                .filter_map(|vlan| u16::try_from(*vlan).ok())
+                .collect(),
+        },
     };
     Some((sent.number.try_into().ok()?, network))
 }
@@ -83,6 +105,8 @@ pub(in crate::net) struct Setup {
     /// Failures that last until the network is updated, by number and generation: each attempt may interrupt the host's traffic.
     failures: BTreeMap<(u16, u64), String>,
     has_vlans: bool,
+    /// How often the move of an uplink that has worked before may still fail, by network.
+    retries: BTreeMap<u16, u8>,
 }
 
 impl Setup {
@@ -92,6 +116,7 @@ impl Setup {
             uplinks,
             failures: BTreeMap::new(),
             has_vlans: false,
+            retries: BTreeMap::new(),
         }
     }
 
@@ -150,6 +175,12 @@ impl Setup {
         moved: &mut bool,
     ) -> Result<(), NetError> {
         devices::require_br_netfilter().await?;
+        if let Some(interface) = &network.uplink
+            && self.uplinks.reset_if_broken(interface).await?
+        {
+            *moved = true;
+            self.retries.insert(number, REPAIR_RETRIES);
+        }
         let prepared = async {
             if network.vlan.is_some() && !self.has_vlans {
                 devices::require_vlans(&self.node).await?;
@@ -165,9 +196,13 @@ impl Setup {
         };
         if let Err(error) = prepared.await {
             tracing::warn!(error = %chain(&error), network = network.name, "cannot set up a bridged network");
-            self.failures.insert((number, network.generation), chain(&error));
+            match self.retries.get_mut(&number) {
+                Some(left @ 1..) => *left -= 1,
+                _ => drop(self.failures.insert((number, network.generation), chain(&error))),
+            }
             return Err(error);
         }
+        self.retries.remove(&number);
         // An interface that is missing may still appear.
         match &network.uplink {
             Some(interface) if !ip::exists(interface) => {

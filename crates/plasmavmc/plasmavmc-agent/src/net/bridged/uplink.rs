@@ -176,6 +176,35 @@ impl Uplinks {
         uplink.is_some_and(|uplink| !uplink.pending) && ip::exists(&bridge_of(interface))
     }
 
+    /// Puts an interface back into its bridge. If that is gone, or another program has configured the interface again, it undoes the
+    /// move instead and returns true, so that [`Self::bridge`] can start again.
+    pub(super) async fn reset_if_broken(&mut self, interface: &str) -> Result<bool, NetError> {
+        let Some(mut uplink) = self.record.uplinks.get(interface).cloned() else {
+            return Ok(false);
+        };
+        let is_loose = |link: Option<Value>| link.is_some_and(|link| link["master"].is_null());
+        if !is_loose(ip::link(interface).await?) {
+            return Ok(false);
+        }
+        let (bridge, lock) = (bridge_of(interface), Lock::acquire().await?);
+        // Another agent of this machine may have been first.
+        if is_loose(ip::link(interface).await?) {
+            if ip::exists(&bridge) {
+                if Addressing::of(interface).await? == (Addressing::default(), None) {
+                    return ip::batch(&format!("link set dev {interface} master {bridge}\n"))
+                        .await
+                        .map(|()| false);
+                }
+                uplink.addressing = Addressing::of(&bridge).await?.0;
+            }
+            uplink.pending = true;
+            self.roll_back(interface, &uplink, &lock).await?;
+        } else {
+            self.write(interface, None)?;
+        }
+        Ok(true)
+    }
+
     /// Puts an interface into its bridge, or leaves it as it was. `peers` are other nodes' addresses.
     pub(super) async fn bridge(&mut self, interface: &str, peers: &[IpAddr]) -> Result<(), NetError> {
         let (bridge, lock) = (bridge_of(interface), Lock::acquire().await?);
