@@ -33,6 +33,7 @@ pub(crate) fn api() -> Api<App> {
         "The cluster's health, metrics, logs and notifications.",
         routes,
     )
+    .essential(&["/"])
     .timestamp("delivered_ms", TimeUnit::Milliseconds, "delivered_at")
     .timestamp("ends_ms", TimeUnit::Milliseconds, "ends_at")
     .timestamp("checked_ms", TimeUnit::Milliseconds, "checked_at")

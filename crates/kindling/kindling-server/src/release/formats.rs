@@ -346,7 +346,12 @@ pub(super) static FORMATS: &[Format] = &[
         blocks: true,
         since: Later,
         prefixes: &["/plasmavmc/v1/vms/", "/plasmavmc/v1/snapshots/"],
-        uses: Uses::When(|record| has_field(record, "bridged")),
+        uses: Uses::When(|record| {
+            has_field(&record["nics"], "bridged")
+                || ["ipv6_address", "trunk_vlans", "unfiltered"]
+                    .iter()
+                    .any(|name| has_field(&record["config"], name))
+        }),
         what: "bridged NICs with static addresses, IPv6, VLAN trunks or no filter",
         fix: "remove these options",
     },

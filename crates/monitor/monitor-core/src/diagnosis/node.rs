@@ -56,7 +56,8 @@ pub(super) fn host(machine: &Machine, facts: &NodeFacts, findings: &mut Vec<Find
         findings.push(
             check
                 .unwrap_or(HOST_NETWORK)
-                .finding(node, &problem.cause, &problem.fix),
+                .finding(node, &problem.cause, &problem.fix)
+                .in_project(&problem.project),
         );
     }
 }
