@@ -45,7 +45,7 @@ echo '/dev/md0 / ext4 rw' >proc/mounts
 echo '9999.0 0' >proc/uptime
 echo in_sync | tee sys/block/md0/md/dev-sd{a,b}2/state
 echo own | tee var/lib/hearth/disk root/.ssh/authorized_keys dev/sd{a,b}1/kernel
-touch image/root/.ssh/authorized_keys
+touch image/root/.ssh/{authorized,more}_keys
 
 stage $a
 says 'without system slots'
@@ -55,6 +55,10 @@ says 'do not match'
 refused try $a 60
 stage $a
 says spare=$a
+test ! -e root/.ssh/more_keys
+echo 1 >sys/block/md0/md/degraded
+refused try $a 60
+echo 0 >sys/block/md0/md/degraded
 
 echo "a power cut during the trial"
 os try $a 60
@@ -68,7 +72,7 @@ says 'lost power'
 echo "a healthy trial becomes the default on both disks"
 os try $a 60
 boot sda
-echo 'holds its lease' >health
+echo 'guard-a ready holds its lease' >health
 os after-boot
 boot sdb
 test "$(cat proc/cmdline)" = "initrd=x hearth.root=UUID=1 quiet hearth.image=$a"
@@ -78,7 +82,7 @@ echo "an unhealthy one falls back"
 stage $b
 os try $b 60
 boot sda
-echo 'does not hold its lease' >health
+echo 'guard-a ready fenced' >health
 os after-boot
 test -e run/rebooting
 boot sda
@@ -90,10 +94,19 @@ says 'not healthy after 60 s'
 echo "the next image replaces the spare one"
 os try $b 60
 boot sda
-echo 'holds its lease' >health
+echo 'guard-a ready holds its lease' >health
 os after-boot
 says previous=$a
+mkdir -p system/$a/usr/share/hearth && echo 1 >system/$a/usr/share/hearth/built
+if says previous; then false; fi
 stage cccccccccccccccc
 test "$(echo system/*)" = "system/$b system/cccccccccccccccc"
 test ! -e dev/sdb1/$a
 test "$(cat var/lib/hearth/disk root/.ssh/authorized_keys | xargs)" = "own own"
+
+echo "the installer's commands"
+os unpack $a <(tar -cz -C image .)
+test -e root/.ssh/more_keys
+mkdir -p new/loader/entries
+os make-bootable new $a health health quiet
+grep -x "  APPEND quiet hearth.image=$a" new/syslinux.cfg
