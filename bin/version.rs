@@ -16,7 +16,8 @@ pub(crate) fn emit() {
 
 /// Debug builds name no commit, so that a commit does not rebuild them.
 fn checked_out() -> Option<String> {
-    if std::env::var_os("PROFILE")? != "release" {
+    // Not `PROFILE`: `dist` inherits from `dev`.
+    if std::env::var_os("CARGO_CFG_DEBUG_ASSERTIONS").is_some() {
         return None;
     }
     for name in ["HEAD", "logs/HEAD"] {

@@ -17,7 +17,10 @@ env:
 
 jobs:
   cli:
+    # A system whose build fails does not hold up the packages.
+    continue-on-error: true
     strategy:
+      fail-fast: false
       matrix:
         include:
           - { runner: ubuntu-22.04-arm, system: linux-arm64, program: hearth }

@@ -8,7 +8,7 @@ use super::{etcdctl, is_one_database, token};
 
 #[test]
 fn two_machines_and_a_witness_survive_the_loss_of_any_one() -> Result<()> {
-    if test_env::requires_full("three machines") {
+    if test_env::requires_full("losing each of two machines and a witness") {
         return Ok(());
     }
     Machines::scenario(3, &[store::NEED], |machines| {
