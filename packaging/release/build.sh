@@ -51,6 +51,11 @@ fi
 build=$("$programs/hearth" --version | cut -d ' ' -f 2)
 [ "$("$programs/hearthd" --version)" = "hearthd $build" ] || die "\`hearth\` and \`hearthd\` in $programs differ in version; build both"
 version=${build%+*}
+# The SBOM, the units and the provider come from the checkout.
+case $build in
+"$(<"$top/bin/VERSION")" | "$(<"$top/bin/VERSION")+g$(git -C "$top" rev-parse HEAD | cut -c 1-8)") ;;
+*) die "the programs in $programs are $build, which is not this checkout; build them again" ;;
+esac
 out=$(realpath -m "${out:-$target/releases/$build}")
 [ -z "$(ls -A "$out" 2>/dev/null)" ] || die "$out is not empty; delete it, or choose another --out"
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$top" log -1 --format=%ct)}

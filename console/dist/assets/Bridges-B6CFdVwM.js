@@ -1,1 +1,0 @@
-export{t as BridgePage}from"./Bridges-DHGthla6.js";

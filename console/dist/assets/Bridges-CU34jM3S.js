@@ -1,0 +1,1 @@
+export{t as BridgePage}from"./Bridges-C8jZ_yG1.js";

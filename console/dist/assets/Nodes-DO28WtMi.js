@@ -1,0 +1,1 @@
+export{r as Nodes}from"./Nodes-CC_2_AuG.js";
