@@ -16,7 +16,11 @@ use crate::rust_api::{arguments, is_test, parse, text};
 pub const AREAS: [(&str, &[&str]); 5] = [
     (
         "cli-json",
-        &["bin/hearth/src", "crates/base/hearth-node/src/cluster_file.rs"],
+        &[
+            "bin/hearth/src",
+            "crates/base/hearth-node/src/cluster_file.rs",
+            "crates/plasmavmc/plasmavmc-client/src/startup.rs",
+        ],
     ),
     (
         "powerdns",
