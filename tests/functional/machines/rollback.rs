@@ -101,6 +101,15 @@ fn a_rollback_names_what_the_older_build_cannot_read() -> Result<()> {
                 "{format}: {second}"
             );
         }
+        node.done("vm update web --deletion-protection false")?;
+        node.done("vm delete web --wait")?;
+        let trashed = refusal(node, SECOND.0)?;
+        ensure!(
+            trashed
+                .lines()
+                .any(|row| row.starts_with("start-order") && row.contains("default/web")),
+            "{trashed}"
+        );
         ensure!(node.pid("plasmavmc")? == before, "a process was restarted");
         node.hearth("cluster rollback --to 3333333333333333")
             .refused()?

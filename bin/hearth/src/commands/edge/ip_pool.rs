@@ -23,6 +23,9 @@ fn ranges(pool: &IpPool) -> String {
 }
 
 fn usage(pool: &IpPool) -> String {
+    if pool.node.is_some() {
+        return "shared".to_owned();
+    }
     format!("{} of {}", pool.allocated, pool.size)
 }
 

@@ -332,28 +332,37 @@ pub(super) static FORMATS: &[Format] = &[
         id: "start-order",
         blocks: true,
         since: Later,
-        prefixes: &["/plasmavmc/v1/vms/", "/plasmavmc/v1/snapshots/"],
+        prefixes: &[
+            "/plasmavmc/v1/vms/",
+            "/plasmavmc/v1/snapshots/",
+            "/plasmavmc/v1/trash/",
+        ],
         uses: Uses::When(|record| {
             ["start_order", "start_delay_s", "shutdown_timeout_s"]
                 .iter()
                 .any(|name| has_field(record, name))
         }),
         what: "VMs and snapshots with a start order, start delay or shutdown timeout",
-        fix: "set these to `default` with `hearth vm update`, and delete the snapshots",
+        fix: "set these to `default` with `hearth vm update`, delete the snapshots, and purge such VMs from the trash",
     },
     Format {
         id: "bridged-ports",
         blocks: true,
         since: Later,
-        prefixes: &["/plasmavmc/v1/vms/", "/plasmavmc/v1/snapshots/"],
+        prefixes: &[
+            "/plasmavmc/v1/vms/",
+            "/plasmavmc/v1/snapshots/",
+            "/plasmavmc/v1/trash/",
+        ],
         uses: Uses::When(|record| {
             has_field(&record["nics"], "bridged")
+                || has_field(&record["vm"]["nics"], "bridged")
                 || ["ipv6_address", "trunk_vlans", "unfiltered"]
                     .iter()
                     .any(|name| has_field(&record["config"], name))
         }),
         what: "bridged NICs with static addresses, IPv6, VLAN trunks or no filter",
-        fix: "remove these options",
+        fix: "remove these options, delete the snapshots, and purge such VMs from the trash",
     },
     Format {
         id: "node-addresses",
