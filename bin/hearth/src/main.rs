@@ -9,12 +9,7 @@
 
 #![cfg_attr(
     not(target_os = "linux"),
-    expect(
-        dead_code,
-        unused_imports,
-        unused_variables,
-        reason = "the node's commands are left out"
-    )
+    expect(dead_code, unused_imports, reason = "the node's commands are left out")
 )]
 
 use std::process::ExitCode;

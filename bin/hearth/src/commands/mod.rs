@@ -66,6 +66,7 @@ use plasmavmc_client::PlasmaClient;
 
 use crate::cli::{Cli, Cluster, Command, Global, Join, TOKEN_VARIABLE, Up};
 use crate::cluster::status;
+#[cfg(target_os = "linux")]
 use crate::cluster::unit_files::InstallUnits;
 #[cfg(target_os = "linux")]
 use crate::cluster::{config, doctor, down, init, join, up};

@@ -120,7 +120,7 @@ async fn tool<T: serde::de::DeserializeOwned>(arguments: Vec<std::ffi::OsString>
     #[cfg(target_os = "linux")]
     let program = crate::cluster::supervisor::hearthd()?;
     #[cfg(not(target_os = "linux"))]
-    let program: std::path::PathBuf = crate::failure::needs_linux()?;
+    let program: PathBuf = crate::failure::needs_linux()?;
     let output = tokio::process::Command::new(&program)
         .arg("chainfire-tool")
         .args(arguments)
