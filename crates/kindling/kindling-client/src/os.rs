@@ -108,13 +108,18 @@ pub enum OsUpdate {
     /// Replace the spare slot with an image whose files were uploaded as releases.
     Stage(SignedImage),
     /// Reboot into the spare slot. It becomes the default if the node gets healthy.
-    Boot {
-        /// The image in that slot.
-        image: Release,
-        /// Seconds after the boot within which the node must be healthy.
-        #[schema(minimum = 60, maximum = 7200)]
-        health_timeout_s: u32,
-    },
+    Boot(TrialBoot),
+}
+
+/// One boot of the image in the spare slot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct TrialBoot {
+    /// The image in that slot.
+    pub image: Release,
+    /// Seconds after the boot within which the node must be healthy.
+    #[schema(minimum = 60, maximum = 7200)]
+    pub health_timeout_s: u32,
 }
 
 impl KindlingClient {

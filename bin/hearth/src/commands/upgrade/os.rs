@@ -5,7 +5,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
 use hearth_types::{ErrorKind, Name};
-use kindling_client::os::{OsActivity, OsStatus, OsUpdate};
+use kindling_client::os::{OsActivity, OsStatus, OsUpdate, TrialBoot};
 use kindling_client::release::Release;
 use serde::Serialize;
 
@@ -315,10 +315,10 @@ async fn reboot(
         // Again, because a drain can take hours.
         gate(env, machines, machine).await?;
         note(format!("rebooting {name} into image {image}"));
-        let step = OsUpdate::Boot {
+        let step = OsUpdate::Boot(TrialBoot {
             image: image.clone(),
             health_timeout_s: rollout.health_timeout,
-        };
+        });
         Ok(machine.kindling(env).await?.update_os(&step).await?)
     }
     .await;

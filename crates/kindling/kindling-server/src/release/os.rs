@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::fs::write_atomic;
-use kindling_client::os::{KEY_FILE, OsActivity, OsStatus, OsUpdate, SignedImage};
+use kindling_client::os::{KEY_FILE, OsActivity, OsStatus, OsUpdate, SignedImage, TrialBoot};
 
 use crate::app::invalid;
 
@@ -83,13 +83,13 @@ pub(crate) async fn update(uploads: &Path, step: &OsUpdate) -> Result<(), ApiErr
     }
     let args = match step {
         OsUpdate::Stage(image) => admit(image, uploads, &Path::new("/etc/hearth").join(KEY_FILE))?,
-        OsUpdate::Boot {
+        OsUpdate::Boot(TrialBoot {
             image,
             health_timeout_s: seconds @ 60..=7200,
-        } => {
+        }) => {
             vec!["try".into(), image.to_string().into(), seconds.to_string().into()]
         }
-        OsUpdate::Boot { .. } => {
+        OsUpdate::Boot(TrialBoot { .. }) => {
             return Err(invalid("invalid `health_timeout_s`").hint("use 60 to 7200 seconds"));
         }
     };
