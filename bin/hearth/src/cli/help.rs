@@ -19,6 +19,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
             "backup",
             "trash",
             "group",
+            "device",
             "quota",
             "op",
             "events",

@@ -8,6 +8,7 @@ pub(crate) mod cluster;
 pub(crate) mod cluster_backup;
 pub(crate) mod config;
 pub(crate) mod db;
+pub(crate) mod device;
 pub(crate) mod dns;
 pub(crate) mod edge;
 mod guest;
@@ -33,6 +34,7 @@ pub(crate) mod vm;
 pub(crate) mod vm_hardware;
 pub(crate) mod vm_settings;
 pub(crate) mod vm_snapshot;
+pub(crate) mod vm_transfer;
 pub(crate) mod vm_update;
 pub(crate) mod volume;
 
@@ -178,6 +180,9 @@ pub(crate) enum Command {
     /// Manage private networks (VPCs)
     #[command(subcommand)]
     Network(Network),
+    /// Offer PCI, GPU and USB devices of the nodes to VMs
+    #[command(subcommand)]
+    Device(device::Device),
     /// Manage bridged networks, which put VMs on a LAN of the hosts
     #[command(subcommand)]
     Bridge(bridge::Bridge),

@@ -84,6 +84,9 @@ pub(crate) struct QuotaSet {
     /// Number of trash items
     #[arg(long, value_parser = count_setting)]
     trash_items: Option<QuotaSetting>,
+    /// Number of passthrough devices
+    #[arg(long, value_parser = count_setting)]
+    devices: Option<QuotaSetting>,
     /// Number of primary DNS zones
     #[arg(long, value_parser = count_setting)]
     dns_zones: Option<QuotaSetting>,
@@ -130,6 +133,7 @@ impl QuotaSet {
             (ResourceKind::BackupBytes, self.backup_size),
             (ResourceKind::BackupSchedules, self.backup_schedules),
             (ResourceKind::TrashItems, self.trash_items),
+            (ResourceKind::Devices, self.devices),
             (ResourceKind::DnsZones, self.dns_zones),
             (ResourceKind::DnsNames, self.dns_names),
             (ResourceKind::DnsBytes, self.dns_size),

@@ -14,6 +14,10 @@ use super::vm_update::VmUpdateArgs;
 pub(crate) enum Vm {
     /// Create and start a VM
     Create(Box<VmCreate>),
+    /// Import a whole VM from Proxmox, libvirt, VMware or an OVA. It is stopped afterwards
+    Import(Box<super::vm_transfer::VmImport>),
+    /// Write a running or stopped VM with its volumes to an OVA file
+    Export(super::vm_transfer::VmExport),
     /// List the project's VMs
     List,
     /// Show a VM
@@ -221,7 +225,7 @@ pub(crate) struct VmCreate {
     /// Do not install the SSH keys of your profile
     #[arg(long, conflicts_with = "ssh_key")]
     pub(crate) no_ssh_keys: bool,
-    /// File with cloud-init user data, plain or compressed with gzip
+    /// File with user data for cloud-init, Ignition or Talos, plain or compressed with gzip
     #[arg(long)]
     pub(crate) user_data: Option<PathBuf>,
     /// Label (repeatable)

@@ -25,11 +25,23 @@ pub(crate) struct HardwareArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     tpm: Option<bool>,
     /// Bus of the root disk (default: virtio)
-    #[arg(long, ignore_case = true, value_parser = one_of::<DiskBus>(&["virtio", "sata"]))]
+    #[arg(long, ignore_case = true, value_parser = disk_bus())]
     disk_bus: Option<DiskBus>,
     /// Model of the network card (default: virtio)
-    #[arg(long, ignore_case = true, value_parser = one_of::<NicModel>(&["virtio", "e1000"]))]
+    #[arg(long, ignore_case = true, value_parser = nic_model())]
     nic_model: Option<NicModel>,
+    /// Buses of the volumes, in the order of attachment; the last applies to all further ones (default: virtio)
+    #[arg(long, value_name = "BUSES", value_delimiter = ',', ignore_case = true, value_parser = disk_bus())]
+    volume_bus: Vec<DiskBus>,
+    /// Give the guest a cloud-init drive (default: true, but false for an imported VM)
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    cloud_init: Option<bool>,
+    /// Pass through a device from `hearth device list` (repeatable; replaces the VM's devices)
+    #[arg(long, value_name = "NAME")]
+    device: Vec<String>,
+    /// Remove all passthrough devices
+    #[arg(long, conflicts_with = "device")]
+    no_devices: bool,
     /// Devices to boot from, in order (default: disk,cdrom)
     #[arg(long, value_name = "DEVICES", value_delimiter = ',', ignore_case = true, value_parser = one_of::<BootDevice>(&["disk", "cdrom"]))]
     boot_order: Vec<BootDevice>,
@@ -46,7 +58,26 @@ fn one_of<T: DeserializeOwned + Clone + Send + Sync + 'static>(
         .try_map(|word| serde_json::from_value(word.to_lowercase().into()))
 }
 
+pub(super) fn disk_bus() -> impl TypedValueParser<Value = DiskBus> {
+    one_of(&["virtio", "sata", "scsi", "pvscsi"])
+}
+
+pub(super) fn nic_model() -> impl TypedValueParser<Value = NicModel> {
+    one_of(&["virtio", "e1000", "e1000e", "vmxnet3"])
+}
+
 impl HardwareArgs {
+    /// The settings that the options return to their defaults.
+    pub(super) fn reset(&self) -> impl Iterator<Item = &'static str> {
+        let all = [
+            ("volume_buses", self.volume_bus == [DiskBus::Virtio]),
+            ("no_cloud_init", self.cloud_init == Some(true)),
+            ("devices", self.no_devices),
+        ];
+        all.into_iter()
+            .filter_map(|(name, is_reset)| is_reset.then_some(name))
+    }
+
     /// Changes the settings whose options were given.
     pub(crate) fn apply(&self, settings: &mut VmSettings) {
         // Each of these two follows the other, unless both are given.
@@ -62,6 +93,13 @@ impl HardwareArgs {
         settings.disk_bus = self.disk_bus.or(settings.disk_bus);
         settings.nic_model = self.nic_model.or(settings.nic_model);
         settings.cdrom_drives = self.cdrom_drives.or(settings.cdrom_drives);
+        settings.no_cloud_init = self.cloud_init.map_or(settings.no_cloud_init, |on| !on);
+        if !self.volume_bus.is_empty() {
+            settings.volume_buses.clone_from(&self.volume_bus);
+        }
+        if !self.device.is_empty() {
+            settings.devices.clone_from(&self.device);
+        }
         if !self.boot_order.is_empty() {
             settings.boot_order.clone_from(&self.boot_order);
         }
@@ -79,7 +117,7 @@ pub(crate) fn word(value: &impl Serialize) -> String {
 }
 
 /// The rows of `hearth vm show` and `hearth image show`.
-pub(crate) fn rows(settings: &VmSettings) -> [(&'static str, String); 8] {
+pub(crate) fn rows(settings: &VmSettings) -> [(&'static str, String); 11] {
     let boot_order: Vec<_> = settings.boot_order.iter().map(word).collect();
     [
         ("os", word(&settings.os)),
@@ -87,6 +125,12 @@ pub(crate) fn rows(settings: &VmSettings) -> [(&'static str, String); 8] {
         ("secure boot", word(&settings.secure_boot)),
         ("tpm", word(&settings.tpm)),
         ("disk bus", word(&settings.disk_bus)),
+        (
+            "volume buses",
+            Vec::from_iter(settings.volume_buses.iter().map(word)).join(","),
+        ),
+        ("cloud-init", word(&settings.no_cloud_init.then_some(false))),
+        ("devices", settings.devices.join(", ")),
         ("nic model", word(&settings.nic_model)),
         ("boot order", boot_order.join(",")),
         ("cdrom drives", word(&settings.cdrom_drives)),

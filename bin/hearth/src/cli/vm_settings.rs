@@ -53,6 +53,11 @@ impl SettingsArgs {
         let mut given = VmSettings::default();
         self.apply(&mut given)?;
         let mut patch = given.to_map();
+        patch.extend(
+            self.hardware
+                .reset()
+                .map(|name| (name.to_owned(), serde_json::Value::Null)),
+        );
         // `false` is the default, which the settings omit.
         if let Some(protected) = self.deletion_protection {
             patch.insert("deletion_protection".to_owned(), protected.into());

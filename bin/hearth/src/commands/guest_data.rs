@@ -14,6 +14,7 @@ use crate::output::note;
 
 /// More than any valid file has, even in UTF-16.
 const MAX_FILE_BYTES: u64 = 2 << 20;
+const SMALLEST_USER_DATA_LIMIT: usize = 32 << 10;
 
 /// The keys of all files, one `authorized_keys` line each.
 pub(super) fn ssh_keys(files: &[PathBuf]) -> Result<Vec<String>> {
@@ -52,7 +53,11 @@ pub(super) fn ssh_keys(files: &[PathBuf]) -> Result<Vec<String>> {
 /// The value for the request's `user_data`.
 pub(super) fn user_data(file: &Path) -> Result<String> {
     const WHAT: &str = "user data file";
-    let data = UserData::from_bytes(&read(WHAT, file)?, Limits::default().max_user_data_bytes)
+    let bytes = read(WHAT, file)?;
+    // Only the server knows its limit, so compressed data is unpacked no further than it has to be.
+    let data = UserData::from_bytes(&bytes, SMALLEST_USER_DATA_LIMIT)
+        .or_else(|_| UserData::from_bytes(&bytes, Limits::default().max_user_data_bytes))
+        .or_else(|_| UserData::from_bytes(&bytes, plasmavmc_core::MAX_USER_DATA_LIMIT))
         .map_err(|error| refused(WHAT, file, error))?;
     if let Some(warning) = data.warning() {
         note(format!("warning: user data `{}`: {warning}", file.display()));

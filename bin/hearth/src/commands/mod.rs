@@ -15,6 +15,7 @@ mod databases;
 mod db;
 #[cfg(target_os = "linux")]
 mod db_recover;
+mod device;
 mod dns;
 mod edge;
 mod events;
@@ -25,6 +26,7 @@ mod guest_data;
 mod iam;
 mod image;
 mod inventory;
+mod local_disk;
 mod logs;
 mod maintenance;
 mod man;
@@ -50,6 +52,8 @@ mod upgrade;
 mod usage;
 pub(crate) mod vm;
 mod vm_backup;
+mod vm_export;
+mod vm_import;
 mod vm_snapshot;
 mod vm_update;
 mod volume;
@@ -187,6 +191,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Backup(command) => backup::run(&env, command).await,
         Command::Group(command) => group::run(&env, command).await,
         Command::Network(command) => network::run(&env, command).await,
+        Command::Device(command) => device::run(&env, command).await,
         Command::Bridge(command) => bridge::run(&env, command).await,
         Command::Overlay(command) => overlay::run(&env, command).await,
         Command::IpPool(command) => edge::ip_pool::run(&env, command).await,

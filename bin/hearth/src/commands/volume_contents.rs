@@ -18,7 +18,7 @@ use crate::failure::fail;
 use crate::output::{Progress, bytes};
 
 /// Shows progress in steps of 10 %.
-fn show(progress: &mut Progress, doing: &str, done: u64, total: u64) {
+pub(super) fn show(progress: &mut Progress, doing: &str, done: u64, total: u64) {
     let tenths = done.saturating_mul(10).checked_div(total).unwrap_or(10);
     progress.show(format!("{doing}: {} %", tenths * 10));
 }
@@ -36,15 +36,19 @@ pub(super) async fn upload(
         let expected = checksum::resolve(value, None, &file_name).await?;
         checksum::verify(&expected, &args.file).await?;
     }
+    let flattened = if args.raw {
+        None
+    } else {
+        super::local_disk::flattened(&args.file, false).await?
+    };
+    let file = flattened.as_ref().map_or(&args.file, |(path, _)| path);
     let (doing, progress) = (format!("uploading into `{name}`"), Mutex::new(Progress::new()));
     let sent = move |done, total| {
         if let Ok(mut progress) = progress.lock() {
             show(&mut progress, &doing, done, total);
         }
     };
-    Ok(client
-        .upload_volume(project, name, &args.file, args.raw, sent)
-        .await?)
+    Ok(client.upload_volume(project, name, file, args.raw, sent).await?)
 }
 
 #[derive(Serialize)]
@@ -55,7 +59,30 @@ struct Downloaded<'a> {
 }
 
 /// A download in progress, which is removed unless it has been renamed.
-struct Partial(PathBuf);
+pub(super) struct Partial(PathBuf);
+
+pub(super) fn unwritable(path: &Path) -> String {
+    format!("cannot write `{}`", path.display())
+}
+
+impl Partial {
+    pub(super) fn create(path: &Path, force: bool) -> Result<(Self, File)> {
+        check_target(path, force)?;
+        let partial = Self(path.with_file_name(format!(".hearth-download-{:016x}", rand::random::<u64>())));
+        let file = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&partial.0);
+        Ok((partial, file.with_context(|| unwritable(path))?))
+    }
+
+    pub(super) fn keep(self, file: &File, path: &Path, force: bool) -> Result<()> {
+        file.sync_all().with_context(|| unwritable(path))?;
+        check_target(path, force)?;
+        fs::rename(&self.0, path).with_context(|| unwritable(path))
+    }
+}
 
 impl Drop for Partial {
     fn drop(&mut self) {
@@ -92,24 +119,14 @@ pub(super) async fn download(
     args: &VolumeDownload,
 ) -> Result<()> {
     let path = &args.file;
-    check_target(path, args.force)?;
-    let unwritable = || format!("cannot write `{}`", path.display());
-    let partial = Partial(path.with_file_name(format!(".hearth-download-{:016x}", rand::random::<u64>())));
-    let file = File::options()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(&partial.0);
-    let file = file.with_context(unwritable)?;
+    let (partial, file) = Partial::create(path, args.force)?;
     let (doing, mut progress) = (format!("downloading `{name}`"), Progress::new());
     let mut received = |done, total| show(&mut progress, &doing, done, total);
     let size_bytes = client
         .download_volume(project, name, (&file, path), &mut received)
         .await?;
     drop(progress);
-    file.sync_all().with_context(unwritable)?;
-    check_target(path, args.force)?;
-    fs::rename(&partial.0, path).with_context(unwritable)?;
+    partial.keep(&file, path, args.force)?;
     let file = path.display().to_string();
     let people = [
         ("volume", name.to_string()),

@@ -2,7 +2,7 @@
 
 use plasmavmc_client::agent::{ImageRef, VmSpec};
 use plasmavmc_client::hardware::{self as wire, DiskBus, GuestOs, NicModel};
-use plasmavmc_hypervisor::{BootDevice, Firmware, Hardware, MAX_CDROMS, Medium};
+use plasmavmc_hypervisor::{BootDevice, DiskBus as Bus, Firmware, Hardware, MAX_CDROMS, Medium, PcieNic};
 
 use crate::disks::image_format;
 use crate::error::VmError;
@@ -21,7 +21,28 @@ pub(crate) fn of(spec: &VmSpec, media: &[Option<Medium>]) -> Result<Hardware, Vm
         wire::BootDevice::Cdrom => BootDevice::Cdrom,
         _ => BootDevice::Disk,
     };
+    if spec.devices.len() != settings.devices.len() {
+        return Err(VmError::Spec(
+            "the VM has no passthrough devices on this node; set them again with `hearth vm update --device`"
+                .into(),
+        ));
+    }
+    let has_ignition =
+        matches!(spec.hypervisor.as_str(), "" | "kvm") && plasmavmc_core::is_ignition(&spec.user_data);
     Ok(Hardware {
+        root_bus: settings.disk_bus.map(bus).unwrap_or_default(),
+        volume_buses: settings.volume_buses.iter().copied().map(bus).collect(),
+        pcie_nic: match settings.nic_model {
+            Some(NicModel::E1000e) => Some(PcieNic::E1000e),
+            Some(NicModel::Vmxnet3) => Some(PcieNic::Vmxnet3),
+            _ => None,
+        },
+        devices: spec
+            .devices
+            .iter()
+            .map(|device| device.functions.clone().into_iter().collect())
+            .collect(),
+        ignition: has_ignition.then(|| spec.user_data.clone()),
         nics: Vec::new(),
         firmware: match (settings.has_uefi(), settings.has_secure_boot()) {
             (_, true) => Firmware::SecureBoot,
@@ -63,4 +84,18 @@ pub(crate) async fn medium(node: &Node, image: Option<&ImageRef>) -> Result<Opti
         path: crate::disks::cached_image(node, image).await?,
         format: image_format(&image.format)?,
     }))
+}
+
+const fn bus(bus: DiskBus) -> Bus {
+    match bus {
+        DiskBus::Sata => Bus::Sata,
+        DiskBus::Scsi => Bus::Scsi,
+        DiskBus::Pvscsi => Bus::Pvscsi,
+        _ => Bus::Virtio,
+    }
+}
+
+/// A rescue image always gets its keys.
+pub(crate) fn has_cloud_init(spec: &VmSpec) -> bool {
+    spec.rescue.is_some() || !spec.settings().is_ok_and(|settings| settings.no_cloud_init)
 }

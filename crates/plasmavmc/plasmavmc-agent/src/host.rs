@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use plasmavmc_client::agent::{HostFeature, HostInfo, RunningPlatform, VmSpec};
+use plasmavmc_client::agent::{HostDevice, HostFeature, HostInfo, RunningPlatform, VmSpec};
 use plasmavmc_hypervisor::{Hypervisor, Machine, Platform};
 
 use crate::node::Node;
@@ -33,6 +33,14 @@ pub(crate) fn info(hypervisor: &dyn Hypervisor) -> Option<HostInfo> {
         name: feature.name.to_owned(),
         missing: feature.missing.clone(),
     });
+    let devices = hypervisor.host_devices().into_iter().map(|device| HostDevice {
+        address: device.address,
+        id: device.id,
+        description: device.description,
+        driver: device.driver,
+        iommu_group: device.iommu_group,
+        unavailable: device.unavailable,
+    });
     Some(HostInfo {
         qemu_version: host.qemu_version.clone(),
         machine_types: host.machine_types.clone(),
@@ -41,6 +49,7 @@ pub(crate) fn info(hypervisor: &dyn Hypervisor) -> Option<HostInfo> {
         cpu_flags: host.cpu_flags.clone(),
         address_bits: host.address_bits,
         features: features.collect(),
+        devices: devices.collect(),
     })
 }
 

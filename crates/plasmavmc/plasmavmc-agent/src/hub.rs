@@ -32,6 +32,8 @@ const PROTOCOL: u32 = 1;
 const WHERE_ROUTED: [&str; 3] = [plasmavmc_client::nics::FEATURE, "security_groups", "networks"];
 /// What this agent can do beyond the first protocol.
 const FEATURES: &[&str] = &[
+    plasmavmc_client::devices::FEATURE,
+    plasmavmc_client::hardware::EXTENDED_FEATURE,
     plasmavmc_client::guest::FEATURE,
     plasmavmc_client::trash::FEATURE,
     plasmavmc_client::startup::FEATURE,

@@ -1541,6 +1541,40 @@ pub struct HostInfo {
     /// the most physical address bits that a guest can use
     #[prost(uint32, optional, tag = "7")]
     pub address_bits: ::core::option::Option<u32>,
+    #[prost(message, repeated, tag = "120")]
+    pub devices: ::prost::alloc::vec::Vec<HostDevice>,
+}
+/// A PCI function or a USB device.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HostDevice {
+    /// "0000:01:00.0", or the USB port "1-2.3"
+    #[prost(string, tag = "1")]
+    pub address: ::prost::alloc::string::String,
+    /// vendor and product, "10de:2684"
+    #[prost(string, tag = "2")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub description: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub driver: ::prost::alloc::string::String,
+    #[prost(uint32, optional, tag = "5")]
+    pub iommu_group: ::core::option::Option<u32>,
+    /// why it cannot be passed through
+    #[prost(string, optional, tag = "6")]
+    pub unavailable: ::core::option::Option<::prost::alloc::string::String>,
+}
+/// A device that a VM has claimed on this node.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PassthroughDevice {
+    /// of its mapping
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// the id that each address must have
+    #[prost(map = "string, string", tag = "2")]
+    pub functions: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HostFeature {
@@ -2071,6 +2105,9 @@ pub struct VmSpec {
     /// changes of ssh_keys and user_data; above 0 it is part of the instance id (feature "vm_update")
     #[prost(uint32, tag = "101")]
     pub guest_data_revision: u32,
+    /// feature "passthrough"
+    #[prost(message, repeated, tag = "120")]
+    pub devices: ::prost::alloc::vec::Vec<PassthroughDevice>,
     /// replaces the VM's id as SMBIOS UUID and in the instance id (feature "guest_identity")
     #[prost(string, optional, tag = "70")]
     pub guest_uuid: ::core::option::Option<::prost::alloc::string::String>,

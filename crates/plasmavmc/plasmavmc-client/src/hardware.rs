@@ -8,6 +8,8 @@ use utoipa::ToSchema;
 use crate::settings::{VmDetails, VmSettings, is_default};
 use crate::{ClientError, PlasmaClient};
 
+/// The agent feature for [`VmSettings::has_extended_hardware`], and for more than 64 KiB of user data.
+pub const EXTENDED_FEATURE: &str = "extended_hardware";
 /// Most CD-ROM drives of a VM.
 pub const MAX_CDROM_DRIVES: u8 = 2;
 /// Most data disks that a VM is created with.
@@ -24,7 +26,7 @@ pub enum Firmware {
     Uefi,
 }
 
-/// The bus of a root disk.
+/// The bus of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -33,6 +35,10 @@ pub enum DiskBus {
     Virtio,
     /// AHCI, for guests without virtio drivers.
     Sata,
+    /// virtio-scsi.
+    Scsi,
+    /// VMware's paravirtual SCSI controller.
+    Pvscsi,
 }
 
 /// The model of a network card.
@@ -44,6 +50,10 @@ pub enum NicModel {
     Virtio,
     /// Intel 82540EM, for guests without virtio drivers.
     E1000,
+    /// Intel 82574L.
+    E1000e,
+    /// VMware's paravirtual card.
+    Vmxnet3,
 }
 
 /// The kind of a guest's operating system.
@@ -182,6 +192,17 @@ impl VmSettings {
             || self.os == Some(GuestOs::Windows)
             || self.cdrom_drives.is_some_and(|drives| drives > 0)
             || !self.boot_order.is_empty()
+            || self.has_extended_hardware()
+            || !self.devices.is_empty()
+    }
+
+    /// Whether the VM has SCSI, e1000e, vmxnet3, buses for its volumes, or no cloud-init drive.
+    #[must_use]
+    pub fn has_extended_hardware(&self) -> bool {
+        matches!(self.disk_bus, Some(DiskBus::Scsi | DiskBus::Pvscsi))
+            || matches!(self.nic_model, Some(NicModel::E1000e | NicModel::Vmxnet3))
+            || !self.volume_buses.is_empty()
+            || self.no_cloud_init
     }
 
     /// Takes from `defaults` the firmware and device models that are not set here and do not contradict what is.

@@ -23,6 +23,9 @@ pub struct NodeHost {
     pub cpu_flags: Vec<String>,
     /// Optional features, which guests get where they are available.
     pub features: Vec<HostFeature>,
+    /// Its PCI and USB devices.
+    #[serde(default)]
+    pub devices: Vec<crate::devices::NodeDevice>,
     /// What the node's agent supports, such as `uefi` or `tpm`.
     pub agent_features: Vec<String>,
     /// The named CPU models that every node can run.

@@ -29,6 +29,7 @@ pub mod bridges;
 pub mod checksum;
 mod console;
 pub mod contents;
+pub mod devices;
 pub mod edge;
 pub mod events;
 pub mod guard;
@@ -61,6 +62,7 @@ pub mod trash;
 pub mod types;
 pub mod update;
 mod usage_types;
+pub mod vm_transfer;
 mod volume_types;
 
 pub use console::Console;

@@ -44,6 +44,17 @@ pub struct VmSettings {
     /// Model of the network card. Default: `virtio`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nic_model: Option<NicModel>,
+    /// Buses of the volumes, in the order in which they were attached; the last applies to all further ones. Default: `virtio`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(max_items = 12)]
+    pub volume_buses: Vec<DiskBus>,
+    /// The guest gets no cloud-init drive, and is not pointed to the metadata service. Imported VMs have this set.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub no_cloud_init: bool,
+    /// Names of device mappings. The VM gets one PCI or USB device of its node for each entry.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(max_items = 8)]
+    pub devices: Vec<String>,
     /// Devices to boot from, in order. Default: `disk`, then `cdrom`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 2)]

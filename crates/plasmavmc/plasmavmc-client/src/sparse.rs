@@ -62,7 +62,7 @@ impl Encoder {
     }
 
     /// Like [`Self::extent`] for a single zero, which is sent all the same so that the receiver does not time out.
-    pub(crate) fn keep_alive(&mut self, offset: u64) -> Bytes {
+    pub fn keep_alive(&mut self, offset: u64) -> Bytes {
         self.output.put_u64(offset);
         self.output.put_u32(1);
         self.output.put_u8(0);

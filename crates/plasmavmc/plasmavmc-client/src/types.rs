@@ -49,7 +49,7 @@ pub struct VmCreate {
     /// SSH public keys in `authorized_keys` format.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ssh_keys: Vec<String>,
-    /// cloud-init user data, at most 32 KiB.
+    /// User data for cloud-init, Ignition or Talos; by default at most 64 KiB.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub user_data: String,
     /// Labels of the VM.

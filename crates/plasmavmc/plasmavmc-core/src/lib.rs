@@ -17,6 +17,7 @@ mod alloc;
 pub mod backup;
 pub mod bridge;
 pub mod bridged_port;
+pub mod device;
 pub mod edge;
 pub mod fence;
 mod firewall;
@@ -59,6 +60,7 @@ pub use schedule::{
 pub use ssh_keys::{AuthorizedKey, KeyProblem, SshKeyError, parse_ssh_keys};
 pub use subnet6::{Subnet6, Subnet6Error};
 pub use text::{EncodingError, decode_text};
+pub use user_data::{MAX_USER_DATA_LIMIT, is_ignition};
 pub use user_data::{UserData, UserDataError, for_guest as user_data_for_guest};
 pub use volume::{
     Holder, KeeperOutcome, KeeperReport, Listed, MAX_VOLUME_BYTES, MAX_VOLUMES_OF_VM, MIN_VOLUME_BYTES,

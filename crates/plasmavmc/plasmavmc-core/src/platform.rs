@@ -38,6 +38,9 @@ pub struct Host {
     pub address_bits: Option<u32>,
     /// Optional features, with the reason for each that is missing.
     pub features: BTreeMap<String, Option<String>>,
+    /// Its PCI and USB devices.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub devices: Vec<crate::device::HostDevice>,
 }
 
 /// What a running guest was started with.

@@ -43,7 +43,7 @@ impl Default for Limits {
             max_disk_bytes: 16 * 1024 * GIB,
             max_ssh_keys: 32,
             max_ssh_key_bytes: 16 << 10,
-            max_user_data_bytes: 32 << 10,
+            max_user_data_bytes: 64 << 10,
             max_features: 16,
             max_groups: 4,
         }

@@ -16,6 +16,8 @@ use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Vis
 
 use crate::text::{BOM, EncodingError, decode_text};
 
+/// The highest limit on user data that a server can be given.
+pub const MAX_USER_DATA_LIMIT: usize = 256 << 10;
 /// Largest size of user data once it is decompressed.
 const MAX_UNPACKED_BYTES: usize = 1 << 20;
 
@@ -53,6 +55,16 @@ pub enum UserDataError {
         "compressed user data of {bytes} bytes is too long; the limit is {max}: let it fetch the rest with `#include`"
     )]
     TooLongCompressed {
+        /// Its size.
+        bytes: usize,
+        /// The limit.
+        max: usize,
+    },
+    /// Over the limit, and for a guest that does not read gzip.
+    #[error(
+        "the configuration has {bytes} bytes, and the limit is {max}; shorten it, or raise `plasmavmc.max_user_data_bytes`"
+    )]
+    TooLongPlain {
         /// Its size.
         bytes: usize,
         /// The limit.
@@ -96,6 +108,12 @@ impl UserData {
         }
         let text = decode_text(&unpacked)?;
         let mut stored = normalise(&text);
+        if stored.len() > max && (is_ignition(&stored) || is_talos(&stored)) {
+            return Err(UserDataError::TooLongPlain {
+                bytes: stored.len(),
+                max,
+            });
+        }
         if stored.len() > max {
             let packed = if stored.as_bytes() == unpacked {
                 bytes.to_vec()
@@ -124,6 +142,9 @@ impl UserData {
         let text = text.trim_start_matches(BOM).to_owned();
         let stored = normalise(&text);
         let bytes = for_guest(&stored).len();
+        if bytes > max && (is_ignition(&stored) || is_talos(&stored)) {
+            return Err(UserDataError::TooLongPlain { bytes, max });
+        }
         if bytes > max {
             return Err(UserDataError::TooLong { bytes, max });
         }
@@ -161,13 +182,32 @@ impl UserData {
             return yaml_warning(text, Shape::List);
         } else if head.starts_with("#cloud-config") {
             return yaml_warning(text, Shape::Mapping);
-        } else if head.contains("mime-version:") {
+        } else if head.contains("mime-version:") || is_talos(text) {
             return None;
+        } else if is_ignition(text) {
+            let error = serde_json::from_str::<IgnoredAny>(text).err()?;
+            return Some(format!("Ignition will stop the boot: invalid JSON: {error}"));
+        } else if has_key(text, "variant:") && has_key(text, "version:") {
+            "it is a Butane file, which guests cannot read: convert it with `butane`"
         } else {
             "cloud-init will ignore it: its first line must be `#cloud-config`, `#!/bin/sh` or another header that cloud-init knows"
         };
         Some(warning.to_owned())
     }
+}
+
+/// Whether user data is an Ignition configuration, for Fedora CoreOS, Flatcar or openSUSE MicroOS.
+#[must_use]
+pub fn is_ignition(text: &str) -> bool {
+    text.trim_start().starts_with('{') && text.contains("\"ignition\"")
+}
+
+fn is_talos(text: &str) -> bool {
+    has_key(text, "machine:") && has_key(text, "version:") && text.contains("v1alpha1")
+}
+
+fn has_key(yaml: &str, key: &str) -> bool {
+    yaml.lines().any(|line| line.starts_with(key))
 }
 
 /// The bytes that a guest gets for stored user data.
@@ -398,6 +438,34 @@ mod tests {
             assert!(
                 warning.contains(expected) && !warning.contains('\n'),
                 "{text}: {warning}"
+            );
+        }
+    }
+
+    #[test]
+    fn ignition_and_talos_configurations_reach_the_guest_as_they_are() {
+        let max = crate::Limits::default().max_user_data_bytes;
+        let talos = format!(
+            "version: v1alpha1 # schema\nmachine:\n{}---\nkind: HostnameConfig\n",
+            "    # help\n".repeat(3100)
+        );
+        for text in [talos.as_str(), r#"{"ignition": {"version": "3.4.0"}}"#] {
+            let data = UserData::from_bytes(text.as_bytes(), max).unwrap();
+            assert_eq!(data.warning(), None);
+            assert_eq!(for_guest(&data.into_stored()), text.as_bytes());
+        }
+        let packed = UserData::from_bytes(&gzip(talos.as_bytes()).unwrap(), 1000);
+        assert!(matches!(packed, Err(UserDataError::TooLongPlain { .. })));
+        for (text, why) in [
+            (r#"{"ignition": {,}}"#, "invalid JSON"),
+            ("variant: fcos\nversion: 1.5.0\n", "Butane"),
+        ] {
+            assert!(
+                UserData::from_text(text, max)
+                    .unwrap()
+                    .warning()
+                    .unwrap()
+                    .contains(why)
             );
         }
     }

@@ -55,7 +55,7 @@ pub struct PlasmaConfig {
     /// CPU model of new VMs that name none, such as `baseline`. Default: `host`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_cpu_model: Option<String>,
-    /// Largest image file, in bytes: as uploaded, after unpacking, and after conversion.
+    /// Largest image file, in bytes: as uploaded, and without its holes after unpacking and after conversion.
     #[serde(default = "default_max_image_bytes")]
     pub max_image_bytes: u64,
     /// Largest disk of an image, in bytes.
@@ -64,6 +64,13 @@ pub struct PlasmaConfig {
     /// Most bytes that the private images of one project may take together, unless a quota sets `image_bytes`.
     #[serde(default = "default_max_project_image_bytes")]
     pub max_project_image_bytes: u64,
+    /// Most user data of a VM, in bytes: 32 to 256 KiB. Default: 64 KiB.
+    #[serde(
+        default,
+        deserialize_with = "user_data_limit",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub max_user_data_bytes: Option<usize>,
     /// Seconds between two sweeps of the background reconciler, at least 1.
     #[serde(default = "default_sweep_s")]
     pub sweep_s: u64,
@@ -83,6 +90,15 @@ pub struct PlasmaConfig {
     /// is derived. Without it no target can be added.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seal_key_file: Option<PathBuf>,
+}
+
+fn user_data_limit<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<usize>, D::Error> {
+    match Option::deserialize(deserializer)? {
+        Some(bytes) if !(32 << 10..=plasmavmc_core::MAX_USER_DATA_LIMIT).contains(&bytes) => {
+            Err(serde::de::Error::custom("use 32768 to 262144 bytes"))
+        }
+        limit => Ok(limit),
+    }
 }
 
 fn default_resolver() -> SocketAddr {
@@ -149,7 +165,11 @@ impl PlasmaConfig {
     }
 
     pub fn limits(&self) -> Limits {
-        Limits::default()
+        let default = Limits::default();
+        Limits {
+            max_user_data_bytes: self.max_user_data_bytes.unwrap_or(default.max_user_data_bytes),
+            ..default
+        }
     }
 
     pub const fn image_limits(&self) -> ImageLimits {

@@ -145,7 +145,7 @@ pub(crate) fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> A
         generation: vm.generation,
         power: power.into(),
         delete: vm.desired == Desired::Deleted,
-        spec: Some(spec(vm, config)),
+        spec: Some(spec(vm, node, config)),
         graceful_stop_timeout_s: vm.stop_timeout_s,
         paused: vm.paused && vm.desired == Desired::Running,
         resets: vm.resets,
@@ -272,7 +272,7 @@ pub(crate) fn firewall_parts(all: agent::Firewall, max_bytes: usize) -> Vec<agen
     parts
 }
 
-fn spec(vm: &VmRecord, config: &PlasmaConfig) -> VmSpec {
+fn spec(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> VmSpec {
     let restart = match vm.restart {
         RestartPolicy::OnFailure => agent::Restart::OnFailure,
         RestartPolicy::Always => agent::Restart::Always,
@@ -304,6 +304,7 @@ fn spec(vm: &VmRecord, config: &PlasmaConfig) -> VmSpec {
             .collect(),
         security_groups: groups_of(vm),
         guest_data_revision: vm.updates.guest_data_revision,
+        devices: vm.devices_on(node),
         guest_uuid: vm.inherited.uuid.map(|uuid| uuid.to_string()),
         root_serial: vm.inherited.root_serial.clone(),
         settings_json: vm.settings.to_wire(),

@@ -1,6 +1,7 @@
 //! What agents report of their QEMU and CPU, as records.
 
 use plasmavmc_client::agent::{HostInfo, RunningPlatform};
+use plasmavmc_core::device::HostDevice;
 use plasmavmc_core::platform::{Host, Running};
 
 /// Most entries of each list that are kept. QEMU 10 has about 200 CPU models and 400 flags.
@@ -8,7 +9,21 @@ const MAX_NAMES: usize = 1024;
 
 pub(super) fn host(info: &HostInfo) -> Host {
     let features = info.features.iter().take(MAX_NAMES);
+    let devices = info
+        .devices
+        .iter()
+        .take(MAX_NAMES)
+        .cloned()
+        .map(|device| HostDevice {
+            address: device.address,
+            id: device.id,
+            description: format!("{:.100}", device.description),
+            driver: device.driver,
+            iommu_group: device.iommu_group,
+            unavailable: device.unavailable,
+        });
     Host {
+        devices: devices.collect(),
         qemu_version: info.qemu_version.clone(),
         machine_types: info.machine_types.iter().take(MAX_NAMES).cloned().collect(),
         cpu_models: info.cpu_models.iter().take(MAX_NAMES).cloned().collect(),

@@ -32,6 +32,31 @@ pub enum BootDevice {
     Cdrom,
 }
 
+/// The bus of a disk.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DiskBus {
+    /// virtio-blk.
+    #[default]
+    Virtio,
+    /// AHCI.
+    Sata,
+    /// virtio-scsi.
+    Scsi,
+    /// VMware's paravirtual SCSI controller.
+    Pvscsi,
+}
+
+/// An emulated network card for a PCIe port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PcieNic {
+    /// Intel 82574L.
+    E1000e,
+    /// VMware's paravirtual card.
+    Vmxnet3,
+}
+
 /// A CD image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Medium {
@@ -69,6 +94,17 @@ pub struct Hardware {
     /// The secondary NICs that it starts with.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nics: Vec<crate::SecondaryNic>,
+    /// The bus of the root disk, unless `sata` is set, which older builds read.
+    pub root_bus: DiskBus,
+    /// The buses of the volumes, in order; the last applies to all further ones.
+    pub volume_buses: Vec<DiskBus>,
+    /// The model of all network cards, unless they are virtio or `e1000`.
+    pub pcie_nic: Option<PcieNic>,
+    /// The host's devices that it gets.
+    pub devices: Vec<plasmavmc_core::device::Functions>,
+    /// Its Ignition configuration. It may hold secrets, and is not recorded.
+    #[serde(skip)]
+    pub ignition: Option<String>,
 }
 
 impl Hardware {
@@ -76,6 +112,23 @@ impl Hardware {
     #[must_use]
     pub fn is_default(&self) -> bool {
         *self == Self::default()
+    }
+
+    pub(crate) fn volume_bus(&self, index: usize) -> DiskBus {
+        self.volume_buses
+            .get(index)
+            .or(self.volume_buses.last())
+            .copied()
+            .unwrap_or_default()
+    }
+
+    /// QEMU's device for a NIC on a PCIe port, unless that is virtio. The 82574L stands in for the e1000, which is not PCIe.
+    pub(crate) fn emulated_nic(&self) -> Option<&'static str> {
+        match self.pcie_nic {
+            Some(PcieNic::Vmxnet3) => Some("vmxnet3"),
+            Some(PcieNic::E1000e) => Some("e1000e"),
+            None => self.e1000.then_some("e1000e"),
+        }
     }
 
     /// QEMU's `bootindex` of the first device of a kind, if the guest may boot from it.

@@ -493,6 +493,11 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     fn host_info(&self) -> Option<std::sync::Arc<crate::HostInfo>> {
         None
     }
+
+    /// The host's PCI and USB devices, as of the last [`Self::refresh`].
+    fn host_devices(&self) -> Vec<plasmavmc_core::device::HostDevice> {
+        Vec::new()
+    }
     /// Notices an upgraded hypervisor, and repeats a failed KVM probe when that is due. The owner calls it now and then.
     fn refresh(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})

@@ -1,12 +1,13 @@
 //! Matches the members of an archive with the disks that its OVF descriptor names.
 
-use std::fs;
-
 use crate::bytes::printable;
 use crate::detect::{Content, DiskFormat};
-use crate::ovf::{self, Descriptor, Disk};
 use crate::unpack::Unpacked;
+use crate::vm::{Definition, ovf, text};
 use crate::{ImportError, Requirements};
+
+/// The root disk and eight more.
+const MAX_DISKS: usize = 9;
 
 /// What an OVA holds beside its root disk.
 #[derive(Default)]
@@ -24,53 +25,63 @@ pub(crate) enum Member {
 /// The first descriptor among the files.
 pub(crate) fn descriptor(
     files: &[(String, Unpacked)],
-) -> Result<Option<Result<Descriptor, String>>, ImportError> {
+) -> Result<Option<Result<Definition, String>>, ImportError> {
     for (_, file) in files {
         if matches!(file.content, Content::Data(_) | Content::Other(_))
-            && fs::metadata(&file.path)?.len() <= ovf::MAX_BYTES
-            && let Some(descriptor) = ovf::parse(&fs::read(&file.path)?)
+            && let Some(text) = text::read(&file.path)?.filter(|text| ovf::is_descriptor(text))
         {
-            return Ok(Some(descriptor));
+            return Ok(Some(ovf::parse(&text).map_err(|why| printable(&why))));
         }
     }
     Ok(None)
 }
 
-fn base_name(name: &str) -> &str {
-    name.rsplit('/').next().unwrap_or(name)
+pub(crate) fn base_name(name: &str) -> &str {
+    name.rsplit(['/', '\\']).next().unwrap_or(name)
+}
+
+/// A reference is a URL, but most exporters write the plain name.
+pub(crate) fn is_named(member: &str, reference: &str) -> bool {
+    let decoded = percent_encoding::percent_decode_str(reference).decode_utf8_lossy();
+    [reference, &decoded]
+        .iter()
+        .any(|name| printable(base_name(name)) == base_name(member))
 }
 
 /// Takes the descriptor's disks out of `files`, and returns the root disk with the rest attached. On an error, which is a
 /// clause about the descriptor, `files` is unchanged.
 pub(crate) fn assemble(
-    descriptor: Descriptor,
+    definition: Definition,
     files: &mut Vec<(String, Unpacked)>,
 ) -> Result<Unpacked, String> {
     let position = |files: &[(String, Unpacked)], reference: &str| {
-        // A reference is a URL, but most exporters write the plain name.
-        let names = [reference, &reference.replace("%20", " ")].map(|name| printable(base_name(name)));
-        files.iter().position(|(name, file)| {
-            names.iter().any(|wanted| wanted == base_name(name)) && !matches!(file.content, Content::Other(_))
-        })
+        files
+            .iter()
+            .position(|(name, file)| is_named(name, reference) && !matches!(file.content, Content::Other(_)))
     };
-    let mut used = Vec::new();
-    for disk in &descriptor.disks {
-        if let Disk::File(name) = disk {
-            let found = position(files, name).filter(|found| !used.contains(found));
-            used.push(found.ok_or_else(|| format!("its disk `{}` is not in the archive", printable(name)))?);
-        }
+    let (vm, mut used) = (&definition.vm, Vec::new());
+    if vm.disks.len() > MAX_DISKS {
+        return Err(format!("it has more than {MAX_DISKS} disks"));
+    }
+    for file in vm
+        .disks
+        .iter()
+        .filter_map(|disk| definition.files.get(&disk.name))
+    {
+        let found = position(files, &file.location).filter(|found| !used.contains(found));
+        used.push(
+            found.ok_or_else(|| format!("its disk `{}` is not in the archive", printable(&file.location)))?,
+        );
     }
     let mut root = None;
     let mut data_disks = Vec::new();
-    for disk in descriptor.disks {
-        let name = match disk {
-            Disk::File(name) => name,
-            Disk::Empty(size) => {
-                data_disks.push(Member::Empty(size));
-                continue;
-            }
-        };
-        let Some(index) = position(files, &name) else {
+    for disk in &vm.disks {
+        let Some(index) = definition
+            .files
+            .get(&disk.name)
+            .and_then(|file| position(files, &file.location))
+        else {
+            data_disks.push(Member::Empty(disk.size_bytes));
             continue;
         };
         let (_, mut file) = files.remove(index);
@@ -83,9 +94,17 @@ pub(crate) fn assemble(
             Some(_) => data_disks.push(Member::File(file)),
         }
     }
+    let requirements = Requirements {
+        vcpus: vm.vcpus,
+        memory_bytes: vm.memory_bytes,
+        uefi: vm.uefi,
+        secure_boot: vm.secure_boot,
+        tpm: vm.tpm,
+        windows: vm.windows,
+    };
     let mut root = root.ok_or("it names no disk with contents")?;
     root.appliance = Some(Appliance {
-        requirements: descriptor.requirements,
+        requirements,
         data_disks,
     });
     Ok(root)

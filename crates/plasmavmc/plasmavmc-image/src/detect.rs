@@ -31,6 +31,21 @@ impl DiskFormat {
         }
     }
 
+    /// By its name or that of its driver.
+    pub(crate) fn named(name: &str) -> Option<Self> {
+        let all = [
+            Self::Qcow2,
+            Self::Raw,
+            Self::Vmdk,
+            Self::Vhd,
+            Self::Vhdx,
+            Self::Vdi,
+            Self::Qed,
+        ];
+        all.into_iter()
+            .find(|format| name.eq_ignore_ascii_case(format.name()) || name == format.driver())
+    }
+
     /// The name of QEMU's block driver.
     pub(crate) const fn driver(self) -> &'static str {
         match self {
@@ -47,6 +62,7 @@ pub(crate) enum Packing {
     Xz,
     Zstd,
     Bzip2,
+    Lzop,
     Tar,
     Zip,
 }
@@ -58,6 +74,7 @@ impl Packing {
             Self::Xz => "xz",
             Self::Zstd => "zstd",
             Self::Bzip2 => "bzip2",
+            Self::Lzop => "lzop",
             Self::Tar => "tar",
             Self::Zip => "zip",
         }
@@ -116,6 +133,7 @@ const fn data(what: &'static str, hint: &'static str) -> Content {
     Content::Data(Description { what, hint })
 }
 
+pub(crate) const VMDK_DESCRIPTOR: Content = other("a vmdk descriptor, whose data is in other files", CONVERT);
 pub(crate) const VHD_COOKIE: &[u8] = b"conectix";
 
 /// Offset, magic number, and what it means. The first match wins.
@@ -145,15 +163,12 @@ const MAGICS: &[(usize, &[u8], Content)] = &[
     (0, b"Rar!\x1a\x07", other("a RAR archive", UNPACK)),
     (0, b"\x04\x22\x4d\x18", other("LZ4-compressed data", UNPACK)),
     (0, b"LZIP", other("lzip-compressed data", UNPACK)),
-    (0, b"\x89LZO\0", other("lzop-compressed data", UNPACK)),
+    (0, b"\x89LZO\0", Content::Packed(Packing::Lzop)),
     (0, b"\x5d\0\0", data("LZMA-compressed data", UNPACK)),
     (
         0,
         b"VMA\0",
-        other(
-            "a Proxmox backup (VMA)",
-            "extract its disks with `vma extract` and import those",
-        ),
+        other("a Proxmox backup (VMA)", "import the VM with `hearth vm import`"),
     ),
     (0, b"WithoutFreeSpace", other("a Parallels image", CONVERT)),
     (0, b"WithouFreSpacExt", other("a Parallels image", CONVERT)),
@@ -248,7 +263,7 @@ fn text(head: &[u8]) -> Option<Content> {
     let text = String::from_utf8_lossy(line_bytes).to_ascii_lowercase();
     let text = text.trim_start_matches('\u{feff}').trim_start();
     if text.starts_with("# disk descriptorfile") || text.contains("createtype=") {
-        return Some(other("a vmdk descriptor, whose data is in other files", CONVERT));
+        return Some(VMDK_DESCRIPTOR);
     }
     if !padding.is_empty() {
         return None;
@@ -261,7 +276,7 @@ fn text(head: &[u8]) -> Option<Content> {
         } else if text.starts_with('<') && text.contains("schemas.dmtf.org/ovf") {
             other(
                 "an OVF descriptor",
-                "import the vmdk file beside it, or the whole ova file",
+                "import the VM with `hearth vm import`, or the vmdk file beside it",
             )
         } else if text.starts_with('<') {
             other("an XML or HTML document", DOWNLOAD)

@@ -75,6 +75,14 @@ pub enum ImportError {
         /// The limit.
         seconds: u64,
     },
+    /// A VM's configuration, or a file that it names, cannot be used.
+    #[error("{message}")]
+    Source {
+        /// What is wrong, and where.
+        message: String,
+        /// What to do.
+        hint: &'static str,
+    },
     /// The caller gave up.
     #[error("the import was cancelled")]
     Cancelled,
@@ -97,11 +105,30 @@ impl ImportError {
         }
     }
 
+    pub(crate) fn unusable(message: impl Into<String>, hint: &'static str) -> Self {
+        Self::Source {
+            message: message.into(),
+            hint,
+        }
+    }
+
+    /// Names the file that is at fault.
+    pub(crate) fn in_file(self, name: &dyn std::fmt::Display) -> Self {
+        match self {
+            Self::Damaged { .. }
+            | Self::ShortDisk { .. }
+            | Self::Encrypted(_)
+            | Self::NotSelfContained { .. }
+            | Self::NotADisk { .. } => Self::unusable(format!("`{name}`: {self}"), self.hint()),
+            other => other,
+        }
+    }
+
     /// What the uploader can do next.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
-            Self::NotADisk { hint, .. } => hint,
+            Self::NotADisk { hint, .. } | Self::Source { hint, .. } => hint,
             Self::FormatMismatch { .. } => "leave out the format; it is detected from the content",
             Self::Damaged { .. } => {
                 "download or export it again, and compare its checksum with the publisher's"

@@ -2,8 +2,7 @@
 
 use std::cell::Cell;
 use std::fs::{File, OpenOptions};
-use std::io::{self, Read};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -43,6 +42,7 @@ impl<'a> Job<'a> {
         if self.options.cancelled.load(Ordering::Relaxed) {
             return Err(ImportError::Cancelled);
         }
+        #[cfg(target_os = "linux")]
         hearth_disk::check_room(self.options.work_dir)?;
         let timeout = self.options.limits.timeout;
         if self.started.elapsed() >= timeout {
@@ -87,12 +87,9 @@ impl<'a> Job<'a> {
             .work_dir
             .join(format!("scratch-{}", self.files.get()));
         let mut options = OpenOptions::new();
-        let file = options
-            .read(true)
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&path)?;
+        #[cfg(unix)]
+        std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+        let file = options.read(true).write(true).create_new(true).open(&path)?;
         Ok((path, file))
     }
 
@@ -136,16 +133,34 @@ impl Output<'_> {
             }
             let offset = self.length;
             self.skip_to(offset + block.len() as u64)?;
-            if !is_zero(&block) {
-                self.file.write_all_at(&block, offset)?;
-            }
+            self.write_at(offset, &block)?;
         }
+    }
+
+    /// Fills a part of a hole. Only data counts against the size limit.
+    pub(crate) fn write_at(&mut self, offset: u64, data: &[u8]) -> Result<(), ImportError> {
+        if !is_zero(data) {
+            self.budget
+                .set(self.budget.get().saturating_add(data.len() as u64));
+            self.job.check_file_size(self.budget.get())?;
+            self.file.seek(SeekFrom::Start(offset))?;
+            self.file.write_all(data)?;
+        }
+        Ok(())
+    }
+
+    /// A file can have a disk's size, and its format's metadata.
+    fn check_length(&self, length: u64) -> Result<(), ImportError> {
+        let limits = self.job.options.limits;
+        if length <= limits.max_disk_bytes.saturating_add(limits.max_file_bytes) {
+            return Ok(());
+        }
+        self.job.check_disk_size(length)
     }
 
     /// Appends exactly `length` bytes of `source`.
     pub(crate) fn append_exact(&mut self, source: &mut dyn Read, length: u64) -> Result<(), ImportError> {
-        self.job
-            .check_file_size(self.budget.get().saturating_add(length))?;
+        self.check_length(self.length.saturating_add(length))?;
         let copied = self.append(&mut source.take(length))?;
         if copied < length {
             let detail = format!("a member ends after {copied} of {length} bytes");
@@ -156,12 +171,14 @@ impl Output<'_> {
 
     /// Leaves a hole up to `offset`.
     pub(crate) fn skip_to(&mut self, offset: u64) -> Result<(), ImportError> {
-        let growth = offset
-            .checked_sub(self.length)
-            .ok_or_else(|| ImportError::damaged(self.format, "the pieces of a sparse member overlap"))?;
-        self.budget.set(self.budget.get().saturating_add(growth));
+        if offset < self.length {
+            return Err(ImportError::damaged(
+                self.format,
+                "the pieces of a sparse member overlap",
+            ));
+        }
         self.length = offset;
-        self.job.check_file_size(self.budget.get())
+        self.check_length(offset)
     }
 
     pub(crate) fn finish(self) -> Result<PathBuf, ImportError> {

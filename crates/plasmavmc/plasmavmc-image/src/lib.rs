@@ -5,16 +5,16 @@
 //! on a thread of its own.
 //!
 //! Entry points: [`prepare`], with [`Options`], giving [`Prepared`] or an [`ImportError`]; [`map_disk`] for an upload into
-//! a volume; [`Qcow2Writer`] for a disk that arrives as extents.
+//! a volume; [`Qcow2Writer`] for a disk that arrives as extents; [`vm`] for whole VMs; [`flatten`] for the CLI.
 //!
 //! ```text
-//! upload -> unpack.rs (gzip, xz, zstd, bzip2; archive.rs: tar, zip; appliance.rs, ovf.rs: OVA) -> disks
+//! upload -> unpack.rs (gzip, xz, zstd, bzip2, lzop; archive.rs: tar, zip; manifest.rs, appliance.rs: OVA) -> disks
 //!        -> qcow2.rs, foreign.rs (headers, references) -> convert.rs (qemu-img in sandbox.rs) -> contents.rs, iso.rs
 //! ```
 //!
 //! Invariants: a file name never decides a format, and names inside archives never become paths; no file that an image
 //! refers to is opened; files are created only in [`Options::work_dir`]; a self-contained qcow2 or raw upload is kept
-//! byte for byte.
+//! byte for byte. Only `local.rs` and `vm/lookup.rs` follow references, and only for the CLI.
 
 mod appliance;
 mod archive;
@@ -26,11 +26,16 @@ mod error;
 mod foreign;
 mod iso;
 mod job;
-mod ovf;
+mod local;
+mod lzop;
+mod manifest;
 mod qcow2;
+#[cfg(unix)]
 mod qcow2_writer;
+#[cfg_attr(not(target_os = "linux"), path = "no_sandbox.rs")]
 mod sandbox;
 mod unpack;
+pub mod vm;
 mod volume;
 
 use std::fs::File;
@@ -43,6 +48,8 @@ use detect::{Content, DiskFormat};
 pub use error::ImportError;
 pub use iso::is_iso_file;
 use job::Job;
+pub use local::{flatten, needs_flattening};
+#[cfg(unix)]
 pub use qcow2_writer::Qcow2Writer;
 use unpack::Unpacked;
 pub use volume::{MappedDisk, MappedExtent, ends_with_vhd_footer, map_disk, needs_conversion};
@@ -50,7 +57,7 @@ pub use volume::{MappedDisk, MappedExtent, ends_with_vhd_footer, map_disk, needs
 /// What an import may consume.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Largest file after unpacking or conversion, holes included.
+    /// Largest file after unpacking or conversion, not counting holes.
     pub max_file_bytes: u64,
     /// Largest disk that a guest would see.
     pub max_disk_bytes: u64,
@@ -194,7 +201,12 @@ fn prepare_disk(
         };
     }
     let (path, stored) = match format {
-        DiskFormat::Qcow2 => (path, StoredFormat::Qcow2),
+        // A preallocated file is longer than its data, and images are copied with their holes.
+        DiskFormat::Qcow2
+            if layers.is_empty() || file.metadata()?.len() <= job.options.limits.max_file_bytes =>
+        {
+            (path, StoredFormat::Qcow2)
+        }
         DiskFormat::Raw if layers.is_empty() => (path, StoredFormat::Raw),
         // An unpacked raw disk is mostly zeros, which would otherwise travel to every server and node.
         _ => (convert::to_qcow2(job, &path, format)?, StoredFormat::Qcow2),

@@ -66,6 +66,16 @@ pub(crate) fn check(file: &File) -> Result<u64, ImportError> {
     Ok(header.size)
 }
 
+/// As [`check`], for a layer that may have a backing file.
+pub(crate) fn check_layer(file: &File) -> Result<(), ImportError> {
+    let mut head = read_at(file, 0, HEAD_BYTES)?;
+    head.iter_mut()
+        .skip(BACKING_FILE_OFFSET_AT)
+        .take(8)
+        .for_each(|byte| *byte = 0);
+    check_complete(file, &parse_header(&head)?)
+}
+
 fn parse_header(head: &[u8]) -> Result<Header, ImportError> {
     let short = || damaged("it ends before the header does");
     let (u32_at, u64_at) = (

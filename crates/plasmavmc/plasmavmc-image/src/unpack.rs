@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use ruzstd::decoding::StreamingDecoder;
 use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
@@ -11,8 +11,8 @@ use crate::appliance::{self, Appliance};
 use crate::archive::{self, Member};
 use crate::bytes::is_zero;
 use crate::detect::{Content, Packing, detect};
-use crate::job::{Job, Output};
-use crate::{ImportError, StoredFormat};
+use crate::job::Job;
+use crate::{ImportError, StoredFormat, lzop, manifest};
 
 /// Memory for a decoder's dictionary. `xz -9` needs 65 MiB and `zstd --long` 128 MiB.
 const MAX_WINDOW_KIB: u32 = 256 << 10;
@@ -32,10 +32,9 @@ pub(crate) struct Unpacked {
     pub(crate) appliance: Option<Appliance>,
 }
 
-/// Unpacks the file at `path`, and removes it if it was packed.
+/// Unpacks the file at `path`, and removes it if it was packed and is in the work directory.
 pub(crate) fn unpack(job: &Job<'_>, path: PathBuf, depth: usize) -> Result<Unpacked, ImportError> {
-    let file = File::open(&path)?;
-    let content = detect(&file)?;
+    let content = detect(&File::open(&path)?)?;
     let Content::Packed(packing) = content else {
         return Ok(Unpacked {
             path,
@@ -45,42 +44,97 @@ pub(crate) fn unpack(job: &Job<'_>, path: PathBuf, depth: usize) -> Result<Unpac
             appliance: None,
         });
     };
-    // Its space is free again as soon as it has been read and closed.
-    fs::remove_file(&path)?;
-    io::Seek::rewind(&mut &file)?;
-    let source = BufReader::new(file);
-    let stream = |decode: fn(BufReader<File>, &mut Output<'_>) -> Result<(), ImportError>, source| {
-        let mut output = job.output(packing.name(), depth)?;
-        decode(source, &mut output)?;
-        unpack(job, output.finish()?, depth + 1)
-    };
+    let source = take(job, &path)?;
     let mut inner = match packing {
-        Packing::Gzip => stream(gzip, source),
-        Packing::Xz => stream(xz, source),
-        Packing::Zstd => stream(zstd, source),
-        Packing::Bzip2 => stream(bzip2, source),
-        Packing::Tar => root_disk(job, archive::tar(job, source, depth)?, depth),
-        Packing::Zip => root_disk(job, archive::zip(job, source, depth)?, depth),
+        Packing::Tar | Packing::Zip => root_disk(job, members(job, packing, source, depth)?),
+        _ => unpack(job, decompressed(job, packing, source, depth)?, depth + 1),
     }?;
     inner.layers.insert(0, packing.name());
     Ok(inner)
 }
 
-fn xz(source: BufReader<File>, output: &mut Output<'_>) -> Result<(), ImportError> {
-    let mut decoder = lzma_rust2::XzReader::new_mem_limit(source, true, MAX_WINDOW_KIB);
-    output.append(&mut decoder).map(drop)
+/// Opens a file for the last time. The space of a scratch file is free again as soon as it has been closed.
+pub(crate) fn take(job: &Job<'_>, path: &Path) -> io::Result<BufReader<File>> {
+    let file = File::open(path)?;
+    if path.starts_with(job.options.work_dir) {
+        fs::remove_file(path)?;
+    }
+    Ok(BufReader::new(file))
 }
 
-fn bzip2(source: BufReader<File>, output: &mut Output<'_>) -> Result<(), ImportError> {
-    output
-        .append(&mut bzip2::bufread::MultiBzDecoder::new(source))
-        .map(drop)
+/// Reads a piece of decompressed data to its end.
+pub(crate) type Sink<'a> = dyn FnMut(&mut dyn Read) -> Result<(), ImportError> + 'a;
+
+pub(crate) fn decompress(
+    packing: Packing,
+    mut source: BufReader<File>,
+    sink: &mut Sink<'_>,
+) -> Result<(), ImportError> {
+    match packing {
+        Packing::Gzip => gzip(source, sink),
+        Packing::Xz => xz(source, sink),
+        Packing::Zstd => zstd(source, sink),
+        Packing::Bzip2 => bzip2(source, sink),
+        Packing::Lzop => lzop::decompress(&mut source, sink),
+        Packing::Tar | Packing::Zip => sink(&mut source),
+    }
+}
+
+pub(crate) fn decompressed(
+    job: &Job<'_>,
+    packing: Packing,
+    source: BufReader<File>,
+    depth: usize,
+) -> Result<PathBuf, ImportError> {
+    let mut output = job.output(packing.name(), depth)?;
+    decompress(packing, source, &mut |data| output.append(data).map(drop))?;
+    output.finish()
+}
+
+/// The files of a tar or zip archive.
+pub(crate) fn members(
+    job: &Job<'_>,
+    packing: Packing,
+    source: BufReader<File>,
+    depth: usize,
+) -> Result<Vec<(String, Unpacked)>, ImportError> {
+    let extract = if packing == Packing::Zip {
+        archive::zip
+    } else {
+        archive::tar
+    };
+    package(job, extract(job, source, depth)?, depth)
+}
+
+/// Verifies, joins and unpacks files that may be an OVF package.
+pub(crate) fn package(
+    job: &Job<'_>,
+    members: Vec<Member>,
+    depth: usize,
+) -> Result<Vec<(String, Unpacked)>, ImportError> {
+    let one = |member: Member| {
+        let file = unpack(job, member.path, depth + 1).map_err(|error| error.in_file(&member.name))?;
+        Ok((member.name, file))
+    };
+    manifest::verify_and_join(job, members)?
+        .into_iter()
+        .map(one)
+        .collect()
+}
+
+fn xz(source: BufReader<File>, sink: &mut Sink<'_>) -> Result<(), ImportError> {
+    let mut decoder = lzma_rust2::XzReader::new_mem_limit(source, true, MAX_WINDOW_KIB);
+    sink(&mut decoder)
+}
+
+fn bzip2(source: BufReader<File>, sink: &mut Sink<'_>) -> Result<(), ImportError> {
+    sink(&mut bzip2::bufread::MultiBzDecoder::new(source))
 }
 
 /// Any number of members (RFC 1952 section 2.2), then zeros, as `tar` pads its output on a pipe.
-fn gzip(mut source: BufReader<File>, output: &mut Output<'_>) -> Result<(), ImportError> {
+fn gzip(mut source: BufReader<File>, sink: &mut Sink<'_>) -> Result<(), ImportError> {
     while source.fill_buf()?.first().is_some_and(|byte| *byte != 0) {
-        output.append(&mut flate2::bufread::GzDecoder::new(&mut source))?;
+        sink(&mut flate2::bufread::GzDecoder::new(&mut source))?;
     }
     loop {
         let padding = source.fill_buf()?;
@@ -99,12 +153,12 @@ fn gzip(mut source: BufReader<File>, output: &mut Output<'_>) -> Result<(), Impo
 }
 
 /// Any number of frames, some of them skippable (RFC 8878 section 3.1).
-fn zstd(mut source: BufReader<File>, output: &mut Output<'_>) -> Result<(), ImportError> {
+fn zstd(mut source: BufReader<File>, sink: &mut Sink<'_>) -> Result<(), ImportError> {
     let damaged = |detail: &str| ImportError::damaged("zstd", detail);
     while !source.fill_buf()?.is_empty() {
         match StreamingDecoder::new_with_max_window_size(&mut source, u64::from(MAX_WINDOW_KIB) << 10) {
             Ok(mut frame) => {
-                output.append(&mut frame)?;
+                sink(&mut frame)?;
                 let stored = frame.decoder.get_checksum_from_data();
                 if stored.is_some() && stored != frame.decoder.get_calculated_checksum() {
                     return Err(damaged("the checksum of a frame does not match"));
@@ -131,11 +185,7 @@ fn zstd(mut source: BufReader<File>, output: &mut Output<'_>) -> Result<(), Impo
 }
 
 /// The root disk of an appliance, or else the one disk among an archive's members.
-fn root_disk(job: &Job<'_>, members: Vec<Member>, depth: usize) -> Result<Unpacked, ImportError> {
-    let mut files = Vec::new();
-    for member in members {
-        files.push((member.name, unpack(job, member.path, depth + 1)?));
-    }
+fn root_disk(job: &Job<'_>, mut files: Vec<(String, Unpacked)>) -> Result<Unpacked, ImportError> {
     let described = appliance::descriptor(&files)?;
     let mut disk = match described.map(|descriptor| appliance::assemble(descriptor?, &mut files)) {
         Some(Ok(disk)) => disk,

@@ -98,11 +98,15 @@ pub fn map_disk(upload: &Path, options: &Options<'_>) -> Result<MappedDisk, Impo
             "the appliance has several disks, and a volume holds one".to_owned(),
         ));
     }
+    map_unpacked(&job, unpacked)
+}
+
+pub(crate) fn map_unpacked(job: &Job<'_>, unpacked: unpack::Unpacked) -> Result<MappedDisk, ImportError> {
     let (format, file) = (volume_format(unpacked.content)?, File::open(&unpacked.path)?);
     let size_bytes = match format {
         DiskFormat::Raw => file.metadata()?.len(),
         DiskFormat::Qcow2 => qcow2::check(&file)?,
-        _ => foreign::check(&file, format).and_then(|()| convert::check(&job, &unpacked.path, format))?,
+        _ => foreign::check(&file, format).and_then(|()| convert::check(job, &unpacked.path, format))?,
     };
     job.check_disk_size(size_bytes.next_multiple_of(SECTOR))?;
     if format == DiskFormat::Raw {
@@ -118,9 +122,9 @@ pub fn map_disk(upload: &Path, options: &Options<'_>) -> Result<MappedDisk, Impo
         });
     }
     // Also for qcow2: the copy has no compressed clusters, and has clusters of 64 KiB.
-    let path = convert::to_qcow2(&job, &unpacked.path, format)?;
+    let path = convert::to_qcow2(job, &unpacked.path, format)?;
     let arguments = ["map", "--output=json", &convert::source(DiskFormat::Qcow2)];
-    let map = File::open(qemu_img(&job, &path, DiskFormat::Qcow2, &arguments)?)?;
+    let map = File::open(qemu_img(job, &path, DiskFormat::Qcow2, &arguments)?)?;
     let unreadable = |error: &dyn std::fmt::Display| ImportError::damaged(format.name(), error);
     let entries: Vec<MapEntry> =
         serde_json::from_reader(BufReader::new(map)).map_err(|error| unreadable(&error))?;

@@ -39,6 +39,8 @@ pub struct Move<'a> {
     pub to: &'a NodeSnapshot,
     /// The node's claims with this VM's in them.
     pub alloc: &'a AllocRecord,
+    /// What claims its passthrough devices there.
+    pub devices: crate::requests::WriteSet,
     pub leader: &'a Compare,
 }
 
@@ -270,6 +272,8 @@ impl Store {
         }
         let txn = Txn::new()
             .when(guards)
+            .when(moved.devices.guards.clone())
+            .then(moved.devices.writes.clone())
             .when(volumes.guards)
             .then(writes)
             .then(volumes.writes);

@@ -104,6 +104,8 @@ pub enum TransferKind {
     DownloadVolume,
     /// `hearth vm backup`.
     DownloadDisk,
+    ImportVm,
+    ExportVm,
 }
 
 impl Task {
@@ -161,6 +163,8 @@ impl JobRecord {
             Task::Transfer(TransferKind::UploadImage) => ("upload_image", "vmc.projectimage.import"),
             Task::Transfer(TransferKind::UploadVolume) => ("upload_volume", "vmc.volume.upload"),
             Task::Transfer(TransferKind::DownloadVolume) => ("download_volume", "vmc.volume.download"),
+            Task::Transfer(TransferKind::ImportVm) => ("import_vm", "vmc.vm.create"),
+            Task::Transfer(TransferKind::ExportVm) => ("export_vm", "vmc.vm.backup"),
             Task::Transfer(TransferKind::DownloadDisk) => ("download_disk", "vmc.vm.backup"),
             Task::Drain { .. } => ("drain", "vmc.node.update"),
             Task::ClusterBackup { verify_only: false } => ("cluster_backup", "cluster.backup.create"),
@@ -206,6 +210,10 @@ impl JobRecord {
             Task::Transfer(TransferKind::UploadVolume) => (
                 "the volume is unchanged",
                 "the volume has either its old contents or the whole upload",
+            ),
+            Task::Transfer(TransferKind::ImportVm) => (
+                "no VM was imported",
+                "the VM was imported whole or not at all; see `hearth vm list`",
             ),
             Task::Transfer(_) => return Some("the download is incomplete; the disk is unchanged"),
             Task::Request { .. } => return Some("nothing was changed"),

@@ -19,6 +19,7 @@ pub mod backups;
 pub mod bridge;
 pub mod changes;
 mod concurrent;
+pub mod devices;
 pub mod disks;
 pub mod edge;
 pub mod failover;

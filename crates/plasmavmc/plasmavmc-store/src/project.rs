@@ -133,6 +133,15 @@ impl Store {
         );
         let counts = [
             (Kind::Images, images.len()),
+            (
+                Kind::Devices,
+                self.vms_of(project)
+                    .await?
+                    .1
+                    .iter()
+                    .map(|vm| vm.settings.devices.len())
+                    .sum(),
+            ),
             (Kind::PortForwards, ips.values().map(|ip| ip.forwards.len()).sum()),
             (Kind::Networks, self.networks(project).await?.value.networks.len()),
             (

@@ -174,6 +174,9 @@ pub struct VmRecord {
     pub updates: UpdateState,
     #[serde(default, skip_serializing_if = "Inherited::is_empty")]
     pub inherited: Inherited,
+    /// Its passthrough devices.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub device_claims: Vec<crate::devices::DeviceClaim>,
     /// The machine type that it last ran with. Written when that is first reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pinned_machine_type: Option<String>,

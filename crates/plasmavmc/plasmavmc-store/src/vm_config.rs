@@ -22,6 +22,11 @@ pub fn required_features(settings: &VmSettings) -> BTreeSet<String> {
         (settings.has_uefi() && !settings.has_secure_boot(), "uefi"),
         (settings.has_secure_boot(), "secure_boot"),
         (settings.tpm == Some(true), "tpm"),
+        (
+            settings.has_extended_hardware(),
+            plasmavmc_client::hardware::EXTENDED_FEATURE,
+        ),
+        (!settings.devices.is_empty(), plasmavmc_client::devices::FEATURE),
     ];
     let needed = needs.into_iter().chain(hardware).filter(|(needed, _)| *needed);
     needed.map(|(_, feature)| feature.to_owned()).collect()

@@ -61,6 +61,8 @@ async fn describe(
     config.settings.deletion_protection = false;
     // It starts on its source's node, which anti-affinity would forbid.
     config.groups.clear();
+    // Its source has them.
+    config.settings.devices.clear();
     // Stored keys and user data are not checked again, because older servers accepted more.
     let mut raw = raw_request(&config, 0);
     (raw.ssh_keys, raw.user_data) = Default::default();

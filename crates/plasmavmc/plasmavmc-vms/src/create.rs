@@ -32,7 +32,7 @@ use crate::media::Media;
 use crate::nic::draft::{Draft, check_devices};
 use crate::root::Root;
 use crate::vm::invalid;
-use crate::{App, Scope, operation, settings, wire};
+use crate::{App, Scope, devices, operation, settings, wire};
 
 /// Most members of a group: its record is written with each of them.
 const MAX_MEMBERS: usize = 1000;
@@ -104,6 +104,7 @@ pub async fn place(
     let root = Root::find(scope, request).await?;
     let valid = validated(app, request, &root)?;
     scope.store.check_all_reported().await?;
+    crate::hardware::check_upgraded(scope.store, &request.settings, &valid.user_data).await?;
     let placing = async {
         let placing = Placing {
             app,
@@ -164,6 +165,7 @@ impl Placing<'_> {
             && request.volume_class.is_none()
             && request.boot_volume.is_none()
             && request.cdroms.is_empty()
+            && request.settings.devices.is_empty()
             && request.data_disks.as_deref().unwrap_or_default().is_empty()
             && request.nics.is_empty();
         if !is_plain {
@@ -234,6 +236,8 @@ impl Placing<'_> {
             wanted.features.extend(nics.features());
             wanted.features.extend(self.extension.features.iter().cloned());
             wanted.resources.disk_bytes += self.extension.spare_disk_bytes;
+            let inventory = devices::admit(scope, &[], &self.request.settings.devices).await?;
+            wanted.excluded = inventory.excluded(&self.request.settings.devices);
             // Who has lost a race does not run for the same node again.
             let pick = if attempt == 0 { Pick::Near } else { Pick::Best };
             let (decision, node) = self.decide(&wanted, pick).await?;
@@ -255,6 +259,7 @@ impl Placing<'_> {
                 continue;
             };
             check_devices(&vm, 0)?;
+            let passthrough = devices::claim_here(scope, &inventory, &mut vm).await?;
             let view = VmView::unseen(Stored {
                 value: vm,
                 revision: 0,
@@ -262,7 +267,7 @@ impl Placing<'_> {
             let answer = wire::vm(&view, &app.config().domain);
             let vm = &view.record.value;
             let write_set = self.once.write_set(&answer)?.and(beginning(&begun)?).and(volume);
-            let mut write_set = write_set.and(media).and(nics);
+            let mut write_set = write_set.and(media).and(nics).and(passthrough);
             write_set.writes.extend(PendingRecord::writes(&audit_record()));
             let write_set = write_set.and(added.unwrap_or_default());
             let creation = Creation {
@@ -540,6 +545,7 @@ pub(crate) fn new_record(
         spent_epoch: 0,
         pinned_machine_type: None,
         inherited: Default::default(),
+        device_claims: Vec::new(),
         snapshots: Default::default(),
         updates: Default::default(),
         hold: None,

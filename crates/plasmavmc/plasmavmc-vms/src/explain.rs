@@ -35,6 +35,8 @@ pub async fn creation(
     let wanted = root.placement(wishes(&scope, request, &valid, root.image.as_ref(), &basis)?);
     let mut wanted = Media::find(app, &scope, request, &valid).await?.placement(wanted);
     wanted.features.extend(nics.features());
+    let names = &request.settings.devices;
+    wanted.excluded = crate::devices::admit(&scope, &[], names).await?.excluded(names);
     let quota = basis.quota.value;
     let over = basis.limits.admit(quota.used, valid.resources).err();
     explain(app, &scope, &wanted, over.as_ref(), None).await
@@ -54,7 +56,10 @@ pub async fn vm(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<E
         .groups
         .iter()
         .filter_map(|(_, group)| Some(group.as_ref()?.value.seen()));
+    let mut inventory = scope.store.devices_for(&record.settings.devices).await?;
+    inventory.vms.retain(|other| other.id != record.id);
     let wanted = Placement {
+        excluded: inventory.excluded(&record.settings.devices),
         groups: groups.collect(),
         ..placement_of(&record)
     };
@@ -75,6 +80,7 @@ pub(crate) fn placement_of(record: &VmRecord) -> Placement {
     Placement {
         resources: record.claim(),
         one_cell: wishes.one_cell,
+        excluded: Default::default(),
         node_selector: wishes.node_selector.clone(),
         network_mode: wishes.network_mode,
         hypervisor: record.hypervisor.clone(),

@@ -180,9 +180,11 @@ impl Watch {
             self.store.give_up_migration(vm, &why, guard, now_ms()).await?;
             return Ok(());
         }
-        let wanted = wanted(record);
+        let mut wanted = wanted(record);
         self.nodes.refresh(&self.store).await?;
         for _ in 0..ATTEMPTS {
+            let inventory = self.store.devices_for(&record.settings.devices).await?;
+            wanted.excluded = inventory.excluded(&record.settings.devices);
             let (decision, to) = match self.nodes.decide(&wanted, Pick::Near, rand::random()) {
                 Ok(found) => found,
                 Err(none) => {
@@ -198,8 +200,13 @@ impl Watch {
             {
                 continue;
             }
+            let mut vm = vm.clone();
+            let Ok(devices) = inventory.claim(&mut vm.value, &to.name) else {
+                continue;
+            };
             let moved = Move {
-                vm,
+                vm: &vm,
+                devices,
                 fence,
                 to: &to,
                 alloc: &alloc,

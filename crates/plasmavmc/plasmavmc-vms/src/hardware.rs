@@ -3,16 +3,21 @@
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 use plasmavmc_client::hardware::{
-    BootDevice, DiskBus, Firmware, GuestOs, ImageDefaults, MAX_CDROM_DRIVES, NicModel,
+    BootDevice, DiskBus, EXTENDED_FEATURE, Firmware, GuestOs, ImageDefaults, MAX_CDROM_DRIVES, NicModel,
 };
 use plasmavmc_client::settings::{VmConfig, VmSettings};
+use plasmavmc_core::device::MAX_DEVICES;
+use plasmavmc_core::nic::MAX_PLUGGED_DEVICES;
 use plasmavmc_core::{Hypervisor, VmRequest};
+use plasmavmc_store::Store;
 
 use crate::vm::invalid;
 use crate::{App, image};
 
 /// Enough for the installers of the common Linux distributions.
 const INSTALLER_MEMORY_BYTES: u64 = 2 << 30;
+/// Older agents do not start a guest with more.
+const OLD_MAX_USER_DATA_BYTES: usize = 64 << 10;
 /// OVMF does not start with less.
 const MIN_UEFI_MEMORY_BYTES: u64 = 128 << 20;
 
@@ -101,10 +106,39 @@ fn completed(mut request: VmConfig, of_image: &ImageDefaults) -> VmConfig {
     request
 }
 
+/// Whether an older server could not read the VM's record, or an older agent not start it.
+pub(crate) fn needs_upgrade(settings: &VmSettings, user_data: &str) -> bool {
+    settings.has_extended_hardware()
+        || !settings.devices.is_empty()
+        || user_data.len() > OLD_MAX_USER_DATA_BYTES
+}
+
+/// Refuses such a VM during a rolling upgrade.
+pub(crate) async fn check_upgraded(
+    store: &Store,
+    settings: &VmSettings,
+    user_data: &str,
+) -> Result<(), ApiError> {
+    if needs_upgrade(settings, user_data)
+        && let Some(old) = store
+            .nodes()
+            .await?
+            .iter()
+            .find(|node| !node.info.value.features.contains(EXTENDED_FEATURE))
+    {
+        let message = format!(
+            "node {} is too old for imported VMs, SCSI, e1000e, vmxnet3, volume buses, passthrough and over 64 KiB of user data",
+            old.name
+        );
+        return Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("upgrade all nodes first"));
+    }
+    Ok(())
+}
+
 pub(crate) fn validate(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError> {
     if settings.has_custom_hardware() && vm.hypervisor != Hypervisor::KVM {
         let message = format!(
-            "a VM on {} cannot have UEFI, a TPM, CD-ROM drives, a boot order, SATA, e1000 or Windows",
+            "a VM on {} cannot have UEFI, a TPM, CD-ROM drives, a boot order, Windows, devices other than virtio, or cloud-init turned off",
             vm.hypervisor.as_str()
         );
         return Err(invalid(message).hint("use the hypervisor `kvm`, or omit those settings"));
@@ -119,6 +153,11 @@ pub(crate) fn validate(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiE
             MIN_UEFI_MEMORY_BYTES >> 20
         );
         return Err(invalid(message).hint("give it more with `--memory`"));
+    }
+    if settings.volume_buses.len() > MAX_PLUGGED_DEVICES || settings.devices.len() > MAX_DEVICES {
+        return Err(invalid(format!(
+            "a VM has at most {MAX_PLUGGED_DEVICES} volume buses and {MAX_DEVICES} passthrough devices"
+        )));
     }
     let drives = settings.cdrom_drives.unwrap_or(0);
     if drives > MAX_CDROM_DRIVES {

@@ -145,6 +145,9 @@ fn hindrance(view: &VmView, source: &NodeSnapshot) -> Option<(String, &'static s
             "upgrade the node's agent, which can only migrate VMs created with `--volume-class shared`",
         ));
     }
+    if !vm.settings.devices.is_empty() || !view.effective_settings().devices.is_empty() {
+        return Some(("it has passthrough devices".to_owned(), "stop it first"));
+    }
     if vm.rescue.is_some() {
         return Some((
             "it is in rescue mode".to_owned(),
@@ -249,7 +252,8 @@ impl Migrator<'_> {
         let record = &before.record.value;
         let basis = store.basis(record.project_id, &record.groups).await?;
         self.nodes.refresh(store).await?;
-        let (decision, to) = self.elsewhere(before, source, &basis, wish)?;
+        let inventory = store.devices_for(&record.settings.devices).await?;
+        let (decision, to) = self.elsewhere(before, source, &basis, &inventory, wish)?;
         if store.has_superseded_copy(&to.name, record.id).await? {
             return Err(refused(
                 format!(
@@ -268,6 +272,7 @@ impl Migrator<'_> {
             return Err(crate::jobs::contended());
         }
         let mut vm = record.clone();
+        let devices = crate::devices::claim(&inventory, &mut vm, &to.name)?;
         let mut begun = operation::begin_with_id(id, self.who, OperationKind::Migrate, &mut vm, now);
         let offline = before.is_off();
         if offline {
@@ -300,7 +305,8 @@ impl Migrator<'_> {
             alloc: &alloc,
             basis: &basis,
         }
-        .write_set(&migration)?;
+        .write_set(&migration)?
+        .and(devices);
         Ok(Planned {
             activity: Activity::Migrate,
             operation: Some(begun),
@@ -317,6 +323,7 @@ impl Migrator<'_> {
         view: &VmView,
         source: &NodeSnapshot,
         basis: &Basis,
+        inventory: &plasmavmc_store::devices::Inventory,
         wish: Option<&Name>,
     ) -> Result<(Decision, NodeSnapshot), ApiError> {
         let record = &view.record.value;
@@ -334,6 +341,7 @@ impl Migrator<'_> {
         });
         let mut wanted = Placement {
             groups: groups.collect(),
+            excluded: inventory.excluded(&record.settings.devices),
             network_mode: Some(record.placed.network_mode),
             architecture: Some(source.info.value.architecture.clone()),
             ..placement_of(record)
@@ -383,7 +391,8 @@ impl Migrator<'_> {
             return Ok(Some("its node is unreachable".to_owned()));
         }
         let basis = self.store.basis(record.project_id, &record.groups).await?;
-        let found = self.elsewhere(view, source, &basis, None);
+        let inventory = self.store.devices_for(&record.settings.devices).await?;
+        let found = self.elsewhere(view, source, &basis, &inventory, None);
         Ok(found.err().map(|error| error.message))
     }
 }

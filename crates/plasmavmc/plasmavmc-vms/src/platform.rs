@@ -171,6 +171,11 @@ pub async fn of_node(app: &App, ctx: &OpContext, name: &str) -> Result<NodeHost,
     shown.qemu_version = host.qemu_version;
     shown.machine_types = host.machine_types;
     shown.cpu_models = host.cpu_models.into_iter().collect();
+    shown.devices = host
+        .devices
+        .into_iter()
+        .map(crate::device_mappings::node_device)
+        .collect();
     shown.cpu_vendor = host.cpu_vendor;
     shown.cpu_flags = host.cpu_flags.into_iter().collect();
     shown.features = host

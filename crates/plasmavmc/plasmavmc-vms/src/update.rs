@@ -54,12 +54,16 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmUpdate) -> Resu
             before.check_disks_present()?;
         }
     }
+    let mut devices = WriteSet::default();
+    if request.settings.contains_key("devices") {
+        devices = crate::devices::update(scope, old, &mut after).await?;
+    }
     let (after, write_set) = prepare(app, scope, before, after).await?;
-    planned(cx, before, after, write_set)
+    planned(cx, before, after, write_set.and(devices))
 }
 
 /// Gives a VM the size, guest data, restart policy and settings of `config`, as when its disks are replaced with earlier ones.
-/// The root disk never shrinks. The size of a boot volume, the name, labels, network, high availability and deletion protection stay.
+/// The root disk never shrinks. The size of a boot volume, the name, labels, network, devices, high availability and deletion protection stay.
 ///
 /// Returns the next generation of the record and what must be written with it.
 pub async fn reconfigure(
@@ -83,6 +87,7 @@ pub async fn reconfigure(
         .filter(|restart| !old.ha || *restart != RestartPolicy::Never);
     after.restart = restart.unwrap_or(old.restart);
     after.settings = config.settings.clone();
+    after.settings.devices.clone_from(&old.settings.devices);
     after.settings.deletion_protection = old.settings.deletion_protection;
     validated(app, &after, &VmUpdate::default())?;
     prepare(app, scope, before, after).await
@@ -170,6 +175,9 @@ pub async fn prepare(
     }
     if (&after.ssh_keys, &after.user_data) != (&old.ssh_keys, &old.user_data) {
         after.updates.guest_data_revision += 1;
+    }
+    if !crate::hardware::needs_upgrade(&old.settings, &old.user_data) {
+        crate::hardware::check_upgraded(scope.store, &after.settings, &after.user_data).await?;
     }
     if after.ha != old.ha {
         after.updates.ha_unconfirmed = after.ha && !before.stays_off();

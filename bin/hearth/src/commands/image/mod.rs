@@ -196,7 +196,15 @@ impl Images {
         if !public {
             self.check_project().await?;
         }
-        let (import, _download) = source::obtain(args).await?;
+        let (mut import, download) = source::obtain(args).await?;
+        // A downloaded descriptor must not name the files beside it.
+        let flattened = match download {
+            None => super::local_disk::flattened(&import.path, true).await?,
+            Some(_) => None,
+        };
+        if let Some((path, _)) = &flattened {
+            (import.path, import.format, import.sha256) = (path.clone(), None, None);
+        }
         let (name, progress) = (import.name.clone(), Mutex::new(Progress::new()));
         let sent = move |sent: u64, total: u64| {
             let percent = sent.saturating_mul(100).checked_div(total).unwrap_or(100);

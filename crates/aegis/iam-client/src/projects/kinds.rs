@@ -61,6 +61,7 @@ pub enum ResourceKind {
     ServiceAccounts,
     RoleBindings,
     DenyPolicies,
+    Devices,
 }
 
 /// A row of the table.
@@ -135,6 +136,7 @@ impl ResourceKind {
             Self::BackupBytes,
             Self::BackupSchedules,
             Self::TrashItems,
+            Self::Devices,
             Self::DnsZones,
             Self::DnsNames,
             Self::DnsBytes,
@@ -179,6 +181,7 @@ impl ResourceKind {
             Self::BackupBytes => row(Compute, "backup_bytes", "backup storage", 1024 * TIB),
             Self::BackupSchedules => row(Compute, "backup_schedules", "backup schedules", 64).blocking(),
             Self::TrashItems => row(Compute, "trash_items", "trash items", 10_000),
+            Self::Devices => row(Compute, "devices", "passthrough devices", 1000),
             Self::DnsZones => row(Dns, "dns_zones", "DNS zones", 2000).blocking(),
             Self::DnsNames => row(Dns, "dns_names", "DNS names", 2_000_000).blocking(),
             Self::DnsBytes => row(Dns, "dns_bytes", "DNS storage", 256 << 20),

@@ -346,6 +346,21 @@ pub(super) static FORMATS: &[Format] = &[
         fix: "set these to `default` with `hearth vm update`, delete the snapshots, and purge such VMs from the trash",
     },
     Format {
+        id: "extended-hardware",
+        blocks: true,
+        since: Later,
+        prefixes: &[
+            "/plasmavmc/v1/vms/",
+            "/plasmavmc/v1/snapshots/",
+            "/plasmavmc/v1/trash/",
+            "/plasmavmc/v1/images/",
+            "/plasmavmc/v1/images-by-project/",
+        ],
+        uses: Uses::When(has_extended_hardware),
+        what: "VMs, snapshots and images with SCSI, e1000e, vmxnet3, volume buses, passthrough devices, cloud-init turned off, or over 64 KiB of user data",
+        fix: "change these with `hearth vm update` and reboot, delete the snapshots and images, and purge such VMs from the trash",
+    },
+    Format {
         id: "bridged-ports",
         blocks: true,
         since: Later,
@@ -395,6 +410,22 @@ fn is_witness(record: &Value) -> bool {
     plans
         .chain([record])
         .any(|holder| holder["roles"][0] == "witness")
+}
+
+fn has_extended_hardware(record: &Value) -> bool {
+    [record, &record["vm"], &record["config"], &record["defaults"]]
+        .iter()
+        .any(|holder| {
+            let settings = &holder["settings"];
+            ["volume_buses", "no_cloud_init", "devices"]
+                .iter()
+                .any(|name| has_field(settings, name))
+                || matches!(settings["disk_bus"].as_str(), Some("scsi" | "pvscsi"))
+                || matches!(settings["nic_model"].as_str(), Some("e1000e" | "vmxnet3"))
+                || holder["user_data"]
+                    .as_str()
+                    .is_some_and(|text| text.len() > 64 << 10)
+        })
 }
 
 fn version(record: &Value) -> u64 {

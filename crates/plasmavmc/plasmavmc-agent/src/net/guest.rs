@@ -11,7 +11,7 @@ use super::layout;
 use super::port::{NicSummary, PortOptions, port_id};
 
 /// Maximum size of user data (EC2 allows 16 KiB; cloud-init reads more).
-const MAX_USER_DATA: usize = 64 << 10;
+const MAX_USER_DATA: usize = 2 * plasmavmc_core::MAX_USER_DATA_LIMIT;
 
 /// How the `meta-data` file of a drive is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -31,6 +31,11 @@ impl Request<'_> {
         if let Some(volume) = &self.config.boot_volume {
             warnings.push(format!("the boot volume `{volume}` is restored as the VM's root disk, and will be deleted with the VM"));
         }
+        for name in &self.config.settings.devices {
+            warnings.push(format!(
+                "the device `{name}` is not restored; add it with `hearth vm update --device`"
+            ));
+        }
         if options.any_node {
             clear_node_constraints(&mut config);
         }
@@ -92,6 +97,8 @@ impl Request<'_> {
                 .machine_type
                 .clone_from(&self.metadata.machine_type);
         }
+        // The original may still have them.
+        config.settings.devices.clear();
         // The job sets it at the end, so that the VM of a failed restore can be deleted.
         config.settings.deletion_protection = false;
         Ok(config)

@@ -37,6 +37,9 @@ pub enum WhyNot {
     /// Its QEMU or CPU does not fit.
     #[error(transparent)]
     Platform(Mismatch),
+    /// It lacks a passthrough device.
+    #[error("{0}")]
+    Device(String),
     /// A volume is elsewhere.
     #[error("one of the VM's volumes is local to node {0}")]
     Volume(String),
@@ -192,6 +195,9 @@ fn is_suitable(slot: &Slot, wanted: &Placement, listener: &mut impl Listener) ->
     }
     for mismatch in wanted.platform.mismatches(node.host.as_deref()) {
         listener.against(|| WhyNot::Platform(mismatch))?;
+    }
+    if let Some(why) = wanted.excluded.get(&node.name) {
+        listener.against(|| WhyNot::Device(why.clone()))?;
     }
     for feature in &wanted.features {
         if !node.features.contains(feature) {

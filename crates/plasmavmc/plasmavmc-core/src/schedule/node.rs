@@ -105,6 +105,8 @@ pub struct Placement {
     pub groups: Vec<Group>,
     /// What the node's QEMU and CPU must offer.
     pub platform: Requirement,
+    /// The nodes that lack a passthrough device for it, each with the reason.
+    pub excluded: BTreeMap<String, String>,
 }
 
 impl From<&VmRequest> for Placement {
@@ -120,6 +122,7 @@ impl From<&VmRequest> for Placement {
             features: request.features.clone(),
             image: None,
             platform: Requirement::default(),
+            excluded: BTreeMap::new(),
             groups: Vec::new(),
         }
     }

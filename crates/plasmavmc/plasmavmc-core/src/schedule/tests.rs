@@ -47,6 +47,7 @@ fn node(name: &str, claimed_gib: u64) -> NodeView {
 
 fn wanted(gib: u64) -> Placement {
     Placement {
+        excluded: BTreeMap::new(),
         node: None,
         platform: Requirement::default(),
         resources: Resources {

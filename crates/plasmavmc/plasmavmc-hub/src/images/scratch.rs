@@ -29,6 +29,17 @@ impl ImageFiles {
         upload: Incoming,
         volume_bytes: u64,
     ) -> Result<(Incoming, MappedDisk), ImageError> {
+        self.convert(upload, volume_bytes, plasmavmc_image::map_disk)
+            .await
+    }
+
+    /// Runs `work` on an upload, within the limits of a conversion.
+    pub async fn convert<T: Send + 'static>(
+        &self,
+        upload: Incoming,
+        max_disk_bytes: u64,
+        work: fn(&std::path::Path, &Options<'_>) -> Result<T, plasmavmc_image::ImportError>,
+    ) -> Result<(Incoming, T), ImageError> {
         let slot = self.conversions.clone().acquire_owned().await;
         let cancel = CancelOnDrop(Arc::default());
         let (cancelled, max_file_bytes) = (cancel.0.clone(), self.limits.max_bytes);
@@ -38,13 +49,13 @@ impl ImageFiles {
                 declared: None,
                 limits: Limits {
                     max_file_bytes,
-                    max_disk_bytes: volume_bytes,
+                    max_disk_bytes,
                     timeout: CONVERSION_TIMEOUT,
                 },
                 work_dir: &upload.directory,
                 cancelled: &cancelled,
             };
-            let disk = plasmavmc_image::map_disk(&upload.path, &options);
+            let disk = work(&upload.path, &options);
             disk.map(|disk| (upload, disk))
         });
         match work.await.map_err(io::Error::other)? {

@@ -21,7 +21,6 @@ use super::machine::KvmMachine;
 use super::mirror::MIRROR;
 use super::profile::GuestProfile;
 use super::resize::Topology;
-use super::volumes::device_name;
 use crate::folders::timed_out;
 use crate::serial::{connect, listen};
 use crate::{ConsoleStream, DiskId, HypervisorError, MachineSpec, NicId, Passage, Portrait};
@@ -162,7 +161,7 @@ impl KvmMachine {
         }
         let mut disks = Vec::new();
         for id in seen.devices {
-            let port = self.port_of_device(&device_name(&id)).await?;
+            let port = self.port_of_volume(&id).await?;
             disks.push((id, port));
         }
         let guise = Guise {

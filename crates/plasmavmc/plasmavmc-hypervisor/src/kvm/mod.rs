@@ -7,6 +7,7 @@
 mod activation;
 mod address_space;
 mod boot_log;
+mod buses;
 mod cdrom;
 mod command;
 mod copies;
@@ -22,6 +23,7 @@ mod machine;
 mod migration;
 mod mirror;
 mod nics;
+mod passthrough;
 mod ports;
 pub mod probe;
 mod profile;
@@ -35,9 +37,10 @@ pub mod volume_file;
 mod volumes;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use futures::future::BoxFuture;
+use plasmavmc_core::device::HostDevice;
 
 use crate::folders::{Folders, Found, launch, remove_file, wait_for_socket};
 use crate::intent::Intent;
@@ -80,6 +83,7 @@ pub struct KvmBackend {
     /// Replaces `accelerator` once that has succeeded.
     recovered: OnceLock<Accelerator>,
     host: HostProbe,
+    devices: Mutex<Vec<HostDevice>>,
     /// Its machines are microvms with this kernel.
     microvm: Option<Boot>,
 }
@@ -106,6 +110,7 @@ impl KvmBackend {
             folders: Folders::open(root, claimed_folder)?,
             retry_probe: None,
             recovered: OnceLock::new(),
+            devices: Mutex::default(),
             host: HostProbe::new(root, settings)?,
             accelerator,
             microvm: None,
@@ -129,8 +134,14 @@ impl KvmBackend {
     /// Probes the host now, so that the node can report it before a guest starts.
     pub(crate) async fn probed(mut self, host: &Host) -> Self {
         self.retry_probe = (host.accelerator == Preference::Auto).then(|| host.clone());
-        self.host.current(self.accelerator()).await;
+        self.probe_host().await;
         self
+    }
+
+    async fn probe_host(&self) {
+        self.host.current(self.accelerator()).await;
+        let devices = passthrough::discover(self.host_devices()).await;
+        *self.devices.lock().unwrap_or_else(PoisonError::into_inner) = devices;
     }
 
     async fn probe_again(&self) {
@@ -146,7 +157,7 @@ impl KvmBackend {
             );
             self.recovered.get_or_init(|| kvm);
         }
-        self.host.current(self.accelerator()).await;
+        self.probe_host().await;
     }
 
     /// Folder of a machine. Callers may keep files of their own in it; `delete` removes them too.
@@ -184,10 +195,12 @@ impl KvmBackend {
         tpm::stop(folder).await?;
         launch::keep_crash_log(folder)?;
         let accelerator = self.accelerator().kind;
+        let devices = passthrough::prepare(&spec.hardware.devices).await?;
         let mut spec = spec.clone();
         let profile = self.choose_profile(&mut spec, folder, board).await?;
         let sandbox = Sandbox::prepare(folder, &profile, accelerator)?;
-        let qemu = Launch::build(&spec, accelerator, folder, board, profile)?;
+        let mut qemu = Launch::build(&spec, accelerator, folder, board, profile)?;
+        qemu.add_passthrough(&devices)?;
         let mut intent = Intent::new(spec.clone(), accelerator.as_str(), host_boot_id());
         intent.profile = qemu.profile.clone();
         intent.write(folder)?;
@@ -286,6 +299,7 @@ async fn spawn(
     let inherited = sandbox::Inherited {
         descriptors: qemu.inherited,
         binds_low_ports,
+        locked_bytes: qemu.locked_bytes,
     };
     let command = sandbox.command_inheriting(program, &qemu.args, &qemu.grants, &errors, inherited)?;
     launch(command, PROGRAM, (folder, &errors), intent, async |intent| {
@@ -315,6 +329,13 @@ impl Hypervisor for KvmBackend {
 
     fn host_info(&self) -> Option<Arc<HostInfo>> {
         self.host.last()
+    }
+
+    fn host_devices(&self) -> Vec<HostDevice> {
+        self.devices
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     fn refresh(&self) -> BoxFuture<'_, ()> {

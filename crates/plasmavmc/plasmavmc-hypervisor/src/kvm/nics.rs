@@ -37,10 +37,9 @@ pub(super) fn no_free_port() -> HypervisorError {
     HypervisorError::Invalid("the guest has no free port for another NIC".to_owned())
 }
 
-/// The 82574L takes the place of the e1000, which is not a PCIe device and cannot be hot-plugged here.
-pub(super) fn device(nic: &SecondaryNic, port: &str, e1000: bool) -> Value {
+pub(super) fn device(nic: &SecondaryNic, port: &str, emulated: Option<&str>) -> Value {
     json!({
-        "driver": if e1000 { "e1000e" } else { "virtio-net-pci" },
+        "driver": emulated.unwrap_or("virtio-net-pci"),
         "id": device_id(nic.id), "netdev": netdev_id(nic.id), "mac": nic.mac, "bus": port, "romfile": "",
     })
 }
@@ -91,8 +90,8 @@ impl KvmMachine {
         for queue in queues {
             self.pass_file("nic-tap", &queue).await?;
         }
-        let e1000 = self.spec().hardware.e1000;
-        if self.profile().guest.vhost_net && !e1000 {
+        let emulated = self.spec().hardware.emulated_nic();
+        if self.profile().guest.vhost_net && emulated.is_none() {
             let worker = File::options().read(true).write(true).open(VHOST_NET);
             let worker = worker.map_err(HypervisorError::io("open", VHOST_NET))?;
             self.pass_file("nic-vhost", &worker).await?;
@@ -100,7 +99,7 @@ impl KvmMachine {
             backend["vhostfd"] = "nic-vhost".into();
         }
         self.ask("netdev_add", backend).await?;
-        let added = self.ask("device_add", device(nic, &port, e1000)).await;
+        let added = self.ask("device_add", device(nic, &port, emulated)).await;
         if added.is_err() {
             // The first error is the one that matters.
             let _ = self.ask("netdev_del", netdev).await;

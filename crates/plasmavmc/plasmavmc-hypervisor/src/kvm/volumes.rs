@@ -9,7 +9,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::machine::KvmMachine;
-use super::{layers, ports};
+use super::{buses, layers, ports};
 use crate::rbd::EraseKey;
 use crate::{DiskId, HypervisorError, PluggedDisk, VolumeDisk};
 
@@ -18,6 +18,8 @@ const NAME_CHARS: usize = 27;
 const BASE_32: &[u8; 32] = b"0123456789abcdefghijklmnopqrstuv";
 /// QEMU's words for a device that the guest has been asked for and has not let go of.
 pub(super) const ASKED_ALREADY: &str = "already in the process of unplug";
+/// For a SATA disk, which stays like one that the guest does not release.
+const NO_HOTPLUG: &str = "does not support hotplugging";
 /// And for a node whose device has gone from the guest a moment ago.
 const STILL_HELD: &str = "is in use";
 
@@ -61,10 +63,11 @@ pub(super) fn blockdev(volume: &VolumeDisk, folder: &Path) -> Result<Value, Hype
 
 pub(super) fn device(disk: &VolumeDisk, port: &str) -> Value {
     let id = &disk.id;
-    json!({
-        "driver": "virtio-blk-pci", "id": device_name(id), "drive": node_name(id), "bus": port,
-        "serial": disk.serial.as_deref().unwrap_or_else(|| id.serial()),
-    })
+    let serial = disk.serial.as_deref().unwrap_or_else(|| id.serial());
+    buses::connect(
+        json!({ "id": device_name(id), "drive": node_name(id), "serial": serial }),
+        port,
+    )
 }
 
 /// What the monitor says of volumes.
@@ -112,8 +115,11 @@ impl KvmMachine {
         Ok(disks.collect())
     }
 
-    /// A root port that nothing is plugged into.
-    async fn free_port(&mut self) -> Result<String, HypervisorError> {
+    /// A port that nothing is plugged into.
+    async fn free_port(&mut self, plugged: &[DiskId]) -> Result<String, HypervisorError> {
+        if let Some(port) = self.free_scsi_port(plugged).await? {
+            return Ok(port);
+        }
         let free = self.first_free_port(ports::all().collect()).await?;
         free.ok_or_else(|| HypervisorError::Monitor("the guest has no free port for another disk".to_owned()))
     }
@@ -135,7 +141,7 @@ impl KvmMachine {
         if !seen.nodes.iter().any(|(id, _)| *id == disk.id) {
             self.add_node(disk).await?;
         }
-        let plugged = match self.free_port().await {
+        let plugged = match self.free_port(&seen.devices).await {
             Ok(port) => self.ask("device_add", device(disk, &port)).await.map(drop),
             Err(error) => Err(error),
         };
@@ -150,7 +156,11 @@ impl KvmMachine {
         let seen = self.seen().await?;
         if seen.devices.contains(id) {
             return match self.ask("device_del", json!({ "id": device_name(id) })).await {
-                Err(HypervisorError::Monitor(why)) if why.contains(ASKED_ALREADY) => Ok(()),
+                Err(HypervisorError::Monitor(why))
+                    if why.contains(ASKED_ALREADY) || why.contains(NO_HOTPLUG) =>
+                {
+                    Ok(())
+                }
                 asked => asked.map(drop),
             };
         }

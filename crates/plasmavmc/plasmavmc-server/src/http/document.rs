@@ -71,7 +71,7 @@ fn constraints() -> Vec<(&'static str, &'static str, Value)> {
     let user_data = json!({
         "type": "string",
         "description": "A user data file in Base64, instead of `user_data`. It may be UTF-8 or UTF-16, and may be \
-            compressed with gzip: at most 32 KiB as given and 1 MiB decompressed.",
+            compressed with gzip: by default at most 64 KiB as given and 1 MiB decompressed.",
     });
     let cdroms = json!({
         "type": "array", "items": {"type": "string"}, "maxItems": MAX_CDROM_DRIVES,

@@ -7,6 +7,7 @@ mod cdroms;
 mod commands;
 mod console;
 mod contents;
+mod devices;
 mod document;
 mod edge;
 mod events;
@@ -27,6 +28,7 @@ mod snapshots;
 mod trace;
 mod trash;
 mod vm_create;
+mod vm_transfer;
 mod vm_update;
 mod vms;
 mod volumes;
@@ -38,7 +40,7 @@ use plasmavmc_backups::Backups;
 use plasmavmc_core::MAX_VOLUME_BYTES;
 use utoipa_axum::router::OpenApiRouter;
 
-/// Largest JSON body: 32 SSH keys of 16 KiB, 32 KiB of user data, and a margin.
+/// Largest JSON body: 32 SSH keys of 16 KiB, 256 KiB of user data, and a margin.
 const MAX_JSON_BYTES: usize = 1 << 20;
 
 /// Largest upload: the largest volume, with the headers of its sparse encoding.
@@ -130,6 +132,8 @@ fn routes() -> OpenApiRouter<Backups> {
         .routes(routes!(projects::explain_creation))
         .routes(routes!(projects::explain_vm))
         .merge(trash::routes())
+        .merge(devices::routes())
+        .merge(vm_transfer::routes())
         .merge(edge::routes())
         .merge(host_networks::routes())
         .merge(backups::routes())
@@ -173,6 +177,10 @@ fn api() -> Api<Backups> {
         .body_limit(MAX_JSON_BYTES)
         .body_limit_of(IMAGE_UPLOADS, plasmavmc_hub::config::default_max_image_bytes())
         .body_limit_of(&["upload_volume", "write_guest_file"], MAX_UPLOAD_BYTES)
+        .body_limit_of(
+            &["import_vm"],
+            MAX_UPLOAD_BYTES * (plasmavmc_client::hardware::MAX_DATA_DISKS as u64 + 1),
+        )
         .streams(&["start_exec", "get_exec"])
         .edit_document(document::complete)
 }

@@ -135,6 +135,7 @@ pub fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
             ..UpdateState::default()
         },
         settings: spec.settings().ok()?,
+        device_claims: crate::devices::claims_of(spec, node),
     })
 }
 

@@ -171,6 +171,12 @@ impl Plan<'_> {
         (vm.updates.held, vm.disks.trash_item) = (None, None);
         vm.disks.restore = Some(source(item, old.id.as_uuid(), Uuid::now_v7()));
         vm.nics.retired.clear();
+        vm.device_claims.clear();
+        for name in std::mem::take(&mut vm.settings.devices) {
+            self.notes.push(format!(
+                "it no longer has the device `{name}`; add it with `hearth vm update --device`"
+            ));
+        }
         vm.snapshots = Snapshots {
             entries: old.snapshots.entries.clone(),
             ..Snapshots::default()

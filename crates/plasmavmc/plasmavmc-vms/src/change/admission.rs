@@ -33,6 +33,8 @@ pub(crate) fn activity_of(job: &JobRecord) -> Option<Activity> {
         Task::Backup(_)
         | Task::CreateImage { .. }
         | Task::Transfer(TransferKind::DownloadVolume | TransferKind::DownloadDisk) => Some(Activity::Export),
+        Task::Transfer(TransferKind::ExportVm) => Some(Activity::Export),
+        Task::Transfer(TransferKind::ImportVm) => Some(Activity::Provision),
         Task::Transfer(TransferKind::UploadVolume) => Some(Activity::Import),
         Task::Restore(task) if matches!(task.purpose, Purpose::InPlace { .. }) => Some(Activity::Restore),
         Task::Restore(_) | Task::ClusterRestore { .. } => Some(Activity::Provision),

@@ -183,7 +183,9 @@ impl Job {
             .clone()
             .ok()
             .or_else(|| job.data_after_failure().map(str::to_owned));
-        let mut change = extra.and(beginning(&ended)?);
+        let mut change = extra
+            .and(beginning(&ended)?)
+            .and(crate::vm_import::discard_unfinished(self).await?);
         change
             .guards
             .extend([self.leader.clone(), Compare::exists(job.key())]);

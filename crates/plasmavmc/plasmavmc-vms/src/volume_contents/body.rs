@@ -10,11 +10,11 @@ use sha2::{Digest, Sha256};
 
 use crate::vm::invalid;
 
-pub(super) const BLOCK_BYTES: u64 = 1 << 20;
+pub(crate) const BLOCK_BYTES: u64 = 1 << 20;
 /// Enough of an upload's end for the footer of a disk format.
 const TAIL_BYTES: usize = 512;
 
-pub(super) struct Blocks<'a> {
+pub(crate) struct Blocks<'a> {
     body: &'a mut BodyDataStream,
     decoder: Option<Decoder>,
     /// The body's digest so far, and the expected one.
@@ -35,7 +35,7 @@ fn damaged(why: &dyn std::fmt::Display) -> ApiError {
 }
 
 impl<'a> Blocks<'a> {
-    pub(super) fn new(body: &'a mut BodyDataStream, sparse: bool, sha256: Option<String>) -> Self {
+    pub(crate) fn new(body: &'a mut BodyDataStream, sparse: bool, sha256: Option<String>) -> Self {
         Self {
             body,
             decoder: sparse.then(Decoder::default),
@@ -49,7 +49,7 @@ impl<'a> Blocks<'a> {
     }
 
     /// The least size of the contents; the exact one once [`Self::next`] has returned `None`.
-    pub(super) fn size_bytes(&self) -> u64 {
+    pub(crate) fn size_bytes(&self) -> u64 {
         self.decoder
             .as_ref()
             .and_then(Decoder::size_bytes)
@@ -57,7 +57,7 @@ impl<'a> Blocks<'a> {
     }
 
     /// The last bytes of the contents, once [`Self::next`] has returned `None`; empty if they are zero.
-    pub(super) fn tail(&self) -> &[u8] {
+    pub(crate) fn tail(&self) -> &[u8] {
         if self.returned == self.end {
             &self.tail
         } else {
@@ -66,7 +66,7 @@ impl<'a> Blocks<'a> {
     }
 
     /// The next block. Zeros are skipped, but not for so long that the node would give up. `None` once the whole body has been received and verified.
-    pub(super) async fn next(&mut self) -> Result<Option<(u64, Bytes)>, ApiError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<(u64, Bytes)>, ApiError> {
         let since = tokio::time::Instant::now();
         while let Some((start, block)) = self.next_block().await? {
             if self.returned != start {

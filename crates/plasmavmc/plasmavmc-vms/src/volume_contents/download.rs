@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use hearth_service::error::ApiError;
 use hearth_service::tasks::Kind;
@@ -15,7 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{Opener, begin_transfer, open};
 use crate::App;
-use crate::jobs::{Job, precondition, size_text};
+use crate::jobs::{Job, Transfer, precondition, size_text};
 use crate::volume::find;
 
 /// How long a client may stop reading, because other requests wait for its download.
@@ -65,42 +66,67 @@ pub async fn download(
         encoder: sparse.then(|| Encoder::new(size_bytes)),
         zeros: 0,
     };
-    let ((out, mut chunks), (end, last)) = (mpsc::channel(1), oneshot::channel());
-    // In a task, so that a cancellation frees the volume even if the client has stopped reading.
-    app.tasks()
-        .spawn("volume download", Kind::Background, async move {
-            let last = transfer.run(Box::pin(download.send(out))).await;
-            if last.is_ok() {
-                transfer.end(Ok(format!("sent {}", size_text(size_bytes)))).await;
-            }
-            // The client may be gone.
-            let _ = end.send(last);
-            Ok(())
-        });
+    Ok((
+        size_bytes,
+        respond(app, transfer, size_bytes, |out| Box::pin(download.send(out))),
+    ))
+}
+
+/// A response body that is being written. It holds the last chunk back, so that the job has ended when the client has everything.
+pub(crate) struct BodyWriter {
+    sender: mpsc::Sender<Bytes>,
+    last: Option<Bytes>,
+}
+
+impl BodyWriter {
+    pub(crate) async fn write(&mut self, next: Bytes) -> Result<(), ApiError> {
+        let Some(chunk) = self.last.replace(next) else {
+            return Ok(());
+        };
+        tokio::time::timeout(MAX_STALL, self.sender.send(chunk))
+            .await
+            .map_err(|_| precondition("the client stopped reading"))?
+            .map_err(|_| precondition("the client disconnected"))
+    }
+}
+
+/// The body that `send` writes, which breaks off if that fails.
+pub(crate) fn respond(
+    app: &App,
+    transfer: Transfer,
+    size_bytes: u64,
+    send: impl FnOnce(BodyWriter) -> BoxFuture<'static, Result<BodyWriter, ApiError>>,
+) -> Body {
+    let ((sender, mut chunks), (end, last)) = (mpsc::channel(1), oneshot::channel());
+    let work = send(BodyWriter { sender, last: None });
+    // In a task, so that a cancellation frees the disks even if the client has stopped reading.
+    app.tasks().spawn("download", Kind::Background, async move {
+        let last = transfer.run(work).await.map(|out| out.last.unwrap_or_default());
+        if last.is_ok() {
+            transfer.end(Ok(format!("sent {}", size_text(size_bytes)))).await;
+        }
+        // The client may be gone.
+        let _ = end.send(last);
+        Ok(())
+    });
     let last = stream::once(async {
         last.await
             .unwrap_or_else(|_| Err(precondition("the server is stopping")))
     });
-    let body = stream::poll_fn(move |context| chunks.poll_recv(context))
-        .map(Ok)
-        .chain(last);
-    Ok((size_bytes, Body::from_stream(body)))
+    Body::from_stream(
+        stream::poll_fn(move |context| chunks.poll_recv(context))
+            .map(Ok)
+            .chain(last),
+    )
 }
 
 impl Download {
-    /// Returns the last chunk unsent, so that the job has ended when the client has everything.
-    async fn send(mut self, out: mpsc::Sender<Bytes>) -> Result<Bytes, ApiError> {
-        let mut last = None;
+    async fn send(mut self, mut out: BodyWriter) -> Result<BodyWriter, ApiError> {
         while let Some(next) = self.next().await? {
-            if let Some(chunk) = last.replace(next) {
-                tokio::time::timeout(MAX_STALL, out.send(chunk))
-                    .await
-                    .map_err(|_| precondition("the client stopped reading"))?
-                    .map_err(|_| precondition("the client disconnected"))?;
-            }
+            out.write(next).await?;
         }
         self.job.store().fail_points().reach("job.copied").await;
-        Ok(last.unwrap_or_default())
+        Ok(out)
     }
 
     async fn next(&mut self) -> Result<Option<Bytes>, ApiError> {

@@ -200,10 +200,15 @@ impl Upload<'_> {
         if !plasmavmc_image::needs_conversion(&file).map_err(|error| image_refused(error.into()))? {
             return Ok(None);
         }
-        loop {
+        for stored_blocks in 0.. {
             let next = self.blocks.next().await?;
+            // Holes do not count, up to the size of the volume.
+            let excess = self
+                .blocks
+                .size_bytes()
+                .saturating_sub(self.volume.volume.size_bytes);
             files
-                .check_size(self.blocks.size_bytes())
+                .check_size(excess.max(stored_blocks * BLOCK_BYTES))
                 .map_err(image_refused)?;
             let Some((offset, block)) = next else { break };
             self.job.progress("uploading", offset, 0).await;

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::board::ROOT_PORTS;
 use super::{Board, DISK, Launch, RESCUE_DISK, ROOT};
-use crate::kvm::{layers, volumes};
+use crate::kvm::{buses, layers, volumes};
 use crate::{DiskSpec, HypervisorError};
 
 /// The first root port that is free for volumes: those before it are the root disk's, the seed's, the network card's and
@@ -53,7 +53,8 @@ pub(super) fn add_volumes(launch: &mut Launch<'_>) -> Result<(), HypervisorError
         launch.blockdev(&volumes::blockdev(volume, launch.folder)?);
         let port = match launch.board {
             Board::Q35(Some(source)) => source.port_of(&volume.id)?.to_owned(),
-            board => board.bus(VOLUME_PORT + index),
+            board => buses::port(launch.spec.hardware.volume_bus(index), index + 1)
+                .unwrap_or_else(|| board.bus(VOLUME_PORT + index)),
         };
         launch.device(volumes::device(volume, &port));
     }

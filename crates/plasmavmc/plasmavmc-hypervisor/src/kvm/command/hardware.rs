@@ -8,14 +8,17 @@ use serde_json::{Value, json};
 
 use super::{Launch, utf8};
 use crate::kvm::host::hyper_v;
-use crate::kvm::{cdrom, firmware, tpm};
-use crate::{AcceleratorKind, BootDevice, Firmware, Hardware, HypervisorError};
+use crate::kvm::{buses, cdrom, firmware, tpm};
+use crate::{AcceleratorKind, BootDevice, DiskBus, Firmware, Hardware, HypervisorError};
 
 pub(super) const SEED_DEVICE: &str = "ide-cd,bus=ide.3,drive=seed";
 
 pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     let hardware = &launch.spec.hardware;
     add_firmware(launch)?;
+    for controller in buses::controllers(hardware) {
+        launch.add(&["-device", &controller]);
+    }
     if hardware.tpm {
         launch.add(&["-chardev", &format!("socket,id=swtpm,path={}", tpm::SOCKET)]);
         launch.add(&["-tpmdev", "emulator,id=tpm0,chardev=swtpm"]);
@@ -78,14 +81,13 @@ fn add_cdroms(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
 
 /// Puts the virtio device of a root disk on the bus, and at the place in the boot order, that the guest asks for.
 pub(super) fn boot_disk(hardware: &Hardware, mut device: Value) -> Value {
-    if hardware.sata {
-        let mut disk = json!({ "driver": "ide-hd", "bus": "ide.0" });
-        for kept in ["id", "drive", "serial"] {
-            if let Some(value) = device.get(kept) {
-                disk[kept] = value.clone();
-            }
-        }
-        device = disk;
+    let bus = if hardware.sata {
+        DiskBus::Sata
+    } else {
+        hardware.root_bus
+    };
+    if let Some(port) = buses::port(bus, 0) {
+        device = buses::connect(device, &port);
     }
     if let Some(index) = hardware.boot_index(BootDevice::Disk) {
         device["bootindex"] = index.into();

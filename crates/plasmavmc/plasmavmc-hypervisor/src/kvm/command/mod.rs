@@ -12,6 +12,7 @@ mod guest;
 mod hardware;
 mod health;
 mod net;
+mod passthrough;
 mod resources;
 mod seed;
 
@@ -70,6 +71,7 @@ pub(super) struct Launch<'a> {
     pub(super) args: Vec<String>,
     pub(super) grants: Vec<Grant>,
     pub(super) inherited: Vec<OwnedFd>,
+    pub(super) locked_bytes: Option<u64>,
 }
 
 impl<'a> Launch<'a> {
@@ -89,6 +91,7 @@ impl<'a> Launch<'a> {
             profile,
             args: Vec::new(),
             inherited: Vec::new(),
+            locked_bytes: None,
             grants: Vec::new(),
         };
         launch.add_process()?;
@@ -97,6 +100,7 @@ impl<'a> Launch<'a> {
         board::add(&mut launch)?;
         disks::add_root(&mut launch)?;
         seed::add(&mut launch)?;
+        seed::add_ignition(&mut launch)?;
         hardware::add(&mut launch)?;
         net::add(&mut launch)?;
         launch.add_rng();

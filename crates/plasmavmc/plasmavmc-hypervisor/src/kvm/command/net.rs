@@ -14,7 +14,8 @@ pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     let Some(nic) = &launch.spec.nic else {
         return Ok(());
     };
-    if launch.spec.hardware.e1000 {
+    let emulated = launch.spec.hardware.emulated_nic();
+    if emulated.is_some() {
         launch.profile.guest.net_queues = 1;
         launch.profile.guest.vhost_net = false;
     }
@@ -30,7 +31,8 @@ pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
         return Ok(());
     }
     let bus = launch.board.bus(2);
-    let mut device = format!("virtio-net-pci,netdev=net0,mac={},bus={bus},romfile=", nic.mac);
+    let driver = emulated.unwrap_or("virtio-net-pci");
+    let mut device = format!("{driver},netdev=net0,mac={},bus={bus},romfile=", nic.mac);
     if queues > 1 {
         // One vector for each queue, the control queue and configuration changes.
         device += &format!(",mq=on,vectors={}", 2 * queues + 2);
@@ -41,7 +43,7 @@ pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
 
 /// Each takes its preferred port unless a volume has it; those of an incoming guest take the ports that they have.
 pub(super) fn add_secondary(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
-    let spec = launch.spec;
+    let (spec, emulated) = (launch.spec, launch.spec.hardware.emulated_nic());
     let preferred: Vec<String> = spec
         .hardware
         .nics
@@ -63,7 +65,7 @@ pub(super) fn add_secondary(launch: &mut Launch<'_>) -> Result<(), HypervisorErr
         let port = port.ok_or_else(nics::no_free_port)?;
         let (netdev, _) = tap_backend(launch, &nics::netdev_id(nic.id), &nic.tap, 1)?;
         launch.add(&["-netdev", &netdev]);
-        launch.device(nics::device(nic, &port, spec.hardware.e1000));
+        launch.device(nics::device(nic, &port, emulated));
     }
     Ok(())
 }

@@ -1,5 +1,9 @@
-//! The NoCloud drive.
+//! The NoCloud drive and the Ignition configuration.
 
+use std::fs::File;
+use std::io::{self, Write};
+
+use nix::sys::memfd::{MFdFlags, memfd_create};
 use serde_json::json;
 
 use super::{Board, Launch, utf8};
@@ -26,6 +30,29 @@ pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
         // As JSON like the root disk, which it must follow: QEMU makes such devices after all others.
         let disk = json!({ "driver": "virtio-blk-pci", "drive": "seed", "bus": board.bus(1) });
         launch.add(&["-device", &disk.to_string()]);
+    }
+    Ok(())
+}
+
+/// Ignition reads QEMU's firmware configuration, under one name on Flatcar and another elsewhere.
+pub(super) fn add_ignition(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
+    let Some(config) = &launch.spec.hardware.ignition else {
+        return Ok(());
+    };
+    let in_memory = || -> io::Result<File> {
+        let mut file = File::from(memfd_create(c"ignition", MFdFlags::MFD_CLOEXEC)?);
+        file.write_all(config.as_bytes()).map(|()| file)
+    };
+    let file = in_memory().map_err(HypervisorError::io(
+        "write the Ignition configuration of",
+        launch.folder,
+    ))?;
+    let descriptor = launch.inherit(vec![file]);
+    for name in ["com.coreos", "org.flatcar-linux"] {
+        launch.add(&[
+            "-fw_cfg",
+            &format!("name=opt/{name}/config,file=/proc/self/fd/{descriptor}"),
+        ]);
     }
     Ok(())
 }

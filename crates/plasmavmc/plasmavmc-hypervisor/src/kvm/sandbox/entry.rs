@@ -9,11 +9,15 @@ use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::libc;
 use nix::sched::{CloneFlags, setns};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::{Gid, Uid, chdir, setgid, setgroups, setsid, setuid};
 use tokio::process::Command;
 
 use super::cgroup::Cgroup;
 use super::permissions::READERS;
+
+/// The kernel's default. The agent's own limit is lifted for PCI passthrough.
+const DEFAULT_LOCKED_BYTES: u64 = 8 << 20;
 
 /// The mount namespace and the user of a confined process.
 #[derive(Debug)]
@@ -34,6 +38,7 @@ pub(super) struct Entry {
     pub(super) confined: Option<Confined>,
     /// Descriptors that the program inherits under their numbers.
     pub(super) inherited: Vec<OwnedFd>,
+    pub(super) locked_bytes: Option<u64>,
 }
 
 impl Entry {
@@ -42,6 +47,7 @@ impl Entry {
             cgroup_procs: cgroup.map(Cgroup::open_procs).transpose()?,
             confined: None,
             inherited: Vec::new(),
+            locked_bytes: None,
         })
     }
 
@@ -61,6 +67,11 @@ impl Entry {
         for descriptor in &self.inherited {
             fcntl(descriptor, FcntlArg::F_SETFD(FdFlag::empty()))?;
         }
+        let locked = match self.locked_bytes {
+            Some(bytes) => bytes,
+            None => getrlimit(Resource::RLIMIT_MEMLOCK)?.0.min(DEFAULT_LOCKED_BYTES),
+        };
+        setrlimit(Resource::RLIMIT_MEMLOCK, locked, locked)?;
         let Some(confined) = &self.confined else {
             return Ok(());
         };

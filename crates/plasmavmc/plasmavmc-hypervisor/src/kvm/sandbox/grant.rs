@@ -16,6 +16,8 @@ pub(crate) enum Access {
     /// Own a directory inside the VM's directory, which is created if it is missing. Its contents are untrusted afterwards:
     /// open them with `O_NOFOLLOW`.
     Directory,
+    /// Use a character device, through a node of its own. Only at the start of the process.
+    Device,
 }
 
 /// One path that a process may use.

@@ -51,6 +51,8 @@ pub(super) struct Inherited {
     pub(super) descriptors: Vec<OwnedFd>,
     /// The right to listen on ports below 1024.
     pub(super) binds_low_ports: bool,
+    /// How much memory it may lock.
+    pub(super) locked_bytes: Option<u64>,
 }
 
 /// Where the processes of one VM run.
@@ -121,12 +123,13 @@ impl Sandbox {
         let mut entry = Entry::new(self.cgroup.as_ref())
             .map_err(HypervisorError::io("join the cgroup of", &self.folder))?;
         entry.inherited = inherited.descriptors;
+        entry.locked_bytes = inherited.locked_bytes;
         let mut command = Command::new(&executable);
         command.arg0(program).args(args).current_dir(&self.folder);
         if let Some(user) = self.user {
             let paths = permissions::apply(&self.folder, user, grants).map_err(not_granted)?;
             let directory = self.folder.join(SOCKETS);
-            let confined = confine(&executable, paths, &directory, user, self.accelerator);
+            let confined = confine(&executable, paths, grants, &directory, user, self.accelerator);
             entry.confined = Some(Confined {
                 binds_low_ports: inherited.binds_low_ports,
                 ..confined.map_err(HypervisorError::io("create the sandbox of", &self.folder))?
@@ -154,6 +157,7 @@ pub(super) fn trial_command(
         entry.confined = Some(confine(
             &executable,
             Vec::new(),
+            &[],
             Path::new("/"),
             user,
             accelerator,
@@ -199,6 +203,7 @@ fn check_privileges(user: u32) -> Result<(), String> {
 fn confine(
     executable: &Path,
     mut paths: Vec<PathBuf>,
+    grants: &[Grant],
     directory: &Path,
     user: u32,
     accelerator: AcceleratorKind,
@@ -210,9 +215,13 @@ fn confine(
         .and_then(Path::parent);
     let prefix = prefix.filter(|prefix| !directory.starts_with(prefix));
     paths.insert(0, prefix.unwrap_or(executable).to_owned());
-    let kvm_user = (accelerator == AcceleratorKind::Kvm).then_some(user);
+    let devices = grants
+        .iter()
+        .filter(|grant| grant.access == Access::Device)
+        .map(|grant| grant.path.as_path());
+    let kvm = (accelerator == AcceleratorKind::Kvm).then_some(Path::new("/dev/kvm"));
     Ok(Confined {
-        namespace: namespace::create(&paths, kvm_user)?,
+        namespace: namespace::create(&paths, &devices.chain(kvm).collect(), user)?,
         directory: namespace::c_path(directory)?,
         binds_low_ports: false,
         user,
@@ -256,7 +265,7 @@ fn not_granted((path, error): (PathBuf, io::Error)) -> HypervisorError {
 fn create_missing(grants: &[Grant]) -> Result<(), HypervisorError> {
     for Grant { path, access } in grants {
         let created = match access {
-            Access::Read | Access::Write => Ok(()),
+            Access::Read | Access::Write | Access::Device => Ok(()),
             Access::Create => File::options()
                 .create(true)
                 .append(true)

@@ -3,6 +3,7 @@
 //! Every path has the same name inside as on the host. Namespaces are entered by short-lived threads, so the rest of the
 //! process stays where it is.
 
+use std::collections::BTreeSet;
 use std::ffi::CString;
 use std::fs::{self, File};
 use std::io;
@@ -45,7 +46,6 @@ const SYSTEM: [&str; 22] = [
     "/etc/resolv.conf",
     "/etc/ssl/openssl.cnf",
 ];
-const KVM: &str = "/dev/kvm";
 const NONE: Option<&str> = None;
 
 /// A path of the host, and a mount of it that is not attached anywhere yet.
@@ -103,8 +103,8 @@ impl Tree {
     }
 }
 
-/// Creates a namespace that holds the system's programs and `paths`. `kvm_user` gets a `/dev/kvm`.
-pub(super) fn create(paths: &[PathBuf], kvm_user: Option<u32>) -> io::Result<File> {
+/// Creates a namespace that holds the system's programs and `paths`. `user` gets the character `devices`.
+pub(super) fn create(paths: &[PathBuf], devices: &BTreeSet<&Path>, user: u32) -> io::Result<File> {
     in_private_namespace(|| {
         let namespace = File::open("/proc/thread-self/ns/mnt")?;
         let (mut trees, mut links) = (Vec::new(), Vec::new());
@@ -117,17 +117,18 @@ pub(super) fn create(paths: &[PathBuf], kvm_user: Option<u32>) -> io::Result<Fil
             }
         }
         let granted = open_all(paths)?;
-        let kvm = kvm_user.map(|user| fs::metadata(KVM).map(|device| (user, device.rdev())));
-        let kvm = kvm.transpose()?;
+        let numbers = devices.iter().map(|path| Ok(fs::metadata(path)?.rdev()));
+        let numbers = numbers.collect::<io::Result<Vec<_>>>()?;
         replace_root()?;
         links
             .iter()
             .try_for_each(|(target, path)| symlink(target, path))?;
         trees.iter().chain(&granted).try_for_each(Tree::attach)?;
-        if let Some((user, device)) = kvm {
+        for (&path, device) in devices.iter().zip(numbers) {
+            fs::create_dir_all(path.parent().unwrap_or(path))?;
             // A node of its own, so that the permissions of the host's do not matter.
-            mknod(KVM, SFlag::S_IFCHR, Mode::S_IRUSR | Mode::S_IWUSR, device)?;
-            chown(KVM, Some(user), Some(user))?;
+            mknod(path, SFlag::S_IFCHR, Mode::S_IRUSR | Mode::S_IWUSR, device)?;
+            chown(path, Some(user), Some(user))?;
         }
         Ok(namespace)
     })

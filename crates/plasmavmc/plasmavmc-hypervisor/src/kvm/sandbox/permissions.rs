@@ -31,7 +31,7 @@ pub(super) fn apply(
     for directory in &directories {
         share(directory, user, 0o5).map_err(|error| (directory.clone(), error))?;
     }
-    for grant in grants {
+    for grant in grants.iter().filter(|grant| grant.access != Access::Device) {
         let failed = |error| (grant.path.clone(), error);
         allow(grant, user).map_err(failed)?;
         match directories
@@ -66,6 +66,7 @@ fn allow(grant: &Grant, user: u32) -> io::Result<()> {
     let path = &grant.path;
     match grant.access {
         Access::Write | Access::Create => share(path, user, 0o6),
+        Access::Device => Ok(()),
         Access::Directory => give(path, user),
         Access::Read => {
             let found = fs::metadata(path)?;

@@ -1,0 +1,129 @@
+//! `hearth device`: PCI and USB passthrough.
+
+use anyhow::Result;
+use hearth_types::ErrorKind;
+use plasmavmc_client::devices::{DeviceMapping, DeviceMappingConfig, NodeDevice};
+
+use super::Env;
+use crate::cli::device::{Device as Command, DeviceSettings};
+use crate::failure::fail;
+use crate::output::{Row, note};
+
+impl Row for NodeDevice {
+    const HEADER: &'static [&'static str] = &[
+        "bus",
+        "address",
+        "id",
+        "group",
+        "driver",
+        "description",
+        "passthrough",
+    ];
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.bus.clone(),
+            self.address.clone(),
+            self.id.clone(),
+            self.iommu_group
+                .map_or_else(|| "-".to_owned(), |group| group.to_string()),
+            self.driver.clone(),
+            self.description.clone(),
+            self.unavailable
+                .as_ref()
+                .map_or_else(|| "yes".to_owned(), |why| format!("no: {why}")),
+        ]
+    }
+}
+
+impl Row for DeviceMapping {
+    const HEADER: &'static [&'static str] = &["name", "free", "description", "projects"];
+
+    fn cells(&self) -> Vec<String> {
+        let projects = if self.config.all_projects {
+            "all".to_owned()
+        } else {
+            self.config.projects.join(", ")
+        };
+        vec![
+            self.name.clone(),
+            format!("{}/{}", self.free, self.total),
+            self.description.clone(),
+            projects,
+        ]
+    }
+}
+
+pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
+    let client = env.plasmavmc().await?;
+    let project = || env.context.project(env.global.project.as_ref());
+    match command {
+        Command::Scan { node } => env.out.list(&client.get_node_host(&node).await?.devices),
+        Command::List => {
+            let list = match client.list_device_mappings(env.global.project.as_ref()).await {
+                Err(error) if error.kind() == Some(ErrorKind::PermissionDenied) => {
+                    client.list_device_mappings(Some(&project()?)).await?
+                }
+                list => list?,
+            };
+            env.out.list(&list.items)
+        }
+        Command::Show { name } => show(env, &client.get_device_mapping(&name).await?),
+        Command::Create(settings) => {
+            let mut config = DeviceMappingConfig::default();
+            config.projects.push(project()?.to_string());
+            apply(&settings, &mut config);
+            show(env, &client.create_device_mapping(&settings.name, config).await?)
+        }
+        Command::Update { settings, remove } => {
+            let mut config = client.get_device_mapping(&settings.name).await?.config;
+            for gone in remove {
+                let found = config.devices.iter().position(|device| {
+                    device.node == gone.node
+                        && gone
+                            .addresses
+                            .iter()
+                            .all(|address| device.addresses.contains(address))
+                });
+                let message = format!(
+                    "the mapping has no device {}={}",
+                    gone.node,
+                    gone.addresses.join(",")
+                );
+                config.devices.remove(found.ok_or_else(|| {
+                    fail(
+                        ErrorKind::NotFound,
+                        message,
+                        "`hearth device show` lists its devices",
+                    )
+                })?);
+            }
+            apply(&settings, &mut config);
+            show(env, &client.update_device_mapping(&settings.name, &config).await?)
+        }
+        Command::Delete { name } => {
+            client.delete_device_mapping(&name).await?;
+            note(format!("deleted the device mapping `{name}`"));
+            Ok(())
+        }
+    }
+}
+
+fn apply(given: &DeviceSettings, config: &mut DeviceMappingConfig) {
+    config.devices.extend_from_slice(&given.add);
+    if given.all_projects || !given.allow_project.is_empty() {
+        (config.all_projects, config.projects) = (given.all_projects, given.allow_project.clone());
+    }
+}
+
+fn show(env: &Env, mapping: &DeviceMapping) -> Result<()> {
+    let mut fields: Vec<_> = DeviceMapping::HEADER
+        .iter()
+        .copied()
+        .zip(mapping.cells())
+        .collect();
+    for (device, state) in mapping.config.devices.iter().zip(&mapping.states) {
+        fields.push((&device.node, format!("{}: {state}", device.addresses.join(","))));
+    }
+    env.out.one(mapping, &fields)
+}

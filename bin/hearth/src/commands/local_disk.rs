@@ -1,0 +1,51 @@
+//! Preparing the user's disk files for an upload.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use hearth_types::ErrorKind;
+use plasmavmc_image::ImportError;
+use tempfile::TempDir;
+
+use crate::failure::fail;
+
+/// A private directory for files as large as disks. `/tmp` is often in memory.
+pub(super) fn work_dir(parent: Option<&Path>) -> Result<TempDir> {
+    let large =
+        Some(Path::new("/var/tmp")).filter(|path| path.is_dir() && std::env::var_os("TMPDIR").is_none());
+    let parent = parent.or(large).map_or_else(std::env::temp_dir, Path::to_owned);
+    let mut builder = tempfile::Builder::new();
+    #[cfg(unix)]
+    builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
+    builder
+        .prefix("hearth-import-")
+        .tempdir_in(&parent)
+        .with_context(|| format!("cannot create a directory in `{}`", parent.display()))
+}
+
+pub(super) fn refused(file: &Path, error: &ImportError) -> anyhow::Error {
+    let (kind, why, hint) = match error {
+        ImportError::Io(cause) => (
+            ErrorKind::FailedPrecondition,
+            cause.to_string(),
+            "if the temporary directory is full, choose another with TMPDIR",
+        ),
+        _ => (ErrorKind::InvalidArgument, error.to_string(), error.hint()),
+    };
+    fail(kind, format!("cannot import `{}`: {why}", file.display()), hint)
+}
+
+/// One temporary file for a disk that is split or, with `compact`, very large and mostly holes.
+pub(super) async fn flattened(file: &Path, compact: bool) -> Result<Option<(PathBuf, TempDir)>> {
+    if !plasmavmc_image::needs_flattening(file, compact) {
+        return Ok(None);
+    }
+    let directory = work_dir(None)?;
+    let (source, target) = (file.to_owned(), directory.path().join("disk.qcow2"));
+    let written =
+        tokio::task::spawn_blocking(move || plasmavmc_image::flatten(&source, &target).map(|()| target));
+    Ok(Some((
+        written.await?.map_err(|error| refused(file, &error))?,
+        directory,
+    )))
+}

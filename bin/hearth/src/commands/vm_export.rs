@@ -1,0 +1,42 @@
+//! `hearth vm export`.
+
+use anyhow::{Context as _, Result};
+use hearth_types::Name;
+use plasmavmc_client::PlasmaClient;
+use plasmavmc_image::vm::{Description, OvaWriter};
+
+use super::Env;
+use super::volume_contents::{Partial, show, unwritable};
+use crate::cli::vm_transfer::VmExport;
+use crate::output::{Progress, bytes, note};
+
+pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: VmExport) -> Result<()> {
+    let name = super::vm::existing(&args.name)?;
+    let path = args.file.unwrap_or_else(|| format!("{name}.ova").into());
+    let (partial, file) = Partial::create(&path, args.force)?;
+    let mut export = client.export_vm(project, &name).await?;
+    let vm = Description::from_header(&export.next().await?.unwrap_or_default().1)?;
+    let (mut writer, mut progress) = (OvaWriter::new(file, vm.clone()), Progress::new());
+    let (doing, total) = (format!("exporting `{name}`"), vm.stream_bytes());
+    while let Some((offset, data)) = export.next().await? {
+        show(&mut progress, &doing, offset, total);
+        writer.write(offset, &data).with_context(|| unwritable(&path))?;
+    }
+    drop(progress);
+    let file = writer.finish().with_context(|| unwritable(&path))?;
+    partial.keep(&file, &path, args.force)?;
+    vm.warnings
+        .iter()
+        .for_each(|warning| note(format!("warning: {warning}")));
+    let (size_bytes, file) = (file.metadata()?.len(), path.display().to_string());
+    let exported =
+        serde_json::json!({ "vm": name, "file": file, "size_bytes": size_bytes, "warnings": vm.warnings });
+    env.out.one(
+        &exported,
+        &[
+            ("vm", name.to_string()),
+            ("file", file),
+            ("size", bytes(size_bytes)),
+        ],
+    )
+}

@@ -1,0 +1,165 @@
+//! `hearth vm import`. A thread reads the source; the server checks its description before the disks are unpacked.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use futures::{StreamExt, stream};
+use hearth_types::Name;
+use plasmavmc_client::sparse::Encoder;
+use plasmavmc_client::vm_transfer::{VmImport, VmImportQuery};
+use plasmavmc_image::vm::{Description, Lookup, Source, Stream};
+use plasmavmc_image::{ImportError, Limits, Options};
+use tokio::sync::{mpsc, oneshot};
+
+use super::{Env, local_disk, volume_contents};
+use crate::cli::{vm_hardware, vm_transfer};
+use crate::output::{Progress, bytes, note};
+
+/// While only zeros are read, something is sent this often.
+const KEEP_ALIVE: Duration = Duration::from_secs(5);
+/// The server has the real limits.
+const LIMITS: Limits = Limits {
+    max_file_bytes: u64::MAX,
+    max_disk_bytes: 64 << 40,
+    timeout: Duration::MAX,
+};
+
+pub(super) async fn run(env: &Env, project: &Name, args: vm_transfer::VmImport) -> Result<()> {
+    let directory = local_disk::work_dir(args.work_dir.as_deref())?;
+    let lookup = Lookup {
+        directories: args.search_dir.clone(),
+        files: args
+            .disk
+            .iter()
+            .map(|(name, file)| (name.clone(), PathBuf::from(file)))
+            .collect(),
+        skipped: args.skip_disk.iter().cloned().collect(),
+    };
+    let ((describe, described), (approve, approved)) = (oneshot::channel(), oneshot::channel());
+    let (file, work_dir) = (args.file.clone(), directory.path().to_owned());
+    let reader = tokio::task::spawn_blocking(move || read(&file, &work_dir, &lookup, describe, approved));
+    if let Ok(vm) = described.await {
+        let plan = upload(env, project, &query(&args, true), vm, Stream::default()).await?;
+        if args.dry_run {
+            return show(env, &plan);
+        }
+        // The reader's result follows.
+        let _ = approve.send(());
+    }
+    let (vm, contents) = reader
+        .await?
+        .map_err(|error| local_disk::refused(&args.file, &error))?;
+    let imported = upload(env, project, &query(&args, false), vm, contents).await?;
+    show(env, &imported)?;
+    note(format!(
+        "imported the VM `{0}`; shut its original down, then run `hearth vm start {0}`",
+        imported.name
+    ));
+    Ok(())
+}
+
+fn query(args: &vm_transfer::VmImport, dry_run: bool) -> VmImportQuery {
+    let mut query = VmImportQuery::default();
+    (query.name, query.volume_class) = (args.name.clone(), args.volume_class.clone());
+    query.networks = (!args.network.is_empty()).then(|| args.network.join(","));
+    (query.vcpus, query.memory_bytes) = (args.cpus, args.memory);
+    (query.disk_bus, query.nic_model) = (args.disk_bus, args.nic_model);
+    (query.new_identity, query.dry_run, query.sparse) = (args.new_identity, dry_run, true);
+    query
+}
+
+fn read(
+    file: &Path,
+    work_dir: &Path,
+    lookup: &Lookup,
+    describe: oneshot::Sender<Description>,
+    approved: oneshot::Receiver<()>,
+) -> Result<(Description, Stream), ImportError> {
+    let options = Options {
+        declared: None,
+        limits: LIMITS,
+        work_dir,
+        cancelled: &AtomicBool::new(false),
+    };
+    note(format!("reading `{}`", file.display()));
+    let source = Source::open(file, &options, Some(lookup))?;
+    for (disk, path) in source.files() {
+        note(format!("{disk}: {}", path.display()));
+    }
+    describe
+        .send(source.description().clone())
+        .map_err(|_| ImportError::Cancelled)?;
+    approved.blocking_recv().map_err(|_| ImportError::Cancelled)?;
+    note("preparing the disks");
+    source.load()
+}
+
+async fn upload(
+    env: &Env,
+    project: &Name,
+    query: &VmImportQuery,
+    vm: Description,
+    contents: Stream,
+) -> Result<VmImport> {
+    // A new client, because unpacking may have outlasted a token.
+    let client = env.plasmavmc().await?;
+    let (sender, mut receiver) = mpsc::channel(4);
+    let encoder = tokio::task::spawn_blocking(move || encode(&vm, contents, &sender));
+    let body =
+        stream::poll_fn(move |context| receiver.poll_recv(context)).map(|chunk: Vec<u8>| Ok(chunk.into()));
+    let imported = client.import_vm(project, query, body.boxed()).await;
+    // To the server, a file that cannot be read is only a truncated stream.
+    if encoder.is_finished() {
+        encoder.await??;
+    }
+    Ok(imported?)
+}
+
+/// Stops early if the request has ended.
+fn encode(vm: &Description, mut contents: Stream, sender: &mpsc::Sender<Vec<u8>>) -> io::Result<()> {
+    let total = vm.stream_bytes();
+    let (mut encoder, mut progress, mut sent_at) = (Encoder::new(total), Progress::new(), Instant::now());
+    let send = |bytes: &[u8]| sender.blocking_send(bytes.to_vec()).is_ok();
+    let mut is_open = send(&encoder.extent(0, &vm.header()));
+    while is_open && let Some((offset, data)) = contents.read()? {
+        volume_contents::show(&mut progress, "uploading the disks", offset, total);
+        let mut encoded = encoder.extent(offset, &data);
+        if encoded.is_empty() && sent_at.elapsed() > KEEP_ALIVE {
+            encoded = encoder.keep_alive(offset);
+        }
+        if !encoded.is_empty() {
+            (is_open, sent_at) = (send(&encoded), Instant::now());
+        }
+    }
+    send(&encoder.finish());
+    Ok(())
+}
+
+fn show(env: &Env, vm: &VmImport) -> Result<()> {
+    let mut people = vec![
+        ("name", vm.name.clone()),
+        ("cpus", vm.vcpus.to_string()),
+        ("memory", bytes(vm.memory_bytes)),
+        ("uuid", vm.uuid.clone().unwrap_or_default()),
+    ];
+    people.extend(vm_hardware::rows(&vm.settings));
+    for disk in &vm.disks {
+        let target = disk
+            .volume
+            .as_ref()
+            .map_or_else(|| "root disk".to_owned(), |name| format!("volume {name}"));
+        people.push((&disk.source, format!("{target}, {}", bytes(disk.size_bytes))));
+    }
+    for nic in &vm.nics {
+        let (network, mac) = (
+            nic.network.as_deref().unwrap_or("shared"),
+            nic.mac.as_deref().unwrap_or("new MAC address"),
+        );
+        people.push((&nic.source, format!("{} -> {network}, {mac}", nic.source_network)));
+    }
+    people.extend(vm.warnings.iter().map(|warning| ("warning", warning.clone())));
+    env.out.one(vm, &people)
+}

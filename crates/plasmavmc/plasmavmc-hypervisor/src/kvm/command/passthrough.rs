@@ -1,0 +1,55 @@
+//! PCI and USB devices of the host.
+
+use std::path::Path;
+
+use super::Launch;
+use crate::HypervisorError;
+use crate::kvm::passthrough::{Prepared, locked_bytes};
+use crate::kvm::sandbox::Access;
+
+/// Above those of the hot-plug ports.
+const FIRST_CHASSIS: usize = 32;
+
+impl Launch<'_> {
+    pub(in crate::kvm) fn add_passthrough(&mut self, devices: &[Prepared]) -> Result<(), HypervisorError> {
+        self.locked_bytes = locked_bytes(self.spec, devices);
+        let (mut ports, mut has_usb) = (0, false);
+        for device in devices {
+            match device {
+                Prepared::Pci(functions) => {
+                    self.add_pci(ports, functions)?;
+                    ports += 1;
+                }
+                Prepared::Usb(node) => {
+                    if !std::mem::replace(&mut has_usb, true) {
+                        self.add(&[
+                            "-device",
+                            "qemu-xhci,id=host-usb,bus=pcie.0,addr=0x17,p2=15,p3=15",
+                        ]);
+                    }
+                    let node = self.file(node, Access::Device)?;
+                    self.add(&["-device", &format!("usb-host,bus=host-usb.0,hostdevice={node}")]);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The functions share a slot behind a root port, as GPU drivers expect.
+    fn add_pci(&mut self, port: usize, functions: &[(String, u32)]) -> Result<(), HypervisorError> {
+        let chassis = FIRST_CHASSIS + port;
+        self.add(&["-device", &format!("pcie-root-port,id=host{port},bus=pcie.0,addr=0x1b.{port},multifunction=on,hotplug=off,chassis={chassis}")]);
+        self.file(Path::new("/dev/vfio/vfio"), Access::Device)?;
+        for (number, (address, group)) in functions.iter().enumerate() {
+            self.file(Path::new(&format!("/dev/vfio/{group}")), Access::Device)?;
+            let multifunction = if functions.len() > 1 { "on" } else { "off" };
+            self.add(&[
+                "-device",
+                &format!(
+                    "vfio-pci,host={address},bus=host{port},addr=0.{number},multifunction={multifunction}"
+                ),
+            ]);
+        }
+        Ok(())
+    }
+}

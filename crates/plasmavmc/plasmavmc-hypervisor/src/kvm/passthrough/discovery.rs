@@ -1,0 +1,109 @@
+//! Lists PCI and USB devices from sysfs.
+
+use std::cell::LazyCell;
+use std::path::Path;
+
+use plasmavmc_core::device::HostDevice;
+
+use super::host_use::HostUse;
+use super::{PCI, USB, VFIO, link_name, list, read};
+
+const PCI_IDS: [&str; 2] = ["usr/share/misc/pci.ids", "usr/share/hwdata/pci.ids"];
+/// VFIO lets these stay with the host, whatever their group.
+const PCI_BRIDGE: &str = "0x0604";
+/// Other bridges, system peripherals and performance counters. A server has hundreds.
+const PLATFORM_CLASSES: [&str; 7] = ["0x06", "0x0800", "0x0806", "0x0807", "0x0880", "0x1101", "0x13"];
+const CLASSES: [(&str, &str); 6] = [
+    ("0x01", "storage controller"),
+    ("0x02", "network controller"),
+    ("0x03", "display controller"),
+    ("0x04", "multimedia controller"),
+    ("0x0c03", "USB controller"),
+    ("0x12", "accelerator"),
+];
+const USB_HUB: &str = "09";
+
+pub(super) fn devices(root: &Path, known: &[HostDevice]) -> Vec<HostDevice> {
+    let used = HostUse::read(root);
+    let names = LazyCell::new(|| PCI_IDS.map(|path| read(root.join(path))).concat());
+    let (mut all, mut platform) = (Vec::new(), Vec::new());
+    for address in list(root.join(PCI)) {
+        let path = root.join(PCI).join(&address);
+        let class = read(path.join("class"));
+        let [vendor, product] = ["vendor", "device"].map(|name| read(path.join(name)).replace("0x", ""));
+        let mut device = HostDevice {
+            address,
+            id: format!("{vendor}:{product}"),
+            driver: link_name(path.join("driver")).unwrap_or_default(),
+            iommu_group: link_name(path.join("iommu_group")).and_then(|group| group.parse().ok()),
+            ..HostDevice::default()
+        };
+        if PLATFORM_CLASSES.iter().any(|prefix| class.starts_with(prefix)) {
+            device.unavailable = Some("it is a part of the host's chipset".to_owned());
+            platform.extend((!class.starts_with(PCI_BRIDGE)).then_some(device));
+            continue;
+        }
+        let kind = CLASSES
+            .iter()
+            .find(|(prefix, _)| class.starts_with(prefix))
+            .map_or("PCI device", |(_, name)| name);
+        device.description = match known.iter().find(|known| known.id == device.id) {
+            Some(known) => known.description.clone(),
+            None => pci_name(&names, &vendor, &product).unwrap_or_else(|| kind.to_owned()),
+        };
+        device.unavailable = used
+            .of(&path)
+            .or_else(|| obstacle(&device, &path, &class, &used).map(str::to_owned));
+        all.push(device);
+    }
+    platform.retain(|part| {
+        part.iommu_group.is_some() && all.iter().any(|device| device.iommu_group == part.iommu_group)
+    });
+    all.extend(platform);
+    all.sort_by(|a, b| a.address.cmp(&b.address));
+    all.extend(
+        list(root.join(USB))
+            .into_iter()
+            .filter_map(|port| usb(root, port, &used)),
+    );
+    all
+}
+
+fn obstacle(device: &HostDevice, path: &Path, class: &str, used: &HostUse) -> Option<&'static str> {
+    let has_driver = !["", VFIO, "pci-stub"].contains(&device.driver.as_str());
+    if device.iommu_group.is_none() || read(path.join("iommu_group/name")) == "vfio-noiommu" {
+        Some("the IOMMU is off (enable VT-d or AMD-Vi, and boot with intel_iommu=on)")
+    } else if !["", "0"].contains(&read(path.join("sriov_numvfs")).as_str()) {
+        Some("it has virtual functions, which can be passed through instead")
+    } else if class.starts_with("0x02") && has_driver && !used.has_interface(path) {
+        Some("its interfaces are in another network namespace")
+    } else {
+        None
+    }
+}
+
+fn usb(root: &Path, port: String, used: &HostUse) -> Option<HostDevice> {
+    let path = root.join(USB).join(&port);
+    let field = |name| read(path.join(name));
+    // Names with a colon are interfaces.
+    (!port.contains(':') && field("bDeviceClass") != USB_HUB).then(|| HostDevice {
+        id: format!("{}:{}", field("idVendor"), field("idProduct")),
+        description: format!("{} {}", field("manufacturer"), field("product"))
+            .trim()
+            .to_owned(),
+        driver: link_name(path.join(format!("{port}:1.0/driver"))).unwrap_or_default(),
+        iommu_group: None,
+        unavailable: used.of(&path),
+        address: port,
+    })
+}
+
+fn pci_name(database: &str, vendor: &str, product: &str) -> Option<String> {
+    let mut lines = database.split_once(&format!("\n{vendor}  "))?.1.lines();
+    let (vendor, prefix) = (lines.next()?, format!("\t{product}  "));
+    let mut products = lines.take_while(|line| line.starts_with(['\t', '#']));
+    Some(format!(
+        "{vendor} {}",
+        products.find_map(|line| line.strip_prefix(&prefix))?
+    ))
+}

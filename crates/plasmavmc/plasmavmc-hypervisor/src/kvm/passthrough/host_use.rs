@@ -1,0 +1,115 @@
+//! The disks and network interfaces that the host itself depends on.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use super::{list, read};
+
+const BLOCK: &str = "sys/class/block";
+const NET: &str = "sys/class/net";
+const IFF_UP: u32 = 1;
+
+/// Paths are below `/sys/devices`, where a disk or interface is inside the directories of all its controllers.
+pub(super) struct HostUse {
+    used: Vec<(PathBuf, String)>,
+    interfaces: Vec<PathBuf>,
+}
+
+impl HostUse {
+    pub(super) fn read(root: &Path) -> Self {
+        let (mut used, mut interfaces) = (Vec::new(), Vec::new());
+        let real = |class, name: &str| root.join(class).join(name).canonicalize().ok();
+        let (mounted, disks) = (mounted(root), list(root.join(BLOCK)));
+        for name in disks.iter().filter(|name| is_disk_used(root, name, &mounted)) {
+            let paths = disks
+                .iter()
+                .filter(|other| *other == name || is_nvme_path(other, name));
+            used.extend(
+                paths.filter_map(|other| {
+                    Some((real(BLOCK, other)?, format!("the host uses its disk {name}")))
+                }),
+            );
+        }
+        for name in list(root.join(NET)) {
+            let Some(path) = real(NET, &name).filter(|path| path.join("device").exists()) else {
+                continue;
+            };
+            let flags =
+                u32::from_str_radix(read(path.join("flags")).trim_start_matches("0x"), 16).unwrap_or(IFF_UP);
+            // An upper device is a bridge, bond or VLAN.
+            if flags & IFF_UP != 0 || list(path.clone()).iter().any(|entry| entry.starts_with("upper_")) {
+                used.push((path.clone(), format!("the host uses its interface {name}")));
+            }
+            interfaces.push(path);
+        }
+        Self { used, interfaces }
+    }
+
+    /// What the host would lose with this device.
+    pub(super) fn of(&self, device: &Path) -> Option<String> {
+        let device = device.canonicalize().ok()?;
+        self.used
+            .iter()
+            .find(|(path, _)| path.starts_with(&device))
+            .map(|(_, why)| why.clone())
+    }
+
+    pub(super) fn has_interface(&self, device: &Path) -> bool {
+        device
+            .canonicalize()
+            .is_ok_and(|device| self.interfaces.iter().any(|path| path.starts_with(&device)))
+    }
+}
+
+/// Names and numbers of the block devices with a mounted file system or swap. `/sys/fs` has those of all mount namespaces.
+fn mounted(root: &Path) -> BTreeSet<String> {
+    let tables = ["proc/self/mountinfo", "proc/1/mountinfo", "proc/swaps"].map(|path| read(root.join(path)));
+    // bcachefs separates its devices with colons.
+    let words = tables
+        .iter()
+        .flat_map(|table| table.split_whitespace())
+        .flat_map(|word| word.split(":/dev/"));
+    let mut all: BTreeSet<_> = words
+        .map(|word| word.trim_start_matches("/dev/").to_owned())
+        .collect();
+    all.extend(
+        ["ext4", "xfs", "f2fs"]
+            .iter()
+            .flat_map(|kind| list(root.join("sys/fs").join(kind))),
+    );
+    let btrfs = root.join("sys/fs/btrfs");
+    all.extend(
+        list(btrfs.clone())
+            .iter()
+            .flat_map(|id| list(btrfs.join(id).join("devices"))),
+    );
+    all
+}
+
+fn is_disk_used(root: &Path, name: &str, mounted: &BTreeSet<String>) -> bool {
+    let path = root.join(BLOCK).join(name);
+    let number = read(path.join("dev"));
+    // Holders are LVM, RAID, dm-crypt and the like.
+    if mounted.contains(name) || mounted.contains(&number) || !list(path.join("holders")).is_empty() {
+        return true;
+    }
+    // ZFS and Ceph leave no trace in sysfs. Without udev, any disk may belong to an imported pool.
+    let udev = read(root.join(format!("run/udev/data/b{number}")));
+    let property = |prefix| udev.lines().find_map(|line| line.strip_prefix(prefix));
+    let pools = root.join("proc/spl/kstat/zfs");
+    let has_pools = || list(pools.clone()).iter().any(|name| pools.join(name).is_dir());
+    match (property("E:ID_FS_TYPE="), property("E:ID_FS_LABEL=")) {
+        (Some("ceph_bluestore"), _) => true,
+        (Some("zfs_member"), Some(pool)) => pools.join(pool).is_dir(),
+        (Some("zfs_member"), None) => has_pools(),
+        _ => !root.join("run/udev/data").exists() && has_pools(),
+    }
+}
+
+/// With NVMe multipath, `nvme0n1p2` is a virtual device, and its controllers have hidden ones such as `nvme0c1n1`.
+fn is_nvme_path(hidden: &str, disk: &str) -> bool {
+    hidden.starts_with("nvme")
+        && hidden
+            .split_once('c')
+            .is_some_and(|(subsystem, _)| disk.starts_with(&format!("{subsystem}n")))
+}

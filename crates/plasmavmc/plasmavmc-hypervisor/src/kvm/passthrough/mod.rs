@@ -1,0 +1,150 @@
+//! Finds the host's PCI and USB devices, and takes them from the host for a guest.
+//!
+//! A PCI device stays bound to `vfio-pci` after its guest has stopped, so the host never scans a disk that a guest has written.
+
+mod discovery;
+mod host_use;
+#[cfg(test)]
+mod tests;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use plasmavmc_core::device::{self, Functions, HostDevice};
+
+use crate::{HypervisorError, MachineSpec};
+
+const VFIO: &str = "vfio-pci";
+const PCI: &str = "sys/bus/pci/devices";
+const USB: &str = "sys/bus/usb/devices";
+/// What VFIO pins beside the guest's memory: firmware, video memory and the like.
+const LOCKED_OVERHEAD_MIB: u64 = 1 << 10;
+
+/// A device that QEMU can open.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Prepared {
+    /// Addresses with their IOMMU groups.
+    Pci(Vec<(String, u32)>),
+    /// Its device node.
+    Usb(PathBuf),
+}
+
+/// The host's devices. Names are looked up only for those that are not in `known`.
+pub(super) async fn discover(known: Vec<HostDevice>) -> Vec<HostDevice> {
+    let found = tokio::task::spawn_blocking(move || discovery::devices(Path::new("/"), &known));
+    found.await.unwrap_or_default()
+}
+
+/// Checks the devices against what the host uses at this moment, and binds them.
+pub(super) async fn prepare(wanted: &[Functions]) -> Result<Vec<Prepared>, HypervisorError> {
+    if wanted.is_empty() {
+        return Ok(Vec::new());
+    }
+    let wanted = wanted.to_vec();
+    // A driver can take seconds to release its device.
+    let prepared = tokio::task::spawn_blocking(move || {
+        let checked = check(Path::new("/"), &wanted)?;
+        for device in &checked {
+            if let Prepared::Pci(functions) = device {
+                functions.iter().try_for_each(|(address, _)| bind(address))?;
+            }
+        }
+        Ok(checked)
+    });
+    prepared
+        .await
+        .unwrap_or_else(|error| Err(error.to_string()))
+        .map_err(|why| HypervisorError::Unsupported {
+            hypervisor: "this node",
+            what: format!("give the guest its devices: {why}"),
+        })
+}
+
+/// How much memory QEMU must be allowed to lock. VFIO pins all of the guest's, and counts it for each container.
+pub(super) fn locked_bytes(spec: &MachineSpec, devices: &[Prepared]) -> Option<u64> {
+    let count = devices
+        .iter()
+        .filter(|device| matches!(device, Prepared::Pci(_)))
+        .count() as u64;
+    let mib = spec.memory_mib.max(spec.hotplug.max_memory_mib) + LOCKED_OVERHEAD_MIB;
+    (count > 0).then_some((count * mib) << 20)
+}
+
+fn check(root: &Path, wanted: &[Functions]) -> Result<Vec<Prepared>, String> {
+    let host = discovery::devices(root, &[]);
+    let one = |functions| {
+        device::verify(&host, functions)?;
+        let found = host
+            .iter()
+            .filter(|device| functions.contains_key(&device.address));
+        Ok(match found.clone().find(|device| device.is_usb()) {
+            Some(usb) => {
+                let [bus, number] =
+                    ["busnum", "devnum"].map(|name| read(root.join(USB).join(&usb.address).join(name)));
+                Prepared::Usb(format!("/dev/bus/usb/{bus:0>3}/{number:0>3}").into())
+            }
+            None => Prepared::Pci(
+                found
+                    .filter_map(|device| Some((device.address.clone(), device.iommu_group?)))
+                    .collect(),
+            ),
+        })
+    };
+    wanted.iter().map(one).collect()
+}
+
+fn bind(address: &str) -> Result<(), String> {
+    let device = Path::new("/").join(PCI).join(address);
+    let driver = || link_name(device.join("driver"));
+    if driver().as_deref() == Some(VFIO) {
+        return Ok(());
+    }
+    let is_loaded = || Path::new("/sys/bus/pci/drivers").join(VFIO).exists();
+    if !is_loaded() {
+        // The result is checked below. Under systemd the agent may not load modules, and its unit has done so.
+        let _ = Command::new("modprobe")
+            .args(["-a", "vfio_iommu_type1", "vfio_pci"])
+            .output();
+    }
+    if !is_loaded() {
+        return Err(
+            "the kernel module vfio-pci is not loaded; run `modprobe vfio-pci` and restart the agent"
+                .to_owned(),
+        );
+    }
+    let write = |path: PathBuf, text| {
+        fs::write(&path, text).map_err(|error| format!("cannot write `{}`: {error}", path.display()))
+    };
+    let probe = || write("/sys/bus/pci/drivers_probe".into(), address);
+    write(device.join("driver_override"), VFIO)?;
+    let bound = driver()
+        .map_or(Ok(()), |_| write(device.join("driver/unbind"), address))
+        .and_then(|()| probe());
+    if driver().as_deref() == Some(VFIO) {
+        return Ok(());
+    }
+    write(device.join("driver_override"), "\n").and_then(|()| probe())?;
+    bound.and(Err(format!("vfio-pci does not accept {address}; see `dmesg`")))
+}
+
+/// Empty if the file cannot be read.
+fn read(path: PathBuf) -> String {
+    String::from_utf8_lossy(&fs::read(path).unwrap_or_default())
+        .trim()
+        .to_owned()
+}
+
+fn link_name(path: PathBuf) -> Option<String> {
+    Some(fs::read_link(path).ok()?.file_name()?.to_str()?.to_owned())
+}
+
+/// The names in a directory, sorted.
+fn list(directory: PathBuf) -> Vec<String> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let mut names: Vec<_> = entries
+        .filter_map(|entry| entry.file_name().into_string().ok())
+        .collect();
+    names.sort();
+    names
+}

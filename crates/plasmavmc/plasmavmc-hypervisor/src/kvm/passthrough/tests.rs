@@ -1,0 +1,68 @@
+use super::*;
+
+/// A host with one device of each kind, in the kernel's layout.
+const HOST: &str = r#"
+mkdir -p sys/bus/pci/devices sys/bus/usb/devices sys/class/block sys/class/net proc/self proc/spl/kstat/zfs/rpool run/udev/data
+node() { d=$PWD/sys/devices/$2; mkdir -p $d; ln -s $d sys/$1/; }
+pci() { node bus/pci/devices 0000:$1; echo 0x$2 >$d/class; echo 0x1234 >$d/vendor; echo 0x0001 >$d/device; [ $3 = - ] || ln -s ../$3 $d/iommu_group; }
+disk() { node class/block $1; echo $2 >$d/dev; }
+nic() { node class/net $1; echo $2 >$d/flags; mkdir $d/device; }
+usb() { node bus/usb/devices $1; echo 1 >$d/busnum; echo $2 >$d/devnum; echo 1234 >$d/idVendor; echo 0001 >$d/idProduct; }
+zfs() { printf 'E:ID_FS_TYPE=zfs_member\nE:ID_FS_LABEL=%s\n' $2 >run/udev/data/b$1; }
+pci 00:01.0 060400 1; pci 01:00.0 030000 1; pci 01:00.1 040300 1
+pci 02:00.0 010802 2; disk 0000:02:00.0/nvme0c0n1 ''; disk virtual/nvme0n1/nvme0n1p2 259:2
+pci 03:00.0 010601 3; disk 0000:03:00.0/sda/sda1 8:1; mkdir -p $d/holders/dm-0
+pci 04:00.0 010700 4; disk 0000:04:00.0/sdb 8:16; zfs 8:16 rpool
+pci 05:00.0 010700 5; disk 0000:05:00.0/sdc 8:32; zfs 8:32 tank
+pci 06:00.0 020000 6; nic 0000:06:00.0/eno1 0x1003; pci 06:00.1 020000 6; nic 0000:06:00.1/eno2 0x1002
+pci 07:00.0 020000 7; nic 0000:07:00.0/eno3 0x1002; mkdir $d/upper_bond0
+pci 08:00.0 0c0330 8; usb 0000:08:00.0/1-1 2; disk 0000:08:00.0/1-1/sdd 8:48; usb 0000:08:00.0/1-2 13
+pci 09:00.0 030000 -; pci 00:1f.0 060100 9; pci 00:1f.3 040300 9
+pci 0a:00.0 010601 10; disk 0000:0a:00.0/sde 8:64; mkdir -p sys/fs/btrfs/id/devices/sde
+echo '22 1 259:2 / / rw - ext4 /dev/root rw' >proc/self/mountinfo
+echo '/dev/sdd partition 1 0 -2' >proc/swaps
+"#;
+
+#[test]
+fn only_whole_groups_that_the_host_does_not_use_are_passed_through() {
+    let root = tempfile::tempdir().unwrap();
+    assert!(
+        Command::new("sh")
+            .args(["-ec", HOST])
+            .current_dir(&root)
+            .status()
+            .unwrap()
+            .success()
+    );
+    let outcome = |addresses: &str, id: &str| {
+        let functions = addresses
+            .split(' ')
+            .map(|address| (address.to_owned(), id.to_owned()));
+        format!("{:?}", check(root.path(), &[functions.collect()]))
+    };
+    for (addresses, expected) in [
+        (
+            "0000:01:00.0 0000:01:00.1",
+            r#"Ok([Pci([("0000:01:00.0", 1), ("0000:01:00.1", 1)])])"#,
+        ),
+        ("0000:01:00.0", "0000:01:00.1, which must be listed"),
+        ("0000:02:00.0", "uses its disk nvme0n1p2"),
+        ("0000:03:00.0", "uses its disk sda1"),
+        ("0000:04:00.0", "uses its disk sdb"),
+        ("0000:05:00.0", "Ok("),
+        ("0000:06:00.0", "uses its interface eno1"),
+        ("0000:06:00.1", "uses its interface eno1"),
+        ("0000:07:00.0", "uses its interface eno3"),
+        ("0000:08:00.0", "uses its disk sdd"),
+        ("0000:09:00.0", "the IOMMU is off"),
+        ("0000:0a:00.0", "uses its disk sde"),
+        ("0000:00:1f.3", "chipset"),
+        ("1-1", "uses its disk sdd"),
+        ("1-2", r#"Ok([Usb("/dev/bus/usb/001/013")])"#),
+        ("../1-2", "there is no device"),
+    ] {
+        let found = outcome(addresses, "1234:0001");
+        assert!(found.contains(expected), "{addresses}: {found}");
+    }
+    assert!(outcome("1-2", "1234:0002").contains("is now 1234:0001"));
+}

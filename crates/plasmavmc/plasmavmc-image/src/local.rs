@@ -1,0 +1,428 @@
+//! Disks on the user's own computer, which may consist of several files. Servers never use this.
+//!
+//! Raw disks, flat vmdk extents and uncompressed qcow2 chains are read in place. The rest is converted in the work directory.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::bytes::{SECTOR, read_at};
+use crate::detect::{Content, DiskFormat, VMDK_DESCRIPTOR, detect};
+use crate::job::Job;
+use crate::vm::stream::Extent;
+use crate::vm::text;
+use crate::{ImportError, contents, foreign, qcow2};
+
+const MAX_LAYERS: usize = 256;
+/// A server's default limit on an upload, which counts holes.
+const LARGE_FILE_BYTES: u64 = 64 << 30;
+
+/// The directories that a disk's files must be in, because a downloaded one could name any file of the user. `None`: anywhere.
+pub(crate) type Roots<'a> = Option<&'a [PathBuf]>;
+
+/// A disk whose files have been checked.
+#[derive(Debug)]
+pub(crate) struct LocalDisk {
+    pub(crate) format: DiskFormat,
+    pub(crate) size_bytes: u64,
+    /// Its own file, then the backing files, each with its length.
+    pub(crate) layers: Vec<(Arc<Path>, u64)>,
+    /// Known without `qemu-img`.
+    flat: Option<Vec<Extent>>,
+    /// `qemu-img map` does not say which extent file has the data, and does not notice a changed vmdk parent.
+    is_mappable: bool,
+}
+
+#[derive(Deserialize)]
+struct MapEntry {
+    start: u64,
+    length: u64,
+    depth: usize,
+    zero: bool,
+    offset: Option<u64>,
+}
+
+/// Whether a file is a vmdk descriptor or, with `compact`, very large and mostly holes.
+#[must_use]
+pub fn needs_flattening(path: &Path, compact: bool) -> bool {
+    let decide = || {
+        let file = File::open(path).ok()?;
+        let length = file.metadata().ok()?.len();
+        match detect(&file).ok()? {
+            Content::Disk(format)
+                if compact
+                    && length > LARGE_FILE_BYTES
+                    && (format == DiskFormat::Raw || qcow2::check(&file).is_ok()) =>
+            {
+                let sizes: Value =
+                    report(&["measure", "-O", "qcow2"], format, &path.canonicalize().ok()?).ok()?;
+                Some(sizes["required"].as_u64()? < LARGE_FILE_BYTES.max(length / 2))
+            }
+            content => Some(content == VMDK_DESCRIPTOR),
+        }
+    };
+    path.is_file() && decide() == Some(true)
+}
+
+/// Writes a disk whose files are all in one directory as one qcow2 file.
+///
+/// # Errors
+/// If a part is missing or damaged.
+pub fn flatten(path: &Path, target: &Path) -> Result<(), ImportError> {
+    let path = path.canonicalize()?;
+    let roots = Vec::from_iter(path.parent().map(Path::to_owned));
+    LocalDisk::open(&path, None, Some(&roots))?.convert("qcow2", target)
+}
+
+impl LocalDisk {
+    pub(crate) fn open(
+        path: &Path,
+        format: Option<DiskFormat>,
+        roots: Roots<'_>,
+    ) -> Result<Self, ImportError> {
+        let mut disk = Self {
+            format: DiskFormat::Raw,
+            size_bytes: 0,
+            layers: Vec::new(),
+            flat: None,
+            is_mappable: true,
+        };
+        let mut next = Some((std::path::absolute(path)?, format));
+        while let Some((path, format)) = next {
+            next = disk
+                .add_layer(&path, format, roots)
+                .map_err(|error| error.in_file(&path.display()))?;
+        }
+        Ok(disk)
+    }
+
+    /// Returns its backing file.
+    fn add_layer(
+        &mut self,
+        path: &Path,
+        declared: Option<DiskFormat>,
+        roots: Roots<'_>,
+    ) -> Result<Option<(PathBuf, Option<DiskFormat>)>, ImportError> {
+        let (file, length) = open_file(path, roots)?;
+        let content = if path.is_file() {
+            detect(&file)?
+        } else {
+            Content::Disk(DiskFormat::Raw)
+        };
+        let format = match (declared, content) {
+            (Some(format), _) | (None, Content::Disk(format)) => format,
+            (None, VMDK_DESCRIPTOR) => DiskFormat::Vmdk,
+            // A disk whose header is damaged must not pass as raw data.
+            (None, Content::Data(_) | Content::Iso) => format_by_ending(path).unwrap_or(DiskFormat::Raw),
+            (None, other) => {
+                return Err(ImportError::NotADisk {
+                    subject: "the file".to_owned(),
+                    found: other.description(),
+                    hint: other.hint(),
+                });
+            }
+        };
+        let damaged = |why| ImportError::damaged(format.name(), why);
+        if self.layers.len() == MAX_LAYERS {
+            return Err(damaged("its backing files form a loop"));
+        }
+        let (mut size, mut flat) = (None, None);
+        match format {
+            DiskFormat::Raw => {
+                contents::check_raw(&read_at(&file, 0, contents::HEAD_BYTES)?, length)?;
+                (size, flat) = (Some(length), Some(vec![Extent::whole(path, length)]));
+            }
+            DiskFormat::Vmdk if content == VMDK_DESCRIPTOR => {
+                let listed = vmdk_extents(path, roots)?;
+                (size, flat, self.is_mappable) = (Some(listed.0), listed.1, false);
+            }
+            DiskFormat::Qcow2 if path.is_file() => qcow2::check_layer(&file)?,
+            DiskFormat::Qcow2 | DiskFormat::Vmdk => {}
+            _ => foreign::check(&file, format)?,
+        }
+        let info: Value = if flat.is_some() {
+            Value::Null
+        } else {
+            report(&["info"], format, path)?
+        };
+        let backing = info["full-backing-filename"]
+            .as_str()
+            .or(info["backing-filename"].as_str());
+        if let Some(extents) = info["format-specific"]["data"]["extents"].as_array() {
+            // QEMU skips the extents that it does not understand.
+            if size.is_some_and(|size| info["virtual-size"] != size) {
+                return Err(damaged("it has extents of an unsupported kind"));
+            }
+            extents
+                .iter()
+                .try_for_each(|extent| check_vmdk_extent(extent, roots))?;
+            self.is_mappable &= backing.is_none()
+                && extents
+                    .iter()
+                    .all(|extent| extent["filename"].as_str() == path.to_str());
+            check_vmdk_tables(path)?;
+        }
+        if self.layers.is_empty() {
+            let size = size.or(info["virtual-size"].as_u64()).filter(|size| *size > 0);
+            (self.format, self.size_bytes, self.flat) =
+                (format, size.ok_or_else(|| damaged("it is empty"))?, flat);
+        }
+        self.layers.push((path.into(), length));
+        match backing.map(PathBuf::from) {
+            Some(backing) if !backing.is_absolute() => Err(ImportError::NotSelfContained {
+                format: format.name(),
+                reference: "has a backing file that is not a local file",
+            }),
+            backing => Ok(backing.map(|path| {
+                (
+                    path,
+                    info["backing-filename-format"]
+                        .as_str()
+                        .and_then(DiskFormat::named),
+                )
+            })),
+        }
+    }
+
+    fn path(&self) -> &Path {
+        self.layers.first().map_or(Path::new(""), |(path, _)| path)
+    }
+
+    pub(crate) fn extents(&self, job: &Job<'_>) -> Result<Vec<Extent>, ImportError> {
+        if let Some(extents) = self
+            .flat
+            .clone()
+            .map_or_else(|| self.map(), |flat| Ok(Some(flat)))?
+        {
+            return Ok(extents);
+        }
+        let (target, _) = job.scratch_file()?;
+        self.convert("raw", &target)?;
+        Ok(vec![Extent::whole(&target, self.size_bytes)])
+    }
+
+    /// `None` if some data cannot be read in place.
+    fn map(&self) -> Result<Option<Vec<Extent>>, ImportError> {
+        if !self.is_mappable {
+            return Ok(None);
+        }
+        let entries: Vec<MapEntry> = report(&["map"], self.format, self.path())
+            .map_err(|error| error.in_file(&self.path().display()))?;
+        let mut extents = Vec::new();
+        for entry in entries.into_iter().filter(|entry| !entry.zero) {
+            let Some((offset, (file, end))) = entry.offset.zip(self.layers.get(entry.depth)) else {
+                return Ok(None);
+            };
+            if offset + entry.length > end.next_multiple_of(SECTOR) {
+                return Err(
+                    ImportError::damaged(self.format.name(), "it refers to data past its end")
+                        .in_file(&file.display()),
+                );
+            }
+            extents.push(Extent {
+                start: entry.start,
+                length: entry.length.min(end.saturating_sub(offset)),
+                file: file.clone(),
+                offset,
+            });
+        }
+        Ok(Some(extents))
+    }
+
+    fn convert(&self, to: &str, target: &Path) -> Result<(), ImportError> {
+        let target = std::path::absolute(target)?;
+        let files = [self.path().as_os_str(), target.as_os_str()];
+        let converted = qemu_img(
+            &["convert", "-O", to, "-f", self.format.driver()],
+            self.format,
+            &files,
+        );
+        converted
+            .map(drop)
+            .map_err(|error| error.in_file(&self.path().display()))
+    }
+}
+
+pub(crate) fn format_by_ending(path: &Path) -> Option<DiskFormat> {
+    DiskFormat::named(path.extension()?.to_str()?)
+}
+
+/// Opens a file or block device, and returns its length.
+pub(crate) fn open_file(path: &Path, roots: Roots<'_>) -> Result<(File, u64), ImportError> {
+    let refuse = |why: &dyn std::fmt::Display, hint| {
+        ImportError::unusable(format!("cannot read `{}`: {why}", path.display()), hint)
+    };
+    let unreadable = |error: std::io::Error| {
+        refuse(
+            &error,
+            "check that all of the VM's files are there, and that you may read them",
+        )
+    };
+    let real = path.canonicalize().map_err(unreadable)?;
+    if roots.is_some_and(|roots| {
+        !roots
+            .iter()
+            .filter_map(|root| root.canonicalize().ok())
+            .any(|root| real.starts_with(root))
+    }) {
+        return Err(refuse(
+            &"it is outside the source's directory",
+            "if it belongs to the VM, move it there, or give `vm import` its directory with --search-dir",
+        ));
+    }
+    let kind = real.metadata().map_err(unreadable)?.file_type();
+    #[cfg(unix)]
+    let is_device = std::os::unix::fs::FileTypeExt::is_block_device(&kind);
+    #[cfg(not(unix))]
+    let is_device = false;
+    if !kind.is_file() && !is_device {
+        return Err(refuse(
+            &"it is neither a regular file nor a block device",
+            "name a file",
+        ));
+    }
+    let mut file = File::open(real).map_err(unreadable)?;
+    #[cfg(target_os = "linux")]
+    if is_being_written(&file) {
+        return Err(refuse(
+            &"a running VM is writing to it",
+            "shut that VM down, or import a backup of it",
+        ));
+    }
+    let length = file.seek(SeekFrom::End(0)).map_err(unreadable)?;
+    Ok((file, length))
+}
+
+/// QEMU locks byte 101 of a file that it may write to (`RAW_LOCK_PERM_BASE` in `block/file-posix.c`).
+#[cfg(target_os = "linux")]
+fn is_being_written(file: &File) -> bool {
+    use nix::fcntl::{FcntlArg, fcntl};
+    use nix::libc::{F_UNLCK, F_WRLCK, flock};
+    let mut lock = flock {
+        l_type: F_WRLCK as i16,
+        l_whence: 0,
+        l_start: 101,
+        l_len: 1,
+        l_pid: 0,
+    };
+    fcntl(file, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok() && lock.l_type != F_UNLCK as i16
+}
+
+/// The size of the disk, and its extents if all are flat. Lines are `ACCESS SECTORS TYPE "FILE" OFFSET` ("Virtual Disk Format 5.0").
+fn vmdk_extents(descriptor: &Path, roots: Roots<'_>) -> Result<(u64, Option<Vec<Extent>>), ImportError> {
+    let text = text::read(descriptor)?.unwrap_or_default();
+    let (mut size, mut flat, mut is_flat) = (0_u64, Vec::new(), true);
+    for (number, line) in text::lines(&text) {
+        let invalid = || ImportError::damaged("vmdk", format!("line {number} is not a valid extent"));
+        let bytes = |sectors: &str| {
+            sectors
+                .parse::<u64>()
+                .ok()
+                .filter(|count| *count < 1 << 40)
+                .map(|count| count * SECTOR)
+                .ok_or_else(invalid)
+        };
+        let mut parts = line.split('"');
+        let head = parts.next().unwrap_or_default();
+        if head.trim_start().starts_with("encryption.keySafe") {
+            return Err(ImportError::Encrypted("vmdk"));
+        }
+        let (length, kind) = match Vec::from_iter(head.split_whitespace())[..] {
+            ["RW" | "RDONLY", sectors, kind] => (bytes(sectors)?, kind),
+            _ if head.contains('=') => continue,
+            _ => return Err(invalid()),
+        };
+        if kind != "ZERO" {
+            let path = descriptor.with_file_name(parts.next().ok_or_else(invalid)?);
+            let offset = parts
+                .next()
+                .map(str::trim)
+                .filter(|offset| !offset.is_empty())
+                .map_or(Ok(0), bytes)?;
+            let (_, available) = open_file(&path, roots)?;
+            match kind {
+                "FLAT" | "VMFS" if available < offset + length => {
+                    return Err(ImportError::damaged(
+                        "vmdk",
+                        format!("it has {available} of {} bytes", offset + length),
+                    )
+                    .in_file(&path.display()));
+                }
+                "FLAT" | "VMFS" => flat.push(Extent {
+                    start: size,
+                    length,
+                    file: path.into(),
+                    offset,
+                }),
+                _ => is_flat = false,
+            }
+        }
+        size = size.checked_add(length).ok_or_else(invalid)?;
+    }
+    Ok((size, is_flat.then_some(flat)))
+}
+
+/// QEMU reads zeros past the end of a file, and its own check sees only where a grain begins.
+fn check_vmdk_extent(extent: &Value, roots: Roots<'_>) -> Result<(), ImportError> {
+    let path = Path::new(extent["filename"].as_str().unwrap_or_default());
+    let (file, length) = open_file(path, roots)?;
+    let head = read_at(&file, 0, SECTOR)?;
+    let field = |at| crate::bytes::le64(&head, at).unwrap_or(0).saturating_mul(SECTOR);
+    let (capacity, grain, overhead) = (field(12), field(20), field(64));
+    let has_whole_grains = extent["cluster-size"].is_u64()
+        && head.starts_with(b"KDMV")
+        && extent["compressed"] != true
+        && capacity.is_multiple_of(grain);
+    if has_whole_grains
+        && !length.is_multiple_of(grain)
+        && !length.saturating_sub(overhead).is_multiple_of(grain)
+    {
+        return Err(ImportError::damaged("vmdk", "it ends inside a grain").in_file(&path.display()));
+    }
+    Ok(())
+}
+
+/// The parent has not been checked yet, so it is not opened.
+fn check_vmdk_tables(path: &Path) -> Result<(), ImportError> {
+    let image = serde_json::json!({ "driver": "vmdk", "backing": null, "file": { "driver": "file", "filename": path.to_string_lossy() } });
+    qemu_img(&["check", &format!("json:{image}")], DiskFormat::Vmdk, &[]).map(drop)
+}
+
+fn report<T: DeserializeOwned>(command: &[&str], format: DiskFormat, path: &Path) -> Result<T, ImportError> {
+    let output = qemu_img(
+        &[command, &["--output=json", "-f", format.driver()]].concat(),
+        format,
+        &[path.as_os_str()],
+    )?;
+    serde_json::from_slice(&output).map_err(|error| ImportError::damaged(format.name(), error))
+}
+
+fn qemu_img(arguments: &[&str], format: DiskFormat, files: &[&OsStr]) -> Result<Vec<u8>, ImportError> {
+    let output = Command::new("qemu-img")
+        .args(arguments)
+        .args(files)
+        .output()
+        .map_err(|error| {
+            ImportError::unusable(
+                format!("cannot run `qemu-img` to read a {} disk: {error}", format.name()),
+                "install QEMU's tools (qemu-utils) on this computer",
+            )
+        })?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let message = stderr.lines().next().unwrap_or_default();
+    match output.status.success() {
+        true => Ok(output.stdout),
+        false if stderr.contains("error while writing") => Err(std::io::Error::other(message).into()),
+        false => Err(ImportError::damaged(
+            format.name(),
+            message.rsplit_once("': ").map_or(message, |(_, reason)| reason),
+        )),
+    }
+}

@@ -1,0 +1,156 @@
+//! Reads lzop files, in which Proxmox VE wrote its backups before zstd.
+//!
+//! The LZO1X instructions are described in Linux's `Documentation/staging/lzo.rst`.
+
+use std::io::{self, BufRead, Read};
+
+use crate::ImportError;
+use crate::unpack::Sink;
+
+const MAGIC: &[u8] = b"\x89LZO\0\r\n\x1a\n";
+const MAX_BLOCK_BYTES: usize = 64 << 20;
+const ADLER32: usize = 1;
+const CRC32: usize = 0x100;
+const CHECKSUMS_OF_COMPRESSED: usize = 0x202;
+const HEADER_CRC32: usize = 0x1000;
+/// An extra field, several parts, or a filter.
+const UNSUPPORTED: usize = 0x40 | 0x400 | 0x800;
+
+pub(crate) fn decompress(source: &mut dyn BufRead, sink: &mut Sink<'_>) -> Result<(), ImportError> {
+    let damaged = |error| ImportError::damaged("lzop", error);
+    while !source.fill_buf()?.is_empty() {
+        let flags = header(source).map_err(damaged)?;
+        while let Some(data) = block(source, flags).map_err(damaged)? {
+            sink(&mut data.as_slice())?;
+        }
+    }
+    Ok(())
+}
+
+fn bytes(source: &mut dyn BufRead, length: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if Read::take(source, length as u64).read_to_end(&mut bytes)? < length {
+        return Err(io::Error::other("it ends early"));
+    }
+    Ok(bytes)
+}
+
+fn big_endian(bytes: &[u8]) -> usize {
+    bytes
+        .iter()
+        .fold(0, |number, byte| number << 8 | usize::from(*byte))
+}
+
+fn number(source: &mut dyn BufRead) -> io::Result<usize> {
+    Ok(big_endian(&bytes(source, 4)?))
+}
+
+fn checksum(is_crc: bool, data: &[u8]) -> usize {
+    (if is_crc {
+        crc32fast::hash(data)
+    } else {
+        adler2::adler32_slice(data)
+    }) as usize
+}
+
+/// Three versions, method, level, flags, mode, time and name, as since lzop 0.94. Returns the flags.
+fn header(source: &mut dyn BufRead) -> io::Result<usize> {
+    let magic = bytes(source, MAGIC.len())?;
+    let mut header = bytes(source, 25)?;
+    let (method, flags) = (header[6], big_endian(&header[8..12]));
+    if magic != MAGIC || !(1..=3).contains(&method) || flags & UNSUPPORTED != 0 {
+        return Err(io::Error::other("its header has an unknown method or option"));
+    }
+    header.extend(bytes(source, header[24].into())?);
+    if number(source)? != checksum(flags & HEADER_CRC32 != 0, &header) {
+        return Err(io::Error::other("the checksum of its header does not match"));
+    }
+    Ok(flags)
+}
+
+fn block(source: &mut dyn BufRead, flags: usize) -> io::Result<Option<Vec<u8>>> {
+    let size = number(source)?;
+    if size == 0 {
+        return Ok(None);
+    }
+    let stored = number(source)?;
+    if size > MAX_BLOCK_BYTES || stored > size {
+        return Err(io::Error::other("a block has an impossible size"));
+    }
+    let mut sums = Vec::new();
+    for kind in [ADLER32, CRC32].into_iter().filter(|kind| flags & kind != 0) {
+        sums.push((kind == CRC32, number(source)?));
+    }
+    let data = if stored < size {
+        bytes(
+            source,
+            4 * (flags & CHECKSUMS_OF_COMPRESSED).count_ones() as usize,
+        )?;
+        lzo1x(&bytes(source, stored)?, size)
+    } else {
+        Some(bytes(source, size)?)
+    };
+    let data = data.filter(|data| sums.iter().all(|(is_crc, sum)| checksum(*is_crc, data) == *sum));
+    data.map(Some)
+        .ok_or_else(|| io::Error::other("the checksum of a block does not match"))
+}
+
+fn byte(input: &mut &[u8]) -> Option<usize> {
+    input.split_off_first().map(|byte| usize::from(*byte))
+}
+
+/// The length in the bits `mask` of an instruction. Zero continues in the next bytes.
+fn length(input: &mut &[u8], instruction: usize, mask: usize) -> Option<usize> {
+    if instruction & mask != 0 {
+        return Some(instruction & mask);
+    }
+    let zeros = input.iter().position(|byte| *byte != 0)?;
+    input.split_off(..zeros)?;
+    zeros.checked_mul(255)?.checked_add(mask + byte(input)?)
+}
+
+fn lzo1x(mut input: &[u8], size: usize) -> Option<Vec<u8>> {
+    const FAR: usize = 16 << 10;
+    let (input, mut output) = (&mut input, Vec::with_capacity(size));
+    let mut literals = if *input.first()? > 17 {
+        byte(input)? - 17
+    } else {
+        0
+    };
+    loop {
+        output.extend_from_slice(input.split_off(..literals)?);
+        let code = byte(input)?;
+        let (mut count, distance, low_bits) = match (code, literals) {
+            (0..16, 0) => {
+                literals = 3 + length(input, code, 15)?;
+                continue;
+            }
+            (0..16, 1..4) => (2, (byte(input)? << 2) + (code >> 2) + 1, code),
+            (0..16, _) => (3, (byte(input)? << 2) + (code >> 2) + 2049, code),
+            (16..64, _) => {
+                let (mask, base) = if code < 32 {
+                    (7, FAR + ((code & 8) << 11))
+                } else {
+                    (31, 1)
+                };
+                let count = 2 + length(input, code, mask)?;
+                let word = byte(input)? | byte(input)? << 8;
+                if base == FAR && word >> 2 == 0 {
+                    return (output.len() == size && input.is_empty()).then_some(output);
+                }
+                (count, base + (word >> 2), word)
+            }
+            _ => ((code >> 5) + 1, (byte(input)? << 3) + (code >> 2 & 7) + 1, code),
+        };
+        let start = output
+            .len()
+            .checked_sub(distance)
+            .filter(|_| output.len() + count <= size)?;
+        while count > 0 {
+            let step = count.min(output.len() - start);
+            output.extend_from_within(start..start + step);
+            count -= step;
+        }
+        literals = low_bits & 3;
+    }
+}

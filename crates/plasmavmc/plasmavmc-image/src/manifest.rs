@@ -1,0 +1,126 @@
+//! The manifest and the chunked files of an OVF package (DMTF DSP0243, sections 5.1 and 7.1).
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::Path;
+
+use sha2::digest::DynDigest;
+
+use crate::appliance::{base_name, is_named};
+use crate::archive::Member;
+use crate::job::Job;
+use crate::vm::{ovf, text};
+use crate::{ImportError, unpack};
+
+const CHUNK_DIGITS: usize = 9;
+
+/// The file that `NAME.000000001` is a chunk of, and its number.
+pub(crate) fn chunk_of(name: &str) -> Option<(&str, usize)> {
+    let (file, number) = name
+        .rsplit_once('.')
+        .filter(|(_, number)| number.len() == CHUNK_DIGITS)?;
+    Some((file, number.parse().ok()?))
+}
+
+/// Other archives than OVF packages pass unchanged.
+pub(crate) fn verify_and_join(job: &Job<'_>, members: Vec<Member>) -> Result<Vec<Member>, ImportError> {
+    let text_of = |ending| {
+        // macOS adds a `._NAME` for each file.
+        let is_it =
+            |name: &str| name.to_ascii_lowercase().ends_with(ending) && !base_name(name).starts_with("._");
+        members
+            .iter()
+            .find(|member| is_it(&member.name))
+            .map_or(Ok(None), |member| text::read(&member.path))
+    };
+    let Some(descriptor) = text_of(".ovf")? else {
+        return Ok(members);
+    };
+    let manifest = text_of(".mf")?.unwrap_or_default();
+    let (mut whole, mut chunked) = (Vec::new(), BTreeMap::<_, BTreeMap<_, _>>::new());
+    for member in members {
+        verify(job, &manifest, &member)?;
+        match chunk_of(&member.name) {
+            Some((file, number)) => drop(
+                chunked
+                    .entry(file.to_owned())
+                    .or_default()
+                    .insert(number, member.path),
+            ),
+            None => whole.push(member),
+        }
+    }
+    let references = ovf::references(&descriptor);
+    for (name, chunks) in chunked {
+        let (path, mut file) = job.scratch_file()?;
+        let missing = |number: usize| {
+            ImportError::damaged(
+                "ova",
+                format!("the chunk `{name}.{number:09}` is missing, or an earlier one is incomplete"),
+            )
+        };
+        let mut size = 0;
+        for number in 0..chunks.len() {
+            job.check_running()?;
+            let chunk = chunks.get(&number).ok_or_else(|| missing(number))?;
+            job.check_file_size(size + fs::metadata(chunk)?.len())?;
+            size += io::copy(&mut unpack::take(job, chunk)?, &mut file)?;
+        }
+        let is_short = references
+            .iter()
+            .any(|(href, declared)| is_named(&name, href) && *declared > size);
+        if is_short || manifest.contains(&format!("{}.{:09})", base_name(&name), chunks.len())) {
+            return Err(missing(chunks.len()));
+        }
+        let joined = Member { name, path };
+        verify(job, &manifest, &joined)?;
+        whole.push(joined);
+    }
+    Ok(whole)
+}
+
+/// Lines are `SHA256(disk.vmdk)= HEX`, with spaces as exporters like them.
+fn verify(job: &Job<'_>, manifest: &str, member: &Member) -> Result<(), ImportError> {
+    const HINT: &str =
+        "download or export it again; if you have edited that file, remove its line from the .mf file";
+    for (number, line) in text::lines(manifest) {
+        let parts = line
+            .split_once('(')
+            .and_then(|(algorithm, rest)| Some((algorithm, rest.rsplit_once(')')?)));
+        let (algorithm, (name, expected)) = parts.unwrap_or_default();
+        let mut hash: Box<dyn DynDigest> = match algorithm.trim().to_ascii_uppercase().as_str() {
+            "SHA1" => Box::<sha1::Sha1>::default(),
+            // OpenSSL 3 prints the second spelling.
+            "SHA256" | "SHA2-256" => Box::<sha2::Sha256>::default(),
+            "SHA512" | "SHA2-512" => Box::<sha2::Sha512>::default(),
+            _ => {
+                return Err(ImportError::unusable(
+                    format!("line {number} of the manifest is not a SHA1, SHA256 or SHA512 digest"),
+                    HINT,
+                ));
+            }
+        };
+        if is_named(&member.name, name)
+            && !digest(job, &member.path, &mut *hash)?
+                .eq_ignore_ascii_case(expected.trim_start_matches(['=', ' ', '\t']))
+        {
+            return Err(ImportError::unusable(
+                format!("`{}` does not match its checksum in the manifest", member.name),
+                HINT,
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn digest(job: &Job<'_>, path: &Path, hash: &mut dyn DynDigest) -> Result<String, ImportError> {
+    let (mut file, mut block) = (File::open(path)?, vec![0; 1 << 20]);
+    loop {
+        job.check_running()?;
+        match file.read(&mut block)? {
+            0 => return Ok(hex::encode(hash.finalize_reset())),
+            count => hash.update(&block[..count]),
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! What the readers of all formats build. Their errors are clauses about the configuration file.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+
+use super::{Bus, Description, Disk, Model, Nic, text};
+use crate::bytes::printable;
+use crate::detect::DiskFormat;
+
+const MAX_DEVICES: usize = 64;
+const MAX_WARNINGS: usize = 100;
+
+#[derive(Debug, Default)]
+pub(crate) struct Definition {
+    pub(crate) vm: Description,
+    /// By the name of the disk or firmware file. A disk without an entry is empty.
+    pub(crate) files: BTreeMap<String, Reference>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Reference {
+    /// A path, or a volume of the source's storage.
+    pub(crate) location: String,
+    /// A guest decides what its raw disk begins with, so a declared format is never probed.
+    pub(super) format: Option<DiskFormat>,
+}
+
+impl Definition {
+    pub(super) fn warn(&mut self, warning: &str) {
+        let (warning, all) = (printable(warning), &mut self.vm.warnings);
+        if all.len() < MAX_WARNINGS && !all.contains(&warning) {
+            all.push(warning);
+        }
+    }
+
+    pub(super) fn lose(&mut self, what: impl Display) {
+        self.warn(&format!("not kept: {what}"));
+    }
+
+    pub(super) fn refer(&mut self, name: &str, location: &str, format: Option<DiskFormat>) {
+        self.files.insert(
+            name.to_owned(),
+            Reference {
+                location: location.to_owned(),
+                format,
+            },
+        );
+    }
+
+    /// The bus for a controller, by its name in any of the formats. Those that Hearth lacks become `fallback`, or SATA where the
+    /// guest is unlikely to have a driver for that.
+    pub(super) fn bus(&mut self, disk: &str, controller: &str, fallback: Bus) -> Bus {
+        let instead = match controller.to_ascii_lowercase().as_str() {
+            "virtio" => return Bus::Virtio,
+            "sata" | "ahci" | "vmware.sata.ahci" => return Bus::Sata,
+            "pvscsi" | "vmpvscsi" | "virtualscsi" => return Bus::Pvscsi,
+            name if name.starts_with("virtio") => return Bus::Scsi,
+            name if name == "ide" || self.vm.windows => Bus::Sata,
+            _ => fallback,
+        };
+        self.warn(&format!(
+            "disk {disk} moves from {controller} to {}",
+            instead.name()
+        ));
+        instead
+    }
+
+    pub(super) fn add_disk(
+        &mut self,
+        name: &str,
+        bus: Bus,
+        serial: Option<&str>,
+        size_bytes: u64,
+    ) -> Result<(), String> {
+        if self.vm.disks.iter().any(|disk| disk.name == name) {
+            return Err(format!("it has two disks named `{name}`"));
+        }
+        if self.vm.disks.len() == MAX_DEVICES || name.len() > 32 {
+            return Err(format!(
+                "it has more than {MAX_DEVICES} disks, or one with an invalid name"
+            ));
+        }
+        self.vm.disks.push(Disk {
+            name: name.to_owned(),
+            bus,
+            serial: serial.map(printable),
+            size_bytes,
+        });
+        Ok(())
+    }
+
+    /// Makes the first of these that is a disk the root disk.
+    pub(super) fn boot_from<'a>(&mut self, order: impl IntoIterator<Item = &'a str>) {
+        let disks = &mut self.vm.disks;
+        let Some(index) = order
+            .into_iter()
+            .find_map(|name| disks.iter().position(|disk| disk.name == name.trim()))
+        else {
+            return;
+        };
+        disks[..=index].rotate_right(1);
+        if index > 0 {
+            let warning = format!(
+                "the boot disk {} becomes the first disk, so device names in the guest may change",
+                disks[0].name
+            );
+            self.warn(&warning);
+        }
+    }
+
+    pub(super) fn add_cdrom(&mut self, medium: Option<&str>) {
+        self.vm.cdrom_drives = self.vm.cdrom_drives.saturating_add(1);
+        if let Some(medium) = medium.filter(|medium| !["", "none"].contains(medium)) {
+            self.lose(format!("the CD `{medium}`"));
+        }
+    }
+
+    pub(super) fn add_nic(
+        &mut self,
+        name: &str,
+        model: &str,
+        mac: Option<&str>,
+        network: &str,
+    ) -> Result<(), String> {
+        if self.vm.nics.len() == MAX_DEVICES {
+            return Err(format!("it has more than {MAX_DEVICES} NICs"));
+        }
+        let model = match model.to_ascii_lowercase().as_str() {
+            "e1000" => Model::E1000,
+            "e1000e" => Model::E1000e,
+            "vmxnet3" => Model::Vmxnet3,
+            other if other.starts_with("virtio") => Model::Virtio,
+            _ => {
+                self.warn(&format!("NIC {name} changes from {model} to e1000"));
+                Model::E1000
+            }
+        };
+        let mac = mac
+            .filter(|mac| !mac.is_empty())
+            .map(|mac| text::hex_bytes::<6>(mac, "a MAC address"))
+            .transpose()?;
+        self.vm.nics.push(Nic {
+            name: name.to_owned(),
+            model,
+            mac: mac.map(|bytes| bytes.map(|byte| format!("{byte:02x}")).join(":")),
+            network: printable(network),
+        });
+        Ok(())
+    }
+}

@@ -1,0 +1,203 @@
+//! The OVF descriptor of an exported VM. Devices are those that VMware and VirtualBox know; attributes of our own name the real ones.
+
+use std::collections::BTreeSet;
+
+use super::{Bus, Description, Model};
+
+const CIM: &str = "http://schemas.dmtf.org/wbem/wscim/1/cim-schema/2/CIM";
+const VMDK: &str = "http://www.vmware.com/interfaces/specifications/vmdk.html#streamOptimized";
+/// A SCSI controller has this id itself.
+const SCSI_INITIATOR: usize = 7;
+
+/// The disks, then the UEFI variables.
+pub(super) fn file_name(vm: &Description, index: usize) -> String {
+    if index < vm.disks.len() {
+        format!("{}-disk{}.vmdk", vm.name, index + 1)
+    } else {
+        format!("{}-efivars.fd", vm.name)
+    }
+}
+
+fn escape(text: &str) -> String {
+    text.replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('"', "&quot;")
+}
+
+fn extension(name: &str, value: Option<&str>) -> String {
+    value
+        .map(|value| format!(r#" hearth:{name}="{}""#, escape(value)))
+        .unwrap_or_default()
+}
+
+/// `sizes` are those of the files.
+pub(super) fn descriptor(vm: &Description, sizes: &[u64]) -> String {
+    let file = |(index, size)| {
+        format!(
+            r#"<File ovf:id="file{index}" ovf:href="{}" ovf:size="{size}"/>"#,
+            escape(&file_name(vm, index))
+        )
+    };
+    let disks = vm.disks.iter().enumerate().map(|(index, disk)| {
+        format!(r#"<Disk ovf:diskId="disk{index}" ovf:fileRef="file{index}" ovf:capacity="{}" ovf:format="{VMDK}"/>"#, disk.size_bytes)
+    });
+    let networks = BTreeSet::from_iter(
+        vm.nics
+            .iter()
+            .map(|nic| format!(r#"<Network ovf:name="{}"/>"#, escape(&nic.network))),
+    );
+    let [files, disks, networks] = [
+        sizes.iter().enumerate().map(file).collect(),
+        disks.collect(),
+        Vec::from_iter(networks),
+    ]
+    .map(|lines| lines.join("\n    "));
+    let variables = (vm.uefi_variables_bytes > 0).then(|| file_name(vm, vm.disks.len()));
+    let identity = extension("uuid", vm.uuid.as_deref()) + &extension("uefiVariables", variables.as_deref());
+    let (os_id, os) = if vm.windows {
+        (1, "windows9_64Guest")
+    } else {
+        (101, "otherLinux64Guest")
+    };
+    let (name, items, secure_boot) = (escape(&vm.name), items(vm).0.concat(), vm.secure_boot);
+    let firmware = if vm.uefi { "efi" } else { "bios" };
+    format!(
+        r#"<?xml version="1.0" encoding="UTF-8"?>
+<Envelope xmlns="http://schemas.dmtf.org/ovf/envelope/1" xmlns:ovf="http://schemas.dmtf.org/ovf/envelope/1"
+    xmlns:rasd="{CIM}_ResourceAllocationSettingData" xmlns:vssd="{CIM}_VirtualSystemSettingData"
+    xmlns:vmw="http://www.vmware.com/schema/ovf" xmlns:hearth="urn:hearth:ovf:1">
+  <References>
+    {files}
+  </References>
+  <DiskSection>
+    <Info>Virtual disks</Info>
+    {disks}
+  </DiskSection>
+  <NetworkSection>
+    <Info>Networks</Info>
+    {networks}
+  </NetworkSection>
+  <VirtualSystem ovf:id="{name}"{identity}>
+    <Info>A virtual machine</Info>
+    <Name>{name}</Name>
+    <OperatingSystemSection ovf:id="{os_id}" vmw:osType="{os}">
+      <Info>The guest operating system</Info>
+    </OperatingSystemSection>
+    <VirtualHardwareSection>
+      <Info>Virtual hardware</Info>
+      <System>
+        <vssd:ElementName>Virtual Hardware Family</vssd:ElementName>
+        <vssd:InstanceID>0</vssd:InstanceID>
+        <vssd:VirtualSystemIdentifier>{name}</vssd:VirtualSystemIdentifier>
+        <vssd:VirtualSystemType>vmx-14</vssd:VirtualSystemType>
+      </System>
+{items}      <vmw:Config ovf:required="false" vmw:key="firmware" vmw:value="{firmware}"/>
+      <vmw:Config ovf:required="false" vmw:key="bootOptions.efiSecureBootEnabled" vmw:value="{secure_boot}"/>
+    </VirtualHardwareSection>
+  </VirtualSystem>
+</Envelope>
+"#
+    )
+}
+
+struct Items(Vec<String>);
+
+impl Items {
+    /// Returns its instance id. The schema wants the fields in alphabetical order.
+    fn add(&mut self, name: &str, resource_type: &str, attributes: &str, fields: &[(&str, &str)]) -> String {
+        let id = (self.0.len() + 1).to_string();
+        let mut all = [
+            fields,
+            &[
+                ("ElementName", name),
+                ("InstanceID", &id),
+                ("ResourceType", resource_type),
+            ],
+        ]
+        .concat();
+        all.sort_unstable();
+        let lines = all
+            .iter()
+            .map(|(field, value)| format!("        <rasd:{field}>{}</rasd:{field}>\n", escape(value)));
+        self.0.push(format!(
+            "      <Item{attributes}>\n{}      </Item>\n",
+            String::from_iter(lines)
+        ));
+        id
+    }
+}
+
+fn items(vm: &Description) -> Items {
+    let mut items = Items(Vec::new());
+    items.add(
+        "CPUs",
+        "3",
+        "",
+        &[("VirtualQuantity", &vm.vcpus.unwrap_or(1).to_string())],
+    );
+    let mib = (vm.memory_bytes.unwrap_or(0) >> 20).to_string();
+    items.add(
+        "Memory",
+        "4",
+        "",
+        &[("AllocationUnits", "byte * 2^20"), ("VirtualQuantity", &mib)],
+    );
+    // One controller for all disks keeps their order. Windows has no driver for LSI's.
+    let (kind, subtype) = match vm.disks.first().map(|disk| disk.bus) {
+        Some(Bus::Pvscsi) => ("6", "VirtualSCSI"),
+        Some(Bus::Virtio | Bus::Scsi) if !vm.windows => ("6", "lsilogic"),
+        _ => ("20", "vmware.sata.ahci"),
+    };
+    let controller = items.add(
+        "Disk controller",
+        kind,
+        "",
+        &[("Address", "0"), ("ResourceSubType", subtype)],
+    );
+    for (index, disk) in vm.disks.iter().enumerate() {
+        let attributes =
+            extension("bus", Some(disk.bus.name())) + &extension("serial", disk.serial.as_deref());
+        let (unit, resource) = (
+            (index + usize::from(index >= SCSI_INITIATOR)).to_string(),
+            format!("ovf:/disk/disk{index}"),
+        );
+        items.add(
+            &disk.name,
+            "17",
+            &attributes,
+            &[
+                ("AddressOnParent", &unit),
+                ("HostResource", &resource),
+                ("Parent", &controller),
+            ],
+        );
+    }
+    for nic in &vm.nics {
+        let subtype = match nic.model {
+            Model::Virtio | Model::E1000 => "E1000",
+            Model::E1000e => "E1000E",
+            Model::Vmxnet3 => "VmxNet3",
+        };
+        let mut fields = vec![
+            ("AutomaticAllocation", "true"),
+            ("Connection", &nic.network),
+            ("ResourceSubType", subtype),
+        ];
+        fields.extend(nic.mac.as_deref().map(|mac| ("Address", mac)));
+        items.add(
+            &nic.name,
+            "10",
+            &extension("model", (nic.model == Model::Virtio).then_some("virtio")),
+            &fields,
+        );
+    }
+    if vm.tpm {
+        items.add(
+            "TPM",
+            "1",
+            r#" ovf:required="false""#,
+            &[("ResourceSubType", "vmware.vtpm")],
+        );
+    }
+    items
+}

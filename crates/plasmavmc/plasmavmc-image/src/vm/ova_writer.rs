@@ -1,0 +1,161 @@
+//! Writes a VM stream as an OVA: the descriptor, the disks, the UEFI variables and the manifest (DSP0243, section 5.3).
+
+use std::fs::File;
+use std::io::{self, Seek, SeekFrom, Write};
+
+use sha2::{Digest, Sha256};
+
+use super::ova_descriptor::{descriptor, file_name};
+use super::vmdk_writer::VmdkWriter;
+use super::{Description, Part};
+use crate::bytes::SECTOR;
+
+/// An OVA that is being written. The descriptor comes first but has the files' sizes, so it is filled in last.
+#[derive(Debug)]
+pub struct OvaWriter {
+    tar: Tar,
+    vm: Description,
+    parts: Vec<Part>,
+    /// Of the finished files.
+    sizes: Vec<u64>,
+    disk: Option<VmdkWriter>,
+    variables: Vec<u8>,
+    descriptor_bytes: usize,
+}
+
+#[derive(Debug)]
+struct Tar {
+    file: File,
+    /// Where the header of the open member belongs.
+    start: u64,
+    length: u64,
+    hash: Sha256,
+    manifest: String,
+}
+
+impl Tar {
+    fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.file.seek(SeekFrom::Start(offset))?;
+        self.file.write_all(bytes)
+    }
+
+    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.write_at(self.start + SECTOR + self.length, bytes)?;
+        self.hash.update(bytes);
+        self.length += bytes.len() as u64;
+        Ok(())
+    }
+
+    /// Ends the member with `rest`, and returns its size.
+    fn close(&mut self, name: &str, rest: &[u8]) -> io::Result<u64> {
+        self.append(rest)?;
+        let mut header = tar::Header::new_ustar();
+        header.set_path(name)?;
+        header.set_entry_type(tar::EntryType::Regular);
+        header.set_size(self.length);
+        header.set_mode(0o600);
+        header.set_uid(0);
+        header.set_gid(0);
+        header.set_cksum();
+        self.write_at(self.start, header.as_bytes())?;
+        self.manifest += &format!("SHA256({name})= {}\n", hex::encode(self.hash.finalize_reset()));
+        self.start += SECTOR + self.length.next_multiple_of(SECTOR);
+        Ok(std::mem::take(&mut self.length))
+    }
+}
+
+impl OvaWriter {
+    /// Begins in an empty file.
+    #[must_use]
+    pub fn new(file: File, vm: Description) -> Self {
+        let parts = vm.parts();
+        let descriptor_bytes = descriptor(&vm, &vec![u64::MAX; vm.disks.len() + 1]).len();
+        let start = SECTOR + (descriptor_bytes as u64).next_multiple_of(SECTOR);
+        let tar = Tar {
+            file,
+            start,
+            length: 0,
+            hash: Sha256::new(),
+            manifest: String::new(),
+        };
+        Self {
+            tar,
+            parts,
+            sizes: Vec::new(),
+            disk: None,
+            variables: Vec::new(),
+            descriptor_bytes,
+            vm,
+        }
+    }
+
+    /// The length of the file so far.
+    #[must_use]
+    pub const fn file_bytes(&self) -> u64 {
+        self.tar.start + self.tar.length
+    }
+
+    /// Takes the next piece of the stream, at a multiple of 64 KiB.
+    ///
+    /// # Errors
+    /// If it is out of order, or the file cannot be written.
+    pub fn write(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
+        let holds =
+            |part: &Part| part.start <= offset && offset + data.len() as u64 <= part.start + part.size_bytes;
+        let index = self
+            .parts
+            .iter()
+            .position(holds)
+            .filter(|index| (self.sizes.len()..=self.vm.disks.len()).contains(index));
+        let index =
+            index.ok_or_else(|| io::Error::other(format!("the data at byte {offset} belongs to no disk")))?;
+        self.close_disks_before(index)?;
+        let part = self.parts[index];
+        if index == self.vm.disks.len() {
+            self.variables.resize((offset - part.start) as usize, 0);
+            return self.variables.write_all(data);
+        }
+        let disk = self.disk.get_or_insert_with(|| VmdkWriter::new(part.size_bytes));
+        self.tar.append(&disk.write(offset - part.start, data)?)
+    }
+
+    fn close_disks_before(&mut self, count: usize) -> io::Result<()> {
+        for index in self.sizes.len()..count {
+            let disk = self
+                .disk
+                .take()
+                .unwrap_or_else(|| VmdkWriter::new(self.parts[index].size_bytes));
+            self.sizes
+                .push(self.tar.close(&file_name(&self.vm, index), &disk.finish()?)?);
+        }
+        Ok(())
+    }
+
+    /// Completes the file, which is not synced yet.
+    ///
+    /// # Errors
+    /// If it cannot be written.
+    pub fn finish(mut self) -> io::Result<File> {
+        self.close_disks_before(self.vm.disks.len())?;
+        let Self {
+            mut tar,
+            vm,
+            mut sizes,
+            mut variables,
+            ..
+        } = self;
+        if vm.uefi_variables_bytes > 0 {
+            variables.resize(vm.uefi_variables_bytes as usize, 0);
+            sizes.push(tar.close(&file_name(&vm, sizes.len()), &variables)?);
+        }
+        let mut text = descriptor(&vm, &sizes).into_bytes();
+        text.resize(self.descriptor_bytes, b' ');
+        let end = std::mem::take(&mut tar.start);
+        tar.close(&format!("{}.ovf", vm.name), &text)?;
+        tar.start = end;
+        let manifest = tar.manifest.clone();
+        tar.close(&format!("{}.mf", vm.name), manifest.as_bytes())?;
+        tar.file.set_len(tar.start + 2 * SECTOR)?;
+        Ok(tar.file)
+    }
+}

@@ -1,0 +1,248 @@
+//! Reads the descriptor of an appliance (DMTF DSP0243), with VMware's, VirtualBox's and Hearth's extensions.
+
+use roxmltree::Node;
+
+use super::xml::{self, attribute, elements, field};
+use super::{Bus, Definition, Description, UEFI_VARIABLES, text};
+
+/// Values of `ResourceType` in `CIM_ResourceAllocationSettingData`.
+const PROCESSOR: &str = "3";
+const MEMORY: &str = "4";
+const IDE_CONTROLLER: &str = "5";
+const ETHERNET: &str = "10";
+const DISKS: [&str; 2] = ["17", "31"];
+const CD_DRIVES: [&str; 2] = ["15", "16"];
+/// Disk, USB and graphics controllers.
+const CONTROLLERS: [&str; 5] = [IDE_CONTROLLER, "6", "20", "23", "24"];
+const MAX_ITEMS: usize = 256;
+
+pub(crate) fn is_descriptor(text: &str) -> bool {
+    text.trim_start().starts_with('<') && text.contains("Envelope") && text.contains("VirtualSystem")
+}
+
+/// The files that a descriptor lists, with their sizes or 0.
+pub(crate) fn references(text: &str) -> Vec<(String, u64)> {
+    let Ok(document) = xml::parse(text) else {
+        return Vec::new();
+    };
+    let one = |file| {
+        let size = attribute(file, "size").and_then(|size| size.parse().ok());
+        Some((attribute(file, "href")?.to_owned(), size.unwrap_or(0)))
+    };
+    elements(document.root(), "File")
+        .filter_map(one)
+        .take(MAX_ITEMS)
+        .collect()
+}
+
+pub(crate) fn parse(text: &str) -> Result<Definition, String> {
+    let document = xml::parse(text)?;
+    let root = document.root();
+    let systems: Vec<_> = elements(root, "VirtualSystem").collect();
+    let [system] = systems[..] else {
+        return Err(format!("it describes {} VMs, not one", systems.len()));
+    };
+    let hardware = elements(system, "VirtualHardwareSection").next();
+    let items = default_items(root, hardware.ok_or("it has no VirtualHardwareSection")?);
+    if items.len() > MAX_ITEMS {
+        return Err(format!("it has more than {MAX_ITEMS} devices"));
+    }
+    let mut it = Definition {
+        vm: firmware(system),
+        ..Definition::default()
+    };
+    let name = xml::child(system, "Name").and_then(|name| name.text());
+    it.vm.name = name
+        .or(attribute(system, "id"))
+        .unwrap_or_default()
+        .trim()
+        .to_owned();
+    let uuid = attribute(system, "uuid").or_else(|| xml::property(system, "Machine", "uuid"));
+    it.vm.uuid = uuid.map(text::uuid).transpose()?;
+    if let Some(file) = attribute(system, "uefiVariables") {
+        it.refer(UEFI_VARIABLES, file, None);
+    }
+    for &item in &items {
+        let quantity = field(item, "VirtualQuantity").unwrap_or_default();
+        let subtype = field(item, "ResourceSubType").unwrap_or_default();
+        match field(item, "ResourceType").unwrap_or_default() {
+            PROCESSOR => it.vm.vcpus = Some(text::count(quantity, "a number of CPUs")?),
+            MEMORY => {
+                it.vm.memory_bytes = Some(size(
+                    quantity,
+                    field(item, "AllocationUnits").unwrap_or("MegaBytes"),
+                )?)
+            }
+            ETHERNET => add_nic(&mut it, system, item)?,
+            kind if DISKS.contains(&kind) => add_disk(&mut it, root, &items, item)?,
+            kind if CD_DRIVES.contains(&kind) => it.add_cdrom(field(item, "HostResource")),
+            kind if CONTROLLERS.contains(&kind) || subtype == "vmware.vmci" => {}
+            _ if subtype == "vmware.vtpm" => it.vm.tpm = true,
+            kind => it.lose(format!(
+                "the device `{}`",
+                field(item, "ElementName")
+                    .or(field(item, "Caption"))
+                    .unwrap_or(kind)
+            )),
+        }
+    }
+    if elements(system, "ProductSection").any(|section| xml::child(section, "Property").is_some()) {
+        it.lose("the OVF environment with the appliance's properties");
+    }
+    Ok(it)
+}
+
+/// The items of the default deployment option, without those that only state a range.
+fn default_items<'a, 'i>(root: Node<'a, 'i>, hardware: Node<'a, 'i>) -> Vec<Node<'a, 'i>> {
+    let options: Vec<_> = elements(root, "DeploymentOptionSection")
+        .take(1)
+        .flat_map(|section| elements(section, "Configuration"))
+        .collect();
+    let marked = options
+        .iter()
+        .find(|option| attribute(**option, "default") == Some("true"));
+    let chosen = marked
+        .or(options.first())
+        .and_then(|option| attribute(*option, "id"));
+    let applies = |item: &Node<'_, '_>| {
+        let listed = |list: &str| list.split_whitespace().any(|id| Some(id) == chosen);
+        matches!(
+            item.tag_name().name(),
+            "Item" | "StorageItem" | "EthernetPortItem"
+        ) && attribute(*item, "configuration").is_none_or(listed)
+            && attribute(*item, "bound").is_none_or(|bound| bound == "normal")
+    };
+    hardware.children().filter(applies).collect()
+}
+
+fn firmware(system: Node<'_, '_>) -> Description {
+    let vmware = |key: &str, value: &str| {
+        let is = |node, name, text: &str| {
+            attribute(node, name).is_some_and(|found| found.eq_ignore_ascii_case(text))
+        };
+        system
+            .descendants()
+            .any(|node| is(node, "key", key) && is(node, "value", value))
+    };
+    let virtualbox = |name, prefix: &str| {
+        elements(system, name)
+            .any(|node| attribute(node, "type").is_some_and(|kind| kind.starts_with(prefix)))
+    };
+    let names = elements(system, "OperatingSystemSection").flat_map(|section| {
+        [
+            attribute(section, "osType"),
+            field(section, "OSType"),
+            field(section, "Description"),
+        ]
+    });
+    let is_windows = |name: &str| {
+        let name = name.to_ascii_lowercase();
+        name.starts_with("win") || name.starts_with("microsoft windows")
+    };
+    let uefi = vmware("firmware", "efi") || virtualbox("Firmware", "EFI");
+    let secure_boot =
+        vmware("uefi.secureBoot.enabled", "true") || vmware("bootOptions.efiSecureBootEnabled", "true");
+    Description {
+        uefi,
+        secure_boot: uefi && secure_boot,
+        tpm: virtualbox("TrustedPlatformModule", "v2"),
+        windows: names.flatten().any(is_windows),
+        ..Description::default()
+    }
+}
+
+fn add_nic(it: &mut Definition, system: Node<'_, '_>, item: Node<'_, '_>) -> Result<(), String> {
+    let index = it.vm.nics.len();
+    // VirtualBox has the address and the real model only in its own section.
+    let adapter = elements(system, "Adapter")
+        .filter(|adapter| attribute(*adapter, "enabled") == Some("true"))
+        .nth(index);
+    let virtualbox = |name| attribute(adapter?, name);
+    let model = attribute(item, "model")
+        .or(virtualbox("type").filter(|kind| *kind == "virtio"))
+        .or(field(item, "ResourceSubType"));
+    let mac = field(item, "Address").or(virtualbox("MACAddress"));
+    it.add_nic(
+        &format!("nic{}", index + 1),
+        model.unwrap_or("e1000"),
+        mac,
+        field(item, "Connection").unwrap_or_default(),
+    )
+}
+
+/// Follows a reference such as `ovf:/disk/vmdisk1` or `ovf:/file/file1`.
+fn add_disk(
+    it: &mut Definition,
+    root: Node<'_, '_>,
+    items: &[Node<'_, '_>],
+    item: Node<'_, '_>,
+) -> Result<(), String> {
+    let (name, reference) = (
+        format!("disk{}", it.vm.disks.len() + 1),
+        field(item, "HostResource").unwrap_or_default(),
+    );
+    let unknown = || format!("it refers to an unknown disk `{reference}`");
+    let find = |name, key, id| elements(root, name).find(|node| attribute(*node, key) == Some(id));
+    let (kind, id) = reference.rsplit_once('/').ok_or_else(unknown)?;
+    let (mut file, mut size_bytes) = (Some(id), 0);
+    if !kind.ends_with("file") {
+        let disk = find("Disk", "diskId", id).ok_or_else(unknown)?;
+        if attribute(disk, "parentRef").is_some_and(|parent| !parent.is_empty()) {
+            return Err(format!("its disk `{id}` has only the changes to another disk"));
+        }
+        file = attribute(disk, "fileRef");
+        let capacity = attribute(disk, "capacity").unwrap_or_default();
+        let key = capacity.strip_prefix("${").and_then(|key| key.strip_suffix('}'));
+        let property = key.and_then(|key| attribute(find("Property", "key", key)?, "value"));
+        let declared = size(
+            property.unwrap_or(capacity),
+            attribute(disk, "capacityAllocationUnits").unwrap_or("byte"),
+        );
+        size_bytes = if file.is_some() { 0 } else { declared? };
+    }
+    if let Some(file) = file {
+        it.refer(
+            &name,
+            find("File", "id", file)
+                .and_then(|file| attribute(file, "href"))
+                .ok_or_else(unknown)?,
+            None,
+        );
+    }
+    let parent = field(item, "Parent").and_then(|parent| {
+        items
+            .iter()
+            .find(|other| field(**other, "InstanceID") == Some(parent))
+    });
+    let controller = parent.and_then(|parent| match field(*parent, "ResourceType") {
+        Some(IDE_CONTROLLER) => Some("ide"),
+        _ => field(*parent, "ResourceSubType"),
+    });
+    let bus = it.bus(
+        &name,
+        attribute(item, "bus").or(controller).unwrap_or("sata"),
+        Bus::Sata,
+    );
+    it.add_disk(&name, bus, attribute(item, "serial"), size_bytes)
+}
+
+/// A quantity in programmatic units (DSP0004), such as `byte * 2^20`, or in the words of older exporters.
+fn size(quantity: &str, units: &str) -> Result<u64, String> {
+    let plain = units.replace(' ', "").to_ascii_lowercase();
+    let power = |base: u64, exponent: &str| base.checked_pow(exponent.parse().ok()?);
+    let factor = match plain.as_str() {
+        "byte" | "bytes" => Some(1),
+        "kilobytes" | "kb" => Some(1 << 10),
+        "megabytes" | "mb" => Some(1 << 20),
+        "gigabytes" | "gb" => Some(1 << 30),
+        other => match other.split_once('^') {
+            Some(("byte*2", exponent)) => power(2, exponent),
+            Some(("byte*10", exponent)) => power(10, exponent),
+            _ => None,
+        },
+    };
+    let bytes = factor.and_then(|factor| quantity.parse::<u64>().ok()?.checked_mul(factor));
+    bytes
+        .filter(|bytes| (1..=1 << 60).contains(bytes))
+        .ok_or_else(|| format!("`{quantity}` in `{units}` is not a size"))
+}

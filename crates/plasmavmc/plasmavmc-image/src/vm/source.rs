@@ -1,0 +1,484 @@
+//! Recognises a VM's file by its content, and matches its configuration with the data of its disks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use super::definition::Reference;
+use super::stream::Extent;
+use super::{
+    Definition, Description, Lookup, Stream, TPM_STATE, UEFI_VARIABLES, firmware, libvirt, ovf, proxmox,
+    text, vma, vmx,
+};
+use crate::bytes::printable;
+use crate::detect::{Content, DiskFormat, Packing, detect};
+use crate::job::Job;
+use crate::local::{self, LocalDisk};
+use crate::unpack::{self, Unpacked};
+use crate::{ImportError, Options, appliance, foreign, qcow2, volume};
+
+const FORMATS: &str = "give a vzdump .vma, a Proxmox .conf, a libvirt .xml, a .vmx, an .ovf or an .ova; `hearth image import` takes single disks";
+
+/// Where the files of a configuration are.
+enum Container {
+    Vma(vma::Header),
+    Package(Vec<(String, Unpacked)>),
+    /// VMX files are downloaded with appliances, so they may name only files beside them.
+    Directory,
+    Host,
+}
+
+enum Input {
+    VmaDevice(u8),
+    Local(LocalDisk),
+    Mapped(Vec<Extent>),
+}
+
+/// A VM whose configuration has been read and whose files have been found.
+pub struct Source<'a> {
+    job: Job<'a>,
+    path: PathBuf,
+    lookup: Option<&'a Lookup>,
+    definition: Definition,
+    /// With their sizes, by the name of the disk or firmware file.
+    inputs: BTreeMap<String, (Input, u64)>,
+}
+
+impl std::fmt::Debug for Source<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.definition.fmt(f)
+    }
+}
+
+fn invalid(kind: &'static str) -> impl Fn(String) -> ImportError {
+    move |why| {
+        ImportError::unusable(
+            format!("cannot use the {kind}: {}", printable(&why)),
+            "correct it, or export the VM again",
+        )
+    }
+}
+
+impl<'a> Source<'a> {
+    /// Without `lookup`, the file must be a VMA or OVA in the work directory, and no other file is opened.
+    ///
+    /// # Errors
+    /// If it is not a VM, or a part of it is missing or damaged.
+    pub fn open(
+        path: &Path,
+        options: &'a Options<'a>,
+        lookup: Option<&'a Lookup>,
+    ) -> Result<Self, ImportError> {
+        local::open_file(path, None)?;
+        let path = if lookup.is_some() {
+            path.canonicalize()?
+        } else {
+            path.to_owned()
+        };
+        let mut source = Self {
+            job: Job::new(options),
+            path,
+            lookup,
+            definition: Definition::default(),
+            inputs: BTreeMap::new(),
+        };
+        let (definition, mut container) = source.read()?;
+        source.definition = definition;
+        source.apply_lookup()?;
+        for (name, reference) in source.definition.files.clone() {
+            match source.find(&mut container, &name, &reference)? {
+                Some(input) => drop(source.inputs.insert(name, input)),
+                None => source.handle_missing(&container, &name, &reference)?,
+            }
+        }
+        source.complete()?;
+        Ok(source)
+    }
+
+    /// The VM. [`Self::load`] adds what the firmware's files say.
+    #[must_use]
+    pub const fn description(&self) -> &Description {
+        &self.definition.vm
+    }
+
+    /// The user's files that will be read, each with the name of its disk.
+    #[must_use]
+    pub fn files(&self) -> Vec<(&str, &Path)> {
+        let mut files = Vec::new();
+        for (name, (input, _)) in &self.inputs {
+            if let Input::Local(disk) = input {
+                files.extend(disk.layers.iter().map(|(path, _)| (name.as_str(), &**path)));
+            }
+        }
+        files.retain(|(_, path)| !path.starts_with(self.job.options.work_dir));
+        files
+    }
+
+    fn read(&self) -> Result<(Definition, Container), ImportError> {
+        if let Some(header) = vma::header(&self.path)? {
+            let text = header
+                .configs
+                .get("qemu-server.conf")
+                .ok_or_else(|| ImportError::damaged("vma", "it has no VM configuration"))?;
+            let mut definition = proxmox::parse(text).map_err(invalid("Proxmox configuration"))?;
+            if header.configs.contains_key("qemu-server.fw") {
+                definition.lose("the firewall rules");
+            }
+            return Ok((definition, Container::Vma(header)));
+        }
+        let (job, mut path, mut depth) = (&self.job, self.path.clone(), 0);
+        let content = loop {
+            match detect(&File::open(&path)?)? {
+                Content::Packed(packing @ (Packing::Tar | Packing::Zip)) => {
+                    let files = unpack::members(job, packing, unpack::take(job, &path)?, depth)?;
+                    let descriptor = appliance::descriptor(&files)?.ok_or_else(|| {
+                        ImportError::unusable("the archive has no OVF descriptor", "unpack it and import the configuration file in it; containers cannot be imported")
+                    })?;
+                    return Ok((
+                        descriptor.map_err(invalid("OVF descriptor"))?,
+                        Container::Package(files),
+                    ));
+                }
+                Content::Packed(packing) => {
+                    path = unpack::decompressed(job, packing, unpack::take(job, &path)?, depth)?
+                }
+                other => break other,
+            }
+            depth += 1;
+        };
+        let text = text::read(&path)?
+            .filter(|_| !matches!(content, Content::Disk(_)))
+            .unwrap_or_default();
+        let lookup = self.lookup.ok_or_else(|| {
+            ImportError::unusable(
+                "a configuration file has no disks in it",
+                "run `hearth vm import` where its disks are, or upload an OVA or VMA",
+            )
+        });
+        if ovf::is_descriptor(&text) {
+            let definition = ovf::parse(&text).map_err(invalid("OVF descriptor"))?;
+            Ok((
+                definition,
+                Container::Package(unpack::package(job, lookup?.package(&self.path, &text)?, 0)?),
+            ))
+        } else if text.trim_start().starts_with('<') && text.contains("<domain") {
+            lookup.and_then(|_| {
+                Ok((
+                    libvirt::parse(&text).map_err(invalid("libvirt domain"))?,
+                    Container::Host,
+                ))
+            })
+        } else if vmx::is_configuration(&text) {
+            lookup.and_then(|_| {
+                Ok((
+                    vmx::parse(&text).map_err(invalid("VMX file"))?,
+                    Container::Directory,
+                ))
+            })
+        } else if proxmox::is_configuration(&text) {
+            lookup.and_then(|_| {
+                Ok((
+                    proxmox::parse(&text).map_err(invalid("Proxmox configuration"))?,
+                    Container::Host,
+                ))
+            })
+        } else {
+            Err(ImportError::unusable(
+                format!("the file is {}, not a VM", content.description()),
+                FORMATS,
+            ))
+        }
+    }
+
+    fn apply_lookup(&mut self) -> Result<(), ImportError> {
+        let it = &mut self.definition;
+        if !it.vm.uefi {
+            it.vm.secure_boot = false;
+            it.files.remove(UEFI_VARIABLES);
+        }
+        let Some(lookup) = self.lookup else { return Ok(()) };
+        let firmware = it
+            .vm
+            .uefi
+            .then_some(UEFI_VARIABLES)
+            .into_iter()
+            .chain(it.vm.tpm.then_some(TPM_STATE));
+        let names: Vec<_> = it
+            .vm
+            .disks
+            .iter()
+            .map(|disk| disk.name.as_str())
+            .chain(firmware)
+            .collect();
+        if let Some(unknown) = lookup
+            .files
+            .keys()
+            .chain(&lookup.skipped)
+            .find(|name| !names.contains(&name.as_str()))
+        {
+            return Err(ImportError::unusable(
+                format!("the VM has no disk `{unknown}`, only {}", names.join(", ")),
+                "use one of those names",
+            ));
+        }
+        for name in lookup.files.keys() {
+            it.files.entry(name.clone()).or_insert(Reference {
+                location: String::new(),
+                format: None,
+            });
+        }
+        for name in &lookup.skipped {
+            it.files.remove(name);
+            it.vm.disks.retain(|disk| disk.name != *name);
+            it.lose(format!("disk {name}, as requested"));
+        }
+        if it.vm.name.is_empty() {
+            it.vm.name = self
+                .path
+                .file_stem()
+                .unwrap_or_default()
+                .to_string_lossy()
+                .into_owned();
+        }
+        Ok(())
+    }
+
+    fn find(
+        &self,
+        container: &mut Container,
+        name: &str,
+        reference: &Reference,
+    ) -> Result<Option<(Input, u64)>, ImportError> {
+        let roots = self
+            .lookup
+            .map(|lookup| lookup.roots(&self.path))
+            .unwrap_or_default();
+        let disk = match (self.lookup.and_then(|lookup| lookup.files.get(name)), container) {
+            (Some(path), _) => {
+                let format = local::format_by_ending(path)
+                    .or(reference.format.filter(|format| *format == DiskFormat::Raw));
+                LocalDisk::open(path, format, None)?
+            }
+            (None, Container::Vma(header)) => {
+                let device = match name {
+                    UEFI_VARIABLES => "efidisk0",
+                    TPM_STATE => "tpmstate0-backup",
+                    disk => disk,
+                };
+                return Ok(header
+                    .devices
+                    .get(&format!("drive-{device}"))
+                    .map(|(id, size)| (Input::VmaDevice(*id), *size)));
+            }
+            (None, Container::Package(files)) => {
+                let Some(index) = files
+                    .iter()
+                    .position(|(name, _)| appliance::is_named(name, &reference.location))
+                else {
+                    return Ok(None);
+                };
+                let (member, file) = files.remove(index);
+                return self
+                    .member(&member, file, &roots)
+                    .map(Some)
+                    .map_err(|error| error.in_file(&member));
+            }
+            (None, container) => {
+                let Some(path) = self
+                    .lookup
+                    .and_then(|lookup| lookup.find(&self.path, &reference.location))
+                else {
+                    return Ok(None);
+                };
+                // Only a format that the source's host has declared can be trusted with references.
+                let is_trusted = matches!(container, Container::Host) && reference.format.is_some();
+                let own = matches!(container, Container::Host).then(|| path.clone());
+                let roots = Vec::from_iter(roots.into_iter().chain(own));
+                LocalDisk::open(&path, reference.format, (!is_trusted).then_some(&roots))?
+            }
+        };
+        let size = disk.size_bytes;
+        Ok(Some((Input::Local(disk), size)))
+    }
+
+    fn member(&self, name: &str, file: Unpacked, roots: &[PathBuf]) -> Result<(Input, u64), ImportError> {
+        if let (Content::Data(_), Some(format)) = (
+            file.content,
+            local::format_by_ending(Path::new(name)).filter(|format| *format != DiskFormat::Raw),
+        ) {
+            return Err(ImportError::damaged(format.name(), "its header is missing"));
+        }
+        let work_dir = self.job.options.work_dir;
+        if self.lookup.is_none() {
+            let disk = volume::map_unpacked(&self.job, file)?;
+            let whole = Extent::whole(&disk.path, 0);
+            let extents = disk.extents.iter().map(|part| Extent {
+                start: part.start,
+                length: part.length,
+                offset: part.offset,
+                ..whole.clone()
+            });
+            return Ok((Input::Mapped(extents.collect()), disk.size_bytes));
+        }
+        if !file.path.starts_with(work_dir) {
+            let disk = LocalDisk::open(&file.path, None, Some(roots))?;
+            let size = disk.size_bytes;
+            return Ok((Input::Local(disk), size));
+        }
+        match file.content {
+            Content::Disk(DiskFormat::Qcow2) => drop(qcow2::check(&File::open(&file.path)?)?),
+            Content::Disk(format) => foreign::check(&File::open(&file.path)?, format)?,
+            _ => {}
+        }
+        let disk = LocalDisk::open(&file.path, None, Some(std::slice::from_ref(&file.path)))
+            .map_err(|error| renamed(error, &file.path, name))?;
+        let size = disk.size_bytes;
+        Ok((Input::Local(disk), size))
+    }
+
+    fn handle_missing(
+        &mut self,
+        container: &Container,
+        name: &str,
+        reference: &Reference,
+    ) -> Result<(), ImportError> {
+        let it = &mut self.definition;
+        let is_root = it.vm.disks.first().is_some_and(|disk| disk.name == name);
+        if matches!(container, Container::Vma(_)) && !is_root {
+            it.vm.disks.retain(|disk| disk.name != name);
+            it.lose(format!("disk {name}, which was excluded from the backup"));
+            return Ok(());
+        }
+        Err(ImportError::unusable(
+            format!(
+                "cannot find `{}`, the VM's disk {name}",
+                printable(&reference.location)
+            ),
+            "give `hearth vm import` its directory with --search-dir or its file with --disk NAME=FILE, or leave it out with --skip-disk NAME",
+        ))
+    }
+
+    fn complete(&mut self) -> Result<(), ImportError> {
+        let (it, mut files) = (&mut self.definition, BTreeSet::new());
+        if it.vm.disks.is_empty() {
+            return Err(ImportError::unusable(
+                "the VM has no disk",
+                "check that the configuration file is complete",
+            ));
+        }
+        for disk in &mut it.vm.disks {
+            let input = self.inputs.get(&disk.name);
+            if let Some((Input::Local(local), size)) = input
+                && let Some((path, _)) = local.layers.first()
+            {
+                if local.format == DiskFormat::Raw && *size < disk.size_bytes {
+                    let short = ImportError::ShortDisk {
+                        structure: "configuration",
+                        needed: disk.size_bytes,
+                        size: *size,
+                    };
+                    return Err(short.in_file(&path.display()));
+                }
+                if !files.insert(path.canonicalize()?) {
+                    return Err(ImportError::unusable(
+                        format!("two disks would be read from `{}`", path.display()),
+                        "give each its file with --disk NAME=FILE",
+                    ));
+                }
+            }
+            disk.size_bytes = input.map_or(disk.size_bytes, |(_, size)| *size);
+            self.job.check_disk_size(disk.size_bytes)?;
+        }
+        it.vm.name = printable(&it.vm.name);
+        if it.vm.uefi && !self.inputs.contains_key(UEFI_VARIABLES) {
+            it.lose(r"UEFI variables; the guest boots only if it has \EFI\BOOT\BOOTX64.EFI");
+        }
+        if it.vm.tpm && !self.inputs.contains_key(TPM_STATE) {
+            it.lose("the contents of the TPM; an encrypted disk needs its recovery key");
+        }
+        Ok(())
+    }
+
+    /// Extracts and converts what cannot be read in place. The stream needs the work directory.
+    ///
+    /// # Errors
+    /// If the data is damaged.
+    pub fn load(self) -> Result<(Description, Stream), ImportError> {
+        let devices: Vec<u8> = self
+            .inputs
+            .values()
+            .filter_map(|(input, _)| {
+                if let Input::VmaDevice(id) = input {
+                    Some(*id)
+                } else {
+                    None
+                }
+            })
+            .collect();
+        let extracted = if devices.is_empty() {
+            BTreeMap::new()
+        } else {
+            vma::extract(&self.job, &self.path, &devices)?
+        };
+        let extents = |name: &str| match self.inputs.get(name) {
+            Some((Input::VmaDevice(id), size)) => Ok(Vec::from_iter(
+                extracted.get(id).map(|path| Extent::whole(path, *size)),
+            )),
+            Some((Input::Local(disk), _)) => disk.extents(&self.job).map_err(|error| {
+                match (disk.layers.first(), self.definition.files.get(name)) {
+                    (Some((path, _)), Some(file)) if path.starts_with(self.job.options.work_dir) => {
+                        renamed(error, path, &printable(&file.location))
+                    }
+                    _ => error,
+                }
+            }),
+            Some((Input::Mapped(extents), _)) => Ok(extents.clone()),
+            None => Ok(Vec::new()),
+        };
+        let state = |name| read_state(extents(name)?, self.inputs.get(name).map_or(0, |(_, size)| *size));
+        let (variables, tpm) = (
+            firmware::uefi_variables(&state(UEFI_VARIABLES)?)?,
+            firmware::tpm_state(&state(TPM_STATE)?)?,
+        );
+        let mut vm = self.definition.vm.clone();
+        if !variables.is_empty() {
+            vm.secure_boot = firmware::has_secure_boot(&variables);
+        }
+        (vm.uefi_variables_bytes, vm.tpm_state_bytes) = (variables.len() as u64, tpm.len() as u64);
+        let mut contents = vm
+            .disks
+            .iter()
+            .map(|disk| extents(&disk.name))
+            .collect::<Result<Vec<_>, _>>()?;
+        for bytes in [variables, tpm] {
+            let (path, mut file) = self.job.scratch_file()?;
+            file.write_all(&bytes)?;
+            contents.push(vec![Extent::whole(&path, bytes.len() as u64)]);
+        }
+        let mut stream = Stream::default();
+        for (part, extents) in vm.parts().into_iter().zip(contents) {
+            stream.push(part.start, extents);
+        }
+        Ok((vm, stream))
+    }
+}
+
+/// Calls a scratch file by the name of its archive member.
+fn renamed(mut error: ImportError, scratch: &Path, name: &str) -> ImportError {
+    if let ImportError::Source { message, .. } = &mut error {
+        *message = message.replace(&*scratch.to_string_lossy(), name);
+    }
+    error
+}
+
+fn read_state(extents: Vec<Extent>, size: u64) -> Result<Vec<u8>, ImportError> {
+    let (mut stream, mut bytes, size) = (Stream::default(), Vec::new(), size.min(firmware::MAX_BYTES));
+    stream.push(0, extents);
+    while let Some((offset, data)) = stream.read()?.filter(|(offset, _)| *offset < size) {
+        bytes.resize(offset as usize, 0);
+        bytes.extend(data);
+    }
+    bytes.resize(size as usize, 0);
+    Ok(bytes)
+}

@@ -1,0 +1,168 @@
+//! The VM stream, in which a VM travels between the CLI and a server.
+//!
+//! ```text
+//! "HEARTHVM" description as JSON | each disk | UEFI variables | TPM state
+//! ```
+//!
+//! Each part begins at a multiple of 1 MiB, and the gaps are zero. On the wire, the whole has the sparse encoding.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::path::Path;
+use std::sync::Arc;
+
+use super::{Description, firmware};
+use crate::ImportError;
+
+const MAGIC: &[u8] = b"HEARTHVM";
+const ALIGNMENT: u64 = 1 << 20;
+const MAX_DISK_BYTES: u64 = 1 << 50;
+const MAX_ENTRIES: usize = 128;
+
+/// The place of a disk or firmware file in the stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Part {
+    /// Its offset.
+    pub start: u64,
+    /// Its size; 0 for a firmware file that the VM does not have.
+    pub size_bytes: u64,
+}
+
+impl Description {
+    /// The first bytes of the stream.
+    #[must_use]
+    pub fn header(&self) -> Vec<u8> {
+        [MAGIC, serde_json::json!(self).to_string().as_bytes()].concat()
+    }
+
+    /// Reads [`Self::header`], which zeros may follow.
+    ///
+    /// # Errors
+    /// If it is none, or has impossible sizes.
+    pub fn from_header(bytes: &[u8]) -> Result<Self, ImportError> {
+        let damaged = |why: &dyn std::fmt::Display| ImportError::damaged("VM stream", why);
+        let json = bytes
+            .strip_prefix(MAGIC)
+            .and_then(|rest| rest.split(|byte| *byte == 0).next());
+        let json = json.ok_or_else(|| damaged(&"it does not begin with `HEARTHVM`"))?;
+        let vm: Self = serde_json::from_slice(json).map_err(|error| damaged(&error))?;
+        let is_possible = json.len() < 60 << 10
+            && (1..=MAX_ENTRIES).contains(&vm.disks.len())
+            && vm.nics.len() <= MAX_ENTRIES
+            && vm
+                .disks
+                .iter()
+                .all(|disk| (1..=MAX_DISK_BYTES).contains(&disk.size_bytes))
+            && vm.uefi_variables_bytes.max(vm.tpm_state_bytes) <= firmware::MAX_BYTES;
+        is_possible
+            .then_some(vm)
+            .ok_or_else(|| damaged(&"it has no disk, or a part of an impossible size"))
+    }
+
+    /// The disks, then the UEFI variables, then the TPM state.
+    #[must_use]
+    pub fn parts(&self) -> Vec<Part> {
+        let sizes = self
+            .disks
+            .iter()
+            .map(|disk| disk.size_bytes)
+            .chain([self.uefi_variables_bytes, self.tpm_state_bytes]);
+        let mut next = ALIGNMENT;
+        let place = |size_bytes: u64| {
+            let start = next;
+            next += size_bytes.next_multiple_of(ALIGNMENT);
+            Part { start, size_bytes }
+        };
+        sizes.map(place).collect()
+    }
+
+    /// The length of the stream.
+    #[must_use]
+    pub fn stream_bytes(&self) -> u64 {
+        self.parts()
+            .last()
+            .map_or(ALIGNMENT, |part| part.start + part.size_bytes)
+    }
+}
+
+/// A range of a disk, and where a file has it.
+#[derive(Clone, Debug)]
+pub(crate) struct Extent {
+    pub(crate) start: u64,
+    pub(crate) length: u64,
+    pub(crate) file: Arc<Path>,
+    pub(crate) offset: u64,
+}
+
+impl Extent {
+    pub(crate) fn whole(file: &Path, length: u64) -> Self {
+        Self {
+            start: 0,
+            length,
+            file: file.into(),
+            offset: 0,
+        }
+    }
+}
+
+/// Reads what follows the header from the source's files.
+#[derive(Debug, Default)]
+pub struct Stream {
+    extents: VecDeque<Extent>,
+    open: Option<(Arc<Path>, File)>,
+}
+
+impl Stream {
+    pub(super) fn push(&mut self, start: u64, extents: Vec<Extent>) {
+        self.extents.extend(extents.into_iter().map(|extent| Extent {
+            start: start + extent.start,
+            ..extent
+        }));
+    }
+
+    /// The next piece, of at most 1 MiB, and its offset. Pieces ascend, and holes are skipped.
+    ///
+    /// # Errors
+    /// If a file cannot be read; the message names it.
+    pub fn read(&mut self) -> io::Result<Option<(u64, Vec<u8>)>> {
+        while let Some(extent) = self.extents.front_mut() {
+            let named = |error: io::Error| {
+                io::Error::other(format!("cannot read `{}`: {error}", extent.file.display()))
+            };
+            let open = match self.open.take() {
+                Some(open) if open.0 == extent.file => open,
+                _ => (extent.file.clone(), File::open(&extent.file).map_err(named)?),
+            };
+            let (_, file) = self.open.insert(open);
+            let skipped = hole_bytes(file, extent.offset).min(extent.length) / ALIGNMENT * ALIGNMENT;
+            let mut data = vec![0; (extent.length - skipped).min(ALIGNMENT) as usize];
+            file.seek(SeekFrom::Start(extent.offset + skipped))
+                .and_then(|_| file.read_exact(&mut data))
+                .map_err(named)?;
+            let (start, step) = (extent.start + skipped, skipped + data.len() as u64);
+            (extent.start, extent.offset, extent.length) =
+                (extent.start + step, extent.offset + step, extent.length - step);
+            if !data.is_empty() {
+                return Ok(Some((start, data)));
+            }
+            self.extents.pop_front();
+        }
+        Ok(None)
+    }
+}
+
+#[cfg(target_os = "linux")]
+fn hole_bytes(file: &File, offset: u64) -> u64 {
+    let end = match nix::unistd::lseek(file, offset.cast_signed(), nix::unistd::Whence::SeekData) {
+        Ok(data) => data.cast_unsigned(),
+        Err(nix::Error::ENXIO) => file.metadata().map_or(0, |file| file.len()),
+        Err(_) => 0,
+    };
+    end.saturating_sub(offset)
+}
+
+#[cfg(not(target_os = "linux"))]
+const fn hole_bytes(_: &File, _: u64) -> u64 {
+    0
+}

@@ -1,0 +1,160 @@
+//! Encodes a stream-optimized vmdk ("Virtual Disk Format 5.0"), the disk format of OVA files.
+//!
+//! ```text
+//! header, descriptor | compressed grains, each table after its grains | directory | footer | end marker
+//! ```
+
+use std::io::{self, Write};
+
+use flate2::Compression;
+use flate2::write::ZlibEncoder;
+
+use crate::bytes::{SECTOR, is_zero};
+
+const GRAIN_BYTES: u64 = 64 << 10;
+const GRAIN_SECTORS: u64 = GRAIN_BYTES / SECTOR;
+const TABLE_ENTRIES: usize = 512;
+const DESCRIPTOR_SECTORS: u64 = 20;
+/// Newline test, compressed grains, markers.
+const FLAGS: u32 = 0x3_0001;
+const DIRECTORY_AT_END: u64 = u64::MAX;
+
+#[derive(Clone, Copy)]
+enum Marker {
+    End = 0,
+    Table = 1,
+    Directory = 2,
+    Footer = 3,
+}
+
+/// Each call returns the next bytes of the file.
+#[derive(Debug)]
+pub(super) struct VmdkWriter {
+    capacity_sectors: u64,
+    output: Vec<u8>,
+    sectors: u64,
+    directory: Vec<u32>,
+    table: Vec<u32>,
+}
+
+impl VmdkWriter {
+    pub(super) fn new(size_bytes: u64) -> Self {
+        let sectors = size_bytes.div_ceil(SECTOR);
+        let mut writer = Self {
+            capacity_sectors: sectors,
+            output: Vec::new(),
+            sectors: 0,
+            directory: Vec::new(),
+            table: Vec::new(),
+        };
+        let cylinders = sectors.div_ceil(255 * 63).min(65_535);
+        let mut descriptor = format!(
+            "# Disk DescriptorFile\nversion=1\nCID=fffffffe\nparentCID=ffffffff\ncreateType=\"streamOptimized\"\n\n\
+             # Extent description\nRW {sectors} SPARSE \"disk.vmdk\"\n\n# The Disk Data Base\n#DDB\n\n\
+             ddb.adapterType = \"lsilogic\"\nddb.geometry.cylinders = \"{cylinders}\"\nddb.geometry.heads = \"255\"\n\
+             ddb.geometry.sectors = \"63\"\nddb.virtualHWVersion = \"4\"\n"
+        )
+        .into_bytes();
+        descriptor.resize((GRAIN_BYTES - SECTOR) as usize, 0);
+        writer.append(&writer.header(DIRECTORY_AT_END));
+        writer.append(&descriptor);
+        writer
+    }
+
+    fn header(&self, directory: u64) -> Vec<u8> {
+        let mut header = [*b"KDMV", 3_u32.to_le_bytes(), FLAGS.to_le_bytes()].concat();
+        header.extend(
+            [self.capacity_sectors, GRAIN_SECTORS, 1, DESCRIPTOR_SECTORS]
+                .map(u64::to_le_bytes)
+                .concat(),
+        );
+        header.extend((TABLE_ENTRIES as u32).to_le_bytes());
+        header.extend([0, directory, GRAIN_SECTORS].map(u64::to_le_bytes).concat());
+        // A clean shutdown, the newline test, and deflate.
+        header.extend(b"\0\n \r\n\x01\0");
+        header
+    }
+
+    fn append(&mut self, bytes: &[u8]) {
+        self.output.extend_from_slice(bytes);
+        self.output
+            .resize(self.output.len().next_multiple_of(SECTOR as usize), 0);
+        self.sectors += (bytes.len() as u64).div_ceil(SECTOR);
+    }
+
+    fn position(&self) -> io::Result<u32> {
+        u32::try_from(self.sectors).map_err(|_| io::Error::other("a vmdk file cannot exceed 2 TiB"))
+    }
+
+    /// Returns the sector of `bytes`.
+    fn metadata(&mut self, marker: Marker, bytes: &[u8]) -> io::Result<u32> {
+        self.append(
+            &[(bytes.len() as u64).div_ceil(SECTOR), (marker as u64) << 32]
+                .map(u64::to_le_bytes)
+                .concat(),
+        );
+        let position = self.position();
+        self.append(bytes);
+        position
+    }
+
+    fn close_tables_before(&mut self, count: usize) -> io::Result<()> {
+        if self.directory.len() < count && !self.table.is_empty() {
+            self.table.resize(TABLE_ENTRIES, 0);
+            let table: Vec<u8> = self.table.drain(..).flat_map(u32::to_le_bytes).collect();
+            let position = self.metadata(Marker::Table, &table)?;
+            self.directory.push(position);
+        }
+        self.directory.resize(count, 0);
+        Ok(())
+    }
+
+    pub(super) fn write(&mut self, offset: u64, data: &[u8]) -> io::Result<Vec<u8>> {
+        let first = (offset / GRAIN_BYTES) as usize;
+        if !offset.is_multiple_of(GRAIN_BYTES)
+            || first < self.directory.len() * TABLE_ENTRIES + self.table.len()
+        {
+            return Err(io::Error::other(format!(
+                "the data at byte {offset} is misaligned or out of order"
+            )));
+        }
+        for (index, grain) in (first..)
+            .zip(data.chunks(GRAIN_BYTES as usize))
+            .filter(|(_, grain)| !is_zero(grain))
+        {
+            self.close_tables_before(index / TABLE_ENTRIES)?;
+            self.table.resize(index % TABLE_ENTRIES, 0);
+            self.table.push(self.position()?);
+            let mut encoder = ZlibEncoder::new(Vec::new(), Compression::fast());
+            encoder.write_all(grain)?;
+            encoder.write_all(&vec![0; GRAIN_BYTES as usize - grain.len()])?;
+            let packed = encoder.finish()?;
+            self.append(
+                &[
+                    &(index as u64 * GRAIN_SECTORS).to_le_bytes()[..],
+                    &(packed.len() as u32).to_le_bytes(),
+                    &packed,
+                ]
+                .concat(),
+            );
+        }
+        Ok(std::mem::take(&mut self.output))
+    }
+
+    pub(super) fn finish(mut self) -> io::Result<Vec<u8>> {
+        self.close_tables_before(
+            self.capacity_sectors
+                .div_ceil(GRAIN_SECTORS * TABLE_ENTRIES as u64) as usize,
+        )?;
+        let directory: Vec<u8> = self
+            .directory
+            .iter()
+            .copied()
+            .flat_map(u32::to_le_bytes)
+            .collect();
+        let position = self.metadata(Marker::Directory, &directory)?;
+        self.metadata(Marker::Footer, &self.header(position.into()))?;
+        self.metadata(Marker::End, &[])?;
+        Ok(self.output)
+    }
+}

@@ -1,0 +1,179 @@
+//! Reads the `.vmx` file of VMware ESXi, Workstation and Fusion.
+
+use std::collections::BTreeMap;
+
+use super::{Bus, Definition, text};
+
+const CONTROLLERS: [&str; 4] = ["scsi", "nvme", "sata", "ide"];
+const LOST_DEVICES: [&str; 7] = [
+    "floppy",
+    "sound",
+    "serial",
+    "parallel",
+    "pcipassthru",
+    "sharedfolder",
+    "nvdimm",
+];
+/// From this hardware version on, SMBIOS is 2.7, and guests read the first three fields of the UUID as little-endian.
+const LITTLE_ENDIAN_UUID: u32 = 13;
+
+pub(super) fn is_configuration(text: &str) -> bool {
+    let mut keys = text::lines(text)
+        .filter_map(|(_, line)| line.split_once('='))
+        .map(|(key, _)| key.trim().to_ascii_lowercase());
+    keys.any(|key| {
+        [
+            "config.version",
+            "virtualhw.version",
+            "memsize",
+            "encryption.keysafe",
+        ]
+        .contains(&key.as_str())
+    })
+}
+
+/// By lower-case key.
+struct Settings(BTreeMap<String, String>);
+
+impl Settings {
+    fn parse(text: &str) -> Result<Self, String> {
+        let mut all = BTreeMap::new();
+        for (number, line) in text::lines(text) {
+            let invalid = || format!("line {number} is not `key = \"value\"`");
+            let (key, value) = line.split_once('=').ok_or_else(invalid)?;
+            let value = match value.trim().strip_prefix('"') {
+                Some(quoted) => quoted.split_once('"').ok_or_else(invalid)?.0,
+                None => value.split('#').next().unwrap_or_default(),
+            };
+            // `|22` is a quotation mark.
+            let escaped = value.trim().replace('%', "%25").replace('|', "%");
+            all.insert(
+                key.trim().to_ascii_lowercase(),
+                percent_encoding::percent_decode_str(&escaped)
+                    .decode_utf8_lossy()
+                    .into_owned(),
+            );
+        }
+        Ok(Self(all))
+    }
+
+    fn get(&self, key: &str) -> Option<&str> {
+        self.0
+            .get(key)
+            .map(String::as_str)
+            .filter(|value| !value.is_empty())
+    }
+
+    fn of(&self, device: &str, key: &str) -> Option<&str> {
+        self.get(&format!("{device}.{key}"))
+    }
+
+    fn flag(&self, key: &str) -> Result<Option<bool>, String> {
+        self.get(key)
+            .map(text::boolean)
+            .transpose()
+            .map_err(|why| format!("`{key}`: {why}"))
+    }
+
+    fn count(&self, key: &str) -> Result<Option<u32>, String> {
+        self.get(key)
+            .map(|value| text::count(value, &format!("a number for `{key}`")))
+            .transpose()
+    }
+}
+
+pub(super) fn parse(text: &str) -> Result<Definition, String> {
+    let (vmx, mut it) = (Settings::parse(text)?, Definition::default());
+    let guest = vmx.get("guestos").unwrap_or_default().to_ascii_lowercase();
+    if vmx.get("encryption.keysafe").is_some() && vmx.get("memsize").is_none() {
+        return Err("it is encrypted".to_owned());
+    }
+    if guest.starts_with("arm-") {
+        return Err("it is an Arm guest, and only x86 is supported".to_owned());
+    }
+    it.vm.name = vmx.get("displayname").unwrap_or_default().to_owned();
+    it.vm.vcpus = vmx.count("numvcpus")?.or(Some(1));
+    it.vm.memory_bytes = vmx.count("memsize")?.map(|mib| u64::from(mib) << 20);
+    it.vm.windows = guest.starts_with("win") || guest.starts_with("longhorn");
+    it.vm.uefi = match vmx
+        .get("firmware")
+        .unwrap_or("bios")
+        .to_ascii_lowercase()
+        .as_str()
+    {
+        "efi" => true,
+        "bios" => false,
+        other => return Err(format!("the firmware `{other}` is not supported")),
+    };
+    it.vm.secure_boot = vmx.flag("uefi.secureboot.enabled")? == Some(true);
+    it.vm.tpm = vmx.flag("vtpm.present")? == Some(true);
+    if let Some(uuid) = vmx.get("uuid.bios") {
+        let mut bytes: [u8; 16] = text::hex_bytes(uuid, "a UUID")?;
+        if vmx.count("virtualhw.version")? >= Some(LITTLE_ENDIAN_UUID) {
+            [0..4, 4..6, 6..8]
+                .into_iter()
+                .for_each(|field| bytes[field].reverse());
+        }
+        it.vm.uuid = Some(text::uuid(&hex::encode(bytes))?);
+    }
+    if vmx.get("checkpoint.vmstate").is_some() {
+        it.lose("the memory of the suspended guest");
+    }
+    add_devices(&mut it, &vmx)?;
+    it.boot_from(vmx.get("bios.hddorder").unwrap_or_default().split(','));
+    Ok(it)
+}
+
+fn add_devices(it: &mut Definition, vmx: &Settings) -> Result<(), String> {
+    let mut devices = Vec::new();
+    for device in vmx.0.keys().filter_map(|key| key.strip_suffix(".present")) {
+        let (parent, unit) = device.split_once(':').unwrap_or((device, ""));
+        let (kind, number) = text::numbered(parent).unwrap_or((parent, 0));
+        if vmx.flag(&format!("{device}.present"))? == Some(true)
+            && vmx.flag(&format!("{parent}.present"))? != Some(false)
+        {
+            let rank = CONTROLLERS.iter().position(|known| *known == kind);
+            devices.push((rank, kind, number, unit.parse::<u32>().ok(), parent, device));
+        }
+    }
+    devices.sort_unstable();
+    for (rank, kind, _, unit, parent, device) in devices {
+        let of = |key| vmx.of(device, key);
+        if kind == "ethernet" {
+            let is_static = of("addresstype").is_none_or(|kind| kind.eq_ignore_ascii_case("static"));
+            let mac = of("address").filter(|_| is_static).or(of("generatedaddress"));
+            let network = ["networkname", "dvs.portgroupid", "vnet", "connectiontype"]
+                .into_iter()
+                .find_map(of);
+            it.add_nic(
+                device,
+                of("virtualdev").unwrap_or("vlance"),
+                mac,
+                network.unwrap_or("bridged"),
+            )?;
+        } else if rank.is_some() && unit.is_some() {
+            match of("devicetype").unwrap_or_default().to_ascii_lowercase().as_str() {
+                "cdrom-image" => it.add_cdrom(of("filename")),
+                "cdrom-raw" | "atapi-cdrom" => it.add_cdrom(None),
+                "scsi-passthru" => it.lose(format!("the device {device}")),
+                _ => {
+                    it.refer(
+                        device,
+                        of("filename").ok_or_else(|| format!("`{device}.fileName` is missing"))?,
+                        None,
+                    );
+                    let controller = if kind == "scsi" {
+                        vmx.of(parent, "virtualdev").unwrap_or("buslogic")
+                    } else {
+                        kind
+                    };
+                    let bus = it.bus(device, controller, Bus::Sata);
+                    it.add_disk(device, bus, None, 0)?;
+                }
+            }
+        } else if LOST_DEVICES.contains(&kind) {
+            it.lose(format!("the device {device}"));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,77 @@
+//! XML from other systems, parsed within limits.
+
+use roxmltree::{Document, Node, ParsingOptions};
+
+const MAX_NODES: u32 = 100_000;
+/// The parser recurses, so this bounds its stack.
+const MAX_DEPTH: usize = 64;
+
+pub(super) fn parse(text: &str) -> Result<Document<'_>, String> {
+    if depth(text) > MAX_DEPTH {
+        return Err(format!("it is nested more than {MAX_DEPTH} elements deep"));
+    }
+    let options = ParsingOptions {
+        nodes_limit: MAX_NODES,
+        ..ParsingOptions::default()
+    };
+    Document::parse_with_options(text.trim(), options)
+        .map_err(|error| format!("it is not valid XML: {error}"))
+}
+
+/// An upper bound of how deeply elements are nested: a tag counts as closed only if that is certain.
+fn depth(text: &str) -> usize {
+    let (mut depth, mut deepest, mut rest) = (0_usize, 0, text);
+    while let Some((_, tag)) = rest.split_once('<') {
+        let skipped = [("!--", "-->"), ("![CDATA[", "]]>"), ("?", "?>")]
+            .into_iter()
+            .find_map(|(open, close)| Some(tag.strip_prefix(open)?.split_once(close).unwrap_or_default().1));
+        rest = skipped.unwrap_or(tag);
+        if tag.starts_with('/') {
+            depth = depth.saturating_sub(1);
+        } else if skipped.is_none() {
+            let mut quote = None;
+            let end = tag.find(|c| {
+                if quote == Some(c) {
+                    quote = None;
+                } else if quote.is_none() && matches!(c, '"' | '\'') {
+                    quote = Some(c);
+                }
+                c == '<' || (c == '>' && quote.is_none())
+            });
+            depth += usize::from(
+                !end.and_then(|end| tag.get(..end))
+                    .is_some_and(|tag| tag.ends_with('/')),
+            );
+            deepest = deepest.max(depth);
+        }
+    }
+    deepest
+}
+
+// Exporters disagree about namespaces, so only local names are compared.
+pub(super) fn elements<'a, 'i>(
+    parent: Node<'a, 'i>,
+    name: &'static str,
+) -> impl Iterator<Item = Node<'a, 'i>> {
+    parent
+        .descendants()
+        .filter(move |node| node.tag_name().name() == name)
+}
+
+pub(super) fn attribute<'a>(node: Node<'a, '_>, name: &str) -> Option<&'a str> {
+    let found = node.attributes().find(|attribute| attribute.name() == name);
+    found.map(|attribute| attribute.value().trim())
+}
+
+pub(super) fn field<'a>(item: Node<'a, '_>, name: &'static str) -> Option<&'a str> {
+    elements(item, name).next()?.text().map(str::trim)
+}
+
+pub(super) fn child<'a, 'i>(parent: Node<'a, 'i>, name: &str) -> Option<Node<'a, 'i>> {
+    parent.children().find(|node| node.tag_name().name() == name)
+}
+
+/// An attribute of a child.
+pub(super) fn property<'a>(parent: Node<'a, '_>, element: &str, name: &str) -> Option<&'a str> {
+    attribute(child(parent, element)?, name)
+}

@@ -1,0 +1,251 @@
+//! Device mappings, and the claims of VMs on their devices.
+//!
+//! A claim is a part of its VM's record and counts only on the VM's nodes, so nothing has to release it. Whoever adds one rewrites
+//! the record of the mappings, whose revision therefore guards all claims and the quota.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hearth_types::{Name, ProjectId};
+use plasmavmc_client::agent::{PassthroughDevice, VmSpec};
+use plasmavmc_core::device::{self, Functions, HostDevice};
+use serde::{Deserialize, Serialize};
+
+use crate::records::{Record, VERSION, VmRecord};
+use crate::requests::WriteSet;
+use crate::{Store, StoreError, encode, keys, unchanged};
+
+const MAPPINGS: &str = "/plasmavmc/v1/devicemappings";
+
+#[derive(Serialize, Deserialize)]
+struct MappingsRecord {
+    version: u32,
+    mappings: BTreeMap<String, Mapping>,
+}
+
+impl Record for MappingsRecord {
+    fn version(&self) -> u32 {
+        self.version
+    }
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Mapping {
+    pub devices: Vec<Device>,
+    /// `None`: all projects.
+    pub projects: Option<BTreeSet<ProjectId>>,
+}
+
+impl Mapping {
+    pub fn is_offered_to(&self, project: ProjectId) -> bool {
+        self.projects
+            .as_ref()
+            .is_none_or(|projects| projects.contains(&project))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Device {
+    pub node: Name,
+    pub functions: Functions,
+}
+
+impl Device {
+    pub fn overlaps(&self, other: &Self) -> bool {
+        self.node == other.node
+            && self
+                .functions
+                .keys()
+                .any(|address| other.functions.contains_key(address))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeviceClaim {
+    pub mapping: String,
+    pub device: Device,
+    /// The last generation that asked for it. The claim counts until the guest has restarted.
+    pub released_after: Option<u64>,
+}
+
+/// The claims that a node's assignment shows.
+pub(crate) fn claims_of(spec: &VmSpec, node: &Name) -> Vec<DeviceClaim> {
+    let claim = |held: &PassthroughDevice| DeviceClaim {
+        mapping: held.name.clone(),
+        device: Device {
+            node: node.clone(),
+            functions: held.functions.clone().into_iter().collect(),
+        },
+        released_after: None,
+    };
+    spec.devices.iter().map(claim).collect()
+}
+
+impl VmRecord {
+    /// What its guest gets on `node`.
+    pub fn devices_on(&self, node: &Name) -> Vec<PassthroughDevice> {
+        let claims = self
+            .device_claims
+            .iter()
+            .filter(|claim| claim.device.node == *node && claim.released_after.is_none());
+        let wire = |claim: &DeviceClaim| PassthroughDevice {
+            name: claim.mapping.clone(),
+            functions: claim.device.functions.clone().into_iter().collect(),
+        };
+        claims.map(wire).collect()
+    }
+}
+
+/// All mappings, devices and claims. The default serves VMs without devices.
+#[derive(Debug, Default)]
+pub struct Inventory {
+    pub mappings: BTreeMap<String, Mapping>,
+    pub hosts: BTreeMap<Name, Vec<HostDevice>>,
+    /// The VMs that have or ask for devices, with the claims that count.
+    pub vms: Vec<VmRecord>,
+    revision: i64,
+}
+
+impl Store {
+    #[hearth_service::boxed]
+    pub async fn devices(&self) -> Result<Inventory, StoreError> {
+        // First, so that its revision is older than everything else that is read.
+        let (mappings, revision) = self
+            .get::<MappingsRecord>(MAPPINGS)
+            .await?
+            .map(|stored| (stored.value.mappings, stored.revision))
+            .unwrap_or_default();
+        let hosts = self
+            .nodes()
+            .await?
+            .into_iter()
+            .map(|node| (node.name, node.info.value.host.unwrap_or_default().devices))
+            .collect();
+        let mut inventory = Inventory {
+            mappings,
+            hosts,
+            vms: Vec::new(),
+            revision,
+        };
+        if inventory.mappings.is_empty() {
+            return Ok(inventory);
+        }
+        for stored in self.list_all::<VmRecord>(keys::VMS).await? {
+            let mut vm = stored.value;
+            for claim in std::mem::take(&mut vm.device_claims) {
+                if vm.side_of(&claim.device.node).is_some() && self.is_held(&vm, &claim).await? {
+                    vm.device_claims.push(claim);
+                }
+            }
+            if !vm.device_claims.is_empty() || !vm.settings.devices.is_empty() {
+                inventory.vms.push(vm);
+            }
+        }
+        Ok(inventory)
+    }
+
+    /// [`Self::devices`], if these names need it.
+    pub async fn devices_for(&self, names: &[String]) -> Result<Inventory, StoreError> {
+        if names.is_empty() {
+            Ok(Inventory::default())
+        } else {
+            self.devices().await
+        }
+    }
+
+    async fn is_held(&self, vm: &VmRecord, claim: &DeviceClaim) -> Result<bool, StoreError> {
+        let Some(generation) = claim.released_after else {
+            return Ok(true);
+        };
+        let count = |names: &[String]| names.iter().filter(|name| **name == claim.mapping).count();
+        Ok(self.vm(vm.project_id, vm.id).await?.is_some_and(|view| {
+            view.seen().is_none_or(|seen| seen.generation <= generation)
+                || count(&view.effective_settings().devices) > count(&vm.settings.devices)
+        }))
+    }
+}
+
+impl Inventory {
+    pub fn holder(&self, device: &Device) -> Option<&VmRecord> {
+        self.vms
+            .iter()
+            .find(|vm| vm.device_claims.iter().any(|claim| claim.device.overlaps(device)))
+    }
+
+    /// Why its node could not pass it through now.
+    pub fn verify(&self, device: &Device) -> Result<(), String> {
+        device::verify(
+            self.hosts.get(&device.node).ok_or("its node is gone")?,
+            &device.functions,
+        )
+    }
+
+    /// One device of `node` for each name; those in `own` first.
+    fn choose(&self, names: &[String], node: &Name, own: &[DeviceClaim]) -> Result<Vec<DeviceClaim>, String> {
+        let mut chosen: Vec<DeviceClaim> = Vec::new();
+        for name in names {
+            let kept = own
+                .iter()
+                .filter(|claim| claim.mapping == *name)
+                .map(|claim| &claim.device);
+            let offered = self
+                .mappings
+                .get(name)
+                .into_iter()
+                .flat_map(|mapping| &mapping.devices);
+            let free = offered.filter(|device| {
+                device.node == *node && self.holder(device).is_none() && self.verify(device).is_ok()
+            });
+            let device = kept.chain(free).find(|device| {
+                device.node == *node && chosen.iter().all(|claim| !claim.device.overlaps(device))
+            });
+            let device = device
+                .ok_or_else(|| format!("it has no free device `{name}`"))?
+                .clone();
+            chosen.push(DeviceClaim {
+                mapping: name.clone(),
+                device,
+                released_after: None,
+            });
+        }
+        Ok(chosen)
+    }
+
+    /// The nodes that lack free devices for these names, each with the reason.
+    pub fn excluded(&self, names: &[String]) -> BTreeMap<String, String> {
+        self.hosts
+            .keys()
+            .filter_map(|node| Some((node.to_string(), self.choose(names, node, &[]).err()?)))
+            .collect()
+    }
+
+    /// Gives the VM its devices on `node`, where it is or will go. Returns what must be written with it, or what the node lacks.
+    pub fn claim(&self, vm: &mut VmRecord, node: &Name) -> Result<WriteSet, String> {
+        let known = self.vms.iter().find(|known| known.id == vm.id);
+        let own = known.map(|known| known.device_claims.clone()).unwrap_or_default();
+        vm.device_claims = self.choose(&vm.settings.devices, node, &own)?;
+        for mut claim in own {
+            if vm.device_claims.iter().all(|kept| kept.device != claim.device) {
+                if claim.device.node == *node {
+                    claim.released_after.get_or_insert(vm.generation);
+                }
+                vm.device_claims.push(claim);
+            }
+        }
+        if vm.settings.devices.is_empty() {
+            return Ok(WriteSet::default());
+        }
+        self.write_set().map_err(|error| error.to_string())
+    }
+
+    /// Writes the mappings, unless they or the claims have changed since they were read.
+    pub fn write_set(&self) -> Result<WriteSet, StoreError> {
+        let record = MappingsRecord {
+            version: VERSION,
+            mappings: self.mappings.clone(),
+        };
+        Ok(WriteSet {
+            guards: vec![unchanged(MAPPINGS, self.revision)],
+            writes: vec![encode(MAPPINGS, &record)?],
+        })
+    }
+}

@@ -1,0 +1,267 @@
+//! Device mappings. Cluster administrators manage them; a project sees those that are offered to it, without the hosts' details.
+
+use std::collections::BTreeSet;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, NameError};
+use iam_client::OpContext;
+use plasmavmc_client::devices::{DeviceMapping, DeviceMappingConfig, MappedDevice, NodeDevice};
+use plasmavmc_core::device::{self, HostDevice};
+use plasmavmc_store::devices::{Device, Inventory, Mapping};
+use plasmavmc_store::records::VmRecord;
+
+use crate::App;
+use crate::idempotency::{IdempotencyKey, Once};
+use crate::jobs::precondition;
+use crate::vm::invalid;
+
+/// All mappings are one record, and one page.
+const MAX_MAPPINGS: usize = 100;
+const MAX_DEVICES: usize = 1024;
+const MAX_PROJECTS: usize = 128;
+const FREE: &str = "free";
+
+pub(crate) fn node_device(device: HostDevice) -> NodeDevice {
+    let mut shown = NodeDevice::default();
+    shown.bus = if device.is_usb() { "usb" } else { "pci" }.to_owned();
+    (shown.address, shown.id, shown.description) = (device.address, device.id, device.description);
+    (shown.driver, shown.iommu_group, shown.unavailable) =
+        (device.driver, device.iommu_group, device.unavailable);
+    shown
+}
+
+fn missing(name: &str) -> ApiError {
+    ApiError::new(ErrorKind::NotFound, format!("device mapping `{name}` not found"))
+        .hint("list them with `hearth device list`")
+}
+
+fn parse_name(text: &str) -> Result<Name, ApiError> {
+    text.parse()
+        .map_err(|error: NameError| invalid(error.to_string()))
+}
+
+fn shown(app: &App, inventory: &Inventory, name: &str, mapping: &Mapping) -> DeviceMapping {
+    let mut shown = DeviceMapping::default();
+    shown.name = name.to_owned();
+    let first = mapping.devices.iter().find_map(|device| {
+        inventory
+            .hosts
+            .get(&device.node)?
+            .iter()
+            .find(|found| device.functions.get(&found.address) == Some(&found.id))
+    });
+    shown.description = first
+        .map(|found| format!("{} [{}]", found.description, found.id))
+        .unwrap_or_default();
+    for device in &mapping.devices {
+        let state = match inventory.holder(device) {
+            Some(vm) => format!("used by {}/{}", vm.project, vm.name),
+            None => inventory.verify(device).err().unwrap_or_else(|| FREE.to_owned()),
+        };
+        (shown.total, shown.free) = (shown.total + 1, shown.free + u32::from(state == FREE));
+        let mut entry = MappedDevice::default();
+        (entry.node, entry.addresses) = (
+            device.node.to_string(),
+            device.functions.keys().cloned().collect(),
+        );
+        shown.config.devices.push(entry);
+        shown.states.push(state);
+    }
+    let projects = mapping
+        .projects
+        .iter()
+        .flatten()
+        .filter_map(|id| app.authorizer().project_by_id(*id));
+    shown.config.projects = projects.map(|project| project.name.to_string()).collect();
+    shown.config.projects.sort();
+    shown.config.all_projects = mapping.projects.is_none();
+    shown
+}
+
+pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<DeviceMapping>, ApiError> {
+    let inventory = app.in_cluster(ctx, "vmc.node.list")?.devices().await?;
+    Ok(inventory
+        .mappings
+        .iter()
+        .map(|(name, mapping)| shown(app, &inventory, name, mapping))
+        .collect())
+}
+
+pub async fn list_in_project(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+) -> Result<Vec<DeviceMapping>, ApiError> {
+    let scope = app.in_project(ctx, "vmc.vm.list", project)?;
+    let inventory = scope.store.devices().await?;
+    let offered = inventory
+        .mappings
+        .iter()
+        .filter(|(_, mapping)| mapping.is_offered_to(scope.project.id));
+    let summary = |(name, mapping): (&String, _)| {
+        let mut shown = shown(app, &inventory, name, mapping);
+        (shown.config, shown.states) = Default::default();
+        shown
+    };
+    Ok(offered.map(summary).collect())
+}
+
+pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<DeviceMapping, ApiError> {
+    list(app, ctx)
+        .await?
+        .into_iter()
+        .find(|mapping| mapping.name == name)
+        .ok_or_else(|| missing(name))
+}
+
+/// Creates a mapping, or replaces the settings of one.
+#[hearth_service::boxed]
+pub async fn set(
+    app: &App,
+    ctx: &OpContext,
+    name: &str,
+    config: &DeviceMappingConfig,
+    is_new: bool,
+    key: &IdempotencyKey,
+) -> Result<DeviceMapping, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.node.update")?;
+    let call = if is_new {
+        "create_device_mapping"
+    } else {
+        "update_device_mapping"
+    };
+    let once = Once::new(store, None, key, call, &(name, config))?;
+    once.run(|| async {
+        let mut inventory = store.devices().await?;
+        let before = match inventory.mappings.remove(name) {
+            Some(_) if is_new => {
+                return Err(ApiError::new(
+                    ErrorKind::AlreadyExists,
+                    format!("device mapping `{name}` already exists"),
+                )
+                .hint("change it with `hearth device update`"));
+            }
+            None if !is_new => return Err(missing(name)),
+            before => before.map(|mapping| mapping.devices).unwrap_or_default(),
+        };
+        parse_name(name)?;
+        let mapping = validated(app, &inventory, config, &before)?;
+        check_users(&inventory, name, Some(&mapping))?;
+        let answer = shown(app, &inventory, name, &mapping);
+        inventory.mappings.insert(name.to_owned(), mapping);
+        let change = inventory.write_set()?.and(once.write_set(&answer)?);
+        Ok(store
+            .commit("writing a device mapping", change)
+            .await?
+            .then_some(answer))
+    })
+    .await
+}
+
+#[hearth_service::boxed]
+pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
+    let store = app.in_cluster(ctx, "vmc.node.update")?;
+    let once = Once::new(store, None, key, "delete_device_mapping", &name)?;
+    once.run(|| async {
+        let mut inventory = store.devices().await?;
+        inventory.mappings.remove(name).ok_or_else(|| missing(name))?;
+        check_users(&inventory, name, None)?;
+        let change = inventory.write_set()?.and(once.write_set(&())?);
+        Ok(store
+            .commit("deleting a device mapping", change)
+            .await?
+            .then_some(()))
+    })
+    .await
+}
+
+/// `inventory` has only the other mappings.
+fn validated(
+    app: &App,
+    inventory: &Inventory,
+    config: &DeviceMappingConfig,
+    before: &[Device],
+) -> Result<Mapping, ApiError> {
+    let others = inventory.mappings.values().flat_map(|mapping| &mapping.devices);
+    if inventory.mappings.len() >= MAX_MAPPINGS
+        || others.clone().count() + config.devices.len() > MAX_DEVICES
+        || config.projects.len() > MAX_PROJECTS
+    {
+        return Err(invalid(format!(
+            "a cluster has at most {MAX_MAPPINGS} mappings with {MAX_DEVICES} devices, and each names at most {MAX_PROJECTS} projects"
+        )));
+    }
+    if config.all_projects && !config.projects.is_empty() {
+        return Err(invalid("give either `all_projects` or `projects`"));
+    }
+    let (mut projects, mut devices) = (BTreeSet::new(), Vec::new());
+    for name in &config.projects {
+        let project = app.authorizer().project(&parse_name(name)?);
+        projects.insert(
+            project
+                .ok_or_else(|| {
+                    invalid(format!("project `{name}` not found"))
+                        .hint("list projects with `hearth project list`")
+                })?
+                .id,
+        );
+    }
+    for entry in &config.devices {
+        let node = parse_name(&entry.node)?;
+        // A device that stays is not checked again: it may be unplugged, and another at its address must not take its place.
+        let kept = before
+            .iter()
+            .find(|old| old.node == node && old.functions.keys().eq(BTreeSet::from_iter(&entry.addresses)));
+        let functions = match (kept, inventory.hosts.get(&node)) {
+            (Some(kept), _) => kept.functions.clone(),
+            (None, None) => {
+                return Err(
+                    invalid(format!("node `{node}` not found")).hint("list nodes with `hearth node list`")
+                );
+            }
+            (None, Some(host)) => device::select(host, &entry.addresses).map_err(|why| {
+                invalid(format!("on node {node}, {why}"))
+                    .hint(format!("`hearth device scan {node}` lists its devices"))
+            })?,
+        };
+        let device = Device { node, functions };
+        if others
+            .clone()
+            .chain(&devices)
+            .any(|other| other.overlaps(&device))
+        {
+            let message = format!(
+                "{} of node {} is already in a mapping",
+                entry.addresses.join(","),
+                device.node
+            );
+            return Err(
+                ApiError::new(ErrorKind::AlreadyExists, message).hint("a device can be offered only once")
+            );
+        }
+        devices.push(device);
+    }
+    Ok(Mapping {
+        devices,
+        projects: (!config.all_projects).then_some(projects),
+    })
+}
+
+/// A change must not leave a VM with a device that it could no longer get.
+fn check_users(inventory: &Inventory, name: &str, after: Option<&Mapping>) -> Result<(), ApiError> {
+    let is_affected = |vm: &&VmRecord| {
+        let keeps = |device| {
+            after.is_some_and(|after| after.is_offered_to(vm.project_id) && after.devices.contains(device))
+        };
+        vm.device_claims
+            .iter()
+            .any(|claim| claim.mapping == name && !keeps(&claim.device))
+    };
+    inventory.vms.iter().find(is_affected).map_or(Ok(()), |vm| {
+        Err(precondition(format!(
+            "VM `{}` of project `{}` has a device `{name}`",
+            vm.name, vm.project
+        ))
+        .hint("remove it with `hearth vm update --no-devices`, and reboot that VM"))
+    })
+}

@@ -1,0 +1,95 @@
+//! A VM's request for passthrough devices: its project's access and quota, and its claims.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use iam_client::projects::ResourceKind;
+use plasmavmc_store::devices::Inventory;
+use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::requests::WriteSet;
+
+use crate::Scope;
+use crate::vm::invalid;
+
+/// Checks that a VM of the project may have `after` in place of `before`.
+pub(crate) async fn admit(
+    scope: &Scope<'_>,
+    before: &[String],
+    after: &[String],
+) -> Result<Inventory, ApiError> {
+    let (project, inventory) = (
+        &scope.project,
+        scope.store.devices_for(&[before, after].concat()).await?,
+    );
+    let is_offered = |name: &String| {
+        inventory
+            .mappings
+            .get(name)
+            .is_some_and(|mapping| mapping.is_offered_to(project.id))
+    };
+    if let Some(name) = after.iter().find(|name| !is_offered(name)) {
+        return Err(invalid(format!(
+            "no device `{name:.63}` is offered to project `{}`",
+            project.name
+        ))
+        .hint("`hearth device list` shows those that are"));
+    }
+    Ok(inventory)
+}
+
+/// Claims the VM's devices on its own node. A device that a guest has not released yet counts against the quota.
+pub(crate) async fn claim_here(
+    scope: &Scope<'_>,
+    inventory: &Inventory,
+    vm: &mut VmRecord,
+) -> Result<WriteSet, ApiError> {
+    let write_set = claim(inventory, vm, &vm.placed.node.clone())?;
+    let held = |vm: &VmRecord| {
+        vm.device_claims
+            .iter()
+            .filter(|claim| claim.device.node == vm.placed.node)
+            .count() as u64
+    };
+    let more = held(vm).saturating_sub(
+        inventory
+            .vms
+            .iter()
+            .find(|known| known.id == vm.id)
+            .map_or(0, held),
+    );
+    if more > 0 {
+        let used = inventory
+            .vms
+            .iter()
+            .filter(|other| other.project_id == vm.project_id)
+            .map(held)
+            .sum();
+        scope
+            .store
+            .limits(vm.project_id)
+            .await?
+            .admit(ResourceKind::Devices, used, more)?;
+    }
+    Ok(write_set)
+}
+
+pub(crate) fn claim(inventory: &Inventory, vm: &mut VmRecord, node: &Name) -> Result<WriteSet, ApiError> {
+    inventory.claim(vm, node).map_err(|why| {
+        ApiError::new(ErrorKind::ResourceExhausted, format!("node {node} cannot run the VM: {why}"))
+            .hint("take it from another VM, or first move this one with `hearth vm migrate`; see `hearth device list`")
+    })
+}
+
+/// The claims of a changed VM. They are also renewed if they are missing, as after a restore onto other nodes.
+#[hearth_service::boxed]
+pub(crate) async fn update(
+    scope: &Scope<'_>,
+    before: &VmRecord,
+    after: &mut VmRecord,
+) -> Result<WriteSet, ApiError> {
+    let (had, wants) = (&before.settings.devices, &after.settings.devices);
+    if had == wants && after.devices_on(&after.placed.node).len() == wants.len() {
+        return Ok(WriteSet::default());
+    }
+    let inventory = admit(scope, had, wants).await?;
+    claim_here(scope, &inventory, after).await
+}

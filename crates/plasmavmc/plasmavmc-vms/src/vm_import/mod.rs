@@ -1,0 +1,262 @@
+//! Creates a VM from an upload.
+//!
+//! ```text
+//! description -> plan -> a held VM with empty disks -> all contents, committed at once -> hold released
+//! ```
+//!
+//! The transaction that ends the job deletes a VM that the job still holds, so a failed import leaves nothing.
+
+pub(crate) mod plan;
+mod upload;
+
+use std::time::{Duration, Instant};
+
+use axum::body::BodyDataStream;
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::OpContext;
+use plasmavmc_client::vm_transfer::{VmImport, VmImportQuery};
+use plasmavmc_core::{Desired, OperationKind, Phase};
+use plasmavmc_hub::transfer::{self, Item};
+use plasmavmc_image::vm::Description;
+use plasmavmc_store::activity::Hold;
+use plasmavmc_store::disks::rewriting;
+use plasmavmc_store::identity::Identity;
+use plasmavmc_store::jobs::{Task, TransferKind};
+use plasmavmc_store::operation::beginning;
+use plasmavmc_store::power::DesiredState;
+use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::{keys, unchanged};
+
+use self::plan::Plan;
+use self::upload::Upload;
+use crate::create::{self, Extension};
+use crate::idempotency::{IdempotencyKey, Once};
+use crate::jobs::{Job, Transfer, new_job, precondition};
+use crate::{App, identity, operation};
+
+const PLACEMENT_LIMIT: Duration = Duration::from_secs(30);
+const POLL: Duration = Duration::from_millis(100);
+/// For the VM's node to report it, and for a write that others contend for.
+const WAIT_LIMIT: Duration = Duration::from_secs(60);
+
+pub(crate) fn uefi_variables(secure_boot: bool) -> Item {
+    Item::State(
+        if secure_boot {
+            "efivars-secure.fd"
+        } else {
+            "efivars.fd"
+        }
+        .to_owned(),
+    )
+}
+
+#[hearth_service::boxed]
+pub async fn import(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    query: &VmImportQuery,
+    key: &IdempotencyKey,
+    body: &mut BodyDataStream,
+) -> Result<VmImport, ApiError> {
+    let scope = app.in_project(ctx, "vmc.vm.create", project)?;
+    // The CLI begins with a dry run under the same key, which must find the import of an earlier attempt.
+    let mut request = query.clone();
+    request.dry_run = false;
+    let once = scope.once(key, "import_vm", &request)?;
+    if let Some(earlier) = once.earlier().await? {
+        return Ok(earlier);
+    }
+    // Whoever may not bring an image may not bring a disk.
+    app.in_project(ctx, "vmc.projectimage.import", project)?;
+    let (source, upload) = Upload::open(app, body, query.sparse).await?;
+    if source.disks.len() > 1 {
+        app.in_project(ctx, "vmc.volume.create", project)?;
+    }
+    let plan = Plan::new(&scope, &source, query).await?;
+    if query.dry_run {
+        return plan.check(app, ctx, &scope).await.map(|()| plan.report);
+    }
+    let record = new_job(
+        &scope.project,
+        ctx.actor().name(),
+        Task::Transfer(TransferKind::ImportVm),
+    );
+    let transfer = Transfer::begin(app, record, &plan.name).await?;
+    let work = async {
+        let job = create_held(&transfer.job, ctx, &plan).await?;
+        fill(&job, &source, upload).await?;
+        release(&job, &plan, &once).await
+    };
+    let report = transfer.run(Box::pin(work)).await?;
+    transfer
+        .end(Ok(format!("imported VM `{}`, which is stopped", plan.name)))
+        .await;
+    Ok(report)
+}
+
+/// Returns the job with its VM.
+async fn create_held(job: &Job, ctx: &OpContext, plan: &Plan) -> Result<Job, ApiError> {
+    let (scope, guards) = (job.scope(), job.guards().await?);
+    let complete = |vm: &mut VmRecord| {
+        let uuid = if plan.report.uuid.is_some() {
+            plan.identity.uuid
+        } else {
+            vm.id
+        };
+        vm.inherit(&Identity {
+            uuid,
+            ..plan.identity.clone()
+        });
+        vm.hold = Some(Hold {
+            id: job.record.id,
+            reason: "being imported".to_owned(),
+        });
+        Ok(WriteSet {
+            guards: guards.clone(),
+            writes: Vec::new(),
+        })
+    };
+    let extension = Extension {
+        features: [transfer::FEATURE.to_owned()].into(),
+        identity: Some(&plan.identity),
+        complete: Some(&complete),
+        ..Extension::default()
+    };
+    // The upload may have outlasted the request's own deadline.
+    let ctx = OpContext::new(
+        ctx.actor().clone(),
+        ctx.request_id(),
+        Instant::now() + PLACEMENT_LIMIT,
+        ctx.authorizer().clone(),
+    );
+    let unkeyed = scope.once(&IdempotencyKey::default(), "create_vm", &())?;
+    let id = Box::pin(create::place(
+        &job.app,
+        &ctx,
+        &scope,
+        &plan.config,
+        &unkeyed,
+        &extension,
+    ))
+    .await?
+    .id;
+    let mut job = job.clone();
+    job.record = job
+        .update(WriteSet::default(), &|job, operation| {
+            (job.vm, operation.vm) = (Some(id), id)
+        })
+        .await?;
+    Ok(job)
+}
+
+async fn fill(job: &Job, source: &Description, mut upload: Upload<'_>) -> Result<(), ApiError> {
+    let deadline = Instant::now() + WAIT_LIMIT;
+    let vm = loop {
+        let view = job.vm().await?;
+        if view.phase() == Phase::Stopped {
+            break view.record.value;
+        }
+        if Instant::now() > deadline {
+            return Err(precondition(format!(
+                "node {} has not prepared the VM",
+                view.record.value.placed.node
+            ))
+            .hint("see `hearth status`"));
+        }
+        tokio::time::sleep(POLL).await;
+    };
+    let volumes = vm
+        .volumes
+        .iter()
+        .filter(|volume| !volume.boot)
+        .map(|volume| Item::Volume(volume.id));
+    let state = [
+        uefi_variables(source.secure_boot),
+        Item::State("tpm2-00.permall".to_owned()),
+    ];
+    let all = [Item::Root]
+        .into_iter()
+        .chain(volumes)
+        .chain(state)
+        .zip(source.parts());
+    let (items, parts): (Vec<_>, Vec<_>) = all
+        .filter(|(_, part)| part.size_bytes > 0)
+        .map(|(item, part)| ((item, part.size_bytes), part))
+        .unzip();
+    let mut import = job.app.hub().import_vm(&vm, &items).await?;
+    while let Some((offset, mut data)) = upload.next().await? {
+        let found = parts
+            .iter()
+            .enumerate()
+            .find(|(_, part)| (part.start..part.start + part.size_bytes).contains(&offset));
+        let (index, part) = found.ok_or_else(|| {
+            crate::vm::invalid(format!(
+                "the data at byte {offset} of the stream belongs to no disk"
+            ))
+        })?;
+        data.truncate(usize::try_from(part.start + part.size_bytes - offset).unwrap_or(usize::MAX));
+        job.progress("importing", offset, source.stream_bytes()).await;
+        import.write(index, offset - part.start, data).await?;
+    }
+    job.begin_commit().await?;
+    import.commit().await
+}
+
+async fn release(job: &Job, plan: &Plan, once: &Once<'_>) -> Result<VmImport, ApiError> {
+    let deadline = Instant::now() + WAIT_LIMIT;
+    loop {
+        let view = job.vm().await?;
+        let mut vm = DesiredState::now(&view.record.value).of(&view.record.value);
+        let report = plan.report_of(&vm);
+        if vm.hold.take().is_none() {
+            // An earlier attempt was committed, and its response lost.
+            return Ok(report);
+        }
+        let serials = identity::restore_serials(job.store(), &mut vm, &plan.identity).await?;
+        let change = serials
+            .and(rewriting(&view.record, &vm)?)
+            .and(once.write_set(&report)?);
+        match job.update(change, &|_, _| {}).await {
+            Err(error) if error.kind == ErrorKind::Unavailable && Instant::now() < deadline => {
+                tokio::time::sleep(POLL).await
+            }
+            released => return released.map(|_| report),
+        }
+    }
+}
+
+/// What must be written with the end of a job.
+pub(crate) async fn discard_unfinished(job: &Job) -> Result<WriteSet, ApiError> {
+    let (store, record) = (job.store(), &job.record);
+    if record.task != Task::Transfer(TransferKind::ImportVm) {
+        return Ok(WriteSet::default());
+    }
+    // A creation that is still on its way writes the quota.
+    let quota = unchanged(
+        &keys::quota(record.project_id),
+        store.basis(record.project_id, []).await?.quota.revision,
+    );
+    let vms = store
+        .list_all::<VmRecord>(&keys::vms_of(record.project_id))
+        .await?;
+    let is_held = |vm: &VmRecord| {
+        vm.desired != Desired::Deleted && vm.hold.as_ref().is_some_and(|hold| hold.id == record.id)
+    };
+    let Some(before) = vms.iter().find(|vm| is_held(&vm.value)) else {
+        return Ok(WriteSet {
+            guards: vec![quota],
+            writes: Vec::new(),
+        });
+    };
+    let mut vm = DesiredState::power(&before.value, Desired::Deleted, true).of(&before.value);
+    let begun = operation::begin(
+        &format!("operation/{}", record.id),
+        OperationKind::Delete,
+        &mut vm,
+        now_ms(),
+    );
+    Ok(beginning(&begun)?.and(rewriting(before, &vm)?))
+}

@@ -1,0 +1,76 @@
+//! The body of an import as a VM stream: the CLI's goes straight to the node, and an OVA or VMA is unpacked here first.
+
+use axum::body::BodyDataStream;
+use bytes::Bytes;
+use hearth_service::error::ApiError;
+use plasmavmc_core::MAX_VOLUME_BYTES;
+use plasmavmc_hub::images::{ImageError, Incoming, blocking};
+use plasmavmc_image::ImportError;
+use plasmavmc_image::vm::{Description, Source, Stream};
+
+use crate::App;
+use crate::image_import::refused;
+use crate::vm::invalid;
+use crate::volume_contents::body::Blocks;
+
+pub(super) enum Upload<'a> {
+    Streamed(Box<Blocks<'a>>),
+    Stored { stream: Stream, _directory: Incoming },
+}
+
+fn broken(error: ApiError) -> ApiError {
+    error.hint("no VM was imported; import it again")
+}
+
+fn unusable(error: ImageError) -> ApiError {
+    match error {
+        ImageError::TooLarge { .. } | ImageError::Content(ImportError::FileTooLarge { .. }) => {
+            refused(error).hint("use `hearth vm import`, which needs no space on the server")
+        }
+        _ => refused(error),
+    }
+}
+
+impl<'a> Upload<'a> {
+    pub(super) async fn open(
+        app: &App,
+        body: &'a mut BodyDataStream,
+        sparse: bool,
+    ) -> Result<(Description, Self), ApiError> {
+        if !sparse {
+            let file = app.images().receive_unverified(body).await.map_err(unusable)?;
+            let loaded = app.images().convert(file, MAX_VOLUME_BYTES, |path, options| {
+                Source::open(path, options, None)?.load()
+            });
+            let (_directory, (vm, stream)) = loaded.await.map_err(unusable)?;
+            return Ok((vm, Self::Stored { stream, _directory }));
+        }
+        let mut blocks = Blocks::new(body, true, None);
+        let (_, header) = blocks
+            .next()
+            .await
+            .map_err(broken)?
+            .filter(|(offset, _)| *offset == 0)
+            .unwrap_or_default();
+        let vm = Description::from_header(&header).map_err(|error| refused(error.into()))?;
+        if blocks.size_bytes() != vm.stream_bytes() {
+            return Err(invalid("the length of the VM stream does not match its disks"));
+        }
+        Ok((vm, Self::Streamed(Box::new(blocks))))
+    }
+
+    /// `None` once all of it has been received and verified.
+    pub(super) async fn next(&mut self) -> Result<Option<(u64, Bytes)>, ApiError> {
+        match self {
+            Self::Streamed(blocks) => blocks.next().await.map_err(broken),
+            Self::Stored { stream, .. } => {
+                let mut lent = std::mem::take(stream);
+                let (piece, returned) = blocking(move || Ok((lent.read()?, lent)))
+                    .await
+                    .map_err(refused)?;
+                *stream = returned;
+                Ok(piece.map(|(offset, data)| (offset, data.into())))
+            }
+        }
+    }
+}
