@@ -12,6 +12,7 @@ const IN_PROJECT = ['project', 'name'];
 const IMPORT_IDS = {
   bridged_network: ['name'],
   database: ['name'],
+  device_mapping: ['name'],
   dns_record: ['zone', 'name', 'type'],
   dns_zone: ['name'],
   floating_ip: IN_PROJECT,

@@ -14,7 +14,7 @@ MODULES=(virtio_pci virtio_blk virtio_net virtio-rng virtio_scsi sr_mod button e
 # Loaded after the login prompt.
 LATE_MODULES=(virtio_balloon virtio_mem pvpanic-mmio pvpanic-pci)
 # Only loaded by `modprobe`.
-OPTIONAL_MODULES=(sd_mod efivarfs vfat nls_cp437 nls_ascii)
+OPTIONAL_MODULES=(sd_mod efivarfs vfat nls_cp437 nls_ascii qemu_fw_cfg)
 # What the SSH server needs, libraries included.
 readonly SSH_PACKAGES=(dropbear-bin libc6 libcrypt1 libtomcrypt1 libtommath1 libgmp10 zlib1g)
 readonly AGENT_PACKAGES=(qemu-guest-agent libglib2.0-0 libpcre2-8-0 libnuma1 libudev1 liburing2)

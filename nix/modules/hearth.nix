@@ -147,6 +147,7 @@ in
     boot.kernelModules = [
       "kvm-amd"
       "kvm-intel"
+      "vfio_pci"
       "vhost_net"
       "tun"
       "br_netfilter"

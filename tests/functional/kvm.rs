@@ -1,6 +1,7 @@
 //! A compute node with real KVM, vhost-net and cgroups. It is an emulated machine, so the test's host needs none of them.
 
 mod node;
+mod passthrough;
 
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ fn a_node_runs_guests_under_kvm_with_vhost_net_and_cgroups() -> Result<()> {
     let kernel = tempfile::tempdir()?;
     node::download_kernel(kernel.path())?;
     Machines::scenario(1, &[], |machines| {
-        let mut node = Node::boot(machines, kernel.path())?;
+        let mut node = Node::boot(machines, kernel.path(), "")?;
         scenario(machines, &mut node).inspect_err(|_| node.show_logs())
     })
 }
@@ -34,7 +35,7 @@ fn scenario(machines: &Machines, node: &mut Node) -> Result<()> {
     let control = machines.get(1)?;
     joins(control, node).context("joining")?;
     runs_the_windows_preset(machines, node).context("the Windows preset")?;
-    boots(control).context("booting Linux")?;
+    boots(control, "").context("booting Linux")?;
     is_confined(node).context("the QEMU process")?;
     grows(control, node).context("hot-plug")?;
 
@@ -90,13 +91,14 @@ fn runs_the_windows_preset(machines: &Machines, node: &mut Node) -> Result<()> {
     control.hearth("vm delete sleeper --wait").ok().map(drop)
 }
 
-fn boots(control: &Machine) -> Result<()> {
+fn boots(control: &Machine, options: &str) -> Result<()> {
     control
         .hearth("image import --name tiny")
         .arg(tiny_image()?)
         .ok()?;
     control
         .hearth("vm create web --image tiny --memory 256MiB --max-memory 1GiB --wait-for running")
+        .words(options)
         .ok()?;
     wait::until_ok("the guest's boot", LIMIT_S, || {
         let output = control

@@ -44,8 +44,11 @@ var vms = &kind[vm, *vm]{
 		"secure_boot":         boolean(chosen, "UEFI Secure Boot."),
 		"tpm":                 boolean(chosen, "An emulated TPM 2.0."),
 		"os":                  oneOf(text(chosen, "The guest's operating system."), "linux", "windows", "other"),
-		"disk_bus":            oneOf(text(chosen, "Bus of the root disk."), "virtio", "sata"),
-		"nic_model":           oneOf(text(chosen, "Model of the network card."), "virtio", "e1000"),
+		"disk_bus":            oneOf(text(chosen, "Bus of the root disk."), "virtio", "sata", "scsi", "pvscsi"),
+		"nic_model":           oneOf(text(chosen, "Model of the network card."), "virtio", "e1000", "e1000e", "vmxnet3"),
+		"volume_buses":        textList(chosen, "Buses of the volumes, in the order of attachment; the last applies to all further ones."),
+		"cloud_init":          boolean(chosen, "Whether the guest gets a cloud-init drive."),
+		"devices":             textList(optional, "Names of device mappings; it gets one device for each."),
 		"boot_order":          textList(chosen, "`disk` and `cdrom`, in order."),
 		"cpu_model":           text(chosen, "CPU model."),
 		"machine_type":        text(chosen, "QEMU's machine type."),
@@ -111,6 +114,9 @@ type hardware struct {
 	OS                 *string  `tfsdk:"os"`
 	DiskBus            *string  `tfsdk:"disk_bus"`
 	NICModel           *string  `tfsdk:"nic_model"`
+	VolumeBuses        []string `tfsdk:"volume_buses"`
+	CloudInit          *bool    `tfsdk:"cloud_init"`
+	Devices            []string `tfsdk:"devices"`
 	BootOrder          []string `tfsdk:"boot_order"`
 	CPUModel           *string  `tfsdk:"cpu_model"`
 	MachineType        *string  `tfsdk:"machine_type"`
@@ -123,6 +129,7 @@ type hardware struct {
 
 func (h *hardware) settings() *api.VmSettings {
 	return &api.VmSettings{
+		VolumeBuses: h.VolumeBuses, Devices: nonEmpty(h.Devices), NoCloudInit: nonZero(h.CloudInit != nil && !*h.CloudInit),
 		DeletionProtection: &h.DeletionProtection, Firmware: h.Firmware, SecureBoot: h.SecureBoot, TPM: h.TPM, OS: h.OS,
 		DiskBus: h.DiskBus, NICModel: h.NICModel, BootOrder: h.BootOrder, CPUModel: h.CPUModel, MachineType: h.MachineType,
 		MaxVcpus: h.MaxVcpus, MaxMemoryBytes: toBytes(h.MaxMemory),
@@ -132,6 +139,7 @@ func (h *hardware) settings() *api.VmSettings {
 
 func hardwareOf(s api.VmSettings) hardware {
 	return hardware{
+		VolumeBuses: s.VolumeBuses, Devices: s.Devices, CloudInit: ptr(!value(s.NoCloudInit)),
 		DeletionProtection: value(s.DeletionProtection), Firmware: s.Firmware, SecureBoot: s.SecureBoot, TPM: s.TPM, OS: s.OS,
 		DiskBus: s.DiskBus, NICModel: s.NICModel, BootOrder: s.BootOrder, CPUModel: s.CPUModel, MachineType: s.MachineType,
 		MaxVcpus: s.MaxVcpus, MaxMemory: fromBytes(s.MaxMemoryBytes),

@@ -88,7 +88,7 @@ func (v *vm) patch(old *vm) api.VmUpdate {
 	}
 	settings, before := asMap(v.settings()), asMap(old.settings())
 	// Removing one of these from the configuration unsets it. The others keep their value.
-	for _, name := range []string{"start_order", "start_delay_s", "shutdown_timeout_s"} {
+	for _, name := range []string{"start_order", "start_delay_s", "shutdown_timeout_s", "devices", "no_cloud_init"} {
 		if _, isSet := settings[name]; !isSet {
 			settings[name] = nil
 		}

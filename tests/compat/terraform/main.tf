@@ -95,6 +95,8 @@ resource "hearth_vm" "spare" {
   security_groups = var.changed ? [hearth_security_group.web.name] : null
   restart_policy  = var.changed ? "always" : null
   max_vcpus       = var.changed ? 4 : null
+  volume_buses    = var.changed ? ["scsi"] : null
+  cloud_init      = var.changed
 
   start_order      = var.changed ? 0 : 2
   start_delay      = var.changed ? null : 30
@@ -107,6 +109,12 @@ resource "hearth_vm_nic" "shared" {
   index   = 1
   mac     = "02:00:00:AA:00:01"
   mtu     = var.changed ? 1300 : null
+}
+
+resource "hearth_device_mapping" "gpu" {
+  name         = "gpu"
+  projects     = var.changed ? null : [local.project]
+  all_projects = var.changed
 }
 
 resource "hearth_ip_pool" "public" {

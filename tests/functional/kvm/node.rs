@@ -27,14 +27,14 @@ pub(super) fn download_kernel(into: &Path) -> Result<()> {
 
 impl Node {
     /// Boots it on the link of `machines`, whose sandbox ends it.
-    pub(super) fn boot(machines: &Machines, kernel: &Path) -> Result<Self> {
+    pub(super) fn boot(machines: &Machines, kernel: &Path, hardware: &str) -> Result<Self> {
         Cmd::new("ip").words("tuntap add dev kvm0 mode tap").ok()?;
         Cmd::new("ip").words("link set kvm0 master lan up").ok()?;
         let command = run_in_guest(kernel)
             .env("TMPDIR", machines.path())
             .env(
                 "HEARTH_GUEST_DEVICES",
-                format!("-cpu {},phys-bits=36 {DEVICES}", metal::CPU),
+                format!("-cpu {},phys-bits=36 {hardware} {DEVICES}", metal::CPU),
             )
             .env("HEARTH_GUEST_DISK", "16G")
             .env("HEARTH_GUEST_INPUT", "/dev/stdin")

@@ -21,6 +21,7 @@ use self::tofu::Tofu;
 /// Every resource of main.tf, with its ID for an import. That of the binding is looked up.
 const RESOURCES: &[(&str, &str)] = &[
     ("hearth_database.orders", "orders"),
+    ("hearth_device_mapping.gpu", "gpu"),
     ("hearth_dns_record.mail", "shop.example/@/MX"),
     ("hearth_dns_record.text", "shop.example/note.shop.example/TXT"),
     ("hearth_dns_record.www", "shop.example/www/A"),
@@ -198,6 +199,7 @@ fn create(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
         &[
             ("vm show web", "/state", json!("running")),
             ("vm show web", "/labels", json!({"role": "web", "old": "yes"})),
+            ("vm show spare", "/settings/no_cloud_init", json!(true)),
             ("vm show spare", "/volumes", json!(["data"])),
             ("quota show", "/limits/memory_bytes", json!(4_u64 << 30)),
             ("db show orders", "/quota_bytes", json!(1 << 30)),
@@ -209,7 +211,7 @@ fn change(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     tofu.write("changed.auto.tfvars", "changed = true")?;
     let updated = "database.orders dns_record.mail dns_record.text dns_zone.shop image.blank quota.shop \
         security_group.web vm.spare vm.web volume.data floating_ip.web ip_pool.public load_balancer.web network.backend \
-        vm_nic.shared";
+        vm_nic.shared device_mapping.gpu";
     expect(&tofu.converge()?, &[("update", updated)])?;
     is_changed(platform)
 }
@@ -227,6 +229,8 @@ fn is_changed(platform: &Platform) -> Result<()> {
             ("vm show standby", "/disk_bytes", json!(1 << 30)),
             ("vm show standby", "/security_groups", json!(["web"])),
             ("vm show standby", "/settings/max_vcpus", json!(4)),
+            ("vm show standby", "/settings/volume_buses", json!(["scsi"])),
+            ("device show gpu", "/config/all_projects", json!(true)),
             ("vm show standby", "/settings/start_order", json!(0)),
             ("vm show standby", "/settings/shutdown_timeout_s", json!(300)),
             ("volume show data", "/size_bytes", json!(32 << 20)),

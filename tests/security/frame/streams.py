@@ -37,6 +37,7 @@ DOWNLOADS = {
 }
 UPLOADS = {
     "upload_volume": f"PUT {SHOP}/volumes/up/contents",
+    "import_vm": f"POST {SHOP}/vm-imports",
     "write_guest_file": f"PUT {VM}/file?path=/tmp/upload",
     "import_project_image": f"PUT {SHOP}/images/USER",
     "import_image": "PUT /v1/images/public-USER",
@@ -63,7 +64,7 @@ def check_completeness():
             assert operation.get("x-stream") or name in DATABASE_VALUES, f"{name} is not declared as a stream"
         if operation.get("x-stream"):
             declared.add(name)
-    tested = {*WEBSOCKETS, *DOWNLOADS, *UPLOADS, *IN_MEMORY, "start_exec", "get_exec"}
+    tested = {*WEBSOCKETS, *DOWNLOADS, *UPLOADS, *IN_MEMORY, "start_exec", "get_exec", "export_vm"}
     assert declared == tested, declared ^ tested
 
 
@@ -128,6 +129,8 @@ def check(user, token, revoke, prefix="/"):
             waiting[name] = begin(method, path, token, b" ", {"Content-Length": 100_000})
     streams = [websocket(path.replace("USER", user), token) for path in WEBSOCKETS.values()]
     streams += [download(path, token) for path in DOWNLOADS.values()]
+    # It waits for the backup.
+    waiting["export_vm"] = begin("GET", f"{VM}/export", token)
     waiting["get_exec"] = begin("GET", f"{VM}/exec/{pid}?wait_s=20", token)
     until("the transfers run", lambda: len(transfers()) >= 3)
     for name, connection in waiting.items():

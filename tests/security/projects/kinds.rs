@@ -53,7 +53,7 @@ pub(super) const KINDS: &[Kind] = &[
         name: "vms",
         create: "vm create vm{n} --image tiny --cpus 1 --memory 64MiB --wait",
         delete: Some("vm delete vm1 --wait"),
-        operations: "create_vm clone_vm restore_backup verify_backup restore_trash_item",
+        operations: "create_vm clone_vm import_vm restore_backup verify_backup restore_trash_item",
     },
     Kind {
         name: "snapshots",

@@ -26,7 +26,8 @@ fn a_tenant_is_refused_at_every_limit_while_others_work() -> Result<()> {
             .iter()
             .map(|kind| kind.name)
             .chain(AMOUNTS.iter().map(|amount| amount.0));
-        let tested: BTreeSet<_> = tested.chain(["trash_items"]).collect();
+        // Devices need hardware, which plasmavmc-server's tests simulate.
+        let tested: BTreeSet<_> = tested.chain(["trash_items", "devices"]).collect();
         let quotas = greedy.quotas()?;
         let limited: BTreeSet<_> = quotas
             .iter()

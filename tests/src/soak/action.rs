@@ -28,6 +28,8 @@ pub(super) enum Action {
     Overwrite,
     /// Create an image from the root disk
     Image,
+    /// Export the VM, and import the result as a new one
+    Export,
     /// Enlarge the root disk
     Grow,
     Rename,
@@ -82,6 +84,7 @@ impl Action {
             DeleteBackup => ("DELETE", "backups/{backup}"),
             Restore | Overwrite => ("POST", "backups/{backup}/restore"),
             Image => ("POST", "images"),
+            Export => ("GET", "vms/{vm}/export"),
             Grow | Rename => ("PATCH", "vms/{vm}"),
             AddNic => ("POST", "vms/{vm}/nics"),
             RemoveNic => ("DELETE", "vms/{vm}/nics/{index}"),
@@ -112,7 +115,7 @@ impl Action {
             (_, Cancel) => true,
             // A paused guest cannot release a device.
             (Detach | RemoveNic, Pause) => true,
-            (Download | Image, _) => self.is_power(),
+            (Download | Image | Export, _) => self.is_power(),
             (_, Rollback | Overwrite) => earlier.is_power(),
             _ => (self.is_power() || self == Delete) && (earlier.is_power() || earlier == Migrate),
         }

@@ -108,8 +108,12 @@ impl Api {
     }
 
     pub(super) fn put_bytes(&self, path: &str, bytes: &[u8]) -> Result<Value> {
+        self.send_bytes("PUT", path, bytes)
+    }
+
+    pub(super) fn send_bytes(&self, method: &str, path: &str, bytes: &[u8]) -> Result<Value> {
         let exchange = self.send(
-            "PUT",
+            method,
             path,
             "Content-Type: application/octet-stream\r\n",
             bytes.len(),

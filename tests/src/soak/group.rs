@@ -122,6 +122,9 @@ impl Project<'_> {
                     let model = candidates
                         .first()
                         .with_context(|| format!("`{shown}` is reported as done, but was impossible"))?;
+                    if action == Action::Export {
+                        super::export::check(&model.vm, body)?;
+                    }
                     if action == Action::Download {
                         let volume = model
                             .vm
@@ -181,6 +184,9 @@ impl Project<'_> {
     /// Checks images, and the lists of snapshots and backups. `roots` has the root disk after each request.
     fn check_saved(&mut self, results: &[(Request, Outcome)], roots: &[Disk]) -> Result<()> {
         for ((request, outcome), root) in results.iter().zip(roots) {
+            if let (Action::Export, Outcome::Done(body)) = (request.action, outcome) {
+                self.check_import(&request.new_name, body)?;
+            }
             let image = &request.new_name;
             if request.action == Action::Image && matches!(outcome, Outcome::Done(_)) {
                 self.complete(&self.api.post(

@@ -11,6 +11,7 @@ mod check;
 mod cluster;
 mod disk;
 mod events;
+mod export;
 mod group;
 mod guest;
 mod host_events;

@@ -253,7 +253,7 @@ impl Model {
                 vm.power != Power::Paused
                     && volume.is_some_and(|volume| volume.is_attached && !vm.is_in_snapshot(volume))
             }
-            Snapshot | Clone | Backup | Image | Grow | Rename | Secure | Delete => true,
+            Snapshot | Clone | Backup | Image | Export | Grow | Rename | Secure | Delete => true,
         }
     }
 
@@ -280,7 +280,7 @@ impl Model {
             vm.changed_in_trash.push(request.volume.clone());
         }
         match request.action {
-            Cancel | VerifyBackup | Download | Image => {}
+            Cancel | VerifyBackup | Download | Image | Export => {}
             CreateVolume => vm.volumes.push(new_volume(Disk::zeros(request.size))),
             CopyVolume => self
                 .volume_copies

@@ -55,8 +55,13 @@ impl Project<'_> {
                 }
                 exchange.finish()?
             }
-            Action::Download => {
-                let mut exchange = self.api.begin(method, &path, &body)?;
+            Action::Download | Action::Export => {
+                let query = if request.action == Action::Export {
+                    "?sparse=true"
+                } else {
+                    ""
+                };
+                let mut exchange = self.api.begin(method, &format!("{path}{query}"), &body)?;
                 if exchange.read_head()? == 200 {
                     return Ok(Pending::Transfer(thread::spawn(|| exchange.finish())));
                 }
@@ -212,7 +217,7 @@ impl Project<'_> {
             CopyVolume => json!({ "name": name, "source": request.volume, "snapshot": true }),
             Resize => json!({ "size_bytes": size }),
             Start | Pause | Resume | Reset | Unrescue | DeleteSnapshot | Rollback | DeleteBackup
-            | RemoveNic | Delete | Detach | Upload | Download | DeleteVolume | Cancel => Value::Null,
+            | RemoveNic | Delete | Detach | Upload | Download | Export | DeleteVolume | Cancel => Value::Null,
         }
     }
 }

@@ -63,7 +63,7 @@ pub(crate) static PARTS: &[Part] = &[
     tests("ceph", TEST, "test(/^functional::ceph::/)"),
     tests("storage", TEST, "test(/^functional::(backups|snapshots|volumes|volume_contents|images)::/)"),
     tests("networks", TEST, "test(/^functional::(lan|networking|tunnels|host|terraform)::/)"),
-    tests("guests", TEST, "test(/^functional::(cloud_image|life_cycle|install|guest_agent|vm_update)::/)"),
+    tests("guests", TEST, "test(/^functional::(cloud_image|life_cycle|install|guest_agent|vm_import|vm_update)::/)"),
     tests("end-to-end", TEST, "package(hearth-tests)"),
     tests("chainfire-faults", TEST, "package(chainfire-*) & test(/nemesis|differential|crash/)"),
     tests("chainfire", TEST, "package(chainfire-*)"),

@@ -33,9 +33,10 @@ export function useTransfer() {
   }
 
   /** Shows a progress bar, and `message` once everything is sent. */
-  const send = (url: string, file: Blob, message: string) =>
+  const send = (url: string, file: Blob, message: string, method: 'PUT' | 'POST' = 'PUT') =>
     run('Starting the upload…', (signal) =>
       upload(url, file, {
+        method,
         signal,
         onProgress: (part) => setState(part < 1 ? { sent: part * file.size, total: file.size } : message),
       }),

@@ -33,7 +33,7 @@ import {
 } from '../../kit';
 import { formatBytes, MIB } from '../../lib/format';
 import { Placement } from './Placement';
-import { imagesQuery, isIso, names, networksQuery, placementGroupsQuery, useSecurityGroups } from './queries';
+import { deviceMappingsQuery, imagesQuery, isIso, names, networksQuery, placementGroupsQuery, useSecurityGroups } from './queries';
 import { track, vmPage } from './vm';
 import {
   createRequest,
@@ -113,6 +113,7 @@ function CreateForm({
       network: '',
       securityGroups: ['default'],
       placementGroups: [],
+    devices: [],
       sshKeys: profileKeys,
       userData: '',
       labels: [],
@@ -226,6 +227,7 @@ function CreateForm({
 }
 
 function AdvancedFields({ project, form: { bind } }: { project: string; form: FormState<VmForm> }) {
+  const devices = names(useQuery(deviceMappingsQuery(project)).data);
   const groups = names(useQuery(placementGroupsQuery(project)).data);
   return (
     <Advanced>
@@ -256,6 +258,7 @@ function AdvancedFields({ project, form: { bind } }: { project: string; form: Fo
         />
         <SelectField label="Restart policy" options={RESTART_POLICIES} {...bind('restart')} />
       </FieldRow>
+      {devices.length > 0 && <CheckboxGroup label="Passthrough devices" options={devices} {...bind('devices')} />}
       {groups.length > 0 && <CheckboxGroup label="Placement groups" options={groups} {...bind('placementGroups')} />}
       <Checkbox label="High availability" hint={HA_HINT} {...bind('ha')} />
       <Checkbox label="Deletion protection" {...bind('protect')} />

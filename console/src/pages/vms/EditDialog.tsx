@@ -124,6 +124,7 @@ export function EditDialog({ vm, onClose }: VmDialogProps) {
         network: vm.network,
         security_groups: vm.security_groups,
         placement_groups: vm.groups,
+        devices: vm.settings?.devices,
         labels,
         ha: values.ha || undefined,
         restart_policy: values.restart,

@@ -46,6 +46,7 @@ export function Summary({ vm }: { vm: Vm }) {
                 .filter(Boolean)
                 .join(', '),
             ],
+            !!settings?.devices?.length && ['Passthrough devices', settings.devices.join(', ')],
             ['Restart policy', vm.restart ?? 'on-failure'],
             ['High availability', onOff(vm.ha)],
             ['Deletion protection', onOff(settings?.deletion_protection)],

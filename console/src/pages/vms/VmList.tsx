@@ -1,7 +1,9 @@
-import { Plus, Server } from 'lucide-react';
-import { Labels, Link, LinkButton, Page, Table, Time, useProject, type Column } from '../../kit';
+import { Plus, Server, Upload } from 'lucide-react';
+import { Button, Labels, Link, LinkButton, Page, Table, Time, useProject, type Column } from '../../kit';
 import { formatBytes } from '../../lib/format';
+import { openForm } from '../shared';
 import { bulkActions } from './bulkActions';
+import { ImportDialog } from './ImportDialog';
 import { useLiveVms } from './useLiveVms';
 import { useVmActions } from './useVmActions';
 import { vmPage, type Vm } from './vm';
@@ -45,9 +47,10 @@ export function VmList() {
     <Page
       title="Virtual machines"
       actions={
-        <LinkButton to={`/projects/${project}/new-vm`} variant="primary" icon={Plus} permission="vmc.vm.create">
+        <><Button icon={Upload} permission="vmc.vm.create" onClick={() => openForm(ImportDialog, { project })}>Import VM</Button>
+<LinkButton to={`/projects/${project}/new-vm`} variant="primary" icon={Plus} permission="vmc.vm.create">
           Create VM
-        </LinkButton>
+        </LinkButton></>
       }
     >
       <Table

@@ -25,6 +25,9 @@ export const networksQuery = projectList('networks', (project, query) =>
 export const placementGroupsQuery = projectList('groups', (project, query) =>
   vmc.GET('/v1/projects/{project}/groups', { params: { path: { project }, query } }),
 );
+export const deviceMappingsQuery = projectList('device-mappings', (project, query) =>
+  vmc.GET('/v1/projects/{project}/device-mappings', { params: { path: { project }, query } }),
+);
 const securityGroupsQuery = projectList('security-groups', (project, query) =>
   vmc.GET('/v1/projects/{project}/security-groups', { params: { path: { project }, query } }),
 );

@@ -1,6 +1,8 @@
 import {
   ArrowRightLeft,
   Copy,
+  Cpu,
+  Download,
   LifeBuoy,
   Pause,
   Pencil,
@@ -13,10 +15,12 @@ import {
   Zap,
 } from 'lucide-react';
 import type { ComponentType } from 'react';
-import { vmc } from '../../api/client';
+import { serviceUrl, vmc } from '../../api/client';
 import { openDialog, useGo, type Action } from '../../kit';
+import { downloadFile } from '../shared';
 import { CloneDialog, DeleteDialog, RescueDialog, type VmDialogProps } from './dialogs';
 import { EditDialog } from './EditDialog';
+import { HardwareDialog } from './HardwareDialog';
 import { MigrateDialog } from './MigrateDialog';
 import { PowerDialog, type PowerChange } from './PowerDialog';
 import { about, isOff, track, vmPage, type Vm } from './vm';
@@ -60,6 +64,8 @@ export function useVmActions() {
       vm.state !== 'stopped' && { label: 'Power off', icon: Power, ...power('powerOff') },
       { label: 'Migrate', icon: ArrowRightLeft, permission: 'vmc.vm.start', run: open(MigrateDialog) },
       { label: 'Clone', icon: Copy, permission: 'vmc.vm.create', run: open(CloneDialog) },
+      { label: 'Hardware', icon: Cpu, permission: 'vmc.vm.update', run: open(HardwareDialog) },
+      { label: 'Export as OVA', icon: Download, permission: 'vmc.vm.backup', run: () => downloadFile(serviceUrl('plasmavmc', `/v1/projects/${vm.project}/vms/${vm.name}/export`), `${vm.name}.ova`) },
       vm.rescue_image
         ? { label: 'Leave rescue mode', icon: LifeBuoy, ...power('unrescue'), permission: 'vmc.vm.create' }
         : { label: 'Rescue', icon: LifeBuoy, permission: 'vmc.vm.create', run: open(RescueDialog) },

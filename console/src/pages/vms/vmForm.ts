@@ -29,6 +29,7 @@ export interface VmForm {
   network: string;
   securityGroups: string[];
   placementGroups: string[];
+  devices: string[];
   sshKeys: string;
   userData: string;
   labels: [string, string][];
@@ -70,6 +71,7 @@ export function createRequest(form: VmForm, image: Vmc['ProjectImage'] | undefin
     ha: form.ha || undefined,
     start: true,
     settings: {
+      devices: form.devices.length > 0 ? form.devices : undefined,
       os: form.os || undefined,
       firmware: form.firmware || undefined,
       deletion_protection: form.protect || undefined,
@@ -81,7 +83,7 @@ export function createRequest(form: VmForm, image: Vmc['ProjectImage'] | undefin
 export function equivalents(project: string, vm: Vmc['VmCreate'], profileKeys: string) {
   const [memory, disk] = [vm.memory_bytes, vm.disk_bytes].map((bytes) => (bytes ? sizeArgument(bytes) : undefined));
   const keys = vm.ssh_keys?.join('\n');
-  const { os, firmware, deletion_protection } = vm.settings ?? {};
+  const { os, firmware, devices, deletion_protection } = vm.settings ?? {};
   return {
     cli: command(
       { project },
@@ -102,6 +104,7 @@ export function equivalents(project: string, vm: Vmc['VmCreate'], profileKeys: s
         Object.entries(vm.labels ?? {}).map((pair) => pair.join('=')),
       ),
       flag('os', os),
+      flag('device', devices),
       flag('firmware', firmware),
       flag('restart', vm.restart),
       flag('ha', vm.ha),
@@ -124,6 +127,7 @@ export function equivalents(project: string, vm: Vmc['VmCreate'], profileKeys: s
       labels: vm.labels,
       os,
       firmware,
+      devices,
       restart_policy: vm.restart,
       ha: vm.ha,
       deletion_protection,

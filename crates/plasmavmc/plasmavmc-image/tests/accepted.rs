@@ -168,3 +168,29 @@ fn disks_that_will_not_boot_come_with_a_warning() {
         "not imported from the archive: `blank`",
     );
 }
+
+#[test]
+fn holes_do_not_count_against_the_size_limit() {
+    let mut fixture = Fixture::new();
+    fixture.limits.max_file_bytes = 1 << 20;
+    for script in [
+        "gzip < disk.raw > out",
+        "qemu-img convert -O qcow2 -o preallocation=metadata disk.raw d; tar -Scf out d",
+    ] {
+        assert!(fixture.assert_same_disk(script).path.metadata().unwrap().len() <= 1 << 20);
+    }
+}
+
+#[test]
+fn lzop_files_of_every_method_are_unpacked() {
+    let fixture = Fixture::new();
+    fixture.sh("head -c 600000 /bin/bash | dd of=disk.raw seek=100 conv=notrunc");
+    for options in ["-1", "-3", "-7 --crc32", "--no-checksum"] {
+        fixture.assert_same_disk(&format!("lzop {options} -c disk.raw > out"));
+    }
+    fixture.assert_rejected(
+        "lzop < disk.raw > out; echo wrong | dd of=out seek=9 conv=notrunc",
+        "checksum of a block",
+    );
+    fixture.assert_rejected("lzop < disk.raw | head -c -4 > out", "it ends early");
+}

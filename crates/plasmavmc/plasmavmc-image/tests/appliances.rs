@@ -149,3 +149,35 @@ fn cd_images_are_recognised_with_their_firmware() {
     assert_eq!(fixture.import("cp cd.iso out").unwrap().kind, Kind::HybridIso);
     assert_eq!(fixture.import("cp disk.raw out").unwrap().kind, Kind::Disk);
 }
+
+#[test]
+fn chunks_are_joined_and_the_manifest_is_verified() {
+    let fixture = with_disks();
+    let size = fs::metadata(fixture.path("root.vmdk")).unwrap().len();
+    let chunked = VIRTUALBOX.replace(
+        "ovf:href",
+        &format!("ovf:size='{size}' ovf:chunkSize='{}' ovf:href", size.div_ceil(3)),
+    );
+    fs::write(fixture.path("vm.ovf"), chunked).unwrap();
+    fixture.sh(&format!(
+        "split -d -a 9 -b {} root.vmdk root.vmdk.",
+        size.div_ceil(3)
+    ));
+    for digest in ["sha1sum --tag", "openssl sha256", "sha512sum --tag"] {
+        fixture.assert_same_disk(&format!(
+            "{digest} vm.ovf root.vmdk* > vm.mf; tar -cf out vm.ovf vm.mf root.vmdk.*"
+        ));
+    }
+    fixture.assert_rejected(
+        "tar -cf out vm.ovf root.vmdk.*[02]",
+        "`root.vmdk.000000001` is missing",
+    );
+    fixture.assert_rejected(
+        "tar -cf out vm.ovf root.vmdk.*[01]",
+        "`root.vmdk.000000002` is missing",
+    );
+    fixture.assert_rejected(
+        "cp 'my data.vmdk' root.vmdk; tar -cf out vm.ovf root.vmdk vm.mf",
+        "`root.vmdk` does not match its checksum",
+    );
+}

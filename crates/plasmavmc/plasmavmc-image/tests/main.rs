@@ -5,4 +5,6 @@ mod accepted;
 mod appliances;
 mod rejected;
 mod support;
+mod vm_archives;
+mod vm_configurations;
 mod writer;

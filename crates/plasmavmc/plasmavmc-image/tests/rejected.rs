@@ -154,13 +154,17 @@ fn limits_hold() {
         "mkdir d; (cd d; touch $(seq 1000)); tar -cf out d",
         "more than 1000 entries",
     );
+    for script in [
+        "truncate -s 1T huge; tar -Scf out huge",
+        "tar --format=posix -Scf out huge",
+    ] {
+        fixture.assert_rejected(script, "larger than 1073741824 bytes");
+    }
     fixture.limits.max_file_bytes = 300_000;
     for script in [
         "gzip < disk.raw > out",
         "zip -q - disk.raw > out",
-        "truncate -s 1T huge; tar -Scf out huge",
-        "tar --format=posix -Scf out huge",
-        "truncate -s 200000 a b; tar -Scf out a b",
+        "yes | head -c 200000 | tee a > b; tar -Scf out a b",
         "qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw out",
     ] {
         fixture.assert_rejected(script, "larger than 300000 bytes");

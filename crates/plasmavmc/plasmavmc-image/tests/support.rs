@@ -7,6 +7,7 @@ use std::process::Command;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use plasmavmc_image::vm::{Description, Lookup, Source};
 use plasmavmc_image::{ImportError, Limits, Options, Prepared, StoredFormat, prepare};
 use tempfile::TempDir;
 
@@ -146,5 +147,56 @@ impl Fixture {
         ));
         assert_eq!(prepared.virtual_size_bytes, DISK_BYTES, "`{script}`");
         prepared
+    }
+}
+
+impl Fixture {
+    /// A VM and the bytes of each of its parts, as the CLI reads them, or without `lookup` as a server does.
+    pub(crate) fn read_vm(
+        &self,
+        name: &str,
+        lookup: Option<&Lookup>,
+    ) -> Result<(Description, Vec<Vec<u8>>), ImportError> {
+        self.sh(&format!("rm -rf work; mkdir -m 700 work; cp {name} work/upload"));
+        let options = Options {
+            declared: None,
+            limits: self.limits,
+            work_dir: &self.path("work"),
+            cancelled: &self.cancelled,
+        };
+        let (vm, mut stream) = Source::open(
+            &self.path(lookup.map_or("work/upload", |_| name)),
+            &options,
+            lookup,
+        )?
+        .load()?;
+        let mut all = vec![0; vm.stream_bytes() as usize];
+        while let Some((offset, data)) = stream.read()? {
+            all[offset as usize..][..data.len()].copy_from_slice(&data);
+        }
+        let parts = vm
+            .parts()
+            .iter()
+            .map(|part| all[part.start as usize..][..part.size_bytes as usize].to_vec())
+            .collect();
+        Ok((vm, parts))
+    }
+
+    #[track_caller]
+    pub(crate) fn vm(&self, name: &str) -> (Description, Vec<Vec<u8>>) {
+        self.read_vm(name, Some(&Lookup::default())).unwrap()
+    }
+
+    #[track_caller]
+    pub(crate) fn assert_vm_rejected(&self, name: &str, expected: &str) {
+        let error = self
+            .read_vm(name, Some(&Lookup::default()))
+            .map(|(vm, _)| vm)
+            .unwrap_err();
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+
+    pub(crate) fn read(&self, name: &str) -> Vec<u8> {
+        fs::read(self.path(name)).unwrap()
     }
 }

@@ -225,10 +225,8 @@ fn validated(
             })?,
         };
         let device = Device { node, functions };
-        if others
-            .clone()
-            .chain(&devices)
-            .any(|other| other.overlaps(&device))
+        if others.clone().any(|other| other.overlaps(&device))
+            || devices.iter().any(|other: &Device| other.overlaps(&device))
         {
             let message = format!(
                 "{} of node {} is already in a mapping",

@@ -17,6 +17,7 @@ mod bridges;
 mod contents;
 mod conventions;
 mod crash;
+mod devices;
 mod dns_relay;
 mod edge;
 mod events;

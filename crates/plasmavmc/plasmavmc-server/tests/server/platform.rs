@@ -34,6 +34,7 @@ pub(crate) fn host(features: &[String]) -> Option<HostInfo> {
         })?;
     let words = |text: &str| text.split(' ').map(str::to_owned).collect();
     Some(HostInfo {
+        devices: crate::devices::of_host(),
         qemu_version: version.to_owned(),
         machine_types: words(machine_types),
         cpu_models: words(models),

@@ -34,6 +34,9 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         "create_bridged_network" => ("", Some(r#"{"name": "X", "config": {}}"#)),
         "update_bridged_network" | "update_overlay" => ("", Some("{}")),
         id if id.contains("_bridged_network") || id == "get_overlay" => ("", None),
+        "create_device_mapping" => ("", Some(r#"{"name": "X", "config": {}}"#)),
+        "update_device_mapping" | "import_vm" => ("", Some("{}")),
+        id if id.contains("_device_mapping") || id == "export_vm" => ("", None),
         "create_ip_pool" => ("", Some(r#"{"name": "X", "ranges": []}"#)),
         "create_floating_ip" => ("", Some(r#"{"name": "X"}"#)),
         "attach_floating_ip" => ("", Some(r#"{"vm": "ghost"}"#)),
@@ -249,6 +252,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
                     .replace("{volume}", "ghost")
                     .replace("{network}", "ghost")
                     .replace("{index}", "1")
+                    .replace("{mapping}", "ghost")
                     .replace("{pool}", "ghost")
                     .replace("{address}", "192.0.2.1")
                     .replace("{floating_ip}", "ghost")

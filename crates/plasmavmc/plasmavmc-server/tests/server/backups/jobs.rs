@@ -29,6 +29,22 @@ fn image() -> Vec<u8> {
     [vec![7; 510], vec![0x55, 0xaa]].concat()
 }
 
+/// A VM stream with two disks.
+fn vm_stream() -> Vec<u8> {
+    let disk = json!({"name": "disk", "bus": "scsi", "size_bytes": MIB});
+    let header = format!(
+        "HEARTHVM{}",
+        json!({"name": "new", "memory_bytes": 64 * MIB, "disks": [disk, disk]})
+    );
+    let mut encoder = plasmavmc_client::sparse::Encoder::new(3 << 20);
+    [
+        encoder.extent(0, header.as_bytes()),
+        encoder.extent(2 << 20, &vec![5; MIB]),
+        encoder.finish(),
+    ]
+    .concat()
+}
+
 impl Jobs {
     async fn start() -> Self {
         let it = Fixture::start().await;
@@ -90,6 +106,10 @@ impl Jobs {
             "upload_image" => to(Method::PUT, "images/uploaded").body(image()),
             "upload_volume" => to(Method::PUT, "volumes/in/contents?raw=true").body(vec![9; MIB]),
             "download_volume" => to(Method::GET, "volumes/out/contents"),
+            "import_vm" => to(Method::POST, "vm-imports?sparse=true").body(vm_stream()),
+            "a truncated import" => {
+                to(Method::POST, "vm-imports?sparse=true").body(vm_stream()[..MIB / 2].to_vec())
+            }
             _ => panic!("{kind}"),
         };
         let response = request.bearer_auth(&self.token).send();
@@ -326,4 +346,48 @@ async fn only_the_jobs_that_an_older_leader_knows_are_left_to_it() {
         store.delete(key).await.unwrap();
     }
     jobs.it.done(&backup).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unfinished_vm_import_leaves_nothing() {
+    let mut jobs = Jobs::start().await;
+    let (client, project) = (jobs.it.client.clone(), jobs.it.project.clone());
+    for failure in ["truncated", "cancelled", "interrupted"] {
+        if failure == "truncated" {
+            jobs.send("a truncated import");
+            assert_eq!(jobs.response().await.unwrap().0, 400);
+        } else if failure == "cancelled" {
+            let import = jobs.stall("import_vm", "job.copied").await;
+            refused(
+                client.start_vm(&project, &"new".parse().unwrap()).await,
+                "being imported",
+            );
+            client.cancel_operation(Some(&project), &import.id).await.unwrap();
+            assert_eq!(jobs.response().await.unwrap().0, 412);
+        } else {
+            jobs.stall("import_vm", "job.copied").await;
+            jobs.it.server = jobs
+                .it
+                .cluster
+                .replace(jobs.it.server, "vmc-1", jobs.it.config.clone())
+                .await;
+            jobs.requests.shutdown().await;
+        }
+        let why = jobs
+            .expect("import_vm", OperationState::Failed, "no VM was imported")
+            .await;
+        assert!(why.contains(failure), "{why}");
+        until("only what was there before is left", async || {
+            ((
+                jobs.count("vms/").await,
+                jobs.count("volumes/").await,
+                jobs.count("trash/").await,
+            ) == (1, 2, 0))
+                .then_some(())
+        })
+        .await;
+    }
+    jobs.send("import_vm");
+    assert_eq!(jobs.response().await.unwrap().0, 200);
+    assert_eq!(jobs.it.volume_filling("new-disk2").await, 5);
 }

@@ -39,6 +39,8 @@ const NODE: Size = Size {
         "vm_update",
         "restart_policy",
         "guest_identity",
+        "virtual_hardware",
+        "extended_hardware",
         "snapshots",
     ],
     ..SMALL

@@ -1,0 +1,12 @@
+import { Cpu } from 'lucide-react';
+import type { Area } from '../../app/area';
+
+export default {
+  pages: [
+    {
+      path: '/devices',
+      load: async () => (await import('./Devices')).Devices,
+      nav: { section: 'System', label: 'Passthrough', icon: Cpu, order: 32, permission: 'vmc.node.list' },
+    },
+  ],
+} satisfies Area;

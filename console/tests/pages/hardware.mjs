@@ -1,0 +1,35 @@
+// Export and import of VMs, their hardware, and device mappings.
+import assert from 'node:assert/strict';
+import { readFile } from 'node:fs/promises';
+import { fileOf, forms } from '../forms.mjs';
+
+export async function run(t) {
+  if (!t.full) return;
+  const ui = forms(t);
+
+  await t.step('export a VM, import it and change its hardware', async () => {
+    await t.open('/projects/default/vms');
+    const [download] = await Promise.all([t.page.waitForEvent('download'), ui.choose('Export as OVA', 'web')]);
+    await ui.press('Import VM');
+    const field = 'OVA or Proxmox backup';
+    assert.match(await ui.attempt('Import', { [field]: fileOf('a.ova', '<html></html>'), Name: 'moved' }), /HTML/);
+    await ui.submit('Import', { [field]: fileOf('web.ova', await readFile(await download.path())) });
+    await ui.shows('a VM of this cluster has that UUID');
+    await t.page.keyboard.press('Escape');
+    await ui.act('Hardware', 'moved', 'Save', { 'NIC model': 'vmxnet3', 'Volume buses': 'scsi', 'cloud-init drive': true });
+    await ui.finished('Update moved');
+    const { settings } = await t.json('vm', 'show', 'moved');
+    assert.deepEqual([settings.nic_model, settings.volume_buses, !settings.no_cloud_init], ['vmxnet3', ['scsi'], true]);
+    await t.json('vm', 'delete', 'moved', '--purge', '--wait');
+  });
+
+  await t.step('create, edit and delete a device mapping', async () => {
+    await t.open('/devices');
+    await ui.create('Create device mapping', { Name: 'gpu', default: true }, 'Create mapping');
+    await ui.act('Edit', 'gpu', 'Save', { 'Available to all projects': true });
+    assert((await t.json('device', 'show', 'gpu')).config.all_projects);
+    await ui.look();
+    await ui.act('Delete', 'gpu', 'Delete mapping');
+    await ui.shows('No device mappings');
+  });
+}

@@ -1,0 +1,146 @@
+//! Proxmox backups, and the OVA files of an export.
+
+use std::fs::{self, File};
+
+use md5::{Digest, Md5};
+use plasmavmc_image::vm::{Description, Lookup, OvaWriter};
+use serde_json::json;
+
+use crate::support::{DISK_BYTES, Fixture};
+
+fn put(bytes: &mut [u8], at: usize, field: &[u8]) {
+    bytes[at..at + field.len()].copy_from_slice(field);
+}
+
+/// The header and the extents of a VMA, by `vma_spec.txt`. The clusters are out of order, as when the guest was running.
+fn vma(config: &str, disk: &[u8]) -> Vec<Vec<u8>> {
+    let mut header = vec![0; 12_289];
+    put(&mut header, 0, b"VMA\0\0\0\0\x01an archive's id!");
+    for (pointer, blob) in [
+        (2044, "qemu-server.conf\0"),
+        (3068, config),
+        (4096 + 32, "drive-virtio0\0"),
+    ] {
+        let offset = header.len() as u32 - 12_288;
+        put(&mut header, pointer, &offset.to_be_bytes());
+        header.extend((blob.len() as u16).to_le_bytes().into_iter().chain(blob.bytes()));
+    }
+    header.resize(12_800, 0);
+    put(&mut header, 4096 + 40, &(disk.len() as u64).to_be_bytes());
+    put(
+        &mut header,
+        48,
+        &[12_288, 512, 12_800].map(u32::to_be_bytes).concat(),
+    );
+    let digest = Md5::digest(&header);
+    put(&mut header, 32, &digest);
+    let mut pieces = vec![header];
+    for clusters in Vec::from_iter(disk.chunks(64 << 10).enumerate().rev()).chunks(59) {
+        let mut extent = vec![0; 512];
+        put(&mut extent, 0, b"VMAE\0\0\0\0an archive's id!");
+        for (slot, (number, cluster)) in clusters.iter().enumerate() {
+            let mut info = 1 << 32 | *number as u64;
+            for (bit, block) in cluster
+                .chunks(4096)
+                .enumerate()
+                .filter(|(_, block)| *block != [0; 4096])
+            {
+                info |= 1 << (48 + bit);
+                extent.extend(block);
+            }
+            put(&mut extent, 40 + 8 * slot, &info.to_be_bytes());
+        }
+        let blocks = (extent.len() / 4096) as u16;
+        put(&mut extent, 6, &blocks.to_be_bytes());
+        let digest = Md5::digest(&extent[..512]);
+        put(&mut extent, 24, &digest);
+        pieces.push(extent);
+    }
+    pieces
+}
+
+#[test]
+fn a_proxmox_backup_is_extracted_whole_or_refused() {
+    let fixture = Fixture::new();
+    let disk = fixture.read("disk.raw");
+    // The excluded disk names a file that exists.
+    let pieces = vma(
+        &format!(
+            "virtio0: local:vm-1-disk-0\nvirtio1: {},backup=0\n",
+            fixture.path("disk.raw").display()
+        ),
+        &disk,
+    );
+    let whole = pieces.concat();
+    fs::write(fixture.path("vma"), &whole).unwrap();
+    for packer in ["cat", "zstd", "gzip", "lzop"] {
+        fixture.sh(&format!("{packer} < vma > out"));
+        for lookup in [Some(&Lookup::default()), None] {
+            let (vm, parts) = fixture.read_vm("out", lookup).unwrap();
+            assert!(vm.disks.len() == 1 && parts[0] == disk, "{packer}");
+            assert_eq!(
+                vm.warnings,
+                ["not kept: disk virtio1, which was excluded from the backup"]
+            );
+        }
+        fixture.sh("truncate -s -2 out");
+        fixture.assert_vm_rejected("out", "truncated or damaged");
+    }
+    let changed = |at: usize| [&whole[..at], b"?", &whole[at + 1..]].concat();
+    for (bytes, why) in [
+        (pieces[..2].concat(), "5 clusters of `drive-virtio0` are missing"),
+        ([&whole[..], &pieces[2]].concat(), "is repeated"),
+        (changed(12_320), "checksum of its header"),
+        (changed(12_900), "header of an extent"),
+        (whole[..100].to_vec(), "checksum of its header"),
+    ] {
+        fs::write(fixture.path("out"), bytes).unwrap();
+        fixture.assert_vm_rejected("out", why);
+    }
+}
+
+#[test]
+fn an_exported_ova_is_read_by_other_tools_and_imports_as_the_same_vm() {
+    let fixture = Fixture::new();
+    // The second disk has an empty grain table, and ends inside a grain.
+    let large = [vec![0; 33 << 20], vec![9; 512]].concat();
+    let contents = [
+        fixture.read("disk.raw"),
+        large,
+        vec![0; 512],
+        fixture.read("/usr/share/OVMF/OVMF_VARS_4M.fd"),
+        Vec::new(),
+    ];
+    let vm: Description = serde_json::from_value(json!({
+        "name": "web", "vcpus": 2, "memory_bytes": 1 << 30, "uefi": true, "uuid": "7b10d7af-b932-4c66-b2c3-3996152ec465",
+        "disks": [
+            {"name": "disk1", "bus": "scsi", "serial": "<a&\"b>", "size_bytes": DISK_BYTES},
+            {"name": "disk2", "bus": "virtio", "size_bytes": contents[1].len()},
+            {"name": "disk3", "bus": "sata", "size_bytes": 512},
+        ],
+        "nics": [{"name": "nic1", "model": "virtio", "mac": "52:54:00:00:00:01", "network": "lan"}],
+        "uefi_variables_bytes": contents[3].len(),
+    }))
+    .unwrap();
+    let mut writer = OvaWriter::new(File::create(fixture.path("web.ova")).unwrap(), vm.clone());
+    for index in [0, 1, 3] {
+        writer.write(vm.parts()[index].start, &contents[index]).unwrap();
+    }
+    writer.finish().unwrap();
+    fixture.sh("[ $(tar -tf web.ova | head -n 1) = web.ovf ]; tar -xf web.ova; sha256sum --strict -c web.mf; qemu-img compare disk.raw web-disk1.vmdk");
+    let cli = Some(&Lookup::default());
+    for (file, lookup) in [("web.ova", None), ("web.ova", cli), ("web.ovf", cli)] {
+        let (read, parts) = fixture.read_vm(file, lookup).unwrap();
+        assert_eq!(read, vm);
+        assert!(parts == contents, "{file}");
+    }
+    fixture.sh("qemu-img create -f qcow2 -F raw -b $PWD/disk.raw web-disk1.vmdk; tar -cf out web.ovf web-*");
+    fixture.assert_vm_rejected("web.ovf", "`web-disk1.vmdk` does not match its checksum");
+    for lookup in [None, cli] {
+        let error = fixture.read_vm("out", lookup).map(drop).unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "`web-disk1.vmdk`: the qcow2 image names a backing file"
+        );
+    }
+}

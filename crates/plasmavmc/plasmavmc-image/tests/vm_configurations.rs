@@ -1,0 +1,203 @@
+//! Proxmox, libvirt and VMware configurations, and the files that they name.
+
+use std::fs;
+
+use plasmavmc_image::vm::{Description, Lookup};
+
+use crate::support::{FORMATS, Fixture};
+
+const PROXMOX: &str = "#A note
+bios: ovmf
+boot: order=ide2;scsi1;net0
+cores: 2
+efidisk0: local-lvm:vm-100-disk-2,size=4M
+hostpci0: 0000:01:00
+ide2: none,media=cdrom
+memory: current=1024
+name: web.example.com
+net0: vmxnet3=BC:24:11:00:00:01,bridge=vmbr0,firewall=1,tag=10
+sata0: local-lvm:vm-100-disk-1,serial=a%20b,size=4M
+scsi1: local:100/vm-100-disk-0.qcow2,size=4M
+scsihw: virtio-scsi-single
+smbios1: uuid=7B10D7AF-b932-4c66-b2c3-3996152ec465
+sockets: 2
+tpmstate0: local-lvm:vm-100-disk-3,size=4M,version=v2.0
+
+[before]
+memory: 64
+";
+const VMX: &str = r#".encoding = "UTF-8"
+virtualHW.version = "19"
+displayName = "The |22DC|22"
+guestOS = "windows2019srv-64"
+memSize = "2048"
+uuid.bios = "56 4d 01 02 03 04 05 06-07 08 09 0a 0b 0c 0d 0e"
+scsi0.present = "TRUE"
+scsi0.virtualDev = "pvscsi"
+scsi0:0.present = "TRUE"
+scsi0:0.fileName = "C:\VMs\top.vmdk"
+scsi0:1.present = "FALSE"
+nvme0:0.present = "true"
+nvme0:0.fileName = "esx.vmdk"
+ethernet0.present = "TRUE"
+ethernet0.virtualDev = "e1000e"
+ethernet0.addressType = "generated"
+ethernet0.generatedAddress = "00:0c:29:0c:0d:0e"
+ethernet0.networkName = "VM Network"
+"#;
+
+fn summary(vm: &Description) -> String {
+    let mut lines = vec![format!(
+        "{} {} {} {}",
+        vm.name,
+        vm.vcpus.unwrap(),
+        vm.memory_bytes.unwrap() >> 20,
+        vm.uuid.as_ref().unwrap()
+    )];
+    lines.extend(vm.disks.iter().map(|disk| {
+        format!(
+            "{} {:?} {}",
+            disk.name,
+            disk.bus,
+            disk.serial.as_deref().unwrap_or("-")
+        )
+    }));
+    lines.extend(
+        vm.nics
+            .iter()
+            .map(|nic| format!("{:?} {} {}", nic.model, nic.mac.as_ref().unwrap(), nic.network)),
+    );
+    [lines, vm.warnings.clone()].concat().join("; ")
+}
+
+#[test]
+fn a_proxmox_vm_keeps_its_disks_uefi_variables_and_tpm() {
+    let fixture = Fixture::new();
+    // The guest has written a qcow2 header to its raw disk.
+    fixture.sh("qemu-img create -f qcow2 -F raw -b disk.raw vm-100-disk-0.qcow2
+        cp vm-100-disk-0.qcow2 vm-100-disk-1; cp /usr/share/OVMF/OVMF_VARS.fd vm-100-disk-2
+        truncate -s 4M vm-100-disk-1 vm-100-disk-2 vm-100-disk-3
+        swtpm chardev --tpm2 --tpmstate backend-uri=file://$PWD/vm-100-disk-3 --fd 3 --flags not-need-init,startup-clear --terminate 3</dev/null");
+    fs::write(
+        fixture.path("100.conf"),
+        format!("\u{feff}{}", PROXMOX.replace('\n', "\r\n")),
+    )
+    .unwrap();
+    let (vm, parts) = fixture.vm("100.conf");
+    assert_eq!(
+        summary(&vm),
+        "web.example.com 4 1024 7b10d7af-b932-4c66-b2c3-3996152ec465; scsi1 Scsi drive-scsi1; sata0 Sata a b; \
+         Vmxnet3 bc:24:11:00:00:01 vmbr0.10; not kept: the snapshot `before`; not kept: `hostpci0: 0000:01:00`; \
+         not kept: `firewall=1` of net0"
+    );
+    assert!(vm.uefi && vm.tpm && !vm.secure_boot);
+    assert!(
+        parts[..3]
+            == ["disk.raw", "vm-100-disk-1", "/usr/share/OVMF/OVMF_VARS_4M.fd"]
+                .map(|name| fixture.read(name))
+    );
+    assert!(parts[3].len() > 500);
+    fs::write(fixture.path("tpm2-00.permall"), &parts[3]).unwrap();
+    fixture.sh("swtpm chardev --tpm2 --tpmstate dir=. --fd 3 --flags not-need-init,startup-clear --terminate 3</dev/null");
+
+    fixture.sh("cp /usr/share/OVMF/OVMF_VARS_4M.ms.fd vm-100-disk-2");
+    assert!(fixture.vm("100.conf").0.secure_boot);
+    let on_a_server = fixture.read_vm("100.conf", None).map(drop).unwrap_err();
+    assert!(on_a_server.to_string().contains("has no disks in it"));
+    for (damage, why) in [
+        ("truncate -s 500K vm-100-disk-2", "UEFI variables are truncated"),
+        (
+            "truncate -s 3M vm-100-disk-1",
+            "vm-100-disk-1`: the raw disk is truncated",
+        ),
+        ("rm disk.raw", "disk.raw`: No such file"),
+        ("rm vm-100-disk-1", "cannot find `local-lvm:vm-100-disk-1`"),
+        ("sed -i s/=1024/=1G/ 100.conf", "`memory`: `1G` is not a size"),
+    ] {
+        fixture.sh(damage);
+        fixture.assert_vm_rejected("100.conf", why);
+    }
+}
+
+#[test]
+fn a_vmware_vm_is_read_through_its_snapshots_and_extents() {
+    let fixture = Fixture::new();
+    fixture.sh(r#"mkdir vm; cd vm
+        for half in 0 1; do dd if=../disk.raw of=half bs=2M count=1 skip=$half; qemu-img convert -f raw -O vmdk -o subformat=twoGbMaxExtentSparse half $half.vmdk; done
+        sed '/^RW/{p;s/0-s/1-s/}' 0.vmdk > base.vmdk
+        qemu-img create -f vmdk -F vmdk -b base.vmdk top.vmdk; qemu-io -c 'write -P 7 1M 512' top.vmdk
+        qemu-img convert -O vmdk -o subformat=monolithicFlat ../disk.raw esx.vmdk"#);
+    fs::write(fixture.path("vm/dc.vmx"), VMX).unwrap();
+    let (vm, parts) = fixture.vm("vm/dc.vmx");
+    assert_eq!(
+        summary(&vm),
+        "The \"DC\" 1 2048 02014d56-0403-0605-0708-090a0b0c0d0e; scsi0:0 Pvscsi -; nvme0:0 Sata -; \
+         E1000e 00:0c:29:0c:0d:0e VM Network; disk nvme0:0 moves from nvme to sata"
+    );
+    let mut disk = fixture.read("disk.raw");
+    assert!(vm.windows && parts[1] == disk);
+    disk[1 << 20..][..512].fill(7);
+    assert!(parts[0] == disk);
+    for (damage, why) in [
+        (
+            "truncate -s -4K 1-s001.vmdk",
+            "1-s001.vmdk`: the vmdk file is truncated",
+        ),
+        (
+            "truncate -s -60K 1-s001.vmdk",
+            "base.vmdk`: the vmdk file is truncated",
+        ),
+        ("rm 1-s001.vmdk", "1-s001.vmdk`: No such file"),
+        (
+            "truncate -s -512 esx-flat.vmdk",
+            "esx-flat.vmdk`: the vmdk file is truncated",
+        ),
+        (
+            "ln -sf ../disk.raw esx-flat.vmdk",
+            "outside the source's directory",
+        ),
+        (
+            "qemu-img create -f qcow2 -F raw -b ../disk.raw esx.vmdk",
+            "outside the source's directory",
+        ),
+        (
+            "head -c 4096 /dev/zero > esx.vmdk",
+            "esx.vmdk`: the vmdk file is truncated or damaged",
+        ),
+    ] {
+        fixture.sh(&format!("cd vm; {damage}"));
+        fixture.assert_vm_rejected("vm/dc.vmx", why);
+    }
+}
+
+#[test]
+fn a_libvirt_disk_is_read_in_every_format_unless_it_is_cut_or_in_use() {
+    let fixture = Fixture::new();
+    let domain = "<domain><name>a</name><memory unit='GB'>1</memory><os><type>hvm</type></os><devices>
+        <disk><source file='/elsewhere/out'/><target dev='vda'/></disk></devices></domain>";
+    fs::write(fixture.path("a.xml"), domain).unwrap();
+    for (_, script) in FORMATS {
+        fixture.sh(&format!("rm -f out; {script}"));
+        let (vm, parts) = fixture.vm("a.xml");
+        assert!(
+            vm.memory_bytes == Some(1_000_000_000) && parts[0] == fixture.read("disk.raw"),
+            "{script}"
+        );
+        fixture.sh("truncate -s $(($(stat -c %s out) / 2)) out");
+        fixture.assert_vm_rejected("a.xml", "out`: ");
+    }
+    let lookup = Lookup {
+        files: [("vda".to_owned(), fixture.path("disk.raw"))].into(),
+        ..Lookup::default()
+    };
+    fixture.read_vm("a.xml", Some(&lookup)).unwrap();
+    fixture.sh("qemu-nbd --fork --pid-file pid -f raw -k $PWD/socket disk.raw >/dev/null 2>&1");
+    let in_use = fixture.read_vm("a.xml", Some(&lookup)).map(drop);
+    fixture.sh("kill $(cat pid)");
+    assert!(
+        in_use
+            .unwrap_err()
+            .to_string()
+            .contains("a running VM is writing to it")
+    );
+}

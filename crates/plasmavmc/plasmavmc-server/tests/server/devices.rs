@@ -1,0 +1,198 @@
+//! Passthrough devices go only to the projects that they are offered to, and to one VM at a time.
+
+use iam_client::{Node, Role};
+use plasmavmc_client::ClientError;
+use plasmavmc_client::agent::HostDevice;
+use plasmavmc_client::types::{OperationState, VmMigrate, VmStop};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::agent::{SMALL, SimAgent, Size};
+use crate::harness::{Cluster, name, until};
+use crate::lifecycle::settled;
+use crate::migration::{ended, nodes};
+
+const NODE: Size = Size {
+    features: &[
+        "migration",
+        "offline_migration",
+        "disk_mirror",
+        "vm_update",
+        "new_host",
+        "virtual_hardware",
+        "extended_hardware",
+        "passthrough",
+    ],
+    ..SMALL
+};
+const GPU: [&str; 2] = ["0000:01:00.0", "0000:01:00.1"];
+const DISK: &str = "0000:02:00.0";
+
+pub(crate) fn of_host() -> Vec<HostDevice> {
+    let device = |(address, iommu_group): (&str, _)| HostDevice {
+        address: address.to_owned(),
+        id: "1234:0001".to_owned(),
+        iommu_group,
+        unavailable: (address == DISK).then(|| "the host uses its disk sda".to_owned()),
+        ..HostDevice::default()
+    };
+    [
+        (GPU[0], Some(1)),
+        (GPU[1], Some(1)),
+        (DISK, Some(2)),
+        ("1-2", None),
+    ]
+    .map(device)
+    .into()
+}
+
+fn body<T: DeserializeOwned>(json: Value) -> T {
+    serde_json::from_value(json).unwrap()
+}
+
+#[track_caller]
+fn refused<T: std::fmt::Debug>(result: Result<T, ClientError>, expected: &str) {
+    let error = result.unwrap_err().to_string();
+    assert!(error.contains(expected), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_device_has_one_vm_of_an_allowed_project() {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let mut agents = Vec::new();
+    for node in ["n1", "n2", "n3"] {
+        agents.push(SimAgent::start(&cluster, node, vec![server.endpoint()], NODE).await);
+    }
+    nodes(&client, 3).await;
+    let config = |addresses: &[&str]| {
+        body(
+            json!({"projects": ["default"], "devices": [{"node": "n1", "addresses": addresses}, {"node": "n2", "addresses": addresses}]}),
+        )
+    };
+    let vm = |name: &str| body(json!({"name": name, "image": "tiny", "settings": {"devices": ["gpu"]}}));
+    let gpu = name("gpu");
+    refused(
+        client.create_device_mapping(&gpu, config(&[DISK])).await,
+        "the host uses its disk",
+    );
+    refused(
+        client.create_device_mapping(&gpu, config(&GPU[..1])).await,
+        "must be listed with it",
+    );
+    client.create_device_mapping(&gpu, config(&GPU)).await.unwrap();
+    refused(
+        client.create_device_mapping(&name("stick"), config(&GPU)).await,
+        "already in a mapping",
+    );
+    client
+        .create_device_mapping(&name("stick"), config(&["1-2"]))
+        .await
+        .unwrap();
+
+    let other = Node::Project(cluster.world.project("other").unwrap());
+    let stranger = cluster.client(&server, &cluster.user("sam", Role::Admin, other));
+    refused(
+        stranger.create_vm_from(&name("other"), &vm("web")).await,
+        "no device `gpu` is offered",
+    );
+    assert!(
+        stranger
+            .list_device_mappings(Some(&name("other")))
+            .await
+            .unwrap()
+            .items
+            .is_empty()
+    );
+    let offered = client
+        .list_device_mappings(Some(&project))
+        .await
+        .unwrap()
+        .items
+        .remove(0);
+    assert_eq!(
+        (offered.free, offered.config.devices.len(), offered.states.len()),
+        (2, 0, 0)
+    );
+
+    // Three requests on two servers, for two devices.
+    let second = cluster.server("vmc-2").await;
+    let rival = cluster.client(&second, &cluster.user("rita", Role::Admin, Node::Root));
+    let [a, b, c] = ["a", "b", "c"].map(vm);
+    let results = tokio::join!(
+        client.create_vm_from(&project, &a),
+        rival.create_vm_from(&project, &b),
+        rival.create_vm_from(&project, &c)
+    );
+    let mut placed: Vec<_> = <[_; 3]>::from(results)
+        .into_iter()
+        .flatten()
+        .map(|vm| (vm.node.clone().unwrap(), vm.name.clone()))
+        .collect();
+    placed.sort();
+    assert_eq!(Vec::from_iter(placed.iter().map(|(node, _)| node)), ["n1", "n2"]);
+    let (first, last) = (&placed[0].1, &placed[1].1);
+    for vm in [first, last] {
+        settled(&client, &project, vm.as_str()).await;
+    }
+    refused(client.delete_device_mapping(&gpu).await, "has a device `gpu`");
+    refused(
+        client.migrate_vm(&project, first, &VmMigrate::default()).await,
+        "passthrough devices",
+    );
+
+    let set = async |vm, devices: Value| {
+        client
+            .update_vm(
+                &project,
+                vm,
+                &body(json!({"settings": {"devices": devices}})),
+                None,
+            )
+            .await
+    };
+    let quota = json!({"v": 1, "limits": {"devices": 2}, "floors": {}}).to_string();
+    cluster
+        .store
+        .put(iam_client::projects::DEFAULT_QUOTA_KEY, quota)
+        .await
+        .unwrap();
+    refused(set(last, json!(["gpu", "stick"])).await, "passthrough devices");
+
+    // The running guest has it until it stops.
+    let removed = set(last, json!(null)).await.unwrap();
+    ended(&client, &project, &removed).await;
+    refused(
+        client.create_vm_from(&project, &vm("late")).await,
+        "n2: it has no free device `gpu`",
+    );
+    for vm in [first, last] {
+        let stopping = client.stop_vm(&project, vm, &VmStop::default()).await.unwrap();
+        ended(&client, &project, &stopping).await;
+    }
+    let moving = client
+        .migrate_vm(&project, first, &VmMigrate::default())
+        .await
+        .unwrap();
+    assert_eq!(
+        ended(&client, &project, &moving).await.state,
+        OperationState::Done
+    );
+    assert_eq!(
+        client.get_device_mapping(&gpu).await.unwrap().states,
+        ["free", &format!("used by default/{first}")]
+    );
+    for spec in agents[1]
+        .guests()
+        .into_iter()
+        .filter_map(|guest| guest.assignment.spec)
+    {
+        let functions: usize = spec.devices.iter().map(|device| device.functions.len()).sum();
+        assert_eq!(functions, if spec.name == first.as_str() { 2 } else { 0 });
+    }
+    client.delete_vm(&project, first).await.unwrap();
+    until("the device is free", async || {
+        client.delete_device_mapping(&gpu).await.ok()
+    })
+    .await;
+}

@@ -1,0 +1,186 @@
+//! VMs that libvirt's tools have defined are imported, boot as they were, and are exported again.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Cmd, Need, Platform, cloud_image, root, tiny_image, wait};
+use serde_json::json;
+
+const NEEDS: &[Need] = &[
+    Need::Program("virt-install", "virtinst"),
+    Need::Program("virsh", "libvirt-clients"),
+];
+const MAC: &str = "52:54:00:12:34:56";
+const UUID: &str = "7b10d7af-b932-4c66-b2c3-3996152ec465";
+const BOOT_S: u64 = 600;
+
+struct Test<'a>(&'a Platform);
+
+impl Test<'_> {
+    fn directory(&self) -> &Path {
+        self.0.sandbox().path()
+    }
+
+    fn hearth(&self, words: &str) -> Cmd {
+        self.0
+            .hearth(words)
+            .dir(self.directory())
+            .env("TMPDIR", self.directory())
+            .limit_s(BOOT_S)
+    }
+
+    fn sh(&self, script: &str) -> Result<()> {
+        Cmd::new("sh")
+            .arg("-ec")
+            .arg(script)
+            .dir(self.directory())
+            .env("HOME", self.directory())
+            .limit_s(BOOT_S)
+            .ok()
+            .map(drop)
+    }
+
+    /// Writes `web.xml`. libvirt's test driver needs no daemon.
+    fn define(&self, options: &str) -> Result<()> {
+        self.sh(&format!(
+            "/usr/bin/python3 $(command -v virt-install) --connect test:///default --name web --uuid {UUID} --vcpus 1 --import --osinfo debian11 \
+               --network bridge=br0,mac={MAC},model=virtio {options} --print-xml >new.xml
+             virsh -q -c test:///default 'define new.xml; dumpxml web' >web.xml"
+        ))
+    }
+
+    fn guest_prints(&self, script: &str, expected: &[&str]) -> Result<()> {
+        let output = wait::until_ok(script, BOOT_S, || {
+            self.hearth("vm exec web -- sh -ec").arg(script).ok()
+        })?;
+        output.says(expected).map(drop)
+    }
+
+    fn boots_as_itself(&self) -> Result<()> {
+        self.hearth("vm start web --wait-for guest --timeout 600").ok()?;
+        self.guest_prints(
+            "ip route | grep default; cat /sys/class/net/*/address /sys/class/dmi/id/product_uuid",
+            &[MAC, UUID],
+        )
+    }
+
+    fn has_nothing(&self) -> Result<()> {
+        for list in ["vm list", "volume list", "trash list"] {
+            ensure!(self.0.json(list)? == json!([]), "`{list}` is not empty");
+        }
+        self.sh("! ls -d hearth-import-*")
+    }
+}
+
+#[test]
+fn a_vm_is_imported_boots_migrates_and_is_exported() -> Result<()> {
+    let image = tiny_image()?;
+    Platform::scenario(NEEDS, |platform| {
+        platform.up("--no-first-vm --nodes 2")?;
+        let test = Test(platform);
+        test.sh(&format!(
+            r#"qemu-img create -f qcow2 -F qcow2 -b {} root.qcow2
+            for disk in scsi sata; do echo on-$disk >$disk.raw; truncate -s 2M $disk.raw; done
+            qemu-img convert -O qcow2 scsi.raw scsi.qcow2; head -c -512 scsi.qcow2 >cut.qcow2
+            printf '{{"ignition": {{"version": "3.4.0"}}}}%40000s' '' >config.ign"#,
+            image.display()
+        ))?;
+        test.define("--memory 128 --sound ich9 --controller scsi,model=virtio-scsi --disk $PWD/root.qcow2,bus=virtio,driver.type=qcow2 \
+            --disk $PWD/scsi.qcow2,bus=scsi,serial=data1,driver.type=qcow2 --disk $PWD/sata.raw,bus=sata,driver.type=raw")?;
+        test.hearth("vm import web.xml --dry-run")
+            .ok()?
+            .says(&["not kept: <sound>", "scsi,sata", MAC])?;
+        test.hearth("vm import web.xml --disk sda=cut.qcow2")
+            .refused()?
+            .says(&["cut.qcow2`", "truncated"])?;
+        test.hearth("vm import web.xml --network br1=shared")
+            .refused()?
+            .says(&["net0 in `br0`"])?;
+        test.has_nothing()?;
+
+        test.hearth("vm import web.xml --network br0=shared --volume-class shared")
+            .ok()?;
+        test.hearth("vm update web --user-data config.ign --volume-bus scsi,sata,scsi --wait")
+            .ok()?;
+        test.boots_as_itself()?;
+        test.guest_prints(
+            "modprobe qemu_fw_cfg; wc -c /sys/firmware/qemu_fw_cfg/by_name/opt/*/config/raw",
+            &["80068 total"],
+        )?;
+        test.guest_prints(
+            "modprobe sd_mod; head -n 1 /dev/sda; strings /sys/block/sda/device/vpd_pg80",
+            &["on-scsi", "data1"],
+        )?;
+        hot_plugs_and_migrates(&test).context("SCSI hot-plug and migration")?;
+        is_exported(&test).context("the export")
+    })
+}
+
+fn hot_plugs_and_migrates(test: &Test<'_>) -> Result<()> {
+    test.hearth("volume create extra --size 1MiB --class shared --wait")
+        .ok()?;
+    test.hearth("volume attach extra web --wait").ok()?;
+    test.guest_prints("cat /sys/block/sdb/size", &["2048"])?;
+    test.hearth("vm migrate web --wait").ok()?;
+    test.guest_prints(
+        "echo written | dd of=/dev/sda conv=fsync; dd if=/dev/sdb of=/dev/null iflag=direct bs=64k",
+        &[],
+    )?;
+    test.hearth("volume detach extra --wait").ok().map(drop)
+}
+
+fn is_exported(test: &Test<'_>) -> Result<()> {
+    // Compressing the root disk would take an unoptimised build long, and the guest runs from memory.
+    test.guest_prints("blkdiscard -l 34603008 /dev/vda", &[])?;
+    test.hearth("vm export web").ok()?;
+    test.sh("tar -xf web.ova; sha256sum -c web.mf; qemu-img compare sata.raw web-disk3.vmdk")?;
+    test.hearth("vm import web.ova --name copy --nic-model vmxnet3 --disk-bus pvscsi")
+        .ok()?
+        .says(&["a VM of this cluster has that UUID"])?;
+    test.hearth("vm start copy --wait-for running").ok()?;
+    test.hearth("volume download copy-disk2 copy.raw").ok()?;
+    test.sh("[ $(head -n 1 copy.raw) = written ]")?;
+    test.hearth("vm stop copy --force --wait").ok().map(drop)
+}
+
+#[test]
+fn split_and_preallocated_disks_become_images() -> Result<()> {
+    Platform::light_scenario(&[], |platform| {
+        platform.up("--no-first-vm --nodes 1")?;
+        let test = Test(platform);
+        test.sh("qemu-img create -f vmdk -o subformat=twoGbMaxExtentSparse split.vmdk 3G; qemu-io -c 'write 2047M 2M' split.vmdk
+            qemu-img create -f qcow2 -o preallocation=metadata,cluster_size=2M large.qcow2 100G")?;
+        test.hearth("image import split.vmdk").ok()?;
+        test.hearth("image import large.qcow2").ok()?.says(&["100 GiB"])?;
+        test.hearth("volume create data --image split --wait").ok()?;
+        test.hearth("volume download data data.raw").ok()?;
+        test.sh("qemu-img compare split.vmdk data.raw")?;
+        test.hearth("volume upload data split.vmdk").ok().map(drop)
+    })
+}
+
+#[test]
+fn a_uefi_debian_boots_with_its_mac_address_and_mounts() -> Result<()> {
+    if test_env::requires_full("importing an installed Debian") {
+        return Ok(());
+    }
+    let image = cloud_image("bookworm")?;
+    Platform::scenario(NEEDS, |platform| {
+        let test = Test(platform);
+        test.sh(&format!(
+            "{} {} {MAC}",
+            root().join("tests/functional/vm_import/debian.sh").display(),
+            image.display()
+        ))?;
+        test.define("--memory 512 --controller scsi,model=virtio-scsi --disk $PWD/root.qcow2,bus=scsi,driver.type=qcow2 \
+            --disk $PWD/data.raw,bus=virtio,serial=data1,driver.type=raw \
+            --boot loader=/usr/share/OVMF/OVMF_CODE_4M.fd,loader.readonly=yes,loader.type=pflash,nvram=$PWD/vars.fd")?;
+        platform.up("--no-first-vm --nodes 1")?;
+        test.hearth("vm import web.xml").ok()?;
+        test.boots_as_itself()?;
+        test.guest_prints(
+            "test -d /sys/firmware/efi; cat /srv/file /proc/mounts",
+            &["kept", "/dev/sda2 / ext4", "/dev/vda /srv ext4"],
+        )
+    })
+}

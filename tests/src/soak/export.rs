@@ -1,0 +1,64 @@
+//! Checks an exported VM, and a VM that is imported from it.
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+use super::disk::Disk;
+use super::model::Vm;
+use super::project::Project;
+
+const ALIGNMENT: usize = 1 << 20;
+
+/// The disks of a VM stream in the sparse encoding.
+fn disks(body: &[u8]) -> Result<Vec<Disk>> {
+    let bytes = |at: usize, length: usize| body.get(at..at + length).context("the export is truncated");
+    let number = |at, length| {
+        anyhow::Ok(
+            bytes(at, length)?
+                .iter()
+                .fold(0, |sum, byte| (sum << 8) | usize::from(*byte)),
+        )
+    };
+    let (mut stream, mut at) = (vec![0; number(8, 8)?], 16);
+    while let (offset, length @ 1..) = (number(at, 8)?, number(at + 8, 4)?) {
+        stream[offset..offset + length].copy_from_slice(bytes(at + 12, length)?);
+        at += 12 + length;
+    }
+    let vm: Value = serde_json::from_slice(stream[8..].split(|byte| *byte == 0).next().unwrap_or_default())?;
+    let (mut disks, mut start) = (vec![], ALIGNMENT);
+    for disk in vm["disks"].as_array().context("the export has no disks")? {
+        let size = disk["size_bytes"].as_u64().context("a disk has no size")? as usize;
+        disks.push(Disk::from_bytes(&stream[start..start + size]));
+        start += size.next_multiple_of(ALIGNMENT);
+    }
+    Ok(disks)
+}
+
+pub(super) fn check(vm: &Vm, body: &[u8]) -> Result<()> {
+    let mut disks = disks(body)?;
+    vm.root.check(&disks.remove(0), "an exported root disk")?;
+    for volume in vm.attached() {
+        let found = disks.iter().position(|disk| volume.disk.check(disk, "").is_ok());
+        disks.remove(found.with_context(|| format!("wrong bytes in an export: no disk is {}", volume.name))?);
+    }
+    ensure!(disks.is_empty(), "an export has a detached volume");
+    Ok(())
+}
+
+impl Project<'_> {
+    pub(super) fn check_import(&self, name: &str, body: &[u8]) -> Result<()> {
+        self.api.send_bytes(
+            "POST",
+            &format!("vm-imports?sparse=true&new_identity=true&name={name}"),
+            body,
+        )?;
+        let again = self
+            .api
+            .call("GET", &format!("vms/{name}/export?sparse=true"), &Value::Null)?;
+        ensure!(
+            disks(&again.bytes()?)? == disks(body)?,
+            "wrong bytes in an imported VM"
+        );
+        self.purge("vms", name)
+    }
+}
