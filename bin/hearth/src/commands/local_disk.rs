@@ -49,3 +49,29 @@ pub(super) async fn flattened(file: &Path, compact: bool) -> Result<Option<(Path
         directory,
     )))
 }
+
+/// Treats SIGTERM and a closed terminal like Ctrl-C, so that `work` removes its temporary files.
+#[cfg(target_os = "linux")]
+pub(super) async fn until_terminated(work: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+    use tokio::signal::unix::{SignalKind, signal};
+    // Under `nohup`, SIGHUP (the lowest bit) is ignored, and must stay so.
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let ignored = status
+        .lines()
+        .find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    let mut hangup = ignored
+        .filter(|mask| mask & 1 == 0)
+        .map(|_| signal(SignalKind::hangup()))
+        .transpose()?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    tokio::select! {
+        outcome = work => outcome,
+        _ = terminate.recv() => Err(crate::failure::interrupted()),
+        Some(()) = async { hangup.as_mut()?.recv().await } => Err(crate::failure::interrupted()),
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) async fn until_terminated(work: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+    work.await
+}

@@ -65,8 +65,12 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let project = env.context.project(env.global.project.as_ref())?;
     match command {
         Command::Create(args) => create(env, &client, &project, *args).await,
-        Command::Import(args) => super::vm_import::run(env, &project, *args).await,
-        Command::Export(args) => super::vm_export::run(env, &client, &project, args).await,
+        Command::Import(args) => {
+            super::local_disk::until_terminated(super::vm_import::run(env, &project, *args)).await
+        }
+        Command::Export(args) => {
+            super::local_disk::until_terminated(super::vm_export::run(env, &client, &project, args)).await
+        }
         Command::List => env.out.list(&client.all_vm_details(&project, LIST_LIMIT).await?),
         Command::Show { name } => {
             let vm = client.get_vm_details(&project, &existing(&name)?).await?;

@@ -55,7 +55,7 @@ pub(super) async fn run(env: &Env, project: &Name, args: vm_transfer::VmImport) 
     let imported = upload(env, project, &query(&args, false), vm, contents).await?;
     show(env, &imported)?;
     note(format!(
-        "imported the VM `{0}`; shut its original down, then run `hearth vm start {0}`",
+        "imported the VM `{0}`; keep its original off, and run `hearth vm start {0}`",
         imported.name
     ));
     Ok(())

@@ -39,6 +39,7 @@ pub(crate) fn info(hypervisor: &dyn Hypervisor) -> Option<HostInfo> {
         description: device.description,
         driver: device.driver,
         iommu_group: device.iommu_group,
+        controller: device.controller,
         unavailable: device.unavailable,
     });
     Some(HostInfo {

@@ -1562,6 +1562,9 @@ pub struct HostDevice {
     /// why it cannot be passed through
     #[prost(string, optional, tag = "6")]
     pub unavailable: ::core::option::Option<::prost::alloc::string::String>,
+    /// of a USB device
+    #[prost(string, optional, tag = "7")]
+    pub controller: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// A device that a VM has claimed on this node.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -170,6 +170,16 @@ pub struct CdromInsert {
 }
 
 impl VmSettings {
+    /// Keeps the later volumes on their buses when this one is detached. Returns whether the list had to change.
+    pub fn remove_volume_bus(&mut self, index: usize) -> bool {
+        let rest = self.volume_buses.get(index..).unwrap_or_default();
+        let would_shift = rest.iter().any(|bus| Some(bus) != rest.first());
+        if would_shift {
+            self.volume_buses.remove(index);
+        }
+        would_shift
+    }
+
     /// Whether the VM starts with UEFI, which Secure Boot implies.
     #[must_use]
     pub fn has_uefi(&self) -> bool {

@@ -21,6 +21,8 @@ pub struct HostDevice {
     pub driver: String,
     /// The IOMMU isolates only whole groups.
     pub iommu_group: Option<u32>,
+    /// The PCI address of a USB device's controller.
+    pub controller: Option<String>,
     /// Why it cannot be passed through.
     pub unavailable: Option<String>,
 }

@@ -20,6 +20,7 @@ pub(super) fn host(info: &HostInfo) -> Host {
             description: format!("{:.100}", device.description),
             driver: device.driver,
             iommu_group: device.iommu_group,
+            controller: device.controller,
             unavailable: device.unavailable,
         });
     Host {

@@ -136,7 +136,10 @@ impl LocalDisk {
         let (mut size, mut flat) = (None, None);
         match format {
             DiskFormat::Raw => {
-                contents::check_raw(&read_at(&file, 0, contents::HEAD_BYTES)?, length)?;
+                // The caller may know the size of the top layer.
+                if declared.is_none() || !self.layers.is_empty() {
+                    check_raw(path)?;
+                }
                 (size, flat) = (Some(length), Some(vec![Extent::whole(path, length)]));
             }
             DiskFormat::Vmdk if content == VMDK_DESCRIPTOR => {
@@ -248,6 +251,15 @@ impl LocalDisk {
             .map(drop)
             .map_err(|error| error.in_file(&self.path().display()))
     }
+}
+
+/// Refuses a raw file that is shorter than its partitions. A block device cannot have been cut.
+pub(crate) fn check_raw(path: &Path) -> Result<(), ImportError> {
+    if path.is_file() {
+        let (file, length) = open_file(path, None)?;
+        contents::check_raw(&read_at(&file, 0, contents::HEAD_BYTES)?, length)?;
+    }
+    Ok(())
 }
 
 pub(crate) fn format_by_ending(path: &Path) -> Option<DiskFormat> {

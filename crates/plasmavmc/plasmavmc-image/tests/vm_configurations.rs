@@ -9,6 +9,7 @@ use crate::support::{FORMATS, Fixture};
 const PROXMOX: &str = "#A note
 bios: ovmf
 boot: order=ide2;scsi1;net0
+bootSize: 256M
 cores: 2
 efidisk0: local-lvm:vm-100-disk-2,size=4M
 hostpci0: 0000:01:00
@@ -87,7 +88,8 @@ fn a_proxmox_vm_keeps_its_disks_uefi_variables_and_tpm() {
     assert_eq!(
         summary(&vm),
         "web.example.com 4 1024 7b10d7af-b932-4c66-b2c3-3996152ec465; scsi1 Scsi drive-scsi1; sata0 Sata a b; \
-         Vmxnet3 bc:24:11:00:00:01 vmbr0.10; not kept: the snapshot `before`; not kept: `hostpci0: 0000:01:00`; \
+         Vmxnet3 bc:24:11:00:00:01 vmbr0.10; not kept: the snapshot `before`; not kept: `bootSize: 256M`; \
+         not kept: `hostpci0: 0000:01:00`; \
          not kept: `firewall=1` of net0"
     );
     assert!(vm.uefi && vm.tpm && !vm.secure_boot);
@@ -200,4 +202,31 @@ fn a_libvirt_disk_is_read_in_every_format_unless_it_is_cut_or_in_use() {
             .to_string()
             .contains("a running VM is writing to it")
     );
+}
+
+#[test]
+fn a_doubtful_file_or_format_is_the_users_choice() {
+    let fixture = Fixture::new();
+    fixture.sh(r#"mkdir copy; cp disk.raw copy; echo copy | dd of=copy/disk.raw bs=1M seek=1 conv=notrunc
+        qemu-img convert -O qcow2 disk.raw converted.img
+        echo "<domain><os/><devices><disk><driver type='raw'/><source file='$PWD/disk.raw'/><target dev='vda'/></disk>
+            <disk><encryption/><target dev='vdb'/></disk></devices></domain>" > copy/a.xml"#);
+    let mut lookup = Lookup::default();
+    let refused = |lookup: &Lookup, why: &str| {
+        let error = fixture
+            .read_vm("copy/a.xml", Some(lookup))
+            .map(drop)
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains(why), "{error}");
+    };
+    refused(&lookup, "disk vdb has <encryption>");
+    lookup.skipped.insert("vdb".to_owned());
+    refused(&lookup, "could be the VM's file");
+    lookup.directories.push(fixture.path("copy"));
+    assert!(fixture.read_vm("copy/a.xml", Some(&lookup)).unwrap().1[0] == fixture.read("copy/disk.raw"));
+    lookup
+        .files
+        .insert("vda".to_owned(), fixture.path("converted.img"));
+    refused(&lookup, "looks like qcow2");
 }

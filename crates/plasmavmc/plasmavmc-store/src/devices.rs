@@ -47,15 +47,20 @@ impl Mapping {
 pub struct Device {
     pub node: Name,
     pub functions: Functions,
+    /// Of a USB device. A guest that gets the controller takes the device with it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub controller: Option<String>,
 }
 
 impl Device {
     pub fn overlaps(&self, other: &Self) -> bool {
-        self.node == other.node
-            && self
-                .functions
+        let needs = |one: &Self, other: &Self| {
+            one.functions
                 .keys()
+                .chain(&one.controller)
                 .any(|address| other.functions.contains_key(address))
+        };
+        self.node == other.node && (needs(self, other) || needs(other, self))
     }
 }
 

@@ -284,7 +284,15 @@ impl Store {
                         (own.boot, own.own) = (boot, goes_along);
                     }
                 }
-                Holder::Nobody | Holder::Keeper { .. } => after.volumes.retain(|own| own.id != next.id),
+                Holder::Nobody | Holder::Keeper { .. } => {
+                    let index = after
+                        .volumes
+                        .iter()
+                        .filter(|own| !own.boot)
+                        .position(|own| own.id == next.id);
+                    again |= index.is_some_and(|index| after.settings.remove_volume_bus(index));
+                    after.volumes.retain(|own| own.id != next.id);
+                }
             }
             write_set = write_set.and(self.replacing_volume(&stored, &next, seen.accepted_at_ms).await?);
         }

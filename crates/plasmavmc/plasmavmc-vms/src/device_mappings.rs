@@ -224,7 +224,21 @@ fn validated(
                     .hint(format!("`hearth device scan {node}` lists its devices"))
             })?,
         };
-        let device = Device { node, functions };
+        let present = || {
+            inventory
+                .hosts
+                .get(&node)?
+                .iter()
+                .find(|device| functions.contains_key(&device.address))?
+                .controller
+                .clone()
+        };
+        let controller = kept.map_or_else(present, |kept| kept.controller.clone());
+        let device = Device {
+            node,
+            functions,
+            controller,
+        };
         if others.clone().any(|other| other.overlaps(&device))
             || devices.iter().any(|other: &Device| other.overlaps(&device))
         {
@@ -233,9 +247,8 @@ fn validated(
                 entry.addresses.join(","),
                 device.node
             );
-            return Err(
-                ApiError::new(ErrorKind::AlreadyExists, message).hint("a device can be offered only once")
-            );
+            return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+                .hint("a device can be offered only once, and a USB controller includes its ports"));
         }
         devices.push(device);
     }

@@ -41,6 +41,12 @@ pub fn vm(view: &VmView, domain: &str) -> VmDetails {
     details.platform = crate::platform::of_vm(view);
     details.pending = crate::pending::changes(view);
     details.warnings.extend(record.ha_warning());
+    let has_guest_data = !record.ssh_keys.is_empty() || !record.user_data.is_empty();
+    if record.settings.no_cloud_init && has_guest_data && !plasmavmc_core::is_ignition(&record.user_data) {
+        details
+            .warnings
+            .push("the guest gets its SSH keys and user data only with `--cloud-init true`".to_owned());
+    }
     if let Some(running) = view.running().filter(|running| !running.error.is_empty()) {
         let reason = || {
             format!(

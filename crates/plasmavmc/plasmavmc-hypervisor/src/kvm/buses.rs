@@ -80,6 +80,13 @@ impl KvmMachine {
         Ok(format!("{controller}.{}", self.ask("qom-get", property).await?))
     }
 
+    /// QEMU removes a SCSI disk without asking the guest. A paused one cannot have unmounted it.
+    pub(super) async fn must_keep_scsi_disk(&mut self, id: &DiskId) -> Result<bool, HypervisorError> {
+        Ok(!controllers(&self.spec().hardware).is_empty()
+            && self.ask("query-status", json!({})).await?["running"] != true
+            && scsi_target(&self.port_of_volume(id).await?).is_some())
+    }
+
     /// A free target, if the next volume belongs on SCSI. QEMU cannot hot-plug SATA, so such a volume is virtio until the next start.
     pub(super) async fn free_scsi_port(
         &mut self,

@@ -155,6 +155,9 @@ impl KvmMachine {
     pub(super) async fn unplug_disk(&mut self, id: &DiskId) -> Result<(), HypervisorError> {
         let seen = self.seen().await?;
         if seen.devices.contains(id) {
+            if self.must_keep_scsi_disk(id).await? {
+                return Ok(());
+            }
             return match self.ask("device_del", json!({ "id": device_name(id) })).await {
                 Err(HypervisorError::Monitor(why))
                     if why.contains(ASKED_ALREADY) || why.contains(NO_HOTPLUG) =>

@@ -15,6 +15,8 @@ pub(crate) struct Definition {
     pub(crate) vm: Description,
     /// By the name of the disk or firmware file. A disk without an entry is empty.
     pub(crate) files: BTreeMap<String, Reference>,
+    /// What keeps a disk from being read, by its name.
+    pub(super) unreadable: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Debug)]

@@ -37,6 +37,9 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
     it.vm.windows = elements(domain, "hyperv").next().is_some()
         || elements(domain, "os")
             .any(|os| attribute(os, "id").is_some_and(|id| id.contains("microsoft.com/win")));
+    if attribute(domain, "id").is_some_and(|id| id != "-1") {
+        it.warn("the domain was running when it was dumped; if it still is, the copy of its disks is inconsistent");
+    }
     firmware(&mut it, child(domain, "os").ok_or("it has no <os>")?)?;
     let devices = child(domain, "devices").ok_or("it has no <devices>")?;
     let nodes: Vec<_> = domain
@@ -72,6 +75,9 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
                 }
             }
             "cpu" if attribute(node, "mode").is_some_and(|mode| mode.starts_with("host-")) => {}
+            "clock" if !it.vm.windows && attribute(node, "offset").is_some_and(|offset| offset != "utc") => {
+                it.lose("the clock's offset from UTC")
+            }
             "serial" if attribute(node, "type") == Some("pty") => {}
             "channel" if property(node, "target", "name") == Some("org.qemu.guest_agent.0") => {}
             name if SILENT.split(' ').any(|silent| silent == name) => {}
@@ -179,19 +185,17 @@ fn add_disk(
         "cdrom" => it.add_cdrom(location(disk)),
         "floppy" => it.lose(format!("the floppy drive {name}")),
         _ => {
-            if let Some(layer) = ["encryption", "slices"]
+            let layer = ["encryption", "slices"]
                 .into_iter()
-                .find(|layer| elements(disk, layer).next().is_some())
-            {
-                return Err(format!(
-                    "disk {name} has <{layer}>, and must be converted with `qemu-img` first"
-                ));
-            }
-            let format = property(disk, "driver", "type").map(|kind| {
-                DiskFormat::named(kind)
-                    .ok_or_else(|| format!("disk {name} has the unsupported format `{kind}`"))
-            });
-            it.refer(name, location(disk).unwrap_or(name), format.transpose()?);
+                .find(|layer| elements(disk, layer).next().is_some());
+            let kind = property(disk, "driver", "type");
+            let format = kind.and_then(DiskFormat::named).filter(|_| layer.is_none());
+            let unknown = kind
+                .filter(|_| format.is_none())
+                .map(|kind| format!("the unsupported format `{kind}`"));
+            let why = layer.map(|layer| format!("<{layer}>")).or(unknown);
+            it.unreadable.extend(why.map(|why| (name.to_owned(), why)));
+            it.refer(name, location(disk).unwrap_or(name), format);
             for option in ["readonly", "shareable", "iotune", "wwn", "blockio"]
                 .into_iter()
                 .filter(|option| child(disk, option).is_some())

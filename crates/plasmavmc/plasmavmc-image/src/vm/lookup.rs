@@ -31,11 +31,6 @@ impl Lookup {
 
     /// `location` is a path on any system, or a Proxmox volume, `STORAGE:NAME`.
     pub(super) fn find(&self, source: &Path, location: &str) -> Option<PathBuf> {
-        if source.starts_with("/etc/pve")
-            && let Some(path) = proxmox_path(location)
-        {
-            return Some(path);
-        }
         let relative = location
             .split_once(':')
             .map_or(location, |(_, name)| name)
@@ -48,11 +43,43 @@ impl Lookup {
             name.to_owned(),
             format!("{name}.raw"),
         ];
-        let roots = self.roots(source);
-        let mut paths = candidates
+        let is_disk = |path: &PathBuf| path.exists() && !path.is_dir();
+        let below = |root: &Path| {
+            candidates
+                .iter()
+                .map(|candidate| root.join(candidate.trim_start_matches('/')))
+                .find(is_disk)
+        };
+        self.directories
             .iter()
-            .flat_map(|candidate| roots.iter().map(move |root| root.join(candidate)));
-        paths.find(|path| path.exists() && !path.is_dir())
+            .find_map(|directory| below(directory))
+            .or_else(|| source.starts_with("/etc/pve").then(|| proxmox_path(location))?)
+            .or_else(|| below(source.parent()?))
+            .or_else(|| Some(PathBuf::from(location)).filter(|path| path.is_absolute() && is_disk(path)))
+    }
+
+    /// A file beside the configuration may be an old copy, and the one at its path may be another VM's.
+    pub(super) fn check_unambiguous(&self, location: &str, found: &Path) -> Result<(), ImportError> {
+        let named = Path::new(location);
+        let is_chosen = self
+            .directories
+            .iter()
+            .any(|directory| found.starts_with(directory));
+        if !is_chosen
+            && named.is_absolute()
+            && named.exists()
+            && named.canonicalize()? != found.canonicalize()?
+        {
+            return Err(ImportError::unusable(
+                format!(
+                    "both `{}` and `{}` could be the VM's file",
+                    named.display(),
+                    found.display()
+                ),
+                "choose one with --search-dir or --disk NAME=FILE",
+            ));
+        }
+        Ok(())
     }
 
     /// The files that belong to a loose OVF descriptor.

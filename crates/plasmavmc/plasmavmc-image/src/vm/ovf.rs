@@ -162,6 +162,9 @@ fn add_nic(it: &mut Definition, system: Node<'_, '_>, item: Node<'_, '_>) -> Res
         .or(virtualbox("type").filter(|kind| *kind == "virtio"))
         .or(field(item, "ResourceSubType"));
     let mac = field(item, "Address").or(virtualbox("MACAddress"));
+    if field(item, "AutomaticAllocation") == Some("false") {
+        it.lose(format!("that nic{} is disconnected", index + 1));
+    }
     it.add_nic(
         &format!("nic{}", index + 1),
         model.unwrap_or("e1000"),

@@ -44,7 +44,7 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
             let is_key = |key: &str| {
                 key.trim()
                     .bytes()
-                    .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-' | b'.'))
+                    .all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte))
             };
             let (key, value) = line
                 .split_once(':')

@@ -222,6 +222,15 @@ impl<'a> Source<'a> {
                 "use one of those names",
             ));
         }
+        let mut unreadable = it.unreadable.iter();
+        if let Some((name, why)) =
+            unreadable.find(|(name, _)| !lookup.files.contains_key(*name) && !lookup.skipped.contains(*name))
+        {
+            return Err(ImportError::unusable(
+                printable(&format!("disk {name} has {why}")),
+                "convert it with `qemu-img` and give the result with --disk NAME=FILE, or leave it out with --skip-disk NAME",
+            ));
+        }
         for name in lookup.files.keys() {
             it.files.entry(name.clone()).or_insert(Reference {
                 location: String::new(),
@@ -255,11 +264,7 @@ impl<'a> Source<'a> {
             .map(|lookup| lookup.roots(&self.path))
             .unwrap_or_default();
         let disk = match (self.lookup.and_then(|lookup| lookup.files.get(name)), container) {
-            (Some(path), _) => {
-                let format = local::format_by_ending(path)
-                    .or(reference.format.filter(|format| *format == DiskFormat::Raw));
-                LocalDisk::open(path, format, None)?
-            }
+            (Some(path), _) => LocalDisk::open(path, replacement_format(path, reference.format)?, None)?,
             (None, Container::Vma(header)) => {
                 let device = match name {
                     UEFI_VARIABLES => "efidisk0",
@@ -291,6 +296,9 @@ impl<'a> Source<'a> {
                 else {
                     return Ok(None);
                 };
+                if let (Container::Host, Some(lookup)) = (&*container, self.lookup) {
+                    lookup.check_unambiguous(&reference.location, &path)?;
+                }
                 // Only a format that the source's host has declared can be trusted with references.
                 let is_trusted = matches!(container, Container::Host) && reference.format.is_some();
                 let own = matches!(container, Container::Host).then(|| path.clone());
@@ -380,6 +388,10 @@ impl<'a> Source<'a> {
                     };
                     return Err(short.in_file(&path.display()));
                 }
+                // A member of a RAID can begin with a partition table larger than itself, so a known size decides.
+                if local.format == DiskFormat::Raw && *size != disk.size_bytes {
+                    local::check_raw(path).map_err(|error| error.in_file(&path.display()))?;
+                }
                 if !files.insert(path.canonicalize()?) {
                     return Err(ImportError::unusable(
                         format!("two disks would be read from `{}`", path.display()),
@@ -389,6 +401,13 @@ impl<'a> Source<'a> {
             }
             disk.size_bytes = input.map_or(disk.size_bytes, |(_, size)| *size);
             self.job.check_disk_size(disk.size_bytes)?;
+        }
+        if files
+            .iter()
+            .chain([&self.path])
+            .any(|path| Path::new(&format!("{}.lck", path.display())).exists())
+        {
+            it.warn("VMware has locked the VM; if it is running, the copy of its disks is inconsistent");
         }
         it.vm.name = printable(&it.vm.name);
         if it.vm.uefi && !self.inputs.contains_key(UEFI_VARIABLES) {
@@ -405,6 +424,10 @@ impl<'a> Source<'a> {
     /// # Errors
     /// If the data is damaged.
     pub fn load(self) -> Result<(Description, Stream), ImportError> {
+        let mut stream = Stream::default();
+        for (_, path) in self.files() {
+            stream.watch(path);
+        }
         let devices: Vec<u8> = self
             .inputs
             .values()
@@ -456,11 +479,29 @@ impl<'a> Source<'a> {
             file.write_all(&bytes)?;
             contents.push(vec![Extent::whole(&path, bytes.len() as u64)]);
         }
-        let mut stream = Stream::default();
         for (part, extents) in vm.parts().into_iter().zip(contents) {
             stream.push(part.start, extents);
         }
         Ok((vm, stream))
+    }
+}
+
+/// The format of a file that the user gives for a disk, which may be a copy or a conversion.
+fn replacement_format(path: &Path, declared: Option<DiskFormat>) -> Result<Option<DiskFormat>, ImportError> {
+    match (local::format_by_ending(path), declared) {
+        (None, _) if !path.is_file() => Ok(declared),
+        (None, Some(DiskFormat::Raw)) => match detect(&local::open_file(path, None)?.0)? {
+            Content::Disk(format) if format != DiskFormat::Raw => Err(ImportError::unusable(
+                format!(
+                    "`{}` looks like {}, but the configuration says raw",
+                    path.display(),
+                    format.name()
+                ),
+                "rename it so that its ending is its format, such as .raw or .qcow2",
+            )),
+            _ => Ok(declared),
+        },
+        (ending, _) => Ok(ending),
     }
 }
 

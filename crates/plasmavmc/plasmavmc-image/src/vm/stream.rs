@@ -6,11 +6,12 @@
 //!
 //! Each part begins at a multiple of 1 MiB, and the gaps are zero. On the wire, the whole has the sparse encoding.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use super::{Description, firmware};
 use crate::ImportError;
@@ -111,10 +112,19 @@ impl Extent {
 pub struct Stream {
     extents: VecDeque<Extent>,
     open: Option<(Arc<Path>, File)>,
+    watched: BTreeMap<Box<Path>, Option<SystemTime>>,
 }
 
 impl Stream {
+    /// The stream fails at its end if this file has changed, or a VM has opened it.
+    pub(super) fn watch(&mut self, path: &Path) {
+        self.watched.entry(path.into()).or_insert_with(|| modified(path));
+    }
+
     pub(super) fn push(&mut self, start: u64, extents: Vec<Extent>) {
+        for extent in &extents {
+            self.watch(&extent.file);
+        }
         self.extents.extend(extents.into_iter().map(|extent| Extent {
             start: start + extent.start,
             ..extent
@@ -148,8 +158,25 @@ impl Stream {
             }
             self.extents.pop_front();
         }
+        for (path, before) in &self.watched {
+            crate::local::open_file(path, None).map_err(io::Error::other)?;
+            if modified(path) != *before {
+                return Err(io::Error::other(format!(
+                    "`{}` changed while it was read; shut its VM down first",
+                    path.display()
+                )));
+            }
+        }
         Ok(None)
     }
+}
+
+fn modified(path: &Path) -> Option<SystemTime> {
+    path.metadata()
+        .ok()
+        .filter(std::fs::Metadata::is_file)?
+        .modified()
+        .ok()
 }
 
 #[cfg(target_os = "linux")]

@@ -145,6 +145,9 @@ fn add_devices(it: &mut Definition, vmx: &Settings) -> Result<(), String> {
             let network = ["networkname", "dvs.portgroupid", "vnet", "connectiontype"]
                 .into_iter()
                 .find_map(of);
+            if of("startconnected").is_some_and(|flag| flag.eq_ignore_ascii_case("false")) {
+                it.lose(format!("that {device} is disconnected"));
+            }
             it.add_nic(
                 device,
                 of("virtualdev").unwrap_or("vlance"),

@@ -26,6 +26,7 @@ const NODE: Size = Size {
     ..SMALL
 };
 const GPU: [&str; 2] = ["0000:01:00.0", "0000:01:00.1"];
+const XHCI: &str = "0000:03:00.0";
 const DISK: &str = "0000:02:00.0";
 
 pub(crate) fn of_host() -> Vec<HostDevice> {
@@ -33,6 +34,7 @@ pub(crate) fn of_host() -> Vec<HostDevice> {
         address: address.to_owned(),
         id: "1234:0001".to_owned(),
         iommu_group,
+        controller: (address == "1-2").then(|| XHCI.to_owned()),
         unavailable: (address == DISK).then(|| "the host uses its disk sda".to_owned()),
         ..HostDevice::default()
     };
@@ -40,6 +42,7 @@ pub(crate) fn of_host() -> Vec<HostDevice> {
         (GPU[0], Some(1)),
         (GPU[1], Some(1)),
         (DISK, Some(2)),
+        (XHCI, Some(3)),
         ("1-2", None),
     ]
     .map(device)
@@ -89,6 +92,10 @@ async fn a_device_has_one_vm_of_an_allowed_project() {
         .create_device_mapping(&name("stick"), config(&["1-2"]))
         .await
         .unwrap();
+    refused(
+        client.create_device_mapping(&name("usb"), config(&[XHCI])).await,
+        "already in a mapping",
+    );
 
     let other = Node::Project(cluster.world.project("other").unwrap());
     let stranger = cluster.client(&server, &cluster.user("sam", Role::Admin, other));

@@ -62,16 +62,20 @@ pub async fn import(
     body: &mut BodyDataStream,
 ) -> Result<VmImport, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.create", project)?;
-    // The CLI begins with a dry run under the same key, which must find the import of an earlier attempt.
-    let mut request = query.clone();
-    request.dry_run = false;
-    let once = scope.once(key, "import_vm", &request)?;
-    if let Some(earlier) = once.earlier().await? {
-        return Ok(earlier);
-    }
     // Whoever may not bring an image may not bring a disk.
     app.in_project(ctx, "vmc.projectimage.import", project)?;
     let (source, upload) = Upload::open(app, body, query.sparse).await?;
+    // The CLI begins with a dry run under the same key, which must find the import of an earlier attempt.
+    let mut request = query.clone();
+    request.dry_run = false;
+    let once = scope.once(
+        key,
+        "import_vm",
+        &(request, &source.name, &source.uuid, &source.disks),
+    )?;
+    if let Some(earlier) = once.earlier().await? {
+        return Ok(earlier);
+    }
     if source.disks.len() > 1 {
         app.in_project(ctx, "vmc.volume.create", project)?;
     }

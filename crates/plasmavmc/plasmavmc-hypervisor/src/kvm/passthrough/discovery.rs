@@ -93,6 +93,15 @@ fn usb(root: &Path, port: String, used: &HostUse) -> Option<HostDevice> {
             .to_owned(),
         driver: link_name(path.join(format!("{port}:1.0/driver"))).unwrap_or_default(),
         iommu_group: None,
+        controller: path.canonicalize().ok().and_then(|path| {
+            let mut parents = path.iter().rev();
+            Some(
+                parents
+                    .find(|name| root.join(PCI).join(name).join("class").exists())?
+                    .to_str()?
+                    .to_owned(),
+            )
+        }),
         unavailable: used.of(&path),
         address: port,
     })

@@ -1,6 +1,6 @@
 //! Finds the host's PCI and USB devices, and takes them from the host for a guest.
 //!
-//! A PCI device stays bound to `vfio-pci` after its guest has stopped, so the host never scans a disk that a guest has written.
+//! A PCI device stays bound to `vfio-pci` until the node reboots, so that the host does not scan a stopped guest's disks.
 
 mod discovery;
 mod host_use;
