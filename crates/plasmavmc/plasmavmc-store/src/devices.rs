@@ -79,6 +79,7 @@ pub(crate) fn claims_of(spec: &VmSpec, node: &Name) -> Vec<DeviceClaim> {
         device: Device {
             node: node.clone(),
             functions: held.functions.clone().into_iter().collect(),
+            controller: None,
         },
         released_after: None,
     };

@@ -262,7 +262,13 @@ fn validated(
 fn check_users(inventory: &Inventory, name: &str, after: Option<&Mapping>) -> Result<(), ApiError> {
     let is_affected = |vm: &&VmRecord| {
         let keeps = |device| {
-            after.is_some_and(|after| after.is_offered_to(vm.project_id) && after.devices.contains(device))
+            after.is_some_and(|after| {
+                after.is_offered_to(vm.project_id)
+                    && after
+                        .devices
+                        .iter()
+                        .any(|kept| (&kept.node, &kept.functions) == (&device.node, &device.functions))
+            })
         };
         vm.device_claims
             .iter()
