@@ -261,7 +261,7 @@ fn validated(
 /// A change must not leave a VM with a device that it could no longer get.
 fn check_users(inventory: &Inventory, name: &str, after: Option<&Mapping>) -> Result<(), ApiError> {
     let is_affected = |vm: &&VmRecord| {
-        let keeps = |device| {
+        let keeps = |device: &Device| {
             after.is_some_and(|after| {
                 after.is_offered_to(vm.project_id)
                     && after
