@@ -219,7 +219,10 @@ impl LocalDisk {
         let entries: Vec<MapEntry> = report(&["map"], self.format, self.path())
             .map_err(|error| error.in_file(&self.path().display()))?;
         let mut extents = Vec::new();
-        for entry in entries.into_iter().filter(|entry| !entry.zero) {
+        // QEMU reports what a truncated file lacks as zeros. The tables of a qcow2 file have been checked.
+        let has_data =
+            |entry: &MapEntry| !entry.zero || (entry.offset.is_some() && self.format != DiskFormat::Qcow2);
+        for entry in entries.into_iter().filter(has_data) {
             let Some((offset, (file, end))) = entry.offset.zip(self.layers.get(entry.depth)) else {
                 return Ok(None);
             };

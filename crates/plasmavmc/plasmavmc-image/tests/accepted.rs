@@ -31,7 +31,7 @@ fn every_packing_is_removed() {
     let fixture = Fixture::new();
     fixture.sh("qemu-img convert -O qcow2 disk.raw disk.qcow2
         qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw disk.vmdk
-        echo '<?xml version=\"1.0\"?><Envelope/>' > vm.ovf; echo 'SHA256(vm.ovf)= 00' > vm.mf
+        echo '<?xml version=\"1.0\"?><Envelope/>' > vm.ovf; sha256sum --tag vm.ovf > vm.mf
         head -c 300000 disk.qcow2 > one; tail -c +300001 disk.qcow2 > two");
     for (script, layers) in [
         ("xz < disk.qcow2 > out", "xz qcow2"),

@@ -78,7 +78,7 @@ fn a_proxmox_vm_keeps_its_disks_uefi_variables_and_tpm() {
     fixture.sh("qemu-img create -f qcow2 -F raw -b disk.raw vm-100-disk-0.qcow2
         cp vm-100-disk-0.qcow2 vm-100-disk-1; cp /usr/share/OVMF/OVMF_VARS.fd vm-100-disk-2
         truncate -s 4M vm-100-disk-1 vm-100-disk-2 vm-100-disk-3
-        swtpm chardev --tpm2 --tpmstate backend-uri=file://$PWD/vm-100-disk-3 --fd 3 --flags not-need-init,startup-clear --terminate 3</dev/null");
+        : | swtpm chardev --tpm2 --tpmstate backend-uri=file://$PWD/vm-100-disk-3 --fd 3 --flags not-need-init,startup-clear 3<&0");
     fs::write(
         fixture.path("100.conf"),
         format!("\u{feff}{}", PROXMOX.replace('\n', "\r\n")),
@@ -100,7 +100,7 @@ fn a_proxmox_vm_keeps_its_disks_uefi_variables_and_tpm() {
     );
     assert!(parts[3].len() > 500);
     fs::write(fixture.path("tpm2-00.permall"), &parts[3]).unwrap();
-    fixture.sh("swtpm chardev --tpm2 --tpmstate dir=. --fd 3 --flags not-need-init,startup-clear --terminate 3</dev/null");
+    fixture.sh(": | swtpm chardev --tpm2 --tpmstate dir=. --fd 3 --flags not-need-init,startup-clear 3<&0");
 
     fixture.sh("cp /usr/share/OVMF/OVMF_VARS_4M.ms.fd vm-100-disk-2");
     assert!(fixture.vm("100.conf").0.secure_boot);
@@ -185,8 +185,13 @@ fn a_libvirt_disk_is_read_in_every_format_unless_it_is_cut_or_in_use() {
             vm.memory_bytes == Some(1_000_000_000) && parts[0] == fixture.read("disk.raw"),
             "{script}"
         );
-        fixture.sh("truncate -s $(($(stat -c %s out) / 2)) out");
-        fixture.assert_vm_rejected("a.xml", "out`: ");
+        // Some writers pad their files with zeros, whose loss does no harm.
+        let size = fixture.read("out").iter().rposition(|byte| *byte != 0).unwrap();
+        for length in [size - 1100, size / 2] {
+            println!("{script}, cut to {length} of {size} bytes");
+            fixture.sh(&format!("truncate -s {length} out"));
+            fixture.assert_vm_rejected("a.xml", "out`: ");
+        }
     }
     let lookup = Lookup {
         files: [("vda".to_owned(), fixture.path("disk.raw"))].into(),
