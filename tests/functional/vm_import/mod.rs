@@ -50,10 +50,13 @@ impl Test<'_> {
     }
 
     fn guest_prints(&self, script: &str, expected: &[&str]) -> Result<()> {
-        let output = wait::until_ok(script, BOOT_S, || {
-            self.hearth("vm exec web -- sh -ec").arg(script).ok()
-        })?;
-        output.says(expected).map(drop)
+        wait::until_ok(script, BOOT_S, || {
+            self.hearth("vm exec web -- sh -ec")
+                .arg(script)
+                .ok()?
+                .says(expected)
+                .map(drop)
+        })
     }
 
     fn boots_as_itself(&self) -> Result<()> {
