@@ -133,8 +133,6 @@ fn hot_plugs_and_migrates(test: &Test<'_>) -> Result<()> {
 }
 
 fn is_exported(test: &Test<'_>) -> Result<()> {
-    // Compressing the root disk would take an unoptimised build long, and the guest runs from memory.
-    test.guest_prints("blkdiscard -l 34603008 /dev/vda", &[])?;
     test.hearth("vm export web").ok()?;
     test.sh("tar -xf web.ova; sha256sum -c web.mf; qemu-img compare sata.raw web-disk3.vmdk")?;
     test.hearth("vm import web.ova --name copy --nic-model vmxnet3 --disk-bus pvscsi")
@@ -143,7 +141,11 @@ fn is_exported(test: &Test<'_>) -> Result<()> {
     test.hearth("vm start copy --wait-for running").ok()?;
     test.hearth("volume download copy-disk2 copy.raw").ok()?;
     test.sh("[ $(head -n 1 copy.raw) = written ]")?;
-    test.hearth("vm stop copy --force --wait").ok().map(drop)
+    test.hearth("vm stop copy --force --wait").ok()?;
+    test.hearth("volume detach copy-disk2 --wait").ok()?;
+    let buses = &test.0.json("vm show copy")?["settings"]["volume_buses"];
+    ensure!(*buses == json!(["sata"]), "the other volume has moved: {buses}");
+    Ok(())
 }
 
 #[test]
