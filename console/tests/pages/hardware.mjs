@@ -16,7 +16,11 @@ export async function run(t) {
     await ui.submit('Import', { [field]: fileOf('web.ova', await readFile(await download.path())) });
     await ui.shows('a VM of this cluster has that UUID');
     await t.page.keyboard.press('Escape');
-    await ui.act('Hardware', 'moved', 'Save', { 'NIC model': 'vmxnet3', 'Volume buses': 'scsi', 'cloud-init drive': true });
+    await ui.act('Hardware', 'moved', 'Save', {
+      'NIC model': 'vmxnet3',
+      'Volume buses': 'scsi',
+      'cloud-init drive': true,
+    });
     await ui.finished('Update moved');
     const { settings } = await t.json('vm', 'show', 'moved');
     assert.deepEqual([settings.nic_model, settings.volume_buses, !settings.no_cloud_init], ['vmxnet3', ['scsi'], true]);

@@ -33,19 +33,37 @@ export function Devices() {
   return (
     <Page
       title="Passthrough"
-      actions={<Button variant="primary" icon={Plus} permission={permission} onClick={() => openForm(MappingForm, {})}>Create device mapping</Button>}
+      actions={
+        <Button variant="primary" icon={Plus} permission={permission} onClick={() => openForm(MappingForm, {})}>
+          Create device mapping
+        </Button>
+      }
     >
       <Table
         label="device mappings"
         query={mappings}
         rowKey={({ name }) => name}
         rowActions={actions}
-        empty={{ icon: Cpu, title: 'No device mappings', description: 'A mapping offers PCI, GPU or USB devices to projects under a name.' }}
+        empty={{
+          icon: Cpu,
+          title: 'No device mappings',
+          description: 'A mapping offers PCI, GPU or USB devices to projects under a name.',
+        }}
         columns={[
           { header: 'Name', value: ({ name }) => name },
           { header: 'Free', value: ({ free, total }) => `${free} of ${total}` },
-          { header: 'Devices', secondary: true, cell: ({ config, states }) => <Chips items={config.devices?.map((device, index) => `${deviceText(device)}: ${states[index]}`)} /> },
-          { header: 'Projects', secondary: true, cell: ({ config }) => (config.all_projects ? 'All' : <Chips items={config.projects} />) },
+          {
+            header: 'Devices',
+            secondary: true,
+            cell: ({ config, states }) => (
+              <Chips items={config.devices?.map((device, index) => `${deviceText(device)}: ${states[index]}`)} />
+            ),
+          },
+          {
+            header: 'Projects',
+            secondary: true,
+            cell: ({ config }) => (config.all_projects ? 'All' : <Chips items={config.projects} />),
+          },
         ]}
       />
       <Section title="Devices of the nodes" description="All devices of an IOMMU group go to the same VM.">

@@ -11,8 +11,14 @@ export const hostDevicesQuery = queryOptions({
     const ofNode = async (node: string) => {
       const { devices = [] } = await unwrap(vmc.GET('/v1/nodes/{node}/host', { params: { path: { node } } }));
       return devices.map((device) => {
-        const group = device.iommu_group == null ? [device] : devices.filter((other) => other.iommu_group === device.iommu_group);
-        return { ...device, node, addresses: group.map(({ address }) => address), isUsable: group.every((one) => !one.unavailable) };
+        const group =
+          device.iommu_group == null ? [device] : devices.filter((other) => other.iommu_group === device.iommu_group);
+        return {
+          ...device,
+          node,
+          addresses: group.map(({ address }) => address),
+          isUsable: group.every((one) => !one.unavailable),
+        };
       });
     };
     return (await Promise.all(nodes.map(({ name }) => ofNode(name)))).flat();

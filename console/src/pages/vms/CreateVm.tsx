@@ -33,7 +33,15 @@ import {
 } from '../../kit';
 import { formatBytes, MIB } from '../../lib/format';
 import { Placement } from './Placement';
-import { deviceMappingsQuery, imagesQuery, isIso, names, networksQuery, placementGroupsQuery, useSecurityGroups } from './queries';
+import {
+  deviceMappingsQuery,
+  imagesQuery,
+  isIso,
+  names,
+  networksQuery,
+  placementGroupsQuery,
+  useSecurityGroups,
+} from './queries';
 import { track, vmPage } from './vm';
 import {
   createRequest,
@@ -113,7 +121,7 @@ function CreateForm({
       network: '',
       securityGroups: ['default'],
       placementGroups: [],
-    devices: [],
+      devices: [],
       sshKeys: profileKeys,
       userData: '',
       labels: [],

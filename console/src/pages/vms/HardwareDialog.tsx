@@ -37,17 +37,42 @@ export function HardwareDialog({ vm, onClose }: VmDialogProps) {
       submitLabel="Save"
       onClose={onClose}
       disabled={Object.values(settings).every((value) => value === undefined)}
-      cli={command(vm, ['vm', 'update', vm.name], flag('disk-bus', settings.disk_bus), flag('nic-model', settings.nic_model),
-        flag('volume-bus', changed('volumes', buses)), flag('device', settings.devices), flag('no-devices', settings.devices?.length === 0),
-        changed('cloudInit', `--cloud-init=${values.cloudInit}`))}
-      onSubmit={() => track(vm, `Update ${vm.name}`, vmc.PATCH('/v1/projects/{project}/vms/{vm}', { ...about(vm), body: { settings } as unknown as Vmc['VmUpdate'] }))}
+      cli={command(
+        vm,
+        ['vm', 'update', vm.name],
+        flag('disk-bus', settings.disk_bus),
+        flag('nic-model', settings.nic_model),
+        flag('volume-bus', changed('volumes', buses)),
+        flag('device', settings.devices),
+        flag('no-devices', settings.devices?.length === 0),
+        changed('cloudInit', `--cloud-init=${values.cloudInit}`),
+      )}
+      onSubmit={() =>
+        track(
+          vm,
+          `Update ${vm.name}`,
+          vmc.PATCH('/v1/projects/{project}/vms/{vm}', {
+            ...about(vm),
+            body: { settings } as unknown as Vmc['VmUpdate'],
+          }),
+        )
+      }
     >
       <FieldRow>
         <SelectField label="Root disk bus" options={BUSES} {...bind('bus')} />
         <SelectField label="NIC model" options={MODELS} {...bind('model')} />
       </FieldRow>
-      <TextField label="Volume buses" required hint="In the order of attachment; the last applies to all further volumes." {...bind('volumes')} />
-      <TextField label="Passthrough devices" hint={`One name for each device. Offered: ${offered?.join(', ') || 'none'}.`} {...bind('devices')} />
+      <TextField
+        label="Volume buses"
+        required
+        hint="In the order of attachment; the last applies to all further volumes."
+        {...bind('volumes')}
+      />
+      <TextField
+        label="Passthrough devices"
+        hint={`One name for each device. Offered: ${offered?.join(', ') || 'none'}.`}
+        {...bind('devices')}
+      />
       <Checkbox label="cloud-init drive" {...bind('cloudInit')} />
     </FormDialog>
   );

@@ -15,7 +15,11 @@ export function ImportDialog({ project, onClose }: { project: string } & Closabl
     openDialog((close) => (
       <Dialog title={`Imported ${name}`} description="Shut its original down before you start it." onClose={close}>
         <div className="dialog-body">
-          {warnings.map((text) => <p key={text}><Message text={text} /></p>)}
+          {warnings.map((text) => (
+            <p key={text}>
+              <Message text={text} />
+            </p>
+          ))}
         </div>
       </Dialog>
     ));
@@ -27,12 +31,29 @@ export function ImportDialog({ project, onClose }: { project: string } & Closabl
       submitLabel="Import"
       onClose={onClose}
       onSubmit={submit}
-      cli={cli('vm', 'import', flag('name', name), flag('network', networks), flag('new-identity', newIdentity), flag('project', project), operands(file?.name ?? ''))}
+      cli={cli(
+        'vm',
+        'import',
+        flag('name', name),
+        flag('network', networks),
+        flag('new-identity', newIdentity),
+        flag('project', project),
+        operands(file?.name ?? ''),
+      )}
     >
       <FileField label="OVA or Proxmox backup" required {...bind('file')} />
       <NameField {...bind('name')} />
-      <TextField label="Networks" placeholder="vmbr0=lan, vmbr1=none" hint="A VM with several NICs needs a network for each." {...bind('networks')} />
-      <Checkbox label="New UUID and MAC addresses" hint="For a copy that runs beside its original." {...bind('newIdentity')} />
+      <TextField
+        label="Networks"
+        placeholder="vmbr0=lan, vmbr1=none"
+        hint="A VM with several NICs needs a network for each."
+        {...bind('networks')}
+      />
+      <Checkbox
+        label="New UUID and MAC addresses"
+        hint="For a copy that runs beside its original."
+        {...bind('newIdentity')}
+      />
       {transfer.progress}
     </FormDialog>
   );

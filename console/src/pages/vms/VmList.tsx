@@ -47,10 +47,14 @@ export function VmList() {
     <Page
       title="Virtual machines"
       actions={
-        <><Button icon={Upload} permission="vmc.vm.create" onClick={() => openForm(ImportDialog, { project })}>Import VM</Button>
-<LinkButton to={`/projects/${project}/new-vm`} variant="primary" icon={Plus} permission="vmc.vm.create">
-          Create VM
-        </LinkButton></>
+        <>
+          <Button icon={Upload} permission="vmc.vm.create" onClick={() => openForm(ImportDialog, { project })}>
+            Import VM
+          </Button>
+          <LinkButton to={`/projects/${project}/new-vm`} variant="primary" icon={Plus} permission="vmc.vm.create">
+            Create VM
+          </LinkButton>
+        </>
       }
     >
       <Table

@@ -65,7 +65,13 @@ export function useVmActions() {
       { label: 'Migrate', icon: ArrowRightLeft, permission: 'vmc.vm.start', run: open(MigrateDialog) },
       { label: 'Clone', icon: Copy, permission: 'vmc.vm.create', run: open(CloneDialog) },
       { label: 'Hardware', icon: Cpu, permission: 'vmc.vm.update', run: open(HardwareDialog) },
-      { label: 'Export as OVA', icon: Download, permission: 'vmc.vm.backup', run: () => downloadFile(serviceUrl('plasmavmc', `/v1/projects/${vm.project}/vms/${vm.name}/export`), `${vm.name}.ova`) },
+      {
+        label: 'Export as OVA',
+        icon: Download,
+        permission: 'vmc.vm.backup',
+        run: () =>
+          downloadFile(serviceUrl('plasmavmc', `/v1/projects/${vm.project}/vms/${vm.name}/export`), `${vm.name}.ova`),
+      },
       vm.rescue_image
         ? { label: 'Leave rescue mode', icon: LifeBuoy, ...power('unrescue'), permission: 'vmc.vm.create' }
         : { label: 'Rescue', icon: LifeBuoy, permission: 'vmc.vm.create', run: open(RescueDialog) },
