@@ -1,6 +1,8 @@
 //! Features, used as the documentation describes them.
 
 pub(crate) mod address;
+pub(crate) mod backup_files;
+pub(crate) mod backup_options;
 pub(crate) mod backups;
 pub(crate) mod bad_input;
 pub(crate) mod baseline;
@@ -28,6 +30,7 @@ pub(crate) mod nixos;
 pub(crate) mod old_data;
 pub(crate) mod openapi;
 mod os_update;
+pub(crate) mod overcommit;
 pub(crate) mod package;
 pub(crate) mod rack;
 mod reboot;

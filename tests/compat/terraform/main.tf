@@ -65,6 +65,16 @@ resource "hearth_security_group" "web" {
   ]
 }
 
+resource "hearth_backup_schedule" "snapshots" {
+  project   = local.project
+  name      = "snapshots"
+  schedule  = "yearly 02:30"
+  snapshot  = true
+  labels    = { snapshots = "yes" }
+  keep_last = 3
+  enabled   = false
+}
+
 resource "hearth_placement_group" "spread" {
   project = local.project
   name    = "spread"

@@ -31,6 +31,7 @@ const RESOURCES: &[(&str, &str)] = &[
     ("hearth_ip_pool.public", "public"),
     ("hearth_load_balancer.web", "shop/balancer"),
     ("hearth_network.backend", "shop/backend"),
+    ("hearth_backup_schedule.snapshots", "shop/snapshots"),
     ("hearth_placement_group.spread", "shop/spread"),
     ("hearth_project.shop", "shop"),
     ("hearth_quota.shop", "shop"),

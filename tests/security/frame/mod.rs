@@ -60,6 +60,7 @@ fn every_route_is_audited_and_bounded() -> Result<()> {
 fn every_stream_ends_at_every_revocation() -> Result<()> {
     Platform::scenario(NEEDS, |platform| {
         let key = start(platform)?;
+        hearth_tests::backup_target::directory(platform, "nas")?;
         let noise = platform.sandbox().path().join("noise");
         Cmd::new("dd")
             .words("if=/dev/urandom bs=1M count=24")
@@ -68,6 +69,8 @@ fn every_stream_ends_at_every_revocation() -> Result<()> {
         for words in [
             "project create shop",
             "vm create web --image tiny --cpus 1 --memory 128MiB --wait-for guest",
+            "vm create blank --disk 1GiB --no-start --wait",
+            "backup create blank --wait",
             "volume create down --size 1GiB --wait",
             "volume create up --size 8MiB --wait",
             "volume create noise --size 24MiB --wait",

@@ -27,12 +27,14 @@ SHOP = "/v1/projects/shop"
 VM = f"{SHOP}/vms/web"
 ZONE = "/v1/zones/shop.hearth.internal"
 NODE = ok("GET", "/v1/nodes")["items"][0]["name"]
+BACKUP = ok("GET", f"{SHOP}/backups")["items"][0]["id"]
 POLICY_VIOLATION = (1008).to_bytes(2, "big")
 
 WEBSOCKETS = {"open_console": f"{VM}/console", "open_vnc": f"{VM}/vnc", "back_up_vm": f"{VM}/backup?volume=noise&name=USER"}
 DOWNLOADS = {
     "follow_events": f"{SHOP}/events",
     "download_volume": f"{SHOP}/volumes/down/contents",
+    "download_backup": f"{SHOP}/backups/{BACKUP}/contents",
     "read_guest_file": f"{VM}/file?path=/dev/zero",
 }
 UPLOADS = {
@@ -149,7 +151,7 @@ def check(user, token, revoke, prefix="/"):
     print(f"{user}: all streams ended in {elapsed:.1f} s")
     assert elapsed < LIMIT_S
     recorded = {record.get("operation") for record in records(f"actor={user}&result=success")}
-    assert recorded >= {*WEBSOCKETS, "start_exec", "download_volume", "read_guest_file"}, recorded
+    assert recorded >= {*WEBSOCKETS, "start_exec", "download_volume", "download_backup", "read_guest_file"}, recorded
 
 
 def revocation(kind):

@@ -61,7 +61,7 @@ pub(crate) static PARTS: &[Part] = &[
     tests("disasters", TEST, "test(/^functional::(disasters|restore|rescue)::/)"),
     tests("machines", TEST, "test(/^functional::(machines|stores|health)::/)"),
     tests("ceph", TEST, "test(/^functional::ceph::/)"),
-    tests("storage", TEST, "test(/^functional::(backups|snapshots|volumes|volume_contents|images)::/)"),
+    tests("storage", TEST, "test(/^functional::(backups|backup_files|backup_options|snapshots|volumes|volume_contents|images)::/)"),
     tests("networks", TEST, "test(/^functional::(lan|networking|tunnels|host|terraform)::/)"),
     tests("guests", TEST, "test(/^functional::(cloud_image|life_cycle|install|guest_agent|vm_update)::/)"),
     tests("end-to-end", TEST, "package(hearth-tests)"),

@@ -68,6 +68,12 @@ pub(crate) struct BenchArgs {
     /// The command line of the platform that runs, for `vm`.
     #[arg(long, default_value = "target/release/hearth")]
     hearth: PathBuf,
+    /// The parts of `vm` to run.
+    #[arg(long, value_delimiter = ',', default_value = "start,throughput,backup")]
+    parts: Vec<vm::Part>,
+    /// Disk sizes of snapshots and backups, for `vm`, in ascending order.
+    #[arg(long, value_delimiter = ',', default_value = "1,10", value_parser = clap::value_parser!(u32).range(1..=10))]
+    gib: Vec<u32>,
     /// The etcd to compare with: Debian's, or one built from source.
     #[arg(long, default_value = "etcd")]
     etcd: PathBuf,
@@ -107,8 +113,8 @@ enum What {
     Flaredb,
     /// Decisions of PlasmaVMC's scheduler; only --seconds counts.
     Scheduler,
-    /// A VM's start, disk and network beside bare QEMU, and its snapshots, on the cluster that runs here. Needs root and
-    /// 12 GiB of disk; only --rounds and --hearth count.
+    /// A VM's start, disk and network beside bare QEMU, its snapshots, and its backups beside restic, on the cluster that
+    /// runs here. Needs root and 22 GiB of disk; only --rounds, --hearth, --dir, --parts and --gib count.
     Vm,
 }
 
@@ -168,7 +174,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
         What::Firewall => firewall(),
         What::Flaredb => flaredb::run(args, &with_etcd(args)?),
         What::Scheduler => scheduler::run(args.seconds()),
-        What::Vm => vm::run(&args.hearth, args.rounds()),
+        What::Vm => vm::run(args),
     }
 }
 

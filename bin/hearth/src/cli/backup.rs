@@ -6,13 +6,20 @@ use clap::{ArgGroup, Args, Subcommand};
 use hearth_types::Name;
 
 use super::Wait;
-use super::values::pair;
+use super::values::{pair, size};
 
 #[derive(Subcommand)]
 pub(crate) enum Backup {
-    /// Back up a running or stopped VM, with its settings, volumes and firmware state
+    /// Back up a running or stopped VM, with its settings, volumes and firmware state, or a database
     Create {
-        vm: String,
+        #[arg(required_unless_present = "database")]
+        vm: Option<String>,
+        /// Back up this database of the project instead of a VM
+        #[arg(long, conflicts_with_all = ["vm", "exclude_volume"])]
+        database: Option<String>,
+        /// Leave out this data volume (repeatable)
+        #[arg(long, value_name = "VOLUME")]
+        exclude_volume: Vec<String>,
         /// Backup target (default: the project's only one)
         #[arg(long)]
         target: Option<String>,
@@ -39,6 +46,19 @@ pub(crate) enum Backup {
     },
     /// Show a backup
     Show(BackupRef),
+    /// List the file systems in a VM's backup, or one of their directories (needs guestfish)
+    Files {
+        #[command(flatten)]
+        backup: BackupRef,
+        /// Absolute path of a directory in the guest (default: list the file systems)
+        #[arg(value_parser = guest_path)]
+        path: Option<String>,
+        /// Read this file system, such as /dev/sdb1 (default: the guest's operating system, mounted as in its fstab)
+        #[arg(long, value_name = "DEVICE", requires = "path", value_parser = device)]
+        filesystem: Option<String>,
+    },
+    /// Download a file, a directory, a raw disk or a database from a backup
+    Download(Download),
     /// Delete a backup; other backups stay complete
     Delete(BackupRef),
     /// Read a backup and check its data, and optionally boot it
@@ -69,7 +89,7 @@ pub(crate) enum Backup {
     /// Manage backup targets (directories and S3 buckets)
     #[command(subcommand)]
     Target(Target),
-    /// Manage backup schedules and their retention
+    /// Manage schedules of backups and snapshots, and their retention
     #[command(subcommand)]
     Schedule(Schedule),
 }
@@ -82,6 +102,62 @@ pub(crate) struct BackupRef {
     /// The backup's target (default: search all)
     #[arg(long)]
     pub(crate) target: Option<String>,
+    /// The ID is that of a cluster backup; use this VM of it (cluster administrators only)
+    #[arg(long, value_name = "PROJECT/VM")]
+    pub(crate) from_vm: Option<String>,
+}
+
+#[derive(Args)]
+pub(crate) struct Download {
+    #[command(flatten)]
+    pub(crate) backup: BackupRef,
+    /// The file to write
+    pub(crate) file: PathBuf,
+    /// Download this data volume as a raw disk (default: the root disk, or the database)
+    #[arg(long, conflicts_with = "path")]
+    pub(crate) volume: Option<String>,
+    /// Download only the file at this absolute path in the guest (needs guestfish)
+    #[arg(long, value_parser = guest_path)]
+    pub(crate) path: Option<String>,
+    /// The path is a directory; write a tar archive with owners, ACLs and extended attributes
+    #[arg(long, requires = "path")]
+    pub(crate) tar: bool,
+    /// Read this file system from `hearth backup files` (default: the guest's operating system, mounted as in its fstab)
+    #[arg(long, value_name = "DEVICE", requires = "path", value_parser = device)]
+    pub(crate) filesystem: Option<String>,
+    /// Replace the file if it exists
+    #[arg(long)]
+    pub(crate) force: bool,
+}
+
+fn guest_path(text: &str) -> Result<String, &'static str> {
+    text.starts_with('/')
+        .then(|| text.to_owned())
+        .ok_or("give an absolute path with forward slashes, such as /etc/hosts or /Users")
+}
+
+fn device(text: &str) -> Result<String, &'static str> {
+    (text.starts_with("/dev/") || text.starts_with("btrfsvol:/dev/"))
+        .then(|| text.to_owned())
+        .ok_or("give a device that `hearth backup files BACKUP-ID` lists")
+}
+
+fn bandwidth(text: &str) -> Result<u64, String> {
+    if text == "0" {
+        Ok(0)
+    } else {
+        size(text.strip_suffix("/s").unwrap_or(text))
+    }
+}
+
+#[derive(Args)]
+pub(crate) struct Bandwidth {
+    /// Bytes per second that all backups together may write to the target, such as 50MiB; 0 for no limit
+    #[arg(long, value_name = "SIZE", value_parser = bandwidth)]
+    pub(crate) upload_limit: Option<u64>,
+    /// Bytes per second that restores, verifications and downloads may read from it; 0 for no limit
+    #[arg(long, value_name = "SIZE", value_parser = bandwidth)]
+    pub(crate) download_limit: Option<u64>,
 }
 
 #[derive(Args)]
@@ -130,7 +206,7 @@ pub(crate) enum Target {
     List,
     /// Show a backup target
     Show { name: Name },
-    /// Change the projects, the passphrase or the S3 credentials of a target
+    /// Change the projects, bandwidth limits, passphrase or S3 credentials of a target
     Update(TargetUpdate),
     /// Check that the control plane can read and write a target
     Check { name: Name },
@@ -152,6 +228,8 @@ pub(crate) struct TargetCreate {
     /// Offer the target only to this project (repeatable; default: all projects)
     #[arg(long, value_name = "PROJECT")]
     pub(crate) allow_project: Vec<String>,
+    #[command(flatten)]
+    pub(crate) bandwidth: Bandwidth,
 }
 
 #[derive(Args)]
@@ -193,7 +271,7 @@ pub(crate) struct S3Credentials {
 }
 
 #[derive(Args)]
-#[command(group(ArgGroup::new("change").required(true).multiple(true).args(["allow_project", "all_projects", "s3_access_key", "passphrase_file", "directory"])))]
+#[command(group(ArgGroup::new("change").required(true).multiple(true).args(["allow_project", "all_projects", "s3_access_key", "passphrase_file", "directory", "upload_limit", "download_limit"])))]
 pub(crate) struct TargetUpdate {
     pub(crate) name: Name,
     /// Offer the target only to this project (repeatable; replaces the list)
@@ -210,6 +288,8 @@ pub(crate) struct TargetUpdate {
     pub(crate) passphrase_file: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) credentials: S3Credentials,
+    #[command(flatten)]
+    pub(crate) bandwidth: Bandwidth,
 }
 
 #[derive(Subcommand)]
@@ -218,6 +298,9 @@ pub(crate) enum Schedule {
     #[command(mut_arg("schedule", |arg| arg.required(true)), mut_group("selection", |group| group.required(true)))]
     Create {
         name: String,
+        /// Take VM snapshots instead of backups; needs a --keep option
+        #[arg(long)]
+        snapshot: bool,
         #[command(flatten)]
         options: ScheduleOptions,
     },
@@ -230,6 +313,9 @@ pub(crate) enum Schedule {
         name: Name,
         #[command(flatten)]
         options: ScheduleOptions,
+        /// Exclude no volume any more
+        #[arg(long, conflicts_with = "exclude_volume")]
+        all_volumes: bool,
         /// Whether the schedule runs
         #[arg(long, value_name = "BOOL")]
         enabled: Option<bool>,
@@ -245,7 +331,7 @@ pub(crate) enum Schedule {
 }
 
 #[derive(Args)]
-#[command(group(ArgGroup::new("selection").args(["vm", "label", "all"])))]
+#[command(group(ArgGroup::new("selection").args(["vm", "label", "all", "database"])))]
 pub(crate) struct ScheduleOptions {
     /// Backup target (default for a new schedule: the project's only one)
     #[arg(long)]
@@ -262,6 +348,12 @@ pub(crate) struct ScheduleOptions {
     /// Back up all VMs of the project
     #[arg(long)]
     pub(crate) all: bool,
+    /// Back up this database of the project instead of VMs (repeatable)
+    #[arg(long)]
+    pub(crate) database: Vec<String>,
+    /// Leave out this data volume (repeatable; replaces the list)
+    #[arg(long, value_name = "VOLUME")]
+    pub(crate) exclude_volume: Vec<String>,
     /// Verify each backup before older ones are deleted
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     pub(crate) verify: Option<bool>,

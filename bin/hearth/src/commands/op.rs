@@ -137,6 +137,7 @@ pub(crate) async fn wait(
                 let what = match &operation.volume {
                     Some(volume) => format!("volume `{volume}`"),
                     None if kind.ends_with("_image") => format!("image `{vm}`"),
+                    None if kind == "backup_database" => format!("database `{vm}`"),
                     None if kind == "drain" => format!("node `{vm}`"),
                     None if kind.starts_with("cluster_") => "cluster".to_owned(),
                     None => format!("VM `{vm}`"),

@@ -55,12 +55,38 @@ struct Downloaded<'a> {
 }
 
 /// A download in progress, which is removed unless it has been renamed.
-struct Partial(PathBuf);
+pub(super) struct Partial {
+    pub(super) path: PathBuf,
+    pub(super) file: File,
+}
+
+impl Partial {
+    pub(super) fn create(target: &Path, force: bool) -> Result<Self> {
+        check_target(target, force)?;
+        let path = target.with_file_name(format!(".hearth-download-{:016x}", rand::random::<u64>()));
+        let file = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&path);
+        Ok(Self {
+            path,
+            file: file.with_context(|| format!("cannot write `{}`", target.display()))?,
+        })
+    }
+
+    pub(super) fn keep(self, target: &Path, force: bool) -> Result<()> {
+        let unwritable = || format!("cannot write `{}`", target.display());
+        self.file.sync_all().with_context(unwritable)?;
+        check_target(target, force)?;
+        fs::rename(&self.path, target).with_context(unwritable)
+    }
+}
 
 impl Drop for Partial {
     fn drop(&mut self) {
         // It is gone after a complete download.
-        let _ = fs::remove_file(&self.0);
+        let _ = fs::remove_file(&self.path);
     }
 }
 
@@ -92,24 +118,14 @@ pub(super) async fn download(
     args: &VolumeDownload,
 ) -> Result<()> {
     let path = &args.file;
-    check_target(path, args.force)?;
-    let unwritable = || format!("cannot write `{}`", path.display());
-    let partial = Partial(path.with_file_name(format!(".hearth-download-{:016x}", rand::random::<u64>())));
-    let file = File::options()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(&partial.0);
-    let file = file.with_context(unwritable)?;
+    let partial = Partial::create(path, args.force)?;
     let (doing, mut progress) = (format!("downloading `{name}`"), Progress::new());
     let mut received = |done, total| show(&mut progress, &doing, done, total);
     let size_bytes = client
-        .download_volume(project, name, (&file, path), &mut received)
+        .download_volume(project, name, (&partial.file, path), &mut received)
         .await?;
     drop(progress);
-    file.sync_all().with_context(unwritable)?;
-    check_target(path, args.force)?;
-    fs::rename(&partial.0, path).with_context(unwritable)?;
+    partial.keep(path, args.force)?;
     let file = path.display().to_string();
     let people = [
         ("volume", name.to_string()),

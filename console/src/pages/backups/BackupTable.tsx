@@ -5,7 +5,8 @@ import { Badge, Properties, Table, Time, type Actions } from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { formatBytes } from '../../lib/format';
 import { Mono, TextButton, Warnings, inPath, listAllOf, openConfirm, openDetails, openForm } from '../shared';
-import { RestoreBackup, VerifyBackup, backupParams } from './forms';
+import { DownloadBackup } from './DownloadBackup';
+import { RestoreBackup, VerifyBackup, backupParams, subjectOf } from './forms';
 
 export { BackUpDialog } from './forms';
 
@@ -41,7 +42,7 @@ export function BackupTable({ project, vm }: { project: string; vm?: string }) {
       <Table
         label="backups"
         query={{ data: data?.backups, error, refetch }}
-        rowKey={(backup) => `${backup.vm} ${backup.id} on ${backup.target}`}
+        rowKey={(backup) => `${subjectOf(backup)} ${backup.id} on ${backup.target}`}
         empty={{
           icon: Archive,
           title: 'No backups',
@@ -51,8 +52,8 @@ export function BackupTable({ project, vm }: { project: string; vm?: string }) {
           {
             header: 'VM',
             filter: !vm,
-            value: (backup) => backup.vm,
-            cell: (backup) => <TextButton onClick={() => showBackup(backup)}>{backup.vm}</TextButton>,
+            value: subjectOf,
+            cell: (backup) => <TextButton onClick={() => showBackup(backup)}>{subjectOf(backup)}</TextButton>,
           },
           {
             header: 'Taken',
@@ -84,11 +85,12 @@ const CONSISTENCY: Record<string, string> = {
   stopped: 'The VM was stopped',
   filesystem: 'File systems were frozen',
   crash: 'As after a power cut',
+  transaction: 'Transactional keys as of one timestamp',
 };
 
 function showBackup(backup: Backup) {
   openDetails(
-    `Backup of ${backup.vm}`,
+    `Backup of ${subjectOf(backup)}`,
     <Properties
       items={[
         ['Taken', new Date(backup.created_at).toLocaleString()],
@@ -96,8 +98,9 @@ function showBackup(backup: Backup) {
         ['Target', backup.target],
         ['Schedule', backup.schedule],
         ['Consistency', CONSISTENCY[backup.consistency] ?? backup.consistency],
-        ['VM size', `${backup.vcpus} vCPU, ${formatBytes(backup.memory_bytes)}`],
+        !backup.database && ['VM size', `${backup.vcpus} vCPU, ${formatBytes(backup.memory_bytes)}`],
         ['Disks', backup.disks.map((disk) => `${disk.name} (${formatBytes(disk.size_bytes)})`).join(', ')],
+        !!backup.omitted && ['Omitted', backup.omitted.join(', ')],
         ['Size', `${formatBytes(backup.stored_bytes)}, of which ${formatBytes(backup.added_bytes)} was new`],
         ['Verification', backup.verification?.detail],
         ['ID', <Mono>{backup.id}</Mono>],
@@ -112,13 +115,14 @@ function backupActions(project: string, backup: Backup): Actions {
       title: 'Delete backup',
       submitLabel: 'Delete backup',
       loses: [
-        `The backup of ${backup.vm} from ${new Date(backup.created_at).toLocaleString()}. Other backups are not affected.`,
+        `The backup of ${subjectOf(backup)} from ${new Date(backup.created_at).toLocaleString()}. Other backups are not affected.`,
       ],
       cli: cli('backup', 'delete', backup.id, flag('target', backup.target), flag('project', project)),
       onSubmit: () => vmc.DELETE('/v1/projects/{project}/backups/{backup}', { params: backupParams(project, backup) }),
     });
   return [
-    { label: 'Restore', permission: 'vmc.backup.restore', run: () => openForm(RestoreBackup, { project, backup }) },
+    !backup.database && { label: 'Restore', permission: 'vmc.backup.restore', run: () => openForm(RestoreBackup, { project, backup }) },
+    { label: 'Download', permission: 'vmc.backup.restore', run: () => openForm(DownloadBackup, { project, backup }) },
     { label: 'Verify', permission: 'vmc.backup.verify', run: () => openForm(VerifyBackup, { project, backup }) },
     { label: 'Delete', permission: 'vmc.backup.delete', danger: true, separated: true, run: remove },
   ];

@@ -14,8 +14,14 @@ import {
 } from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { boolFlag, inPath, pairs, projectPath, type Closable } from '../shared';
-import { TargetSelect } from './forms';
+import { ExcludedVolumes, TargetSelect, useDatabases } from './forms';
 import { DEFAULT_RETENTION, RetentionField, WhenField, retentionFlags, withZeros } from './retention';
+
+const KINDS = [
+  { value: 'vms', label: 'VM backups' },
+  { value: 'snapshots', label: 'VM snapshots' },
+  { value: 'databases', label: 'Database backups' },
+];
 
 const SELECTIONS = [
   { value: 'all', label: 'All VMs' },
@@ -38,9 +44,17 @@ export function ScheduleForm({
     vms: existing?.selection.vms ?? [],
     labels: Object.entries(existing?.selection.labels ?? {}),
     retention: existing?.retention ?? DEFAULT_RETENTION,
+    kind: existing?.snapshot ? 'snapshots' : existing?.selection.databases ? 'databases' : 'vms',
+    databases: existing?.selection.databases ?? [],
+    excluded: existing?.exclude_volumes ?? [],
     verify: existing?.verify ?? false,
   });
-  const { name, schedule, target, by, verify } = values;
+  const { name, schedule, kind } = values;
+  const snapshot = kind === 'snapshots';
+  const [target, verify] = snapshot ? ['', false] : [values.target, values.verify];
+  const [by, databases] = kind === 'databases' ? [kind, values.databases] : [values.by, undefined];
+  const excluded = kind === 'vms' ? values.excluded : [];
+  const knownDatabases = useDatabases(project);
   const retention = existing ? withZeros(values.retention) : values.retention;
   const known = useQuery(vmsQuery(project)).data ?? [];
   const vms = by === 'vms' ? values.vms : [];
@@ -48,7 +62,8 @@ export function ScheduleForm({
   const body = {
     schedule,
     target: target || undefined,
-    selection: { all: by === 'all', vms, labels: Object.fromEntries(labels) },
+    selection: { all: by === 'all', vms, labels: Object.fromEntries(labels), databases },
+    exclude_volumes: excluded,
     retention,
     verify,
   };
@@ -58,6 +73,10 @@ export function ScheduleForm({
     flag('all', by === 'all'),
     flag('vm', vms),
     flag('label', pairs(labels)),
+    flag('database', databases),
+    flag('snapshot', snapshot && !existing),
+    flag('exclude-volume', excluded),
+    flag('all-volumes', !!existing?.exclude_volumes && excluded.length === 0),
     retentionFlags(retention),
     (verify || existing) && boolFlag('verify', verify),
   ];
@@ -67,7 +86,7 @@ export function ScheduleForm({
         params: { path: { project, schedule: name } },
         body,
       });
-    await vmc.POST('/v1/projects/{project}/backup-schedules', { params: inPath(project), body: { name, ...body } });
+    await vmc.POST('/v1/projects/{project}/backup-schedules', { params: inPath(project), body: { name, snapshot, ...body } });
     go(`${projectPath(project, 'backups')}?tab=schedules`);
   }
   return (
@@ -79,11 +98,12 @@ export function ScheduleForm({
       onSubmit={save}
     >
       {!existing && <NameField {...bind('name')} />}
+      {!existing && <RadioGroup label="Takes" options={KINDS} {...bind('kind')} />}
       <FieldRow>
         <WhenField {...bind('schedule')} />
-        <TargetSelect project={project} {...bind('target')} />
+        {!snapshot && <TargetSelect project={project} {...bind('target')} />}
       </FieldRow>
-      <RadioGroup label="VMs" options={SELECTIONS} {...bind('by')} />
+      {databases ? <CheckboxGroup label="Databases" options={[...new Set([...knownDatabases, ...databases])]} {...bind('databases')} /> : <RadioGroup label="VMs" options={SELECTIONS} {...bind('by')} />}
       {by === 'labels' && <LabelsField label="With all of these labels" {...bind('labels')} />}
       {by === 'vms' && (
         <CheckboxGroup
@@ -92,8 +112,9 @@ export function ScheduleForm({
           {...bind('vms')}
         />
       )}
+      {kind === 'vms' && <ExcludedVolumes project={project} {...bind('excluded')} />}
       <RetentionField {...bind('retention')} />
-      <Checkbox label="Verify each backup" hint="Before older ones are deleted." {...bind('verify')} />
+      {!snapshot && <Checkbox label="Verify each backup" hint="Before older ones are deleted." {...bind('verify')} />}
     </FormDialog>
   );
 }

@@ -26,24 +26,24 @@ export function Schedules({ project }: { project: string }) {
         empty={{
           icon: CalendarClock,
           title: 'No schedules',
-          description: 'A schedule backs up VMs regularly and deletes old backups.',
+          description: 'A schedule takes backups or snapshots regularly and deletes old ones.',
         }}
         columns={[
           { header: 'Name', value: (schedule) => schedule.name },
           { header: 'When (UTC)', secondary: true, cell: (schedule) => <Mono>{schedule.schedule}</Mono> },
           {
-            header: 'VMs',
+            header: 'Selects',
             secondary: true,
             cell: ({ selection }) =>
               selection.all ? (
                 'All'
-              ) : selection.vms?.length ? (
+              ) : selection.databases ? (<Chips items={selection.databases.map((name) => `database ${name}`)} />) : selection.vms?.length ? (
                 <Chips items={selection.vms} />
               ) : (
                 <Labels labels={selection.labels} />
               ),
           },
-          { header: 'Target', secondary: true, value: (schedule) => schedule.target },
+          { header: 'Target', secondary: true, value: (schedule) => schedule.snapshot ? '(snapshots)' : schedule.target },
           { header: 'Keeps', secondary: true, cell: (schedule) => describeRetention(schedule.retention) },
           {
             header: 'Last run',
@@ -97,7 +97,7 @@ function scheduleActions(project: string, schedule: Schedule): Actions {
       run: () =>
         openPrompt({
           title: `Delete schedule ${name}`,
-          description: 'Its VMs will no longer be backed up. The backups that it took are kept.',
+          description: 'It will no longer run. The backups or snapshots that it took are kept.',
           submitLabel: 'Delete schedule',
           danger: true,
           cli: cli('backup', 'schedule', 'delete', name, flag('project', project)),

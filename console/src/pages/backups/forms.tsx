@@ -5,6 +5,7 @@ import { trackOperation } from '../../api/operations';
 import {
   Advanced,
   Checkbox,
+  CheckboxGroup,
   ConfirmDialog,
   FormDialog,
   NameField,
@@ -15,14 +16,30 @@ import {
   useForm,
 } from '../../kit';
 import { cli, flag } from '../../lib/command';
-import { NameSelect, VmSelect, inPath, networksQuery, targetsQuery, type Closable } from '../shared';
+import { NameSelect, VmSelect, databasesQuery, inPath, networksQuery, targetsQuery, volumesQuery, type Closable } from '../shared';
 import { CLASSES } from '../volumes/forms';
 
-type Props = { project: string; backup: Vmc['Backup'] } & Closable;
+/** With `from_vm`, it is one VM of a cluster backup. */
+export type Backup = Vmc['Backup'] & { from_vm?: string };
+type Props = { project: string; backup: Backup } & Closable;
 
-export const backupParams = (project: string, { id, target }: Vmc['Backup']) => ({
+export const subjectOf = (backup: Backup) => (backup.database ? `database ${backup.database}` : backup.vm);
+
+export function useDatabases(project: string) {
+  const query = useQuery(databasesQuery);
+  return query.data?.filter((database) => database.project === project).map((database) => database.name) ?? [];
+}
+
+/** The data volumes to leave out: those of one VM, or of the project. */
+export function ExcludedVolumes({ project, vm, ...field }: { project: string; vm?: string; value: string[]; onChange: (names: string[]) => void }) {
+  const volumes = useQuery(volumesQuery(project)).data?.filter((volume) => !volume.boot && (vm === undefined || volume.vm === vm));
+  const options = [...new Set([...(volumes ?? []).map((volume) => volume.name), ...field.value])];
+  return options.length > 0 && <CheckboxGroup label="Exclude volumes" options={options} {...field} />;
+}
+
+export const backupParams = (project: string, { id, target, from_vm }: Backup) => ({
   path: { project, backup: id },
-  query: { target },
+  query: { target, from_vm },
 });
 
 /** A backup target, which need not be chosen if there is only one. */
@@ -47,7 +64,7 @@ export function TargetSelect({
 }
 
 export function BackUpDialog({ project, vm: given = '', onClose }: { project: string; vm?: string } & Closable) {
-  const { values, bind } = useForm({ vm: given, target: '', description: '', full: false });
+  const { values, bind } = useForm({ vm: given, target: '', description: '', full: false, exclude_volumes: [] as string[] });
   const { vm, target, description, full } = values;
   return (
     <FormDialog
@@ -61,6 +78,7 @@ export function BackUpDialog({ project, vm: given = '', onClose }: { project: st
         flag('target', target),
         flag('description', description),
         flag('full', full),
+        flag('exclude-volume', values.exclude_volumes),
         flag('project', project),
       )}
       onSubmit={async () => {
@@ -76,6 +94,7 @@ export function BackUpDialog({ project, vm: given = '', onClose }: { project: st
       {!given && <VmSelect project={project} {...bind('vm')} />}
       <TargetSelect project={project} {...bind('target')} />
       <TextField label="Description" {...bind('description')} />
+      <ExcludedVolumes project={project} vm={vm} {...bind('exclude_volumes')} />
       <Checkbox
         label="Read the whole disks"
         hint="Otherwise only the changes since the last backup are read."
@@ -89,7 +108,7 @@ export function VerifyBackup({ project, backup, onClose }: Props) {
   const [boot, setBoot] = useState(false);
   return (
     <FormDialog
-      title={`Verify backup of ${backup.vm}`}
+      title={`Verify backup of ${subjectOf(backup)}`}
       description="Reads all of its data and compares the checksums."
       submitLabel="Verify"
       onClose={onClose}
@@ -108,10 +127,10 @@ export function VerifyBackup({ project, backup, onClose }: Props) {
             body: { boot },
           }),
         );
-        trackOperation(project, job.operation, `Verify backup of ${backup.vm}`);
+        trackOperation(project, job.operation, `Verify backup of ${subjectOf(backup)}`);
       }}
     >
-      <Checkbox label="Also boot it" hint="In a temporary VM without network access." value={boot} onChange={setBoot} />
+      {!backup.database && <Checkbox label="Also boot it" hint="In a temporary VM without network access." value={boot} onChange={setBoot} />}
     </FormDialog>
   );
 }
@@ -166,6 +185,7 @@ export function RestoreBackup({ project, backup, onClose }: Props) {
         'restore',
         backup.id,
         flag('target', backup.target),
+        flag('from-vm', backup.from_vm),
         flag('name', name),
         options,
         flag('project', project),

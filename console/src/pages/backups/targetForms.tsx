@@ -1,7 +1,9 @@
 import { vmc, type Vmc } from '../../api/client';
-import { Advanced, FieldRow, FormDialog, NameField, RadioGroup, TextArea, TextField, useForm } from '../../kit';
+import { Advanced, FieldRow, FormDialog, NameField, NumberField, RadioGroup, TextArea, TextField, useForm } from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { NewPasswordFields, ProjectsField, type Closable } from '../shared';
+
+const MIB = 1 << 20;
 
 // Secrets never appear in a command; it names files that hold them.
 const PASSPHRASE_FILE = flag('passphrase-file', 'passphrase.txt');
@@ -121,6 +123,8 @@ export function EditTarget({ target, onClose }: { target: Vmc['BackupTarget'] } 
   const { values, bind } = useForm({
     all: target.all_projects,
     projects: target.projects ?? [],
+    upload: target.upload_limit ? target.upload_limit / MIB : undefined,
+    download: target.download_limit ? target.download_limit / MIB : undefined,
     passphrase: '',
     access_key: '',
     secret_key: '',
@@ -129,6 +133,8 @@ export function EditTarget({ target, onClose }: { target: Vmc['BackupTarget'] } 
   const projects = all ? undefined : values.projects;
   const body = {
     all_projects: all,
+    upload_limit: Math.round((values.upload ?? 0) * MIB),
+    download_limit: Math.round((values.download ?? 0) * MIB),
     projects,
     passphrase: passphrase || undefined,
     s3_credentials: access_key ? { access_key, secret_key } : undefined,
@@ -146,12 +152,18 @@ export function EditTarget({ target, onClose }: { target: Vmc['BackupTarget'] } 
         target.name,
         flag('all-projects', all),
         flag('allow-project', projects),
+        flag('upload-limit', values.upload ? `${values.upload}MiB` : '0'),
+        flag('download-limit', values.download ? `${values.download}MiB` : '0'),
         passphrase && PASSPHRASE_FILE,
         access_key && credentialFlags(access_key),
       )}
       onSubmit={() => vmc.PATCH('/v1/backup-targets/{target}', { params: { path: { target: target.name } }, body })}
     >
       <ProjectsField all={bind('all')} projects={bind('projects')} />
+      <FieldRow>
+        <NumberField label="Upload limit" unit="MiB/s" min={1} step="any" placeholder="None" {...bind('upload')} />
+        <NumberField label="Download limit" unit="MiB/s" min={1} step="any" placeholder="None" {...bind('download')} />
+      </FieldRow>
       <NewPasswordFields
         label="New passphrase"
         placeholder="Unchanged"

@@ -16,6 +16,7 @@ import {
   Page,
   Properties,
   Section,
+  SelectField,
   Table,
   TextField,
   Time,
@@ -25,7 +26,7 @@ import {
 import { cli, flag } from '../../lib/command';
 import { formatBytes } from '../../lib/format';
 import { NoTarget } from '../backups/Backups';
-import { TargetSelect } from '../backups/forms';
+import { RestoreBackup, TargetSelect } from '../backups/forms';
 import { DEFAULT_RETENTION, RetentionField, WhenField, describeRetention, retentionFlags } from '../backups/retention';
 import {
   Chips,
@@ -209,7 +210,22 @@ function showBackup(backup: Backup) {
   );
 }
 
-function backupActions({ id, created_at }: Backup): Actions {
+function ChooseVm({ id, vms, onClose }: { id: string; vms: string[] } & Closable) {
+  const { values, bind } = useForm({ vm: vms[0] ?? '' });
+  const [project = ''] = values.vm.split('/');
+  const query = { from_vm: values.vm };
+  async function next() {
+    const backup = await unwrap(vmc.GET('/v1/projects/{project}/backups/{backup}', { params: { path: { project, backup: id }, query } }));
+    openForm(RestoreBackup, { project, backup: { ...backup, ...query } });
+  }
+  return (
+    <FormDialog title="Restore one VM" submitLabel="Continue" onClose={onClose} cli={cli('backup', 'show', id, flag('from-vm', values.vm))} onSubmit={next}>
+      <SelectField label="VM" required options={vms} {...bind('vm')} />
+    </FormDialog>
+  );
+}
+
+function backupActions({ id, created_at, vms }: Backup): Actions {
   const params = { path: { backup: id } };
   const remove = () =>
     openConfirm({
@@ -220,6 +236,7 @@ function backupActions({ id, created_at }: Backup): Actions {
       onSubmit: () => vmc.DELETE('/v1/cluster/backups/{backup}', { params }),
     });
   return [
+    vms && { label: 'Restore one VM', permission: 'cluster.backup.create', run: () => openForm(ChooseVm, { id, vms }) },
     {
       label: 'Verify',
       permission: 'cluster.backup.create',

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
@@ -63,9 +64,23 @@ impl Repository {
     /// The verified contents of a file from its first byte to its last, including zeroes.
     #[hearth_service::boxed]
     pub async fn read_all(&self, backup: &Manifest, name: &str) -> Result<BoxStream<'static, Result<Bytes>>> {
-        let chunks = self.read(backup, name).await?;
-        let end = (backup.file(name).map_or(0, |file| file.size_bytes), Bytes::new());
-        let mut position = 0;
+        self.read_range(backup, name, 0..u64::MAX).await
+    }
+
+    /// The part of [`Self::read_all`] that lies in `range`.
+    #[hearth_service::boxed]
+    pub async fn read_range(
+        &self,
+        backup: &Manifest,
+        name: &str,
+        range: Range<u64>,
+    ) -> Result<BoxStream<'static, Result<Bytes>>> {
+        let end = (
+            backup.file(name).map_or(0, |file| file.size_bytes).min(range.end),
+            Bytes::new(),
+        );
+        let mut position = range.start;
+        let chunks = self.read_chunks(backup, name, range).await?;
         let filled = chunks.chain(stream::iter([Ok(end)])).flat_map(move |chunk| {
             let (offset, data) = match chunk {
                 Ok(chunk) => chunk,

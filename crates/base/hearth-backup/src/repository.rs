@@ -1,11 +1,13 @@
 //! Opening a repository, and reading from it.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
 use serde_json::Value;
+use tokio::task::JoinSet;
 
 use crate::chunk::{CHUNK_BYTES, PARALLEL_CHUNKS};
 use crate::crypto::{MasterKey, random};
@@ -48,6 +50,12 @@ impl Repository {
         let mut store = Store::new(location)?;
         store.read_only = Some(why);
         Self::unlock(store, passphrase, "").await
+    }
+
+    /// Limits the bytes per second that all clones write and read together, from now on. 0 is unlimited.
+    pub fn limit_bandwidth(&self, upload: u64, download: u64) {
+        self.store().uploads.set(upload);
+        self.store().downloads.set(download);
     }
 
     /// Fails if it was opened read-only.
@@ -238,21 +246,46 @@ impl Repository {
         backup: &Manifest,
         file: &str,
     ) -> Result<BoxStream<'static, Result<(u64, Bytes)>>> {
+        self.read_chunks(backup, file, 0..u64::MAX).await
+    }
+
+    /// [`Self::read`] for the bytes in `range`.
+    pub(crate) async fn read_chunks(
+        &self,
+        backup: &Manifest,
+        file: &str,
+        range: Range<u64>,
+    ) -> Result<BoxStream<'static, Result<(u64, Bytes)>>> {
         let Some(file) = backup.file(file) else {
             return Err(BackupError::Invalid(format!(
                 "backup `{}` has no file `{file}`",
                 backup.id
             )));
         };
-        let index = self.read_index(&backup.namespace, file).await?;
-        let (repository, namespace, size_bytes) = (self.clone(), backup.namespace.clone(), file.size_bytes);
+        let (start, end) = (range.start, range.end.min(file.size_bytes));
+        let offset_of = |number: u32| u64::from(number) * CHUNK_BYTES as u64;
+        let mut index = self.read_index(&backup.namespace, file).await?;
+        index.retain(|number, _| {
+            offset_of(*number).max(start) < end.min(offset_of(*number) + CHUNK_BYTES as u64)
+        });
+        let (repository, namespace) = (self.clone(), backup.namespace.clone());
         let chunks = stream::iter(index).map(move |(number, chunk)| {
-            let (repository, namespace) = (repository.clone(), namespace.clone());
+            let (repository, namespace, offset) = (repository.clone(), namespace.clone(), offset_of(number));
+            // A task reads ahead while the caller is busy, and never holds its turn at the bandwidth limit unpolled.
+            let mut task = JoinSet::new();
+            task.spawn(async move { repository.read_chunk(&namespace, chunk.id).await });
             async move {
-                let offset = u64::from(number) * CHUNK_BYTES as u64;
-                let mut data = repository.read_chunk(&namespace, chunk.id).await?;
-                data.truncate(usize::try_from(size_bytes.saturating_sub(offset)).unwrap_or(usize::MAX));
-                Ok((offset, Bytes::from(data)))
+                let joined = task
+                    .join_next()
+                    .await
+                    .ok_or_else(|| BackupError::internal("a read was lost"))?;
+                let data = Bytes::from(joined.map_err(BackupError::internal)??);
+                let inside = |at: u64| {
+                    usize::try_from(at.saturating_sub(offset))
+                        .unwrap_or(usize::MAX)
+                        .min(data.len())
+                };
+                Ok((offset.max(start), data.slice(inside(start)..inside(end))))
             }
         });
         Ok(chunks.buffered(PARALLEL_CHUNKS).boxed())

@@ -38,6 +38,25 @@ pub(crate) async fn random_history(repository: &Repository, seed: u64, rounds: u
         }
         file.finish().await.unwrap();
         base = Some(backup.commit(json!(round)).await.unwrap());
+        for (start, length) in [
+            (0, 0),
+            (70_001, CHUNK_BYTES),
+            (CHUNK_BYTES - 1, 2),
+            (disk.len() - 9, MIB),
+        ] {
+            let range = repository.read_range(
+                base.as_ref().unwrap(),
+                "disk",
+                start as u64..(start + length) as u64,
+            );
+            let parts: Vec<_> = futures::TryStreamExt::try_collect(range.await.unwrap())
+                .await
+                .unwrap();
+            assert!(
+                parts.concat() == disk[start..disk.len().min(start + length)],
+                "seed {seed}, round {round}: at {start}"
+            );
+        }
         if kept.len() > 1 {
             let (id, _) = kept.remove(rng.random_range(0..kept.len()));
             repository.delete(PROJECT, &id).await.unwrap();

@@ -21,19 +21,21 @@ use uuid::Uuid;
 
 use crate::metadata::{Metadata, ROOT_FILE};
 use crate::repositories::{api_error, in_request};
-use crate::{Backups, describe, precondition, targets};
+use crate::{Backups, cluster, describe, precondition, targets};
 
 /// The backups that a caller can reach from a project.
 pub(super) struct Catalog<'a> {
     app: &'a Backups,
     scope: &'a Scope<'a>,
     is_admin: bool,
+    ctx: &'a OpContext,
 }
 
 /// Where a backup is. Its manifest may be unreadable.
 pub(super) struct Found {
     pub(super) target: Stored<TargetRecord>,
-    repository: Repository,
+    pub(super) repository: Repository,
+    pub(super) from_vm: Option<String>,
     namespace: String,
     manifest: Result<Manifest, BackupError>,
 }
@@ -49,9 +51,14 @@ impl Found {
 }
 
 impl<'a> Catalog<'a> {
-    pub(super) fn new(app: &'a Backups, ctx: &OpContext, scope: &'a Scope<'a>) -> Self {
+    pub(super) fn new(app: &'a Backups, ctx: &'a OpContext, scope: &'a Scope<'a>) -> Self {
         let is_admin = ctx.check(targets::MANAGE, &ResourceRef::Root).is_ok();
-        Self { app, scope, is_admin }
+        Self {
+            app,
+            scope,
+            is_admin,
+            ctx,
+        }
     }
 
     async fn targets(&self, name: Option<&str>) -> Result<Vec<Stored<TargetRecord>>, ApiError> {
@@ -96,13 +103,17 @@ impl<'a> Catalog<'a> {
                 ErrorKind::NotFound,
                 format!("backup `{id}` not found in project `{}`", self.scope.project.name),
             )
-            .hint("list backups with `hearth backup list`")
+            .hint("list backups with `hearth backup list`; a cluster backup needs --from-vm")
         };
+        if at.from_vm.is_some() {
+            self.app.in_cluster(self.ctx, targets::MANAGE)?;
+            self.app.in_cluster(self.ctx, cluster::api::CREATE)?;
+        }
         let id = id.parse::<Uuid>().map_err(|_| missing())?.to_string();
         let targets = self.targets(at.target.as_deref()).await?;
         let searches = targets
             .iter()
-            .map(|target| in_request(&target.value.name, self.search(target, &id)));
+            .map(|target| in_request(&target.value.name, self.search(target, &id, at)));
         let mut searches: futures::stream::FuturesUnordered<_> = searches.collect();
         let mut failure = None;
         while let Some(result) = futures::StreamExt::next(&mut searches).await {
@@ -126,14 +137,31 @@ impl<'a> Catalog<'a> {
         Err(failure.unwrap_or_else(missing))
     }
 
-    async fn search(&self, target: &Stored<TargetRecord>, id: &str) -> Result<Option<Found>, ApiError> {
+    async fn search(
+        &self,
+        target: &Stored<TargetRecord>,
+        id: &str,
+        at: &BackupLocator,
+    ) -> Result<Option<Found>, ApiError> {
         let repository = self.app.repositories.open(&target.value).await?;
-        for namespace in self.namespaces(&repository).await? {
-            match repository.manifest(&namespace, id).await {
+        let namespaces = if at.from_vm.is_some() {
+            let all = repository.namespaces().await.map_err(api_error)?.into_iter();
+            all.filter(|namespace| namespace.starts_with(NAMESPACE_PREFIX))
+                .collect()
+        } else {
+            self.namespaces(&repository).await?
+        };
+        for namespace in namespaces {
+            let manifest = match (repository.manifest(&namespace, id).await, &at.from_vm) {
+                (Ok(whole), Some(vm)) => Ok(cluster::single_vm::select(&repository, whole, vm).await?),
+                (other, _) => other,
+            };
+            match manifest {
                 Err(BackupError::NotFound(_)) => {}
                 manifest @ (Ok(_) | Err(BackupError::Damaged { .. })) => {
                     return Ok(Some(Found {
                         target: target.clone(),
+                        from_vm: at.from_vm.clone(),
                         repository,
                         namespace,
                         manifest,
@@ -169,9 +197,15 @@ impl<'a> Catalog<'a> {
     fn show(&self, target: &TargetRecord, manifest: &Manifest, metadata: Metadata) -> Backup {
         let mut backup = Backup::default();
         (backup.id, backup.target) = (manifest.id.clone(), target.name.to_string());
-        (backup.project, backup.foreign) =
-            (metadata.project.to_string(), self.is_foreign(&manifest.namespace));
-        (backup.vm, backup.vm_id) = (metadata.vm.to_string(), metadata.vm_id.to_string());
+        (backup.project, backup.foreign) = (
+            metadata.project.to_string(),
+            self.is_foreign(&manifest.namespace) && !manifest.namespace.starts_with(NAMESPACE_PREFIX),
+        );
+        match metadata.database {
+            Some(database) => backup.database = Some(database.name),
+            None => (backup.vm, backup.vm_id) = (metadata.vm.to_string(), metadata.vm_id.to_string()),
+        }
+        backup.omitted = metadata.omitted;
         backup.schedule = metadata.schedule.map(|name| name.to_string());
         (backup.description, backup.consistency) = (metadata.description, metadata.consistency);
         (backup.incremental, backup.read_bytes) = (metadata.incremental, metadata.read_bytes);
@@ -260,6 +294,7 @@ pub async fn delete(
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let scope = app.in_project(ctx, "vmc.backup.delete", project)?;
+    cluster::single_vm::refuse(at, "delete")?;
     let once = scope.once(key, "delete_backup", &(id, at))?;
     if let Some(()) = once.earlier().await? {
         return Ok(());

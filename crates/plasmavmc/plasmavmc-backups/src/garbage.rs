@@ -8,9 +8,9 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use plasmavmc_store::background::{BackgroundTask, Lock, Next, PassResult};
 use plasmavmc_store::backups::{
-    CollectionRecord, GARBAGE, SCHEDULES, collection_key, garbage_key, target_key,
+    CollectionRecord, GARBAGE, OTHER_SCHEDULES, SCHEDULES, collection_key, garbage_key, target_key,
 };
-use plasmavmc_store::jobs::{BACKUP_JOBS, Task};
+use plasmavmc_store::jobs::{BACKUP_JOBS, JOBS, Task};
 use plasmavmc_store::records::VERSION;
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
@@ -29,7 +29,7 @@ pub fn task(app: &Backups) -> BackgroundTask {
     BackgroundTask::new("backup garbage collection", app.clone(), |app| {
         Box::pin(collect_all(app))
     })
-    .on_keys(&[GARBAGE, BACKUP_JOBS, SCHEDULES])
+    .on_keys(&[GARBAGE, BACKUP_JOBS, JOBS, SCHEDULES, OTHER_SCHEDULES])
     .max_backoff(RETRY)
     .needs(Lock::Backups)
 }
@@ -40,7 +40,7 @@ async fn collect_all(app: &Backups) -> PassResult {
     for (target, mut marks) in marked(store).await? {
         for Stored { value: schedule, .. } in store.backup_schedules(None).await? {
             if schedule.is_running()
-                && schedule.target == target
+                && schedule.target.as_ref() == Some(&target)
                 && app.authorizer().project_by_id(schedule.project_id).is_some()
             {
                 marks.retain(|(namespace, _)| *namespace != schedule.project_id.to_string());

@@ -20,6 +20,8 @@
 
 pub mod catalog;
 pub mod cluster;
+pub mod contents;
+mod database;
 pub mod garbage;
 pub mod health;
 pub mod jobs;
@@ -34,6 +36,7 @@ pub mod restore;
 pub mod retention;
 pub mod scheduler;
 pub mod schedules;
+mod snapshots;
 pub mod targets;
 
 use std::net::SocketAddr;

@@ -6,9 +6,15 @@ use hearth_backup::{Manifest, Repository};
 use hearth_service::error::ApiError;
 use hearth_service::format::Format;
 use hearth_types::{Name, VmId};
+use plasmavmc_client::backups::cluster::format::NAMESPACE_PREFIX;
 use plasmavmc_client::settings::VmConfig;
-use plasmavmc_core::SecurityRule;
+use plasmavmc_core::{DEFAULT_GROUP, Hypervisor, SecurityRule};
+use plasmavmc_hub::transfer::Export;
+use plasmavmc_store::Store;
+use plasmavmc_store::backups::{BackupTask, SavedDatabase};
 use plasmavmc_store::identity::Identity;
+use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::time::now_ms;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -22,6 +28,7 @@ const FORMAT: Format = Format::new("the VM backup", VERSION);
 pub(super) const ROOT_FILE: &str = "root";
 pub(super) const VOLUME_PREFIX: &str = "volume/";
 pub(super) const STATE_PREFIX: &str = "state/";
+pub(super) const DATABASE_PREFIX: &str = "database/";
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Metadata {
@@ -50,6 +57,11 @@ pub(super) struct Metadata {
     /// What the VM had and the backup does not hold.
     pub(super) omitted: Vec<String>,
     pub(super) verification: Option<Verification>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) excluded_volumes: BTreeSet<Name>,
+    /// It is a backup of this database, and the fields about a VM are blank.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) database: Option<SavedDatabase>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -69,6 +81,85 @@ pub(super) struct Verification {
 }
 
 impl Metadata {
+    /// The metadata of a backup that begins now, without a VM.
+    pub(super) fn new(project: &Name, subject: &Name, task: &BackupTask) -> Self {
+        Self {
+            version: VERSION,
+            project: project.clone(),
+            vm: subject.clone(),
+            vm_id: VmId::from_uuid(uuid::Uuid::nil()),
+            created_at_ms: now_ms(),
+            schedule: task.schedule.clone(),
+            description: task.description.clone(),
+            consistency: String::new(),
+            checkpoint: String::new(),
+            incremental: false,
+            read_bytes: 0,
+            config: Value::Null,
+            identity: None,
+            machine_type: None,
+            volumes: Vec::new(),
+            security_rules: BTreeMap::new(),
+            omitted: Vec::new(),
+            verification: None,
+            excluded_volumes: BTreeSet::new(),
+            database: task.database.clone(),
+        }
+    }
+
+    pub(super) async fn of_vm(store: &Store, vm: &VmRecord, task: &BackupTask) -> Result<Self, ApiError> {
+        let mut groups = store.security_groups(vm.project_id).await?;
+        groups.retain(|group| {
+            vm.security_groups.contains(&group.name)
+                || (vm.security_groups.is_empty() && group.name.as_str() == DEFAULT_GROUP)
+        });
+        let volumes = vm.volumes.iter().map(|volume| SavedVolume {
+            name: volume.name.clone(),
+            class: volume.class.as_str().to_owned(),
+            boot: volume.boot,
+        });
+        let (volumes, excluded): (Vec<_>, Vec<_>) =
+            volumes.partition(|volume| volume.boot || !task.excluded_volumes.contains(&volume.name));
+        let isos = vm
+            .cdroms
+            .iter()
+            .map(|(drive, iso)| format!("the ISO image `{}` of CD-ROM drive {drive}", iso.display_name()));
+        Ok(Self {
+            vm_id: vm.id,
+            config: serde_json::json!(vm.config()),
+            identity: Some(vm.identity()),
+            machine_type: vm
+                .pinned_machine_type
+                .clone()
+                .filter(|_| vm.hypervisor == Hypervisor::KVM),
+            volumes,
+            security_rules: groups
+                .into_iter()
+                .map(|group| (group.name, group.rules))
+                .collect(),
+            omitted: isos
+                .chain(
+                    excluded
+                        .iter()
+                        .map(|volume| format!("the excluded volume `{}`", volume.name)),
+                )
+                .collect(),
+            excluded_volumes: excluded.into_iter().map(|volume| volume.name).collect(),
+            ..Self::new(&vm.project, &vm.name, task)
+        })
+    }
+
+    /// Records how the disks were read.
+    pub(super) fn describe(&mut self, export: &Export) {
+        self.incremental = export.items.iter().any(|item| item.incremental);
+        self.consistency = match (export.running, export.frozen) {
+            (false, _) => "stopped",
+            (true, true) => "filesystem",
+            (true, false) => "crash",
+        }
+        .to_owned();
+    }
+
     pub(super) fn of(backup: &Manifest) -> Result<Self, ApiError> {
         let version = backup.metadata["version"].as_u64().unwrap_or(1);
         FORMAT
@@ -93,9 +184,10 @@ impl Metadata {
 }
 
 impl Verification {
-    /// Stores this in the backup, keeping the fields that this build does not know. Does nothing in a read-only repository.
+    /// Stores this in the backup, keeping the fields that this build does not know. Does nothing in a read-only repository,
+    /// and for one VM of a cluster backup.
     pub(super) async fn record(&self, repository: &Repository, backup: &Manifest) -> Result<(), ApiError> {
-        if repository.check_writable().is_err() {
+        if repository.check_writable().is_err() || backup.namespace.starts_with(NAMESPACE_PREFIX) {
             return Ok(());
         }
         let mut metadata = backup.metadata.clone();

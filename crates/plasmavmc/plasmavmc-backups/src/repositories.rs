@@ -36,8 +36,9 @@ pub struct Repositories {
     pub(super) data_dir: PathBuf,
     incarnation: Option<Incarnation>,
     pub(super) checks: crate::health::Checks,
+    pub(super) downloads: crate::contents::Downloads,
     address: OnceLock<SocketAddr>,
-    /// Opening stretches the passphrase. An entry is valid as long as the target is unchanged.
+    /// Opening stretches the passphrase. An entry is valid as long as the target's location and secrets are unchanged.
     opened: Mutex<BTreeMap<Name, (TargetRecord, Repository)>>,
 }
 
@@ -48,6 +49,7 @@ impl Repositories {
             data_dir: data_dir.to_owned(),
             incarnation,
             checks: Default::default(),
+            downloads: Default::default(),
             address: OnceLock::new(),
             opened: Mutex::new(BTreeMap::new()),
         }
@@ -184,14 +186,40 @@ impl Repositories {
         Ok(repository)
     }
 
+    /// Applies a target's bandwidth limits, also to its running jobs.
+    pub(super) fn apply_limits(&self, target: &TargetRecord) {
+        if let Some((_, repository)) = self
+            .opened
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(&target.name)
+        {
+            repository.limit_bandwidth(target.upload_limit, target.download_limit);
+        }
+    }
+
     pub(super) async fn open(&self, target: &TargetRecord) -> Result<Repository, ApiError> {
         let opened = || self.opened.lock().unwrap_or_else(PoisonError::into_inner);
         let cached = opened().get(&target.name).cloned();
-        if let Some((_, repository)) = cached.filter(|(known, _)| known == target) {
-            return Ok(repository);
-        }
-        let repository = self.open_with(target, &self.unseal(target).await?).await?;
-        opened().insert(target.name.clone(), (target.clone(), repository.clone()));
+        let is_current = |known: &TargetRecord| {
+            (&known.repository, &known.location, &known.secrets)
+                == (&target.repository, &target.location, &target.secrets)
+        };
+        let repository = match cached.filter(|(known, _)| is_current(known)) {
+            Some((_, repository)) => repository,
+            None => {
+                let repository = self.open_with(target, &self.unseal(target).await?).await?;
+                // Jobs that opened it at the same time must share one bandwidth limit.
+                let mut opened = opened();
+                opened.retain(|name, (known, _)| *name != target.name || is_current(known));
+                opened
+                    .entry(target.name.clone())
+                    .or_insert_with(|| (target.clone(), repository))
+                    .1
+                    .clone()
+            }
+        };
+        self.apply_limits(target);
         Ok(repository)
     }
 }

@@ -1,7 +1,8 @@
-//! Advances schedules: starts a run that is due, and queues the run's backups one after the other.
+//! Advances schedules: starts a run that is due, and queues the run's backups or snapshots one after the other.
 //!
 //! Each step is one transaction on the schedule's record, so a run continues wherever its server died.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use chainfire_client::Compare;
@@ -11,16 +12,18 @@ use plasmavmc_core::Desired;
 use plasmavmc_core::backup::Cron;
 use plasmavmc_store::background::{BackgroundTask, Lock, Next, PassResult, Term};
 use plasmavmc_store::backups::{
-    BackupTask, Purpose, SCHEDULES, ScheduleRecord, ScheduleRun, Selection, TARGETS,
+    BackupTask, OTHER_SCHEDULES, Purpose, SCHEDULES, ScheduleRecord, ScheduleRun, Selection, TARGETS,
+    TargetRecord,
 };
 use plasmavmc_store::jobs::{JobRecord, Task};
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::{Stored, encode, unchanged};
+use plasmavmc_store::{Stored, encode, keys, unchanged};
 use plasmavmc_vms::Scope;
 
-use crate::{Backups, describe, jobs, targets};
+use crate::database::{self, Databases};
+use crate::{Backups, describe, jobs, snapshots, targets};
 
 /// A VM that a schedule names: itself even if it was renamed, or else the VM that now has its name, as after a restore.
 pub(super) fn named_vm<'a>(vms: &'a [VmRecord], id: VmId, name: &Name) -> Option<&'a VmRecord> {
@@ -38,14 +41,27 @@ pub fn task(app: &Backups, term: &Term) -> BackgroundTask {
         (app.clone(), term.guard.clone()),
         |(app, leader)| Box::pin(advance_all(app, leader)),
     )
-    .on_keys(&[SCHEDULES, TARGETS])
+    .on_keys(&[SCHEDULES, OTHER_SCHEDULES, TARGETS])
     .every(PERIOD)
     .needs(Lock::Backups)
 }
 
 async fn advance_all(app: &Backups, leader: &Compare) -> PassResult {
-    let mut result = Ok(Next::Idle);
-    for schedule in app.store().backup_schedules(None).await? {
+    for target in app.store().backup_targets().await? {
+        app.repositories.apply_limits(&target.value);
+    }
+    let (mut result, schedules) = (Ok(Next::Idle), app.store().backup_schedules(None).await?);
+    if schedules
+        .iter()
+        .any(|schedule| schedule.value.target.is_none() && schedule.value.is_running())
+    {
+        // A node's report ends a snapshot's operation.
+        result = Ok(Next::OnChange(
+            keys::CHANGES,
+            app.store().jobs(None).await?.revision,
+        ));
+    }
+    for schedule in schedules {
         result = advance(app, leader, &schedule).await.and(result);
     }
     result
@@ -63,9 +79,15 @@ async fn advance(app: &Backups, leader: &Compare, stored: &Stored<ScheduleRecord
         return Ok(());
     };
     match schedule.run.clone().filter(|run| !run.finished) {
-        Some(run) if run.job.is_some() => return Ok(()),
+        Some(run) if run.job.is_some() && schedule.target.is_some() => return Ok(()),
         Some(mut run) => {
-            change = change.and(queue_next(&Scope { store, project }, &schedule, &mut run).await?);
+            let scope = Scope { store, project };
+            let step = match run.job {
+                Some(operation) => snapshots::settle(&scope, &schedule, &mut run, operation).await?,
+                None => Some(queue_next(app, &scope, &schedule, &mut run).await?),
+            };
+            let Some(step) = step else { return Ok(()) };
+            change = change.and(step);
             schedule.run = Some(run);
         }
         None if crate::schedules::is_from_the_future(schedule.handled_at_ms, now_ms()) => {
@@ -92,8 +114,9 @@ async fn advance(app: &Backups, leader: &Compare, stored: &Stored<ScheduleRecord
     Ok(())
 }
 
-/// Returns the job for the run's next VM, or finishes the run.
+/// Returns the job for the run's next VM or database, or finishes the run.
 async fn queue_next(
+    app: &Backups,
     scope: &Scope<'_>,
     schedule: &ScheduleRecord,
     run: &mut ScheduleRun,
@@ -102,6 +125,7 @@ async fn queue_next(
     let jobs = scope.store.backup_jobs(Some(scope.project.id)).await?;
     vms.retain(|vm| vm.desired != Desired::Deleted && !jobs.iter().any(|job| creates(job, vm.id)));
     let mut selected: Vec<&VmRecord> = match &schedule.selection {
+        Selection::Databases(names) => return queue_database(app, scope, schedule, run, names).await,
         Selection::All => vms.iter().collect(),
         Selection::Labels(labels) => vms.iter().filter(|vm| vm.labels.matches(labels)).collect(),
         Selection::Vms(named) => {
@@ -123,21 +147,87 @@ async fn queue_next(
         run.finished = true;
         return Ok(WriteSet::default());
     };
-    let target = match targets::choose(scope, Some(schedule.target.as_str())).await {
+    let job = if schedule.target.is_none() {
+        snapshots::creation(scope, schedule, vm).await?
+    } else if let Some(target) = find_target(scope, schedule, run).await? {
+        jobs::new_job(
+            scope,
+            &target,
+            None,
+            Some(vm.id),
+            Task::Backup(backup_task(schedule)),
+        )
+    } else {
+        return Ok(WriteSet::default());
+    };
+    (run.cursor, run.job) = (Some(vm.id), Some(job.id));
+    jobs::queue(&job, &schedule.actor(), &vm.name)
+}
+
+fn backup_task(schedule: &ScheduleRecord) -> BackupTask {
+    BackupTask {
+        schedule: Some(schedule.name.clone()),
+        excluded_volumes: schedule.excluded_volumes.clone(),
+        ..BackupTask::default()
+    }
+}
+
+/// Fails the run if its project can no longer use the target.
+async fn find_target(
+    scope: &Scope<'_>,
+    schedule: &ScheduleRecord,
+    run: &mut ScheduleRun,
+) -> Result<Option<TargetRecord>, ApiError> {
+    match targets::choose(scope, schedule.target.as_ref().map(Name::as_str)).await {
         Err(error) if error.kind == ErrorKind::NotFound => {
             run.fail(&describe(&error));
             run.finished = true;
-            return Ok(WriteSet::default());
+            Ok(None)
         }
-        target => target?,
-    };
-    let task = BackupTask {
-        schedule: Some(schedule.name.clone()),
-        ..BackupTask::default()
-    };
-    let job = jobs::new_job(scope, &target.value, None, vm.id, Task::Backup(task));
-    (run.cursor, run.job) = (Some(vm.id), Some(job.id));
-    jobs::queue(&job, &format!("schedule/{}", schedule.name), &vm.name)
+        target => Ok(Some(target?.value)),
+    }
+}
+
+async fn queue_database(
+    app: &Backups,
+    scope: &Scope<'_>,
+    schedule: &ScheduleRecord,
+    run: &mut ScheduleRun,
+    names: &BTreeSet<String>,
+) -> Result<WriteSet, ApiError> {
+    let left: Vec<&String> = names
+        .iter()
+        .filter(|name| Some(*name) > run.database_cursor.as_ref())
+        .collect();
+    run.pending = u32::try_from(left.len()).unwrap_or(u32::MAX);
+    run.finished = left.is_empty();
+    if let Some(&name) = left.first()
+        && let Some(target) = find_target(scope, schedule, run).await?
+    {
+        run.database_cursor = Some(name.clone());
+        match Databases::of(app, scope.project.id).await?.find(name) {
+            Ok(found) => {
+                let job = database::new_job(
+                    scope,
+                    &target,
+                    BackupTask {
+                        database: Some(found),
+                        ..backup_task(schedule)
+                    },
+                );
+                run.job = Some(job.id);
+                return jobs::queue(
+                    &job,
+                    &schedule.actor(),
+                    &database::subject(name, &scope.project.name),
+                );
+            }
+            Err(_) => run.fail(&format!(
+                "{name}: the project no longer has this database; remove it from the schedule"
+            )),
+        }
+    }
+    Ok(WriteSet::default())
 }
 
 /// Whether the VM is still being restored for the first time, or exists only for a boot test.

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use chainfire_client::{Compare, Op};
 use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
 use iam_client::projects::{ResourceKind, is_open};
 use iam_client::{OpContext, ResourceRef};
 use plasmavmc_client::backups::{
@@ -12,7 +13,7 @@ use plasmavmc_client::backups::{
     BackupSelection,
 };
 use plasmavmc_core::backup::{Cron, CronError, MAX_KEEP, Retention};
-use plasmavmc_store::backups::{ScheduleRecord, ScheduleRun, Selection, schedule_key, target_key};
+use plasmavmc_store::backups::{ScheduleRecord, ScheduleRun, Selection, target_key};
 use plasmavmc_store::records::{VERSION, VmRecord};
 use plasmavmc_store::time::{now_ms, rfc3339};
 use plasmavmc_store::{Stored, encode, unchanged};
@@ -20,9 +21,10 @@ use plasmavmc_vms::Scope;
 use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
 use plasmavmc_vms::vm::{self, invalid};
 
-use crate::{Backups, parse_name, precondition, scheduler, targets};
+use crate::database::{self, Databases};
+use crate::{Backups, parse_name, precondition, scheduler, snapshots, targets};
 
-const MAX_NAMED_VMS: usize = 500;
+const MAX_NAMES: usize = 500;
 const WRITE: &str = "vmc.backupschedule.set";
 
 async fn find(scope: &Scope<'_>, name: &str) -> Result<Stored<ScheduleRecord>, ApiError> {
@@ -39,7 +41,7 @@ async fn find(scope: &Scope<'_>, name: &str) -> Result<Stored<ScheduleRecord>, A
     let name = name.parse().map_err(|_| missing())?;
     scope
         .store
-        .get(&schedule_key(scope.project.id, &name))
+        .backup_schedule(scope.project.id, &name)
         .await?
         .ok_or_else(missing)
 }
@@ -55,11 +57,28 @@ pub(super) fn cron(text: &str) -> Result<String, ApiError> {
     Ok(Vec::from_iter(text.split_whitespace()).join(" "))
 }
 
-async fn selection(scope: &Scope<'_>, asked: &BackupSelection) -> Result<Selection, ApiError> {
-    match (asked.all, asked.labels.is_empty(), asked.vms.len()) {
-        (true, true, 0) => Ok(Selection::All),
-        (false, false, 0) => Ok(Selection::Labels(asked.labels.clone())),
-        (false, true, 1..=MAX_NAMED_VMS) => {
+async fn selection(
+    app: &Backups,
+    ctx: &OpContext,
+    scope: &Scope<'_>,
+    asked: &BackupSelection,
+) -> Result<Selection, ApiError> {
+    match (
+        asked.all,
+        asked.labels.is_empty(),
+        asked.vms.len(),
+        asked.databases.len(),
+    ) {
+        (false, true, 0, 1..=MAX_NAMES) => {
+            let databases = Databases::of(app, scope.project.id).await?;
+            for name in &asked.databases {
+                database::authorize(ctx, scope.project.id, &databases.find(name)?)?;
+            }
+            Ok(Selection::Databases(asked.databases.iter().cloned().collect()))
+        }
+        (true, true, 0, 0) => Ok(Selection::All),
+        (false, false, 0, 0) => Ok(Selection::Labels(asked.labels.clone())),
+        (false, true, 1..=MAX_NAMES, 0) => {
             let mut vms = Vec::new();
             for name in BTreeSet::from_iter(&asked.vms) {
                 let vm = vm::find(scope, name).await?.record.value;
@@ -68,9 +87,30 @@ async fn selection(scope: &Scope<'_>, asked: &BackupSelection) -> Result<Selecti
             Ok(Selection::Vms(vms))
         }
         _ => Err(invalid(format!(
-            "a schedule selects either all VMs, or VMs by label, or 1 to {MAX_NAMED_VMS} VMs by name"
+            "a schedule selects either all VMs, or VMs by label, or 1 to {MAX_NAMES} VMs or databases by name"
         ))),
     }
+}
+
+/// The volumes must exist, except those that are already excluded.
+async fn excluded_volumes(
+    scope: &Scope<'_>,
+    names: &[String],
+    present: &BTreeSet<Name>,
+) -> Result<BTreeSet<Name>, ApiError> {
+    if names.len() > MAX_NAMES {
+        return Err(invalid(format!(
+            "a schedule can exclude at most {MAX_NAMES} volumes"
+        )));
+    }
+    let names = names
+        .iter()
+        .map(|name| parse_name(name))
+        .collect::<Result<BTreeSet<_>, _>>()?;
+    for name in names.difference(present) {
+        plasmavmc_vms::volume::find(scope, name.as_str()).await?;
+    }
+    Ok(names)
 }
 
 pub(super) fn retention(asked: BackupRetention, before: Retention) -> Result<Retention, ApiError> {
@@ -92,6 +132,11 @@ pub(super) fn retention(asked: BackupRetention, before: Retention) -> Result<Ret
 
 fn authorize(ctx: &OpContext, schedule: &ScheduleRecord) -> Result<(), ApiError> {
     let project = ResourceRef::Project(schedule.project_id);
+    if schedule.target.is_none() {
+        ctx.check("vmc.snapshot.create", &project)?;
+        ctx.check("vmc.snapshot.delete", &project)?;
+        return Ok(());
+    }
     ctx.check("vmc.vm.backup", &project)?;
     if schedule.retention != Retention::default() {
         ctx.check("vmc.backup.delete", &project)?;
@@ -121,12 +166,18 @@ pub(super) fn show_retention(retention: Retention) -> BackupRetention {
 
 fn show(schedule: &ScheduleRecord, vms: &[VmRecord]) -> BackupSchedule {
     let mut shown = BackupSchedule::default();
-    (shown.name, shown.target) = (schedule.name.to_string(), schedule.target.to_string());
+    (shown.name, shown.target) = (
+        schedule.name.to_string(),
+        schedule.target.iter().map(Name::to_string).collect(),
+    );
+    shown.snapshot = schedule.target.is_none();
+    shown.exclude_volumes = schedule.excluded_volumes.iter().map(Name::to_string).collect();
     (shown.schedule, shown.verify, shown.enabled) =
         (schedule.cron.clone(), schedule.verify, schedule.enabled);
     match &schedule.selection {
         Selection::All => shown.selection.all = true,
         Selection::Labels(labels) => shown.selection.labels = labels.clone(),
+        Selection::Databases(names) => shown.selection.databases = names.iter().cloned().collect(),
         Selection::Vms(named) => {
             let current = |id, name| {
                 scheduler::named_vm(vms, id, name).map_or_else(|| name.to_string(), |vm| vm.name.to_string())
@@ -167,12 +218,17 @@ async fn write(
     revision: i64,
 ) -> Result<Option<BackupSchedule>, ApiError> {
     authorize(ctx, schedule)?;
+    if schedule.target.is_none() {
+        snapshots::validate(schedule)?;
+    } else if matches!(schedule.selection, Selection::Databases(_)) && !schedule.excluded_volumes.is_empty() {
+        return Err(invalid("a schedule of databases has no volumes to exclude"));
+    }
     let answer = show(schedule, &scope.store.vms_of(scope.project.id).await?.1);
     let mut change = once.write_set(&answer)?;
-    change.guards.extend([
-        unchanged(&schedule.key(), revision),
-        Compare::exists(target_key(&schedule.target)),
-    ]);
+    change.guards.push(unchanged(&schedule.key(), revision));
+    change
+        .guards
+        .extend(schedule.target.as_ref().map(target_key).map(Compare::exists));
     change
         .guards
         .extend((revision == 0).then(|| is_open(schedule.project_id)));
@@ -214,12 +270,14 @@ pub async fn create(
             version: VERSION,
             project_id: scope.project.id,
             name: name.clone(),
-            target: targets::choose(&scope, request.target.as_deref())
-                .await?
-                .value
-                .name,
+            target: match (request.snapshot, request.target.as_deref()) {
+                (true, None) => None,
+                (true, Some(_)) => return Err(snapshots::has_no_target()),
+                (false, target) => Some(targets::choose(&scope, target).await?.value.name),
+            },
+            excluded_volumes: excluded_volumes(&scope, &request.exclude_volumes, &BTreeSet::new()).await?,
             cron: cron.clone(),
-            selection: selection(&scope, &request.selection).await?,
+            selection: selection(app, ctx, &scope, &request.selection).await?,
             retention: retention(request.retention, Retention::default())?,
             verify: request.verify,
             enabled: true,
@@ -271,13 +329,21 @@ pub async fn update(
         } = find(&scope, name).await?;
         let timing = (schedule.cron.clone(), schedule.enabled);
         if let Some(target) = &update.target {
-            schedule.target = targets::choose(&scope, Some(target)).await?.value.name;
+            let present = schedule.target.as_mut().ok_or_else(snapshots::has_no_target)?;
+            *present = targets::choose(&scope, Some(target)).await?.value.name;
+        }
+        if let Some(names) = &update.exclude_volumes {
+            schedule.excluded_volumes = excluded_volumes(&scope, names, &schedule.excluded_volumes).await?;
         }
         if let Some(text) = &update.schedule {
             schedule.cron = cron(text)?;
         }
         if let Some(asked) = &update.selection {
-            schedule.selection = selection(&scope, asked).await?;
+            if matches!(schedule.selection, Selection::Databases(_)) == asked.databases.is_empty() {
+                return Err(invalid("a schedule cannot change between VMs and databases")
+                    .hint("create another schedule"));
+            }
+            schedule.selection = selection(app, ctx, &scope, asked).await?;
         }
         schedule.retention = retention(update.retention, schedule.retention)?;
         schedule.verify = update.verify.unwrap_or(schedule.verify);

@@ -29,6 +29,8 @@ use crate::{Backups, location, parse_name, precondition, probe};
 const MAX_TARGETS: usize = 32;
 const MAX_PROJECTS: usize = 1000;
 const MAX_SECRET_BYTES: usize = 1024;
+/// At less, concurrent jobs would wait longer for a chunk than their transfers allow.
+const MIN_BYTES_PER_S: u64 = 1 << 20;
 /// Bounds the location in a record, most of which is a CA certificate.
 const MAX_LOCATION_BYTES: usize = 64 << 10;
 /// The permission that makes a cluster administrator, as far as backups are concerned.
@@ -86,6 +88,8 @@ fn summary(target: &TargetRecord) -> BackupTarget {
 async fn details(app: &Backups, store: &Store, target: &TargetRecord) -> Result<BackupTarget, ApiError> {
     let mut shown = summary(target);
     shown.location = Some(location::text(&target.location));
+    shown.upload_limit = Some(target.upload_limit).filter(|limit| *limit > 0);
+    shown.download_limit = Some(target.download_limit).filter(|limit| *limit > 0);
     let projects = target
         .projects
         .iter()
@@ -124,6 +128,16 @@ fn project_ids(app: &Backups, names: &[String]) -> Result<BTreeSet<ProjectId>, A
         project.map(|project| project.id).ok_or_else(missing)
     };
     names.iter().map(id).collect()
+}
+
+fn bandwidth(requested: Option<u64>, present: u64) -> Result<u64, ApiError> {
+    match requested.unwrap_or(present) {
+        limit @ 1..MIN_BYTES_PER_S => Err(invalid(format!(
+            "a bandwidth limit of {limit} bytes per second is too low"
+        ))
+        .hint("use at least 1MiB, or 0 for no limit")),
+        limit => Ok(limit),
+    }
 }
 
 fn check_secrets(location: &TargetLocation, secrets: &Secrets) -> Result<(), ApiError> {
@@ -202,6 +216,10 @@ pub async fn create(
     };
     check_secrets(&location, &secrets)?;
     let projects = Some(project_ids(app, &request.projects)?).filter(|projects| !projects.is_empty());
+    let (upload_limit, download_limit) = (
+        bandwidth(request.upload_limit, 0)?,
+        bandwidth(request.download_limit, 0)?,
+    );
     // Without the secrets: the request's digest is stored, and would allow guessing them.
     let once = Once::new(
         store,
@@ -249,6 +267,8 @@ pub async fn create(
             location,
             secrets: app.repositories.seal(&name, &secrets).await?,
             projects: projects.clone(),
+            upload_limit,
+            download_limit,
             created_at_ms: now_ms(),
         };
         let mut answer = details(app, store, &target).await?;
@@ -341,6 +361,7 @@ pub async fn update(
         access_key,
         update.passphrase.is_some(),
         &update.directory,
+        (update.upload_limit, update.download_limit),
     );
     let once = Once::new(store, None, key, "update_backup_target", &public)?;
     once.run(|| async {
@@ -355,6 +376,8 @@ pub async fn update(
             (Some(false), None) => Some(target.projects.unwrap_or_default()),
             (None, None) => target.projects,
         };
+        target.upload_limit = bandwidth(update.upload_limit, target.upload_limit)?;
+        target.download_limit = bandwidth(update.download_limit, target.download_limit)?;
         if let Some(directory) = &update.directory {
             if matches!(target.location, TargetLocation::S3(_)) {
                 return Err(
@@ -489,7 +512,7 @@ pub async fn delete(
 async fn check_unused(app: &Backups, store: &Store, target: &Name) -> Result<(), ApiError> {
     for Stored { value: schedule, .. } in store.backup_schedules(None).await? {
         if let Some(project) = app.authorizer().project_by_id(schedule.project_id)
-            && schedule.target == *target
+            && schedule.target.as_ref() == Some(target)
         {
             let message = format!(
                 "backup schedule `{}` of project `{}` uses target `{target}`",

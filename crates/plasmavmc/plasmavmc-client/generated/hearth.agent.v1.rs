@@ -3824,6 +3824,9 @@ pub struct TransferRequest {
     pub items: ::prost::alloc::vec::Vec<TransferItem>,
     #[prost(message, optional, tag = "6")]
     pub checkpoint: ::core::option::Option<TransferCheckpoint>,
+    /// left out of "all"; an older agent sends them nevertheless
+    #[prost(string, repeated, tag = "140")]
+    pub excluded_volume_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Starts change tracking at the export's point in time, under `name`. Other checkpoints of the series but `since` are dropped.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -67,13 +67,16 @@ struct Claim {
     /// The NUMA cell that it is bound to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     cell: Option<u16>,
+    /// The VM is stopped, and other VMs may use its vCPUs and memory.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    idle: bool,
 }
 
 impl Claim {
     const fn amount(&self) -> Resources {
         Resources {
-            vcpus: self.vcpus,
-            memory_bytes: self.memory_bytes,
+            vcpus: if self.idle { 0 } else { self.vcpus },
+            memory_bytes: if self.idle { 0 } else { self.memory_bytes },
             disk_bytes: self.disk_bytes,
         }
     }
@@ -224,6 +227,7 @@ impl Alloc {
             memory_bytes: amount.memory_bytes,
             disk_bytes: amount.disk_bytes,
             cell: room.cell.map(|cell| cell.number),
+            idle: false,
         };
         self.claims.insert(vm, claim);
         assert!(
@@ -248,7 +252,15 @@ impl Alloc {
             memory_bytes: amount.memory_bytes,
             disk_bytes: amount.disk_bytes,
             cell: None,
+            idle: false,
         });
+    }
+
+    /// Sets whether a VM claims only its disk. Returns whether that changed anything.
+    pub fn set_idle(&mut self, vm: VmId, idle: bool) -> bool {
+        self.claims
+            .get_mut(&vm)
+            .is_some_and(|claim| std::mem::replace(&mut claim.idle, idle) != idle)
     }
 
     /// Takes a VM's claim away; true when there was one.

@@ -1,6 +1,7 @@
 //! The configuration file of `hearthd plasmavmc`.
 
 use std::net::SocketAddr;
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 
 use hearth_service::config::{ServiceConfig, TlsConfig};
@@ -46,6 +47,12 @@ pub struct PlasmaConfig {
     /// CPU overcommit: the vCPUs that can be allocated, as a percentage of a node's CPUs.
     #[serde(default = "default_vcpu_percent")]
     pub vcpu_percent: u32,
+    /// Memory overcommit: the memory that can be allocated, as a percentage of a node's. Above 100, the node needs swap.
+    #[serde(default = "default_memory_percent")]
+    pub memory_percent: NonZeroU32,
+    /// Whether stopped VMs release their vCPUs and memory to other VMs. A start then fails if the VM's node is full.
+    #[serde(default)]
+    pub release_stopped_vms: bool,
     /// Disk overcommit: the space that can be allocated, as a percentage of a node's. Disks are sparse.
     #[serde(default = "default_disk_percent")]
     pub disk_percent: u32,
@@ -93,6 +100,10 @@ fn default_vcpu_percent() -> u32 {
     Policy::default().vcpu_percent
 }
 
+fn default_memory_percent() -> NonZeroU32 {
+    NonZeroU32::new(Policy::default().memory_percent).unwrap_or(NonZeroU32::MIN)
+}
+
 fn default_disk_percent() -> u32 {
     Policy::default().disk_percent
 }
@@ -133,6 +144,7 @@ impl PlasmaConfig {
     pub fn policy(&self) -> Policy {
         Policy {
             vcpu_percent: self.vcpu_percent,
+            memory_percent: self.memory_percent.get(),
             disk_percent: self.disk_percent,
             weigher: self.placement,
             ..Policy::default()

@@ -123,7 +123,8 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
         aegis_url: own_aegis.unwrap_or_else(|| config.aegis_url.clone()),
         address: address.map(|ip| (ip, listener.local_addr().port()).into()),
     };
-    let store = Store::new(chainfire.clone(), fail_points, tasks.clone());
+    let store = Store::new(chainfire.clone(), fail_points, tasks.clone())
+        .releasing_stopped_vms(config.release_stopped_vms);
     let repositories = Repositories::new(config.seal_key_file.clone(), &data_dir, identity.incarnation());
     Box::pin(cluster::restore::prepare(&store, &repositories, &data_dir))
         .await

@@ -11,13 +11,15 @@ use plasmavmc_core::backup::Retention;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::jobs::{BACKUP_JOBS, JobRecord};
+use crate::jobs::{JobRecord, Task};
 use crate::records::Record;
 use crate::{Store, StoreError, Stored};
 
 pub const ALL: &str = "/plasmavmc/v1/backups/";
 pub const TARGETS: &str = "/plasmavmc/v1/backups/targets/";
 pub const SCHEDULES: &str = "/plasmavmc/v1/backups/schedules/";
+/// Schedules of snapshots and databases, where older servers do not run them as backups of VMs.
+pub const OTHER_SCHEDULES: &str = "/plasmavmc/v1/backups/otherschedules/";
 /// Empty keys `TARGET/NAMESPACE`: that namespace may hold garbage.
 pub const GARBAGE: &str = "/plasmavmc/v1/backups/garbage/";
 /// Checks of a shared directory that are in progress.
@@ -35,10 +37,6 @@ pub fn garbage_key(target: &Name, namespace: &str) -> String {
     format!("{GARBAGE}{target}/{namespace}")
 }
 
-pub fn schedule_key(project: ProjectId, schedule: &Name) -> String {
-    format!("{SCHEDULES}{project}/{schedule}")
-}
-
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TargetRecord {
     pub version: u32,
@@ -51,6 +49,11 @@ pub struct TargetRecord {
     /// `None`: all projects.
     pub projects: Option<BTreeSet<ProjectId>>,
     pub created_at_ms: i64,
+    /// In bytes per second; 0: unlimited.
+    #[serde(default)]
+    pub upload_limit: u64,
+    #[serde(default)]
+    pub download_limit: u64,
 }
 
 impl TargetRecord {
@@ -82,7 +85,8 @@ pub struct ScheduleRecord {
     pub version: u32,
     pub project_id: ProjectId,
     pub name: Name,
-    pub target: Name,
+    /// `None`: it takes snapshots.
+    pub target: Option<Name>,
     pub cron: String,
     pub selection: Selection,
     pub retention: Retention,
@@ -92,6 +96,8 @@ pub struct ScheduleRecord {
     pub handled_at_ms: i64,
     pub run: Option<ScheduleRun>,
     pub created_at_ms: i64,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub excluded_volumes: BTreeSet<Name>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,6 +107,7 @@ pub enum Selection {
     Labels(Labels),
     /// With the names that they had when they were selected.
     Vms(Vec<(VmId, Name)>),
+    Databases(BTreeSet<String>),
 }
 
 /// A run backs up one VM at a time, in the order of their ids.
@@ -111,7 +118,10 @@ pub struct ScheduleRun {
     pub missed: u32,
     /// The last VM whose backup was started.
     pub cursor: Option<VmId>,
-    /// The job of that backup, until it ends.
+    /// Likewise, the last database.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub database_cursor: Option<String>,
+    /// The job of that backup or snapshot, until it ends.
     pub job: Option<Uuid>,
     pub succeeded: u32,
     pub failed: u32,
@@ -132,7 +142,14 @@ impl ScheduleRun {
 
 impl ScheduleRecord {
     pub fn key(&self) -> String {
-        schedule_key(self.project_id, &self.name)
+        let is_vm_backup = self.target.is_some() && !matches!(self.selection, Selection::Databases(_));
+        let prefix = if is_vm_backup { SCHEDULES } else { OTHER_SCHEDULES };
+        format!("{prefix}{}/{}", self.project_id, self.name)
+    }
+
+    /// Who its operations name as their requester.
+    pub fn actor(&self) -> String {
+        format!("schedule/{}", self.name)
     }
 
     pub fn is_running(&self) -> bool {
@@ -145,6 +162,17 @@ pub struct BackupTask {
     pub description: String,
     pub full: bool,
     pub schedule: Option<Name>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub excluded_volumes: BTreeSet<Name>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub database: Option<SavedDatabase>,
+}
+
+/// A database that is created again under its name has another keyspace.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedDatabase {
+    pub name: String,
+    pub keyspace: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -156,6 +184,9 @@ pub struct RestoreTask {
     pub start: bool,
     pub volumes: Vec<RestoredVolume>,
     pub stage: Stage,
+    /// `PROJECT/NAME` of the VM in a cluster backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from_vm: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -218,13 +249,29 @@ impl Store {
         &self,
         project: Option<ProjectId>,
     ) -> Result<Vec<Stored<ScheduleRecord>>, StoreError> {
-        self.list_all(&prefix(SCHEDULES, project)).await
+        let mut all: Vec<Stored<ScheduleRecord>> = self.list_all(&prefix(SCHEDULES, project)).await?;
+        all.extend(self.list_all(&prefix(OTHER_SCHEDULES, project)).await?);
+        all.sort_by_cached_key(|stored| (stored.value.project_id, stored.value.name.clone()));
+        Ok(all)
     }
 
-    /// The backups, verifications and restores of VMs that have not ended, of one project or of all.
+    pub async fn backup_schedule(
+        &self,
+        project: ProjectId,
+        name: &Name,
+    ) -> Result<Option<Stored<ScheduleRecord>>, StoreError> {
+        match self.get(&format!("{SCHEDULES}{project}/{name}")).await? {
+            None => self.get(&format!("{OTHER_SCHEDULES}{project}/{name}")).await,
+            found => Ok(found),
+        }
+    }
+
+    /// The backups, verifications and restores of VMs and databases that have not ended, of one project or of all.
     pub async fn backup_jobs(&self, project: Option<ProjectId>) -> Result<Vec<JobRecord>, StoreError> {
-        let stored = self.list_all::<JobRecord>(&prefix(BACKUP_JOBS, project)).await?;
-        Ok(stored.into_iter().map(|job| job.value).collect())
+        let all = self.jobs(project).await?.all.into_iter().map(|job| job.value);
+        Ok(all
+            .filter(|job| job.task.backup_kind().is_some() || matches!(job.task, Task::Backup(_)))
+            .collect())
     }
 
     /// Requests garbage collection of a namespace.

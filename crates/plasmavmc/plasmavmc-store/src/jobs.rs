@@ -110,7 +110,7 @@ impl Task {
     /// The kind of its operation, if older servers know this task.
     pub const fn backup_kind(&self) -> Option<OperationKind> {
         match self {
-            Self::Backup(_) => Some(OperationKind::Backup),
+            Self::Backup(BackupTask { database: None, .. }) => Some(OperationKind::Backup),
             Self::Verify
             | Self::Restore(RestoreTask {
                 purpose: Purpose::BootTest { .. },
@@ -145,6 +145,7 @@ impl JobRecord {
     /// The kind of operation that users see, and the permission that starts and cancels it.
     pub fn kind_and_permission(&self) -> (&str, &str) {
         match &self.task {
+            Task::Backup(task) if task.database.is_some() => ("backup_database", "vmc.vm.backup"),
             Task::Backup(_) => (OperationKind::Backup.as_str(), "vmc.vm.backup"),
             Task::Verify
             | Task::Restore(RestoreTask {

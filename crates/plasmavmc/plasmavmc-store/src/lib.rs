@@ -24,6 +24,7 @@ pub mod edge;
 pub mod failover;
 pub mod hubs;
 pub mod identity;
+mod idle;
 pub mod image;
 pub mod incidents;
 pub mod jobs;
@@ -169,6 +170,7 @@ pub struct Store {
     freeing: Arc<ProjectLocks>,
     counting: Arc<ProjectLocks>,
     fail_points: FailPoints,
+    release_stopped_vms: bool,
 }
 
 impl Store {
@@ -178,6 +180,7 @@ impl Store {
             client,
             freeing: Arc::new(ProjectLocks::default()),
             counting: Arc::default(),
+            release_stopped_vms: false,
             fail_points,
         }
     }

@@ -57,6 +57,13 @@ impl Store {
             {
                 return Ok(None);
             }
+            if self.release_stopped_vms {
+                // Before the report ends the operation, so that the room is free when a stop is done.
+                let change = self.settling_idle(&record, Some(seen)).await?;
+                if !change.writes.is_empty() && !self.commit("updating a VM's claim", change).await? {
+                    return Ok(None);
+                }
+            }
             let done = if effects.release {
                 self.release_vm(&record, None, seen.meter, seen.accepted_at_ms)
                     .await?

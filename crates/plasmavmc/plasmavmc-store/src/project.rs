@@ -14,13 +14,14 @@ use crate::trash::State;
 use crate::{Store, StoreError, backups, bridge, edge, encode, keys, pairs, retry, snapshot, unchanged};
 
 /// The resources that block a project's deletion. The project's ID follows each of these prefixes.
-const RESOURCES: [&str; 6] = [
+const RESOURCES: [&str; 7] = [
     keys::VMS,
     keys::VOLUMES,
     keys::PROJECT_IMAGES,
     keys::NETWORKS,
     edge::PROJECTS,
     backups::SCHEDULES,
+    backups::OTHER_SCHEDULES,
 ];
 /// The same for what an empty project may still have.
 const REMAINS: [&str; 11] = [

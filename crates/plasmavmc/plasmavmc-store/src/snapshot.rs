@@ -79,6 +79,9 @@ pub struct SnapshotRecord {
     pub config: VmConfig,
     /// Absent in the snapshots of older builds.
     pub identity: Option<crate::identity::Identity>,
+    /// Who requested it. A schedule deletes only its own.
+    #[serde(default)]
+    pub created_by: String,
 }
 
 impl Record for SnapshotRecord {

@@ -200,6 +200,7 @@ impl Store {
                 swept.leftovers += self.trim_volume_claims(key, alloc, volumes, leader).await?;
             }
         }
+        self.sweep_idle(&picture).await?;
         for (key, group) in &picture.groups {
             swept.leftovers += self.trim_group(key, group, &known, leader).await?;
         }
@@ -240,6 +241,22 @@ impl Store {
         ];
         let txn = Txn::new().when(guards).then([encode(&key, &assign)?]);
         Ok(self.txn("assigning a VM again", txn).await?.succeeded)
+    }
+
+    /// Applies a change of `release_stopped_vms` to the existing VMs.
+    async fn sweep_idle(&self, picture: &Picture) -> Result<(), StoreError> {
+        let mut allocs = BTreeMap::from_iter(picture.allocs.iter().cloned());
+        for vm in &picture.vms {
+            let seen = picture.observed.get(&vm.value.id).map(|seen| &seen.value);
+            if let Some(idle) = self.should_idle(&vm.value, seen)
+                && let Some(claims) = allocs.get_mut(&keys::node_alloc(&vm.value.placed.node))
+                && claims.value.alloc.set_idle(vm.value.id, idle)
+            {
+                self.commit("updating a VM's claim", self.settling_idle(vm, seen).await?)
+                    .await?;
+            }
+        }
+        Ok(())
     }
 
     /// Takes claims of VMs that do not exist off a node; how many.

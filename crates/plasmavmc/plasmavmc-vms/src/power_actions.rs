@@ -11,7 +11,7 @@ use plasmavmc_core::{Desired, Hypervisor, OperationKind, Phase};
 use plasmavmc_store::node::RESCUE;
 use plasmavmc_store::operation::{OperationRecord, OperationRef};
 use plasmavmc_store::power::{BootFrom, DesiredState};
-use plasmavmc_store::records::ImageRecord;
+use plasmavmc_store::records::{ImageRecord, VmRecord};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
@@ -78,13 +78,51 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, action: &PowerAction) -> Re
     if matches!(action, PowerAction::Reboot(_)) {
         begun = begun.shown_as("reboot");
     }
-    let mut extra = WriteSet::default();
+    let mut extra = match (old.desired, after.desired) {
+        (Desired::Stopped, Desired::Running) => claim_for_start(cx.app, &after).await?,
+        _ => WriteSet::default(),
+    };
     extra.guards.extend(
         image
             .iter()
             .map(|image| unchanged(&image.value.key(), image.revision)),
     );
     cx.rewrite(activity, begun, before, after, extra)
+}
+
+/// Takes back the vCPUs and memory that a stopped VM has released.
+pub async fn claim_for_start(app: &App, vm: &VmRecord) -> Result<WriteSet, ApiError> {
+    let mut change = WriteSet::default();
+    let Some(node) = app.store().node(&vm.placed.node).await? else {
+        return Ok(change);
+    };
+    let (key, info, mut claims) = (
+        keys::node_alloc(&node.name),
+        &node.info.value,
+        node.alloc.value.clone(),
+    );
+    if claims.alloc.set_idle(vm.id, false) {
+        claims.alloc.resize(vm.id, vm.claim());
+        if let Some(what) = app.config().policy().shortage(
+            (info.capacity, &info.cells),
+            &node.alloc.value.alloc,
+            &claims.alloc,
+        ) {
+            let message = format!(
+                "node {} does not have enough free {what} to start VM `{}`",
+                node.name, vm.name
+            );
+            return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint(format!(
+                "stop another VM there, or move this one with `hearth vm migrate {}`",
+                vm.name
+            )));
+        }
+        change.writes.push(encode(&key, &claims)?);
+    }
+    if app.config().release_stopped_vms || !change.writes.is_empty() {
+        change.guards.push(unchanged(&key, node.alloc.revision));
+    }
+    Ok(change)
 }
 
 /// `None` if the VM's desired state is already the requested one.

@@ -24,7 +24,7 @@ use crate::vm::{find, invalid};
 use crate::{App, Scope, identity, update};
 
 /// Most snapshots of one VM. Each adds a layer that reads may have to pass.
-const MAX_SNAPSHOTS: usize = 32;
+pub const MAX_SNAPSHOTS: usize = 32;
 const MAX_DESCRIPTION_CHARS: usize = 1024;
 
 fn refused(message: String, hint: impl Into<String>) -> ApiError {
@@ -212,6 +212,7 @@ pub(crate) async fn plan_create(
         version: VERSION,
         id: entry.id,
         description: request.description.clone(),
+        created_by: cx.who.to_owned(),
         config: old.config(),
         identity: Some(old.identity()),
     };

@@ -2,6 +2,7 @@
 //!
 //! It uses the cluster that runs on this machine (`hearth up`), and needs root for the plain guest's tap device.
 
+mod backup;
 mod bare;
 mod start;
 mod throughput;
@@ -15,9 +16,17 @@ use serde_json::Value;
 /// The name of the VM and of the volume that it creates.
 const NAME: &str = "bench-of-xtask";
 
-pub(super) fn run(hearth: &Path, rounds: usize) -> Result<()> {
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub(super) enum Part {
+    Start,
+    Throughput,
+    Backup,
+}
+
+pub(super) fn run(args: &super::BenchArgs) -> Result<()> {
+    let rounds = args.rounds();
     ensure!(rounds > 0, "at least one round");
-    let hearth = Hearth(hearth);
+    let hearth = Hearth(&args.hearth);
     let image = hearth_tests::tiny_image()?;
     let kvm = hearth.create_vm()?.show["accelerator"] == "kvm";
     println!(
@@ -26,8 +35,11 @@ pub(super) fn run(hearth: &Path, rounds: usize) -> Result<()> {
         super::load_average()
     );
     let bare = bare::Bare::new(&image, kvm)?;
-    start::run(hearth, &bare, rounds)?;
-    throughput::run(hearth, &bare, rounds)
+    args.parts.iter().try_for_each(|part| match part {
+        Part::Start => start::run(hearth, &bare, rounds),
+        Part::Throughput => throughput::run(hearth, &bare, rounds, &args.gib),
+        Part::Backup => backup::run(hearth, &args.dir, rounds, &args.gib),
+    })
 }
 
 /// The `hearth` program.
@@ -59,7 +71,28 @@ impl<'a> Hearth<'a> {
 
 impl Drop for Vm<'_> {
     fn drop(&mut self) {
-        if let Err(error) = self.hearth.command(&format!("vm delete {NAME} --wait")).ok() {
+        if let Err(error) = self
+            .hearth
+            .command(&format!("vm delete {NAME} --purge --wait"))
+            .ok()
+        {
+            eprintln!("warning: {error:#}");
+        }
+    }
+}
+
+/// Runs a command on drop.
+struct CleanUp<'a>(Hearth<'a>, String);
+
+impl<'a> CleanUp<'a> {
+    fn volume(hearth: Hearth<'a>) -> Self {
+        Self(hearth, format!("volume delete {NAME} --purge --wait"))
+    }
+}
+
+impl Drop for CleanUp<'_> {
+    fn drop(&mut self) {
+        if let Err(error) = self.0.command(&self.1).ok() {
             eprintln!("warning: {error:#}");
         }
     }

@@ -7,26 +7,14 @@ use hearth_tests::Cmd;
 use hearth_tests::guest::Console;
 
 use super::bare::{self, Bare};
-use super::{Hearth, NAME, percentile};
+use super::{CleanUp, Hearth, NAME, percentile};
 
 /// A block of random data in the guest's memory, which is written over and over.
 const BLOCK_MIB: u32 = 32;
 const DISK_MIB: u32 = 1024;
 const NETWORK_MIB: u32 = 256;
-const SNAPSHOT_SIZES_GIB: [u32; 2] = [1, 10];
 /// A VM has at most 32 snapshots.
 const MAX_SNAPSHOT_ROUNDS: usize = 16;
-
-/// A volume, deleted on drop.
-struct Volume<'a>(Hearth<'a>);
-
-impl Drop for Volume<'_> {
-    fn drop(&mut self) {
-        if let Err(error) = self.0.command(&format!("volume delete {NAME} --wait")).ok() {
-            eprintln!("warning: {error:#}");
-        }
-    }
-}
 
 struct Guest<'a> {
     console: Console,
@@ -105,11 +93,11 @@ impl Guest<'_> {
     }
 }
 
-pub(super) fn run(hearth: Hearth<'_>, bare: &Bare, rounds: usize) -> Result<()> {
+pub(super) fn run(hearth: Hearth<'_>, bare: &Bare, rounds: usize, sizes_gib: &[u32]) -> Result<()> {
     hearth
         .command(&format!("volume create {NAME} --size 10GiB --wait"))
         .ok()?;
-    let _volume = Volume(hearth);
+    let _volume = CleanUp::volume(hearth);
     let vm = hearth.create_vm()?;
     let mut console = Console::open(hearth.command(&format!("vm console {NAME}")))?;
     console.log_in(NAME)?;
@@ -144,7 +132,7 @@ pub(super) fn run(hearth: Hearth<'_>, bare: &Bare, rounds: usize) -> Result<()> 
         rounds,
     )?;
     drop(theirs);
-    snapshots(hearth, &mut ours, rounds)
+    snapshots(hearth, &mut ours, rounds, sizes_gib)
 }
 
 type Load = (&'static str, fn(&mut Guest<'_>) -> Result<f64>);
@@ -183,10 +171,10 @@ fn compare(
     Ok(())
 }
 
-fn snapshots(hearth: Hearth<'_>, guest: &mut Guest<'_>, rounds: usize) -> Result<()> {
+fn snapshots(hearth: Hearth<'_>, guest: &mut Guest<'_>, rounds: usize, sizes_gib: &[u32]) -> Result<()> {
     println!("\n`vm snapshot create --wait` of the running VM, in milliseconds   p50 / p99");
     let mut written_gib = 1;
-    for size_gib in SNAPSHOT_SIZES_GIB {
+    for &size_gib in sizes_gib {
         for gib in written_gib..size_gib {
             guest.write(gib)?;
         }

@@ -144,6 +144,7 @@ fn show(env: &Env, backup: &ClusterBackup) -> Result<()> {
         ("description", backup.description.clone()),
         ("scheduled", yes_or_no(backup.scheduled)),
         ("nodes", backup.nodes.join(", ")),
+        ("vms", backup.vms.join(", ")),
         ("databases", backup.databases.join(", ")),
         ("disks", yes_or_no(backup.disks)),
         ("size", bytes(backup.stored_bytes)),

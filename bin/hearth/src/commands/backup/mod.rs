@@ -1,6 +1,11 @@
 //! `hearth backup` and `hearth vm restore`: backups that the cluster takes and stores.
 
 pub(crate) mod cluster;
+mod download;
+#[cfg(target_os = "linux")]
+mod guestfish;
+#[cfg(target_os = "linux")]
+mod nbd;
 mod schedule;
 pub(super) mod secret_file;
 pub(crate) mod target;
@@ -15,8 +20,9 @@ use plasmavmc_client::backups::{
     BackupVerify,
 };
 
+use self::download::Source;
 use super::{Env, op};
-use crate::cli::backup::{Backup as Command, Restore};
+use crate::cli::backup::{Backup as Command, BackupRef, Restore};
 use crate::failure::fail;
 use crate::output::{Progress, Row, bytes, note};
 
@@ -31,7 +37,9 @@ impl Row for Backup {
         vec![
             self.id.clone(),
             project_of(self),
-            self.vm.clone(),
+            self.database
+                .as_ref()
+                .map_or_else(|| self.vm.clone(), |name| format!("database/{name}")),
             self.target.clone(),
             self.created_at.clone(),
             bytes(self.disks.iter().map(|disk| disk.size_bytes).sum()),
@@ -64,16 +72,27 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     match command {
         Command::Create {
             vm,
+            database,
+            exclude_volume,
             target,
             description,
             full,
             wait,
         } => {
             let mut request = BackupCreate::default();
-            (request.vm, request.target) = (vm, target);
+            (request.vm, request.target) = (vm.unwrap_or_default(), target);
+            (request.database, request.exclude_volumes) = (database, exclude_volume);
             (request.description, request.full) = (description.unwrap_or_default(), full);
             let job = client.create_backup(project, &request).await?;
-            follow(env, client, project, &job, wait.wait.then_some(wait.timeout)).await
+            follow(
+                env,
+                client,
+                project,
+                &job,
+                None,
+                wait.wait.then_some(wait.timeout),
+            )
+            .await
         }
         Command::List {
             target,
@@ -88,11 +107,27 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         }
         Command::Show(backup) => show(
             env,
-            &client.get_backup(project, &backup.id, &on(backup.target)).await?,
+            &client.get_backup(project, &backup.id, &locate(&backup)).await?,
         ),
+        Command::Files {
+            backup,
+            path,
+            filesystem,
+        } => {
+            Source::find(env, project, &backup)
+                .await?
+                .list(path.as_deref(), filesystem.as_deref())
+                .await
+        }
+        Command::Download(args) => {
+            Source::find(env, project, &args.backup)
+                .await?
+                .download(&args)
+                .await
+        }
         Command::Delete(backup) => {
             client
-                .delete_backup(project, &backup.id, &on(backup.target))
+                .delete_backup(project, &backup.id, &locate(&backup))
                 .await?;
             note(format!("deleted the backup {}", backup.id));
             Ok(())
@@ -108,9 +143,17 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             let mut options = BackupVerify::default();
             (options.boot, options.boot_timeout_s) = (boot, boot_timeout);
             let job = client
-                .verify_backup(project, &backup.id, &on(backup.target), &options)
+                .verify_backup(project, &backup.id, &locate(&backup), &options)
                 .await?;
-            follow(env, client, project, &job, (wait || !no_wait).then_some(timeout)).await
+            follow(
+                env,
+                client,
+                project,
+                &job,
+                backup.from_vm,
+                (wait || !no_wait).then_some(timeout),
+            )
+            .await
         }
         Command::Cancel { operation } => {
             let operation = client.cancel_backup_job(project, &operation).await?;
@@ -131,7 +174,7 @@ pub(super) async fn restore(env: &Env, client: &PlasmaClient, project: &Name, ar
     options.security_groups = Some(args.security_group).filter(|groups| !groups.is_empty());
     (options.volume_class, options.any_node) = (args.volume_class, args.any_node);
     let job = client
-        .restore_backup(project, &args.backup.id, &on(args.backup.target), &options)
+        .restore_backup(project, &args.backup.id, &locate(&args.backup), &options)
         .await?;
     warn(&job.warnings);
     if args.wait.wait {
@@ -140,9 +183,9 @@ pub(super) async fn restore(env: &Env, client: &PlasmaClient, project: &Name, ar
     show_job(env, &job)
 }
 
-fn on(target: Option<String>) -> BackupLocator {
+fn locate(backup: &BackupRef) -> BackupLocator {
     let mut locator = BackupLocator::default();
-    locator.target = target;
+    (locator.target, locator.from_vm) = (backup.target.clone(), backup.from_vm.clone());
     locator
 }
 
@@ -158,6 +201,7 @@ async fn follow(
     client: &PlasmaClient,
     project: &Name,
     job: &BackupJob,
+    from_vm: Option<String>,
     timeout_s: Option<u64>,
 ) -> Result<()> {
     let Some(timeout_s) = timeout_s else {
@@ -168,12 +212,9 @@ async fn follow(
         return show_job(env, job);
     };
     finish(client, project, job, timeout_s).await?;
-    show(
-        env,
-        &client
-            .get_backup(project, &job.id, &on(Some(job.target.clone())))
-            .await?,
-    )
+    let mut at = BackupLocator::default();
+    (at.target, at.from_vm) = (Some(job.target.clone()), from_vm);
+    show(env, &client.get_backup(project, &job.id, &at).await?)
 }
 
 async fn finish(client: &PlasmaClient, project: &Name, job: &BackupJob, timeout_s: u64) -> Result<()> {
@@ -227,10 +268,12 @@ fn show(env: &Env, backup: &Backup) -> Result<()> {
         ("cpus", backup.vcpus.to_string()),
         ("memory", bytes(backup.memory_bytes)),
     ];
+    rows.retain(|(name, _)| backup.database.is_none() || !["vm", "cpus", "memory"].contains(name));
     rows.extend(backup.disks.iter().map(|disk| match disk.kind.as_str() {
         "root" => ("root disk", bytes(disk.size_bytes)),
         kind => (kind, format!("{}, {}", disk.name, bytes(disk.size_bytes))),
     }));
+    rows.extend(backup.omitted.iter().map(|what| ("omitted", what.clone())));
     let mode = if backup.incremental { "incremental" } else { "full" };
     rows.push(("read", format!("{} ({mode})", bytes(backup.read_bytes))));
     rows.push((

@@ -27,7 +27,7 @@ impl Row for BackupSchedule {
         let last = self.last_run.as_ref();
         vec![
             self.name.clone(),
-            self.target.clone(),
+            target(self),
             self.schedule.clone(),
             selected(&self.selection),
             last.map_or("-", |run| &run.started_at).to_owned(),
@@ -35,6 +35,15 @@ impl Row for BackupSchedule {
             next_run(self),
         ]
     }
+}
+
+fn target(schedule: &BackupSchedule) -> String {
+    if schedule.snapshot {
+        "(snapshots)"
+    } else {
+        &schedule.target
+    }
+    .to_owned()
 }
 
 fn next_run(schedule: &BackupSchedule) -> String {
@@ -52,17 +61,23 @@ fn selected(selection: &BackupSelection) -> String {
         .labels
         .iter()
         .map(|(key, value)| format!("{key}={value}"));
-    Vec::from_iter(labels.chain(selection.vms.iter().cloned())).join(",")
+    let databases = selection.databases.iter().map(|name| format!("database/{name}"));
+    Vec::from_iter(labels.chain(selection.vms.iter().cloned()).chain(databases)).join(",")
 }
 
 pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, command: Command) -> Result<()> {
     let schedule = match command {
-        Command::Create { name, options } => {
+        Command::Create {
+            name,
+            snapshot,
+            options,
+        } => {
             let mut request = BackupScheduleCreate::default();
             (request.selection, request.retention) =
                 (selection(&options)?.unwrap_or_default(), retention(&options.keep));
             (request.name, request.target) = (name, options.target);
             request.schedule = options.schedule.unwrap_or_default();
+            (request.snapshot, request.exclude_volumes) = (snapshot, options.exclude_volume);
             request.verify = options.verify.unwrap_or(false);
             client.create_backup_schedule(project, &request).await?
         }
@@ -71,11 +86,14 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
         Command::Update {
             name,
             options,
+            all_volumes,
             enabled,
         } => {
             let mut update = BackupScheduleUpdate::default();
             (update.selection, update.retention) = (selection(&options)?, retention(&options.keep));
             (update.target, update.schedule) = (options.target, options.schedule);
+            update.exclude_volumes =
+                Some(options.exclude_volume).filter(|names| all_volumes || !names.is_empty());
             (update.verify, update.enabled) = (options.verify, enabled);
             client.update_backup_schedule(project, &name, &update).await?
         }
@@ -95,6 +113,7 @@ fn selection(options: &ScheduleOptions) -> Result<Option<BackupSelection>> {
     let labels = Labels::try_from(BTreeMap::from_iter(options.label.iter().cloned()));
     let mut selection = BackupSelection::default();
     (selection.all, selection.vms) = (options.all, options.vm.clone());
+    selection.databases.clone_from(&options.database);
     selection.labels = labels.map_err(|error| fail(ErrorKind::InvalidArgument, error.to_string(), ""))?;
     Ok((selection != BackupSelection::default()).then_some(selection))
 }
@@ -164,9 +183,10 @@ fn result(run: &BackupScheduleRun) -> String {
 fn show(env: &Env, schedule: &BackupSchedule) -> Result<()> {
     let mut rows = vec![
         ("name", schedule.name.clone()),
-        ("target", schedule.target.clone()),
+        ("target", target(schedule)),
         ("schedule", format!("{} (UTC)", schedule.schedule)),
         ("vms", selected(&schedule.selection)),
+        ("excluded volumes", schedule.exclude_volumes.join(",")),
         ("keep", kept(schedule.retention)),
         ("verify", if schedule.verify { "yes" } else { "no" }.to_owned()),
         ("next run", next_run(schedule)),

@@ -65,6 +65,8 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
         }
         Command::Update(args) => {
             let mut update = BackupTargetUpdate::default();
+            (update.upload_limit, update.download_limit) =
+                (args.bandwidth.upload_limit, args.bandwidth.download_limit);
             update.directory = args.directory;
             update.all_projects = args.all_projects.then_some(true);
             update.projects = Some(args.allow_project).filter(|projects| !projects.is_empty());
@@ -108,6 +110,8 @@ async fn visible(client: &PlasmaClient, project: &Name) -> Result<Vec<BackupTarg
 
 fn creation(args: TargetCreate) -> Result<BackupTargetCreate> {
     let mut request = at(&args.location)?;
+    (request.upload_limit, request.download_limit) =
+        (args.bandwidth.upload_limit, args.bandwidth.download_limit);
     (request.name, request.projects) = (args.name, args.allow_project);
     Ok(request)
 }
@@ -176,11 +180,18 @@ fn show(env: &Env, target: &BackupTarget) -> Result<()> {
         Some(error) => format!("failed at {}: {error}", gc.ended_at),
         None => format!("freed {} at {}", bytes(gc.freed_bytes), gc.ended_at),
     });
+    let rate = |limit: Option<u64>| {
+        limit
+            .map(|limit| format!("{}/s", bytes(limit)))
+            .unwrap_or_default()
+    };
     let rows = [
         ("name", target.name.clone()),
         ("kind", target.kind.clone()),
         ("location", target.location.clone().unwrap_or_default()),
         ("projects", projects(target)),
+        ("upload limit", rate(target.upload_limit)),
+        ("download limit", rate(target.download_limit)),
         ("gc", if target.gc_pending { "pending" } else { "" }.to_owned()),
         ("last gc", last_gc.unwrap_or_default()),
         ("created", target.created_at.clone()),

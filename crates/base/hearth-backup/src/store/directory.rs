@@ -111,7 +111,8 @@ impl Directory {
         let Some(file) = optional(File::open(&path)).map_err(failed("read", &path))? else {
             return Ok(None);
         };
-        let mut contents = Vec::new();
+        let size = file.metadata().map_err(failed("read", &path))?.len();
+        let mut contents = Vec::with_capacity(usize::try_from(size.min(MAX_OBJECT_BYTES)).unwrap_or(0));
         file.take(MAX_OBJECT_BYTES + 1)
             .read_to_end(&mut contents)
             .map_err(failed("read", &path))?;

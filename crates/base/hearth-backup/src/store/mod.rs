@@ -2,6 +2,7 @@
 
 mod directory;
 mod s3;
+mod throttle;
 
 use std::fmt;
 use std::path::PathBuf;
@@ -9,6 +10,7 @@ use std::path::PathBuf;
 use self::directory::Directory;
 use self::s3::S3;
 pub use self::s3::S3Location;
+use self::throttle::Throttle;
 use crate::error::{BackupError, Result, blocking};
 use crate::key_file::KEY_FILE;
 
@@ -54,6 +56,8 @@ pub(crate) struct Store {
     backend: Backend,
     /// Why nothing may be written or deleted.
     pub(crate) read_only: Option<String>,
+    pub(crate) uploads: Throttle,
+    pub(crate) downloads: Throttle,
 }
 
 #[derive(Debug)]
@@ -84,6 +88,8 @@ impl Store {
         Ok(Self {
             backend,
             read_only: None,
+            uploads: Throttle::default(),
+            downloads: Throttle::default(),
         })
     }
 
@@ -122,10 +128,14 @@ impl Store {
     }
 
     pub(crate) async fn get(&self, name: &str) -> Result<Option<Vec<u8>>> {
-        match &self.backend {
-            Backend::Directory(directory) => directory.run(name, Directory::get).await,
-            Backend::S3(s3) => s3.get(name).await,
-        }
+        let contents = match &self.backend {
+            Backend::Directory(directory) => directory.run(name, Directory::get).await?,
+            Backend::S3(s3) => s3.get(name).await?,
+        };
+        self.downloads
+            .admit(name, contents.as_ref().map_or(0, Vec::len))
+            .await;
+        Ok(contents)
     }
 
     #[hearth_service::boxed]
@@ -134,6 +144,7 @@ impl Store {
         if contents.len() as u64 > MAX_OBJECT_BYTES {
             return Err(BackupError::Invalid(format!("`{name}` is larger than 16 MiB")));
         }
+        self.uploads.admit(name, contents.len()).await;
         match &self.backend {
             Backend::Directory(directory) => {
                 directory

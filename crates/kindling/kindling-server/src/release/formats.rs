@@ -127,6 +127,15 @@ pub(super) static FORMATS: &[Format] = &[
         fix: "delete the schedules, and let the jobs finish",
     },
     Format {
+        id: "snapshot-and-database-schedules",
+        blocks: true,
+        since: Later,
+        prefixes: &["/plasmavmc/v1/backups/otherschedules/"],
+        uses: Uses::Always,
+        what: "schedules of snapshots and database backups, which an older server does not run",
+        fix: "delete them",
+    },
+    Format {
         id: "resized-usage",
         blocks: false,
         since: Second,

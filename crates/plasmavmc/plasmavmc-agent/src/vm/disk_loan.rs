@@ -80,6 +80,7 @@ fn requested_disks(request: &TransferRequest, spec: &VmSpec, importing: bool) ->
     let volumes = spec
         .volumes
         .iter()
+        .filter(|volume| !request.excluded_volume_ids.contains(&volume.volume_id))
         .map(|volume| Kind::VolumeId(volume.volume_id.clone()));
     let item = |kind| TransferItem {
         kind: Some(kind),

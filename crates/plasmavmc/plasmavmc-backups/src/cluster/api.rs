@@ -19,7 +19,7 @@ use super::{node, restore};
 use crate::repositories::{api_error, in_request};
 use crate::{Backups, describe, precondition, schedules, targets};
 
-const CREATE: &str = "cluster.backup.create";
+pub(crate) const CREATE: &str = "cluster.backup.create";
 const DELETE: &str = "cluster.backup.delete";
 pub(super) const LIST: &str = "cluster.backup.list";
 const SET: &str = "cluster.backup.set";
@@ -35,6 +35,7 @@ fn summary(target: &Name, backup: &Manifest) -> Result<ClusterBackup, ApiError> 
         backup.files.iter().map(|file| file.stored_bytes).sum(),
     );
     shown.target = target.to_string();
+    shown.vms = super::single_vm::names(backup);
     Ok(shown)
 }
 
@@ -188,6 +189,7 @@ pub async fn delete(app: &Backups, ctx: &OpContext, id: &str) -> Result<(), ApiE
         .active()
         .is_some_and(|run| run.backup_id() == id);
     if is_running
+        || store.backup_jobs(None).await?.iter().any(|job| job.backup == id)
         || restore::needed_backup(store)
             .await?
             .is_some_and(|(_, needed)| needed == id)

@@ -10,6 +10,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{VmId, VolumeId};
 use plasmavmc_core::Desired;
 use plasmavmc_hub::transfer::{Export, ExportOptions, Extent, Item};
+use plasmavmc_store::backups::BackupTask;
 use plasmavmc_store::keys;
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
 use plasmavmc_vms::Scope;
@@ -18,6 +19,8 @@ use tokio::time::{Instant, sleep};
 
 use super::job::Attempt;
 use super::restore;
+use super::single_vm::{Entry, entry_file};
+use crate::metadata::Metadata;
 use crate::repositories::api_error;
 use crate::{Backups, precondition};
 
@@ -92,6 +95,12 @@ pub(super) async fn add_all(
                     .iter()
                     .map(|item| item_file(&vm, &item.item))
                     .collect();
+                let metadata = Metadata::of_vm(store, &vm, &BackupTask::default()).await?;
+                let entry = Entry::new(&vm, metadata, &export)?;
+                // Two VMs can have had the same name during one backup.
+                if handled.insert(entry_file(&vm)) {
+                    entry.write(&entry_file(&vm), writer).await?;
+                }
                 if let Err(error) = copy(export, names, writer, &mut handled).await {
                     return Err(restart_if(is_vm_deleted(app, &vm).await?, error));
                 }

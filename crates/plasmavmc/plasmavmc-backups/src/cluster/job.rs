@@ -213,7 +213,8 @@ impl Attempt<'_> {
             .into_iter()
             .filter_map(|index| ids.get(index).copied())
             .collect();
-        doomed.retain(|id| Some(*id) != needed.as_deref());
+        let jobs = store.backup_jobs(None).await?;
+        doomed.retain(|id| Some(*id) != needed.as_deref() && jobs.iter().all(|job| job.backup != *id));
         for id in &doomed {
             repository.delete(namespace, id).await.map_err(api_error)?;
         }

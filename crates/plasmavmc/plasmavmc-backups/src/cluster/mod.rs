@@ -13,6 +13,7 @@ pub mod disks;
 pub mod job;
 pub mod node;
 pub mod restore;
+pub(crate) mod single_vm;
 pub mod state;
 pub mod take;
 

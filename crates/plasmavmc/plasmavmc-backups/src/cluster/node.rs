@@ -37,12 +37,12 @@ fn node_dir(app: &Backups) -> Option<&Path> {
         .filter(|directory| Layout::exists(directory))
 }
 
-pub(super) fn layout(app: &Backups) -> Result<Layout, ApiError> {
+pub(crate) fn layout(app: &Backups) -> Result<Layout, ApiError> {
     let Some(directory) = node_dir(app) else {
-        return Err(
-            precondition("this server does not belong to a node, so it cannot back up the cluster")
-                .hint("`plasmavmc.seal_key_file` must be `pki/seal.key` in a node's data directory"),
-        );
+        return Err(precondition(
+            "this server does not belong to a node, so it cannot back up the cluster or a database",
+        )
+        .hint("`plasmavmc.seal_key_file` must be `pki/seal.key` in a node's data directory"));
     };
     Layout::load(directory).map_err(|error| unreadable(&error))
 }

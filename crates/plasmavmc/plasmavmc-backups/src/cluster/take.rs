@@ -5,13 +5,12 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{BufWriter, Write};
+use std::io::Write;
 use std::time::Duration;
 
 use chainfire_client::{Client, ClientConfig};
-use flaredb_client::backup::{Subject, save};
 use flaredb_client::wire::own::Database;
-use flaredb_client::{KeyspaceId, METRICS, Pd};
+use flaredb_client::{METRICS, Pd};
 use hearth_backup::{BackupWriter, Manifest, scratch_file};
 use hearth_node::Layout;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -39,7 +38,7 @@ fn scratch(layout: &Layout) -> Result<File, ApiError> {
     scratch_file(&layout.state("plasmavmc")).map_err(api_error)
 }
 
-fn identity(layout: &Layout, name: &str) -> Result<Identity, ApiError> {
+pub(crate) fn identity(layout: &Layout, name: &str) -> Result<Identity, ApiError> {
     Identity::load(&layout.tls(name)).map_err(|error| precondition(chain(&error)))
 }
 
@@ -156,15 +155,8 @@ async fn add_databases(
         attempt
             .step(&format!("copying database {}", database.name))
             .await?;
-        let subject = Subject {
-            pd: pd.clone(),
-            identity: Some(identity.clone()),
-            keyspace: KeyspaceId(database.keyspace),
-        };
-        let file = scratch(layout)?;
-        let saved = save(&subject, &database, BufWriter::new(&file), |_| {}).await;
-        match saved {
-            Ok(_) => {
+        match crate::database::dump(layout, &pd, &identity, &database).await {
+            Ok(file) => {
                 writer
                     .add_file(&database_file(database.keyspace), file)
                     .await
@@ -174,7 +166,7 @@ async fn add_databases(
             Err(_) if is_database_deleted(&pd, &database).await => {}
             Err(error) => metadata
                 .omitted
-                .push(format!("database {}: {}", database.name, chain(&error))),
+                .push(format!("database {}: {}", database.name, error.message)),
         }
     }
     Ok(())

@@ -6,7 +6,7 @@ use chainfire_client::Op;
 use hearth_backup::{Manifest, Repository};
 use hearth_service::error::ApiError;
 use hearth_types::Name;
-use plasmavmc_store::backups::{BackupTask, ScheduleRecord, garbage_key, schedule_key};
+use plasmavmc_store::backups::{BackupTask, ScheduleRecord, garbage_key};
 use plasmavmc_store::jobs::{Outcome, Task};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::{Stored, encode, unchanged};
@@ -82,7 +82,13 @@ impl Job {
         let manifest = repository
             .manifest(&self.record.namespace, &self.record.backup)
             .await;
-        Ok((repository, manifest.map_err(api_error)?))
+        let mut manifest = manifest.map_err(api_error)?;
+        if let Task::Restore(task) = &self.record.task
+            && let Some(vm) = &task.from_vm
+        {
+            manifest = crate::cluster::single_vm::select(&repository, manifest, vm).await?;
+        }
+        Ok((repository, manifest))
     }
 
     /// The schedule whose current run this job belongs to.
@@ -93,10 +99,7 @@ impl Job {
         let Some(name) = &task.schedule else {
             return Ok(None);
         };
-        let found = self
-            .store()
-            .get::<ScheduleRecord>(&schedule_key(self.record.project_id, name))
-            .await?;
+        let found = self.store().backup_schedule(self.record.project_id, name).await?;
         Ok(found.filter(|schedule| {
             schedule
                 .value

@@ -4,6 +4,8 @@ pub mod attempt;
 pub mod take;
 pub mod verify;
 
+use std::collections::BTreeSet;
+
 use chainfire_client::Compare;
 use hearth_backup::Manifest;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -13,6 +15,7 @@ use plasmavmc_client::backups::{BackupCreate, BackupJob};
 use plasmavmc_core::admission::{Activity, Verdict};
 use plasmavmc_store::backups::{BackupTask, TargetRecord, target_key};
 use plasmavmc_store::jobs::{JobRecord, Task};
+use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_vms::Scope;
 use plasmavmc_vms::change::Subject;
@@ -30,7 +33,7 @@ pub(super) fn new_job(
     scope: &Scope<'_>,
     target: &TargetRecord,
     backup: Option<&Manifest>,
-    vm: VmId,
+    vm: Option<VmId>,
     task: Task,
 ) -> JobRecord {
     let job = jobs::new_job(&scope.project, "", task);
@@ -38,7 +41,7 @@ pub(super) fn new_job(
         target: Some(target.name.clone()),
         namespace: backup.map_or_else(|| scope.project.id.to_string(), |backup| backup.namespace.clone()),
         backup: backup.map_or_else(|| job.id.to_string(), |backup| backup.id.clone()),
-        vm: Some(vm),
+        vm,
         ..job
     }
 }
@@ -77,6 +80,23 @@ pub(super) async fn check_queue(scope: &Scope<'_>) -> Result<(), ApiError> {
         .hint("wait for them; `hearth op list` shows them"))
 }
 
+fn excluded_volumes(vm: &VmRecord, names: &[String]) -> Result<BTreeSet<Name>, ApiError> {
+    let find = |name: &String| {
+        let volume = vm
+            .volumes
+            .iter()
+            .find(|volume| !volume.boot && volume.name.as_str() == name);
+        volume.map(|volume| volume.name.clone()).ok_or_else(|| {
+            invalid(format!(
+                "VM `{}` has no data volume `{name:.70}` to exclude",
+                vm.name
+            ))
+            .hint("see `hearth volume list`; the root disk is always backed up")
+        })
+    };
+    names.iter().map(find).collect()
+}
+
 #[hearth_service::boxed]
 pub async fn create_backup(
     app: &Backups,
@@ -93,6 +113,11 @@ pub async fn create_backup(
             "a description is limited to {MAX_DESCRIPTION_CHARS} characters"
         )));
     }
+    if let Some(database) = &request.database {
+        return once
+            .run(|| crate::database::request(app, ctx, &scope, &once, database, request))
+            .await;
+    }
     once.run(|| async {
         let jobs = scope.store.jobs(Some(scope.project.id)).await?;
         let (view, earlier): (_, Vec<_>) = (vm::find(&scope, &request.vm).await?, jobs.records().collect());
@@ -106,9 +131,10 @@ pub async fn create_backup(
         let task = BackupTask {
             description: request.description.clone(),
             full: request.full,
-            schedule: None,
+            excluded_volumes: excluded_volumes(&vm, &request.exclude_volumes)?,
+            ..BackupTask::default()
         };
-        let job = new_job(&scope, &target.value, None, vm.id, Task::Backup(task));
+        let job = new_job(&scope, &target.value, None, Some(vm.id), Task::Backup(task));
         let answer = accepted(&job, &vm.name);
         let change = once
             .write_set(&answer)?

@@ -4,17 +4,18 @@ use std::collections::BTreeSet;
 
 use hearth_backup::{BackupError, BackupWriter, Manifest, Repository};
 use hearth_service::error::ApiError;
+use hearth_types::VolumeId;
 use plasmavmc_core::backup::Retention;
-use plasmavmc_core::{DEFAULT_GROUP, Hypervisor};
 use plasmavmc_hub::transfer::{Checkpoint, Export, ExportOptions, Extent, Item};
 use plasmavmc_store::backups::BackupTask;
+use plasmavmc_store::jobs::Task;
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::time::now_ms;
 use uuid::Uuid;
 
 use super::attempt::Job;
 use super::verify;
-use crate::metadata::{self, Metadata, ROOT_FILE, STATE_PREFIX, SavedVolume, VOLUME_PREFIX};
+use crate::metadata::{Metadata, ROOT_FILE, STATE_PREFIX, VOLUME_PREFIX};
 use crate::repositories::api_error;
 use crate::retention::{self, Candidate};
 use crate::{cluster, contended, precondition, size_text};
@@ -51,15 +52,19 @@ pub(super) async fn run(job: &Job, task: &BackupTask) -> Result<String, ApiError
     Ok(result)
 }
 
-/// The backups of the job's VM that are not known to be corrupt.
-async fn backups_of_vm(job: &Job, repository: &Repository) -> Result<Vec<(Manifest, Metadata)>, ApiError> {
+/// The backups of the job's VM or database that are not known to be corrupt.
+async fn earlier_backups(job: &Job, repository: &Repository) -> Result<Vec<(Manifest, Metadata)>, ApiError> {
     let listing = repository.list(&job.record.namespace).await.map_err(api_error)?;
     let readable = listing
         .backups
         .into_iter()
         .filter_map(|backup| Metadata::of(&backup).ok().map(|metadata| (backup, metadata)));
+    let is_same = |metadata: &Metadata| match &job.record.task {
+        Task::Backup(task) if task.database.is_some() => metadata.database == task.database,
+        _ => Some(metadata.vm_id) == job.record.vm,
+    };
     Ok(readable
-        .filter(|(_, metadata)| Some(metadata.vm_id) == job.record.vm && !metadata.is_corrupt())
+        .filter(|(_, metadata)| is_same(metadata) && !metadata.is_corrupt())
         .collect())
 }
 
@@ -69,7 +74,7 @@ async fn base(
     repository: &Repository,
     writer: &BackupWriter,
 ) -> Result<Option<(Manifest, Metadata)>, ApiError> {
-    let backups = backups_of_vm(job, repository).await?;
+    let backups = earlier_backups(job, repository).await?;
     let Some((backup, metadata)) = backups
         .into_iter()
         .max_by_key(|(_, metadata)| metadata.created_at_ms)
@@ -92,7 +97,7 @@ async fn replaces_another(job: &Job, task: &BackupTask, repository: &Repository)
     let Some(retention) = retention.filter(|retention| *retention != Retention::default()) else {
         return Ok(false);
     };
-    let mut backups = backups_of_vm(job, repository).await?;
+    let mut backups = earlier_backups(job, repository).await?;
     backups.retain(|(_, metadata)| metadata.schedule == task.schedule);
     let Some((newest, _)) = backups.iter().max_by_key(|(_, metadata)| metadata.created_at_ms) else {
         return Ok(false);
@@ -121,40 +126,10 @@ async fn write(job: &Job, task: &BackupTask, repository: &Repository) -> Result<
         .begin(&job.record.namespace, &job.record.backup)
         .await
         .map_err(api_error)?;
-    let base = if task.full {
-        None
-    } else {
-        base(job, repository, &writer).await?
+    let metadata = match &task.database {
+        Some(database) => crate::database::write(job, task, database, &mut writer).await?,
+        None => write_vm(job, task, repository, &mut writer).await?,
     };
-    let checkpoint = Checkpoint {
-        series: repository.id().to_owned(),
-        // Each attempt has its own point in time.
-        name: Uuid::now_v7().to_string(),
-        since: base.as_ref().map(|(_, metadata)| metadata.checkpoint.clone()),
-    };
-    let vm = job.vm().await?.record.value;
-    cluster::restore::check_has_disks(&vm)?;
-    let mut metadata = describe_vm(job, task, &vm, checkpoint.name.clone()).await?;
-    let options = ExportOptions {
-        checkpoint: Some(checkpoint),
-        ..ExportOptions::default()
-    };
-    let mut export = job.app.hub().export_vm(&vm, options).await?;
-    metadata.incremental = export.items.iter().any(|item| item.incremental);
-    metadata.consistency = match (export.running, export.frozen) {
-        (false, _) => "stopped",
-        (true, true) => "filesystem",
-        (true, false) => "crash",
-    }
-    .to_owned();
-    metadata.read_bytes = copy(
-        job,
-        &vm,
-        &mut export,
-        &mut writer,
-        base.as_ref().map(|(backup, _)| backup),
-    )
-    .await?;
     job.store().fail_points().reach("backup.copied").await;
     job.begin_commit().await?;
     writer
@@ -163,55 +138,54 @@ async fn write(job: &Job, task: &BackupTask, repository: &Repository) -> Result<
         .map_err(api_error)
 }
 
-async fn describe_vm(
+async fn write_vm(
     job: &Job,
     task: &BackupTask,
-    vm: &VmRecord,
-    checkpoint: String,
+    repository: &Repository,
+    writer: &mut BackupWriter,
 ) -> Result<Metadata, ApiError> {
-    let mut groups = job.store().security_groups(vm.project_id).await?;
-    groups.retain(|group| {
-        vm.security_groups.contains(&group.name)
-            || (vm.security_groups.is_empty() && group.name.as_str() == DEFAULT_GROUP)
-    });
-    let volumes = vm.volumes.iter().map(|volume| SavedVolume {
-        name: volume.name.clone(),
-        class: volume.class.as_str().to_owned(),
-        boot: volume.boot,
-    });
-    Ok(Metadata {
-        version: metadata::VERSION,
-        project: job.record.project.clone(),
-        vm: vm.name.clone(),
-        vm_id: vm.id,
-        created_at_ms: now_ms(),
-        schedule: task.schedule.clone(),
-        description: task.description.clone(),
-        consistency: String::new(),
-        checkpoint,
-        incremental: false,
-        read_bytes: 0,
-        config: serde_json::json!(vm.config()),
-        identity: Some(vm.identity()),
-        machine_type: vm
-            .pinned_machine_type
-            .clone()
-            .filter(|_| vm.hypervisor == Hypervisor::KVM),
-        volumes: volumes.collect(),
-        security_rules: groups
-            .into_iter()
-            .map(|group| (group.name, group.rules))
-            .collect(),
-        omitted: vm
-            .cdroms
-            .iter()
-            .map(|(drive, iso)| format!("the ISO image `{}` of CD-ROM drive {drive}", iso.display_name()))
-            .collect(),
-        verification: None,
-    })
+    let base = if task.full {
+        None
+    } else {
+        base(job, repository, writer).await?
+    };
+    // An older agent has tracked the changes of excluded volumes too.
+    let base = base.filter(|(_, base)| base.excluded_volumes.is_subset(&task.excluded_volumes));
+    let checkpoint = Checkpoint {
+        series: repository.id().to_owned(),
+        // Each attempt has its own point in time.
+        name: Uuid::now_v7().to_string(),
+        since: base.as_ref().map(|(_, metadata)| metadata.checkpoint.clone()),
+    };
+    let vm = job.vm().await?.record.value;
+    cluster::restore::check_has_disks(&vm)?;
+    let mut metadata = Metadata::of_vm(job.store(), &vm, task).await?;
+    metadata.checkpoint.clone_from(&checkpoint.name);
+    let excluded = vm
+        .volumes
+        .iter()
+        .filter(|volume| metadata.excluded_volumes.contains(&volume.name));
+    let excluded: Vec<VolumeId> = excluded.map(|volume| volume.id).collect();
+    let options = ExportOptions {
+        checkpoint: Some(checkpoint),
+        excluded: excluded.clone(),
+        ..ExportOptions::default()
+    };
+    let mut export = job.app.hub().export_vm(&vm, options).await?;
+    metadata.describe(&export);
+    metadata.read_bytes = copy(
+        job,
+        &vm,
+        &excluded,
+        &mut export,
+        writer,
+        base.as_ref().map(|(backup, _)| backup),
+    )
+    .await?;
+    Ok(metadata)
 }
 
-fn file_name(vm: &VmRecord, item: &Item) -> Result<String, ApiError> {
+pub(crate) fn file_name(vm: &VmRecord, item: &Item) -> Result<String, ApiError> {
     Ok(match item {
         Item::Root => ROOT_FILE.to_owned(),
         Item::State(name) => format!("{STATE_PREFIX}{name}"),
@@ -226,6 +200,7 @@ fn file_name(vm: &VmRecord, item: &Item) -> Result<String, ApiError> {
 async fn copy(
     job: &Job,
     vm: &VmRecord,
+    excluded: &[VolumeId],
     export: &mut Export,
     writer: &mut BackupWriter,
     base: Option<&Manifest>,
@@ -235,6 +210,12 @@ async fn copy(
     let (mut done_bytes, mut read_bytes) = (0, 0);
     let mut next = export.next().await?;
     for (index, item) in items.iter().enumerate() {
+        if matches!(&item.item, Item::Volume(id) if excluded.contains(id)) {
+            while next.as_ref().is_some_and(|(of, ..)| *of == index) {
+                next = export.next().await?;
+            }
+            continue;
+        }
         let name = file_name(vm, &item.item)?;
         let base = base
             .and_then(|base| base.file(&name))
@@ -282,7 +263,7 @@ async fn prune(
         return Ok(0);
     }
     job.step("pruning", None).await?;
-    let mut backups = backups_of_vm(job, repository).await?;
+    let mut backups = earlier_backups(job, repository).await?;
     backups.retain(|(_, metadata)| metadata.schedule == task.schedule);
     let in_use: BTreeSet<String> = job
         .store()

@@ -46,12 +46,13 @@ pub async fn request(
                 .await
                 .map(Some);
         }
+        crate::cluster::single_vm::refuse(at, "verify")?;
         let (manifest, metadata) = found.read()?;
         let job = new_job(
             &scope,
             &found.target.value,
             Some(manifest),
-            metadata.vm_id,
+            Some(metadata.vm_id),
             Task::Verify,
         );
         let answer = accepted(&job, &metadata.vm);

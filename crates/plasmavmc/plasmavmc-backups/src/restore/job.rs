@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::future::OptionFuture;
 use hearth_backup::{Manifest, Repository};
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_core::{Desired, OperationKind, Phase};
@@ -19,6 +20,7 @@ use plasmavmc_store::vm::VmView;
 use plasmavmc_vms::identity;
 use plasmavmc_vms::jobs::Success;
 use plasmavmc_vms::operation::begin;
+use plasmavmc_vms::power_actions::claim_for_start;
 use plasmavmc_vms::update::reconfigure;
 
 use super::{boot_test, in_place, volumes};
@@ -59,11 +61,20 @@ pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
     let view = job.vm().await?;
     let (mut vm, mut change) = restored_record(job, task, &view, &backup).await?;
     vm.hold = None;
-    if task.start {
-        change = change.and(start(job, &mut vm)?);
-    }
+    // The node's next report takes the claim back, because `change` may write the node's claims too.
+    let room = OptionFuture::from(task.start.then(|| claim_for_start(&job.app, &vm))).await;
+    let state = match room {
+        None => "stopped".to_owned(),
+        Some(Err(full)) if full.kind == ErrorKind::ResourceExhausted => {
+            format!("stopped, because {}", full.message)
+        }
+        Some(checked) => {
+            checked?;
+            change = change.and(start(job, &mut vm)?);
+            "starting".to_owned()
+        }
+    };
     let size = size_text(backup.files.iter().map(|file| file.size_bytes).sum());
-    let state = if task.start { "starting" } else { "stopped" };
     let result = format!(
         "restored {size} from backup {}; VM `{}` is {state}",
         backup.id, vm.name

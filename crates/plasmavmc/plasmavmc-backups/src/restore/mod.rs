@@ -79,6 +79,7 @@ pub struct Request<'a> {
     metadata: Metadata,
     config: VmConfig,
     root_bytes: u64,
+    from_vm: Option<String>,
 }
 
 /// What the job will do, and what the caller should know about it.
@@ -99,6 +100,13 @@ impl<'a> Request<'a> {
         found: &'a Found,
     ) -> Result<Self, ApiError> {
         let (backup, metadata) = found.read()?;
+        if let Some(database) = &metadata.database {
+            return Err(precondition(format!(
+                "`{}` is a backup of database `{}`, not of a VM",
+                backup.id, database.name
+            ))
+            .hint("fetch it with `hearth backup download`, and restore that file with `hearth db restore`"));
+        }
         let root = backup
             .file(ROOT_FILE)
             .ok_or_else(|| precondition("the backup has no root disk"))?;
@@ -113,6 +121,7 @@ impl<'a> Request<'a> {
             metadata,
             config,
             root_bytes,
+            from_vm: found.from_vm.clone(),
         })
     }
 
@@ -131,12 +140,13 @@ impl<'a> Request<'a> {
             identity: plan.identity.clone().map(Box::new),
             volumes: plan.volumes.clone(),
             stage: Stage::Importing,
+            from_vm: self.from_vm.clone(),
         };
         let job = jobs::new_job(
             self.scope,
             self.target,
             Some(self.backup),
-            vm.id,
+            Some(vm.id),
             Task::Restore(task),
         );
         let mut answer = jobs::accepted(&job, name);

@@ -4,12 +4,12 @@ use hearth_types::PageToken;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-/// Parameters for backing up a VM.
+/// Parameters for backing up a VM or a database.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct BackupCreate {
-    /// Name of the VM.
+    /// Name of the VM; empty for a database.
     pub vm: String,
     /// Name of the target. Default: the project's only target.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -21,6 +21,13 @@ pub struct BackupCreate {
     /// Read the whole disks instead of the changes since the last backup. Data is deduplicated either way.
     #[serde(default)]
     pub full: bool,
+    /// Data volumes to leave out, by name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(max_items = 500)]
+    pub exclude_volumes: Vec<String>,
+    /// Name of a database of the project, to back up instead of a VM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub database: Option<String>,
 }
 
 /// Parameters for verifying a backup.
@@ -91,7 +98,7 @@ pub struct BackupJob {
     pub warnings: Vec<String>,
 }
 
-/// A complete backup of a VM. It depends on no other backup and on no image.
+/// A complete backup of a VM or a database. It depends on no other backup and on no image.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Backup {
@@ -114,6 +121,7 @@ pub struct Backup {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub description: String,
     /// `stopped` (the VM was off), `filesystem` (the guest agent froze its file systems) or `crash` (as after a power cut).
+    /// For a database, `transaction`: its transactional keys are as of one timestamp.
     pub consistency: String,
     /// Whether only the changes since an earlier backup were read.
     pub incremental: bool,
@@ -135,13 +143,19 @@ pub struct Backup {
     pub verification: Option<BackupVerification>,
     /// The point in time that it holds (RFC 3339).
     pub created_at: String,
+    /// Name of the database, if it is a backup of one. `vm` and `vm_id` are then empty.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub database: Option<String>,
+    /// What the VM had and the backup does not hold.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub omitted: Vec<String>,
 }
 
 /// A disk or state file in a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct BackupDisk {
-    /// `root`, `volume` or `state`.
+    /// `root`, `volume`, `state` or `database`.
     pub kind: String,
     /// Name of the volume or state file; `root` for the root disk.
     pub name: String,
@@ -206,4 +220,30 @@ pub struct BackupLocator {
     /// Name of the target. Default: all targets are searched.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
+    /// The backup is a cluster backup; use this VM of it, given as `PROJECT/NAME`. Only for cluster administrators.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from_vm: Option<String>,
+}
+
+/// Selects the bytes to download from a backup.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+#[non_exhaustive]
+pub struct BackupDownload {
+    /// Name of the target. Default: all targets are searched.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
+    /// The backup is a cluster backup; use this VM of it, given as `PROJECT/NAME`. Only for cluster administrators.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from_vm: Option<String>,
+    /// Name of a data volume. Default: the root disk, or the database.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume: Option<String>,
+    /// The first byte. Default: 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub offset: Option<u64>,
+    /// The maximum number of bytes. Default: all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub length: Option<u64>,
 }

@@ -7,8 +7,8 @@ mod schedule;
 mod target;
 
 pub use backup::{
-    Backup, BackupCreate, BackupDisk, BackupFilter, BackupJob, BackupList, BackupLocator, BackupRestore,
-    BackupVerification, BackupVerify,
+    Backup, BackupCreate, BackupDisk, BackupDownload, BackupFilter, BackupJob, BackupList, BackupLocator,
+    BackupRestore, BackupVerification, BackupVerify,
 };
 pub use schedule::{
     BackupRetention, BackupSchedule, BackupScheduleCreate, BackupScheduleList, BackupScheduleRun,

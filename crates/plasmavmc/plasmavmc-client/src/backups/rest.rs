@@ -4,9 +4,9 @@ use hearth_types::Name;
 use reqwest::{Method, RequestBuilder};
 
 use super::{
-    Backup, BackupCreate, BackupFilter, BackupJob, BackupList, BackupLocator, BackupRestore, BackupSchedule,
-    BackupScheduleCreate, BackupScheduleList, BackupScheduleUpdate, BackupTarget, BackupTargetCheck,
-    BackupTargetCreate, BackupTargetList, BackupTargetUpdate, BackupVerify,
+    Backup, BackupCreate, BackupDownload, BackupFilter, BackupJob, BackupList, BackupLocator, BackupRestore,
+    BackupSchedule, BackupScheduleCreate, BackupScheduleList, BackupScheduleUpdate, BackupTarget,
+    BackupTargetCheck, BackupTargetCreate, BackupTargetList, BackupTargetUpdate, BackupVerify,
 };
 use crate::rest::{ClientError, KEY_HEADER, PlasmaClient};
 use crate::types::Operation;
@@ -163,6 +163,33 @@ impl PlasmaClient {
             self.backup_request(Method::GET, project, id, "", at),
         )
         .await
+    }
+
+    /// Downloads a disk or database from a backup, and passes the bytes to `write` in order. Returns their number.
+    ///
+    /// # Errors
+    /// [`ClientError`], also if the download is incomplete.
+    pub async fn download_backup(
+        &self,
+        project: &Name,
+        id: &str,
+        query: &BackupDownload,
+        write: &mut (dyn FnMut(&[u8]) -> std::io::Result<()> + Send),
+    ) -> Result<u64, ClientError> {
+        let path = format!("/v1/projects/{project}/backups/{}/contents", path_segment(id));
+        let mut response = self
+            .send(self.rest.streaming_request(Method::GET, &path).query(query))
+            .await?;
+        let interrupted = |_| {
+            self.transport(format!("the download was interrupted; try again, or check the backup with `hearth backup verify {id}`"))
+        };
+        let mut received = 0;
+        while let Some(bytes) = response.chunk().await.map_err(interrupted)? {
+            write(&bytes)
+                .map_err(|error| ClientError::Setup(format!("cannot write the download: {error}")))?;
+            received += bytes.len() as u64;
+        }
+        Ok(received)
     }
 
     /// Deletes a backup.

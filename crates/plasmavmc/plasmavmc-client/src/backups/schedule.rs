@@ -4,7 +4,7 @@ use hearth_types::Labels;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The VMs that a schedule backs up. Give exactly one of the fields.
+/// The VMs or databases that a schedule backs up. Give exactly one of the fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -20,6 +20,10 @@ pub struct BackupSelection {
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     #[schema(value_type = std::collections::BTreeMap<String, String>)]
     pub labels: Labels,
+    /// These databases of the project.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(max_items = 500)]
+    pub databases: Vec<String>,
 }
 
 /// How many of a schedule's backups to keep per VM. The options apply in this order, and each skips the periods that an
@@ -77,6 +81,13 @@ pub struct BackupScheduleCreate {
     /// Verify each backup after it is taken, before older ones are deleted.
     #[serde(default)]
     pub verify: bool,
+    /// Data volumes to leave out, by name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(max_items = 500)]
+    pub exclude_volumes: Vec<String>,
+    /// Take VM snapshots instead of backups. Such a schedule has no target, and needs a retention.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub snapshot: bool,
 }
 
 /// Changes to a backup schedule. Omitted fields keep their values.
@@ -104,6 +115,10 @@ pub struct BackupScheduleUpdate {
     /// Whether the schedule runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub enabled: Option<bool>,
+    /// Data volumes to leave out, by name. Replaces the list.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 500)]
+    pub exclude_volumes: Option<Vec<String>>,
 }
 
 /// A backup schedule.
@@ -133,6 +148,13 @@ pub struct BackupSchedule {
     pub last_run: Option<BackupScheduleRun>,
     /// Creation time (RFC 3339).
     pub created_at: String,
+    /// Data volumes to leave out, by name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(max_items = 500)]
+    pub exclude_volumes: Vec<String>,
+    /// Take VM snapshots instead of backups. Such a schedule has no target, and needs a retention.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub snapshot: bool,
 }
 
 /// One run of a schedule.

@@ -94,6 +94,12 @@ pub struct BackupTargetCreate {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 1000)]
     pub projects: Vec<String>,
+    /// Bytes per second that all backups together write to it: at least 1 MiB, or 0 for no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upload_limit: Option<u64>,
+    /// Bytes per second that restores, verifications and downloads read from it: at least 1 MiB, or 0 for no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub download_limit: Option<u64>,
 }
 
 /// Changes to a backup target. Omitted fields keep their values.
@@ -119,6 +125,12 @@ pub struct BackupTargetUpdate {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub s3_credentials: Option<BackupS3Credentials>,
+    /// Bytes per second that all backups together write to it: at least 1 MiB, or 0 for no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upload_limit: Option<u64>,
+    /// Bytes per second that restores, verifications and downloads read from it: at least 1 MiB, or 0 for no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub download_limit: Option<u64>,
 }
 
 /// A place where backups are stored. A project's list shows only its name and kind.
@@ -149,6 +161,12 @@ pub struct BackupTarget {
     pub warnings: Vec<String>,
     /// Creation time (RFC 3339).
     pub created_at: String,
+    /// Bytes per second that all backups together write to it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upload_limit: Option<u64>,
+    /// Bytes per second that restores, verifications and downloads read from it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub download_limit: Option<u64>,
 }
 
 /// The result of a garbage collection.

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use hearth_service::error::ApiError;
-use hearth_types::Name;
+use hearth_types::{Name, VolumeId};
 use plasmavmc_client::agent::transfer_extent::Content;
 use plasmavmc_client::agent::{TransferCheckpoint, TransferExtent, TransferRequest};
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
@@ -26,6 +26,8 @@ pub struct ExportOptions {
     pub checkpoint: Option<Checkpoint>,
     /// Export this item alone.
     pub only: Option<Item>,
+    /// Data volumes that the caller does not need. An older agent exports them nevertheless.
+    pub excluded: Vec<VolumeId>,
 }
 
 /// A range of an item. It begins at a multiple of [`CHUNK_BYTES`].
@@ -64,6 +66,7 @@ impl Hub {
     pub async fn export_vm(&self, vm: &VmRecord, options: ExportOptions) -> Result<Export, ApiError> {
         let request = TransferRequest {
             items: options.only.iter().map(|item| item.to_wire(0)).collect(),
+            excluded_volume_ids: options.excluded.iter().map(ToString::to_string).collect(),
             checkpoint: options.checkpoint.map(|checkpoint| TransferCheckpoint {
                 series: checkpoint.series,
                 name: checkpoint.name,

@@ -3,18 +3,21 @@
 mod cluster;
 
 use axum::extract::State;
-use axum::http::StatusCode;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
 use hearth_api::{Json, ListQuery, Pagination, Path, Query, routes};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
-use plasmavmc_backups::{Backups, catalog, jobs};
+use plasmavmc_backups::{Backups, catalog, contents, jobs};
 use plasmavmc_client::backups::{
-    Backup, BackupCreate, BackupFilter, BackupJob, BackupList, BackupLocator, BackupRestore, BackupVerify,
+    Backup, BackupCreate, BackupDownload, BackupFilter, BackupJob, BackupList, BackupLocator, BackupRestore,
+    BackupVerify,
 };
 use plasmavmc_client::types::Operation;
 use plasmavmc_vms::idempotency::IdempotencyKey;
 use utoipa_axum::router::OpenApiRouter;
 
+use super::contents::DiskContents;
 use super::idempotency::KeyHeader;
 
 pub(super) fn routes() -> OpenApiRouter<Backups> {
@@ -22,6 +25,7 @@ pub(super) fn routes() -> OpenApiRouter<Backups> {
         .merge(cluster::routes())
         .routes(routes!(create, list))
         .routes(routes!(get, delete))
+        .routes(routes!(download))
         .routes(routes!(verify))
         .routes(routes!(restore))
         .routes(routes!(cancel))
@@ -29,7 +33,7 @@ pub(super) fn routes() -> OpenApiRouter<Backups> {
 
 /// Create backup
 ///
-/// Backs up a running or stopped VM with its settings, volumes and firmware state.
+/// Backs up a running or stopped VM with its settings, volumes and firmware state, or a database.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/backups", operation_id = "create_backup", tag = "backups",
     params(("project" = String, Path, description = "Name of the project"), KeyHeader),
@@ -81,6 +85,30 @@ async fn get(
     Query(at): Query<BackupLocator>,
 ) -> Result<Json<Backup>, ApiError> {
     catalog::get(&app, &ctx, &project, &backup, &at).await.map(Json)
+}
+
+/// Download from backup
+///
+/// Returns a raw disk or a range of it, or a database in the format of `hearth db backup`. The response breaks off at
+/// damaged data.
+#[utoipa::path(
+    get, path = "/v1/projects/{project}/backups/{backup}/contents", operation_id = "download_backup", tag = "backups",
+    params(("project" = String, Path, description = "Name of the project"), ("backup" = String, Path, description = "Id of the backup"), BackupDownload),
+    responses((status = 200, description = "The contents", content_type = "application/octet-stream", body = DiskContents))
+)]
+async fn download(
+    ctx: OpContext,
+    State(app): State<Backups>,
+    Path((project, backup)): Path<(String, String)>,
+    Query(query): Query<BackupDownload>,
+) -> Result<Response, ApiError> {
+    let (length, body) = contents::download(&app, &ctx, &project, &backup, query).await?;
+    Ok((
+        [(header::CONTENT_TYPE, "application/octet-stream")],
+        [(header::CONTENT_LENGTH, length)],
+        body,
+    )
+        .into_response())
 }
 
 /// Delete backup

@@ -19,7 +19,7 @@ use super::idempotency::KeyHeader;
 #[derive(utoipa::ToSchema)]
 #[schema(value_type = String, format = Binary)]
 #[expect(dead_code, reason = "only the OpenAPI document reads it")]
-struct DiskContents(Vec<u8>);
+pub(super) struct DiskContents(Vec<u8>);
 
 /// Upload into volume
 ///

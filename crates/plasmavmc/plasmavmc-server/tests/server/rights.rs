@@ -96,6 +96,7 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         | "run_backup_schedule"
         | "list_backups"
         | "get_backup"
+        | "download_backup"
         | "delete_backup"
         | "cancel_backup_job"
         | "get_vm"

@@ -147,6 +147,34 @@ pub(super) async fn enqueue(
     Ok(job.queue_as(&operation)?)
 }
 
+/// A job for a change of a VM that the cluster itself requests. It is planned and checked when its turn comes.
+pub async fn system_job(
+    scope: &crate::Scope<'_>,
+    who: &str,
+    vm: hearth_types::VmId,
+    (kind, activity): (&str, Activity),
+    change: Change,
+) -> Result<JobRecord, ApiError> {
+    let task = Task::Request {
+        kind: kind.to_owned(),
+        permission: change.permission().to_owned(),
+        request: json!(QueuedRequest {
+            activity,
+            change,
+            chainfire: scope.store.cluster(None).await?.chainfire,
+            ids: SubjectIds {
+                vm: Some(vm),
+                volume: None
+            },
+            exports: Vec::new(),
+        }),
+    };
+    Ok(JobRecord {
+        vm: Some(vm),
+        ..new_job(&scope.project, who, task)
+    })
+}
+
 /// Completes "waiting for ...".
 fn describe(busy: &Busy) -> String {
     let what = busy

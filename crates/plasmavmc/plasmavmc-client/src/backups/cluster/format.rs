@@ -107,6 +107,7 @@ impl Metadata {
             disks: self.disks,
             nodes: self.specs.keys().cloned().collect(),
             databases: self.databases.values().cloned().collect(),
+            vms: Vec::new(),
             stored_bytes,
             omitted: self.omitted.clone(),
             state: state.to_owned(),

@@ -52,6 +52,9 @@ pub struct ClusterBackup {
     /// When it was last read back, in RFC 3339 format.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verified_at: Option<String>,
+    /// The VMs that can be restored from it one by one, as `PROJECT/NAME`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub vms: Vec<String>,
 }
 
 /// Cluster backups, oldest first.

@@ -1,0 +1,164 @@
+//! `hearth backup download` and `hearth backup files`.
+
+use std::fs::File;
+use std::io::{Seek, SeekFrom, Write};
+
+use anyhow::{Context, Result};
+use hearth_types::Name;
+use plasmavmc_client::backups::{Backup, BackupDownload};
+use serde::Serialize;
+use serde_json::json;
+
+use crate::cli::backup::{BackupRef, Download};
+use crate::commands::Env;
+use crate::commands::volume_contents::Partial;
+use crate::output::{Format, Progress, Row, bytes, print};
+
+/// A backup to read from.
+pub(super) struct Source<'a> {
+    env: &'a Env,
+    project: &'a Name,
+    from_vm: Option<String>,
+    pub(super) backup: Backup,
+}
+
+#[derive(Serialize)]
+struct FileSystem<'a> {
+    device: &'a str,
+    r#type: &'a str,
+}
+
+impl Row for FileSystem<'_> {
+    const HEADER: &'static [&'static str] = &["device", "type"];
+
+    fn cells(&self) -> Vec<String> {
+        vec![self.device.to_owned(), self.r#type.to_owned()]
+    }
+}
+
+/// guestfish's arguments that mount a file system, or the guest's operating system, and then run `command`.
+fn mounted<'a>(filesystem: Option<&'a str>, command: &[&'a str]) -> Vec<&'a str> {
+    match filesystem {
+        Some(device) => [&["--", "run", ":", "mount-ro", device, "/", ":"], command].concat(),
+        None => [&["--inspector", "--"], command].concat(),
+    }
+}
+
+impl<'a> Source<'a> {
+    pub(super) async fn find(env: &'a Env, project: &'a Name, wanted: &BackupRef) -> Result<Self> {
+        let backup = env
+            .plasmavmc()
+            .await?
+            .get_backup(project, &wanted.id, &super::locate(wanted))
+            .await?;
+        Ok(Self {
+            env,
+            project,
+            from_vm: wanted.from_vm.clone(),
+            backup,
+        })
+    }
+
+    /// Reads a volume, or the root disk. `range` is an offset and a length.
+    pub(super) async fn read(
+        &self,
+        volume: Option<&str>,
+        range: Option<(u64, u64)>,
+        write: &mut (dyn FnMut(&[u8]) -> std::io::Result<()> + Send),
+    ) -> Result<u64> {
+        let mut query = BackupDownload::default();
+        (query.target, query.from_vm) = (Some(self.backup.target.clone()), self.from_vm.clone());
+        (query.offset, query.length) = range.unzip();
+        query.volume = volume.map(str::to_owned);
+        // A new client has a fresh access token.
+        let client = self.env.plasmavmc().await?;
+        Ok(client
+            .download_backup(self.project, &self.backup.id, &query, write)
+            .await?)
+    }
+
+    pub(super) async fn list(&self, path: Option<&str>, filesystem: Option<&str>) -> Result<()> {
+        let out = self.env.out;
+        match path {
+            None => {
+                let text = self.guestfish(&["--", "run", ":", "list-filesystems"]).await?;
+                let rows = text.lines().filter_map(|line| line.rsplit_once(": "));
+                out.list(&Vec::from_iter(
+                    rows.map(|(device, r#type)| FileSystem { device, r#type }),
+                ))
+            }
+            Some(path) if matches!(out.format, Format::Table) => print(
+                self.guestfish(&mounted(filesystem, &["ll", path]))
+                    .await?
+                    .trim_end(),
+            ),
+            Some(path) => {
+                let names = self.guestfish(&mounted(filesystem, &["ls0", path, "-"])).await?;
+                out.one(
+                    &Vec::from_iter(names.split_terminator('\0').map(|name| json!({ "name": name }))),
+                    &[],
+                )
+            }
+        }
+    }
+
+    pub(super) async fn download(&self, args: &Download) -> Result<()> {
+        let partial = Partial::create(&args.file, args.force)?;
+        if let Some(path) = &args.path {
+            let out = std::path::absolute(&partial.path)?;
+            let out = out
+                .to_str()
+                .context("the directory's name is not UTF-8; download into another")?;
+            let command: &[&str] = if args.tar {
+                &[
+                    "tar-out",
+                    path,
+                    out,
+                    "numericowner:true",
+                    "xattrs:true",
+                    "acls:true",
+                    "selinux:true",
+                ]
+            } else {
+                &["download", path, out]
+            };
+            self.guestfish(&mounted(args.filesystem.as_deref(), command))
+                .await?;
+        } else {
+            self.write_sparse(args.volume.as_deref(), &partial.file).await?;
+        }
+        let (file, size_bytes) = (args.file.display().to_string(), partial.file.metadata()?.len());
+        partial.keep(&args.file, args.force)?;
+        let shown = json!({ "backup": self.backup.id, "file": file, "size_bytes": size_bytes });
+        self.env
+            .out
+            .one(&shown, &[("file", file), ("size", bytes(size_bytes))])
+    }
+
+    async fn write_sparse(&self, volume: Option<&str>, mut file: &File) -> Result<()> {
+        static ZEROS: [u8; 4096] = [0; 4096];
+        let (mut done, mut progress) = (0, Progress::new());
+        let mut write = |data: &[u8]| {
+            if !data.chunks(ZEROS.len()).all(|page| ZEROS.starts_with(page)) {
+                file.seek(SeekFrom::Start(done))?;
+                file.write_all(data)?;
+            }
+            done += data.len() as u64;
+            if done >> 30 > 0 {
+                progress.show(format!("downloading: {} GiB", done >> 30));
+            }
+            Ok(())
+        };
+        let size_bytes = self.read(volume, None, &mut write).await?;
+        Ok(file.set_len(size_bytes)?)
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    async fn guestfish(&self, _: &[&str]) -> Result<String> {
+        Err(crate::failure::fail(
+            hearth_types::ErrorKind::FailedPrecondition,
+            "reading single files needs libguestfs, which runs only on Linux",
+            "run the command on Linux, or download the whole disk without --path",
+        ))
+    }
+}

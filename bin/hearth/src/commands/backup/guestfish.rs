@@ -1,0 +1,102 @@
+//! Runs guestfish on the disks of a backup. libguestfs mounts them in a VM of its own, so this machine's kernel never sees them.
+
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::PathBuf;
+use std::process::Stdio;
+
+use anyhow::{Context, Result};
+use futures::future::try_join_all;
+use hearth_types::ErrorKind;
+use tokio::net::UnixListener;
+use tokio::process::Command;
+
+use super::download::Source;
+use super::nbd;
+use crate::failure::fail;
+use crate::output::Progress;
+
+/// A private directory for the NBD sockets.
+struct Sockets(PathBuf);
+
+impl Drop for Sockets {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+fn hint(error: &str) -> &'static str {
+    if error.contains("operating system") {
+        "list the file systems with `hearth backup files BACKUP-ID`, and choose one with --filesystem"
+    } else if error.contains("s a directory") {
+        "download a directory with --tar"
+    } else if error.contains("supermin") || error.contains("launch failed") {
+        "libguestfs cannot start its VM, for which it needs a readable kernel in /boot; see `libguestfs-test-tool`"
+    } else {
+        "list a directory with `hearth backup files BACKUP-ID PATH`"
+    }
+}
+
+impl Source<'_> {
+    /// Returns what guestfish printed.
+    pub(super) async fn guestfish(&self, arguments: &[&str]) -> Result<String> {
+        if self.backup.database.is_some() {
+            return Err(fail(
+                ErrorKind::InvalidArgument,
+                "a backup of a database has no files",
+                "download all of it, without --path",
+            ));
+        }
+        // Not in TMPDIR: the path must be short, and is part of a URL.
+        let path = PathBuf::from(format!("/tmp/hearth-backup-{:016x}", rand::random::<u64>()));
+        DirBuilder::new()
+            .mode(0o700)
+            .create(&path)
+            .context("cannot create a directory in /tmp")?;
+        let (sockets, mut servers) = (Sockets(path), Vec::new());
+        let mut command = Command::new("guestfish");
+        // libvirt would run QEMU as a user who cannot reach the sockets.
+        command
+            .env("LIBGUESTFS_BACKEND", "direct")
+            .args(["--ro", "--no-progress-bars", "--format=raw"]);
+        for disk in self.backup.disks.iter().filter(|disk| disk.kind != "state") {
+            let socket = sockets.0.join(servers.len().to_string());
+            command
+                .arg("--add")
+                .arg(format!("nbd://?socket={}", socket.display()));
+            servers.push(nbd::serve(UnixListener::bind(socket)?, self, disk));
+        }
+        command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
+        let mut progress = Progress::new();
+        progress.show("reading the backup's file systems");
+        let output = tokio::select! {
+            output = command.output() => output,
+            Err(error) = try_join_all(servers) => return Err(error),
+            _ = tokio::signal::ctrl_c() => anyhow::bail!("interrupted"),
+        };
+        let output = output.map_err(|error| {
+            fail(
+                ErrorKind::FailedPrecondition,
+                format!("cannot run guestfish: {error}"),
+                "install it on this machine: `apt install guestfish` or `dnf install libguestfs`",
+            )
+        })?;
+        if output.status.success() {
+            return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+        }
+        let errors = String::from_utf8_lossy(&output.stderr);
+        let error = errors
+            .lines()
+            .find(|line| line.contains("error:"))
+            .or_else(|| errors.lines().next())
+            .unwrap_or("guestfish was killed");
+        Err(fail(
+            ErrorKind::FailedPrecondition,
+            format!(
+                "cannot read from the backup: {}",
+                error.trim_start_matches("libguestfs: error: ")
+            ),
+            hint(error),
+        ))
+    }
+}

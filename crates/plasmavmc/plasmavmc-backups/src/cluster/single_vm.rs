@@ -1,0 +1,116 @@
+//! One VM of a cluster backup, presented as a backup of that VM.
+
+use hearth_backup::{BackupWriter, Manifest, Repository};
+use hearth_service::error::{ApiError, ErrorKind};
+use plasmavmc_client::backups::BackupLocator;
+use plasmavmc_hub::transfer::Export;
+use plasmavmc_store::records::VmRecord;
+use plasmavmc_vms::vm::invalid;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::{api, disks};
+use crate::jobs::take::file_name;
+use crate::metadata::Metadata;
+use crate::precondition;
+use crate::repositories::api_error;
+
+/// Followed by `PROJECT/NAME`; the file holds an [`Entry`].
+const PREFIX: &str = "vm-settings/";
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Entry {
+    metadata: Value,
+    /// The name of each file in the cluster backup, and in a backup of the VM.
+    files: Vec<(String, String)>,
+}
+
+pub(super) fn entry_file(vm: &VmRecord) -> String {
+    format!("{PREFIX}{}/{}", vm.project, vm.name)
+}
+
+impl Entry {
+    pub(super) fn new(vm: &VmRecord, mut metadata: Metadata, export: &Export) -> Result<Self, ApiError> {
+        metadata.describe(export);
+        let files = export
+            .items
+            .iter()
+            .map(|item| Ok((disks::item_file(vm, &item.item), file_name(vm, &item.item)?)));
+        Ok(Self {
+            metadata: json!(metadata),
+            files: files.collect::<Result<_, ApiError>>()?,
+        })
+    }
+
+    pub(super) async fn write(&self, name: &str, writer: &mut BackupWriter) -> Result<(), ApiError> {
+        let text = json!(self).to_string();
+        let mut file = writer
+            .file(name, text.len() as u64, None)
+            .await
+            .map_err(api_error)?;
+        file.write(0, text.as_bytes()).await.map_err(api_error)?;
+        file.finish().await.map_err(api_error)
+    }
+}
+
+pub(super) fn names(backup: &Manifest) -> Vec<String> {
+    backup
+        .files
+        .iter()
+        .filter_map(|file| Some(file.name.strip_prefix(PREFIX)?.to_owned()))
+        .collect()
+}
+
+/// Reduces a cluster backup's manifest to the VM `PROJECT/NAME`. The result must not be written to the repository.
+#[hearth_service::boxed]
+pub(crate) async fn select(
+    repository: &Repository,
+    mut backup: Manifest,
+    vm: &str,
+) -> Result<Manifest, ApiError> {
+    let (has_disks, name) = (api::metadata(&backup)?.disks, format!("{PREFIX}{vm}"));
+    if backup.file(&name).is_none() {
+        let hint = match (has_disks, names(&backup).is_empty()) {
+            (false, _) => "it was taken without --disks; use another backup",
+            (true, true) => {
+                "if an older release took it, restore it with `hearth cluster restore --drill`, and export the VM there"
+            }
+            (true, false) => "give PROJECT/NAME as `hearth cluster backup show` lists it",
+        };
+        return Err(ApiError::new(
+            ErrorKind::NotFound,
+            format!("VM `{vm:.130}` not found in cluster backup `{}`", backup.id),
+        )
+        .hint(hint));
+    }
+    let mut text = Vec::new();
+    repository
+        .extract(&backup, &name, &mut text)
+        .await
+        .map_err(api_error)?;
+    let unreadable = || {
+        precondition(format!("this build cannot read `{name}` of the backup"))
+            .hint("use the build that took it")
+    };
+    let entry: Entry = serde_json::from_slice(&text).map_err(|_| unreadable())?;
+    let files = entry.files.into_iter().map(|(stored, name)| {
+        let mut file = backup.file(&stored)?.clone();
+        file.name = name;
+        Some(file)
+    });
+    backup.files = files.collect::<Option<_>>().ok_or_else(unreadable)?;
+    (backup.metadata, backup.added_bytes) = (entry.metadata, 0);
+    Ok(backup)
+}
+
+/// Refuses what applies only to a whole cluster backup.
+pub(crate) fn refuse(at: &BackupLocator, verb: &str) -> Result<(), ApiError> {
+    match at.from_vm {
+        Some(_) => Err(
+            invalid(format!("cannot {verb} one VM of a cluster backup")).hint(format!(
+                "`hearth cluster backup {verb}` applies to the whole backup"
+            )),
+        ),
+        None => Ok(()),
+    }
+}

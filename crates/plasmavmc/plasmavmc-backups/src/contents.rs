@@ -1,0 +1,95 @@
+//! Downloads from a backup. The server sends raw bytes, and never parses a guest's file system.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use axum::body::Body;
+use futures::StreamExt;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::ProjectId;
+use iam_client::{OpContext, ResourceRef};
+use plasmavmc_client::backups::{BackupDownload, BackupLocator};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::catalog::Catalog;
+use crate::metadata::{DATABASE_PREFIX, ROOT_FILE, VOLUME_PREFIX};
+use crate::repositories::{api_error, in_request};
+use crate::{Backups, database};
+
+/// Per project and server. Each holds a few chunks in memory.
+const MAX_DOWNLOADS: usize = 8;
+
+#[derive(Debug, Default)]
+pub(crate) struct Downloads(Mutex<BTreeMap<ProjectId, Arc<Semaphore>>>);
+
+impl Downloads {
+    fn admit(&self, project: ProjectId) -> Result<OwnedSemaphorePermit, ApiError> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, slots| slots.available_permits() < MAX_DOWNLOADS);
+        let slots = all
+            .entry(project)
+            .or_insert_with(|| Arc::new(Semaphore::new(MAX_DOWNLOADS)));
+        slots.clone().try_acquire_owned().map_err(|_| {
+            ApiError::new(
+                ErrorKind::ResourceExhausted,
+                format!("the project already has {MAX_DOWNLOADS} downloads from backups"),
+            )
+            .hint("wait for one to finish")
+        })
+    }
+}
+
+/// Returns the length and the body, which breaks off at a damaged chunk.
+#[hearth_service::boxed]
+pub async fn download(
+    app: &Backups,
+    ctx: &OpContext,
+    project: &str,
+    id: &str,
+    query: BackupDownload,
+) -> Result<(u64, Body), ApiError> {
+    let scope = app.in_project(ctx, "vmc.backup.restore", project)?;
+    let mut at = BackupLocator::default();
+    (at.target, at.from_vm) = (query.target, query.from_vm);
+    let found = Catalog::new(app, ctx, &scope).find(id, &at).await?;
+    let (backup, metadata) = found.read()?;
+    let name = match (&query.volume, &metadata.database) {
+        (None, Some(saved)) => {
+            database::authorize(ctx, scope.project.id, saved)?;
+            format!("{DATABASE_PREFIX}{}", saved.name)
+        }
+        (volume, _) => {
+            ctx.check("vmc.volume.download", &ResourceRef::Project(scope.project.id))?;
+            volume.as_ref().map_or_else(
+                || ROOT_FILE.to_owned(),
+                |volume| format!("{VOLUME_PREFIX}{volume}"),
+            )
+        }
+    };
+    let file = backup.file(&name).ok_or_else(|| {
+        ApiError::new(
+            ErrorKind::NotFound,
+            format!("`{name:.80}` not found in backup `{id}`"),
+        )
+        .hint("`hearth backup show` lists its disks")
+    })?;
+    let start = query.offset.unwrap_or(0).min(file.size_bytes);
+    let length = query.length.unwrap_or(u64::MAX).min(file.size_bytes - start);
+    let slot = app.repositories.downloads.admit(scope.project.id)?;
+    let opening = async {
+        found
+            .repository
+            .read_range(backup, &name, start..start + length)
+            .await
+            .map_err(api_error)
+    };
+    let chunks = in_request(&found.target.value.name, opening)
+        .await?
+        .inspect(move |chunk| {
+            let _held = &slot;
+            if let Err(error) = chunk {
+                tracing::warn!(%error, "a download from a backup failed");
+            }
+        });
+    Ok((length, Body::from_stream(chunks)))
+}

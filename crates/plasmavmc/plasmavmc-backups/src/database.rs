@@ -1,0 +1,229 @@
+//! Backups of a project's FlareDB databases. The server reads them with its node's operator certificate.
+
+use std::fs::File;
+use std::io::{self, BufWriter, Write};
+use std::path::Path;
+
+use flaredb_client::backup::{BackupError, Subject, save};
+use flaredb_client::wire::own::{Database, DatabaseState};
+use flaredb_client::{KeyspaceId, Pd};
+use hearth_backup::{BackupWriter, CHUNK_BYTES, scratch_file};
+use hearth_node::Layout;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::tasks::chain;
+use hearth_service::tls::Identity;
+use hearth_types::{Name, ProjectId};
+use iam_client::{Attributes, OpContext, ResourceRef};
+use plasmavmc_client::backups::{BackupCreate, BackupJob};
+use plasmavmc_store::backups::{BackupTask, SavedDatabase, TargetRecord};
+use plasmavmc_store::jobs::{JobRecord, Task};
+use plasmavmc_vms::Scope;
+use plasmavmc_vms::idempotency::Once;
+use plasmavmc_vms::vm::invalid;
+
+use crate::jobs::attempt::Job;
+use crate::metadata::{DATABASE_PREFIX, Metadata};
+use crate::repositories::api_error;
+use crate::{Backups, cluster, jobs, precondition, targets};
+
+/// A project's databases.
+pub(crate) struct Databases {
+    layout: Layout,
+    identity: Identity,
+    pd: Pd,
+    all: Vec<Database>,
+}
+
+fn unavailable(error: &flaredb_client::Error) -> ApiError {
+    ApiError::new(
+        ErrorKind::Unavailable,
+        format!("cannot read FlareDB: {}", chain(error)),
+    )
+    .hint("see `hearth db status`")
+}
+
+impl Databases {
+    #[hearth_service::boxed]
+    pub(crate) async fn of(app: &Backups, project: ProjectId) -> Result<Self, ApiError> {
+        let layout = cluster::node::layout(app)?;
+        let identity = cluster::take::identity(&layout, layout.database_operator())?;
+        let pd = Pd::connect(&layout.placement_drivers(), Some(identity.clone()))
+            .map_err(|error| unavailable(&error))?;
+        let (mut all, project) = (
+            pd.databases().await.map_err(|error| unavailable(&error))?,
+            project.to_string(),
+        );
+        all.retain(|database| {
+            database.state() != DatabaseState::Deleting
+                && database.project.as_ref().is_some_and(|owner| owner.id == project)
+        });
+        Ok(Self {
+            layout,
+            identity,
+            pd,
+            all,
+        })
+    }
+
+    pub(crate) fn find(&self, name: &str) -> Result<SavedDatabase, ApiError> {
+        let found = self
+            .all
+            .iter()
+            .find(|database| database.name == name)
+            .ok_or_else(|| {
+                ApiError::new(
+                    ErrorKind::NotFound,
+                    format!("database `{name:.70}` not found in this project"),
+                )
+                .hint("list databases with `hearth db list`")
+            })?;
+        Ok(SavedDatabase {
+            name: found.name.clone(),
+            keyspace: found.keyspace,
+        })
+    }
+}
+
+/// Whoever backs up a database, or downloads its backup, must be allowed to read its keys.
+pub(crate) fn authorize(
+    ctx: &OpContext,
+    project: ProjectId,
+    database: &SavedDatabase,
+) -> Result<(), ApiError> {
+    let resource = ResourceRef::Child {
+        project,
+        kind: "database",
+        id: database.keyspace.to_string(),
+    };
+    ctx.check_with(
+        "db.key.read",
+        &resource,
+        Attributes {
+            name: Some(&database.name),
+            tags: None,
+        },
+    )?;
+    Ok(())
+}
+
+/// The name that operations show. Not every database's name is a resource name.
+pub(crate) fn subject(database: &str, project: &Name) -> Name {
+    database.parse().unwrap_or_else(|_| project.clone())
+}
+
+pub(crate) fn new_job(scope: &Scope<'_>, target: &TargetRecord, task: BackupTask) -> JobRecord {
+    jobs::new_job(scope, target, None, None, Task::Backup(task))
+}
+
+#[hearth_service::boxed]
+pub(crate) async fn request(
+    app: &Backups,
+    ctx: &OpContext,
+    scope: &Scope<'_>,
+    once: &Once<'_>,
+    name: &str,
+    request: &BackupCreate,
+) -> Result<Option<BackupJob>, ApiError> {
+    if !request.vm.is_empty() || !request.exclude_volumes.is_empty() {
+        return Err(invalid(
+            "a backup of a database takes neither a VM nor volumes to exclude",
+        ));
+    }
+    let database = Databases::of(app, scope.project.id).await?.find(name)?;
+    authorize(ctx, scope.project.id, &database)?;
+    let target = targets::choose(scope, request.target.as_deref()).await?.value;
+    jobs::check_queue(scope).await?;
+    crate::quota::precheck(app, &target, scope.project.id).await?;
+    let task = BackupTask {
+        description: request.description.clone(),
+        database: Some(database),
+        ..BackupTask::default()
+    };
+    let (job, subject) = (new_job(scope, &target, task), subject(name, &scope.project.name));
+    let mut answer = jobs::accepted(&job, &subject);
+    answer.vm.clear();
+    let change = once
+        .write_set(&answer)?
+        .and(jobs::queue(&job, ctx.actor().name(), &subject)?);
+    Ok(scope
+        .store
+        .commit("queueing a backup", change)
+        .await?
+        .then_some(answer))
+}
+
+#[hearth_service::boxed]
+pub(crate) async fn write(
+    job: &Job,
+    task: &BackupTask,
+    wanted: &SavedDatabase,
+    writer: &mut BackupWriter,
+) -> Result<Metadata, ApiError> {
+    let Databases {
+        layout,
+        identity,
+        pd,
+        all,
+    } = Databases::of(&job.app, job.record.project_id).await?;
+    let database = all
+        .iter()
+        .find(|database| database.keyspace == wanted.keyspace && database.name == wanted.name);
+    let database =
+        database.ok_or_else(|| precondition("the database was deleted, or moved to another project"))?;
+    let mut metadata = Metadata::new(
+        &job.record.project,
+        &subject(&wanted.name, &job.record.project),
+        task,
+    );
+    job.step("copying", None).await?;
+    let file = dump(&layout, &pd, &identity, database).await?;
+    metadata.read_bytes = file.metadata().map_or(0, |file| file.len());
+    metadata.consistency = "transaction".to_owned();
+    writer
+        .add_file(&format!("{DATABASE_PREFIX}{}", wanted.name), file)
+        .await
+        .map_err(api_error)?;
+    Ok(metadata)
+}
+
+/// Writes a database to a temporary file, in the format of `hearth db backup`.
+#[hearth_service::boxed]
+pub(crate) async fn dump(
+    layout: &Layout,
+    pd: &Pd,
+    identity: &Identity,
+    database: &Database,
+) -> Result<File, ApiError> {
+    let subject = Subject {
+        pd: pd.clone(),
+        identity: Some(identity.clone()),
+        keyspace: KeyspaceId(database.keyspace),
+    };
+    let directory = layout.state("plasmavmc");
+    let file = scratch_file(&directory).map_err(api_error)?;
+    let out = BufWriter::with_capacity(CHUNK_BYTES, WithinReserve(&file, &directory));
+    let saved = save(&subject, database, out, |_| {}).await;
+    match saved {
+        Ok(_) => Ok(file),
+        Err(BackupError::Database(error)) => Err(unavailable(&error)),
+        Err(error) => Err(precondition(chain(&error))
+            .hint("the control-plane machine needs free space for a temporary copy of the database")),
+    }
+}
+
+/// A file in a directory, whose file system it must not fill.
+struct WithinReserve<'a>(&'a File, &'a Path);
+
+impl Write for WithinReserve<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        // A cluster with a nearly full disk still gets the backups of its small databases.
+        if self.0.metadata()?.len() > 0 {
+            hearth_disk::check_room(self.1)?;
+        }
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}

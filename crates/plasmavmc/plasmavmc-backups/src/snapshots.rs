@@ -1,0 +1,132 @@
+//! Scheduled snapshots. A run queues the same requests as a user would.
+
+use hearth_service::error::ApiError;
+use plasmavmc_client::snapshots::{VmSnapshotCreate, VmSnapshotState};
+use plasmavmc_core::OperationState;
+use plasmavmc_core::admission::Activity;
+use plasmavmc_store::backups::{ScheduleRecord, ScheduleRun, Selection};
+use plasmavmc_store::jobs::JobRecord;
+use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::recovery::spec::created_at_ms;
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::time::{now_ms, rfc3339};
+use plasmavmc_vms::Scope;
+use plasmavmc_vms::change::Change;
+use plasmavmc_vms::change::queue::system_job;
+use plasmavmc_vms::snapshot::MAX_SNAPSHOTS;
+use plasmavmc_vms::vm::invalid;
+use uuid::Uuid;
+
+pub(crate) fn has_no_target() -> ApiError {
+    invalid("a snapshot schedule has no target, because snapshots stay with the VM's disks")
+        .hint("create another schedule for backups")
+}
+
+pub(crate) fn validate(schedule: &ScheduleRecord) -> Result<(), ApiError> {
+    if schedule.verify
+        || !schedule.excluded_volumes.is_empty()
+        || matches!(schedule.selection, Selection::Databases(_))
+    {
+        return Err(
+            invalid("a snapshot schedule cannot verify, exclude volumes or select databases")
+                .hint("use a backup schedule for these"),
+        );
+    }
+    let keep = schedule.retention;
+    let kept = keep.last + keep.hourly + keep.daily + keep.weekly + keep.monthly + keep.yearly;
+    if (1..MAX_SNAPSHOTS).contains(&(kept as usize)) {
+        return Ok(());
+    }
+    Err(invalid(format!(
+        "a snapshot schedule must keep 1 to {} snapshots, because a VM has at most {MAX_SNAPSHOTS}",
+        MAX_SNAPSHOTS - 1
+    ))
+    .hint("give --keep options that add up to such a number"))
+}
+
+pub(crate) async fn creation(
+    scope: &Scope<'_>,
+    schedule: &ScheduleRecord,
+    vm: &VmRecord,
+) -> Result<JobRecord, ApiError> {
+    let time = rfc3339(now_ms()).replace(['-', ':'], "").replace('T', "-");
+    let mut request = VmSnapshotCreate::default();
+    request.name = format!("{:.42}-{time:.15}", schedule.name.as_str());
+    let same_second = vm
+        .snapshots
+        .entries
+        .iter()
+        .any(|entry| entry.name.as_str() == request.name);
+    if same_second {
+        request.name += &format!("-{:03}", now_ms() % 1000);
+    }
+    request.description = format!("Schedule {}", schedule.name);
+    system_job(
+        scope,
+        &schedule.actor(),
+        vm.id,
+        ("create_snapshot", Activity::Snapshot),
+        Change::CreateSnapshot(request),
+    )
+    .await
+}
+
+/// Counts a snapshot in its run, and queues the deletion of those that have expired. `None` while it is being taken.
+pub(crate) async fn settle(
+    scope: &Scope<'_>,
+    schedule: &ScheduleRecord,
+    run: &mut ScheduleRun,
+    operation: Uuid,
+) -> Result<Option<WriteSet>, ApiError> {
+    let operation = scope.store.operation(scope.project.id, operation).await?;
+    match operation.map(|stored| stored.value) {
+        Some(operation) if operation.is_open() => return Ok(None),
+        Some(operation) if operation.state == OperationState::Done => run.succeeded += 1,
+        Some(operation) => run.fail(&format!(
+            "{}: {}",
+            operation.vm_name,
+            operation.error.unwrap_or_default()
+        )),
+        None => run.fail("the result of a snapshot has expired"),
+    }
+    (run.job, run.pending) = (None, run.pending.saturating_sub(1));
+    // Also after a failure, so that a shorter retention frees a VM that has reached a limit.
+    if let Some(id) = run.cursor
+        && let Some(view) = scope.store.vm(scope.project.id, id).await?
+    {
+        return prune(scope, schedule, &view.record.value).await.map(Some);
+    }
+    Ok(Some(WriteSet::default()))
+}
+
+async fn prune(scope: &Scope<'_>, schedule: &ScheduleRecord, vm: &VmRecord) -> Result<WriteSet, ApiError> {
+    let (actor, mut own) = (schedule.actor(), Vec::new());
+    for entry in vm.snapshots.entries.iter().rev() {
+        if entry.state == VmSnapshotState::Ready
+            && created_at_ms(&entry.id) <= now_ms()
+            && scope
+                .store
+                .snapshot(vm, entry.id)
+                .await?
+                .is_some_and(|record| record.created_by == actor)
+        {
+            own.push(entry);
+        }
+    }
+    let times: Vec<i64> = own.iter().map(|entry| created_at_ms(&entry.id)).collect();
+    let mut change = WriteSet::default();
+    for index in schedule.retention.expired(&times) {
+        let Some(entry) = own.get(index) else { continue };
+        let deletion = Change::DeleteSnapshot(entry.name.to_string());
+        let job = system_job(
+            scope,
+            &actor,
+            vm.id,
+            ("delete_snapshot", Activity::DeleteSnapshot),
+            deletion,
+        )
+        .await?;
+        change = change.and(job.queue(&vm.name)?);
+    }
+    Ok(change)
+}

@@ -1,0 +1,50 @@
+//! With `release_stopped_vms`, a VM that is stopped claims only its disk on its node. It still counts against its quota.
+
+use plasmavmc_core::{Desired, Phase};
+
+use crate::records::{AllocRecord, ObservedRecord, VmRecord};
+use crate::requests::WriteSet;
+use crate::{Store, StoreError, Stored, encode, keys, unchanged};
+
+impl Store {
+    #[must_use]
+    pub fn releasing_stopped_vms(self, release_stopped_vms: bool) -> Self {
+        Self {
+            release_stopped_vms,
+            ..self
+        }
+    }
+
+    /// Whether the VM should claim only its disk. `None` keeps the claim as it is: a restore may start the VM again.
+    pub(crate) fn should_idle(&self, vm: &VmRecord, seen: Option<&ObservedRecord>) -> Option<bool> {
+        if !self.release_stopped_vms || vm.desired == Desired::Running {
+            return Some(false);
+        }
+        let is_stopped = seen.is_some_and(|seen| {
+            seen.phase == Phase::Stopped && seen.epoch == vm.placed.epoch && seen.generation >= vm.generation
+        });
+        (is_stopped && vm.hold.is_none()).then_some(true)
+    }
+
+    /// The writes that bring a VM's claim in line with its last report.
+    pub(crate) async fn settling_idle(
+        &self,
+        vm: &Stored<VmRecord>,
+        seen: Option<&ObservedRecord>,
+    ) -> Result<WriteSet, StoreError> {
+        let (record, key) = (&vm.value, keys::node_alloc(&vm.value.placed.node));
+        if let Some(idle) = self.should_idle(record, seen)
+            && let Some(mut claims) = self.get::<AllocRecord>(&key).await?
+            && claims.value.alloc.set_idle(record.id, idle)
+        {
+            return Ok(WriteSet {
+                guards: vec![
+                    unchanged(&key, claims.revision),
+                    unchanged(&keys::vm(record.project_id, record.id), vm.revision),
+                ],
+                writes: vec![encode(&key, &claims.value)?],
+            });
+        }
+        Ok(WriteSet::default())
+    }
+}

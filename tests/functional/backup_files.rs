@@ -1,0 +1,105 @@
+//! Single files from a backup, with Debian's libguestfs.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Cmd, Need, Platform, backup_target, root};
+
+/// An ext4 root, whose fstab mounts XFS on LVM from a second disk, and NTFS.
+const MAKE_DISKS: &str = r#"
+sparse root.raw 128M
+sparse data.raw 400M
+run
+part-init /dev/sda gpt
+part-add /dev/sda p 2048 200000
+part-add /dev/sda p 200704 -2048
+pvcreate /dev/sdb
+vgcreate vg /dev/sdb
+lvcreate srv vg 380
+mkfs ext4 /dev/sda1
+mkfs ntfs /dev/sda2
+mkfs xfs /dev/vg/srv
+mount /dev/sda2 /
+write "/My : file" windows
+umount /
+mount /dev/sda1 /
+mkdir /etc
+mkdir /bin
+mkdir /srv
+write /etc/fstab "/dev/sda1 / ext4 defaults 0 0\n/dev/vg/srv /srv xfs defaults 0 0\n"
+mount /dev/vg/srv /srv
+upload noise /srv/noise
+chown 33 44 /srv/noise
+"#;
+
+#[test]
+fn files_come_back_from_ext4_xfs_on_lvm_and_ntfs() -> Result<()> {
+    if test_env::requires_full("reading single files from a backup") {
+        return Ok(());
+    }
+    // The host need not have a kernel in /boot.
+    let downloads = tempfile::tempdir()?;
+    Cmd::new(root().join("images/run-in-guest.sh"))
+        .env("HEARTH_GUEST_KERNEL", downloads.path())
+        .limit_s(900)
+        .ok()?;
+    let kernel = downloads.path().join("pkg");
+    let modules = fs::read_dir(kernel.join("lib/modules"))?
+        .next()
+        .context("no modules")??;
+    let version = modules.file_name().to_string_lossy().into_owned();
+    Platform::light_scenario(&[Need::Program("guestfish", "guestfish")], |platform| {
+        let here = platform.sandbox().path();
+        let libguestfs = |command: Cmd| {
+            command
+                .env("SUPERMIN_KERNEL", kernel.join(format!("boot/vmlinuz-{version}")))
+                .env("SUPERMIN_MODULES", modules.path())
+                .env("LIBGUESTFS_CACHEDIR", here)
+                .env("LIBGUESTFS_BACKEND_SETTINGS", "force_tcg")
+                .dir(here)
+                .limit_s(900)
+        };
+        let hearth = |words: &str| libguestfs(platform.hearth(words));
+        Cmd::new("dd")
+            .words("if=/dev/urandom of=noise bs=1000000 count=30")
+            .dir(here)
+            .ok()?;
+        libguestfs(Cmd::new("guestfish")).stdin(MAKE_DISKS).ok()?;
+        platform.up("--no-first-vm --nodes 1")?;
+        backup_target::directory(platform, "nas")?;
+        for words in [
+            "image import root.raw --name system",
+            "vm create web --image system --no-start --wait",
+            "volume create data --size 400MiB --wait",
+            "volume upload data data.raw --raw",
+            "volume attach data web --wait",
+        ] {
+            hearth(words).ok()?;
+        }
+        let backup = platform.json("backup create web --wait")?;
+        let id = backup["id"].as_str().context("no id")?;
+        hearth(&format!("backup files {id}"))
+            .ok()?
+            .says(&["/dev/vg/srv", "xfs", "ntfs"])?;
+        hearth(&format!("backup files {id} /srv"))
+            .ok()?
+            .says(&["30000000", "noise"])?;
+        hearth(&format!("backup download {id} srv.tar --path /srv"))
+            .refused()?
+            .says(&["--tar"])?;
+        hearth(&format!("backup download {id} srv.tar --path /srv --tar")).ok()?;
+        Cmd::new("sh")
+            .arg("-c")
+            .arg("tar -xOf srv.tar ./noise | cmp - noise && tar -tvf srv.tar")
+            .dir(here)
+            .ok()?
+            .says(&["33/44"])?;
+        hearth(&format!(
+            "backup download {id} note --filesystem /dev/sda2 --path"
+        ))
+        .arg("/My : file")
+        .ok()?;
+        ensure!(fs::read(here.join("note"))? == b"windows");
+        Ok(())
+    })
+}

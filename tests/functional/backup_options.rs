@@ -1,0 +1,239 @@
+//! Excluded volumes, downloads, one VM of a cluster backup, and schedules of snapshots and databases.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::wait::until;
+use hearth_tests::{Platform, backup_target};
+use serde_json::Value;
+
+fn run(platform: &Platform, commands: &[&str]) -> Result<()> {
+    commands.iter().try_for_each(|words| {
+        platform
+            .hearth(words)
+            .dir(platform.sandbox().path())
+            .ok()
+            .map(drop)
+    })
+}
+
+fn id(value: &Value) -> Result<String> {
+    Ok(value["id"]
+        .as_str()
+        .with_context(|| format!("no id in {value}"))?
+        .to_owned())
+}
+
+fn column(list: &Value, field: &str) -> Vec<String> {
+    list.as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|item| item[field].as_str().map(str::to_owned))
+        .collect()
+}
+
+/// Fills a volume of 1 MiB with one letter.
+fn fill(platform: &Platform, volume: &str, letter: u8) -> Result<()> {
+    fs::write(platform.sandbox().path().join("disk"), vec![letter; 1 << 20])?;
+    run(platform, &[&format!("volume upload {volume} disk --raw")])
+}
+
+fn expect(platform: &Platform, download: &str, letter: u8) -> Result<()> {
+    run(platform, &[&format!("{download} disk --force")])?;
+    ensure!(
+        fs::read(platform.sandbox().path().join("disk"))? == vec![letter; 1 << 20],
+        "`{download}` gave other bytes"
+    );
+    Ok(())
+}
+
+fn excluded_volumes(platform: &Platform) -> Result<()> {
+    platform
+        .hearth("backup create web --exclude-volume typo")
+        .refused()?
+        .says(&["no data volume `typo`"])?;
+    run(platform, &["vm start web --wait"])?;
+    let partial = platform.json("backup create web --exclude-volume cache --wait")?;
+    ensure!(column(&partial["disks"], "name") == ["root", "data"], "{partial}");
+    // Its base lacks the volume.
+    let whole = id(&platform.json("backup create web --wait")?)?;
+    expect(platform, &format!("backup download {whole} --volume cache"), b'c')?;
+    run(platform, &["vm stop web --force --wait"])?;
+    fill(platform, "data", b'x')?;
+    fill(platform, "cache", b'y')?;
+    platform
+        .hearth(&format!("vm restore {} --overwrite --wait", id(&partial)?))
+        .ok()?
+        .says(&["excluded volume `cache`"])?;
+    expect(platform, "volume download data", b'd')?;
+    expect(platform, "volume download cache", b'y')
+}
+
+fn one_vm_of_a_cluster_backup(platform: &Platform) -> Result<String> {
+    run(platform, &["cluster backup create --disks --wait"])?;
+    let (before, backup) = (
+        platform.vm("web")?,
+        platform.json("cluster backup list")?[0].take(),
+    );
+    ensure!(backup["vms"][0] == "default/web", "{backup}");
+    let from = format!("{} --from-vm default/web", id(&backup)?);
+    platform
+        .hearth(&format!("backup delete {from}"))
+        .refused()?
+        .says(&["cannot delete one VM"])?;
+    platform
+        .hearth(&format!("vm restore {from}x"))
+        .refused()?
+        .says(&["`default/webx` not found"])?;
+    run(
+        platform,
+        &[
+            "vm delete web --purge --wait",
+            "volume delete data --purge --wait",
+            &format!("vm restore {from} --wait"),
+        ],
+    )?;
+    ensure!(platform.vm("web")?["address"] == before["address"]);
+    expect(platform, "volume download data", b'd')?;
+    ensure!(platform.json("cluster backup list")?[0] == backup);
+    Ok(from)
+}
+
+fn scheduled_snapshots(platform: &Platform) -> Result<()> {
+    let create = "backup schedule create snap --snapshot --all --schedule yearly";
+    platform.hearth(create).refused()?.says(&["must keep 1 to 31"])?;
+    run(
+        platform,
+        &[
+            "vm snapshot create web snap-20200101-000000 --wait",
+            &format!("{create} --keep-last 1"),
+            "backup schedule run snap --wait",
+        ],
+    )?;
+    let list = || Ok::<_, anyhow::Error>(column(&platform.json("vm snapshot list web")?, "id"));
+    let first = list()?;
+    run(platform, &["backup schedule run snap --wait"])?;
+    let second = until("the expired snapshot is deleted", 60, || {
+        Ok(Some(list()?).filter(|ids| ids.len() == 2))
+    })?;
+    ensure!(
+        first.len() == 2 && first[0] == second[0] && first[1] != second[1],
+        "{first:?} {second:?}"
+    );
+    Ok(())
+}
+
+fn scheduled_databases(platform: &Platform) -> Result<String> {
+    run(
+        platform,
+        &[
+            "--project default db create orders",
+            "--project default db create stock",
+            "backup schedule create dbs --database orders --database stock --schedule yearly --keep-last 1 --verify",
+            "backup schedule run dbs --wait",
+            "db put orders key value",
+            "backup schedule run dbs --wait",
+        ],
+    )?;
+    let list = platform.json("backup list")?;
+    ensure!(column(&list, "database") == ["orders", "stock"], "{list}");
+    let orders = list
+        .as_array()
+        .into_iter()
+        .flatten()
+        .find(|backup| backup["database"] == "orders");
+    let orders = id(orders.context("no backup")?)?;
+    platform
+        .hearth(&format!("vm restore {orders}"))
+        .refused()?
+        .says(&["hearth db restore"])?;
+    run(platform, &["db delete orders"])?;
+    platform
+        .hearth("backup schedule run dbs --wait")
+        .refused()?
+        .says(&["orders: the project no longer has"])?;
+    run(
+        platform,
+        &[
+            &format!("backup download {orders} orders.bak"),
+            "db restore copy orders.bak",
+        ],
+    )?;
+    platform.hearth("db get copy key").ok()?.says(&["value"])?;
+    Ok(orders)
+}
+
+fn another_tenant(platform: &Platform, from_cluster: &str, database: &str) -> Result<()> {
+    run(platform, &["project create other"])?;
+    let password = "a long enough password";
+    platform
+        .hearth("iam user create eve --password-stdin")
+        .stdin(password)
+        .ok()?;
+    run(platform, &["iam grant user/eve admin --project other"])?;
+    platform
+        .hearth_as(
+            "eve",
+            "login --url https://127.0.0.1:8440 --username eve --password-stdin --ca",
+        )
+        .arg(platform.data().join("pki/ca.crt"))
+        .stdin(password)
+        .ok()?;
+    for (words, why) in [
+        (format!("vm restore {from_cluster}"), "vmc.backuptarget.set"),
+        (
+            format!("backup download {from_cluster} stolen"),
+            "vmc.backuptarget.set",
+        ),
+        (format!("backup download {database} stolen"), "not found"),
+        ("backup create --database stock".to_owned(), "not found"),
+        (
+            "backup schedule create s --database stock --schedule daily".to_owned(),
+            "not found",
+        ),
+    ] {
+        platform
+            .hearth_as("eve", "--project other")
+            .words(&words)
+            .dir(platform.sandbox().path())
+            .refused()?
+            .says(&[why])?;
+    }
+    Ok(())
+}
+
+#[test]
+fn parts_of_backups_come_back_to_their_owners() -> Result<()> {
+    Platform::light_scenario(&[], |platform| {
+        platform.up("--no-first-vm --nodes 1")?;
+        backup_target::directory(platform, "nas")?;
+        platform
+            .hearth("backup target update nas --upload-limit 1KiB")
+            .refused()?
+            .says(&["at least 1MiB"])?;
+        let target = platform.json("backup target update nas --upload-limit 50MiB --download-limit 0")?;
+        ensure!(
+            target["upload_limit"] == 50 << 20 && target["download_limit"].is_null(),
+            "{target}"
+        );
+        run(
+            platform,
+            &["vm create web --image tiny --memory 96MiB --no-start --wait"],
+        )?;
+        for (volume, letter) in [("data", b'd'), ("cache", b'c')] {
+            run(
+                platform,
+                &[
+                    &format!("volume create {volume} --size 1MiB --wait"),
+                    &format!("volume attach {volume} web --wait"),
+                ],
+            )?;
+            fill(platform, volume, letter)?;
+        }
+        excluded_volumes(platform)?;
+        let from_cluster = one_vm_of_a_cluster_backup(platform)?;
+        scheduled_snapshots(platform)?;
+        let database = scheduled_databases(platform)?;
+        another_tenant(platform, &from_cluster, &database)
+    })
+}
