@@ -170,7 +170,10 @@ fn another_tenant(platform: &Platform, from_cluster: &str, database: &str) -> Re
         .hearth("iam user create eve --password-stdin")
         .stdin(password)
         .ok()?;
-    run(platform, &["iam grant user/eve admin --project other"])?;
+    run(
+        platform,
+        &["iam binding create user/eve admin --on project/other"],
+    )?;
     platform
         .hearth_as(
             "eve",
@@ -198,6 +201,33 @@ fn another_tenant(platform: &Platform, from_cluster: &str, database: &str) -> Re
             .dir(platform.sandbox().path())
             .refused()?
             .says(&[why])?;
+    }
+    platform
+        .hearth(&format!("--project other vm restore {from_cluster} --overwrite"))
+        .refused()?
+        .says(&["--project default"])?;
+    run(
+        platform,
+        &[
+            "iam role create restorer vmc.backup.list vmc.backup.restore",
+            "iam binding create user/eve restorer --on project/default",
+        ],
+    )?;
+    for (backup, permission) in [
+        (database, "db.key.read"),
+        (
+            &id(&platform.json("backup list --vm web")?[0])?,
+            "vmc.volume.download",
+        ),
+    ] {
+        let download = platform.hearth_as(
+            "eve",
+            &format!("--project default backup download {backup} stolen"),
+        );
+        download
+            .dir(platform.sandbox().path())
+            .refused()?
+            .says(&[permission])?;
     }
     Ok(())
 }

@@ -69,9 +69,18 @@ pub(crate) fn used_length(data: &[u8]) -> usize {
 impl Repository {
     #[hearth_service::boxed]
     pub(crate) async fn read_chunk(&self, namespace: &str, id: ChunkId) -> Result<Vec<u8>> {
+        self.fetch_chunk(namespace, id, true).await
+    }
+
+    /// Requests wait for indexes and small files, so those are not `throttled`.
+    #[hearth_service::boxed]
+    pub(crate) async fn fetch_chunk(&self, namespace: &str, id: ChunkId, throttled: bool) -> Result<Vec<u8>> {
         let object = object_name(namespace, &id);
         let sealed = self.store().get(&object).await?;
         let sealed = sealed.ok_or_else(|| BackupError::damaged(&object, "is missing"))?;
+        if throttled {
+            self.store().downloads.admit(sealed.len()).await;
+        }
         let (key, namespace) = (self.key().clone(), namespace.to_owned());
         blocking(move || {
             let compressed = key.open(&object, sealed)?;
@@ -87,7 +96,7 @@ impl Repository {
     pub(crate) async fn read_index(&self, namespace: &str, file: &BackupFile) -> Result<Index> {
         let mut bytes = Vec::new();
         for chunk in &file.index {
-            bytes.extend_from_slice(&self.read_chunk(namespace, chunk.id).await?);
+            bytes.extend_from_slice(&self.fetch_chunk(namespace, chunk.id, false).await?);
         }
         let index: Option<Index> = bytes.chunks(ENTRY_BYTES).map(decode_entry).collect();
         index.ok_or_else(|| BackupError::damaged(&file.name, "has an unreadable index"))

@@ -19,6 +19,8 @@ use crate::store::{Location, Store};
 
 /// Manifests that a listing reads at once.
 const PARALLEL_MANIFESTS: usize = 16;
+/// Up to this size, a file is read without regard to the bandwidth limit.
+const SMALL_FILE_BYTES: u64 = 1 << 20;
 
 /// An open repository. Clones are cheap; opening is not, because it stretches the passphrase.
 ///
@@ -263,6 +265,7 @@ impl Repository {
             )));
         };
         let (start, end) = (range.start, range.end.min(file.size_bytes));
+        let throttled = file.size_bytes > SMALL_FILE_BYTES;
         let offset_of = |number: u32| u64::from(number) * CHUNK_BYTES as u64;
         let mut index = self.read_index(&backup.namespace, file).await?;
         index.retain(|number, _| {
@@ -273,7 +276,7 @@ impl Repository {
             let (repository, namespace, offset) = (repository.clone(), namespace.clone(), offset_of(number));
             // A task reads ahead while the caller is busy, and never holds its turn at the bandwidth limit unpolled.
             let mut task = JoinSet::new();
-            task.spawn(async move { repository.read_chunk(&namespace, chunk.id).await });
+            task.spawn(async move { repository.fetch_chunk(&namespace, chunk.id, throttled).await });
             async move {
                 let joined = task
                     .join_next()

@@ -74,6 +74,7 @@ impl Uploader {
         let (chunk, sealed) = blocking(move || uploader.prepare(&contents)).await?;
         if let Some(sealed) = sealed {
             let object = chunk::object_name(&self.namespace, &chunk.id);
+            self.repository.store().uploads.admit(sealed.len()).await;
             self.repository.store().put(&object, sealed).await?;
         }
         Ok(chunk)

@@ -184,3 +184,18 @@ fn a_sealed_secret_opens_only_with_its_key_and_name() {
     assert_eq!(Sealer::new(Keyring::new([7; 32])).open("other", &sealed), None);
     assert_eq!(Sealer::new(Keyring::new([8; 32])).open("target", &sealed), None);
 }
+
+/// A slow machine only adds to the waits.
+#[tokio::test]
+async fn parallel_chunks_share_the_bandwidth_limits() {
+    let (_directory, repository) = in_directory().await;
+    // Each chunk compresses to just over 64 KiB.
+    let disk = [1, 2, 3].map(|seed| noise(seed, CHUNK_BYTES)).concat();
+    repository.limit_bandwidth(96 << 10, 96 << 10);
+    let start = tokio::time::Instant::now();
+    back_up(&repository, "one", &disk).await;
+    assert!(start.elapsed().as_secs() >= 2);
+    let start = tokio::time::Instant::now();
+    assert!(restore(&repository, "one").await == disk);
+    assert!(start.elapsed().as_secs() >= 2);
+}

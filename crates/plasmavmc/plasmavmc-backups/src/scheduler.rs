@@ -35,6 +35,8 @@ pub(super) fn named_vm<'a>(vms: &'a [VmRecord], id: VmId, name: &Name) -> Option
 /// Schedules are due on full minutes.
 pub(crate) const PERIOD: Duration = Duration::from_secs(60);
 
+const FLAREDB_GRACE_MS: i64 = 60_000;
+
 pub fn task(app: &Backups, term: &Term) -> BackgroundTask {
     BackgroundTask::new(
         "backup schedules",
@@ -141,6 +143,9 @@ async fn queue_next(
             found.collect()
         }
     };
+    if schedule.target.is_none() && !matches!(schedule.selection, Selection::Vms(_)) {
+        selected.retain(|vm| snapshots::is_suitable(vm));
+    }
     selected.retain(|vm| Some(vm.id) > run.cursor);
     run.pending = u32::try_from(selected.len()).unwrap_or(u32::MAX);
     let Some(vm) = selected.into_iter().min_by_key(|vm| vm.id) else {
@@ -205,7 +210,17 @@ async fn queue_database(
         && let Some(target) = find_target(scope, schedule, run).await?
     {
         run.database_cursor = Some(name.clone());
-        match Databases::of(app, scope.project.id).await?.find(name) {
+        let databases = match Databases::of(app, scope.project.id).await {
+            Ok(databases) => databases,
+            // FlareDB may be starting, as when a run was missed during a reboot.
+            Err(error) if now_ms() - run.started_at_ms < FLAREDB_GRACE_MS => return Err(error),
+            Err(error) => {
+                run.fail(&describe(&error));
+                run.finished = true;
+                return Ok(WriteSet::default());
+            }
+        };
+        match databases.find(name) {
             Ok(found) => {
                 let job = database::new_job(
                     scope,

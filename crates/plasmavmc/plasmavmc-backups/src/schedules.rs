@@ -108,7 +108,20 @@ async fn excluded_volumes(
         .map(|name| parse_name(name))
         .collect::<Result<BTreeSet<_>, _>>()?;
     for name in names.difference(present) {
-        plasmavmc_vms::volume::find(scope, name.as_str()).await?;
+        let volume = plasmavmc_vms::volume::find(scope, name.as_str()).await?.value;
+        if let Some(vm) = volume.volume.vm()
+            && let Some(view) = scope.store.vm(scope.project.id, vm).await?
+            && view
+                .record
+                .value
+                .boot_volume()
+                .is_some_and(|root| root.id == volume.id)
+        {
+            return Err(invalid(format!(
+                "volume `{name}` is a root disk, which is always backed up"
+            ))
+            .hint("leave its VM out of the schedule"));
+        }
     }
     Ok(names)
 }

@@ -2,10 +2,10 @@
 
 use hearth_service::error::ApiError;
 use plasmavmc_client::snapshots::{VmSnapshotCreate, VmSnapshotState};
-use plasmavmc_core::OperationState;
 use plasmavmc_core::admission::Activity;
+use plasmavmc_core::{Hypervisor, OperationState};
 use plasmavmc_store::backups::{ScheduleRecord, ScheduleRun, Selection};
-use plasmavmc_store::jobs::JobRecord;
+use plasmavmc_store::jobs::{JobRecord, stopping};
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::recovery::spec::created_at_ms;
 use plasmavmc_store::requests::WriteSet;
@@ -16,6 +16,14 @@ use plasmavmc_vms::change::queue::system_job;
 use plasmavmc_vms::snapshot::MAX_SNAPSHOTS;
 use plasmavmc_vms::vm::invalid;
 use uuid::Uuid;
+
+/// How long a run waits for one VM.
+const WAIT_LIMIT_MS: i64 = 600_000;
+
+/// A snapshot would keep an HA VM with a disposable root disk from failing over.
+pub(crate) fn is_suitable(vm: &VmRecord) -> bool {
+    vm.hypervisor == Hypervisor::KVM && !(vm.ha && vm.boot_volume().is_none())
+}
 
 pub(crate) fn has_no_target() -> ApiError {
     invalid("a snapshot schedule has no target, because snapshots stay with the VM's disks")
@@ -80,7 +88,24 @@ pub(crate) async fn settle(
 ) -> Result<Option<WriteSet>, ApiError> {
     let operation = scope.store.operation(scope.project.id, operation).await?;
     match operation.map(|stored| stored.value) {
-        Some(operation) if operation.is_open() => return Ok(None),
+        Some(operation) if operation.is_open() && now_ms() - operation.created_at_ms < WAIT_LIMIT_MS => {
+            return Ok(None);
+        }
+        Some(operation) if operation.is_open() => {
+            let why = format!(
+                "no snapshot after 10 minutes, {}",
+                operation.detail.as_deref().unwrap_or("waiting for the node")
+            );
+            run.fail(&format!("{}: {why}", operation.vm_name));
+            run.job = None;
+            let queued = scope.store.job_of(&operation).await?;
+            return Ok(Some(
+                queued
+                    .map(|job| stopping(&job, Err(why)))
+                    .transpose()?
+                    .unwrap_or_default(),
+            ));
+        }
         Some(operation) if operation.state == OperationState::Done => run.succeeded += 1,
         Some(operation) => run.fail(&format!(
             "{}: {}",

@@ -495,6 +495,11 @@ pub async fn delete(
         change
             .guards
             .push(Compare::mod_revision(backups::ALL).of_prefix().less(revision + 1));
+        change.guards.push(
+            Compare::create_revision(plasmavmc_store::jobs::JOBS)
+                .of_prefix()
+                .less(revision + 1),
+        );
         change.writes.extend([
             Op::delete(target_key(&target)),
             location::remember(&record),

@@ -270,7 +270,7 @@ impl Store {
     pub async fn backup_jobs(&self, project: Option<ProjectId>) -> Result<Vec<JobRecord>, StoreError> {
         let all = self.jobs(project).await?.all.into_iter().map(|job| job.value);
         Ok(all
-            .filter(|job| job.task.backup_kind().is_some() || matches!(job.task, Task::Backup(_)))
+            .filter(|job| matches!(job.task, Task::Backup(_) | Task::Verify | Task::Restore(_)))
             .collect())
     }
 

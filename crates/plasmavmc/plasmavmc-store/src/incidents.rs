@@ -75,6 +75,7 @@ pub fn job_failed(job: &JobRecord, subject: &Name, error: &str) -> Result<Option
     let is_reported = match &job.task {
         Task::Transfer(_) => true,
         Task::Backup(task) => task.schedule.is_some(),
+        Task::Request { kind, .. } => kind == "create_snapshot" && job.who.starts_with("schedule/"),
         _ => false,
     };
     if is_reported || job.error.is_none() {

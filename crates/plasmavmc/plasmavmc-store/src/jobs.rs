@@ -110,6 +110,7 @@ impl Task {
     /// The kind of its operation, if older servers know this task.
     pub const fn backup_kind(&self) -> Option<OperationKind> {
         match self {
+            Self::Restore(RestoreTask { from_vm: Some(_), .. }) => None,
             Self::Backup(BackupTask { database: None, .. }) => Some(OperationKind::Backup),
             Self::Verify
             | Self::Restore(RestoreTask {

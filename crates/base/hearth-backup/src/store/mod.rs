@@ -128,14 +128,10 @@ impl Store {
     }
 
     pub(crate) async fn get(&self, name: &str) -> Result<Option<Vec<u8>>> {
-        let contents = match &self.backend {
-            Backend::Directory(directory) => directory.run(name, Directory::get).await?,
-            Backend::S3(s3) => s3.get(name).await?,
-        };
-        self.downloads
-            .admit(name, contents.as_ref().map_or(0, Vec::len))
-            .await;
-        Ok(contents)
+        match &self.backend {
+            Backend::Directory(directory) => directory.run(name, Directory::get).await,
+            Backend::S3(s3) => s3.get(name).await,
+        }
     }
 
     #[hearth_service::boxed]
@@ -144,7 +140,6 @@ impl Store {
         if contents.len() as u64 > MAX_OBJECT_BYTES {
             return Err(BackupError::Invalid(format!("`{name}` is larger than 16 MiB")));
         }
-        self.uploads.admit(name, contents.len()).await;
         match &self.backend {
             Backend::Directory(directory) => {
                 directory

@@ -136,6 +136,36 @@ pub(super) static FORMATS: &[Format] = &[
         fix: "delete them",
     },
     Format {
+        id: "backup-limits",
+        blocks: false,
+        since: Later,
+        prefixes: &[
+            "/plasmavmc/v1/backups/schedules/",
+            "/plasmavmc/v1/backups/targets/",
+        ],
+        uses: Uses::When(|record| {
+            record["excluded_volumes"].is_array()
+                || ["upload_limit", "download_limit"]
+                    .iter()
+                    .any(|limit| record[limit].as_u64() > Some(0))
+        }),
+        what: "excluded volumes and bandwidth limits of backups, which an older server ignores and drops",
+        fix: "set them again after the next upgrade",
+    },
+    Format {
+        id: "released-claims",
+        blocks: false,
+        since: Later,
+        prefixes: &["/plasmavmc/v1/nodes/"],
+        uses: Uses::When(|record| {
+            record["alloc"]["claims"]
+                .as_object()
+                .is_some_and(|claims| claims.values().any(|claim| claim["idle"] == true))
+        }),
+        what: "stopped VMs that have released their memory, which an older server starts even on a full node",
+        fix: "unset `plasmavmc.release_stopped_vms`, and check `hearth node list`",
+    },
+    Format {
         id: "resized-usage",
         blocks: false,
         since: Second,

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use futures::StreamExt;
-use futures::future::OptionFuture;
 use hearth_backup::{Manifest, Repository};
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_core::{Desired, OperationKind, Phase};
@@ -59,20 +58,20 @@ pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
         ));
     }
     let view = job.vm().await?;
+    let no_room = if task.start {
+        claim_room(job, task, &view, &backup).await?
+    } else {
+        None
+    };
     let (mut vm, mut change) = restored_record(job, task, &view, &backup).await?;
     vm.hold = None;
-    // The node's next report takes the claim back, because `change` may write the node's claims too.
-    let room = OptionFuture::from(task.start.then(|| claim_for_start(&job.app, &vm))).await;
-    let state = match room {
-        None => "stopped".to_owned(),
-        Some(Err(full)) if full.kind == ErrorKind::ResourceExhausted => {
-            format!("stopped, because {}", full.message)
-        }
-        Some(checked) => {
-            checked?;
+    let state = match no_room {
+        Some(why) => format!("stopped, because {why}"),
+        None if task.start => {
             change = change.and(start(job, &mut vm)?);
             "starting".to_owned()
         }
+        None => "stopped".to_owned(),
     };
     let size = size_text(backup.files.iter().map(|file| file.size_bytes).sum());
     let result = format!(
@@ -80,6 +79,21 @@ pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
         backup.id, vm.name
     );
     Ok((result, change.and(rewriting(&view.record, &vm)?)))
+}
+
+/// Takes back the vCPUs and memory of a VM that has released them, or says why its node has no room. This is a transaction of
+/// its own, because the new settings may write the node's claims too.
+async fn claim_room(
+    job: &Job,
+    task: &RestoreTask,
+    view: &VmView,
+    backup: &Manifest,
+) -> Result<Option<String>, ApiError> {
+    let (vm, _) = Box::pin(restored_record(job, task, view, backup)).await?;
+    match claim_for_start(&job.app, &vm).await {
+        Err(full) if full.kind == ErrorKind::ResourceExhausted => Ok(Some(full.message)),
+        claim => job.update(claim?, &|_, _| {}).await.map(|_| None),
+    }
 }
 
 /// The VM with the settings that it gets once its disks are restored.

@@ -45,6 +45,15 @@ pub async fn request(
     let found = Catalog::new(app, ctx, &scope).find(id, at).await?;
     jobs::check_queue(&scope).await?;
     let request = Request::new(app, ctx, &scope, &once, &found)?;
+    let owner = &request.metadata.project;
+    if at.from_vm.is_some() && *owner != scope.project.name && options.name.is_none() {
+        return Err(precondition(format!(
+            "the VM was in project `{owner}`, but would be restored into `{project}`"
+        ))
+        .hint(format!(
+            "add --project {owner}, or confirm the other project by giving --name"
+        )));
+    }
     let name = options
         .name
         .as_deref()
