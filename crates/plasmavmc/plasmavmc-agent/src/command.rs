@@ -44,3 +44,13 @@ pub(crate) enum StopOutcome {
     /// It was killed.
     Forced,
 }
+
+/// The next command that interrupts a migration or a move. A transfer is turned away instead, and tries again.
+pub(crate) async fn interruption(commands: &mut tokio::sync::mpsc::Receiver<Command>) -> Option<Command> {
+    loop {
+        match commands.recv().await? {
+            Command::Lease(_) => {}
+            other => return Some(other),
+        }
+    }
+}

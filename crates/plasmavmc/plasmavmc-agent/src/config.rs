@@ -95,6 +95,13 @@ pub struct AgentConfig {
     /// `.hearth-shared`. Its file system must keep locks of files between nodes (NFS 4, a cluster file system).
     #[serde(default)]
     pub shared_dir: Option<PathBuf>,
+    /// Further directories for local disks, by pool name. Each is used while it has the marker file `.hearth-pool`.
+    #[serde(
+        default,
+        skip_serializing_if = "BTreeMap::is_empty",
+        deserialize_with = "pools"
+    )]
+    pub pools: BTreeMap<Name, PathBuf>,
     /// The Ceph pool of the storage class `rbd`, the same on every node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ceph: Option<CephConfig>,
@@ -115,6 +122,7 @@ impl AgentConfig {
     pub(crate) fn confine_to_drill(&mut self) {
         (self.network, self.user_outbound) = (NetworkPreference::User, false);
         (self.shared_dir, self.ceph) = (None, None);
+        self.pools.clear();
     }
 
     /// `resolver` followed by `resolvers`, without duplicates.
@@ -140,6 +148,26 @@ pub struct LanConfig {
 
 /// Memory that `memory_mib = 0` leaves to the machine itself.
 pub const MEMORY_RESERVE_MIB: u64 = 1024;
+
+fn pools<'de, D: serde::Deserializer<'de>>(from: D) -> Result<BTreeMap<Name, PathBuf>, D::Error> {
+    const MAX_POOLS: usize = 32;
+    let pools = BTreeMap::<Name, PathBuf>::deserialize(from)?;
+    for (name, path) in &pools {
+        let why = if name.as_str() == plasmavmc_client::storage::DEFAULT_POOL {
+            "that is the name of the data directory's pool".to_owned()
+        } else if !path.is_absolute() {
+            "its path must be absolute".to_owned()
+        } else if pools.len() > MAX_POOLS {
+            format!("a node has at most {MAX_POOLS} pools")
+        } else {
+            continue;
+        };
+        return Err(serde::de::Error::custom(format!(
+            "invalid storage pool `{name}`: {why}"
+        )));
+    }
+    Ok(pools)
+}
 
 fn default_image_cache_mib() -> u64 {
     20 * 1024

@@ -39,7 +39,7 @@ pub(crate) enum VmError {
     SwitchedOff,
 }
 
-/// Why a live migration failed.
+/// Why a migration, a move or a replication failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MigrationError {
     #[error("this agent has no certificate")]
@@ -52,6 +52,8 @@ pub(crate) enum MigrationError {
     Disconnected,
     #[error("{0} timed out")]
     Timeout(&'static str),
+    #[error(transparent)]
+    NoProgress(#[from] plasmavmc_core::storage::NoProgress),
     #[error(transparent)]
     Machine(#[from] HypervisorError),
     #[error("the other node: {0}")]

@@ -18,7 +18,7 @@ pub(crate) async fn report(State(node): State<Arc<Node>>) -> Result<Json<Value>,
     // A shared directory may hang.
     let scan = tokio::task::spawn_blocking(move || {
         let roots = of_node.volumes.roots();
-        let found = roots.iter().flat_map(|(class, root)| {
+        let found = roots.iter().flat_map(|(class, _, root)| {
             let volumes = volumes_in(class, root).into_iter();
             volumes.filter(|volume| check_layers(&root.join(&volume.volume_id).join(DISK)).is_ok())
         });
@@ -26,8 +26,9 @@ pub(crate) async fn report(State(node): State<Arc<Node>>) -> Result<Json<Value>,
         let volatility = of_node.volumes.shared_volatility().map(|why| why.to_string());
         (
             volumes,
-            roots.iter().any(|(class, _)| class == "shared"),
+            roots.iter().any(|(class, ..)| class == "shared"),
             volatility,
+            of_node.volumes.pool_usage(),
         )
     });
     let (findings, probes) = tokio::join!(node.network.host_findings(), node.network.probe_networks());
@@ -35,9 +36,11 @@ pub(crate) async fn report(State(node): State<Arc<Node>>) -> Result<Json<Value>,
     let network =
         findings.map(|found| json!({ "check": found.check, "cause": found.cause, "fix": found.cure, "project": found.project.unwrap_or_default() }));
     let network: Vec<Value> = network.collect();
-    let (volumes, shared_mounted, shared_volatility) =
+    let (volumes, shared_mounted, shared_volatility, pools) =
         scan.await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
+    let pools: Vec<_> = pools.iter().skip(1).map(|pool| json!({ "name": pool.name, "total_bytes": pool.total_bytes, "free_bytes": pool.free_bytes, "error": pool.error })).collect();
     Ok(Json(json!({
+        "pools": pools,
         "node": node.config.node,
         "volumes": volumes,
         "rbd_volumes": rbd_volumes(&node).await,

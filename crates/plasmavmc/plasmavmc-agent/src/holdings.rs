@@ -103,7 +103,15 @@ async fn holdings(node: &Node, confirmed: &[String]) -> Result<Holdings, Status>
     let roots = node.volumes.roots();
     // A shared directory may hang.
     let scan = tokio::task::spawn_blocking(move || {
-        let found = roots.iter().flat_map(|(class, root)| volumes_in(class, root));
+        let found = roots.iter().flat_map(|(class, pool, root)| {
+            let volumes = volumes_in(class, root)
+                .into_iter()
+                .filter(|held| !root.join(&held.volume_id).join(crate::volumes::INCOMING).exists());
+            volumes.map(|held| HeldVolume {
+                pool: pool.clone(),
+                ..held
+            })
+        });
         found.collect::<Vec<_>>()
     });
     Ok(Holdings {
@@ -138,6 +146,7 @@ pub(crate) fn volumes_in(class: &str, root: &Path) -> Vec<HeldVolume> {
         Some(HeldVolume {
             volume_id: directory.file_name().into_string().ok()?,
             class: class.to_owned(),
+            pool: String::new(),
             size_bytes,
             epoch: note.as_ref().map_or(0, |note| note.epoch),
             opened_by: note.map(|note| note.node).unwrap_or_default(),

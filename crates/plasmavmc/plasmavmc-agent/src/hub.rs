@@ -34,6 +34,7 @@ const WHERE_ROUTED: [&str; 3] = [plasmavmc_client::nics::FEATURE, "security_grou
 const FEATURES: &[&str] = &[
     plasmavmc_client::guest::FEATURE,
     plasmavmc_client::trash::FEATURE,
+    plasmavmc_client::storage::FEATURE,
     plasmavmc_client::startup::FEATURE,
     "pause",
     "resets",
@@ -164,6 +165,7 @@ impl Session<'_> {
         changed.mark_unchanged();
         let mut host_network = self.node.network.host_status();
         host_network.mark_unchanged();
+        let (mut storage, mut sent_reports) = (self.node.storage.subscribe(), BTreeMap::new());
         let mut worked = self.volumes.subscribe();
         let edge = self.node.network.edge().map(Edge::status);
         let mut edge = futures::stream::iter(edge).flat_map(WatchStream::new);
@@ -194,6 +196,9 @@ impl Session<'_> {
                 },
                 _ = changed.changed() => self.send_observations(&out, &mut sent).await?,
                 Some(report) = edge.next() => send(&out, agent_message::Kind::EdgeStatus(report)).await?,
+                _ = storage.changed() => for report in self.node.storage.unsent(&mut sent_reports) {
+                    send(&out, agent_message::Kind::StorageReport(report)).await?;
+                },
                 _ = worked.changed() => self.send_results(&out, &mut sent_results).await?,
                 Ok(()) = host_network.changed() => send(&out, agent_message::Kind::Status(self.node.status())).await?,
                 _ = status.tick() => send(&out, agent_message::Kind::Status(self.node.status())).await?,
@@ -343,6 +348,7 @@ impl Session<'_> {
                 }
             }
             hub_message::Kind::SyncTrash(_) => self.node.trash.request_sync(),
+            hub_message::Kind::StoragePlan(plan) => crate::storage::apply(self.node, plan),
             hub_message::Kind::VolumeWork(work) => self.volumes.apply(work),
             hub_message::Kind::Firewall(told) => {
                 if let Err(error) = self.node.network.firewall(told).await {

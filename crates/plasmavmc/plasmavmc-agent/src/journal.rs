@@ -19,7 +19,7 @@ use plasmavmc_hypervisor::MachineId;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use progress::{Incoming, Progress, TransferStats};
+pub(crate) use progress::{HeldMove, Incoming, Progress, TransferStats};
 pub(crate) use running::Running;
 
 /// Version of the files' format; newer ones are refused.

@@ -13,7 +13,7 @@
 //! ```
 //!
 //! Layers, each importing only from those after it: `hub`, `control` (inputs); `supervisor`, `volume_reconciler`; `vm`;
-//! `disks`; `node` (shared resources); `vm_table`, `net`, `images`, `volumes`, `journal`.
+//! `storage`, `copy`, `disks`; `node` (shared resources); `vm_table`, `net`, `images`, `volumes`, `journal`.
 //!
 //! Invariants:
 //! * An assignment is in the journal, synced, before it is acted on or acknowledged; an epoch lower than
@@ -30,6 +30,7 @@ mod command;
 mod config;
 mod console;
 mod control;
+mod copy;
 mod disks;
 mod error;
 mod fencing;
@@ -53,6 +54,7 @@ mod power_tests;
 mod session;
 mod shutdown;
 mod start_order;
+mod storage;
 mod supervisor;
 mod transfer;
 mod trash;

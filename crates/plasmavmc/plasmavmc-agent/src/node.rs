@@ -34,6 +34,8 @@ pub(crate) struct Node {
     pub(crate) tasks: Tasks,
     pub(crate) fail_points: FailPoints,
     pub(crate) volumes: Volumes,
+    pub(crate) storage: crate::storage::Storage,
+    pub(crate) port: Arc<crate::copy::listener::Port>,
     pub(crate) vms: VmTable,
     pub(crate) start_queue: StartQueue,
     pub(crate) session: Arc<crate::session::State>,
@@ -80,6 +82,11 @@ impl Node {
             config.shared_dir.clone(),
             fail_points.clone(),
         );
+        volumes.pools = config
+            .pools
+            .iter()
+            .map(|(name, path)| (name.to_string(), path.clone()))
+            .collect();
         let ceph = config.ceph.clone();
         volumes.ceph = ceph.map(|ceph| Ceph::new(ceph, config.node.to_string(), &data_dir));
         let assigned = entries
@@ -103,6 +110,8 @@ impl Node {
             vms: VmTable::new(journal, entries),
             blocked_merges: Default::default(),
             trash: Default::default(),
+            storage: Default::default(),
+            port: Arc::default(),
             incarnation: uuid::Uuid::now_v7().to_string(),
         })
     }
@@ -191,6 +200,14 @@ impl Node {
                 .get("")
                 .ok()
                 .and_then(|qemu| crate::host::info(&**qemu)),
+            pools: self
+                .volumes
+                .pool_usage()
+                .into_iter()
+                .skip(1)
+                .filter(|pool| pool.error.is_empty())
+                .map(|pool| (pool.name, pool.total_bytes))
+                .collect(),
             storage_classes: self.volumes.classes(),
             network: (self.network.has_firewall()).then(|| self.network.host_status().borrow().clone()),
         }

@@ -16,16 +16,16 @@
 //! any point; [`Hypervisor::adopt`] recovers the actual state.
 
 mod cdrom;
-mod disk_files;
 mod disk_loan;
+mod disk_move;
 mod guest;
 mod hotplug;
 mod migration;
 mod nics;
-mod peer;
 mod power;
 mod presence;
 mod rbd;
+mod replication;
 mod retire;
 mod snapshots;
 mod start_turn;
@@ -108,6 +108,10 @@ pub(crate) struct VmTask {
     hotplug: Hotplug,
     snapshots: snapshots::Snapshots,
     lending: disk_loan::Lending,
+    /// Reports on the disk move that was last tried.
+    disk_move: Option<crate::storage::Reporter>,
+    /// The task that replicates it has been started.
+    is_replicating: bool,
     presence: presence::Presence,
     /// The epoch and generation whose restores from the trash are done.
     restored: (u64, u64),
@@ -154,6 +158,8 @@ impl VmTask {
             lending: disk_loan::Lending::default(),
             presence: presence::Presence::default(),
             restored: (0, 0),
+            disk_move: None,
+            is_replicating: false,
             cdrom_delay: None,
             live_changes: Default::default(),
             guest_link: guest::GuestLink::default(),
@@ -224,8 +230,16 @@ impl VmTask {
                 adopted => adopted?,
             }
         }
+        if let Some(next) = Box::pin(self.settle_move(wanted, &*hypervisor)).await? {
+            return Ok(next);
+        }
         self.settle_layers(wanted).await?;
         self.settle_loan(wanted).await?;
+        match Box::pin(self.settle_replication(wanted, &*hypervisor)).await {
+            // A damaged replica must not make the VM undeletable.
+            Err(_) if wanted.delete => {}
+            settled => settled?,
+        }
         Box::pin(self.settle_trash(wanted, &*hypervisor)).await?;
         if wanted.delete {
             return self.remove(wanted, &*hypervisor).await;
@@ -252,6 +266,9 @@ impl VmTask {
             if wanted.power() != Power::On || self.hold.is_some() {
                 self.hotplug.clear(wanted);
             }
+        }
+        if let Some(next) = Box::pin(self.advance_move(wanted, &*hypervisor)).await {
+            return Ok(next);
         }
         let on = wanted.power() == Power::On && self.hold.is_none();
         if let Some(out) = self.pending_migration(wanted).filter(|out| out.offline) {
@@ -694,7 +711,13 @@ impl VmTask {
     }
 
     async fn handle_command(&mut self, command: Command) {
+        if matches!(command, Command::Clone { .. } | Command::Copy { .. }) {
+            Box::pin(self.end_background_loan()).await;
+        }
         match command {
+            // Their requesters try again.
+            Command::Clone { .. } | Command::Copy { .. } | Command::Lease(_)
+                if self.progress.held_move.is_some() => {}
             Command::Hold { grace, done } => match &mut self.hold {
                 Some((shorter, waiting)) => {
                     *shorter = grace.min(*shorter);

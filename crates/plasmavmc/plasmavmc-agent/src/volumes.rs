@@ -7,9 +7,11 @@
 //!
 //! A directory is taken for the shared one only while it bears the mark [`MARK`]: an empty mount point does not.
 
+mod pools;
 mod rbd;
 mod retire;
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -33,7 +35,9 @@ use crate::ceph::{self, Ceph, CephError};
 pub(crate) const MARK: &str = ".hearth-shared";
 pub(crate) const DISK: &str = "disk.qcow2";
 const LOCK: &str = "lock";
-const NOTE: &str = "owner.json";
+pub(crate) const NOTE: &str = "owner.json";
+/// Marks a copy that is not known to be the volume. A claim in a later epoch removes it.
+pub(crate) const INCOMING: &str = "incoming";
 /// How long a volume may be locked by somebody who is just about to be done.
 const LOCK_LIMIT: Duration = Duration::from_secs(2);
 const LOCK_POLL: Duration = Duration::from_millis(20);
@@ -45,6 +49,10 @@ pub(crate) enum VolumeError {
     Class(String),
     #[error("the shared directory `{0}` has no marker file `{MARK}`; check that it is mounted")]
     NotMounted(PathBuf),
+    #[error("the storage pool `{0}` has no marker file `{mark}`; mount it, or create that file if the pool is new", mark = pools::MARK)]
+    PoolNotMounted(PathBuf),
+    #[error("this node has no storage pool `{0}`; set `agent.pools.{0}` in its configuration")]
+    NoPool(String),
     #[error("the shared directory is {0}; set `agent.shared_dir` to a permanent directory")]
     Volatile(Volatility),
     #[error("`{0}` is missing; mount its file system, or restore it from a backup")]
@@ -88,6 +96,7 @@ pub(crate) struct Volumes {
     local: PathBuf,
     shared: Option<PathBuf>,
     pub(crate) ceph: Option<Ceph>,
+    pub(crate) pools: BTreeMap<String, PathBuf>,
     fail_points: FailPoints,
 }
 
@@ -128,6 +137,7 @@ impl Volumes {
             local: data_dir.join("volumes"),
             shared,
             ceph: None,
+            pools: BTreeMap::new(),
             fail_points,
         }
     }
@@ -143,10 +153,12 @@ impl Volumes {
             .collect()
     }
 
-    /// The directory of each storage class that this node has now.
-    pub(crate) fn roots(&self) -> Vec<(String, PathBuf)> {
-        let with_root = |class: String| self.root(&class).ok().map(|root| (class, root));
-        self.classes().into_iter().filter_map(with_root).collect()
+    /// The class, the pool and the directory of all storage that this node has now.
+    pub(crate) fn roots(&self) -> Vec<(String, String, PathBuf)> {
+        let classes = self.classes().into_iter().map(|class| (class, String::new()));
+        let all = classes.chain(self.pools.keys().map(|pool| ("local".to_owned(), pool.clone())));
+        all.filter_map(|(class, pool)| self.pool_root(&class, &pool).ok().map(|root| (class, pool, root)))
+            .collect()
     }
 
     /// Why the shared directory would lose its volumes.
@@ -176,7 +188,10 @@ impl Volumes {
     /// Where a volume is that somebody else may have open. Nothing is claimed.
     pub(crate) fn disk(&self, volume: &Volume) -> Result<VolumeDisk, VolumeError> {
         let id = DiskId::try_from(volume.volume_id.clone())?;
-        let path = self.root(&volume.class)?.join(id.as_str()).join(DISK);
+        let path = self
+            .pool_root(&volume.class, &volume.pool)?
+            .join(id.as_str())
+            .join(DISK);
         let rbd = self
             .ceph_for(&volume.class)?
             .map(|ceph| ceph.image(id.as_str()))
@@ -203,6 +218,17 @@ impl Volumes {
         self.claim_directory(volume).await
     }
 
+    /// Claims a copy that has become the volume, so that no order to discard it, replayed from a backup, has any effect.
+    pub(crate) async fn confirm_copy(&self, volume: &Volume) -> Result<(), VolumeError> {
+        if self
+            .disk(volume)
+            .is_ok_and(|disk| disk.path.with_file_name(INCOMING).exists())
+        {
+            self.claim(volume).await?;
+        }
+        Ok(())
+    }
+
     /// Claims a volume whose contents are about to be replaced, so they may be missing.
     pub(crate) async fn claim_for_import(&self, volume: &Volume) -> Result<Ready, VolumeError> {
         let claimed = self.claim_directory(volume).await?;
@@ -215,7 +241,7 @@ impl Volumes {
 
     async fn claim_directory(&self, volume: &Volume) -> Result<Claimed, VolumeError> {
         let id = DiskId::try_from(volume.volume_id.clone())?;
-        let folder = self.root(&volume.class)?.join(id.as_str());
+        let folder = self.pool_root(&volume.class, &volume.pool)?.join(id.as_str());
         if volume.class == "shared"
             && !folder.exists()
             && let Some(why) = self.shared_volatility()
@@ -243,6 +269,10 @@ impl Volumes {
             match (may_open(last.as_ref(), &us, lock.is_some()), lock) {
                 (Ok(()), Some(lock)) => {
                     if last.as_ref() != Some(&us) {
+                        if folder.join(INCOMING).exists() {
+                            fs::remove_file(folder.join(INCOMING))
+                                .map_err(VolumeError::io("remove", &folder))?;
+                        }
                         let bytes = serde_json::to_vec(&us)
                             .map_err(|error| VolumeError::io("write", &path)(io::Error::other(error)))?;
                         // Readable as the umask allows: other nodes read it.
@@ -269,7 +299,10 @@ impl Volumes {
     /// Where a copy of another volume is made, and where it goes then; claimed.
     pub(crate) async fn copying(&self, volume: &Volume) -> Result<Copying, VolumeError> {
         let source = DiskId::try_from(volume.source_id.clone())?;
-        let from = self.root(&volume.source_class)?.join(source.as_str()).join(DISK);
+        let from = self
+            .pool_root(&volume.source_class, &volume.source_pool)?
+            .join(source.as_str())
+            .join(DISK);
         let claimed = self.claim(volume).await?;
         Ok(Copying {
             source,
@@ -320,7 +353,11 @@ impl Volumes {
             return Ok(!volume.exists);
         }
         let id = DiskId::try_from(volume.volume_id.clone())?;
-        Ok(!self.root(&volume.class)?.join(id.as_str()).join(DISK).exists())
+        Ok(!self
+            .pool_root(&volume.class, &volume.pool)?
+            .join(id.as_str())
+            .join(DISK)
+            .exists())
     }
 
     /// The epoch in which a volume was last claimed here, as its note says.
@@ -333,6 +370,7 @@ impl Volumes {
         let notes = roots
             .into_iter()
             .flatten()
+            .chain(self.pool_directories())
             .filter_map(|root| read_note(&root.join(id.as_str())).ok()?);
         notes.map(|note| note.epoch).max().unwrap_or(0)
     }

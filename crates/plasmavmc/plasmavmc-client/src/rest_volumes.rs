@@ -1,13 +1,10 @@
 //! The typed client's calls for volumes.
 
-use hearth_types::{Name, PageToken};
+use hearth_types::Name;
 use reqwest::Method;
 
 use crate::rest::{ClientError, PlasmaClient};
 use crate::types::{PageQuery, Volume, VolumeAttach, VolumeCreate, VolumeList, VolumeResize};
-
-/// Volumes asked for at once.
-const PAGE: u32 = 500;
 
 fn volume_path(project: &Name, volume: &Name, action: &str) -> String {
     format!("/v1/projects/{project}/volumes/{volume}{action}")
@@ -45,21 +42,8 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn all_volumes(&self, project: &Name, limit: usize) -> Result<Vec<Volume>, ClientError> {
-        let mut all = Vec::new();
-        let mut page_token: Option<PageToken> = None;
-        loop {
-            let page = PageQuery {
-                page_size: Some(PAGE),
-                page_token,
-            };
-            let page = self.list_volumes(project, &page).await?;
-            all.extend(page.items);
-            page_token = page.next_page_token;
-            if page_token.is_none() || all.len() >= limit {
-                all.truncate(limit);
-                return Ok(all);
-            }
-        }
+        let all = self.all_volume_details(project, limit).await?;
+        Ok(all.into_iter().map(|details| details.volume).collect())
     }
 
     /// One volume.

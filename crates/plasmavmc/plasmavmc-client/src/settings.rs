@@ -159,6 +159,9 @@ pub struct VmConfig {
     /// Names of the ISO images in its CD-ROM drives, in order.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub cdroms: Vec<String>,
+    /// The storage pool of its local disks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
     /// Volumes to create with it. `None`: those of its image.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data_disks: Option<Vec<DataDisk>>,
@@ -179,6 +182,7 @@ impl From<VmCreate> for VmConfig {
             vm,
             settings: VmSettings::default(),
             cdroms: Vec::new(),
+            pool: None,
             data_disks: None,
             nics: Vec::new(),
             default_vcpus: false,
@@ -217,6 +221,7 @@ impl TryFrom<Map<String, Value>> for VmConfig {
             settings: settings.transpose()?.unwrap_or_default(),
             cdroms: cdroms.transpose()?.unwrap_or_default(),
             data_disks: data_disks.transpose()?,
+            pool: serde_json::from_value(fields.remove("pool").unwrap_or_default())?,
             ..serde_json::from_value::<VmCreate>(Value::Object(fields))?.into()
         })
     }
@@ -255,6 +260,12 @@ pub struct VmDetails {
     /// Its NICs, ordered by index. NIC 0 is the one that `network`, `address` and `security_groups` describe.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nics: Vec<Nic>,
+    /// The named storage pool of its root disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
+    /// The replication of its local disks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication: Option<crate::replication::Replication>,
     /// Its machine type, and the QEMU that it runs in.
     #[serde(default, skip_serializing_if = "is_default")]
     pub platform: crate::host::VmPlatform,
@@ -269,6 +280,8 @@ impl From<Vm> for VmDetails {
             vm,
             settings: VmSettings::default(),
             pending: Vec::new(),
+            pool: None,
+            replication: None,
             warnings: Vec::new(),
             nics: Vec::new(),
             platform: crate::host::VmPlatform::default(),

@@ -22,6 +22,8 @@ pub enum Activity {
     Resize,
     /// Migrates the VM, live or stopped.
     Migrate,
+    /// Moves a disk to another pool, class or node.
+    Move,
     /// Takes a snapshot of the VM.
     Snapshot,
     /// Deletes a snapshot of the VM.
@@ -56,7 +58,7 @@ pub enum Activity {
 
 impl Activity {
     /// Those that a request can be.
-    pub const REQUESTS: [Self; 19] = [
+    pub const REQUESTS: [Self; 20] = [
         Self::Start,
         Self::Stop,
         Self::Pause,
@@ -65,6 +67,7 @@ impl Activity {
         Self::Update,
         Self::Resize,
         Self::Migrate,
+        Self::Move,
         Self::Snapshot,
         Self::DeleteSnapshot,
         Self::Rollback,
@@ -98,6 +101,7 @@ impl Activity {
             Self::Metadata | Self::Update => "being updated",
             Self::Resize => "being resized",
             Self::Migrate => "migrating",
+            Self::Move => "being moved to other storage",
             Self::Snapshot => "taking a snapshot",
             Self::DeleteSnapshot => "deleting a snapshot",
             Self::Rollback => "being rolled back",
@@ -133,6 +137,17 @@ pub const fn admit(current: Activity, requested: Activity) -> Verdict {
     use Activity::*;
     use Verdict::*;
     match current {
+        Move => match requested {
+            Start | Stop | Delete => Supersede,
+            Pause | Metadata => Run,
+            _ => Queue,
+        },
+        // A move needs the disks to itself, and waits for whatever will end.
+        _ if matches!(requested, Move) => match current {
+            Metadata | DeleteSnapshot => Run,
+            Delete | DeleteVolume | Hold | Stalled | FailingCopy => Refuse,
+            _ => Queue,
+        },
         Start | Stop | Pause => match requested {
             Start | Stop | Pause | Delete | Rollback | Restore => Supersede,
             Migrate => Queue,

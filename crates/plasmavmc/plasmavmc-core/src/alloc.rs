@@ -104,6 +104,9 @@ pub struct Alloc {
     /// Bytes of the volumes that are on this node alone.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     volumes: BTreeMap<VolumeId, u64>,
+    /// The same for each named pool. They do not count against the node's disk.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pools: BTreeMap<String, BTreeMap<VolumeId, u64>>,
 }
 
 /// Why claims could not be changed.
@@ -161,12 +164,41 @@ impl Alloc {
     /// True when nothing is claimed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.claims.is_empty() && self.volumes.is_empty()
+        self.claims.is_empty() && self.volumes.is_empty() && self.pools.is_empty()
     }
 
-    /// The volumes that have a claim, and how large it is.
-    pub fn volumes(&self) -> impl Iterator<Item = (VolumeId, u64)> {
-        self.volumes.iter().map(|(id, bytes)| (*id, *bytes))
+    /// The claims of volumes: the named pool, the volume and its bytes.
+    pub fn volumes(&self) -> impl Iterator<Item = (Option<&str>, VolumeId, u64)> {
+        let named = self
+            .pools
+            .iter()
+            .map(|(pool, volumes)| (Some(pool.as_str()), volumes));
+        named
+            .chain([(None, &self.volumes)])
+            .flat_map(|(pool, volumes)| volumes.iter().map(move |(id, bytes)| (pool, *id, *bytes)))
+    }
+
+    /// What is claimed of a named pool, or of the node's disk.
+    #[must_use]
+    pub fn pool_bytes(&self, pool: Option<&str>) -> u64 {
+        pool.map_or_else(
+            || self.total().disk_bytes,
+            |pool| self.pools.get(pool).into_iter().flat_map(BTreeMap::values).sum(),
+        )
+    }
+
+    /// Sets a volume's claim on a pool, whether or not there is room. 0 bytes release it.
+    pub fn set_volume(&mut self, pool: Option<&str>, volume: VolumeId, bytes: u64) {
+        let volumes = match pool {
+            Some(pool) => self.pools.entry(pool.to_owned()).or_default(),
+            None => &mut self.volumes,
+        };
+        if bytes == 0 {
+            volumes.remove(&volume);
+        } else {
+            volumes.insert(volume, bytes);
+        }
+        self.pools.retain(|_, volumes| !volumes.is_empty());
     }
 
     /// Gives a volume so many bytes, in the place of what it had, if all claims then fit into `room`. False: they do
@@ -184,14 +216,14 @@ impl Alloc {
         fits
     }
 
-    /// Notes the bytes that a volume has in fact, whether or not there is room.
-    pub fn restore_volume(&mut self, volume: VolumeId, bytes: u64) {
-        self.volumes.insert(volume, bytes);
-    }
-
     /// Takes a volume's claim away; true when there was one.
     pub fn release_volume(&mut self, volume: VolumeId) -> bool {
-        self.volumes.remove(&volume).is_some()
+        let mut found = self.volumes.remove(&volume).is_some();
+        self.pools.retain(|_, volumes| {
+            found |= volumes.remove(&volume).is_some();
+            !volumes.is_empty()
+        });
+        found
     }
 
     /// The VMs that have a claim.

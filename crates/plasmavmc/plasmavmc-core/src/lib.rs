@@ -31,6 +31,7 @@ mod request;
 mod resize;
 mod schedule;
 mod ssh_keys;
+pub mod storage;
 mod subnet6;
 mod text;
 pub mod trace;

@@ -50,6 +50,8 @@ pub struct PassageReport {
     pub sent_bytes: u64,
     /// Bytes left.
     pub left_bytes: u64,
+    /// How many local volumes the source has copied.
+    pub copied_volumes: usize,
     /// Why it has failed.
     pub trouble: String,
 }

@@ -102,6 +102,15 @@ pub struct Volume {
     pub class: StorageClass,
     /// The node of a local one.
     pub node: Option<String>,
+    /// The named pool of a local one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
+    /// The epoch that was last reserved for a new copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy_epoch: Option<u64>,
+    /// It is being moved to other storage.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moving: Option<Box<crate::storage::Move>>,
     /// The size that is wanted.
     pub size_bytes: u64,
     /// Raised by every change of its holder.
@@ -169,7 +178,9 @@ pub enum VolumeRefused {
     #[error("the volume is not attached to a VM")]
     NotAttached,
     /// A local volume of another node.
-    #[error("the volume is local to node `{volume}` but the VM is on `{vm}`; use a volume of class `shared`")]
+    #[error(
+        "the volume is local to node `{volume}` but the VM is on `{vm}`; upgrade all nodes so that it can move, or use a volume of class `shared`"
+    )]
     Elsewhere {
         /// The volume's node.
         volume: String,
@@ -177,7 +188,9 @@ pub enum VolumeRefused {
         vm: String,
     },
     /// It would hold the VM to one node.
-    #[error("a highly available VM cannot use a local volume; use a volume of class `shared`")]
+    #[error(
+        "a highly available VM cannot use a local volume unless it is replicated; run `hearth vm replication set` first, or use a volume of class `shared`"
+    )]
     HoldsTheVm,
     /// A snapshot stays as it is.
     #[error("snapshots are read-only; create a volume from it")]
@@ -272,6 +285,9 @@ impl Volume {
             class,
             node: (class == StorageClass::Local).then(|| keeper.to_owned()),
             size_bytes,
+            pool: None,
+            copy_epoch: None,
+            moving: None,
             epoch: 1,
             generation: 1,
             holder: Holder::Keeper {
@@ -334,7 +350,7 @@ impl Volume {
     #[must_use]
     pub fn needs_keeper(&self) -> bool {
         let done = self.made && self.seen_bytes >= self.size_bytes && !self.deleting;
-        self.holder == Holder::Nobody && !done
+        self.holder == Holder::Nobody && !done && self.moving.is_none()
     }
 
     fn held(&self, holder: Holder) -> Self {

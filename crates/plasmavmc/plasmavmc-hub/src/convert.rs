@@ -83,6 +83,7 @@ pub(crate) fn node_record(
         network: status.network.as_ref().map(crate::host_network::node_network),
         host: status.host.as_ref().map(crate::platform::host),
         images: status.images.iter().take(MAX_IMAGES).cloned().collect(),
+        pools: status.pools.clone().into_iter().take(MAX_FEATURES).collect(),
         storage_classes: status
             .storage_classes
             .iter()
@@ -156,9 +157,11 @@ pub(crate) fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> A
             node: moving.to.to_string(),
             address: moving.way.address.clone().unwrap_or_default(),
             offline: moving.offline,
+            volumes: moving.volumes.iter().map(crate::storage::copy).collect(),
         }),
         migrate_in: arriving.map(|moving| MigrateIn {
             offline: moving.offline,
+            volumes: moving.volumes.iter().map(crate::storage::copy).collect(),
             node: vm.placed.node.to_string(),
         }),
         spent_epoch: vm.spent_epoch,
@@ -171,7 +174,7 @@ pub(crate) fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> A
                 .trash_item
                 .map(|item| item.to_string())
                 .unwrap_or_default(),
-            migrated: false,
+            ..crate::storage::disk_plan(vm)
         }),
     }
 }
@@ -208,6 +211,7 @@ pub(crate) fn migration_report(passage: &agent::Passage) -> PassageReport {
         stood_ms: passage.stood_ms,
         sent_bytes: passage.sent_bytes,
         left_bytes: passage.left_bytes,
+        copied_volumes: passage.copied_volumes as usize,
         trouble: passage.trouble.clone(),
     }
 }
@@ -340,6 +344,12 @@ fn volume_of_vm(volume: &VmVolume) -> agent::Volume {
         serial: volume.serial.clone(),
         class: volume.class.as_str().to_owned(),
         exists: volume.exists,
+        pool: volume.pool.clone().unwrap_or_default(),
+        source_pool: volume
+            .source
+            .as_ref()
+            .and_then(|source| source.pool.clone())
+            .unwrap_or_default(),
         restore: volume.restore.as_deref().map(trash_source),
         trash_item: String::new(),
         size_bytes: volume.size_bytes,

@@ -33,6 +33,7 @@ pub mod platform;
 pub mod ports;
 pub mod service;
 pub mod session;
+mod storage;
 pub mod transfer;
 pub mod transfer_streams;
 

@@ -28,6 +28,7 @@ use plasmavmc_client::edge;
 use plasmavmc_store::observe::Observed;
 use plasmavmc_store::records::{AssignRecord, EvictedRecord, VolumeRecord};
 use plasmavmc_store::security::SECURITY_GROUPS;
+use plasmavmc_store::storage::tasks_of;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::volume_sweep::VOLUMES;
 use plasmavmc_store::{StoreError, decode, keys};
@@ -51,6 +52,8 @@ const MAX_SYNC_BYTES: usize = 2 << 20;
 
 /// Most volumes in one message.
 const MAX_WORK: usize = 1000;
+/// Most storage tasks that a node has at once; the others follow as these end.
+const MAX_STORAGE_TASKS: usize = 4096;
 
 /// A revision as the protocol carries it.
 fn told(revision: i64) -> u64 {
@@ -261,6 +264,7 @@ impl Session {
         self.send_host_networks().await?;
         let assignments = self.hub.0.store.assignments(&self.node).await?;
         self.revision = assignments.revision;
+        self.send_storage_plan().await?;
         let mut all: Vec<_> = assignments
             .vms
             .iter()
@@ -326,6 +330,25 @@ impl Session {
             }
             None => Ok(()),
         }
+    }
+
+    async fn send_storage_plan(&self) -> Result<(), Ended> {
+        if !self
+            .hello
+            .features
+            .iter()
+            .any(|feature| feature == plasmavmc_client::storage::FEATURE)
+        {
+            return Ok(());
+        }
+        let records = self.hub.0.store.list_all(&tasks_of(self.node.as_str())).await?;
+        let tasks = records
+            .into_iter()
+            .take(MAX_STORAGE_TASKS)
+            .map(|record| crate::storage::task(record.value))
+            .collect();
+        self.tell(hub_message::Kind::StoragePlan(agent::StoragePlan { tasks }))
+            .await
     }
 
     fn has_trash(&self) -> bool {
@@ -476,6 +499,12 @@ impl Session {
             .store
             .client()
             .watch(plasmavmc_store::trash::SYNC_SIGNAL, self.revision + 1);
+        let mut storage = self
+            .hub
+            .0
+            .store
+            .client()
+            .watch(tasks_of(self.node.as_str()), self.revision + 1);
         let mut firewall = self.hub.0.firewall.subscribe();
         // What has happened since the greeting counts, too.
         firewall.mark_changed();
@@ -499,6 +528,11 @@ impl Session {
                 },
                 update = purges.next(), if self.has_trash() => match update.map_err(Ended::Watch)? {
                     WatchUpdate::Events { .. } => self.tell(hub_message::Kind::SyncTrash(true)).await?,
+                    WatchUpdate::Progress { .. } => {}
+                    WatchUpdate::Compacted { .. } => return Err(Ended::Compacted),
+                },
+                update = storage.next() => match update.map_err(Ended::Watch)? {
+                    WatchUpdate::Events { .. } => self.send_storage_plan().await?,
                     WatchUpdate::Progress { .. } => {}
                     WatchUpdate::Compacted { .. } => return Err(Ended::Compacted),
                 },
@@ -538,6 +572,9 @@ impl Session {
             }
             Some(agent_message::Kind::Observed(seen)) => self.observed(&seen).await,
             Some(agent_message::Kind::VolumeResult(result)) => self.volume_worked(&result).await,
+            Some(agent_message::Kind::StorageReport(report)) => {
+                Ok(self.hub.0.store.storage_reported(&self.node, &report).await?)
+            }
             Some(agent_message::Kind::EdgeStatus(status)) => {
                 let record = crate::edge::status_record(&status);
                 Ok(self

@@ -20,7 +20,6 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
-use tokio::net::UnixListener;
 
 use crate::intent::Ended;
 use crate::serial::ConsoleStream;
@@ -441,29 +440,9 @@ pub trait Machine: Send + Sync + fmt::Debug {
         })
     }
 
-    /// Of a guest whose disk is on this host alone: where [`Machine::send`] will connect to copy it. The owner carries that connection,
-    /// both ways, to the other machine's [`Machine::disk_inlet`].
-    ///
-    /// # Errors
-    /// When the socket cannot be made.
-    fn disk_outlet(&self) -> io::Result<Option<UnixListener>> {
-        Ok(None)
-    }
-
-    /// Of a machine that waits for such a guest: where its disk comes in, until [`Machine::close_disk_inlet`].
-    ///
-    /// # Errors
-    /// When the hypervisor refuses.
-    fn disk_inlet(&mut self) -> BoxFuture<'_, Result<Box<dyn ConsoleStream>, HypervisorError>> {
-        Box::pin(async { Err(no_migration()) })
-    }
-
-    /// The guest has come: nobody else writes to its disk.
-    ///
-    /// # Errors
-    /// When the hypervisor refuses.
-    fn close_disk_inlet(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
-        Box::pin(async { Ok(()) })
+    /// Mirrors of the guest's disks, where the backend has them.
+    fn mirrors(&mut self) -> Option<&mut dyn crate::kvm::mirror::Mirrors> {
+        None
     }
 }
 

@@ -83,10 +83,15 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
     let mut source = from.start(&spec).await.unwrap();
     let portrait = source.portrait().await.unwrap();
     let (mut target, mut memory_in) = to.receive(&spec, &portrait).await.unwrap();
-    let disk_out = source.disk_outlet().unwrap().unwrap();
-    let mut disk_in = target.disk_inlet().await.unwrap();
+    let disk_out = source.mirrors().unwrap().outlet().unwrap();
+    let mut disk_in = target.mirrors().unwrap().inlets(&[None]).await.unwrap().remove(0);
     let (started, memory_out) = tokio::sync::oneshot::channel();
     let send = async {
+        let mirrors = source.mirrors().unwrap();
+        mirrors.start(&[None]).await.unwrap();
+        while !mirrors.progress().await.unwrap().is_ready {
+            tokio::task::yield_now().await;
+        }
         assert!(started.send(source.send().await.unwrap()).is_ok());
         drop(source);
         reach_switch_over(source_disk.dir()).await;

@@ -52,6 +52,7 @@ async fn report(ctx: OpContext, State(app): State<Backups>) -> Result<Json<Value
         "failed_vms": failed_vms,
         "missing_disks": missing_disks,
         "waiting_vms": waiting_vms(store, &nodes).await?,
+        "lagging_replicas": lagging_replicas(store).await?,
         "superseded_disks": superseded_disks(&app, store).await?,
         "backups": backups(&app, store).await?,
         "unprotected_ms": unprotected_ms(store, &records).await?,
@@ -88,12 +89,13 @@ async fn incidents(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError> 
             Incident::JobFailed { kind, operation, subject, error } => jobs.push(json!({
                 "at_ms": at_ms, "project": project, "kind": kind, "operation": operation, "subject": subject, "error": error,
             })),
-            Incident::HaRestart { vm, name, from, to } => {
+            Incident::HaRestart { vm, name, from, to, replica_age_s } => {
 let view = store.vm(record.project_id, vm).await?.filter(|view| view.record.value.desired == Desired::Running);
 let (stopped, running) = (view.is_none(), view.is_some_and(|view| view.phase() == Phase::Running));
                 restarts.push(json!({
                     "at_ms": at_ms, "project": project, "vm": name, "from": from, "to": to,
                     "running": running, "stopped": stopped,
+                    "replica_age_s": replica_age_s,
                 }));
             }
         }
@@ -178,6 +180,30 @@ async fn waiting_vms(store: &Store, nodes: &[NodeSnapshot]) -> Result<Vec<Value>
         }
     }
     Ok(facts)
+}
+
+async fn lagging_replicas(store: &Store) -> Result<Vec<Value>, ApiError> {
+    let vms = store.list_all::<VmRecord>(keys::VMS).await?;
+    let facts = vms.iter().filter_map(|Stored { value: vm, .. }| {
+        let replication = vm
+            .disks
+            .replication
+            .as_ref()
+            .filter(|replication| replication.lags(now_ms()))?;
+        let (node, minutes) = (&replication.node, replication.age_ms(now_ms()) / 60_000);
+        let state = match replication.last {
+            Some(_) => format!("its replica on {node} is {minutes} minutes old"),
+            None => format!("it has no replica on {node} after {minutes} minutes"),
+        };
+        Some(vm_fact(
+            vm,
+            &replication
+                .error
+                .iter()
+                .fold(state, |state, error| format!("{state}: {error}")),
+        ))
+    });
+    Ok(facts.collect())
 }
 
 async fn superseded_disks(app: &Backups, store: &Store) -> Result<Vec<Value>, ApiError> {

@@ -78,6 +78,10 @@ impl VmRecord {
                 .rollback
                 .map(|rollback| busy(Activity::Rollback, Some(rollback.operation))),
         );
+        all.extend(self.disks.moving.iter().map(|moving| Busy {
+            message: format!("{subject} is moving a disk to {}", moving.to.at),
+            ..busy(Activity::Move, moving.id.parse().ok())
+        }));
         all.extend(snapshots.clones.first().map(|_| busy(Activity::Clone, None)));
         all.extend(snapshots.entries.iter().filter_map(|entry| match entry.state {
             VmSnapshotState::Creating => Some(busy(Activity::Snapshot, entry.operation)),

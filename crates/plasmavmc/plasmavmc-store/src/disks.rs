@@ -13,6 +13,8 @@ use uuid::Uuid;
 use crate::power::assignment_of;
 use crate::records::{ObservedRecord, VmRecord};
 use crate::requests::WriteSet;
+use crate::storage::moves::DiskMove;
+use crate::storage::replication::{Promotion, Replication};
 use crate::vm::VmView;
 use crate::{Store, StoreError, Stored, encode, keys, retry, unchanged};
 
@@ -31,6 +33,15 @@ pub struct DiskState {
     /// Its last restore from the trash.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restore: Option<Box<TrashSource>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub moving: Option<Box<DiskMove>>,
+    /// The id of the last move that was committed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub moved: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replication: Option<Box<Replication>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub promoted: Option<Box<Promotion>>,
 }
 
 impl DiskState {

@@ -14,7 +14,9 @@ use plasmavmc_core::fence::{Candidate, GuardSeen, Restart, Storage};
 
 use crate::disks::DiskState;
 use crate::node::NodeSnapshot;
+use crate::operation::OperationRef;
 use crate::records::{AllocRecord, AssignRecord, EvictedRecord, VERSION, VmRecord};
+use crate::requests::WriteSet;
 use crate::trash::TrashRecord;
 use crate::vm::{VmView, alloc_op};
 use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, power, unchanged};
@@ -50,6 +52,13 @@ impl VmRecord {
 
     /// Why an HA VM waits for its node, because a restart elsewhere would leave data behind.
     pub fn waits_for_node(&self, planned_shutdown: bool) -> Option<&'static str> {
+        if self.disks.replication.is_some() {
+            return match self.complete_replica() {
+                None => Some("its local disks have no complete replica yet"),
+                Some(_) => planned_shutdown
+                    .then_some("its node, which has newer data than its replica, was shut down on purpose"),
+            };
+        }
         let is_local = self.boot_volume().is_none();
         let has_snapshots = self
             .snapshots
@@ -57,6 +66,10 @@ impl VmRecord {
             .iter()
             .any(|entry| matches!(entry.state, VmSnapshotState::Creating | VmSnapshotState::Ready));
         let reasons = [
+            (
+                self.local_volumes().next().is_some(),
+                "its local volumes are not replicated",
+            ),
             (
                 is_local && self.settings.deletion_protection,
                 "its local root disk has deletion protection",
@@ -83,10 +96,12 @@ impl VmRecord {
     /// What a user of HA must know about the VM's local data.
     pub fn ha_warning(&self) -> Option<String> {
         let loss = match self.waits_for_node(false) {
-            _ if !self.ha => return None,
+            _ if !self.ha && self.disks.replication.is_some() => return Some("this VM is replicated but not highly available, so only `hearth vm replication failover` starts it from its replica".to_owned()),
+_ if !self.ha => return None,
+why if self.disks.replication.is_some() => return why.map(|why| format!("HA cannot restart this VM on another node, because {why}")),
             Some(why) => {
                 return Some(format!(
-                    "HA will not restart this VM on another node, because {why}; use a root disk of class `shared` or `rbd`"
+                    "HA will not restart this VM on another node, because {why}; use a root disk of class `shared` or `rbd`, or `hearth vm replication set`"
                 ));
             }
             None if self.boot_volume().is_none() => "from its image, without the data on its local root disk",
@@ -108,7 +123,9 @@ pub fn candidate(vm: &VmRecord) -> Candidate {
         } else {
             Restart::Never
         },
-        storage: if vm.is_movable() && vm.volumes.iter().all(|volume| volume.class.is_shared()) {
+        storage: if vm.complete_replica().is_some() {
+            Storage::Replicated
+        } else if vm.is_movable() && vm.volumes.iter().all(|volume| volume.class.is_shared()) {
             match vm.boot_volume() {
                 Some(volume) => Storage::Shared(volume.name.to_string()),
                 None => Storage::Scratch,
@@ -207,46 +224,73 @@ impl Store {
 
     /// Gives a VM that is on no other way to another node, in a higher epoch; false when anything has changed.
     pub async fn move_vm(&self, moved: &Move<'_>) -> Result<bool, StoreError> {
-        let before = &moved.vm.value;
-        let (from, to) = (&before.placed.node, &moved.to.name);
-        if self.has_superseded_copy(to, before.id).await? {
+        let Some((_, mut change)) = self.failing_over(moved.vm, moved.to, moved.alloc, None).await? else {
             return Ok(false);
+        };
+        change.guards.extend([
+            moved.leader.clone(),
+            unchanged(
+                &guard::record_key(moved.vm.value.placed.node.as_str()),
+                moved.fence,
+            ),
+        ]);
+        self.commit("moving a VM to another node", change).await
+    }
+
+    /// The VM on `target`, and the change that takes it from its lost node. `claims` are the target's with the VM's. `None`: not yet.
+    #[hearth_service::boxed]
+    pub async fn failing_over(
+        &self,
+        vm: &Stored<VmRecord>,
+        target: &NodeSnapshot,
+        claims: &AllocRecord,
+        operation: Option<OperationRef>,
+    ) -> Result<Option<(VmRecord, WriteSet)>, StoreError> {
+        let before = &vm.value;
+        let (from, to) = (&before.placed.node, &target.name);
+        if self.has_superseded_copy(to, before.id).await? {
+            return Ok(None);
         }
         let mut after = before.clone();
         after.placed.node = to.clone();
         after.placed.epoch = before.next_epoch();
         after.disks = DiskState::new();
-        let superseded = TrashRecord::superseding(before);
+        after.operation = operation.or(before.operation);
+        let (mut promotion, mut copies) = (Vec::new(), Vec::new());
+        if let Some(replica) = before.complete_replica().filter(|replica| replica.node == *to) {
+            promotion = after.promote(replica, from)?;
+            copies.extend(before.local_volumes().map(|volume| volume.id));
+        }
+        let superseded = TrashRecord::superseding(before, &self.volumes_of_vm(before).await?);
+        let trash_item = superseded.as_ref().map(|item| item.id);
         let alloc_key = keys::node_alloc(from);
         let alloc = self.get::<AllocRecord>(&alloc_key).await?;
         let basis = self.basis(before.project_id, &before.groups).await?;
         // The volumes go along, in the same transaction as the epoch.
-        let Some(volumes) = self.volumes_moved(&mut after).await? else {
-            return Ok(false);
+        let Some(volumes) = self.volumes_moved(&mut after, &copies, trash_item).await? else {
+            return Ok(None);
         };
         let vm_key = keys::vm(before.project_id, before.id);
         let to_alloc = keys::node_alloc(to);
         let mut guards = absent(from);
+        guards.extend(before.ha.then(|| Compare::exists(guard::lease_key(to.as_str()))));
         guards.extend([
-            moved.leader.clone(),
-            unchanged(&guard::record_key(from.as_str()), moved.fence),
-            unchanged(&vm_key, moved.vm.revision),
+            unchanged(&vm_key, vm.revision),
             unchanged(&alloc_key, alloc.as_ref().map_or(0, |alloc| alloc.revision)),
-            Compare::exists(guard::lease_key(to.as_str())),
             Compare::exists(keys::session(to)),
-            unchanged(&keys::node_info(to), moved.to.info.revision),
-            unchanged(&to_alloc, moved.to.alloc.revision),
+            unchanged(&keys::node_info(to), target.info.revision),
+            unchanged(&to_alloc, target.alloc.revision),
         ]);
         let evicted = EvictedRecord {
             version: VERSION,
             epoch: before.placed.epoch,
             hypervisor: before.hypervisor.clone(),
             migrated: false,
-            trash_item: superseded.as_ref().map(|item| item.id),
+            trash_item,
         };
         let mut writes = vec![
             encode(&vm_key, &after)?,
-            encode(&to_alloc, moved.alloc)?,
+            encode(&to_alloc, claims)?,
             Op::delete(keys::assign(from, before.id)),
             encode(&keys::assign(to, before.id), &power::assignment_of(&after))?,
             encode(&keys::evicted(from, before.id), &evicted)?,
@@ -257,6 +301,9 @@ impl Store {
         writes.extend(superseded.as_ref().map(TrashRecord::put).transpose()?);
         if let Some(mut alloc) = alloc {
             alloc.value.alloc.release(before.id);
+            for id in copies {
+                alloc.value.alloc.release_volume(id);
+            }
             writes.push(alloc_op(&alloc_key, &alloc.value)?);
         }
         for (name, group) in &basis.groups {
@@ -268,12 +315,8 @@ impl Store {
                 writes.push(encode(&key, &group)?);
             }
         }
-        let txn = Txn::new()
-            .when(guards)
-            .when(volumes.guards)
-            .then(writes)
-            .then(volumes.writes);
-        Ok(self.txn("moving a VM to another node", txn).await?.succeeded)
+        writes.extend(promotion);
+        Ok(Some((after, WriteSet { guards, writes }.and(volumes))))
     }
 
     /// The incarnation that was taken away from a node, if its agent has not removed it yet.

@@ -39,6 +39,8 @@ pub enum Incident {
         name: Name,
         from: Name,
         to: Name,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        replica_age_s: Option<u64>,
     },
 }
 
@@ -66,6 +68,9 @@ pub(crate) fn ha_restart(vm: &VmRecord, to: &Name) -> Result<Op, StoreError> {
         name: vm.name.clone(),
         from: vm.placed.node.clone(),
         to: to.clone(),
+        replica_age_s: vm
+            .complete_replica()
+            .map(|replica| replica.age_ms(now_ms()).unsigned_abs() / 1000),
     };
     put(vm.project_id, &vm.project, &vm.id.to_string(), incident)
 }

@@ -50,6 +50,7 @@ pub mod security;
 pub mod shutdown;
 pub mod snapshot;
 mod snapshot_plan;
+pub mod storage;
 pub mod sweep;
 pub mod time;
 pub mod trash;

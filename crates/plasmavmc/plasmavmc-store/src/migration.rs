@@ -29,6 +29,8 @@ pub struct Departure<'a> {
     pub basis: &'a Basis,
 }
 
+/// How often a migration's progress is noted in the VM's record.
+const PROGRESS_PERIOD_MS: i64 = 60_000;
 pub const FAIL_POINTS: [&str; 2] = ["migrate.decided", "migrate.begun"];
 
 impl Departure<'_> {
@@ -111,8 +113,7 @@ impl Store {
             };
             let done = match judge_passage(&moving.way, side, report) {
                 PassageVerdict::Same if side == Side::Source && report.epoch == moving.way.epoch => {
-                    self.tell_progress(&view.record.value, &moving, report, now_ms)
-                        .await?
+                    self.tell_progress(&view.record, &moving, report, now_ms).await?
                 }
                 PassageVerdict::Same => true,
                 PassageVerdict::Reachable(address) => {
@@ -147,7 +148,7 @@ impl Store {
 
     async fn tell_progress(
         &self,
-        vm: &VmRecord,
+        stored: &Stored<VmRecord>,
         moving: &MigrationRecord,
         report: &PassageReport,
         now_ms: i64,
@@ -155,12 +156,21 @@ impl Store {
         if report.sent_bytes == 0 {
             return Ok(true);
         }
+        let vm = &stored.value;
         let (sent, left) = (report.sent_bytes >> 20, report.left_bytes >> 20);
         let operation = self.operation_of(vm, moving, |operation| {
             operation.step("sending", now_ms);
             operation.detail = Some(format!("{sent} MiB sent, {left} MiB remaining"));
         });
-        let operation = operation.await?;
+        let mut operation = operation.await?;
+        if !operation.writes.is_empty()
+            && now_ms - moving.progress_at_ms.unwrap_or(moving.way.begun_at_ms) >= PROGRESS_PERIOD_MS
+        {
+            let (key, mut after) = (keys::vm(vm.project_id, vm.id), vm.clone());
+            after.migration.insert(moving.clone()).progress_at_ms = Some(now_ms);
+            operation.guards.push(unchanged(&key, stored.revision));
+            operation.writes.push(encode(&key, &after)?);
+        }
         let txn = Txn::new().when(operation.guards).then(operation.writes);
         // Whoever was faster knows more.
         self.txn("noting how far a migration is", txn).await?;
@@ -220,7 +230,15 @@ impl Store {
         after.placed.node = to.clone();
         after.placed.epoch = moving.way.epoch;
         after.migration = None;
-        let Some(volumes) = self.volumes_moved(&mut after).await? else {
+        // An older server does not pass the list on to the source.
+        let copies: Vec<_> = moving
+            .volumes
+            .iter()
+            .map(|copy| copy.volume)
+            .take(report.copied_volumes)
+            .collect();
+        let replication = after.redirect_replication(from)?;
+        let Some(volumes) = self.volumes_moved(&mut after, &copies, None).await? else {
             let why = "one of its volumes cannot leave its node";
             return self.give_up_migration(vm, why, None, now_ms).await;
         };
@@ -252,6 +270,9 @@ impl Store {
         let alloc_revision = alloc.as_ref().map_or(0, |alloc| alloc.revision);
         if let Some(mut alloc) = alloc {
             alloc.value.alloc.release(before.id);
+            for copy in &moving.volumes {
+                alloc.value.alloc.release_volume(copy.volume);
+            }
             writes.push(alloc_op(&alloc_key, &alloc.value)?);
         }
         let txn = Txn::new()
@@ -264,6 +285,7 @@ impl Store {
             .when(operation.guards)
             .then(writes)
             .then(volumes.writes)
+            .then(replication)
             .then(operation.writes);
         self.fail_points().reach("migrate.handed").await;
         let outcome = self
@@ -308,9 +330,15 @@ impl Store {
             Op::delete(keys::assign(to, before.id)),
             encode(&keys::evicted(to, before.id), &evicted(before, moving.way.epoch))?,
         ];
+        for copy in &moving.volumes {
+            writes.push(copy.clone().discard(to.as_str(), None)?);
+        }
         let alloc_revision = alloc.as_ref().map_or(0, |alloc| alloc.revision);
         if let Some(mut alloc) = alloc {
             alloc.value.alloc.release(before.id);
+            for copy in &moving.volumes {
+                alloc.value.alloc.release_volume(copy.volume);
+            }
             writes.push(alloc_op(&alloc_key, &alloc.value)?);
         }
         let txn = Txn::new()

@@ -30,6 +30,18 @@ impl NodeSnapshot {
             schedulable: self.info.value.schedulable,
             capacity: self.info.value.capacity,
             claimed: self.alloc.value.alloc.total(),
+            pools: self
+                .info
+                .value
+                .pools
+                .iter()
+                .map(|(name, size)| {
+                    (
+                        name.clone(),
+                        (*size, self.alloc.value.alloc.pool_bytes(Some(name))),
+                    )
+                })
+                .collect(),
             cells: self.info.value.cells.clone(),
             claimed_in_cells: self.alloc.value.alloc.in_cells(),
             labels: self.info.value.all_labels(),

@@ -108,8 +108,15 @@ impl OperationRecord {
         self.shown_as.as_deref().unwrap_or(self.kind.as_str())
     }
 
-    /// When it left the queue, if it was queued.
+    /// When its time limit began: after the queue, and after a copy, which has none.
     pub(crate) fn started_at_ms(&self) -> i64 {
+        if let Some(copied) = self
+            .steps
+            .iter()
+            .find(|step| ["switching", "handed over"].contains(&step.name.as_str()))
+        {
+            return copied.at_ms;
+        }
         self.steps
             .iter()
             .find(|step| step.name != "queued")
@@ -182,7 +189,7 @@ impl OperationRecord {
 
     /// As it stands after a change of its volume.
     pub(crate) fn after_volume(&self, volume: &Volume, now_ms: i64) -> Self {
-        let Some(aim) = &self.volume else {
+        let Some(aim) = self.volume.as_ref().filter(|_| volume.moving.is_none()) else {
             return self.clone();
         };
         let mut next = self.clone();

@@ -189,6 +189,12 @@ pub struct MigrationRecord {
     /// The VM is stopped, and its files are copied.
     #[serde(default, skip_serializing_if = "is_false")]
     pub offline: bool,
+    /// The copies that the target gets of its local volumes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<crate::storage::VolumeCopy>,
+    /// About when the source last reported progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progress_at_ms: Option<i64>,
 }
 
 impl VmRecord {
@@ -230,6 +236,8 @@ pub struct VmVolume {
     /// The VM's generation in which it was last attached or was to be detached.
     pub since: u64,
     pub class: StorageClass,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
     pub size_bytes: u64,
     /// What it is made from, while its file is not there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -280,6 +288,8 @@ pub struct VolumeUse {
     pub id: VolumeId,
     pub name: Name,
     pub class: StorageClass,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
 }
 
 impl VolumeRecord {
@@ -292,6 +302,7 @@ impl VolumeRecord {
             epoch: self.volume.epoch,
             since,
             class: self.volume.class,
+            pool: self.volume.pool.clone(),
             size_bytes: self.volume.size_bytes,
             image: self.image.clone().filter(|_| !self.volume.made),
             source: self.source.clone().filter(|_| !self.volume.made),
@@ -504,6 +515,9 @@ pub struct NodeRecord {
     /// Where it can keep volumes.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub storage_classes: BTreeSet<StorageClass>,
+    /// The sizes of its named storage pools.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub pools: BTreeMap<String, u64>,
     /// Its QEMU and CPU.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<plasmavmc_core::platform::Host>,

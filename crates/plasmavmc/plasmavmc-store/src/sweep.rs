@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use chainfire_client::{Compare, KeyValue, Op, Txn};
+use hearth_types::VolumeId;
 use hearth_types::{Name, ProjectId, VmId};
 use plasmavmc_core::{Desired, Phase, Step, Usage, next_step};
 
@@ -19,10 +20,8 @@ use crate::{Store, StoreError, Stored, decode, encode, keys, node, power, unchan
 
 /// A node is nudged about a VM ever more seldom, at the end every 64 times the first wait.
 const MAX_DOUBLINGS: u64 = 6;
-/// Longest time for a migration; agents give up earlier.
-const MIGRATION_MS: i64 = 40 * 60_000;
-/// The same for a stopped VM: 2 TiB at 50 MiB/s.
-const OFFLINE_MIGRATION_MS: i64 = 12 * 60 * 60_000;
+/// A migration without progress for this long is aborted; agents give up earlier.
+const MIGRATION_STALL_MS: i64 = 40 * 60_000;
 
 /// Everything at about one time: leftovers can be told from it.
 #[derive(Debug)]
@@ -108,6 +107,17 @@ impl Store {
         for kv in list(keys::NODES).await? {
             if node::name_of(&kv.key, "/alloc").is_some() {
                 allocs.push((kv.key_text().into_owned(), decode(&kv)?));
+            } else if let Some(key) = node::name_of(&kv.key, "/info").map(|name| keys::node_alloc(&name))
+                && allocs.last().is_none_or(|(last, _)| *last != key)
+            {
+                // A node without claims may lack those of replicas.
+                allocs.push((
+                    key,
+                    Stored {
+                        value: node::no_claims(),
+                        revision: 0,
+                    },
+                ));
             }
         }
         let mut groups = Vec::new();
@@ -197,12 +207,27 @@ impl Store {
             swept.leftovers += trimmed;
             if trimmed == 0 {
                 let volumes = &picture.volumes;
-                swept.leftovers += self.trim_volume_claims(key, alloc, volumes, leader).await?;
+                swept.leftovers += self
+                    .trim_volume_claims(key, alloc, volumes, picture.incoming_claims(key), leader)
+                    .await?;
             }
         }
         for (key, group) in &picture.groups {
             swept.leftovers += self.trim_group(key, group, &known, leader).await?;
         }
+        for volume in &picture.volumes.volumes {
+            if let Some(moving) = &volume.value.volume.moving
+                && let Some(lost) = [&moving.sender, moving.receiver()]
+                    .into_iter()
+                    .find(|node| !picture.is_alive(node))
+            {
+                swept.given_up += u64::from(
+                    self.abort_move(volume, &format!("node {lost} became unreachable"))
+                        .await?,
+                );
+            }
+        }
+        self.sweep_storage_tasks(leader).await?;
         let (leftovers, given) = self.sweep_volumes(&picture.volumes, leader).await?;
         swept.leftovers += leftovers;
         swept.assigned += given;
@@ -310,13 +335,43 @@ impl Picture {
         if matches!(self.phase_of(vm), Phase::Failed | Phase::Gone) {
             return Some("the VM has failed on its node".to_owned());
         }
-        let limit_ms = if moving.offline {
-            OFFLINE_MIGRATION_MS
-        } else {
-            MIGRATION_MS
-        };
-        let late = now_ms - moving.way.begun_at_ms > limit_ms;
-        late.then(|| format!("timed out after {} minutes", limit_ms / 60_000))
+        let has_stalled =
+            now_ms - moving.progress_at_ms.unwrap_or(moving.way.begun_at_ms) > MIGRATION_STALL_MS;
+        has_stalled.then(|| {
+            format!(
+                "timed out after {} minutes without progress",
+                MIGRATION_STALL_MS / 60_000
+            )
+        })
+    }
+
+    fn is_alive(&self, node: &str) -> bool {
+        self.alive.contains(&format!("{}{node}", keys::SESSIONS))
+    }
+
+    /// What migrations and replicas claim of a node's pools. Replicas do not keep a lost node from being removed.
+    fn incoming_claims(&self, alloc_key: &str) -> Vec<(Option<&str>, VolumeId, u64)> {
+        let mut claims = Vec::new();
+        for vm in self.vms.iter().map(|vm| &vm.value) {
+            if let Some(moving) = vm
+                .migration
+                .as_ref()
+                .filter(|moving| keys::node_alloc(&moving.to) == alloc_key)
+            {
+                claims.extend(
+                    moving
+                        .volumes
+                        .iter()
+                        .map(|copy| (copy.at.pool.as_deref(), copy.volume, copy.size_bytes)),
+                );
+            }
+            if vm.disks.replication.as_ref().is_some_and(|replica| {
+                keys::node_alloc(&replica.node) == alloc_key && self.is_alive(replica.node.as_str())
+            }) {
+                claims.extend(vm.replica_claims());
+            }
+        }
+        claims
     }
 
     /// Projects whose use does not look as it stands written. The picture is of several moments: those that are named

@@ -247,6 +247,14 @@ impl Store {
         if let Some(key) = &record.idempotency_key {
             freed.push(Op::delete(keys::idempotency(record.project_id, key)));
         }
+        freed.extend(
+            record
+                .disks
+                .replication
+                .as_ref()
+                .map(|replication| replication.delete())
+                .transpose()?,
+        );
         let mut used = basis.quota.value.used.without(record.claim());
         used.volume_bytes = used.volume_bytes.saturating_sub(record.snapshots.size_bytes());
         if let Some(item) = self.trashing_vm(record).await? {

@@ -98,6 +98,8 @@ impl VmRecord {
         let mut config = VmConfig::from(vm);
         config.settings = self.settings.clone();
         config.nics = self.nic_requests();
+        // A local root volume is recreated as a plain root disk, since its pool may be gone.
+        config.volume_class.take_if(|class| class == "local");
         config
     }
 }

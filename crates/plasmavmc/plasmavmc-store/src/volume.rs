@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use chainfire_client::{Compare, KeyValue, Op, Txn};
 use hearth_types::{Name, ProjectId, VmId, VolumeId};
+use plasmavmc_core::storage::Location;
 use plasmavmc_core::{Holder, KeeperReport, Listed, Outcome, Phase, Usage, VmSight, VolumeGoal};
 
 use crate::operation::{OperationRecord, replacing};
@@ -231,7 +232,7 @@ impl Store {
     }
 
     /// The volumes of a VM, as they are in the store.
-    async fn volumes_of_vm(&self, vm: &VmRecord) -> Result<Vec<Stored<VolumeRecord>>, StoreError> {
+    pub async fn volumes_of_vm(&self, vm: &VmRecord) -> Result<Vec<Stored<VolumeRecord>>, StoreError> {
         if vm.volumes.is_empty() {
             return Ok(Vec::new());
         }
@@ -329,12 +330,35 @@ impl Store {
     }
 
     /// What goes into the transaction that gives a VM to another node: its volumes in higher epochs. `None`: one of
-    /// them cannot go.
-    pub(crate) async fn volumes_moved(&self, vm: &mut VmRecord) -> Result<Option<WriteSet>, StoreError> {
+    /// them cannot go. That node has `copies` of local volumes, whose originals are destroyed or go into `trash_item`.
+    pub(crate) async fn volumes_moved(
+        &self,
+        vm: &mut VmRecord,
+        copies: &[VolumeId],
+        trash_item: Option<uuid::Uuid>,
+    ) -> Result<Option<WriteSet>, StoreError> {
         let mut write_set = WriteSet::default();
         for stored in self.volumes_of_vm(vm).await? {
-            let Some(volume) = stored.value.volume.moved(vm.placed.node.as_str()) else {
-                return Ok(None);
+            let (before, to) = (&stored.value.volume, vm.placed.node.as_str());
+            let volume = match (before.moved(to), &before.node) {
+                (Some(shared), _) => shared,
+                (None, Some(from)) if copies.contains(&stored.value.id) => {
+                    let (local, epoch) = before.relocated(
+                        Location {
+                            node: Some(to.to_owned()),
+                            ..before.location()
+                        },
+                        to,
+                    );
+                    write_set.writes.push(
+                        stored
+                            .value
+                            .copy_at(before.location(), epoch)
+                            .discard(from, trash_item)?,
+                    );
+                    local
+                }
+                (None, _) => return Ok(None),
             };
             let next = VolumeRecord {
                 volume,
@@ -343,9 +367,7 @@ impl Store {
             let key = keys::volume(next.project_id, next.id);
             write_set.guards.push(unchanged(&key, stored.revision));
             write_set.writes.push(encode(&key, &next)?);
-            for own in vm.volumes.iter_mut().filter(|own| own.id == next.id) {
-                own.epoch = next.volume.epoch;
-            }
+            vm.refresh_volume(&next);
         }
         Ok(Some(write_set))
     }
@@ -504,6 +526,7 @@ impl Store {
             None => operation
                 .clone()
                 .end(Some("the volume no longer exists".to_owned()), now_ms),
+            Some(record) if record.value.volume.moving.is_some() => return Ok(false),
             Some(record) => {
                 let next = operation.after_volume(&record.value.volume, now_ms);
                 if next.is_open() && now_ms - operation.started_at_ms() >= limit_ms {

@@ -192,38 +192,39 @@ impl Store {
         key: &str,
         alloc: &Stored<AllocRecord>,
         picture: &VolumeSnapshot,
+        incoming: Vec<(Option<&str>, VolumeId, u64)>,
         leader: &Compare,
     ) -> Result<u64, StoreError> {
         let volumes = &picture.volumes;
         let orphans = picture.orphans.iter().map(|orphan| &orphan.value);
         let orphans = orphans
             .filter(|orphan| orphan.class == StorageClass::Local && keys::node_alloc(&orphan.node) == key);
-        let here = |record: &&VolumeRecord| {
-            let node = record
-                .volume
-                .node
-                .as_deref()
-                .and_then(|node| node.parse::<Name>().ok());
-            node.is_some_and(|node| keys::node_alloc(&node) == key)
-        };
-        let records = volumes.iter().map(|stored| &stored.value).filter(here);
-        let wanted: BTreeSet<(VolumeId, u64)> = records
-            .map(|record| (record.id, record.volume.size_bytes))
-            .chain(orphans.map(|orphan| (orphan.id, orphan.size_bytes)))
-            .collect();
-        let there: BTreeSet<(VolumeId, u64)> = alloc.value.alloc.volumes().collect();
+        let name = crate::node::name_of(key.as_bytes(), "/alloc").map(String::from);
+        let mut wanted = BTreeSet::from_iter(incoming);
+        wanted.extend(orphans.map(|orphan| (orphan.pool.as_deref(), orphan.id, orphan.size_bytes)));
+        for VolumeRecord { id, volume, .. } in volumes.iter().map(|stored| &stored.value) {
+            let target = volume
+                .moving
+                .iter()
+                .map(|moving| (&moving.to.node, &moving.to.pool));
+            let here = target
+                .chain([(&volume.node, &volume.pool)])
+                .filter(|(node, _)| **node == name);
+            wanted.extend(here.map(|(_, pool)| (pool.as_deref(), *id, volume.size_bytes)));
+        }
+        let there: BTreeSet<_> = alloc.value.alloc.volumes().collect();
         if wanted == there {
             return Ok(0);
         }
         let mut mended = alloc.value.clone();
-        for (id, _) in there.difference(&wanted) {
+        for (_, id, _) in there.difference(&wanted) {
             mended.alloc.release_volume(*id);
         }
-        for (id, bytes) in &wanted {
-            mended.alloc.restore_volume(*id, *bytes);
+        for (pool, id, bytes) in &wanted {
+            mended.alloc.set_volume(*pool, *id, *bytes);
         }
         // Whoever creates a volume writes its claim and its record at once: the picture may be of just before.
-        let guards = wanted.iter().map(|(id, _)| *id).collect::<BTreeSet<_>>();
+        let guards = wanted.iter().map(|(_, id, _)| *id).collect::<BTreeSet<_>>();
         let mut compares: Vec<Compare> = volumes
             .iter()
             .filter(|stored| guards.contains(&stored.value.id))

@@ -112,6 +112,7 @@ impl<'a> Plan<'a> {
             holder: Holder::Nobody,
             made: true,
             seen_bytes: orphan.size_bytes,
+            pool: orphan.pool.clone(),
             ..Volume::new(orphan.class, orphan.node.as_str(), orphan.size_bytes)
         };
         VolumeRecord {

@@ -136,6 +136,7 @@ async fn cloned_volume(
         name,
         volume: Volume {
             class: original.class,
+            pool: original.pool.clone(),
             node: (original.class == StorageClass::Local).then(|| node.to_owned()),
             ..Volume::born_with(clone.id, node, original.size_bytes)
         },
@@ -185,7 +186,7 @@ async fn place(
         .decide(&wanted, Pick::Best, rand::random())
         .map_err(|none| no_room(none.to_string()))?;
     let mut alloc = node.alloc.value.clone();
-    let room = app.config().policy().room(node.info.value.capacity);
+
     let mut local = volumes
         .iter()
         .filter(|record| record.volume.class == StorageClass::Local);
@@ -194,9 +195,11 @@ async fn place(
         .claim(clone.id, clone.resources, decision.room)
         .is_err()
         || !local.all(|record| {
-            alloc
-                .alloc
-                .claim_volume(record.id, record.volume.size_bytes, room)
+            node.claim_disk(
+                &app.config().policy(),
+                &mut alloc.alloc,
+                (record.volume.pool.as_deref(), record.id, record.volume.size_bytes),
+            )
         })
     {
         return Err(no_room("it does not have enough free disk space".to_owned()));

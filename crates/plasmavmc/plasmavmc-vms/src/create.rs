@@ -162,6 +162,7 @@ impl Placing<'_> {
         let is_plain = self.extension.is_empty()
             && self.valid.groups.is_empty()
             && request.volume_class.is_none()
+            && request.pool.is_none()
             && request.boot_volume.is_none()
             && request.cdroms.is_empty()
             && request.data_disks.as_deref().unwrap_or_default().is_empty()

@@ -108,6 +108,7 @@ pub(crate) fn placement_of(record: &VmRecord) -> Placement {
             .iter()
             .any(|volume| volume.class == StorageClass::Local)
             .then(|| record.placed.node.to_string()),
+        pools: Default::default(),
         groups: Vec::new(),
         platform: crate::platform::to_boot(record),
     }

@@ -180,8 +180,37 @@ impl Watch {
             self.store.give_up_migration(vm, &why, guard, now_ms()).await?;
             return Ok(());
         }
+        if record.disks.moving.is_some() {
+            return self
+                .store
+                .abort_move_of(record, &format!("node {} is lost", record.placed.node))
+                .await;
+        }
         let wanted = wanted(record);
         self.nodes.refresh(&self.store).await?;
+        if let Some(replica) = record.complete_replica() {
+            match crate::replication::failover_target(&self.nodes, record, replica) {
+                Ok((to, alloc)) => {
+                    if self
+                        .store
+                        .move_vm(&Move {
+                            vm,
+                            fence,
+                            to: &to,
+                            alloc: &alloc,
+                            leader: &self.leader,
+                        })
+                        .await?
+                    {
+                        tracing::warn!(vm = %record.id, to = %to.name, age_ms = replica.age_ms(now_ms()), "restarted from its replica");
+                    }
+                }
+                Err(error) => {
+                    tracing::warn!(vm = %record.id, %error, "the replica's node cannot take the VM")
+                }
+            }
+            return Ok(());
+        }
         for _ in 0..ATTEMPTS {
             let (decision, to) = match self.nodes.decide(&wanted, Pick::Near, rand::random()) {
                 Ok(found) => found,
@@ -243,6 +272,9 @@ pub(crate) fn explained(record: &VmRecord, guard: Option<&GuardView>, planned_sh
         },
     };
     match may_restart_elsewhere(&candidate(record), standing) {
+        Ok(_) if record.disks.replication.is_some() => {
+            "its node is fenced; it will restart when the node of its replica can take it".to_owned()
+        }
         Ok(_) => "its node is fenced; it will restart on the first node that can take it".to_owned(),
         Err(why) => format!("not now: {why}"),
     }

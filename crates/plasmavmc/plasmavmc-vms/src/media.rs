@@ -35,6 +35,7 @@ pub struct Media {
     cdroms: BTreeMap<u8, ImageUse>,
     disks: Vec<Disk>,
     class: StorageClass,
+    pool: Option<String>,
     /// The images must stay as they are.
     guard: WriteSet,
 }
@@ -55,10 +56,19 @@ impl Media {
     ) -> Result<Self, ApiError> {
         let class = match request.volume_class.as_deref() {
             Some(class) => class.parse().map_err(|why| refused(&why))?,
-            None if request.ha => StorageClass::Shared,
+            None if request.ha && request.pool.is_none() => StorageClass::Shared,
             None => StorageClass::Local,
         };
+        let pool = crate::pools::parse(request.pool.as_deref(), class)?;
+        if request.pool.is_some() && request.boot_volume.is_some() {
+            return Err(invalid("a boot volume cannot be combined with a pool")
+                .hint("move the volume with `hearth volume move`"));
+        }
+        if pool.is_some() {
+            crate::pools::check_upgraded(&scope.store.nodes().await?)?;
+        }
         let mut media = Self {
+            pool,
             cdroms: BTreeMap::new(),
             disks: Vec::new(),
             class,
@@ -151,7 +161,7 @@ impl Media {
         for disk in &self.disks {
             wanted.features.insert(volume_feature(self.class));
             if self.class == StorageClass::Local {
-                wanted.resources.disk_bytes += disk.size_bytes;
+                crate::pools::require(&mut wanted, self.pool.as_deref(), disk.size_bytes);
             }
         }
         wanted
@@ -177,6 +187,7 @@ impl Media {
                 name: disk.name.clone(),
                 volume: Volume {
                     holder: Volume::born_with(vm.id, node, disk.size_bytes).holder,
+                    pool: self.pool.clone(),
                     ..Volume::new(self.class, node, disk.size_bytes)
                 },
                 image: disk.image.clone(),
@@ -184,7 +195,10 @@ impl Media {
                 created_at_ms: now_ms(),
                 operation: None,
             };
-            if self.class == StorageClass::Local && !alloc.claim_volume(record.id, disk.size_bytes, room) {
+            if self.class == StorageClass::Local
+                && self.pool.is_none()
+                && !alloc.claim_volume(record.id, disk.size_bytes, room)
+            {
                 return Ok(None);
             }
             let mut attached = record.of_vm(vm.generation, false);
@@ -195,6 +209,10 @@ impl Media {
                 after: &record,
             };
             write_set = write_set.and(born.write_set()?);
+        }
+        // The scheduler has found room for these, and the root volume is among them.
+        for volume in vm.volumes.iter().filter(|volume| volume.pool.is_some()) {
+            alloc.set_volume(volume.pool.as_deref(), volume.id, volume.size_bytes);
         }
         Ok(Some(write_set))
     }

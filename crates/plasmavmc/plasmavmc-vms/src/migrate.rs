@@ -5,10 +5,13 @@ use std::collections::BTreeSet;
 use chainfire_client::Compare;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
+use plasmavmc_client::storage;
 use plasmavmc_client::types::VmMigrate;
 use plasmavmc_core::admission::{Activity, Verdict, admit};
+use plasmavmc_core::storage::Location;
+use plasmavmc_core::{Alloc, NoPlace};
 use plasmavmc_core::{
-    Decision, Desired, Hypervisor, Migration, NetworkMode, OperationKind, Phase, Placement, StorageClass,
+    Decision, Desired, Hypervisor, Migration, NetworkMode, OperationKind, Phase, Placement,
 };
 use plasmavmc_hub::node_cache::NodeCache;
 use plasmavmc_store::Store;
@@ -19,10 +22,12 @@ use plasmavmc_store::operation::{MigrationGoal, OperationRef};
 use plasmavmc_store::quota::Basis;
 use plasmavmc_store::records::{MigrationRecord, VmRecord};
 use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::storage::VolumeCopy;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::update::VM_UPDATE;
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::vm_config::required_features;
+use plasmavmc_store::volume::Born;
 use serde_json::json;
 use uuid::Uuid;
 
@@ -69,6 +74,16 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmMigrate) -> Res
         response: cx.show(before, planned.vm.as_ref().unwrap_or(vm)),
         ..planned
     })
+}
+
+pub(crate) fn no_other_node(none: &NoPlace, wanted: Option<&Name>) -> ApiError {
+    let message = match wanted {
+        _ if !none.rejected.is_empty() => none.to_string(),
+        Some(wanted) => format!("node `{wanted}` not found"),
+        None => "there is no other node".to_owned(),
+    };
+    ApiError::new(ErrorKind::ResourceExhausted, message)
+        .hint("`hearth node list` shows the nodes and their free capacity")
 }
 
 fn node_name(name: &str) -> Result<Name, ApiError> {
@@ -119,13 +134,14 @@ fn hindrance(view: &VmView, source: &NodeSnapshot) -> Option<(String, &'static s
     if let Some(missing) = view.missing_disks().first() {
         return Some((missing.clone(), "`hearth status` lists all missing disks"));
     }
-    let local = vm
-        .volumes
-        .iter()
-        .find(|volume| volume.class == StorageClass::Local);
-    if let Some(volume) = local {
+    if let Some(volume) = vm.local_volumes().next()
+        && !source.info.value.features.contains(storage::FEATURE)
+    {
         let why = format!("its volume `{}` is local to its node", volume.name);
-        return Some((why, "detach the volume, or use volumes of class `shared`"));
+        return Some((
+            why,
+            "upgrade the node's agent, detach the volume, or use volumes of class `shared`",
+        ));
     }
     if view.is_off() {
         if !matches!(vm.hypervisor.as_str(), "kvm" | "microvm") {
@@ -281,7 +297,10 @@ impl Migrator<'_> {
             epoch,
             stood_ms: 0,
         });
+        let (volumes, reserved) = self.reserve_copies(record, &to.name, &mut alloc.alloc).await?;
         let migration = MigrationRecord {
+            volumes,
+            progress_at_ms: None,
             to: to.name.clone(),
             operation: begun.id,
             offline,
@@ -300,7 +319,8 @@ impl Migrator<'_> {
             alloc: &alloc,
             basis: &basis,
         }
-        .write_set(&migration)?;
+        .write_set(&migration)?
+        .and(reserved);
         Ok(Planned {
             activity: Activity::Migrate,
             operation: Some(begun),
@@ -309,6 +329,41 @@ impl Migrator<'_> {
             fail_points: FAIL_POINTS,
             ..Planned::nothing(json!(null))
         })
+    }
+
+    /// Reserves an epoch and room on `to` for a copy of each local volume.
+    async fn reserve_copies(
+        &self,
+        vm: &VmRecord,
+        to: &Name,
+        alloc: &mut Alloc,
+    ) -> Result<(Vec<VolumeCopy>, WriteSet), ApiError> {
+        let (mut copies, mut change) = (Vec::new(), WriteSet::default());
+        for before in self.store.volumes_of_vm(vm).await? {
+            if vm
+                .local_volumes()
+                .any(|held| held.id == before.value.id && !held.leaving)
+            {
+                let mut after = before.value.clone();
+                let epoch = after.volume.reserve_copy();
+                alloc.set_volume(after.volume.pool.as_deref(), after.id, after.volume.size_bytes);
+                copies.push(after.copy_at(
+                    Location {
+                        node: Some(to.to_string()),
+                        ..after.volume.location()
+                    },
+                    epoch,
+                ));
+                change = change.and(
+                    Born {
+                        before: Some(&before),
+                        after: &after,
+                    }
+                    .write_set()?,
+                );
+            }
+        }
+        Ok((copies, change))
     }
 
     /// A node that can take the VM as it is.
@@ -336,8 +391,13 @@ impl Migrator<'_> {
             groups: groups.collect(),
             network_mode: Some(record.placed.network_mode),
             architecture: Some(source.info.value.architecture.clone()),
+            node: None,
             ..placement_of(record)
         };
+        for volume in record.local_volumes() {
+            wanted.features.insert(storage::FEATURE.to_owned());
+            crate::pools::require(&mut wanted, volume.pool.as_deref(), volume.size_bytes);
+        }
         if view.is_off() {
             wanted.features.insert(OFFLINE_MIGRATION.to_owned());
         } else {
@@ -345,15 +405,7 @@ impl Migrator<'_> {
             wanted.platform = crate::platform::to_migrate(view, source);
         }
         let found = self.nodes.decide_elsewhere(&wanted, from, wish, rand::random());
-        found.map_err(|none| {
-            let message = match wish {
-                _ if !none.rejected.is_empty() => none.to_string(),
-                Some(wish) => format!("node `{wish}` not found"),
-                None => "there is no other node".to_owned(),
-            };
-            ApiError::new(ErrorKind::ResourceExhausted, message)
-                .hint("`hearth node list` shows the nodes and their free capacity")
-        })
+        found.map_err(|none| no_other_node(&none, wish))
     }
 
     /// Why a VM does not leave its node now, if anything stands in its way.

@@ -225,7 +225,7 @@ async fn plan_unchanged(
     };
     let response = cx.show(before, &after);
     // It is no reason to abort a migration. A stop still waits for a restore, which may start the VM.
-    let is_inert = old.migration.is_some() || kind == OperationKind::Unrescue;
+    let is_inert = old.migration.is_some() || old.disks.moving.is_some() || kind == OperationKind::Unrescue;
     Ok(Planned {
         activity: if is_inert { Activity::Metadata } else { activity },
         operation: Some(begun),

@@ -68,11 +68,21 @@ pub(crate) async fn charge(
             ));
         }
     }
+    if let Some(root) = after.local_volumes().find(|volume| volume.boot)
+        && let Some(node) = charges.nodes.first_mut()
+    {
+        crate::pools::claim(
+            app,
+            &node.clone(),
+            &mut node.alloc.value.alloc,
+            (root.pool.as_deref(), root.id, root.size_bytes),
+        )?;
+    }
     let volume = grow_root_volume(scope, after, &mut charges, limits).await?;
     Ok(charges.write_set(before)?.and(volume))
 }
 
-/// Brings the record of a root volume to the size that the VM's record has for it. Such a volume is never local to a node.
+/// Brings the record of a root volume to the size that the VM's record has for it.
 async fn grow_root_volume(
     scope: &Scope<'_>,
     vm: &VmRecord,

@@ -2,6 +2,7 @@
 //! existing volume.
 
 use hearth_service::error::{ApiError, ErrorKind};
+use plasmavmc_client::settings::VmConfig;
 use plasmavmc_client::types::VmCreate;
 use plasmavmc_core::{
     Hypervisor, OverQuota, Placement, Resources, StorageClass, Usage, VmRequest, Volume, VolumeRefused,
@@ -37,21 +38,28 @@ pub struct Root {
 enum Kind {
     /// An overlay on its node.
     Overlay,
-    /// A shared volume of its own.
-    Own(StorageClass),
+    /// A volume of its own, and the named pool of a local one.
+    Own(StorageClass, Option<String>),
     /// A volume that is there.
     Volume(Box<Stored<VolumeRecord>>),
 }
 
 impl Root {
-    pub async fn find(scope: &Scope<'_>, request: &VmCreate) -> Result<Self, ApiError> {
+    pub async fn find(scope: &Scope<'_>, request: &VmConfig) -> Result<Self, ApiError> {
         if let Some(name) = &request.boot_volume {
             return Self::of_volume(scope, request, name).await;
         }
         let kind = match request.volume_class.as_deref() {
+            None if request
+                .pool
+                .as_ref()
+                .is_some_and(|pool| pool != plasmavmc_client::storage::DEFAULT_POOL) =>
+            {
+                Kind::Own(StorageClass::Local, request.pool.clone())
+            }
             None => Kind::Overlay,
-            Some("shared") => Kind::Own(StorageClass::Shared),
-            Some("rbd") => Kind::Own(StorageClass::Rbd),
+            Some("shared") => Kind::Own(StorageClass::Shared, None),
+            Some("rbd") => Kind::Own(StorageClass::Rbd, None),
             Some(other) => {
                 return Err(invalid(format!("invalid root disk class `{other}`"))
                     .hint("use `shared` or `rbd`, or omit the class for a disk on the VM's node"));
@@ -114,13 +122,18 @@ impl Root {
     fn class(&self) -> Option<StorageClass> {
         match &self.kind {
             Kind::Overlay => None,
-            Kind::Own(class) => Some(*class),
+            Kind::Own(class, _) => Some(*class),
             Kind::Volume(volume) => Some(volume.value.volume.class),
         }
     }
 
     /// What is asked of the scheduler with it.
     pub fn placement(&self, mut wanted: Placement) -> Placement {
+        if let Kind::Own(_, Some(pool)) = &self.kind {
+            wanted
+                .pools
+                .insert(pool.clone(), whole_mib(wanted.resources.disk_bytes));
+        }
         if let Some(class) = self.class() {
             wanted.resources.disk_bytes = 0;
             wanted
@@ -150,7 +163,7 @@ impl Root {
     /// What is used of the quota with its volume, if that is a new one.
     pub fn admit(&self, basis: &Basis, used: Usage, disk_bytes: u64) -> Result<Usage, OverQuota> {
         match &self.kind {
-            Kind::Own(_) => basis.limits.admit_volume(used, 1, whole_mib(disk_bytes)),
+            Kind::Own(..) => basis.limits.admit_volume(used, 1, whole_mib(disk_bytes)),
             Kind::Overlay | Kind::Volume(_) => Ok(used),
         }
     }
@@ -160,12 +173,14 @@ impl Root {
         let node = vm.placed.node.as_str();
         let (before, volume) = match &self.kind {
             Kind::Overlay => return Ok(self.guard.clone()),
-            Kind::Own(class) => {
+            Kind::Own(class, pool) => {
                 let volume = Volume::born_with(vm.id, node, whole_mib(disk_bytes));
                 (
                     None,
                     Volume {
                         class: *class,
+                        node: pool.as_ref().map(|_| node.to_owned()),
+                        pool: pool.clone(),
                         ..volume
                     },
                 )
@@ -214,10 +229,10 @@ impl Root {
             let text = format!("a VM on {} cannot boot from a volume", valid.hypervisor.as_str());
             return Err(invalid(text).hint("use the hypervisor `kvm`, or omit the boot volume"));
         }
-        if matches!(self.kind, Kind::Own(_)) {
+        if matches!(self.kind, Kind::Own(..)) {
             check_volume_size(whole_mib(valid.resources.disk_bytes)).map_err(|why| refused(&why))?;
         }
-        if matches!(self.kind, Kind::Own(_))
+        if matches!(self.kind, Kind::Own(..))
             && let Some(holder) = scope.store.volume_by_name(scope.project.id, vm).await?
         {
             if holder.value.volume.deleting {

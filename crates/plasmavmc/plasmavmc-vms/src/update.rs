@@ -8,7 +8,7 @@ use plasmavmc_client::settings::{VmConfig, VmSettings};
 use plasmavmc_client::types::RestartPolicy;
 use plasmavmc_client::update::VmUpdate;
 use plasmavmc_core::admission::Activity;
-use plasmavmc_core::{Desired, MAX_VOLUME_BYTES, OperationKind, StorageClass, VmRequest, VolumeRefused};
+use plasmavmc_core::{Desired, MAX_VOLUME_BYTES, OperationKind, VmRequest, VolumeRefused};
 use plasmavmc_store::node::RESTART_POLICY;
 use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::records::VmRecord;
@@ -244,11 +244,7 @@ async fn check_node(scope: &Scope<'_>, before: &VmRecord, after: &VmRecord) -> R
         .hint("move the VM to a node that has it with `hearth vm migrate`"));
     }
     if after.ha && !before.ha {
-        if after
-            .volumes
-            .iter()
-            .any(|volume| volume.class == StorageClass::Local)
-        {
+        if after.local_volumes().next().is_some() && after.disks.replication.is_none() {
             return Err(volume::refused(&VolumeRefused::HoldsTheVm));
         }
         if !scope

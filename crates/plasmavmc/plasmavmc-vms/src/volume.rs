@@ -7,7 +7,7 @@ use hearth_api::Pagination;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, PageToken, VmId, VolumeId};
 use iam_client::OpContext;
-use plasmavmc_client::types::{Volume as Wire, VolumeList};
+use plasmavmc_client::storage::{VolumeDetails as Wire, VolumePage};
 use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{OperationKind, StorageClass, VolumeGoal, VolumeRefused};
 use plasmavmc_store::Stored;
@@ -24,6 +24,7 @@ use serde_json::json;
 use crate::change::{Context, Planned, Subject};
 use crate::vm::DEFAULT_PAGE;
 use crate::{App, Scope, operation, wire};
+use crate::{disk_move, pools};
 
 /// The text says what to do after its semicolon.
 pub fn refused(why: &VolumeRefused) -> ApiError {
@@ -82,13 +83,13 @@ pub async fn list(
     ctx: &OpContext,
     project: &str,
     page: &Pagination,
-) -> Result<VolumeList, ApiError> {
+) -> Result<VolumePage, ApiError> {
     let scope = app.in_project(ctx, "vmc.volume.list", project)?;
     let (after, size) = (page.after(), page.limit.unwrap_or(DEFAULT_PAGE));
     let (found, next) = scope.store.volumes_page(scope.project.id, after, size).await?;
     let vms: Vec<VmId> = found.iter().filter_map(|one| one.value.volume.vm()).collect();
     let names: BTreeMap<VmId, Name> = scope.store.vm_names(scope.project.id, &vms).await?;
-    Ok(VolumeList {
+    Ok(VolumePage {
         items: found.iter().map(|one| wire::volume(&one.value, &names)).collect(),
         next_page_token: next.and_then(|last| PageToken::after(&last.to_string()).ok()),
     })
@@ -113,6 +114,13 @@ pub async fn plan(cx: &Context<'_>, subject: &Subject, action: &VolumeAction) ->
     let (kind, activity, goal) = match action {
         VolumeAction::Attach(_) => {
             let vm = vm.insert(vm_with(&subject.vm()?.record.value, |_| {}));
+            if let Some(node) = disk_move::needed_on(subject)
+                && pools::check_upgraded(&scope.store.nodes().await?).is_ok()
+            {
+                // Only a forecast: the request is queued, and moves the volume first.
+                disk_move::plan_to_node(cx, before, node).await?;
+                after.volume.node = Some(node.to_string());
+            }
             attach(scope, &mut after, vm).await?;
             (
                 OperationKind::AttachVolume,
@@ -260,24 +268,24 @@ pub async fn claimed(
     };
     let name: Name = node.parse().map_err(|_| gone())?;
     let snapshot = scope.store.node(&name).await?.ok_or_else(gone)?;
-    match claim_on(app, &snapshot, record) {
-        Some(alloc) => Ok((snapshot, alloc)),
-        None => Err(ApiError::new(
-            ErrorKind::ResourceExhausted,
-            format!("node {node} does not have enough free disk space"),
-        )
-        .hint("request less or delete unused resources; `hearth node list` shows free capacity")),
-    }
+    let alloc = claim_on(app, &snapshot, record)?;
+    Ok((snapshot, alloc))
 }
 
-/// The claims of a node with a volume's in them, if there is room.
-pub(crate) fn claim_on(app: &App, node: &NodeSnapshot, record: &VolumeRecord) -> Option<AllocRecord> {
-    let room = app.config().policy().room(node.info.value.capacity);
-    let mut alloc = node.alloc.value.clone();
-    alloc
-        .alloc
-        .claim_volume(record.id, record.volume.size_bytes, room)
-        .then_some(alloc)
+/// The claims of a node with a volume's in them.
+pub(crate) fn claim_on(
+    app: &App,
+    node: &NodeSnapshot,
+    record: &VolumeRecord,
+) -> Result<AllocRecord, ApiError> {
+    let mut claims = node.alloc.value.clone();
+    pools::claim(
+        app,
+        node,
+        &mut claims.alloc,
+        (record.volume.pool.as_deref(), record.id, record.volume.size_bytes),
+    )?;
+    Ok(claims)
 }
 
 /// A VM with a change of its volumes: a generation of its own.
@@ -303,7 +311,7 @@ pub async fn takes_volumes(scope: &Scope<'_>, vm: &VmRecord, record: &VolumeReco
         return Err(precondition(text).hint("create the VM with the hypervisor `kvm`"));
     }
     let class = record.volume.class;
-    if vm.ha && class == StorageClass::Local {
+    if vm.ha && vm.disks.replication.is_none() && class == StorageClass::Local {
         return Err(refused(&VolumeRefused::HoldsTheVm));
     }
     let node = scope.store.node(&vm.placed.node).await?;
@@ -345,16 +353,26 @@ pub(crate) fn no_keeper(class: StorageClass) -> ApiError {
 }
 
 /// The nodes that can keep a new volume, the emptiest first.
-pub(crate) fn able(app: &App, nodes: Vec<NodeSnapshot>, class: StorageClass) -> Vec<NodeSnapshot> {
+pub(crate) fn able(
+    app: &App,
+    nodes: Vec<NodeSnapshot>,
+    class: StorageClass,
+    pool: Option<&str>,
+) -> Vec<NodeSnapshot> {
     let mut able: Vec<NodeSnapshot> = nodes
         .into_iter()
         .filter(|node| can_keep(node, class) && node.info.value.schedulable)
         .collect();
-    able.sort_by_key(|node| {
-        let room = app.config().policy().room(node.info.value.capacity).disk_bytes;
-        std::cmp::Reverse(room.saturating_sub(node.alloc.value.alloc.total().disk_bytes))
-    });
+    able.sort_by_key(|node| std::cmp::Reverse(free_bytes(app, node, pool)));
     able
+}
+
+/// What is not claimed of a pool; `None` if the node lacks it.
+pub(crate) fn free_bytes(app: &App, node: &NodeSnapshot, pool: Option<&str>) -> Option<u64> {
+    Some(
+        node.pool_room(&app.config().policy(), pool)?
+            .saturating_sub(node.alloc.value.alloc.pool_bytes(pool)),
+    )
 }
 
 /// An id for a new volume.

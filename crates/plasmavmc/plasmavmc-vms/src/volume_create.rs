@@ -3,7 +3,7 @@
 use chainfire_client::Compare;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VolumeId};
-use plasmavmc_client::types::VolumeCreate;
+use plasmavmc_client::storage::VolumeConfig;
 use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{OperationKind, StorageClass, Volume, VolumeGoal, check_volume_size};
 use plasmavmc_store::node::NodeSnapshot;
@@ -17,8 +17,9 @@ use serde_json::json;
 
 use crate::change::{Context, Planned, Subject};
 use crate::create::usable_image;
+use crate::pools;
 use crate::vm::invalid;
-use crate::volume::{able, admitted, claim_on, no_keeper, refused};
+use crate::volume::{able, admitted, claim_on, free_bytes, no_keeper, refused};
 use crate::{App, Scope, operation, wire};
 
 /// Sizes are whole MiB.
@@ -29,6 +30,7 @@ struct Checked {
     name: Name,
     class: StorageClass,
     node: Option<Name>,
+    pool: Option<String>,
     size_bytes: u64,
     image: Option<Stored<ImageRecord>>,
     source: Option<Stored<VolumeRecord>>,
@@ -46,11 +48,12 @@ impl Checked {
             id: source.value.id,
             name: source.value.name.clone(),
             class: source.value.volume.class,
+            pool: source.value.volume.pool.clone(),
         })
     }
 }
 
-pub async fn plan(cx: &Context<'_>, subject: &Subject, request: &VolumeCreate) -> Result<Planned, ApiError> {
+pub async fn plan(cx: &Context<'_>, subject: &Subject, request: &VolumeConfig) -> Result<Planned, ApiError> {
     let (app, scope) = (cx.app, cx.scope);
     let checked = checked(scope, subject, request).await?;
     if let Some(holder) = scope
@@ -74,6 +77,7 @@ pub async fn plan(cx: &Context<'_>, subject: &Subject, request: &VolumeCreate) -
         name: checked.name.clone(),
         volume: Volume {
             frozen: request.snapshot,
+            pool: checked.pool.clone(),
             ..Volume::new(checked.class, keeper.name.as_str(), checked.size_bytes)
         },
         image: checked.image(),
@@ -87,7 +91,7 @@ pub async fn plan(cx: &Context<'_>, subject: &Subject, request: &VolumeCreate) -
     let (quota, used) = admitted(scope, 1, checked.size_bytes).await?;
     let alloc = match checked.class {
         StorageClass::Shared | StorageClass::Rbd => None,
-        StorageClass::Local => Some(claim_on(app, &keeper, &record).ok_or_else(|| no_room(&keeper))?),
+        StorageClass::Local => Some(claim_on(app, &keeper, &record)?),
     };
     let mut write_set = WriteSet::default();
     write_set
@@ -121,7 +125,7 @@ pub async fn plan(cx: &Context<'_>, subject: &Subject, request: &VolumeCreate) -
     })
 }
 
-async fn checked(scope: &Scope<'_>, subject: &Subject, request: &VolumeCreate) -> Result<Checked, ApiError> {
+async fn checked(scope: &Scope<'_>, subject: &Subject, request: &VolumeConfig) -> Result<Checked, ApiError> {
     let name: Name = request
         .name
         .parse()
@@ -143,9 +147,14 @@ async fn checked(scope: &Scope<'_>, subject: &Subject, request: &VolumeCreate) -
     let source = source(subject, request)?;
     let class = match &source {
         // A copy is where its source is, unless it is asked for elsewhere.
-        Some(source) if request.class.is_empty() => source.value.volume.class,
+        Some(source) if request.class.is_empty() && request.pool.is_none() => source.value.volume.class,
         _ => class,
     };
+    let inherited = source
+        .as_ref()
+        .and_then(|source| source.value.volume.pool.as_deref())
+        .filter(|_| !class.is_shared());
+    let pool = pools::parse(request.pool.as_deref().or(inherited), class)?;
     let least = match (&image, &source) {
         (_, Some(source)) => source.value.volume.size_bytes,
         (Some(image), None) => image.value.virtual_size_bytes.div_ceil(GRAIN_BYTES) * GRAIN_BYTES,
@@ -166,6 +175,7 @@ async fn checked(scope: &Scope<'_>, subject: &Subject, request: &VolumeCreate) -
         name,
         class,
         node,
+        pool,
         size_bytes,
         image,
         source,
@@ -173,7 +183,7 @@ async fn checked(scope: &Scope<'_>, subject: &Subject, request: &VolumeCreate) -
 }
 
 /// The volume that it is to be a copy of.
-fn source(subject: &Subject, request: &VolumeCreate) -> Result<Option<Stored<VolumeRecord>>, ApiError> {
+fn source(subject: &Subject, request: &VolumeConfig) -> Result<Option<Stored<VolumeRecord>>, ApiError> {
     let Some(name) = &request.source else {
         if request.snapshot {
             return Err(
@@ -203,7 +213,11 @@ fn source(subject: &Subject, request: &VolumeCreate) -> Result<Option<Stored<Vol
 
 /// The node that makes it, and keeps it if it is local.
 async fn keeper(app: &App, scope: &Scope<'_>, checked: &Checked) -> Result<NodeSnapshot, ApiError> {
-    let mut nodes = able(app, scope.store.nodes().await?, checked.class);
+    let (nodes, pool) = (scope.store.nodes().await?, checked.pool.as_deref());
+    if pool.is_some() {
+        pools::check_upgraded(&nodes)?;
+    }
+    let mut nodes = able(app, nodes, checked.class, pool);
     if let Some(source) = &checked.source {
         // Only who has the source open, or would, can copy it.
         nodes.retain(|node| node.info.value.features.contains(COPIES));
@@ -218,10 +232,9 @@ async fn keeper(app: &App, scope: &Scope<'_>, checked: &Checked) -> Result<NodeS
             }
         }
     }
-    let probe = |node: &NodeSnapshot| {
-        let room = app.config().policy().room(node.info.value.capacity).disk_bytes;
-        room.saturating_sub(node.alloc.value.alloc.total().disk_bytes) >= checked.size_bytes
-    };
+    // The claim reports a pool that is missing.
+    let probe =
+        |node: &NodeSnapshot| free_bytes(app, node, pool).is_none_or(|free| free >= checked.size_bytes);
     let Some(wanted) = &checked.node else {
         let first = nodes.first().cloned().ok_or_else(|| no_keeper(checked.class))?;
         if checked.class == StorageClass::Local && !probe(&first) {

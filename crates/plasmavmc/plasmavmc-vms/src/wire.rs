@@ -7,6 +7,7 @@ use plasmavmc_client::hardware::Cdrom;
 use plasmavmc_client::networks::NetworkDetails;
 use plasmavmc_client::nics::{AllowedAddress, Nic};
 use plasmavmc_client::settings::VmDetails;
+use plasmavmc_client::storage::{DEFAULT_POOL, VolumeDetails};
 use plasmavmc_client::types::{
     Group, GroupMember, GroupRule, Image, MonthUsage, Network, Node, NodeState, Operation,
     OperationState as Progress, OperationStep, Power, SecurityGroup, SecurityRule, Vm, VmState, VmUsage,
@@ -39,6 +40,8 @@ pub fn vm(view: &VmView, domain: &str) -> VmDetails {
     let record = &view.record.value;
     details.nics = record.ports().iter().map(|port| nic(record, port)).collect();
     details.platform = crate::platform::of_vm(view);
+    details.pool = record.boot_volume().and_then(|volume| volume.pool.clone());
+    details.replication = crate::replication::shown(record);
     details.pending = crate::pending::changes(view);
     details.warnings.extend(record.ha_warning());
     if let Some(running) = view.running().filter(|running| !running.error.is_empty()) {
@@ -235,7 +238,14 @@ pub fn usage(record: &UsageRecord, now_ms: i64) -> Vec<VmUsage> {
     earlier.chain([(record.resources, months)]).map(entry).collect()
 }
 
-pub fn volume(record: &VolumeRecord, vms: &BTreeMap<VmId, Name>) -> Volume {
+pub fn volume(record: &VolumeRecord, vms: &BTreeMap<VmId, Name>) -> VolumeDetails {
+    let (volume, mut details) = (&record.volume, VolumeDetails::from(basic_volume(record, vms)));
+    details.pool =
+        (!volume.class.is_shared()).then(|| volume.pool.as_deref().unwrap_or(DEFAULT_POOL).to_owned());
+    details
+}
+
+fn basic_volume(record: &VolumeRecord, vms: &BTreeMap<VmId, Name>) -> Volume {
     let volume = &record.volume;
     let state = match &volume.holder {
         _ if volume.deleting => VolumeState::Deleting,
@@ -255,7 +265,12 @@ pub fn volume(record: &VolumeRecord, vms: &BTreeMap<VmId, Name>) -> Volume {
         size_bytes: volume.size_bytes,
         seen_bytes: volume.seen_bytes,
         state,
-        state_reason: volume.trouble.clone(),
+        state_reason: volume.trouble.clone().or_else(|| {
+            volume
+                .moving
+                .as_ref()
+                .map(|moving| format!("moving to {}", moving.to))
+        }),
         node: volume.node.clone(),
         vm: volume
             .vm()

@@ -202,6 +202,7 @@ impl Ceph {
             HeldVolume {
                 volume_id: id.into(),
                 class: CLASS.to_owned(),
+                pool: String::new(),
                 size_bytes,
                 epoch: owner.map_or(0, |owner| owner.epoch),
                 opened_by: owner.map(|owner| owner.node.clone()).unwrap_or_default(),

@@ -75,6 +75,7 @@ async fn respond(node: &Arc<Node>, call: GuestCall) -> Result<GuestReply, GuestE
     let mut reply = GuestReply::default();
     match call.request.as_ref().ok_or(GuestError::Unsupported)? {
         Request::Counters(wanted) => reply.counters = usage::counters(node, &wanted.vm_ids),
+        Request::Pools(_) => reply.pools = node.volumes.pool_usage(),
         Request::History(wanted) => {
             let vm = if call.vm_id.is_empty() { None } else { Some(id()?) };
             let history = node
@@ -119,7 +120,7 @@ impl Guest {
                     .write_file(&write.path, write.offset, &write.data, write.mode)
                     .await?;
             }
-            Request::Info(_) | Request::Counters(_) | Request::History(_) => {
+            Request::Info(_) | Request::Counters(_) | Request::History(_) | Request::Pools(_) => {
                 return Err(GuestError::Unsupported);
             }
         }

@@ -19,12 +19,26 @@ pub(crate) struct Progress {
     /// The guest was handed over in the migration of this epoch. It stays paused until the control plane decides where it runs.
     #[serde(rename = "handed", skip_serializing_if = "Option::is_none")]
     pub(crate) handed_over: Option<(u64, TransferStats)>,
+    /// How many local volumes that migration has copied.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) copied_volumes: Option<u32>,
+    /// Both copies of a moving disk are equal, and stay so until the control plane chooses one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) held_move: Option<HeldMove>,
     /// The guest migrated to this node, or is about to.
     #[serde(rename = "came", skip_serializing_if = "Option::is_none")]
     pub(crate) incoming: Option<Incoming>,
     /// What the guest runs with.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) running: Option<super::Running>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct HeldMove {
+    pub(crate) id: String,
+    /// Of an assignment that has the move.
+    pub(crate) generation: u64,
+    pub(crate) is_root: bool,
 }
 
 /// An incoming migration.

@@ -8,6 +8,7 @@ mod error;
 mod export;
 mod import;
 mod lease;
+mod replicate;
 mod staging;
 mod to_file;
 
@@ -27,6 +28,7 @@ use tonic::transport::Channel;
 pub(crate) use disks::{item_volume, volumes_of};
 pub(crate) use error::TransferError;
 pub(crate) use lease::{Lease, LeaseCommand, Loan};
+pub(crate) use replicate::replicate;
 pub(crate) use staging::{Staging, discard_volume_imports};
 pub(crate) use to_file::export_to_file;
 

@@ -200,6 +200,23 @@ pub(super) fn remove(directory: &Path) -> io::Result<()> {
     ignore_absence(fs::remove_dir_all(directory))
 }
 
+/// Removes a disk with its snapshots, and leaves the other files of its directory.
+pub(super) fn remove_layers(directory: &Path) -> io::Result<()> {
+    let disk = layered(directory);
+    for snapshot in disk.snapshots().map_err(io::Error::other)? {
+        disk.unpin(&snapshot).map_err(io::Error::other)?;
+    }
+    for file in disk
+        .frozen_files()
+        .map_err(io::Error::other)?
+        .into_iter()
+        .chain([DISK.into()])
+    {
+        ignore_absence(fs::remove_file(directory.join(file)))?;
+    }
+    sync_parent(&disk.active)
+}
+
 /// Destroys an entry's data and returns its tombstone. The rename comes first, so that a restore gets all of it or nothing.
 pub(super) fn purge(name: &EntryName, entry: &Path) -> io::Result<PathBuf> {
     let tombstone = entry.with_file_name(

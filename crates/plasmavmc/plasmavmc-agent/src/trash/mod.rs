@@ -110,6 +110,14 @@ pub(crate) async fn retire(disk: GuestDisk<'_>, disposal: Disposal) -> Result<()
     }
 }
 
+/// Destroys the root disk in a VM's directory once it has moved into a volume.
+pub(crate) async fn remove_moved_root(directory: &Path) -> Result<(), VolumeError> {
+    let path = directory.to_owned();
+    blocking(move || files::remove_layers(&path))
+        .await
+        .map_err(VolumeError::io("retire", directory))
+}
+
 /// Whether an overwrite of the disk would lose nothing.
 pub(crate) async fn is_blank(disk: GuestDisk<'_>) -> Result<bool, VolumeError> {
     match disk {
@@ -174,6 +182,7 @@ fn directories(node: &Node, class: &str) -> Vec<PathBuf> {
     if class == "local"
         && let Ok(any) = MachineId::try_from("any".to_owned())
     {
+        parents.extend(node.volumes.pool_directories());
         let files = node
             .registry
             .iter()
@@ -199,7 +208,7 @@ pub(crate) fn images_in_use(node: &Node) -> BTreeSet<String> {
     images
 }
 
-async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> std::io::Result<T> {
     tokio::task::spawn_blocking(work).await?

@@ -233,9 +233,15 @@ async fn purge(node: &Node, class: &str, order: &Purge) -> Result<(), VolumeErro
 /// Needs no claim: no VM has these snapshots any more. A volume's next VM merges its layers.
 async fn release_snapshots(node: &Node, order: &Purge) -> Result<(), VolumeError> {
     for (volume_id, class) in order.volumes.clone() {
+        let mut roots = node.volumes.roots().into_iter();
+        let pool = roots
+            .find(|(of, _, root)| *of == class && root.join(&volume_id).exists())
+            .unwrap_or_default()
+            .1;
         let disk = node.volumes.disk(&Volume {
             volume_id,
             class,
+            pool,
             ..Volume::default()
         })?;
         let file = LayeredDisk {

@@ -26,6 +26,8 @@ struct Borrower {
     /// The disks of a running guest; `None` is a root disk in the VM's directory.
     disks: Vec<Option<DiskId>>,
     running: bool,
+    /// It gives way to all other work.
+    is_background: bool,
     cancel: CancellationToken,
     /// Closed once the loan has been dropped.
     held: mpsc::Sender<()>,
@@ -47,6 +49,10 @@ impl Lending {
     }
 }
 
+fn is_moving(wanted: &Assignment) -> bool {
+    wanted.disks.as_ref().is_some_and(|plan| plan.moving.is_some())
+}
+
 /// Whether the step from one assignment to the next needs the disks.
 fn needs_disks(before: &Assignment, after: &Assignment) -> bool {
     let essence = |wanted: &Assignment| {
@@ -55,7 +61,7 @@ fn needs_disks(before: &Assignment, after: &Assignment) -> bool {
         (
             wanted.epoch,
             wanted.delete,
-            wanted.migrate_out.is_some(),
+            wanted.migrate_out.is_some() || is_moving(wanted),
             power,
             disk_bytes,
         )
@@ -98,7 +104,9 @@ impl VmTask {
         let must_end = |borrower: &Borrower| {
             let conflicts =
                 node_stops || borrower.running != running || needs_disks(&borrower.wanted, wanted);
-            conflicts || borrower.held.is_closed()
+            conflicts
+                || borrower.held.is_closed()
+                || (borrower.is_background && borrower.wanted.generation != wanted.generation)
         };
         if let Some(borrower) = self.lending.borrower.take_if(|borrower| must_end(borrower)) {
             borrower.cancel.cancel();
@@ -134,6 +142,16 @@ impl VmTask {
                 chain(&error)
             ))
         })
+    }
+
+    /// Interrupts a replication, which starts again afterwards.
+    pub(super) async fn end_background_loan(&mut self) {
+        if let Some(borrower) = self.lending.borrower.take_if(|borrower| borrower.is_background) {
+            borrower.cancel.cancel();
+            borrower.held.closed().await;
+            // The next step repeats it, and reports its error.
+            let _ = self.settle_loan(&borrower.wanted).await;
+        }
     }
 
     /// The requester may have gone away; a loan is then dropped, which the next step notices.
@@ -178,6 +196,9 @@ impl VmTask {
             self.presence.check()?;
         }
         self.check_lendable(&wanted, request, importing)?;
+        if !request.background {
+            self.end_background_loan().await;
+        }
         self.settle_loan(&wanted).await?;
         if self.lending.is_active() {
             return Err(TransferError::Busy(
@@ -211,6 +232,7 @@ impl VmTask {
             wanted,
             disks,
             running,
+            is_background: request.background,
             cancel: cancelled.clone(),
             held: sender,
         });
@@ -240,6 +262,10 @@ impl VmTask {
             "the node has not applied the latest change to the VM yet"
         } else if wanted.migrate_in.is_some() || wanted.migrate_out.is_some() {
             "the VM is being migrated"
+        } else if is_moving(wanted) {
+            "a disk of the VM is being moved"
+        } else if request.background && self.snapshots.is_merging() {
+            "a deleted snapshot is being merged"
         } else if self.snapshots.replaces_disks(wanted) {
             "the VM is being rolled back or cloned"
         } else if self.hold.is_some() {

@@ -22,13 +22,18 @@ use plasmavmc_hypervisor::{
 };
 use tokio::sync::watch;
 
-use super::transfer::{self, Handshake, Listener, Source};
+use super::transfer::{self, Handshake, LocalDisks, Source};
 use super::{Next, VmTask, machine_spec, power_generation};
 use crate::command::StopOutcome;
+use crate::command::interruption;
+use crate::copy::files::Manifest;
+use crate::copy::listener::Listener;
 use crate::error::{MigrationError, VmError};
 use crate::journal::{Incoming, Progress, Running};
 use crate::net::{Attachment, Port};
 use crate::node::Node;
+use crate::storage::copies;
+use crate::transfer::volumes_of;
 use crate::{disks, fencing};
 
 /// Returns when the assignment no longer satisfies `same`.
@@ -41,11 +46,16 @@ async fn otherwise(desired: &mut watch::Receiver<Assignment>, same: impl Fn(&Ass
     }
 }
 
-/// Returns when the migration is cancelled. Security group changes are applied meanwhile.
-async fn taken_back(desired: &mut watch::Receiver<Assignment>, epoch: u64, node: &Node, port: &MachineId) {
+/// Returns when a migration or move is no longer `wanted`. Security group changes are applied meanwhile.
+pub(super) async fn taken_back(
+    desired: &mut watch::Receiver<Assignment>,
+    is_wanted: impl Fn(&Assignment) -> bool,
+    node: &Node,
+    port: &MachineId,
+) {
     while desired.changed().await.is_ok() {
         let wanted = desired.borrow_and_update().clone();
-        if !goes(&wanted, epoch) {
+        if !is_wanted(&wanted) {
             desired.mark_changed();
             return;
         }
@@ -77,6 +87,7 @@ impl VmTask {
             return Some(Passage {
                 epoch,
                 handed_over: true,
+                copied_volumes: self.progress.copied_volumes.unwrap_or(0),
                 stood_ms: sent.stood_ms,
                 sent_bytes: sent.sent_bytes,
                 ..Passage::default()
@@ -192,7 +203,14 @@ impl VmTask {
             VmState::Running
         };
         let underway = self.observed(wanted, state, false, String::new());
-        let (mut machine, root) = (self.machine.take(), hypervisor.root_disk(&self.id));
+        let (disks, volumes) = match Box::pin(self.local_disks(wanted, &out, hypervisor)).await {
+            Ok(found) => found,
+            Err(error) => {
+                self.failed_migration = Some((out.epoch, chain(&error)));
+                return Ok(Next::Again);
+            }
+        };
+        let mut machine = self.machine.take();
         tracing::info!(vm = %self.id, epoch = out.epoch, to = out.node, "outgoing migration started");
         let (node, id, resets, port) = (
             self.node.clone(),
@@ -205,6 +223,7 @@ impl VmTask {
             epoch: out.epoch,
             portrait: None,
             files: None,
+            volumes,
             running: self.progress.running.clone(),
             guest_off,
             resets,
@@ -224,9 +243,9 @@ impl VmTask {
         let tasks = node.tasks.clone();
         let mut command = None;
         let sent = tokio::select! {
-            sent = transfer::send(&node, (machine.as_deref_mut(), root.as_ref()), &out, greeting, tell) => sent,
-            () = taken_back(&mut self.desired, out.epoch, &node, &port) => Err(MigrationError::Cancelled),
-            Some(asked) = self.commands.recv() => {
+            sent = transfer::send(&node, machine.as_deref_mut(), &disks, &out, greeting, tell) => sent,
+            () = taken_back(&mut self.desired, |wanted| goes(wanted, out.epoch), &node, &port) => Err(MigrationError::Cancelled),
+            Some(asked) = interruption(&mut self.commands) => {
                 command = Some(asked);
                 Err(MigrationError::Cancelled)
             }
@@ -238,6 +257,7 @@ impl VmTask {
                 // Journal the handover before reporting it.
                 let handed = Progress {
                     handed_over: Some((out.epoch, sent)),
+                    copied_volumes: u32::try_from(disks.volumes.len()).ok(),
                     paused_by_agent: true,
                     ..self.progress.clone()
                 };
@@ -262,6 +282,35 @@ impl VmTask {
             self.handle_command(command).await;
         }
         Ok(Next::Again)
+    }
+
+    /// The disks to send, and the files of those that are volumes.
+    async fn local_disks(
+        &mut self,
+        wanted: &Assignment,
+        out: &MigrateOut,
+        hypervisor: &dyn Hypervisor,
+    ) -> Result<(LocalDisks, Vec<(plasmavmc_hypervisor::DiskId, Manifest)>), VmError> {
+        let spec = wanted.spec.clone().unwrap_or_default();
+        let mut disks = LocalDisks {
+            root: hypervisor.root_disk(&self.id),
+            has_root_disk: spec.boot_volume.is_none(),
+            volumes: Vec::new(),
+        };
+        let mut files = Vec::new();
+        for copy in &out.volumes {
+            let volume = volumes_of(&spec)
+                .find(|volume| volume.volume_id == copy.volume_id)
+                .ok_or(MigrationError::Cancelled)?;
+            let is_open = self.prepare_to_copy(volume).await?;
+            let disk = self.node.volumes.disk(volume)?;
+            files.push((
+                disk.id.clone(),
+                Manifest::of_volume(&copies::layered(&disk), is_open)?,
+            ));
+            disks.volumes.push(copies::layered(&disk));
+        }
+        Ok((disks, files))
     }
 
     /// Receives the guest, then waits for the control plane to commit the migration.
@@ -316,8 +365,8 @@ impl VmTask {
             }),
             ..Progress::default()
         })?;
-        let waiting = Listener::open(&self.node.config).await;
-        let address = waiting.as_ref().ok().and_then(|waiting| waiting.address().ok());
+        let waiting = Listener::open(&self.node, &from.node, self.id.as_str()).await;
+        let address = waiting.as_ref().ok().map(Listener::address);
         let listening = self.arrival(wanted, address.unwrap_or_default());
         let ports = self.ports(wanted)?;
         let node = self.node.clone();
@@ -341,9 +390,7 @@ impl VmTask {
                 wanted,
                 hypervisor,
             };
-            taking
-                .take_in(waiting.map_err(MigrationError::from)?, &from.node, ports)
-                .await
+            taking.take_in(waiting?, from, ports).await
         };
         let reserve = Reserve::new(
             hypervisor
@@ -355,7 +402,7 @@ impl VmTask {
             taken = coming => taken,
             error = reserve.reached() => Err(error.into()),
             () = otherwise(&mut self.desired, |wanted| comes(wanted, epoch)) => Err(MigrationError::Cancelled.into()),
-            Some(asked) = self.commands.recv() => {
+            Some(asked) = interruption(&mut self.commands) => {
                 command = Some(asked);
                 Err(MigrationError::Cancelled.into())
             }
@@ -498,9 +545,16 @@ struct Taken {
 }
 
 impl Taking<'_> {
-    async fn take_in(&self, waiting: Listener, from: &str, ports: Vec<Port>) -> Result<Taken, VmError> {
-        let (mut source, greeting) = waiting.accept(self.node.identity.as_ref(), from).await?;
-        match self.load((waiting, from), &mut source, &greeting, ports).await {
+    async fn take_in(
+        &self,
+        mut waiting: Listener,
+        from: &MigrateIn,
+        ports: Vec<Port>,
+    ) -> Result<Taken, VmError> {
+        let (stream, greeting) = waiting.accept().await?;
+        let mut source = Source(stream);
+        let loading = Box::pin(self.load((waiting, from), &mut source, &greeting, ports));
+        match copies::within_reserve(self.node, &from.volumes, loading).await {
             Ok(machine) => Ok(Taken {
                 machine,
                 source,
@@ -526,7 +580,7 @@ impl Taking<'_> {
 
     async fn load(
         &self,
-        (waiting, from): (Listener, &str),
+        (mut waiting, from): (Listener, &MigrateIn),
         source: &mut Source,
         greeting: &Handshake,
         mut ports: Vec<Port>,
@@ -537,6 +591,24 @@ impl Taking<'_> {
             let root = self.hypervisor.root_disk(self.id);
             let root = root.ok_or_else(|| VmError::Spec("this hypervisor's disks cannot be moved".into()))?;
             source.receive_files(files, &root, self.overlay.as_ref()).await?;
+        }
+        if !greeting
+            .volumes
+            .iter()
+            .map(|(id, _)| id.as_str())
+            .eq(from.volumes.iter().map(|copy| copy.volume_id.as_str()))
+        {
+            return Err(VmError::Spec(
+                "the nodes disagree about the volumes to copy; upgrade all nodes first".into(),
+            ));
+        }
+        let mut claimed = Vec::new();
+        for ((_, files), copy) in greeting.volumes.iter().zip(&from.volumes) {
+            let target = copies::begin(self.node, copy).await?;
+            source
+                .receive_files(files, &copies::layered(&target.disk), None)
+                .await?;
+            claimed.push(target);
         }
         let Some(portrait) = &greeting.portrait else {
             return Ok(None);
@@ -549,24 +621,24 @@ impl Taking<'_> {
         spec.hardware.nics = nics;
         let (mut machine, mut stream) = self.hypervisor.receive(&spec, portrait).await?;
         self.node.fail_points.reach("agent.migrate.waiting").await;
-        if self.overlay.is_none() {
-            // No second connection is expected.
-            drop(waiting);
-            source.answer(None).await?;
-            source.receive_memory(&mut stream).await?;
-            transfer::loaded(&mut *machine).await?;
-            return Ok(Some(machine));
-        }
-        let inlet = machine.disk_inlet().await?;
+        let mirrored = greeting.mirrored(self.overlay.is_some());
+        let inlets = match machine.mirrors().filter(|_| !mirrored.is_empty()) {
+            Some(mirrors) => mirrors.inlets(&mirrored).await?,
+            None => Vec::new(),
+        };
         source.answer(None).await?;
-        let (second, again) = waiting.accept(self.node.identity.as_ref(), from).await?;
+        let mut relays = Vec::new();
+        for inlet in inlets {
+            let (connection, again) = waiting.accept().await?;
+            self.is_awaited(&again)?;
+            relays.push((connection, inlet));
+        }
         drop(waiting);
-        self.is_awaited(&again)?;
-        second
-            .receive_disk(inlet, source.receive_memory(&mut stream))
-            .await?;
+        source.receive_guest(&mut stream, relays).await?;
         transfer::loaded(&mut *machine).await?;
-        machine.close_disk_inlet().await?;
+        if let Some(mirrors) = machine.mirrors().filter(|_| !mirrored.is_empty()) {
+            mirrors.close_inlets().await?;
+        }
         Ok(Some(machine))
     }
 

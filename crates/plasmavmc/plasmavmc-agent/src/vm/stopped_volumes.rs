@@ -36,6 +36,7 @@ impl VmTask {
             return Ok(None);
         }
         node.volumes.check_present(volume)?;
+        node.volumes.confirm_copy(volume).await?;
         // Without a claim or a lock: most volumes need no change.
         let disk = node.volumes.disk(volume)?;
         let size_bytes = match &disk.rbd {

@@ -9,46 +9,35 @@
 //! ```
 //!
 //! If the handshake lists files, the target first responds that it takes them, and they follow. For a stopped VM there is nothing
-//! else but the last response. The active layer of a running guest's local root disk is copied over a second connection, opened after the first response with the same handshake.
+//! else but the last response. The active layer of each local disk of a running guest is mirrored over a connection of its own,
+//! opened after the first response with the same handshake.
 //!
 //! The end of the stream is explicit, so a truncated transfer is never taken for a complete one. The target listens only
 //! while it expects a guest.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use hearth_service::tls::Identity;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use plasmavmc_client::agent::MigrateOut;
 use plasmavmc_hypervisor::kvm::layers::LayeredDisk;
-use plasmavmc_hypervisor::{DiskSpec, Machine, Passage, Portrait};
-use serde::de::DeserializeOwned;
+use plasmavmc_hypervisor::{ConsoleStream, DiskId, Machine, Passage, Portrait};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufWriter, copy_bidirectional, split};
-use tokio::net::{TcpListener, UdpSocket};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
-use super::disk_files::Manifest;
-use super::peer::{self, PeerStream};
-use crate::config::AgentConfig;
+use crate::copy::files::Manifest;
+use crate::copy::peer::PeerStream;
+use crate::copy::{self, HELLO_LIMIT, Report, Watch, read_message, with_timeout, write_message};
 use crate::error::MigrationError;
 use crate::journal::{Running, TransferStats};
 use crate::node::Node;
 
 /// Maximum size of a chunk of guest state.
 const CHUNK: usize = 256 << 10;
-/// Maximum size of a control message.
-const MAX_MESSAGE: usize = 1 << 20;
-/// Timeout for the connection, the TLS handshake and the first message.
-const HELLO_LIMIT: Duration = Duration::from_secs(15);
 /// How long the peer may take to start a machine or to load the last chunks.
 const MACHINE_LIMIT: Duration = Duration::from_secs(90);
-/// A transfer that takes longer does not converge: the guest writes faster than the network copies.
-const SEND_LIMIT: Duration = Duration::from_secs(1800);
-/// A transfer without progress for this long has stalled.
-const STALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// How often progress is reported.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(5);
 
 /// The first message from the source.
@@ -61,6 +50,9 @@ pub(crate) struct Handshake {
     pub(crate) portrait: Option<Portrait>,
     #[serde(default)]
     pub(crate) files: Option<Manifest>,
+    /// The files of local volumes, which follow those of the VM.
+    #[serde(default)]
+    pub(crate) volumes: Vec<(DiskId, Manifest)>,
     /// `None` from an older agent, whose guests have no pending changes.
     #[serde(default)]
     pub(crate) running: Option<Running>,
@@ -74,6 +66,27 @@ pub(crate) struct Handshake {
     pub(crate) resets: u64,
     /// The gateway MAC address in the guest's ARP cache. The guest would take a minute to learn another.
     pub(crate) gateway_mac: Option<[u8; 6]>,
+}
+
+impl Handshake {
+    /// The disks that QEMU mirrors.
+    pub(crate) fn mirrored(&self, has_root_disk: bool) -> Vec<Option<DiskId>> {
+        let volumes = self
+            .volumes
+            .iter()
+            .filter(|(_, files)| files.needs_mirror())
+            .map(|(id, _)| Some(id.clone()));
+        has_root_disk.then_some(None).into_iter().chain(volumes).collect()
+    }
+}
+
+/// What a migration copies.
+pub(crate) struct LocalDisks {
+    /// The VM's directory.
+    pub(crate) root: Option<LayeredDisk>,
+    pub(crate) has_root_disk: bool,
+    /// In the order of the handshake.
+    pub(crate) volumes: Vec<LayeredDisk>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -90,40 +103,6 @@ struct Response {
     /// The target takes the files of the handshake. Older agents ignore them.
     #[serde(default)]
     files: bool,
-}
-
-async fn with_timeout<T, E>(
-    limit: Duration,
-    what: &'static str,
-    work: impl Future<Output = Result<T, E>>,
-) -> Result<T, MigrationError>
-where
-    MigrationError: From<E>,
-{
-    Ok(timeout(limit, work)
-        .await
-        .map_err(|_| MigrationError::Timeout(what))??)
-}
-
-async fn write_message(to: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
-    let bytes = serde_json::to_vec(message)?;
-    let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
-    to.write_u32(length).await?;
-    to.write_all(&bytes).await?;
-    to.flush().await
-}
-
-async fn read_message<T: DeserializeOwned>(from: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
-    let length = usize::try_from(from.read_u32().await?).map_err(io::Error::other)?;
-    if length > MAX_MESSAGE {
-        return Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            "a message is too long",
-        ));
-    }
-    let mut bytes = vec![0; length];
-    from.read_exact(&mut bytes).await?;
-    Ok(serde_json::from_slice(&bytes)?)
 }
 
 async fn read_response(from: &mut (impl AsyncRead + Unpin)) -> Result<Response, MigrationError> {
@@ -160,16 +139,13 @@ impl Response {
 /// Sends a running guest, which on success is paused on both nodes, or without `machine` the files of a stopped VM.
 pub(crate) async fn send(
     node: &Node,
-    (mut machine, root): (Option<&mut (dyn Machine + 'static)>, Option<&LayeredDisk>),
+    mut machine: Option<&mut (dyn Machine + 'static)>,
+    disks: &LocalDisks,
     to: &MigrateOut,
     mut greeting: Handshake,
     report_progress: impl Fn(u64, u64) + Sync,
 ) -> Result<TransferStats, MigrationError> {
-    let identity = node.identity.as_ref().ok_or(MigrationError::NoIdentity)?;
-    let address: SocketAddr = to
-        .address
-        .parse()
-        .map_err(|_| MigrationError::Address(to.address.clone()))?;
+    let root = disks.root.as_ref();
     if let Some(machine) = &mut machine {
         greeting.portrait = Some(machine.portrait().await?);
         greeting.files = match root {
@@ -180,17 +156,19 @@ pub(crate) async fn send(
         let root = root.ok_or_else(|| MigrationError::Aborted("its disks cannot be moved".to_owned()))?;
         greeting.files = Some(Manifest::of_stopped(root)?);
     }
-    let expected = format!("node/{}", to.node);
-    let greeted = async || {
-        let connected = peer::connect(address, identity, &expected);
-        let mut stream = with_timeout(HELLO_LIMIT, "connecting to the other node", connected).await?;
-        write_message(&mut stream, &greeting).await?;
-        Ok::<_, MigrationError>(stream)
-    };
+    let greeted = || copy::dial(node, &to.node, &to.address, &greeting);
     let mut stream = greeted().await?;
     let mut sent_bytes = 0;
-    if let (Some(files), Some(root)) = (&greeting.files, root) {
-        sent_bytes = send_files(files, root, &mut stream, &report_progress).await?;
+    let volumes = greeting
+        .volumes
+        .iter()
+        .map(|(_, files)| files)
+        .zip(&disks.volumes);
+    for (files, disk) in greeting.files.iter().zip(root).chain(volumes).collect::<Vec<_>>() {
+        sent_bytes += send_files(files, disk, &mut stream, &|sent, left| {
+            report_progress(sent_bytes + sent, left)
+        })
+        .await?;
         node.fail_points.reach("agent.migrate.files").await;
     }
     let answer = with_timeout(
@@ -206,19 +184,37 @@ pub(crate) async fn send(
         });
     };
     answer.check_devices(portrait)?;
-    let Some(outlet) = machine.disk_outlet()? else {
-        return send_over(node, machine, stream, report_progress).await;
+    let mirrored = greeting.mirrored(disks.has_root_disk);
+    let Some(mirrors) = machine.mirrors().filter(|_| !mirrored.is_empty()) else {
+        return send_over(node, machine, stream, &report_progress).await;
     };
-    let mut second = greeted().await?;
-    let disk = async move { copy_bidirectional(&mut outlet.accept().await?.0, &mut second).await };
-    beside(disk, send_over(node, machine, stream, report_progress)).await
+    let (outlet, mut connections) = (mirrors.outlet()?, Vec::new());
+    for _ in &mirrored {
+        connections.push(greeted().await?);
+    }
+    // QEMU names the export that it wants, so any connection serves any disk.
+    let relays = FuturesUnordered::new();
+    for mut connection in connections {
+        let outlet = &outlet;
+        relays.push(async move { copy_bidirectional(&mut outlet.accept().await?.0, &mut connection).await });
+    }
+    let work = async {
+        let mirrors = machine.mirrors().ok_or(MigrationError::Lost)?;
+        mirrors.start(&mirrored).await?;
+        sent_bytes += copy::mirrored(mirrors, &|sent, left| report_progress(sent_bytes + sent, left)).await?;
+        send_over(node, machine, stream, &|sent, left| {
+            report_progress(sent_bytes + sent, left)
+        })
+        .await
+    };
+    beside(relays.count(), work).await
 }
 
 async fn send_files(
     files: &Manifest,
     root: &LayeredDisk,
     stream: &mut PeerStream,
-    report_progress: &(dyn Fn(u64, u64) + Sync),
+    report_progress: Report<'_>,
 ) -> Result<u64, MigrationError> {
     if !with_timeout(MACHINE_LIMIT, "waiting for the other node", read_response(stream))
         .await?
@@ -253,42 +249,38 @@ async fn send_over(
     node: &Node,
     machine: &mut dyn Machine,
     stream: PeerStream,
-    report_progress: impl Fn(u64, u64),
+    report_progress: Report<'_>,
 ) -> Result<TransferStats, MigrationError> {
     let (mut from, mut to) = split(stream);
-    let mut guest = with_timeout(SEND_LIMIT, "copying the guest's disk", machine.send()).await?;
+    let mut guest = machine.send().await?;
     node.fail_points.reach("agent.migrate.sending").await;
     let sent = async {
         let all = pump(&mut guest, &mut to).await;
         Ok::<_, MigrationError>(all?)
     };
     let telling = async {
-        let mut told = Instant::now();
-        let (mut furthest, mut moved) = (0, told);
-        while moved.elapsed() < STALL_TIMEOUT {
+        let mut watch = Watch::new(report_progress);
+        let mut last = (0, 0);
+        loop {
             // Poll often: a guest with a local disk stays paused from its last page until the next poll.
             sleep(4 * POLL).await;
             match machine.passage().await {
                 Ok(Passage::Underway {
                     sent_bytes,
                     left_bytes,
-                }) if told.elapsed() >= PROGRESS_INTERVAL => {
-                    told = Instant::now();
-                    report_progress(sent_bytes, left_bytes);
-                    if sent_bytes > furthest {
-                        (furthest, moved) = (sent_bytes, told);
-                    }
-                }
+                }) => last = (sent_bytes, left_bytes),
                 Ok(Passage::Failed(why)) => return MigrationError::Aborted(why),
                 _ => {}
             }
+            if let Err(error) = watch.sample(last.0, last.1) {
+                return error;
+            }
         }
-        MigrationError::Timeout("sending guest state")
     };
     let heard = read_response(&mut from);
     tokio::pin!(heard);
     tokio::select! {
-        sent = with_timeout(SEND_LIMIT, "sending memory that changes faster than it is copied", sent) => sent?,
+        sent = sent => sent?,
         // A response before the end of the transfer can only be an error.
         early = &mut heard => return Err(early.err().unwrap_or(MigrationError::Lost)),
         broken = telling => return Err(broken),
@@ -325,70 +317,9 @@ async fn pump(guest: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + 
     }
 }
 
-/// The listener for one incoming migration.
-#[derive(Debug)]
-pub(crate) struct Listener(TcpListener);
-
 /// The connection from the source node.
 #[derive(Debug)]
-pub(crate) struct Source(PeerStream);
-
-impl Listener {
-    /// Listens on `migration_listen`, else on the cluster network, else on the address that reaches the control plane.
-    pub(crate) async fn open(config: &AgentConfig) -> io::Result<Self> {
-        let address = match (config.migration_listen, config.lan) {
-            (Some(address), _) => address,
-            // The first hub may be at a loopback address, which other hosts cannot reach.
-            (None, Some(lan)) => SocketAddr::new(lan.address, 0),
-            (None, None) => SocketAddr::new(own_address(config).await?, 0),
-        };
-        Ok(Self(TcpListener::bind(address).await?))
-    }
-
-    pub(crate) fn address(&self) -> io::Result<String> {
-        Ok(self.0.local_addr()?.to_string())
-    }
-
-    /// Accepts the first connection that authenticates as `node` and rejects all others.
-    pub(crate) async fn accept(
-        &self,
-        identity: Option<&Identity>,
-        node: &str,
-    ) -> Result<(Source, Handshake), MigrationError> {
-        let identity = identity.ok_or(MigrationError::NoIdentity)?;
-        let expected = format!("node/{node}");
-        loop {
-            let (tcp, from) = self.0.accept().await?;
-            let greeted = async {
-                let mut stream = peer::accept(tcp, identity, &expected).await?;
-                let greeting: Handshake = read_message(&mut stream).await?;
-                Ok::<_, io::Error>((Source(stream), greeting))
-            };
-            match with_timeout(HELLO_LIMIT, "the handshake", greeted).await {
-                Ok(greeted) => return Ok(greeted),
-                Err(error) => {
-                    let error = hearth_service::tasks::chain(&error);
-                    tracing::warn!(%from, error, "rejected a connection that is not from the migration's source");
-                }
-            }
-        }
-    }
-}
-
-/// The local address of the route to the first hub. Other agents on this host can reach it too.
-async fn own_address(config: &AgentConfig) -> io::Result<IpAddr> {
-    let hub = config.hubs.first().map_or("", String::as_str);
-    let mut addresses = tokio::net::lookup_host(hub).await?;
-    let hub = addresses.next().ok_or(io::ErrorKind::AddrNotAvailable)?;
-    let any: IpAddr = match hub {
-        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    // No packet is sent: the kernel only selects the route.
-    let socket = UdpSocket::bind((any, 0)).await?;
-    socket.connect(hub).await?;
-    Ok(socket.local_addr()?.ip())
-}
+pub(crate) struct Source(pub(crate) PeerStream);
 
 impl Source {
     /// Acknowledges a step, or refuses it with a reason.
@@ -407,23 +338,23 @@ impl Source {
         &mut self,
         files: &Manifest,
         root: &LayeredDisk,
-        image: Option<&DiskSpec>,
+        image: Option<&plasmavmc_hypervisor::DiskSpec>,
     ) -> Result<(), MigrationError> {
         self.answer(None).await?;
         files.receive(root, image, &mut self.0).await
     }
 
-    /// Copies the guest's disk from this connection to the machine while `pouring` copies the memory.
-    pub(crate) async fn receive_disk<T>(
-        mut self,
-        mut machine: impl AsyncRead + AsyncWrite + Unpin,
-        pouring: impl Future<Output = T>,
-    ) -> T {
-        beside(
-            async move { copy_bidirectional(&mut self.0, &mut machine).await },
-            pouring,
-        )
-        .await
+    /// As [`Self::receive_memory`], while the mirrors' connections are relayed to the machine.
+    pub(crate) async fn receive_guest(
+        &mut self,
+        machine: &mut (impl AsyncWrite + Unpin),
+        mirrors: Vec<(PeerStream, Box<dyn ConsoleStream>)>,
+    ) -> Result<(), MigrationError> {
+        let relays = FuturesUnordered::new();
+        for (mut connection, mut inlet) in mirrors {
+            relays.push(async move { copy_bidirectional(&mut connection, &mut inlet).await });
+        }
+        beside(relays.count(), self.receive_memory(machine)).await
     }
 
     /// Copies all chunks to the receiving machine.
@@ -481,17 +412,6 @@ mod tests {
             rest = &rest[length..];
         }
         assert!(rest.is_empty() && heard == guest);
-    }
-
-    #[tokio::test]
-    async fn other_machines_are_waited_for_on_their_link() {
-        let lan = r#", "lan": {"address": "127.0.0.2", "guests": "10.77.0.0", "guests_prefix": 16}"#;
-        for (lan, expected) in [("", "127.0.0.1:"), (lan, "127.0.0.2:")] {
-            let text = format!(r#"{{"node": "a", "hubs": ["127.0.0.1:9"], "resolver": "0.0.0.0:9"{lan}}}"#);
-            let config: AgentConfig = serde_json::from_str(&text).unwrap();
-            let address = Listener::open(&config).await.unwrap().address().unwrap();
-            assert!(address.starts_with(expected), "{address}");
-        }
     }
 
     #[test]

@@ -26,6 +26,12 @@ impl Volumes {
     pub(crate) async fn remove(&self, volume: &Volume) -> Result<(), VolumeError> {
         self.remove_copy_snapshot(volume).await?;
         self.restore(volume, None).await?;
+        self.retire(volume, Disposal::of_deletion(&volume.trash_item))
+            .await
+    }
+
+    /// Retires one copy of a volume, unless it was claimed in a later epoch.
+    pub(crate) async fn retire(&self, volume: &Volume, disposal: Disposal) -> Result<(), VolumeError> {
         let file = self.disk(volume)?.path;
         let disk = self.guest_disk(volume, &file)?;
         if matches!(disk, GuestDisk::Directory(directory) if !directory.exists()) {
@@ -42,7 +48,7 @@ impl Volumes {
         };
         let directory = file.parent().unwrap_or(&file);
         expect_closed(directory).await?;
-        trash::retire(disk, Disposal::of_deletion(&volume.trash_item)).await?;
+        trash::retire(disk, disposal).await?;
         self.fail_points.reach("agent.volume.removing").await;
         if let GuestDisk::Rbd(ceph, _) = disk {
             // Last, so that a stale holder is refused for as long as there is data.

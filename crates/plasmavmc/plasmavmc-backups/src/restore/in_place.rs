@@ -71,7 +71,10 @@ impl Request<'_> {
             )
             .await?;
         plasmavmc_vms::nic::draft::check_devices(vm, volumes.iter().filter(|volume| volume.new).count())?;
-        if vm.ha && volumes.iter().any(|volume| volume.class == StorageClass::Local) {
+        if vm.ha
+            && vm.disks.replication.is_none()
+            && volumes.iter().any(|volume| volume.class == StorageClass::Local)
+        {
             return Err(
                 precondition("a highly available VM cannot use the backup's local volumes")
                     .hint("use --volume-class shared"),

@@ -10,7 +10,7 @@ fn all() -> impl Iterator<Item = Activity> {
 #[test]
 fn nothing_takes_disks_away_from_work_on_them() {
     for current in [Snapshot, Rollback, Clone, Export, Import, Restore, Copy] {
-        for requested in [Delete, Rollback, Import, Restore, Migrate, Detach, Resize] {
+        for requested in [Delete, Rollback, Import, Restore, Migrate, Move, Detach, Resize] {
             assert!(
                 admit(current, requested) >= Verdict::Queue,
                 "{requested:?} during {current:?}"
@@ -22,7 +22,7 @@ fn nothing_takes_disks_away_from_work_on_them() {
 #[test]
 fn nothing_reads_disks_that_are_being_replaced() {
     for current in [Rollback, Import, Restore, Provision] {
-        for requested in [Snapshot, Clone, Export, Copy, Migrate] {
+        for requested in [Snapshot, Clone, Export, Copy, Migrate, Move] {
             assert!(
                 admit(current, requested) >= Verdict::Queue,
                 "{requested:?} during {current:?}"
@@ -37,7 +37,7 @@ fn a_guest_can_always_be_stopped_and_a_stuck_vm_deleted() {
     for current in all().filter(|current| !matches!(current, Delete | Restore)) {
         assert!(admit(current, Stop) < Verdict::Queue, "{current:?}");
     }
-    for current in [Start, Stop, Migrate, Provision, Hold, Stalled] {
+    for current in [Start, Stop, Migrate, Move, Provision, Hold, Stalled] {
         assert!(admit(current, Delete) < Verdict::Queue, "{current:?}");
     }
 }

@@ -27,6 +27,8 @@ pub enum Storage {
     Scratch,
     /// In a folder that several nodes reach, by the name that they give it.
     Shared(String),
+    /// On its node, with a complete replica on another.
+    Replicated,
 }
 
 impl Storage {

@@ -40,6 +40,12 @@ pub enum WhyNot {
     /// A volume is elsewhere.
     #[error("one of the VM's volumes is local to node {0}")]
     Volume(String),
+    /// It lacks a storage pool.
+    #[error("it has no storage pool `{0}`")]
+    NoPool(String),
+    /// A storage pool has only so many bytes left.
+    #[error("its storage pool `{}` has {} free", .0, size_text(*.1))]
+    Pool(String, u64),
     /// Another member of a strict group must be elsewhere.
     #[error("it already runs a VM of anti-affinity group {0}")]
     Apart(String),
@@ -160,6 +166,13 @@ fn has_room(slot: &Slot, wanted: &Placement, listener: &mut impl Listener) -> Co
             free: free.disk_bytes,
             room: room.disk_bytes,
         })?;
+    }
+    for (pool, bytes) in &wanted.pools {
+        match slot.pools.get(pool) {
+            None => listener.against(|| WhyNot::NoPool(pool.clone()))?,
+            Some(free) if free < bytes => listener.against(|| WhyNot::Pool(pool.clone(), *free))?,
+            Some(_) => {}
+        }
     }
     if wanted.one_cell && slot.cell_for(wanted).is_none() {
         listener.against(|| WhyNot::Cell)?;

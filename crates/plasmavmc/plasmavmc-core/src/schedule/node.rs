@@ -31,6 +31,8 @@ pub struct NodeView {
     pub capacity: Resources,
     /// What is claimed.
     pub claimed: Resources,
+    /// The size and the claimed bytes of each named storage pool.
+    pub pools: BTreeMap<String, (u64, u64)>,
     /// NUMA cells; none: the whole node is one.
     pub cells: Vec<Cell>,
     /// What VMs that are bound to a cell have claimed there, by the cell's number.
@@ -99,6 +101,8 @@ pub struct Placement {
     pub features: BTreeSet<String>,
     /// The node that a volume of it is on; `None`: any.
     pub node: Option<String>,
+    /// The bytes that it needs in named storage pools.
+    pub pools: BTreeMap<String, u64>,
     /// SHA-256 of the image: a node that holds it is better.
     pub image: Option<String>,
     /// Groups that the VM will be a member of.
@@ -117,6 +121,7 @@ impl From<&VmRequest> for Placement {
             hypervisor: request.hypervisor.clone(),
             architecture: request.architecture.clone(),
             node: None,
+            pools: BTreeMap::new(),
             features: request.features.clone(),
             image: None,
             platform: Requirement::default(),
@@ -133,9 +138,23 @@ pub(super) struct Slot {
     pub(super) room: Resources,
     /// What is left of it.
     pub(super) free: Resources,
+    /// What is left in each named pool.
+    pub(super) pools: BTreeMap<String, u64>,
     /// What is left in each cell, and what may be claimed there in all.
     cells: Vec<(Resources, Resources)>,
     pub(super) name_hash: u64,
+}
+
+impl Policy {
+    /// What may be claimed of a storage pool of this size.
+    #[must_use]
+    pub fn pool_room(&self, disk_bytes: u64) -> u64 {
+        self.room(Resources {
+            disk_bytes,
+            ..Resources::default()
+        })
+        .disk_bytes
+    }
 }
 
 impl Slot {
@@ -161,6 +180,13 @@ impl Slot {
         Self {
             room,
             free: room.saturating_sub(node.claimed),
+            pools: node
+                .pools
+                .iter()
+                .map(|(name, (size, claimed))| {
+                    (name.clone(), policy.pool_room(*size).saturating_sub(*claimed))
+                })
+                .collect(),
             cells,
             name_hash: fnv(node.name.as_bytes()),
             node,

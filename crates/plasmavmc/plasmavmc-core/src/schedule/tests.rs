@@ -35,6 +35,7 @@ fn node(name: &str, claimed_gib: u64) -> NodeView {
         },
         cells: Vec::new(),
         claimed_in_cells: BTreeMap::new(),
+        pools: BTreeMap::new(),
         labels: Labels::default(),
         network_mode: NetworkMode::Routed,
         architecture: "x86_64".to_owned(),
@@ -48,6 +49,7 @@ fn node(name: &str, claimed_gib: u64) -> NodeView {
 fn wanted(gib: u64) -> Placement {
     Placement {
         node: None,
+        pools: BTreeMap::new(),
         platform: Requirement::default(),
         resources: Resources {
             vcpus: 1,

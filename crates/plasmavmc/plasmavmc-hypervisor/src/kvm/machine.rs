@@ -121,6 +121,12 @@ impl KvmMachine {
         &self.intent.spec
     }
 
+    /// Records that the root disk has become a volume.
+    pub(super) fn set_boot_volume(&mut self, volume: VolumeDisk) -> Result<(), HypervisorError> {
+        self.intent.spec.boot_volume = Some(volume);
+        self.intent.write(&self.folder)
+    }
+
     fn log_length(&self) -> u64 {
         fs::metadata(self.folder.join(CONSOLE_LOG)).map_or(0, |m| m.len())
     }
@@ -424,18 +430,8 @@ impl Machine for KvmMachine {
         Box::pin(self.activate())
     }
 
-    fn disk_outlet(&self) -> io::Result<Option<tokio::net::UnixListener>> {
-        self.has_own_disk()
-            .then(|| serial::listen(&self.folder, super::mirror::OUT))
-            .transpose()
-    }
-
-    fn disk_inlet(&mut self) -> BoxFuture<'_, Result<Box<dyn ConsoleStream>, HypervisorError>> {
-        Box::pin(self.export_disk())
-    }
-
-    fn close_disk_inlet(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
-        Box::pin(async { self.command("nbd-server-stop").await.map(drop) })
+    fn mirrors(&mut self) -> Option<&mut dyn super::mirror::Mirrors> {
+        Some(self)
     }
 
     fn console(&self) -> BoxFuture<'_, io::Result<Box<dyn ConsoleStream>>> {

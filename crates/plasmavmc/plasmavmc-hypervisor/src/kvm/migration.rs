@@ -18,7 +18,6 @@ use tokio::time::{sleep, timeout};
 
 use super::cdrom;
 use super::machine::KvmMachine;
-use super::mirror::MIRROR;
 use super::profile::GuestProfile;
 use super::resize::Topology;
 use super::volumes::device_name;
@@ -162,6 +161,11 @@ impl KvmMachine {
         }
         let mut disks = Vec::new();
         for id in seen.devices {
+            // Its port is fixed.
+            if self.spec().boot_volume.as_ref().is_some_and(|boot| boot.id == id) {
+                continue;
+            }
+
             let port = self.port_of_device(&device_name(&id)).await?;
             disks.push((id, port));
         }
@@ -185,14 +189,13 @@ impl KvmMachine {
     pub(super) async fn begin_to_send(&mut self) -> Result<Box<dyn ConsoleStream>, HypervisorError> {
         self.expect_guest("be migrated").await?;
         self.disks_active = false;
-        if self.has_own_disk() {
-            self.begin_mirror().await?;
-            self.switch_on("pause-before-switchover").await?;
-        }
+        let has_mirrors = !self.mirror_jobs().await?.is_empty();
+        self.set_capability("pause-before-switchover", has_mirrors)
+            .await?;
         let socket =
             listen(self.folder(), OUT).map_err(HypervisorError::io("listen on", self.folder().join(OUT)))?;
         // A guest that writes faster than the network takes it is slowed down until it does not.
-        self.switch_on("auto-converge").await?;
+        self.set_capability("auto-converge", true).await?;
         let limits = json!({ "downtime-limit": LAST_STEP_MS, "max-bandwidth": BYTES_PER_S });
         self.ask("migrate-set-parameters", limits).await?;
         self.ask("migrate", json!({ "uri": format!("unix:{OUT}") }))
@@ -212,7 +215,7 @@ impl KvmMachine {
             self.restore_topology(topology).await?;
         }
         // Without it the disks would be opened for writing as soon as the guest has come.
-        self.switch_on("late-block-activate").await?;
+        self.set_capability("late-block-activate", true).await?;
         self.ask("migrate-incoming", json!({ "uri": format!("unix:{IN}") }))
             .await?;
         let stream = connect(self.folder(), IN).await;
@@ -220,17 +223,15 @@ impl KvmMachine {
         Ok(Box::new(stream))
     }
 
-    async fn switch_on(&mut self, capability: &str) -> Result<(), HypervisorError> {
-        let on = json!({ "capabilities": [{ "capability": capability, "state": true }] });
+    async fn set_capability(&mut self, capability: &str, state: bool) -> Result<(), HypervisorError> {
+        let on = json!({ "capabilities": [{ "capability": capability, "state": state }] });
         self.ask("migrate-set-capabilities", on).await.map(drop)
     }
 
     pub(super) async fn how_far(&mut self) -> Result<Passage, HypervisorError> {
         let told = self.ask("query-migrate", json!({})).await?;
-        // Seen again for a moment after it was told to go on.
         if told["status"] == "pre-switchover"
-            && self.job(MIRROR).await?.is_some()
-            && let Err(error) = self.finish_mirror().await
+            && let Err(error) = self.finish_mirrors().await
         {
             return Ok(Passage::Failed(error.to_string()));
         }
@@ -248,7 +249,7 @@ impl KvmMachine {
         timeout(CANCEL_LIMIT, ended)
             .await
             .map_err(|_| timed_out("the completion of a migration", CANCEL_LIMIT))??;
-        self.clear_job(MIRROR, MIRROR).await
+        self.clear_mirrors().await
     }
 }
 

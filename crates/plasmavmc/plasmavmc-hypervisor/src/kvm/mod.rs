@@ -20,7 +20,7 @@ mod launch;
 pub mod layers;
 mod machine;
 mod migration;
-mod mirror;
+pub mod mirror;
 mod nics;
 mod ports;
 pub mod probe;

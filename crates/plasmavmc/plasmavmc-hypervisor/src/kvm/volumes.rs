@@ -95,11 +95,20 @@ impl KvmMachine {
         nodes.dedup_by(|later, first| later.0 == first.0);
         let nodes = nodes.into_iter().map(|(id, _, size)| (id, size)).collect();
         let devices = self.device_ids().await?;
-        let devices = devices.iter().filter_map(|device| volume_of(device, 'd'));
-        Ok(Seen {
-            nodes,
-            devices: devices.collect(),
-        })
+        let mut devices: Vec<_> = devices
+            .iter()
+            .filter_map(|device| volume_of(device, 'd'))
+            .collect();
+        // The device of a root disk that has become a volume is not named after it.
+        if let Some(boot) = self
+            .spec()
+            .boot_volume
+            .as_ref()
+            .filter(|boot| !devices.contains(&boot.id))
+        {
+            devices.push(boot.id.clone());
+        }
+        Ok(Seen { nodes, devices })
     }
 
     pub(super) async fn open_disks(&mut self) -> Result<Vec<PluggedDisk>, HypervisorError> {

@@ -85,8 +85,20 @@ fn constraints() -> Vec<(&'static str, &'static str, Value)> {
         "type": "array", "items": {"$ref": "#/components/schemas/NicCreate"}, "maxItems": MAX_NICS,
         "description": "Further NICs. An entry with index 0 configures the primary NIC.",
     });
+    let pool = |description: &str| json!({"type": ["string", "null"], "pattern": NAME_PATTERN, "description": description});
     vec![
         ("VmCreate", "name", name()),
+        (
+            "VmCreate",
+            "pool",
+            pool("Storage pool of its local disks. Default: `default`."),
+        ),
+        (
+            "VolumeCreate",
+            "pool",
+            pool("Storage pool of a local volume. Default: that of its source, or `default`."),
+        ),
+        ("Volume", "pool", pool("The storage pool of a local volume.")),
         ("VmCreate", "vcpus", range(1, limits.max_vcpus.into())),
         (
             "VmCreate",

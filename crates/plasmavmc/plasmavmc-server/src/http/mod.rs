@@ -24,6 +24,7 @@ mod projects;
 mod response;
 mod security;
 mod snapshots;
+mod storage;
 mod trace;
 mod trash;
 mod vm_create;
@@ -130,6 +131,7 @@ fn routes() -> OpenApiRouter<Backups> {
         .routes(routes!(projects::explain_creation))
         .routes(routes!(projects::explain_vm))
         .merge(trash::routes())
+        .merge(storage::routes())
         .merge(edge::routes())
         .merge(host_networks::routes())
         .merge(backups::routes())
@@ -148,6 +150,7 @@ const ESSENTIAL: &[&str] = &[
     "rescue_vm",
     "unrescue_vm",
     "migrate_vm",
+    "fail_over_vm",
     "update_vm",
     "insert_cdrom",
     "update_nic",

@@ -33,9 +33,11 @@ impl FromRequest<plasmavmc_backups::Backups> for VmCreateBody {
         let settings = fields.remove("settings");
         let (cdroms, data_disks) = (fields.remove("cdroms"), fields.remove("data_disks"));
         let nics = fields.remove("nics");
+        let pool = parse("`pool`", &fields.remove("pool").unwrap_or_default())?;
         let omitted = ["vcpus", "memory_bytes"].map(|field| !fields.contains_key(field));
         let mut create = VmConfig::from(parse::<VmCreate>("request body", &Value::Object(fields))?);
         [create.default_vcpus, create.default_memory] = omitted;
+        create.pool = pool;
         if let Some(cdroms) = cdroms {
             create.cdroms = parse("`cdroms`", &cdroms)?;
         }
@@ -84,7 +86,7 @@ pub(super) fn decode_user_data(
 }
 
 /// Goes through text again, because that reader names the field that is wrong.
-fn parse<T: DeserializeOwned>(what: &str, value: &Value) -> Result<T, ApiError> {
+pub(super) fn parse<T: DeserializeOwned>(what: &str, value: &Value) -> Result<T, ApiError> {
     let parsed = axum::Json::<T>::from_bytes(value.to_string().as_bytes());
     parsed.map(|axum::Json(parsed)| parsed).map_err(|why| {
         invalid(format!("invalid {what}: {:.500}", why.body_text()))

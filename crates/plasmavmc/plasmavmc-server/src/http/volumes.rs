@@ -5,15 +5,18 @@ use axum::http::StatusCode;
 use hearth_api::{Json, ListQuery, PageSizeAlias, Pagination, Path, Query};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
+use plasmavmc_client::storage::{VolumeConfig, VolumeDetails, VolumePage};
 use plasmavmc_client::trash::DeleteQuery;
 use plasmavmc_client::types::{Volume, VolumeAttach, VolumeCreate, VolumeList, VolumeResize};
 use plasmavmc_vms::App;
 use plasmavmc_vms::change::{self, Change};
 use plasmavmc_vms::idempotency::IdempotencyKey;
 use plasmavmc_vms::volume::{self, VolumeAction};
+use serde_json::{Map, Value};
 
 use super::idempotency::KeyHeader;
 use super::response::{Tagged, etag};
+use super::vm_create::parse;
 
 /// Create volume
 ///
@@ -29,8 +32,11 @@ pub(super) async fn create(
     State(app): State<App>,
     Path(project): Path<String>,
     key: IdempotencyKey,
-    Json(request): Json<VolumeCreate>,
-) -> Result<(StatusCode, Json<Volume>), ApiError> {
+    Json(mut fields): Json<Map<String, Value>>,
+) -> Result<(StatusCode, Json<VolumeDetails>), ApiError> {
+    let pool = parse("`pool`", &fields.remove("pool").unwrap_or_default())?;
+    let mut request = VolumeConfig::from(parse::<VolumeCreate>("request body", &Value::Object(fields))?);
+    request.pool = pool;
     let change = Change::CreateVolume(request.clone());
     let volume = change::request(&app, &ctx, (&project, &request.name), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))
@@ -49,7 +55,7 @@ pub(super) async fn list(
     State(app): State<App>,
     Path(project): Path<String>,
     ListQuery { page, .. }: ListQuery,
-) -> Result<Json<VolumeList>, ApiError> {
+) -> Result<Json<VolumePage>, ApiError> {
     volume::list(&app, &ctx, &project, &page).await.map(Json)
 }
 
@@ -65,7 +71,7 @@ pub(super) async fn get(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, volume)): Path<(String, String)>,
-) -> Result<Tagged<Volume>, ApiError> {
+) -> Result<Tagged<VolumeDetails>, ApiError> {
     let volume = volume::get(&app, &ctx, &project, &volume).await?;
     Ok((etag(&(volume.id, volume.size_bytes, &volume.vm)), Json(volume)))
 }
@@ -84,7 +90,7 @@ pub(super) async fn delete(
     Path((project, volume)): Path<(String, String)>,
     Query(query): Query<DeleteQuery>,
     key: IdempotencyKey,
-) -> Result<(StatusCode, Json<Volume>), ApiError> {
+) -> Result<(StatusCode, Json<VolumeDetails>), ApiError> {
     let change = Change::Volume(VolumeAction::Delete { purge: query.purge });
     let volume = change::request(&app, &ctx, (&project, &volume), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))
@@ -92,7 +98,8 @@ pub(super) async fn delete(
 
 /// Attach volume
 ///
-/// The volume is hot-plugged if the VM is running. It can be attached to one VM at a time.
+/// The volume is hot-plugged if the VM is running. It can be attached to one VM at a time. A local volume of another node is
+/// first moved to the VM's.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/volumes/{volume}/attach", operation_id = "attach_volume", tag = "volumes",
     params(("project" = String, Path, description = "Name of the project"), ("volume" = String, Path, description = "Name of the volume"), KeyHeader),
@@ -105,7 +112,7 @@ pub(super) async fn attach(
     Path((project, volume)): Path<(String, String)>,
     key: IdempotencyKey,
     Json(request): Json<VolumeAttach>,
-) -> Result<(StatusCode, Json<Volume>), ApiError> {
+) -> Result<(StatusCode, Json<VolumeDetails>), ApiError> {
     let change = Change::Volume(VolumeAction::Attach(request.vm));
     let volume = change::request(&app, &ctx, (&project, &volume), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))
@@ -124,7 +131,7 @@ pub(super) async fn detach(
     State(app): State<App>,
     Path((project, volume)): Path<(String, String)>,
     key: IdempotencyKey,
-) -> Result<(StatusCode, Json<Volume>), ApiError> {
+) -> Result<(StatusCode, Json<VolumeDetails>), ApiError> {
     let change = Change::Volume(VolumeAction::Detach);
     let volume = change::request(&app, &ctx, (&project, &volume), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))
@@ -145,7 +152,7 @@ pub(super) async fn resize(
     Path((project, volume)): Path<(String, String)>,
     key: IdempotencyKey,
     Json(request): Json<VolumeResize>,
-) -> Result<(StatusCode, Json<Volume>), ApiError> {
+) -> Result<(StatusCode, Json<VolumeDetails>), ApiError> {
     let change = Change::Volume(VolumeAction::Resize(request.size_bytes));
     let volume = change::request(&app, &ctx, (&project, &volume), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))

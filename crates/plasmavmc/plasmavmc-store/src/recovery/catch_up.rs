@@ -6,6 +6,8 @@
 use chainfire_client::Op;
 use hearth_types::Name;
 use plasmavmc_client::agent::{Assignment, HeldVolume, Power};
+use plasmavmc_core::StorageClass;
+use plasmavmc_core::storage::Location;
 use plasmavmc_core::{Desired, Holder, Resources, Volume};
 
 use super::spec::{power_generation, spent_epoch};
@@ -32,6 +34,7 @@ fn vm_after(record: &VmRecord, node: &Name, held: &Assignment) -> Option<VmRecor
     after.snapshots = record.snapshots.recovered(held.snapshots.as_ref());
     if let Some(plan) = &held.disks {
         after.disks.files = Some(plan.files.iter().cloned().collect());
+        after.disks.moved = Some(plan.moved.clone()).filter(|id| !id.is_empty());
     }
     after.placed.node = node.clone();
     after.placed.epoch = held.epoch;
@@ -67,8 +70,46 @@ fn vm_after(record: &VmRecord, node: &Name, held: &Assignment) -> Option<VmRecor
     Some(after)
 }
 
-/// A volume as it has to be, if its file is ahead of it.
-fn volume_after(volume: &Volume, held: &HeldVolume) -> Option<Volume> {
+fn location(node: &Name, class: &str, pool: &str) -> Option<Location> {
+    let class: StorageClass = class.parse().ok()?;
+    Some(Location {
+        class,
+        node: (!class.is_shared()).then(|| node.to_string()),
+        pool: (!pool.is_empty()).then(|| pool.to_owned()),
+    })
+}
+
+/// A volume as it has to be, if its file on `node` is ahead of it.
+fn volume_after(volume: &Volume, node: &Name, held: &HeldVolume) -> Option<Volume> {
+    let at = location(node, &held.class, &held.pool)?;
+    if at != volume.location() || volume.moving.is_some() {
+        // Only a move that the record has missed leaves a copy in a later epoch than any that it knows.
+        let stays_attached =
+            volume.vm().is_some() && (at.node.is_none() || at.node.as_deref() == volume.holder_node());
+        let mut found = if stays_attached {
+            volume.clone()
+        } else {
+            volume.freed()
+        };
+        (found.epoch, found.size_bytes) = (held.epoch, volume.size_bytes.max(held.size_bytes >> 20 << 20));
+        let holder = volume
+            .holder_node()
+            .filter(|_| stays_attached)
+            .unwrap_or(node.as_str());
+        return (held.epoch > volume.highest_epoch()).then(|| found.relocated(at, holder).0);
+    }
+    // The same for a root disk that became this volume: it must not be deleted as an unfinished copy.
+    if volume.deleting && !volume.made && volume.copy_epoch.is_some_and(|epoch| held.epoch > epoch) {
+        return Some(
+            Volume {
+                deleting: false,
+                epoch: held.epoch,
+                ..volume.freed()
+            }
+            .relocated(at, node.as_str())
+            .0,
+        );
+    }
     let opener = match &volume.holder {
         Holder::Nobody => None,
         Holder::Keeper { node } | Holder::Vm { node, .. } => Some(node),
@@ -103,7 +144,8 @@ impl Store {
             else {
                 return Ok(Some(()));
             };
-            let Some(mut after) = vm_after(&stored.value, node, held) else {
+            if stored.value.disks.moving.is_some() { self.abort_move_of(&stored.value, "interrupted by a restore of Chainfire").await?; return Ok(None); }
+let Some(mut after) = vm_after(&stored.value, node, held) else {
                 return Ok(Some(()));
             };
             let write_set = if stored.value.placed.node == *node {
@@ -111,7 +153,7 @@ impl Store {
                 self.claiming(node, |alloc| alloc.resize(record.id, claim))
                     .await?
             } else {
-                self.relocating(&stored.value, &mut after).await?
+                self.relocating(&stored.value, &mut after, held).await?
             };
             if self.change_desired(&stored, &after, write_set).await? {
                 tracing::warn!(vm = %record.id, %node, epoch = held.epoch, "the record of a VM was behind its node");
@@ -122,7 +164,12 @@ Ok(None)
     }
 
     /// What changes with a VM that turns out to be on another node. The sweep frees its claim on the old one.
-    async fn relocating(&self, before: &VmRecord, after: &mut VmRecord) -> Result<WriteSet, StoreError> {
+    async fn relocating(
+        &self,
+        before: &VmRecord,
+        after: &mut VmRecord,
+        held: &Assignment,
+    ) -> Result<WriteSet, StoreError> {
         let (from, to) = (&before.placed.node, after.placed.node.clone());
         let basis = self.basis(before.project_id, &before.groups).await?;
         let mut write_set = regrouped(before, &basis, &to)?;
@@ -141,20 +188,41 @@ Ok(None)
             )?,
             Op::delete(keys::evicted(&to, before.id)),
         ]);
-        // It can only have moved after its local volumes were detached.
-        after.volumes.retain(|volume| volume.class.is_shared());
+        write_set.writes.extend(after.redirect_replication(from)?);
+        let attached: Vec<_> = held
+            .spec
+            .iter()
+            .flat_map(|spec| spec.boot_volume.iter().chain(&spec.volumes))
+            .collect();
         for id in before.volumes.iter().map(|volume| volume.id) {
             let Some(stored) = self.volume(before.project_id, id).await? else {
                 continue;
             };
             let volume = &stored.value.volume;
+            // A local volume has come along, unless it was detached first.
+            let followed = || {
+                let found = attached.iter().find(|found| found.volume_id == id.to_string())?;
+                let ahead = Volume {
+                    epoch: found.epoch.max(volume.epoch),
+                    ..volume.clone()
+                };
+                Some(
+                    ahead
+                        .relocated(location(&to, &found.class, &found.pool)?, to.as_str())
+                        .0,
+                )
+            };
             let next = VolumeRecord {
-                volume: volume.moved(to.as_str()).unwrap_or_else(|| volume.freed()),
+                volume: volume
+                    .moved(to.as_str())
+                    .or_else(followed)
+                    .unwrap_or_else(|| volume.freed()),
                 ..stored.value.clone()
             };
-            for own in after.volumes.iter_mut().filter(|own| own.id == id) {
-                own.epoch = next.volume.epoch;
-            }
+            after.refresh_volume(&next);
+            after
+                .volumes
+                .retain(|own| own.id != id || next.volume.vm().is_some());
             let key = keys::volume(before.project_id, id);
             write_set.guards.push(unchanged(&key, stored.revision));
             write_set.writes.push(encode(&key, &next)?);
@@ -165,34 +233,39 @@ Ok(None)
     /// The sweep corrects the quota and the node's claims for a volume that has grown.
     pub(crate) async fn catch_up_volume(
         &self,
+        node: &Name,
         record: &VolumeRecord,
         held: &HeldVolume,
     ) -> Result<(), StoreError> {
-        if volume_after(&record.volume, held).is_none() {
+        if volume_after(&record.volume, node, held).is_none() {
             return Ok(());
         }
         retry(DOING, || async {
             let Some(stored) = self.volume(record.project_id, record.id).await? else {
                 return Ok(Some(()));
             };
-            let Some(volume) = volume_after(&stored.value.volume, held) else {
+            let Some(volume) = volume_after(&stored.value.volume, node, held) else {
                 return Ok(Some(()));
             };
-            let after = VolumeRecord {
+            if stored.value.volume.moving.is_some() {
+// The move was committed after the backup. Its copy is past the epoch in which this discards it.
+self.abort_move(&stored, "interrupted by a restore of Chainfire").await?;
+return Ok(None);
+}
+let after = VolumeRecord {
                 volume,
                 ..stored.value.clone()
             };
-            let vm = match after.volume.vm() {
+            let vm = match stored.value.volume.vm() {
                 Some(vm) => self.get::<VmRecord>(&keys::vm(record.project_id, vm)).await?,
                 None => None,
             };
             let vm_after = vm.as_ref().map(|vm| {
                 let mut vm = vm.value.clone();
                 vm.generation += 1;
-                for own in vm.volumes.iter_mut().filter(|own| own.id == record.id) {
-                    (own.epoch, own.size_bytes) = (after.volume.epoch, after.volume.size_bytes);
-                }
-                vm
+                vm.refresh_volume(&after);
+vm.volumes.retain(|own| own.id != after.id || own.boot || after.volume.vm().is_some());
+vm
             });
             let change = VolumeChange {
                 before: Some(&stored),

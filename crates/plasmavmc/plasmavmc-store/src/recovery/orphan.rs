@@ -47,6 +47,8 @@ pub struct OrphanVolume {
     pub version: u32,
     pub id: VolumeId,
     pub class: StorageClass,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
     /// Where a local one is; who reported a shared one.
     pub node: Name,
     pub size_bytes: u64,
@@ -236,7 +238,8 @@ impl Store {
         if volume.class.is_shared() {
             return Ok(record);
         }
-        let claim = |alloc: &mut Alloc| alloc.restore_volume(volume.id, volume.size_bytes);
+        let claim =
+            |alloc: &mut Alloc| alloc.set_volume(volume.pool.as_deref(), volume.id, volume.size_bytes);
         Ok(record.and(self.claiming(&volume.node, claim).await?))
     }
 

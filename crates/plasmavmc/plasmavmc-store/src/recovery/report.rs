@@ -136,7 +136,7 @@ impl Store {
                 continue;
             };
             if let Some(record) = records.get(&id) {
-                self.catch_up_volume(record, volume).await?;
+                self.catch_up_volume(node, record, volume).await?;
             } else if held.confirmed.contains(&volume.volume_id) {
                 let revision = orphans.get(&id).copied().unwrap_or(0);
                 self.record_volume(node, id, volume, revision).await?;
@@ -161,6 +161,7 @@ impl Store {
             version: VERSION,
             id,
             class,
+            pool: Some(held.pool.clone()).filter(|pool| !pool.is_empty()),
             node: node.clone(),
             size_bytes: held.size_bytes,
             epoch: held.epoch,

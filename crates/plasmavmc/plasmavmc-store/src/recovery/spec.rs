@@ -175,6 +175,7 @@ fn volume(held: &Volume, boot: bool) -> Option<VmVolume> {
         serial: held.serial.clone(),
         since: 0,
         class: held.class.parse().ok()?,
+        pool: Some(held.pool.clone()).filter(|pool| !pool.is_empty()),
         size_bytes: held.size_bytes,
         image: None,
         source: None,

@@ -90,10 +90,18 @@ impl TrashRecord {
     }
 
     /// The item for what a restart on another node leaves behind, if anything.
-    pub fn superseding(vm: &VmRecord) -> Option<Self> {
+    pub fn superseding(vm: &VmRecord, volumes: &[Stored<VolumeRecord>]) -> Option<Self> {
         let mut item = Self::new(Uuid::now_v7(), vm.project_id, TrashReason::Superseded);
         item.add_vm(vm, &vm.placed.node);
-        (vm.boot_volume().is_none() || vm.has_firmware_state()).then_some(item)
+        let has_files = vm.boot_volume().is_none() || vm.has_firmware_state();
+        item.parts.retain(|_| has_files);
+        for local in volumes
+            .iter()
+            .filter(|stored| stored.value.volume.class == StorageClass::Local)
+        {
+            item.add_volume(&local.value);
+        }
+        (!item.parts.is_empty()).then_some(item)
     }
 
     fn add_vm(&mut self, vm: &VmRecord, node: &Name) {

@@ -170,6 +170,13 @@ impl Plan<'_> {
         (vm.operation, vm.idempotency_key, vm.migration, vm.hold, vm.rescue) = (None, None, None, None, None);
         (vm.updates.held, vm.disks.trash_item) = (None, None);
         vm.disks.restore = Some(source(item, old.id.as_uuid(), Uuid::now_v7()));
+        (vm.disks.moving, vm.disks.promoted) = (None, None);
+        if vm.disks.replication.take().is_some() {
+            // HA would otherwise restart it from its image.
+            vm.ha = false;
+            self.notes
+                .push("it is no longer replicated or highly available".to_owned());
+        }
         vm.nics.retired.clear();
         vm.snapshots = Snapshots {
             entries: old.snapshots.entries.clone(),
@@ -203,7 +210,7 @@ impl Plan<'_> {
             ..old.clone()
         };
         let volume = &mut record.volume;
-        (volume.deleting, volume.trash_item) = (false, None);
+        (volume.deleting, volume.trash_item, volume.moving) = (false, None, None);
         volume.restore = Some(source(item, old.id.as_uuid(), Uuid::now_v7()));
         // A VM's own volume is deleted in a later epoch than the recorded one.
         volume.epoch += 2;
@@ -258,7 +265,15 @@ impl Plan<'_> {
                     .as_ref()
                     .is_some_and(|known| known.value.operation.is_some_and(|last| last.id > item));
             let is_free = known.is_some_and(|known| {
-                known.value.volume.holder == Holder::Nobody && !known.value.volume.deleting
+                known.value.volume.holder == Holder::Nobody
+                    && !known.value.volume.deleting
+                    && known.value.volume.moving.is_none()
+                    && known
+                        .value
+                        .volume
+                        .node
+                        .as_deref()
+                        .is_none_or(|node| node == vm.placed.node.as_str())
             });
             let attached = match restored.get(&held.id) {
                 Some(record) => Some(VmVolume {
@@ -276,7 +291,7 @@ impl Plan<'_> {
                     ));
                 }
                 None => {
-                    self.notes.push(format!("the volume `{}` is deleted or in use, so the VM and its snapshots no longer include it", held.name));
+                    self.notes.push(format!("the volume `{}` is deleted or in use or has moved, so the VM and its snapshots no longer include it", held.name));
                     None
                 }
             };
@@ -434,7 +449,7 @@ impl Plan<'_> {
                 let limit: Resources = room.each_max(alloc.total());
                 vm.into_iter().for_each(|vm| alloc.restore(vm.id, vm.claim()));
                 for record in volumes.values().filter(|record| !record.volume.class.is_shared()) {
-                    alloc.restore_volume(record.id, record.volume.size_bytes);
+                    alloc.set_volume(record.volume.pool.as_deref(), record.id, record.volume.size_bytes);
                 }
                 fits = alloc.total().fits_in(limit);
             })
@@ -461,6 +476,12 @@ impl Plan<'_> {
                     &format!("move it with `hearth vm migrate {name} --to {node}`"),
                 ));
             }
+            if vm.boot_volume().is_some() != old.boot_volume().is_some() {
+                return Err(refused(
+                    format!("the root disk of VM `{name}` has moved to other storage since"),
+                    "restore a copy with `--name`",
+                ));
+            }
             vm.disks.restore = Some(source(item, old.id.as_uuid(), replaced));
             // Another instance id would make cloud-init run again.
             (vm.inherited, vm.updates.guest_data_revision) =
@@ -481,6 +502,16 @@ impl Plan<'_> {
                 )
             })?;
             let mut record = before.value.clone();
+            if record.volume.location() != old.volume.location() {
+                return Err(refused(
+                    format!(
+                        "the data is in {}, and the volume `{}` is not",
+                        old.volume.location(),
+                        record.name
+                    ),
+                    "bring it back with `hearth volume move` or `hearth vm migrate`, or restore a copy with `--name`",
+                ));
+            }
             record.volume.restore = Some(source(item, old.id.as_uuid(), replaced));
             match record.volume.holder {
                 Holder::Vm {

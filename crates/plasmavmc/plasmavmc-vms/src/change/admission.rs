@@ -3,6 +3,7 @@
 use chainfire_client::Compare;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::ProjectId;
+use plasmavmc_core::Holder;
 use plasmavmc_core::Phase;
 use plasmavmc_core::admission::{Activity, Verdict, admit, admit_behind};
 use plasmavmc_store::activity::Busy;
@@ -129,6 +130,25 @@ impl Admission {
             if ids.contains(&record.id) {
                 // The creation of a copy rewrites its source.
                 self.guards.push(volume_guard(&stored));
+                let volume = &record.volume;
+                self.current.extend(
+                    volume
+                        .moving
+                        .iter()
+                        .map(|moving| Busy::new(&name, Activity::Move, moving.id.parse().ok())),
+                );
+                // A node is creating or restoring it, or its guest has not released it.
+                let is_unsettled =
+                    volume.keeper().is_some() || matches!(volume.holder, Holder::Vm { leaving: true, .. });
+                if self.requested == Activity::Move && is_unsettled && !volume.deleting {
+                    self.current.push(match &volume.trouble {
+                        None => Busy::new(&name, Activity::Update, operation),
+                        Some(error) => Busy {
+                            message: format!("{name} is not ready: {error}"),
+                            ..Busy::new(&name, Activity::Stalled, operation)
+                        },
+                    });
+                }
                 self.current.extend(
                     record
                         .volume
@@ -188,6 +208,18 @@ impl Admission {
             let table = if busy.is_queued { admit_behind } else { admit };
             table(busy.activity, self.requested) == verdict
         })
+    }
+
+    /// Queues an attachment whose volume must first move to the VM's node.
+    pub(super) fn wait_for_move(&mut self, subject: &Subject) {
+        if let Some(node) =
+            crate::disk_move::needed_on(subject).filter(|_| self.requested == Activity::Attach)
+        {
+            self.current.push(Busy {
+                message: format!("the volume must first move to node {node}"),
+                ..Busy::new("", Activity::Move, None)
+            });
+        }
     }
 
     /// The first activity that gives `verdict`.

@@ -2,15 +2,18 @@
 
 use hearth_service::error::ApiError;
 use plasmavmc_client::snapshots::{VmClone, VmSnapshotCreate};
+use plasmavmc_client::storage::{DiskMove, VolumeConfig};
 use plasmavmc_client::trash::TrashRestore;
-use plasmavmc_client::types::{VmMigrate, VolumeCreate};
+use plasmavmc_client::types::VmMigrate;
 use plasmavmc_client::update::VmUpdate;
 use serde::{Deserialize, Serialize};
 
 use super::{Context, Planned, Subject, SubjectIds};
+use crate::disk_move;
 use crate::idempotency::{IdempotencyKey, Once};
 use crate::nic::{self, NicChange};
 use crate::power_actions::{self, PowerAction};
+use crate::replication::{self, ReplicationAction};
 use crate::volume::{self, VolumeAction};
 use crate::{Scope, cdrom, clone, migrate, snapshot, trash, update, vm, volume_create};
 
@@ -32,7 +35,10 @@ pub enum Change {
     Rollback(String),
     Clone(VmClone),
     Volume(VolumeAction),
-    CreateVolume(VolumeCreate),
+    CreateVolume(VolumeConfig),
+    MoveVolume(DiskMove),
+    MoveRoot(DiskMove),
+    Replication(ReplicationAction),
     /// Swaps the present disks with those of a trash item.
     Overwrite {
         item: String,
@@ -53,13 +59,18 @@ impl Change {
             // Whoever chooses what boots can read the disk.
             Self::Power(PowerAction::Rescue(_)) | Self::Clone(_) => "vmc.vm.create",
             Self::Overwrite { ids, .. } if ids.vm.is_none() => "vmc.volume.upload",
-            Self::Update(_) | Self::Cdrom { .. } | Self::Nic(_) | Self::Overwrite { .. } => "vmc.vm.update",
+            Self::Update(_)
+            | Self::Cdrom { .. }
+            | Self::Nic(_)
+            | Self::MoveRoot(_)
+            | Self::Replication(_)
+            | Self::Overwrite { .. } => "vmc.vm.update",
             Self::CreateSnapshot(_) => "vmc.snapshot.create",
             Self::DeleteSnapshot(_) => "vmc.snapshot.delete",
             Self::Rollback(_) => "vmc.snapshot.rollback",
             Self::Volume(VolumeAction::Attach(_)) => "vmc.volume.attach",
             Self::Volume(VolumeAction::Detach) => "vmc.volume.detach",
-            Self::Volume(VolumeAction::Resize(_)) => "vmc.volume.resize",
+            Self::Volume(VolumeAction::Resize(_)) | Self::MoveVolume(_) => "vmc.volume.resize",
             Self::Volume(VolumeAction::Delete { .. }) => "vmc.volume.delete",
             Self::CreateVolume(_) => "vmc.volume.create",
         }
@@ -99,6 +110,9 @@ impl Change {
                 VolumeAction::Delete { purge: true } => scope.once(key, "purge_volume", &name),
                 VolumeAction::Delete { purge: false } => scope.once(key, "delete_volume", &name),
             },
+            Self::MoveVolume(to) => scope.once(key, "move_volume", &(name, to)),
+            Self::MoveRoot(to) => scope.once(key, "move_root_disk", &(name, to)),
+            Self::Replication(action) => scope.once(key, "change_replication", &(name, action)),
             Self::CreateVolume(request) => scope.once(key, "create_volume", request),
             Self::Overwrite { item, request, .. } => scope.once(key, "restore_trash_item", &(item, request)),
         }
@@ -112,7 +126,7 @@ impl Change {
         let mut ids = SubjectIds::default();
         let (vm, volume) = match self {
             Self::Volume(VolumeAction::Attach(vm)) => (Some(vm.as_str()), Some(name)),
-            Self::Volume(_) => (None, Some(name)),
+            Self::Volume(_) | Self::MoveVolume(_) => (None, Some(name)),
             Self::CreateVolume(request) => (None, request.source.as_deref()),
             Self::Overwrite { ids, .. } => {
                 return Ok((
@@ -147,6 +161,9 @@ impl Change {
             Self::Rollback(name) => snapshot::plan_rollback(cx, subject.vm()?, name).await,
             Self::Clone(request) => clone::plan(cx, subject.vm()?, request).await,
             Self::Volume(action) => volume::plan(cx, subject, action).await,
+            Self::MoveVolume(to) => disk_move::plan_volume(cx, subject, to).await,
+            Self::MoveRoot(to) => disk_move::plan_root(cx, subject.vm()?, to).await,
+            Self::Replication(action) => replication::plan(cx, subject.vm()?, action).await,
             Self::CreateVolume(request) => volume_create::plan(cx, subject, request).await,
             Self::Overwrite { item, ids, .. } => trash::plan_overwrite(cx, item, *ids).await,
         }

@@ -79,7 +79,8 @@ async fn submit(
             let stored = once.keep(&planned.response, present.guards()).await?;
             return Ok(stored.then_some(planned.response));
         };
-        let admission = Admission::decide(store, &present, &earlier, planned.activity).await?;
+        let mut admission = Admission::decide(store, &present, &earlier, planned.activity).await?;
+        admission.wait_for_move(&present);
         admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
         let (mut write_set, is_queued) = match admission.first(Verdict::Queue) {
             Some(obstacle) => (
@@ -115,13 +116,14 @@ async fn apply(
     mut extra: WriteSet,
 ) -> Result<bool, ApiError> {
     if let (Some(vm), Some(operation)) = (&subject.vm, &planned.operation)
-        && vm.record.value.migration.is_some()
-        && admission.supersedes(Activity::Migrate)
+        && ((vm.record.value.migration.is_some() && admission.supersedes(Activity::Migrate))
+            || (vm.record.value.disks.moving.is_some() && admission.supersedes(Activity::Move)))
     {
         let why = format!("superseded by `{}`", operation.kind.as_str());
         app.store()
             .give_up_migration(&vm.record, &why, None, now_ms())
             .await?;
+        app.store().abort_move_of(&vm.record.value, &why).await?;
         return Ok(false);
     }
     extra.guards.extend(admission.guards);

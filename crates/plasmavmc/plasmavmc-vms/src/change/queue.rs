@@ -225,6 +225,9 @@ pub async fn run(job: &Job) -> Result<Option<Success>, ApiError> {
         caller: None,
         id: record.id,
     };
+    if request.activity == Activity::Attach {
+        crate::disk_move::bring_to_vm(job, &cx, request.ids).await?;
+    }
     retry("starting a queued request", || async {
         let extra = WriteSet {
             guards: job.guards().await?,
@@ -245,6 +248,7 @@ pub async fn run(job: &Job) -> Result<Option<Success>, ApiError> {
                 .splice(..0, queued.value.steps.into_iter().take(1));
         }
         let mut admission = Admission::decide(store, &subject, &[], planned.activity).await?;
+        admission.wait_for_move(&subject);
         // A hold that did not refuse the request belongs to a later restore, which waits for it.
         admission
             .current

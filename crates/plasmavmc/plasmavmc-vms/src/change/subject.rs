@@ -35,7 +35,7 @@ impl Subject {
 
     /// Reads the records, and replaces them with those that the `planned` changes will write.
     #[hearth_service::boxed]
-    pub(super) async fn read(
+    pub(crate) async fn read(
         store: &Store,
         project: ProjectId,
         ids: SubjectIds,

@@ -1,4 +1,4 @@
-//! Cancelling an operation: a job, or a migration.
+//! Cancelling an operation: a job, a migration or a disk move.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef, Role};
@@ -66,6 +66,18 @@ async fn try_cancel(store: &Store, ctx: &OpContext, operation: &OperationRecord)
     if !operation.is_open() {
         return Err(precondition(format!("operation {id} has already ended"))
             .hint("`hearth op show` shows its result"));
+    }
+    if let Some(target) = &operation.volume
+        && let Some(volume) = store.volume(project, target.id).await?
+        && volume
+            .value
+            .volume
+            .moving
+            .as_ref()
+            .is_some_and(|moving| moving.id == id.to_string())
+    {
+        ctx.check("vmc.volume.resize", &resource)?;
+        return Ok(store.abort_move(&volume, &reason).await?);
     }
     let vm = store.vm(project, operation.vm).await?.map(|view| view.record);
     let Some(vm) = vm.filter(|vm| {

@@ -48,6 +48,10 @@ enum Merge {
 }
 
 impl Snapshots {
+    pub(in crate::vm) const fn is_merging(&self) -> bool {
+        self.reclaim.merge.is_some()
+    }
+
     /// `until`, or earlier while a merge needs polling.
     pub(in crate::vm) fn wake_at(&self, until: Instant) -> Instant {
         match self.reclaim.merge {

@@ -93,6 +93,7 @@ impl Restore<'_> {
 
     async fn apply(&self, repositories: &Repositories) -> Result<(), ApiError> {
         let store = self.store;
+        store.abort_all_moves(INTERRUPTED).await?;
         if store
             .get::<RestoreRecord>(KEY)
             .await?
@@ -195,6 +196,7 @@ impl Restore<'_> {
                 *node = own.to_string();
             }
         }
+        volume.pool.take_if(|_| self.is_on_other_hardware());
         if let Some(first) = self
             .handover
             .drill_node
@@ -234,7 +236,9 @@ impl Restore<'_> {
             let (id, size_bytes) = (record.id, record.volume.size_bytes);
             writes.extend(
                 self.store
-                    .claiming(&parse_name(node)?, |alloc| alloc.restore_volume(id, size_bytes))
+                    .claiming(&parse_name(node)?, |alloc| {
+                        alloc.set_volume(record.volume.pool.as_deref(), id, size_bytes)
+                    })
                     .await?
                     .writes,
             );
@@ -334,10 +338,23 @@ impl Restore<'_> {
             .ok_or_else(contended)
     }
 
+    /// Whether the nodes lack the original ones' storage pools and replicas.
+    const fn is_on_other_hardware(&self) -> bool {
+        self.move_to.is_some() || self.handover.drill_node.is_some()
+    }
+
     /// Gives up a migration, and moves the VM if one node takes over all. The sweep frees its old claims.
     async fn place(&self, before: &VmRecord, vm: &mut VmRecord) -> Result<WriteSet, ApiError> {
         let mut write_set = WriteSet::default();
         let mut left = vec![before.placed.node.clone()];
+        if self.is_on_other_hardware() {
+            vm.volumes.iter_mut().for_each(|volume| volume.pool = None);
+            if let Some(replication) = vm.disks.replication.take() {
+                write_set.writes.push(replication.delete()?);
+                vm.ha = false;
+            }
+        }
+        vm.disks.promoted = None;
         if let Some(migration) = vm.migration.take() {
             vm.spent_epoch = vm.spent_epoch.max(migration.way.epoch);
             left.push(migration.to);
@@ -345,7 +362,7 @@ impl Restore<'_> {
         if let Some(own) = self.move_to.as_ref().filter(|own| **own != before.placed.node) {
             (vm.placed.node, vm.placed.epoch) = (own.clone(), vm.next_epoch());
             let (basis, claim) = (self.store.basis(vm.project_id, &vm.groups).await?, vm.claim());
-            write_set = regrouped(before, &basis, own)?.and(
+            write_set = write_set.and(regrouped(before, &basis, own)?).and(
                 self.store
                     .claiming(own, |alloc| alloc.restore(before.id, claim))
                     .await?,

@@ -315,6 +315,26 @@ impl LayeredDisk {
         Ok(files)
     }
 
+    /// Copies the image's data into the layers that lie on it, which nobody has open, so that the disk can be a volume.
+    ///
+    /// # Errors
+    /// When a layer is damaged or cannot be written.
+    pub async fn absorb_image(&self) -> Result<(), HypervisorError> {
+        let mut paths: Vec<_> = self.layers()?.iter().map(|layer| self.path(layer)).collect();
+        paths.push(self.active.clone());
+        for path in paths {
+            if matches!(Header::read(&path)?.backing, Backing::Image { .. }) {
+                qemu_img(
+                    &rebase_args(&path, &Backing::None, &["-t", "writeback"]),
+                    MERGE_LIMIT,
+                )
+                .await?;
+                flush(&path).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Points layers that were copied from another node at this node's copy of the image.
     ///
     /// # Errors

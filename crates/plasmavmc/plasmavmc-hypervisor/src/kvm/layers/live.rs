@@ -100,7 +100,7 @@ struct Pivot {
     node: String,
 }
 
-pub(super) fn disk_name(volume: Option<&DiskId>) -> String {
+pub(in crate::kvm) fn disk_name(volume: Option<&DiskId>) -> String {
     volume.map_or_else(|| ROOT.to_owned(), node_name)
 }
 

@@ -27,6 +27,7 @@ mod merge;
 mod nodes;
 mod pin;
 mod plan;
+mod relocate;
 mod tree;
 
 use std::path::{Path, PathBuf};
@@ -37,8 +38,10 @@ pub use graph::blockdev;
 pub(super) use graph::{DISK_CACHES_MIB, counter};
 use header::{Backing, Header};
 pub use live::LiveLayers;
+pub(super) use live::disk_name;
 pub use pin::Pin;
 pub use plan::largest_layer_bytes;
+pub(super) use relocate::RELOCATE;
 pub use tree::{LayerName, MAX_DEPTH, Step, Tree};
 
 /// The files that a disk is read from.

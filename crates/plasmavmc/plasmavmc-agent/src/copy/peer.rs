@@ -37,24 +37,32 @@ pub(crate) async fn connect(
     let name = ServerName::try_from(NAME).map_err(io::Error::other)?;
     let stream = TlsConnector::from(Arc::new(config)).connect(name, tcp).await?;
     let certificates = stream.get_ref().1.peer_certificates();
-    check(identity, certificates, expected)?;
+    check(identity, certificates, &[expected.to_owned()])?;
     Ok(stream.into())
 }
 
 /// Performs the TLS handshake on an accepted connection.
 ///
 /// # Errors
-/// If the peer is not `expected`.
-pub(crate) async fn accept(tcp: TcpStream, identity: &Identity, expected: &str) -> io::Result<PeerStream> {
+/// If the peer is none of `expected`. Otherwise it is returned too.
+pub(crate) async fn accept(
+    tcp: TcpStream,
+    identity: &Identity,
+    expected: &[String],
+) -> io::Result<(PeerStream, String)> {
     tcp.set_nodelay(true)?;
     let mut config = (*identity.server_config(ClientAuth::Required)).clone();
     config.alpn_protocols = vec![PROTOCOL.to_vec()];
     let stream = TlsAcceptor::from(Arc::new(config)).accept(tcp).await?;
-    check(identity, stream.get_ref().1.peer_certificates(), expected)?;
-    Ok(stream.into())
+    let peer = check(identity, stream.get_ref().1.peer_certificates(), expected)?;
+    Ok((stream.into(), peer))
 }
 
-fn check(identity: &Identity, certificates: Option<&[CertificateDer<'_>]>, expected: &str) -> io::Result<()> {
+fn check(
+    identity: &Identity,
+    certificates: Option<&[CertificateDer<'_>]>,
+    expected: &[String],
+) -> io::Result<String> {
     let certificate = certificates.and_then(|certificates| certificates.first());
     if certificate.is_some_and(|certificate| identity.refuses(&PeerNames::of(certificate))) {
         let text = "the peer was removed from the cluster";
@@ -63,10 +71,10 @@ fn check(identity: &Identity, certificates: Option<&[CertificateDer<'_>]>, expec
     let peer = certificate.and_then(peer_identity);
     let ours = identity.own().trust_domain;
     match peer {
-        Some(peer) if peer.path == expected && peer.trust_domain == ours => Ok(()),
+        Some(peer) if expected.contains(&peer.path) && peer.trust_domain == ours => Ok(peer.path),
         other => {
             let found = other.map_or_else(|| "an unknown identity".to_owned(), |peer| peer.path);
-            let text = format!("the peer is `{found}`, not `{expected}`");
+            let text = format!("the peer is `{found}`, not `{}`", expected.join("` or `"));
             Err(io::Error::new(io::ErrorKind::PermissionDenied, text))
         }
     }
@@ -115,7 +123,7 @@ mod tests {
         let exchange = async |from: &Identity, to_expects: &str, from_expects: &str| {
             let waits = async {
                 let (tcp, _) = listener.accept().await?;
-                let mut stream = accept(tcp, &b, to_expects).await?;
+                let (mut stream, _) = accept(tcp, &b, &[to_expects.to_owned()]).await?;
                 let mut heard = [0; 5];
                 stream.read_exact(&mut heard).await?;
                 stream.write_all(&heard).await?;

@@ -1,4 +1,4 @@
-//! The files that a migration copies: snapshot layers and firmware state, and for a stopped VM also its active layer.
+//! The files that a migration or a move copies: snapshot layers, firmware state, and the active layer unless a guest has it open.
 //!
 //! They are sent in the order of the [`Manifest`]. Each is a series of extents (offset, length, bytes) that ends with an empty
 //! one at the file's length. Zeros are left out. Nothing on the target counts until the arrival is journaled, and an
@@ -6,7 +6,6 @@
 
 use std::io::{self, SeekFrom};
 use std::path::{Component, Path, PathBuf};
-use std::time::Duration;
 
 use plasmavmc_hypervisor::kvm::layers::{Chain, LayerName, LayeredDisk};
 use plasmavmc_hypervisor::kvm::{state_files, volume_file};
@@ -16,13 +15,12 @@ use tokio::fs::{DirBuilder, File};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncSeekExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 
+use super::{PROGRESS_INTERVAL, Report, STALL_TIMEOUT};
 use crate::error::MigrationError;
 
 const EXTENT_BYTES: usize = 1 << 20;
 /// The target syncs after this many bytes, so that the last sync is short.
 const SYNC_BYTES: usize = 256 << 20;
-const STALL_TIMEOUT: Duration = Duration::from_secs(120);
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 type Reader<'a> = &'a mut (dyn AsyncRead + Send + Unpin);
 type Writer<'a> = &'a mut (dyn AsyncWrite + Send + Unpin);
@@ -35,6 +33,9 @@ pub(crate) struct Manifest {
     state_files: Vec<String>,
     /// For a live migration: the layer below the active one, and the size of the disk.
     parent: Option<(String, u64)>,
+    /// For the mirror of a disk without frozen layers: its size.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    blank_bytes: Option<u64>,
     /// On the source of a live migration: what is sent in the place of an active layer that has no backing file.
     #[serde(skip)]
     empty_active: Option<Vec<u8>>,
@@ -46,7 +47,7 @@ impl Manifest {
     ///
     /// QEMU mirrors only what the active layer holds, so the target's must lie on the same chain. By default it lies on the VM's
     /// image, which is wrong for a restored disk.
-    pub(super) async fn of_running(root: &LayeredDisk) -> Result<Option<Self>, MigrationError> {
+    pub(crate) async fn of_running(root: &LayeredDisk) -> Result<Option<Self>, MigrationError> {
         let mut manifest = Self {
             files: root.frozen_files()?,
             state_files: state_file_names(root),
@@ -67,7 +68,44 @@ impl Manifest {
         Ok(Some(manifest).filter(|manifest| !manifest.files.is_empty() || !manifest.state_files.is_empty()))
     }
 
-    pub(super) fn of_stopped(root: &LayeredDisk) -> Result<Self, HypervisorError> {
+    /// The files of a disk that is to be a volume. The active layer of an open one is left to a mirror.
+    pub(crate) fn of_volume(disk: &LayeredDisk, is_open: bool) -> Result<Self, HypervisorError> {
+        let (chain, mut manifest) = (
+            Chain::read(&disk.active)?,
+            Self {
+                files: disk.frozen_files()?,
+                ..Self::default()
+            },
+        );
+        match chain.frozen.first() {
+            _ if !is_open => manifest.files.extend(disk.active.file_name().map(PathBuf::from)),
+            Some(layer) => manifest.parent = Some((layer.to_string(), chain.size_bytes)),
+            None => manifest.blank_bytes = Some(chain.size_bytes),
+        }
+        Ok(manifest)
+    }
+
+    pub(crate) const fn needs_mirror(&self) -> bool {
+        self.parent.is_some() || self.blank_bytes.is_some()
+    }
+
+    /// Sends and receives on this node.
+    pub(crate) async fn copy(
+        &self,
+        from: &LayeredDisk,
+        to: &LayeredDisk,
+        image: Option<&DiskSpec>,
+        progress: Report<'_>,
+    ) -> Result<u64, MigrationError> {
+        let (mut writer, mut reader) = tokio::io::duplex(2 * EXTENT_BYTES);
+        Ok(tokio::try_join!(
+            self.send(from, &mut writer, progress),
+            self.receive(to, image, &mut reader)
+        )?
+        .0)
+    }
+
+    pub(crate) fn of_stopped(root: &LayeredDisk) -> Result<Self, HypervisorError> {
         let mut files = root.frozen_files()?;
         // A VM that has never run, or boots from a volume, has none.
         files.extend(
@@ -84,11 +122,11 @@ impl Manifest {
     }
 
     /// Sends the files and returns their total length. `progress` gets the bytes done and the bytes left.
-    pub(super) async fn send(
+    pub(crate) async fn send(
         &self,
         root: &LayeredDisk,
         to: Writer<'_>,
-        progress: &(dyn Fn(u64, u64) + Sync),
+        progress: Report<'_>,
     ) -> Result<u64, MigrationError> {
         let mut paths: Vec<PathBuf> = self.files.iter().map(|name| root.dir().join(name)).collect();
         paths.retain(|path| self.empty_active.is_none() || *path != root.active);
@@ -105,7 +143,7 @@ impl Manifest {
             loop {
                 let read = file.read(&mut buffer).await.map_err(failed("read", path))?;
                 let bytes = buffer.get(..read).unwrap_or_default();
-                if read == 0 || bytes.iter().any(|byte| *byte != 0) {
+                if read == 0 || !bytes.chunks(4096).all(|page| [0; 4096].starts_with(page)) {
                     write_extent(to, offset, bytes).await?;
                 }
                 if read == 0 {
@@ -136,7 +174,7 @@ impl Manifest {
     }
 
     /// Receives the files durably and makes them the VM's disk. `image` is this node's base of a root disk.
-    pub(super) async fn receive(
+    pub(crate) async fn receive(
         &self,
         root: &LayeredDisk,
         image: Option<&DiskSpec>,
@@ -165,6 +203,9 @@ impl Manifest {
         }
         if let Some(disk) = image.filter(|disk| disk.base().is_some()) {
             root.adopt_copied(&disk.image, disk.format).await?;
+        }
+        if let Some(size_bytes) = self.blank_bytes {
+            volume_file::make(&root.active, size_bytes, None).await?;
         }
         if let Some((parent, size_bytes)) = &self.parent {
             let parent = LayerName::parse(parent).ok_or_else(|| invalid("a layer's name is invalid"))?;

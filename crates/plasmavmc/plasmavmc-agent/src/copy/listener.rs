@@ -1,0 +1,200 @@
+//! The port on which other agents reach this one. It is open only while a guest, a volume or a replica is expected, and gives each
+//! connection to the one that its first message names.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use hearth_service::tasks::{Kind, chain};
+use hearth_service::tls::Identity;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::sync::{Mutex, Notify, mpsc};
+
+use super::peer::{self, PeerStream};
+use super::{HELLO_LIMIT, read_message, with_timeout};
+use crate::config::AgentConfig;
+use crate::error::MigrationError;
+use crate::node::Node;
+
+const MAX_HANDSHAKES: usize = 64;
+/// Connections that wait for one listener: a migration opens one for each disk at once.
+const MAX_QUEUED: usize = 16;
+const ACCEPT_PAUSE: std::time::Duration = std::time::Duration::from_millis(100);
+
+/// A connection and its first message.
+type Greeted = (PeerStream, Value);
+
+#[derive(Debug, Default)]
+pub(crate) struct Port {
+    state: Mutex<State>,
+    listener_dropped: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// Set while the port is open.
+    address: Option<SocketAddr>,
+    /// By the peer's identity and the id of the VM or task.
+    expected: BTreeMap<(String, String), mpsc::Sender<Greeted>>,
+}
+
+/// The connections of one node for one VM or task.
+#[derive(Debug)]
+pub(crate) struct Listener {
+    port: Arc<Port>,
+    address: SocketAddr,
+    connections: mpsc::Receiver<Greeted>,
+}
+
+impl Listener {
+    pub(crate) async fn open(node: &Node, peer: &str, id: &str) -> Result<Self, MigrationError> {
+        let identity = node.identity.clone().ok_or(MigrationError::NoIdentity)?;
+        let mut state = node.port.state.lock().await;
+        let address = match state.address {
+            Some(address) => address,
+            None => {
+                let (socket, port) = (bind(&node.config).await?, node.port.clone());
+                let address = *state.address.insert(socket.local_addr()?);
+                node.tasks.spawn("peer port", Kind::Background, async move {
+                    port.serve(socket, &identity).await;
+                    Ok(())
+                });
+                address
+            }
+        };
+        let (sender, connections) = mpsc::channel(MAX_QUEUED);
+        state
+            .expected
+            .insert((format!("node/{peer}"), id.to_owned()), sender);
+        Ok(Self {
+            port: node.port.clone(),
+            address,
+            connections,
+        })
+    }
+
+    pub(crate) fn address(&self) -> String {
+        self.address.to_string()
+    }
+
+    pub(crate) async fn accept<T: DeserializeOwned>(&mut self) -> Result<(PeerStream, T), MigrationError> {
+        let (stream, greeting) = self.connections.recv().await.ok_or(MigrationError::Cancelled)?;
+        Ok((stream, serde_json::from_value(greeting).map_err(io::Error::from)?))
+    }
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        self.connections.close();
+        self.port.listener_dropped.notify_one();
+    }
+}
+
+impl Port {
+    /// Runs until the last listener is dropped.
+    async fn serve(&self, socket: TcpListener, identity: &Identity) {
+        let mut handshakes = FuturesUnordered::new();
+        let unused = async {
+            loop {
+                self.listener_dropped.notified().await;
+                let mut state = self.state.lock().await;
+                state.expected.retain(|_, listener| !listener.is_closed());
+                if state.expected.is_empty() {
+                    return state;
+                }
+            }
+        };
+        tokio::pin!(unused);
+        let mut state = loop {
+            tokio::select! {
+                state = &mut unused => break state,
+                accepted = socket.accept(), if handshakes.len() < MAX_HANDSHAKES => match accepted {
+                    Ok((tcp, _)) => handshakes.push(with_timeout(HELLO_LIMIT, "the handshake", self.route(tcp, identity))),
+                    Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
+                },
+                Some(routed) = handshakes.next() => if let Err(error) = routed {
+                    tracing::warn!(error = %chain(&error), "rejected a connection that no migration, move or replica expects");
+                },
+            }
+        };
+        // Under the lock, so that the next listener can bind the same port.
+        drop(socket);
+        state.address = None;
+    }
+
+    async fn route(&self, tcp: TcpStream, identity: &Identity) -> io::Result<()> {
+        let peers: Vec<String> = self
+            .state
+            .lock()
+            .await
+            .expected
+            .keys()
+            .map(|(peer, _)| peer.clone())
+            .collect();
+        let (mut stream, peer) = peer::accept(tcp, identity, &peers).await?;
+        let greeting: Value = read_message(&mut stream).await?;
+        let id = greeting["task"]
+            .as_str()
+            .or_else(|| greeting["vm_id"].as_str())
+            .unwrap_or_default()
+            .to_owned();
+        let listener = self
+            .state
+            .lock()
+            .await
+            .expected
+            .get(&(peer, id))
+            .cloned()
+            .ok_or(io::ErrorKind::NotFound)?;
+        listener
+            .try_send((stream, greeting))
+            .map_err(|_| io::ErrorKind::ResourceBusy.into())
+    }
+}
+
+/// Listens on `migration_listen`, else on the cluster network, else on the address that reaches the control plane.
+async fn bind(config: &AgentConfig) -> io::Result<TcpListener> {
+    let address = match (config.migration_listen, config.lan) {
+        (Some(address), _) => address,
+        // The first hub may be at a loopback address, which other hosts cannot reach.
+        (None, Some(lan)) => SocketAddr::new(lan.address, 0),
+        (None, None) => SocketAddr::new(own_address(config).await?, 0),
+    };
+    TcpListener::bind(address).await
+}
+
+/// The local address of the route to the first hub. Other agents on this host can reach it too.
+async fn own_address(config: &AgentConfig) -> io::Result<IpAddr> {
+    let hub = config.hubs.first().map_or("", String::as_str);
+    let mut addresses = tokio::net::lookup_host(hub).await?;
+    let hub = addresses.next().ok_or(io::ErrorKind::AddrNotAvailable)?;
+    let any: IpAddr = match hub {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    // No packet is sent: the kernel only selects the route.
+    let socket = UdpSocket::bind((any, 0)).await?;
+    socket.connect(hub).await?;
+    Ok(socket.local_addr()?.ip())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn other_machines_are_waited_for_on_their_link() {
+        let lan = r#", "lan": {"address": "127.0.0.2", "guests": "10.77.0.0", "guests_prefix": 16}"#;
+        for (lan, expected) in [("", "127.0.0.1:"), (lan, "127.0.0.2:")] {
+            let text = format!(r#"{{"node": "a", "hubs": ["127.0.0.1:9"], "resolver": "0.0.0.0:9"{lan}}}"#);
+            let config: AgentConfig = serde_json::from_str(&text).unwrap();
+            let address = bind(&config).await.unwrap().local_addr().unwrap().to_string();
+            assert!(address.starts_with(expected), "{address}");
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! What migrations, disk moves and replication share: connections between agents, the copy of a disk's files, and waiting for
+//! the mirror of its active layer.
+
+pub(crate) mod files;
+pub(crate) mod listener;
+pub(crate) mod peer;
+
+use std::io;
+use std::time::Duration;
+
+use plasmavmc_core::storage::Convergence;
+use plasmavmc_hypervisor::kvm::mirror::Mirrors;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::error::MigrationError;
+use crate::node::Node;
+
+/// Maximum size of a control message.
+const MAX_MESSAGE: usize = 1 << 20;
+/// Timeout for the connection, the TLS handshake and the first message.
+pub(crate) const HELLO_LIMIT: Duration = Duration::from_secs(15);
+/// A peer that neither reads nor writes for this long has stalled.
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(120);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+const MIRROR_POLL: Duration = Duration::from_millis(20);
+
+/// Gets the bytes done and the bytes left.
+pub(crate) type Report<'a> = &'a (dyn Fn(u64, u64) + Sync);
+
+pub(crate) async fn with_timeout<T, E>(
+    limit: Duration,
+    what: &'static str,
+    work: impl Future<Output = Result<T, E>>,
+) -> Result<T, MigrationError>
+where
+    MigrationError: From<E>,
+{
+    Ok(timeout(limit, work)
+        .await
+        .map_err(|_| MigrationError::Timeout(what))??)
+}
+
+pub(crate) async fn write_message(
+    to: &mut (impl AsyncWrite + Unpin),
+    message: &impl Serialize,
+) -> io::Result<()> {
+    let bytes = serde_json::to_vec(message)?;
+    let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
+    to.write_u32(length).await?;
+    to.write_all(&bytes).await?;
+    to.flush().await
+}
+
+pub(crate) async fn read_message<T: DeserializeOwned>(from: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
+    let length = usize::try_from(from.read_u32().await?).map_err(io::Error::other)?;
+    if length > MAX_MESSAGE {
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "a message is too long",
+        ));
+    }
+    let mut bytes = vec![0; length];
+    from.read_exact(&mut bytes).await?;
+    Ok(serde_json::from_slice(&bytes)?)
+}
+
+/// Connects to a [`listener::Listener`] of the node `peer`.
+pub(crate) async fn dial(
+    node: &Node,
+    peer: &str,
+    address: &str,
+    greeting: &impl Serialize,
+) -> Result<peer::PeerStream, MigrationError> {
+    let identity = node.identity.as_ref().ok_or(MigrationError::NoIdentity)?;
+    let address = address
+        .parse()
+        .map_err(|_| MigrationError::Address(address.to_owned()))?;
+    with_timeout(HELLO_LIMIT, "connecting to the other node", async {
+        let mut stream = peer::connect(address, identity, &format!("node/{peer}")).await?;
+        write_message(&mut stream, greeting).await.map(|()| stream)
+    })
+    .await
+}
+
+/// Reports the progress of a copy by QEMU now and then, and fails once it makes none.
+pub(crate) struct Watch<'a> {
+    report: Report<'a>,
+    convergence: Convergence,
+    started: Instant,
+    reported: Instant,
+}
+
+impl<'a> Watch<'a> {
+    pub(crate) fn new(report: Report<'a>) -> Self {
+        Self {
+            report,
+            convergence: Convergence::default(),
+            started: Instant::now(),
+            reported: Instant::now(),
+        }
+    }
+
+    pub(crate) fn sample(&mut self, sent_bytes: u64, left_bytes: u64) -> Result<(), MigrationError> {
+        if self.reported.elapsed() >= PROGRESS_INTERVAL {
+            self.reported = Instant::now();
+            (self.report)(sent_bytes, left_bytes);
+        }
+        Ok(self
+            .convergence
+            .observe(self.started.elapsed().as_secs() * 1000, sent_bytes, left_bytes)?)
+    }
+}
+
+/// Returns the bytes copied once all mirrors have caught up.
+pub(crate) async fn mirrored(mirrors: &mut dyn Mirrors, report: Report<'_>) -> Result<u64, MigrationError> {
+    let mut watch = Watch::new(report);
+    loop {
+        let progress = mirrors.progress().await?;
+        if progress.is_ready {
+            return Ok(progress.sent_bytes);
+        }
+        watch.sample(progress.sent_bytes, progress.left_bytes)?;
+        sleep(MIRROR_POLL).await;
+    }
+}

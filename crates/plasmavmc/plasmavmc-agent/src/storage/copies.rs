@@ -1,0 +1,186 @@
+//! Makes room for a new copy of a volume, fills it from a disk of this node, and discards a copy that is left over.
+
+use std::path::Path;
+
+use hearth_service::fs::write_atomic;
+use plasmavmc_client::agent::{DiscardCopy, Volume, VolumeCopy};
+use plasmavmc_client::trash::TrashReason;
+use plasmavmc_core::fence::OpenRefused;
+use plasmavmc_hypervisor::kvm::layers::{self, LayeredDisk};
+use plasmavmc_hypervisor::kvm::volume_file;
+use plasmavmc_hypervisor::rbd::RbdImage;
+use plasmavmc_hypervisor::space::Reserve;
+use plasmavmc_hypervisor::{DiskSpec, ImageFormat, VolumeDisk};
+
+use crate::ceph::CephError;
+use crate::copy::Report;
+use crate::copy::files::Manifest;
+use crate::error::{MigrationError, VmError};
+use crate::node::Node;
+use crate::trash::{self, Disposal};
+use crate::volumes::{INCOMING, Ready, VolumeError};
+
+/// The RBD snapshot that an image is read from.
+const SNAPSHOT: &str = "move";
+
+pub(super) fn volume(copy: &VolumeCopy) -> Volume {
+    Volume {
+        volume_id: copy.volume_id.clone(),
+        class: copy.class.clone(),
+        pool: copy.pool.clone(),
+        epoch: copy.epoch,
+        size_bytes: copy.size_bytes,
+        exists: true,
+        ..Volume::default()
+    }
+}
+
+pub(crate) fn layered(disk: &VolumeDisk) -> LayeredDisk {
+    LayeredDisk {
+        volume: Some(disk.id.clone()),
+        active: disk.path.clone(),
+    }
+}
+
+pub(super) async fn discard(node: &Node, order: &DiscardCopy) -> Result<(), VolumeError> {
+    let Some(copy) = &order.copy else { return Ok(()) };
+    let _lock = node.storage.lock(&copy.volume_id).await;
+    discard_locked(node, copy, &order.trash_item).await
+}
+
+async fn discard_locked(node: &Node, copy: &VolumeCopy, trash_item: &str) -> Result<(), VolumeError> {
+    let disposal = match trash_item {
+        "" => Disposal::Destroy,
+        item => Disposal::Trash(trash::item_id(item), TrashReason::Superseded),
+    };
+    match Box::pin(node.volumes.retire(&volume(copy), disposal)).await {
+        // A later copy has taken its place.
+        Err(
+            VolumeError::Refused(OpenRefused::Stale { .. })
+            | VolumeError::Ceph(CephError::Refused(OpenRefused::Stale { .. })),
+        ) => Ok(()),
+        retired => retired,
+    }
+}
+
+/// Retires what is in a new copy's place. Data that no order accounts for is kept in the trash. Needs the volume's lock.
+pub(super) async fn clear(node: &Node, new: &Volume) -> Result<(), VolumeError> {
+    let mut orders = node.storage.discard_orders();
+    orders.sort_by_key(|order| order.copy.as_ref().map(|copy| copy.epoch));
+    for order in orders {
+        if let Some(old) = order
+            .copy
+            .filter(|old| (&old.volume_id, &old.class, &old.pool) == (&new.volume_id, &new.class, &new.pool))
+        {
+            discard_locked(node, &old, &order.trash_item).await?;
+        }
+    }
+    let is_unfinished = node.volumes.disk(new)?.path.with_file_name(INCOMING).exists();
+    let disposal = if is_unfinished {
+        Disposal::Destroy
+    } else {
+        Disposal::Trash(uuid::Uuid::now_v7(), TrashReason::Replaced)
+    };
+    Box::pin(node.volumes.retire(new, disposal)).await
+}
+
+/// Claims an empty directory for a new copy.
+#[hearth_service::boxed]
+pub(crate) async fn begin(node: &Node, copy: &VolumeCopy) -> Result<Ready, VolumeError> {
+    let (_lock, volume) = (node.storage.lock(&copy.volume_id).await, volume(copy));
+    clear(node, &volume).await?;
+    let target = node.volumes.claim_for_import(&volume).await?;
+    mark(&target.disk, "").map(|()| target)
+}
+
+/// Writes the marker of a new copy. It names the task that has completed the copy, if any.
+pub(super) fn mark(disk: &VolumeDisk, task: &str) -> Result<(), VolumeError> {
+    let path = disk.path.with_file_name(INCOMING);
+    write_atomic(&path, task.as_bytes(), 0o600).map_err(VolumeError::io("write", &path))
+}
+
+/// Runs `work`, unless the storage of a new copy reaches its reserve of free space.
+pub(crate) async fn within_reserve<T>(
+    node: &Node,
+    copies: &[VolumeCopy],
+    work: impl Future<Output = Result<T, VmError>>,
+) -> Result<T, VmError> {
+    let mut reserves = futures::stream::FuturesUnordered::new();
+    for copy in copies {
+        let reserve = Reserve::new(&node.volumes.pool_root(&copy.class, &copy.pool)?);
+        reserves.push(async move { reserve.reached().await });
+    }
+    tokio::select! {
+        result = work => result,
+        Some(error) = futures::StreamExt::next(&mut reserves) => Err(error.into()),
+    }
+}
+
+/// A disk that moves within this node.
+pub(crate) struct Original {
+    pub(crate) files: LayeredDisk,
+    pub(crate) rbd: Option<RbdImage>,
+    /// What a root disk was created from.
+    pub(crate) image: Option<DiskSpec>,
+    /// A guest has it open, and will mirror its active layer.
+    pub(crate) is_open: bool,
+}
+
+impl Original {
+    pub(crate) fn of_volume(disk: VolumeDisk) -> Self {
+        Self {
+            files: layered(&disk),
+            rbd: disk.rbd,
+            image: None,
+            is_open: false,
+        }
+    }
+
+    /// Fills the new copy durably, and returns the length of the files copied.
+    #[hearth_service::boxed]
+    pub(crate) async fn copy_to(
+        &self,
+        to: &VolumeDisk,
+        copy: &VolumeCopy,
+        progress: Report<'_>,
+    ) -> Result<u64, VmError> {
+        match (&self.rbd, &to.rbd) {
+            (None, None) => {
+                let copied = Manifest::of_volume(&self.files, self.is_open)?
+                    .copy(&self.files, &layered(to), self.image.as_ref(), progress)
+                    .await?;
+                // Only then were the headers made to name this node's image.
+                if self.image.as_ref().is_some_and(|image| image.base().is_some()) {
+                    layered(to).absorb_image().await?;
+                }
+                return Ok(copied);
+            }
+            _ if self.is_open => return Err(MigrationError::NotStopped.into()),
+            (Some(image), _) => {
+                let part = to.path.with_extension("part");
+                image.remove_snapshot(SNAPSHOT).await?;
+                image.create_snapshot(SNAPSHOT).await?;
+                let exported = image.export(SNAPSHOT, &part).await;
+                exported.and(image.remove_snapshot(SNAPSHOT).await)?;
+                volume_file::put(&part, &to.path)?;
+                layered(to).create_dir()?;
+            }
+            (None, Some(image)) => {
+                let base = self
+                    .image
+                    .as_ref()
+                    .and_then(|image| Some((image.base()?, image.format)));
+                let mut graph = layers::blockdev("source", &self.files.active, base)?;
+                graph["read-only"] = true.into();
+                image
+                    .create(
+                        copy.size_bytes,
+                        Some((Path::new(&format!("json:{graph}")), ImageFormat::Qcow2)),
+                        copy.epoch,
+                    )
+                    .await?;
+            }
+        }
+        Ok(0)
+    }
+}

@@ -1,0 +1,199 @@
+//! Runs the node's storage tasks (`proto/hearth/agent/v1/storage.proto`), and collects their reports.
+//!
+//! No task is journaled. The control plane repeats them all on a new session, and each can be interrupted anywhere.
+
+pub(crate) mod copies;
+mod move_volume;
+pub(crate) mod replica;
+pub(crate) mod replica_stream;
+mod replica_target;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use hearth_service::tasks::{self, chain};
+use plasmavmc_client::agent::storage_task::Kind;
+use plasmavmc_client::agent::{DiscardCopy, StoragePlan, StorageReport};
+use tokio::sync::watch;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::error::VmError;
+use crate::node::Node;
+
+const FIRST_BACK_OFF: Duration = Duration::from_millis(100);
+const MAX_BACK_OFF: Duration = Duration::from_secs(30);
+
+type Reports = BTreeMap<String, StorageReport>;
+
+#[derive(Debug, Default)]
+pub(crate) struct Storage {
+    tasks: Mutex<BTreeMap<String, (Kind, DropGuard)>>,
+    reports: watch::Sender<Reports>,
+    locked: watch::Sender<BTreeSet<String>>,
+}
+
+/// Excludes other work of this agent on a volume's directories or on a task.
+pub(crate) struct Lock<'a>(&'a Storage, &'a str);
+
+impl Drop for Lock<'_> {
+    fn drop(&mut self) {
+        self.0.locked.send_if_modified(|locked| locked.remove(self.1));
+    }
+}
+
+impl Storage {
+    pub(crate) async fn lock<'a>(&'a self, id: &'a str) -> Lock<'a> {
+        let mut changes = self.locked.subscribe();
+        while !self
+            .locked
+            .send_if_modified(|locked| locked.insert(id.to_owned()))
+        {
+            // It cannot fail while `self` has the sender.
+            let _ = changes.changed().await;
+        }
+        Lock(self, id)
+    }
+
+    /// Changes at once, and whenever a report does.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Reports> {
+        let mut changes = self.reports.subscribe();
+        changes.mark_changed();
+        changes
+    }
+
+    /// The reports that differ from those `sent`, which is brought up to date.
+    pub(crate) fn unsent(&self, sent: &mut Reports) -> Vec<StorageReport> {
+        let before = std::mem::replace(sent, self.reports.borrow().clone());
+        sent.values()
+            .filter(|report| before.get(&report.id) != Some(report))
+            .cloned()
+            .collect()
+    }
+
+    fn discard_orders(&self) -> Vec<DiscardCopy> {
+        let tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        tasks
+            .values()
+            .filter_map(|(kind, _)| match kind {
+                Kind::Discard(order) => Some(order.clone()),
+                _ => None,
+            })
+            .collect()
+    }
+}
+
+/// Holds the report on one task, move or replication, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Reporter {
+    reports: watch::Sender<Reports>,
+    id: String,
+    vm_id: String,
+}
+
+impl Reporter {
+    pub(crate) fn new(node: &Node, id: &str, vm_id: &str) -> Self {
+        Self {
+            reports: node.storage.reports.clone(),
+            id: id.to_owned(),
+            vm_id: vm_id.to_owned(),
+        }
+    }
+
+    pub(crate) fn id(&self) -> &str {
+        &self.id
+    }
+
+    pub(crate) fn put(&self, report: StorageReport) {
+        let report = StorageReport {
+            id: self.id.clone(),
+            vm_id: self.vm_id.clone(),
+            ..report
+        };
+        self.reports
+            .send_if_modified(|reports| reports.insert(self.id.clone(), report.clone()) != Some(report));
+    }
+
+    pub(crate) fn progress(&self, sent_bytes: u64, left_bytes: u64) {
+        self.put(StorageReport {
+            sent_bytes,
+            left_bytes,
+            ..Default::default()
+        });
+    }
+
+    pub(crate) fn fail(&self, error: String) {
+        tracing::warn!(task = self.id, error, "a storage task failed");
+        self.put(StorageReport {
+            error,
+            ..Default::default()
+        });
+    }
+}
+
+impl Drop for Reporter {
+    fn drop(&mut self) {
+        self.reports
+            .send_if_modified(|reports| reports.remove(&self.id).is_some());
+    }
+}
+
+/// Starts the tasks that are new or changed, and cancels those that the plan lacks.
+pub(crate) fn apply(node: &Arc<Node>, plan: StoragePlan) {
+    let wanted: BTreeMap<_, _> = plan
+        .tasks
+        .into_iter()
+        .filter_map(|task| Some((task.id, task.kind?)))
+        .collect();
+    let mut running = node.storage.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+    running.retain(|id, (kind, _)| wanted.get(id) == Some(kind));
+    for (id, kind) in wanted {
+        if running.contains_key(&id) {
+            continue;
+        }
+        let (cancel, shared) = (CancellationToken::new(), node.clone());
+        running.insert(id.clone(), (kind.clone(), cancel.clone().drop_guard()));
+        node.tasks
+            .spawn("storage task", tasks::Kind::Background, async move {
+                tokio::select! {
+                    biased;
+                    () = cancel.cancelled() => {}
+                    () = shared.tasks.stopping() => {}
+                    () = Box::pin(run(&shared, &id, &kind)) => {}
+                }
+                Ok(())
+            });
+    }
+}
+
+/// Never returns, so that the report stays until the task is withdrawn.
+async fn run(node: &Node, id: &str, kind: &Kind) {
+    let _lock = node.storage.lock(id).await;
+    let (reporter, mut back_off) = (Reporter::new(node, id, ""), FIRST_BACK_OFF);
+    loop {
+        match (attempt(node, kind, &reporter).await, kind) {
+            (Ok(()), _) => {
+                break reporter.put(StorageReport {
+                    done: true,
+                    ..Default::default()
+                });
+            }
+            (Err(error), Kind::MoveVolume(_)) => break reporter.fail(chain(&error)),
+            // A guest closes its old copy a moment after the order.
+            (Err(_), Kind::Discard(_)) if back_off < MAX_BACK_OFF => {}
+            (Err(error), _) => reporter.fail(chain(&error)),
+        }
+        tokio::time::sleep(back_off).await;
+        back_off = MAX_BACK_OFF.min(2 * back_off);
+    }
+    std::future::pending().await
+}
+
+async fn attempt(node: &Node, kind: &Kind, reporter: &Reporter) -> Result<(), VmError> {
+    match kind {
+        Kind::Discard(order) => Ok(copies::discard(node, order).await?),
+        Kind::MoveVolume(task) => Box::pin(move_volume::run(node, task, reporter)).await,
+        Kind::KeepReplica(task) => Box::pin(replica_target::serve(node, &task.source, reporter)).await,
+        Kind::DeleteReplica(_) => replica::Replica::new(node, reporter.id())?.delete().await,
+    }
+}

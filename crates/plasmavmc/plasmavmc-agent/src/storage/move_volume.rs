@@ -1,0 +1,91 @@
+//! Copies a detached volume: within this node, to another, or from another.
+
+use plasmavmc_client::agent::{MoveVolume, StorageReport, VolumeCopy};
+use serde::{Deserialize, Serialize};
+use tokio::io::AsyncReadExt;
+
+use super::Reporter;
+use super::copies::{self, Original};
+use crate::copy;
+use crate::copy::files::Manifest;
+use crate::copy::listener::Listener;
+use crate::error::{MigrationError, VmError};
+use crate::node::Node;
+use crate::volumes::INCOMING;
+
+#[derive(Serialize, Deserialize)]
+struct Greeting {
+    task: String,
+    files: Manifest,
+}
+
+pub(super) async fn run(node: &Node, task: &MoveVolume, reporter: &Reporter) -> Result<(), VmError> {
+    let Some(to) = &task.to else {
+        return send(node, task, reporter).await;
+    };
+    let disk = node.volumes.disk(&copies::volume(to))?;
+    // A complete copy may have been reported, and be the only one by now.
+    if std::fs::read(disk.path.with_file_name(INCOMING)).is_ok_and(|task| task == reporter.id().as_bytes()) {
+        return Ok(());
+    }
+    let _target = copies::begin(node, to).await?;
+    copies::within_reserve(
+        node,
+        std::slice::from_ref(to),
+        Box::pin(fill(node, task, to, reporter)),
+    )
+    .await?;
+    node.fail_points.reach("agent.move.copied").await;
+    copies::mark(&disk, reporter.id())?;
+    node.fail_points.reach("agent.move.held").await;
+    Ok(())
+}
+
+async fn fill(node: &Node, task: &MoveVolume, to: &VolumeCopy, reporter: &Reporter) -> Result<(), VmError> {
+    let target = node.volumes.disk(&copies::volume(to))?;
+    if let Some(from) = task.from.as_ref().map(copies::volume) {
+        let _claimed = node.volumes.claim(&from).await?;
+        return Original::of_volume(node.volumes.disk(&from)?)
+            .copy_to(&target, to, &|sent, left| reporter.progress(sent, left))
+            .await
+            .map(drop);
+    }
+    let mut listener = Listener::open(node, &task.peer, reporter.id()).await?;
+    reporter.put(StorageReport {
+        address: listener.address(),
+        ..Default::default()
+    });
+    let (mut stream, greeting) = copy::with_timeout(
+        copy::STALL_TIMEOUT,
+        "waiting for the other node",
+        listener.accept::<Greeting>(),
+    )
+    .await?;
+    Ok(greeting
+        .files
+        .receive(&copies::layered(&target), None, &mut stream)
+        .await?)
+}
+
+async fn send(node: &Node, task: &MoveVolume, reporter: &Reporter) -> Result<(), VmError> {
+    let from = copies::volume(task.from.as_ref().ok_or(MigrationError::Cancelled)?);
+    let _claimed = node.volumes.claim(&from).await?;
+    let disk = copies::layered(&node.volumes.disk(&from)?);
+    let greeting = Greeting {
+        task: reporter.id().to_owned(),
+        files: Manifest::of_volume(&disk, false)?,
+    };
+    let mut stream = copy::dial(node, &task.peer, &task.address, &greeting).await?;
+    match greeting
+        .files
+        .send(&disk, &mut stream, &|sent, left| reporter.progress(sent, left))
+        .await
+    {
+        // The receiver reports the outcome. Closing first could discard what it has not read.
+        Ok(_) | Err(MigrationError::Disconnected) => {
+            let _closed = stream.read_u8().await;
+            Ok(())
+        }
+        Err(error) => Err(error.into()),
+    }
+}

@@ -1,0 +1,272 @@
+//! The files of a replica. Each disk is a layered disk on the file system where a failover needs it.
+//!
+//! ```text
+//!   vms/.replicas/ID/              the root disk and `replica.json`, which has the firmware state; becomes the VM's directory
+//!   POOL/.replicas/ID/VOLUME/      a volume
+//!
+//!   a run writes `next.qcow2` for each disk ─> replica.json, "staged" ─> each becomes the top layer ─> replica.json ─> merges
+//! ```
+//!
+//! The first write of the record commits the run for all disks. Before it the old replica is untouched, and after it only links
+//! and renames are needed, which are repeated after a crash.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use hearth_service::format::Format;
+use hearth_service::fs::{rename_durably, write_atomic};
+use plasmavmc_client::agent::{ReplicaState, VmSpec};
+use plasmavmc_client::trash::ROOT_FILE;
+use plasmavmc_core::fence::Owner;
+use plasmavmc_hypervisor::kvm::layers::{LayerName, LayeredDisk};
+use plasmavmc_hypervisor::kvm::{state_files, volume_file};
+use plasmavmc_hypervisor::{DiskId, MachineId};
+use serde::{Deserialize, Serialize};
+
+use super::copies;
+use super::replica_stream::Run;
+use crate::error::VmError;
+use crate::node::Node;
+use crate::transfer::volumes_of;
+use crate::trash::{self, Disposal, GuestDisk};
+use crate::volumes::{DISK, NOTE, VolumeError, check_layers};
+
+const REPLICAS: &str = ".replicas";
+const RECORD: &str = "replica.json";
+pub(super) const NEXT: &str = "next.qcow2";
+
+/// The last complete run.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Record {
+    pub(super) run: Run,
+    pub(super) sent_bytes: u64,
+    pub(super) duration_ms: u64,
+    /// In hexadecimal, by name.
+    pub(super) state_files: BTreeMap<String, String>,
+    /// Until each `next.qcow2` is in place: the name by which it knows the present top layer.
+    pub(super) staged: Option<LayerName>,
+}
+
+impl Record {
+    pub(super) fn state(&self) -> ReplicaState {
+        ReplicaState {
+            taken_at_ms: self.run.taken_at_ms,
+            generation: self.run.generation,
+            request: self.run.request,
+            disks: self
+                .run
+                .disks
+                .iter()
+                .map(|disk| (disk.name.clone(), disk.pool.clone()))
+                .collect(),
+            state_files: self.state_files.keys().cloned().collect(),
+            sent_bytes: self.sent_bytes,
+            duration_ms: self.duration_ms,
+        }
+    }
+}
+
+/// Its user holds the storage lock of its id.
+pub(crate) struct Replica<'a> {
+    node: &'a Node,
+    id: MachineId,
+    pub(super) home: PathBuf,
+}
+
+fn write_json(path: &Path, value: &impl Serialize) -> Result<(), VolumeError> {
+    serde_json::to_vec(value)
+        .map_err(io::Error::from)
+        .and_then(|bytes| write_atomic(path, &bytes, 0o600))
+        .map_err(VolumeError::io("write", path))
+}
+
+fn remove(path: &Path) -> Result<(), VolumeError> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(VolumeError::io("remove", path)(error)),
+        _ => Ok(()),
+    }
+}
+
+async fn destroy(directory: &Path) -> Result<(), VolumeError> {
+    Box::pin(trash::retire(GuestDisk::Directory(directory), Disposal::Destroy)).await
+}
+
+impl<'a> Replica<'a> {
+    pub(crate) fn new(node: &'a Node, id: &str) -> Result<Self, VmError> {
+        let id = MachineId::try_from(id.to_owned())?;
+        let beside = node
+            .registry
+            .get("")?
+            .root_disk(&id)
+            .ok_or_else(|| VmError::Spec("this node cannot keep replicas".to_owned()))?;
+        Ok(Self {
+            home: beside.dir().with_file_name(REPLICAS).join(id.as_str()),
+            node,
+            id,
+        })
+    }
+
+    pub(crate) fn exists(&self) -> bool {
+        self.home.join(RECORD).exists()
+    }
+
+    pub(super) fn disk(&self, name: &str, pool: &str) -> Result<LayeredDisk, VolumeError> {
+        let directory = match name {
+            ROOT_FILE => self.home.clone(),
+            volume => self
+                .node
+                .volumes
+                .pool_root("local", pool)?
+                .join(REPLICAS)
+                .join(self.id.as_str())
+                .join(DiskId::try_from(volume.to_owned())?.as_str()),
+        };
+        Ok(LayeredDisk {
+            volume: None,
+            active: directory.join(DISK),
+        })
+    }
+
+    /// Its directory in each pool.
+    fn in_pools(&self) -> Vec<PathBuf> {
+        let volumes = &self.node.volumes;
+        volumes
+            .pool_directories()
+            .chain(volumes.directory_of("local"))
+            .map(|root| root.join(REPLICAS).join(self.id.as_str()))
+            .collect()
+    }
+
+    fn volume_directories(&self) -> Vec<PathBuf> {
+        self.in_pools()
+            .iter()
+            .flat_map(fs::read_dir)
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path())
+            .collect()
+    }
+
+    pub(super) fn write(&self, record: &Record) -> Result<(), VolumeError> {
+        self.disk(ROOT_FILE, "")?.create_dir()?;
+        write_json(&self.home.join(RECORD), record)
+    }
+
+    fn read(&self) -> Result<Option<Record>, VolumeError> {
+        let path = self.home.join(RECORD);
+        let read = fs::read(&path).and_then(|bytes| {
+            Format::new("the replica's record", 1).check_json("", "version", &bytes)?;
+            Ok(serde_json::from_slice(&bytes)?)
+        });
+        match read {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            read => read.map_err(VolumeError::io("read", &path)),
+        }
+    }
+
+    /// Finishes a run that was committed, and removes the remains of any other.
+    pub(super) async fn settle(&self) -> Result<Option<Record>, VolumeError> {
+        let (mut record, mut kept) = (self.read()?, Vec::new());
+        if let Some(record) = &mut record {
+            for disk in &record.run.disks {
+                let files = self.disk(&disk.name, &disk.pool)?;
+                let next = files.dir().join(NEXT);
+                if let Some(layer) = record.staged.as_ref().filter(|_| next.exists()) {
+                    let below = files.dir().join(layer.as_str());
+                    if files.active.exists() && !below.exists() {
+                        fs::hard_link(&files.active, &below)
+                            .and_then(|()| fs::File::open(files.dir())?.sync_all())
+                            .map_err(VolumeError::io("link", &below))?;
+                    }
+                    volume_file::put(&next, &files.active)?;
+                    self.node.fail_points.reach("agent.replica.applying").await;
+                }
+                kept.push(files.dir().to_owned());
+            }
+            if record.staged.take().is_some() {
+                self.write(record)?;
+            }
+        }
+        remove(&self.home.join(NEXT))?;
+        if !kept.contains(&self.home) && self.home.exists() {
+            trash::remove_moved_root(&self.home).await?;
+        }
+        for directory in self.volume_directories() {
+            if kept.contains(&directory) {
+                remove(&directory.join(NEXT))?;
+            } else {
+                destroy(&directory).await?;
+            }
+        }
+        Ok(record)
+    }
+
+    /// Whether none of its files is missing.
+    pub(super) fn is_intact(&self, record: &Record) -> bool {
+        record.run.disks.iter().all(|disk| {
+            self.disk(&disk.name, &disk.pool)
+                .and_then(|files| check_layers(&files.active))
+                .is_ok()
+        })
+    }
+
+    pub(super) async fn merge(&self, record: &Record) -> Result<(), VolumeError> {
+        for disk in &record.run.disks {
+            let files = self.disk(&disk.name, &disk.pool)?;
+            while let Some(step) = files.tree()?.next_step() {
+                Box::pin(files.apply(&step)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves the disks into the VM's places. The record goes last, so an interrupted promotion is continued.
+    pub(crate) async fn promote(&self, spec: &VmSpec, vm_directory: &Path) -> Result<(), VmError> {
+        let (node, Some(record)) = (self.node, self.settle().await?) else {
+            return Ok(());
+        };
+        for disk in record.run.disks.iter().filter(|disk| disk.name != ROOT_FILE) {
+            let files = self.disk(&disk.name, &disk.pool)?;
+            let Some(volume) =
+                volumes_of(spec).find(|volume| volume.volume_id == disk.name && volume.class == "local")
+            else {
+                continue;
+            };
+            if !files.active.exists() {
+                continue;
+            }
+            let _lock = node.storage.lock(&volume.volume_id).await;
+            copies::clear(node, volume).await?;
+            // Keeps away the orders to discard earlier copies.
+            write_json(
+                &files.dir().join(NOTE),
+                &Owner {
+                    epoch: volume.epoch,
+                    node: node.config.node.to_string(),
+                },
+            )?;
+            let place = copies::layered(&node.volumes.disk(volume)?);
+            rename_durably(files.dir(), place.dir()).map_err(VolumeError::io("move", files.dir()))?;
+            node.fail_points.reach("agent.replica.promoting").await;
+        }
+        for directory in self.in_pools() {
+            destroy(&directory).await?;
+        }
+        for (name, text) in &record.state_files {
+            let bytes = hex::decode(text)
+                .map_err(|error| VolumeError::io("read", &self.home.join(RECORD))(io::Error::other(error)))?;
+            state_files::write(&self.home, name, &bytes)?;
+        }
+        rename_durably(&self.home, vm_directory).map_err(VolumeError::io("move", &self.home))?;
+        Ok(remove(&vm_directory.join(RECORD))?)
+    }
+
+    pub(super) async fn delete(&self) -> Result<(), VmError> {
+        remove(&self.home.join(RECORD))?;
+        for directory in self.in_pools().iter().chain([&self.home]) {
+            destroy(directory).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,188 @@
+//! Receives the runs of one replica.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt;
+
+use hearth_service::tasks::chain;
+use plasmavmc_client::agent::StorageReport;
+use plasmavmc_hypervisor::export::{DiskReader, Extent};
+use plasmavmc_hypervisor::kvm::layers::{self, LayerName, LayeredDisk};
+use plasmavmc_hypervisor::space::Reserve;
+use plasmavmc_image::Qcow2Writer;
+use tokio::time::{Instant, timeout};
+
+use super::Reporter;
+use super::replica::{NEXT, Record, Replica};
+use super::replica_stream::{Greeting, Message, Mode, Reader, RunDisk, Writer, digest, unexpected};
+use crate::copy::HELLO_LIMIT;
+use crate::copy::listener::Listener;
+use crate::copy::peer::PeerStream;
+use crate::error::VmError;
+use crate::node::Node;
+use crate::trash::blocking;
+use crate::volumes::VolumeError;
+
+/// Data is synced after this many bytes, so that the last sync is short.
+const SYNC_BYTES: u64 = 256 << 20;
+/// Most disks, and most state files, of a run.
+const MAX_FILES: usize = 16;
+
+pub(super) async fn serve(node: &Node, source: &str, reporter: &Reporter) -> Result<(), VmError> {
+    let replica = Replica::new(node, reporter.id())?;
+    let mut listener = Listener::open(node, source, reporter.id()).await?;
+    loop {
+        let last = replica.settle().await?.filter(|last| replica.is_intact(last));
+        reporter.put(StorageReport {
+            address: listener.address(),
+            replica: last.as_ref().map(Record::state),
+            ..Default::default()
+        });
+        if let Some(last) = &last {
+            // The next run tries again, and reports the error.
+            let _ = replica.merge(last).await;
+        }
+        let (mut stream, _) = listener.accept::<Greeting>().await?;
+        let last = last.filter(|last| replica.is_intact(last));
+        let reply = Box::pin(receive(node, &replica, last, &mut stream))
+            .await
+            .map_or_else(|error| Message::Failed(chain(&error)), |()| Message::Commit);
+        // The source reports the outcome. Closing with unread data would discard the reply.
+        if reply.send(&mut stream, &[]).await.is_ok() && matches!(reply, Message::Failed(_)) {
+            let _ = timeout(HELLO_LIMIT, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await;
+        }
+    }
+}
+
+async fn receive(
+    node: &Node,
+    replica: &Replica<'_>,
+    last: Option<Record>,
+    stream: &mut PeerStream,
+) -> Result<(), VmError> {
+    if let Some(last) = &last {
+        replica.merge(last).await?;
+    }
+    let (last, (mut from, mut to)) = (last.map(|last| last.run), tokio::io::split(stream));
+    Message::Has(last.clone()).send(&mut to, &[]).await?;
+    let run = match Message::receive(&mut from).await?.0 {
+        Message::Run(run) if run.disks.len() <= MAX_FILES => run,
+        _ => return Err(unexpected().into()),
+    };
+    let below =
+        LayerName::parse(&format!("layer-{}.qcow2", uuid::Uuid::now_v7().simple())).ok_or_else(unexpected)?;
+    let (started, mut sent_bytes, mut state_files) = (Instant::now(), 0, BTreeMap::new());
+    for disk in &run.disks {
+        if disk.mode != Mode::Full
+            && last
+                .as_ref()
+                .and_then(|last| last.disk(&disk.name, &disk.pool))
+                .is_none()
+        {
+            return Err(unexpected().into());
+        }
+        if disk.mode != Mode::Unchanged {
+            let files = replica.disk(&disk.name, &disk.pool)?;
+            sent_bytes += tokio::try_join!(
+                stage(&files, disk, &below, &mut from),
+                send_digests(&files, disk, &mut to)
+            )?
+            .0;
+            node.fail_points.reach("agent.replica.staged").await;
+        }
+    }
+    loop {
+        match Message::receive(&mut from).await? {
+            (Message::StateFile { name, .. }, bytes) if state_files.len() < MAX_FILES => {
+                state_files.insert(name, hex::encode(bytes))
+            }
+            (Message::Commit, _) => break,
+            _ => return Err(unexpected().into()),
+        };
+    }
+    let duration_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+    replica.write(&Record {
+        run,
+        sent_bytes,
+        duration_ms,
+        state_files,
+        staged: Some(below),
+    })?;
+    node.fail_points.reach("agent.replica.committed").await;
+    Ok(())
+}
+
+async fn send_digests(files: &LayeredDisk, disk: &RunDisk, to: Writer<'_>) -> Result<(), VmError> {
+    if disk.mode != Mode::Compared {
+        return Ok(());
+    }
+    let mut reader = DiskReader::open(layers::blockdev("replica", &files.active, None)?, files.dir()).await?;
+    while let Some((offset, extent)) = reader.next().await? {
+        let message = match extent {
+            Extent::Data(data) => Message::Digest {
+                offset,
+                length: data.len() as u64,
+                sha256: digest(&data),
+            },
+            _ => Message::Skip,
+        };
+        message.send(to, &[]).await?;
+    }
+    Ok(Message::End.send(to, &[]).await?)
+}
+
+/// Writes a disk's next layer durably, and returns the bytes of data in it.
+async fn stage(
+    files: &LayeredDisk,
+    disk: &RunDisk,
+    below: &LayerName,
+    from: Reader<'_>,
+) -> Result<u64, VmError> {
+    files.create_dir()?;
+    let (path, reserve) = (files.dir().join(NEXT), Reserve::new(files.dir()));
+    let failed = || VolumeError::io("write", &path);
+    let file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&path)
+        .map_err(failed())?;
+    let mut writer = file
+        .try_clone()
+        .and_then(|file| Qcow2Writer::new(file, disk.size_bytes))
+        .map_err(failed())?;
+    if disk.mode != Mode::Full {
+        writer = writer.backed_by(below.to_string());
+    }
+    let (file, mut received, mut synced) = (tokio::fs::File::from_std(file), 0, 0);
+    loop {
+        let written = match Message::receive(from).await? {
+            (Message::Data { offset, .. }, data) => {
+                reserve.check(data.len() as u64)?;
+                received += data.len() as u64;
+                blocking(move || writer.write(offset, &data).map(|()| writer)).await
+            }
+            (Message::Zero { offset, length }, _) => {
+                blocking(move || writer.write_zeros(offset, length).map(|()| writer)).await
+            }
+            (Message::Skip, _) => continue,
+            (Message::End, _) => break,
+            _ => return Err(unexpected().into()),
+        };
+        writer = written.map_err(failed())?;
+        if received - synced >= SYNC_BYTES {
+            synced = received;
+            file.sync_data().await.map_err(failed())?;
+        }
+    }
+    let directory = files.dir().to_owned();
+    // Up to the pool's directory, all of which may be new.
+    let finished = blocking(move || {
+        writer.finish()?;
+        directory
+            .ancestors()
+            .take(4)
+            .try_for_each(|path| File::open(path)?.sync_all())
+    });
+    Ok(finished.await.map(|()| received).map_err(failed())?)
+}

@@ -1,0 +1,393 @@
+//! Replicates a VM's local disks on its schedule: an export like a backup's, sent to the replica's node.
+
+use std::os::unix::fs::MetadataExt;
+use std::time::Duration;
+
+use hearth_service::tasks::chain;
+use plasmavmc_client::agent::transfer_item::Kind;
+use plasmavmc_client::agent::{Assignment, ReplicationPlan, StorageReport, TransferItem, TransferRequest};
+use plasmavmc_client::trash::ROOT_FILE;
+use plasmavmc_hypervisor::export::{Checkpoint, DiskReader, Extent};
+use plasmavmc_hypervisor::kvm::state_files;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::disks::Disk;
+use super::{Lease, TransferError, item_volume, out_of_space, volumes_of};
+use crate::copy::peer::PeerStream;
+use crate::copy::{self, HELLO_LIMIT};
+use crate::error::{MigrationError, VmError};
+use crate::node::Node;
+use crate::storage::Reporter;
+use crate::storage::replica_stream::{Greeting, Message, Mode, Run, RunDisk, digest, unexpected};
+use crate::volumes::VolumeError;
+
+/// One cluster of the replica's files.
+const GRANULARITY_BYTES: u32 = 64 << 10;
+const FIRST_BACK_OFF: Duration = Duration::from_secs(1);
+const MAX_BACK_OFF: Duration = Duration::from_secs(300);
+/// A failure is reported once it has happened so often in a row: the other node may only be restarting.
+const QUIET_FAILURES: u32 = 3;
+/// First copies that an agent sends at once. Incremental runs do not wait for them.
+static FIRST_COPIES: Semaphore = Semaphore::const_new(2);
+
+/// What is replicated, and where to. When it changes, a run starts at once.
+#[derive(PartialEq)]
+struct Job {
+    plan: ReplicationPlan,
+    /// The name, the pool and the epoch of each local disk.
+    disks: Vec<(String, String, u64)>,
+}
+
+impl Job {
+    fn of(wanted: &Assignment) -> Option<Self> {
+        let spec = wanted
+            .spec
+            .as_ref()
+            .filter(|_| !wanted.delete && wanted.migrate_in.is_none())?;
+        let root = spec
+            .boot_volume
+            .is_none()
+            .then(|| (ROOT_FILE.to_owned(), String::new(), 0));
+        let volumes = volumes_of(spec)
+            .filter(|volume| volume.class == "local")
+            .map(|volume| (volume.volume_id.clone(), volume.pool.clone(), volume.epoch));
+        Some(Self {
+            plan: wanted.disks.as_ref()?.replication.clone()?,
+            disks: root.into_iter().chain(volumes).collect(),
+        })
+    }
+}
+
+impl From<MigrationError> for TransferError {
+    fn from(error: MigrationError) -> Self {
+        Self::Vm(error.into())
+    }
+}
+
+/// Runs until the VM leaves this node.
+pub(crate) async fn replicate(node: &Node, mut desired: watch::Receiver<Assignment>) {
+    let (mut reporter, mut failures) = (None::<Reporter>, 0);
+    loop {
+        let wanted = desired.borrow_and_update().clone();
+        let (job, started) = (Job::of(&wanted), Instant::now());
+        reporter.take_if(|reporter| job.as_ref().is_none_or(|job| job.plan.id != reporter.id()));
+        let mut pause = Duration::MAX;
+        if let Some(job) = &job {
+            let reporter = reporter.get_or_insert_with(|| Reporter::new(node, &job.plan.id, &wanted.vm_id));
+            let report = |error| {
+                reporter.put(StorageReport {
+                    error,
+                    request: job.plan.request,
+                    ..Default::default()
+                })
+            };
+            let interval = Duration::from_secs(job.plan.interval_s.into());
+            pause = match Box::pin(run(node, &wanted, job)).await {
+                Ok(()) => {
+                    failures = 0;
+                    report(String::new());
+                    interval.saturating_sub(started.elapsed())
+                }
+                Err(error) if error.is_temporary() => FIRST_BACK_OFF,
+                Err(error) => {
+                    failures += 1;
+                    tracing::warn!(vm = wanted.vm_id, error = %chain(&error), "replication failed; retrying");
+                    if failures >= QUIET_FAILURES {
+                        report(chain(&error));
+                    }
+                    (FIRST_BACK_OFF * (1 << (failures - 1).min(16)))
+                        .min(MAX_BACK_OFF)
+                        .min(interval)
+                }
+            };
+        }
+        tokio::select! {
+            () = sleep(pause) => {}
+            changed = desired.wait_for(|wanted| Job::of(wanted) != job) => match changed {
+                Ok(_) => failures = 0,
+                Err(_) => return,
+            },
+        }
+    }
+}
+
+async fn run(node: &Node, wanted: &Assignment, job: &Job) -> Result<(), TransferError> {
+    let plan = &job.plan;
+    let mut stream = copy::dial(
+        node,
+        &plan.node,
+        &plan.address,
+        &Greeting {
+            task: plan.id.clone(),
+        },
+    )
+    .await?;
+    let Message::Has(last) = Message::receive(&mut stream).await?.0 else {
+        return Err(unexpected().into());
+    };
+    let _slot = last
+        .is_none()
+        .then(|| FIRST_COPIES.try_acquire())
+        .transpose()
+        .map_err(|_| TransferError::Busy("other first copies are being sent"))?;
+    let disks = job.disks.iter().map(|(name, ..)| {
+        if name == ROOT_FILE {
+            Kind::Root(true)
+        } else {
+            Kind::VolumeId(name.clone())
+        }
+    });
+    // A request without items would be for all disks.
+    let items = disks
+        .chain([Kind::StateFile(String::new())])
+        .map(|kind| TransferItem {
+            kind: Some(kind),
+            ..Default::default()
+        })
+        .collect();
+    let request = TransferRequest {
+        vm_id: wanted.vm_id.clone(),
+        epoch: wanted.epoch,
+        generation: wanted.generation,
+        items,
+        background: true,
+        ..Default::default()
+    };
+    let lease = Lease::acquire(node, &request, false).await?;
+    if node
+        .vms
+        .task(&lease.id)
+        .is_none_or(|(_, now)| now.generation != wanted.generation)
+    {
+        return Err(TransferError::Cancelled);
+    }
+    let sender = Sender {
+        node,
+        lease: &lease,
+        job,
+        last,
+    };
+    let sent = lease
+        .run(Box::pin(sender.send(wanted.generation, &mut stream)))
+        .await;
+    drop(lease);
+    if let Err(TransferError::Vm(VmError::Migration(MigrationError::Disconnected))) = sent
+        && let Ok(Err(why)) = timeout(HELLO_LIMIT, Message::receive(&mut stream)).await
+    {
+        return Err(why.into());
+    }
+    sent?;
+    match Message::receive(&mut stream).await?.0 {
+        Message::Commit => Ok(()),
+        _ => Err(unexpected().into()),
+    }
+}
+
+struct Sender<'a> {
+    node: &'a Node,
+    lease: &'a Lease,
+    job: &'a Job,
+    last: Option<Run>,
+}
+
+/// The disks at one point in time.
+#[derive(Default)]
+struct Export {
+    checkpoint: String,
+    /// Empty if nothing has changed.
+    readers: Vec<DiskReader>,
+    /// Declared after the readers, which must be closed first.
+    claimed: Vec<Disk>,
+}
+
+impl Sender<'_> {
+    /// The replica's checkpoint, if it has all disks.
+    fn since(&self) -> Option<String> {
+        let has_all = |last: &&Run| {
+            self.job
+                .disks
+                .iter()
+                .all(|(name, pool, _)| last.disk(name, pool).is_some())
+        };
+        Some(self.last.as_ref().filter(has_all)?.checkpoint.clone())
+    }
+
+    async fn export_running(&self) -> Result<Export, TransferError> {
+        let name = uuid::Uuid::now_v7().to_string();
+        let checkpoint = Checkpoint {
+            series: "replica".to_owned(),
+            name: name.clone(),
+            since: self.since(),
+            granularity_bytes: GRANULARITY_BYTES,
+        };
+        let freeze = self.node.guests.freeze(&self.lease.id).await;
+        let readers = self.lease.start(Some(checkpoint)).await?;
+        freeze.thaw().await;
+        Ok(Export {
+            checkpoint: name,
+            readers,
+            claimed: Vec::new(),
+        })
+    }
+
+    async fn export_stopped(&self) -> Result<Export, TransferError> {
+        let (node, loan) = (self.node, &self.lease.loan);
+        let (mut export, mut root, mut fingerprint) = (Export::default(), None, node.config.node.to_string());
+        for item in &loan.disks {
+            let disk = Disk::of_vm(node, item_volume(&loan.spec, item)?, loan.root.dir()).await?;
+            if disk.volume_id().is_none() {
+                loan.root
+                    .create_root(root.insert(Box::pin(crate::disks::root_disk(node, &loan.spec)).await?.0))
+                    .await?;
+            }
+            // Whatever changes a disk writes or replaces its active layer.
+            let file = disk
+                .path()
+                .metadata()
+                .map_err(|error| VmError::from(VolumeError::io("read", &disk.path())(error)))?;
+            fingerprint += &format!(
+                " {} {} {}.{}",
+                file.ino(),
+                file.len(),
+                file.ctime(),
+                file.ctime_nsec()
+            );
+            export.claimed.push(disk);
+        }
+        export.checkpoint = digest(fingerprint.as_bytes());
+        if self.since().as_ref() != Some(&export.checkpoint) {
+            for disk in &export.claimed {
+                export.readers.push(
+                    disk.read(node, root.as_ref().filter(|_| disk.volume_id().is_none()))
+                        .await?,
+                );
+            }
+        }
+        Ok(export)
+    }
+
+    async fn send(self, generation: u64, stream: &mut PeerStream) -> Result<(), TransferError> {
+        let (loan, taken_at_ms) = (
+            &self.lease.loan,
+            i64::try_from(hearth_service::clock::now_s() * 1000).unwrap_or(0),
+        );
+        let is_live = loan.running && !loan.disks.is_empty();
+        let mut export = if is_live {
+            self.export_running().await?
+        } else {
+            self.export_stopped().await?
+        };
+        let state = state_files::read(loan.root.dir())?;
+        let mut disks = Vec::new();
+        for (index, (name, pool, _)) in self.job.disks.iter().enumerate() {
+            let (size_bytes, mode) = match (
+                export.readers.get(index),
+                self.last.as_ref().and_then(|last| last.disk(name, pool)),
+            ) {
+                (None, old) => (old.ok_or_else(unexpected)?.size_bytes, Mode::Unchanged),
+                (Some(reader), _) if reader.is_incremental() => (reader.size_bytes(), Mode::Dirty),
+                (Some(reader), Some(old)) if old.size_bytes <= reader.size_bytes() => {
+                    (reader.size_bytes(), Mode::Compared)
+                }
+                (Some(reader), _) => (reader.size_bytes(), Mode::Full),
+            };
+            disks.push(RunDisk {
+                name: name.clone(),
+                pool: pool.clone(),
+                size_bytes,
+                mode,
+            });
+        }
+        Message::Run(Run {
+            checkpoint: export.checkpoint.clone(),
+            taken_at_ms,
+            generation,
+            request: self.job.plan.request,
+            disks: disks.clone(),
+        })
+        .send(stream, &[])
+        .await?;
+        for (reader, disk) in std::mem::take(&mut export.readers).into_iter().zip(&disks) {
+            tokio::select! {
+                sent = send_disk(reader, disk.mode, stream) => sent?,
+                // The guest's writes would fail once their old data cannot be saved.
+                error = out_of_space(self.node, vec![loan.root.dir().to_owned()]), if is_live => return Err(error),
+            }
+        }
+        self.node.fail_points.reach("agent.replica.sent").await;
+        if is_live {
+            self.lease.complete().await?;
+        }
+        for (name, bytes) in state {
+            Message::StateFile {
+                name: name.to_owned(),
+                length: bytes.len(),
+            }
+            .send(stream, &bytes)
+            .await?;
+        }
+        Ok(Message::Commit.send(stream, &[]).await?)
+    }
+}
+
+/// The offset, length and digest of the replica's next chunk that is not zero.
+async fn next_digest(stream: &mut PeerStream) -> Result<Option<(u64, u64, String)>, MigrationError> {
+    loop {
+        match Message::receive(stream).await?.0 {
+            Message::Digest {
+                offset,
+                length,
+                sha256,
+            } => return Ok(Some((offset, length, sha256))),
+            Message::End => return Ok(None),
+            Message::Skip => Message::Skip.send(stream, &[]).await?,
+            _ => return Err(unexpected()),
+        }
+    }
+}
+
+async fn send_disk(mut reader: DiskReader, mode: Mode, stream: &mut PeerStream) -> Result<(), VmError> {
+    let mut theirs = if mode == Mode::Compared {
+        next_digest(stream).await?
+    } else {
+        None
+    };
+    while let Some((offset, extent)) = reader.next().await? {
+        match extent {
+            Extent::Data(data) => {
+                let same = theirs.take_if(|(at, ..)| *at == offset);
+                if same.as_ref().is_some_and(|(.., sha256)| *sha256 == digest(&data)) {
+                    Message::Skip.send(stream, &[]).await?;
+                } else {
+                    Message::Data {
+                        offset,
+                        length: data.len(),
+                    }
+                    .send(stream, &data)
+                    .await?;
+                }
+                if same.is_some() {
+                    theirs = next_digest(stream).await?;
+                }
+            }
+            Extent::Zero(length) if mode == Mode::Dirty => {
+                Message::Zero { offset, length }.send(stream, &[]).await?
+            }
+            Extent::Zero(length) | Extent::Unchanged(length) => {
+                while let Some((offset, length, _)) =
+                    theirs.take_if(|(at, ..)| (offset..offset + length).contains(at))
+                {
+                    Message::Zero { offset, length }.send(stream, &[]).await?;
+                    theirs = next_digest(stream).await?;
+                }
+                Message::Skip.send(stream, &[]).await?;
+            }
+        }
+    }
+    // A digest is left over if the nodes divide the disk differently.
+    if theirs.is_some() {
+        return Err(unexpected().into());
+    }
+    Ok(Message::End.send(stream, &[]).await?)
+}

@@ -1,0 +1,234 @@
+//! Moves a disk of the VM to other storage of this node.
+//!
+//! ```text
+//!   copy the files ─> mirror the active layer ─> HELD ──committed──> the guest uses the new copy
+//!         └──────────── any failure ──────────────┴────aborted─────> it keeps the old one
+//! ```
+//!
+//! HELD is journaled before it is reported. Nothing writes to the disk then, so the control plane may choose either copy.
+
+use std::time::Duration;
+
+use hearth_service::tasks::chain;
+use plasmavmc_client::agent::{Assignment, MoveDisk, StorageReport, VmState, Volume};
+use plasmavmc_hypervisor::{Hypervisor, RunState};
+
+use super::migration::taken_back;
+use super::{Next, VmTask};
+use crate::command::{StopOutcome, interruption};
+use crate::error::{MigrationError, VmError};
+use crate::journal::{HeldMove, Progress};
+use crate::storage::Reporter;
+use crate::storage::copies::{self, Original};
+use crate::transfer::volumes_of;
+use crate::{copy, disks, trash};
+
+fn moving(wanted: &Assignment) -> Option<&MoveDisk> {
+    wanted.disks.as_ref()?.moving.as_ref()
+}
+
+fn has_move(wanted: &Assignment, id: &str) -> bool {
+    moving(wanted).is_some_and(|moving| moving.id == id)
+}
+
+impl VmTask {
+    fn move_reporter(&mut self, id: &str) -> &Reporter {
+        self.disk_move
+            .get_or_insert_with(|| Reporter::new(&self.node, id, self.id.as_str()))
+    }
+
+    /// Waits for the decision on a held move and carries it out, or undoes an interrupted one. Runs before all else that touches the disks.
+    pub(super) async fn settle_move(
+        &mut self,
+        wanted: &Assignment,
+        hypervisor: &dyn Hypervisor,
+    ) -> Result<Option<Next>, VmError> {
+        self.disk_move
+            .take_if(|reporter| !has_move(wanted, reporter.id()));
+        let Some(held) = self.progress.held_move.clone() else {
+            return self.end_move(wanted, false).await.map(|()| None);
+        };
+        if !wanted.delete && (wanted.generation <= held.generation || has_move(wanted, &held.id)) {
+            self.move_reporter(&held.id).put(StorageReport {
+                done: true,
+                ..Default::default()
+            });
+            if self.hold.is_some() {
+                // The guest cannot shut down without its disk.
+                if let Some(mut machine) = self.machine.take() {
+                    machine.end().await?;
+                    self.stop_outcome = StopOutcome::Forced;
+                }
+                self.notify_stopped();
+            }
+            // A restarted agent connects only once it has seen every VM.
+            if !self.node.observations.all().contains_key(&self.id) {
+                self.report(
+                    wanted,
+                    if self.machine.is_some() {
+                        VmState::Running
+                    } else {
+                        VmState::Stopped
+                    },
+                    String::new(),
+                );
+            }
+            return Ok(Some(self.idle()));
+        }
+        let is_committed = wanted.disks.as_ref().is_some_and(|plan| plan.moved == held.id);
+        self.end_move(wanted, is_committed).await?;
+        self.node.fail_points.reach("agent.move.switched").await;
+        self.hotplug.invalidate();
+        if let Some(spec) = wanted.spec.as_ref().filter(|_| is_committed) {
+            if let Some(root) = hypervisor.root_disk(&self.id).filter(|_| held.is_root) {
+                trash::remove_moved_root(root.dir()).await?;
+            }
+            for volume in volumes_of(spec) {
+                self.node.volumes.confirm_copy(volume).await?;
+            }
+        }
+        self.save_progress(Progress {
+            held_move: None,
+            ..self.progress.clone()
+        })
+        .map(|()| None)
+    }
+
+    async fn end_move(&mut self, wanted: &Assignment, switch: bool) -> Result<(), VmError> {
+        let Some(machine) = self.machine.as_mut() else {
+            return Ok(());
+        };
+        let Some(mirrors) = machine.mirrors() else {
+            return Ok(());
+        };
+        let Err(error) = mirrors.end_move(switch).await else {
+            return Ok(());
+        };
+        // A guest that is dead or is to be killed must not wait for its monitor.
+        if wanted.power() == plasmavmc_client::agent::Power::OffForced {
+            machine.end().await?;
+        }
+        if machine.status().await? == RunState::Gone {
+            Ok(())
+        } else {
+            Err(error.into())
+        }
+    }
+
+    /// Creates a volume that has never been used, and returns whether the guest has it open.
+    pub(super) async fn prepare_to_copy(&mut self, volume: &Volume) -> Result<bool, VmError> {
+        if let Some(machine) = &mut self.machine
+            && machine
+                .disks()
+                .await?
+                .iter()
+                .any(|disk| disk.id.as_str() == volume.volume_id)
+        {
+            return Ok(true);
+        }
+        Box::pin(disks::volume_ready(&self.node, volume))
+            .await
+            .map(|_| false)
+    }
+
+    /// Makes the copy that the assignment asks for, unless that has been tried.
+    pub(super) async fn advance_move(
+        &mut self,
+        wanted: &Assignment,
+        hypervisor: &dyn Hypervisor,
+    ) -> Option<Next> {
+        // An assignment from the journal may be outdated.
+        let is_due =
+            self.disk_move.is_none() && self.hold.is_none() && self.node.vms.assigned_ms(&self.id).is_some();
+        let plan = moving(wanted).filter(|_| is_due && !self.presence.is_unconfirmed())?;
+        let reporter = Reporter::new(&self.node, &plan.id, self.id.as_str());
+        reporter.progress(0, 0);
+        if let Err(error) = self.copy_disk(wanted, plan, hypervisor, &reporter).await {
+            reporter.fail(chain(&error));
+        }
+        self.disk_move = Some(reporter);
+        Some(Next::Again)
+    }
+
+    async fn copy_disk(
+        &mut self,
+        wanted: &Assignment,
+        plan: &MoveDisk,
+        hypervisor: &dyn Hypervisor,
+        reporter: &Reporter,
+    ) -> Result<(), VmError> {
+        let (node, port) = (self.node.clone(), self.port());
+        let (spec, to) = wanted
+            .spec
+            .as_ref()
+            .zip(plan.to.as_ref())
+            .ok_or(MigrationError::Cancelled)?;
+        self.presence.check()?;
+        self.stop_reclaiming(Duration::ZERO).await?;
+        let original = match volumes_of(spec).find(|volume| volume.volume_id == to.volume_id) {
+            Some(volume) => Original {
+                is_open: self.prepare_to_copy(volume).await?,
+                ..Original::of_volume(node.volumes.disk(volume)?)
+            },
+            None => {
+                let files = hypervisor
+                    .root_disk(&self.id)
+                    .filter(|_| spec.boot_volume.is_none())
+                    .ok_or(MigrationError::Cancelled)?;
+                let (image, _) = Box::pin(disks::root_disk(&node, spec)).await?;
+                files.create_root(&image).await?;
+                Original {
+                    files,
+                    rbd: None,
+                    image: Some(image),
+                    is_open: self.machine.is_some(),
+                }
+            }
+        };
+        let mirrors = self
+            .machine
+            .as_mut()
+            .and_then(|machine| machine.mirrors())
+            .filter(|_| original.is_open);
+        let work = Box::pin(async {
+            let target = copies::begin(&node, to).await?;
+            let copied = original
+                .copy_to(&target.disk, to, &|sent, left| reporter.progress(sent, left))
+                .await?;
+            if let Some(mirrors) = mirrors {
+                mirrors.start_move(&original.files, &target.disk).await?;
+                copy::mirrored(mirrors, &|sent, left| reporter.progress(copied + sent, left)).await?;
+                node.fail_points.reach("agent.move.mirrored").await;
+                mirrors.hold_move().await?;
+            }
+            Ok(())
+        });
+        let mut command = None;
+        let copied = tokio::select! {
+            copied = copies::within_reserve(&node, std::slice::from_ref(to), work) => copied,
+            () = taken_back(&mut self.desired, |wanted| has_move(wanted, &plan.id), &node, &port) => Err(MigrationError::Cancelled.into()),
+            Some(asked) = interruption(&mut self.commands) => {
+                command = Some(asked);
+                Err(MigrationError::Cancelled.into())
+            }
+            () = node.tasks.stopping() => Err(MigrationError::Cancelled.into()),
+        };
+        if let Some(command) = command {
+            self.end_move(wanted, false).await?;
+            Box::pin(self.handle_command(command)).await;
+        }
+        copied?;
+        node.fail_points.reach("agent.move.copied").await;
+        let held = HeldMove {
+            id: plan.id.clone(),
+            generation: wanted.generation,
+            is_root: original.image.is_some(),
+        };
+        self.save_progress(Progress {
+            held_move: Some(held),
+            ..self.progress.clone()
+        })?;
+        node.fail_points.reach("agent.move.held").await;
+        Ok(())
+    }
+}

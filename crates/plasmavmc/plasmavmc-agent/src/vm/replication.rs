@@ -1,0 +1,63 @@
+//! The VM's part in replication: it runs the schedule while it is here, and takes its replica after a failover.
+
+use hearth_service::tasks::Kind;
+use plasmavmc_client::agent::Assignment;
+use plasmavmc_client::trash::TrashReason;
+use plasmavmc_hypervisor::Hypervisor;
+
+use super::VmTask;
+use crate::error::VmError;
+use crate::storage::replica::Replica;
+use crate::trash::Disposal;
+
+impl VmTask {
+    pub(super) async fn settle_replication(
+        &mut self,
+        wanted: &Assignment,
+        hypervisor: &dyn Hypervisor,
+    ) -> Result<(), VmError> {
+        let Some((plan, spec)) = wanted
+            .disks
+            .as_ref()
+            .zip(wanted.spec.as_ref())
+            .filter(|_| wanted.migrate_in.is_none())
+        else {
+            return Ok(());
+        };
+        let node = self.node.clone();
+        let has_started = self
+            .machine
+            .as_ref()
+            .is_some_and(|machine| machine.info().epoch == wanted.epoch);
+        if !plan.promote.is_empty()
+            && !has_started
+            && !self.lending.is_active()
+            && let Some(root) = hypervisor.root_disk(&self.id)
+        {
+            let replica = Replica::new(&node, &plan.promote)?;
+            if replica.exists() {
+                let _lock = node.storage.lock(&plan.promote).await;
+                self.retire_directory(
+                    hypervisor,
+                    Disposal::Trash(uuid::Uuid::now_v7(), TrashReason::Superseded),
+                )
+                .await?;
+                replica.promote(spec, root.dir()).await?;
+                tracing::warn!(vm = %self.id, "the VM's disks are now those of its replica");
+            }
+        }
+        if plan.replication.is_some() && !std::mem::replace(&mut self.is_replicating, true) {
+            let desired = self.desired.clone();
+            self.node
+                .tasks
+                .spawn("replication", Kind::Background, async move {
+                    tokio::select! {
+                        () = Box::pin(crate::transfer::replicate(&node, desired)) => {}
+                        () = node.tasks.stopping() => {}
+                    }
+                    Ok(())
+                });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,53 @@
+//! Named directory pools. A pool's volumes are in `PATH/NODE/NAME`, so two pools or nodes that are given the same path never take
+//! each other's copy of a volume for their own.
+
+use std::path::PathBuf;
+
+use plasmavmc_client::agent::PoolUsage;
+use plasmavmc_client::storage::DEFAULT_POOL;
+
+use super::{VolumeError, Volumes};
+
+/// Tells a pool from its empty mount point.
+pub(super) const MARK: &str = ".hearth-pool";
+
+impl Volumes {
+    /// The directory of the volumes of a class, or of one of its pools, if that is mounted.
+    pub(crate) fn pool_root(&self, class: &str, pool: &str) -> Result<PathBuf, VolumeError> {
+        match self.pools.get(pool) {
+            _ if pool.is_empty() => self.root(class),
+            Some(path) if path.join(MARK).is_file() => Ok(path.join(&self.node).join(pool)),
+            Some(path) => Err(VolumeError::PoolNotMounted(path.clone())),
+            None => Err(VolumeError::NoPool(pool.to_owned())),
+        }
+    }
+
+    /// The directories of all named pools, mounted or not.
+    pub(crate) fn pool_directories(&self) -> impl Iterator<Item = PathBuf> {
+        self.pools
+            .iter()
+            .map(|(pool, path)| path.join(&self.node).join(pool))
+    }
+
+    /// The default pool, then the named ones.
+    pub(crate) fn pool_usage(&self) -> Vec<PoolUsage> {
+        let named = self
+            .pools
+            .iter()
+            .map(|(name, path)| (name.as_str(), path.as_path(), self.pool_root("local", name).err()));
+        let all = [(DEFAULT_POOL, self.local.parent().unwrap_or(&self.local), None)]
+            .into_iter()
+            .chain(named);
+        all.map(|(name, path, error)| {
+            let space = hearth_disk::Space::of(path).filter(|_| error.is_none());
+            PoolUsage {
+                name: name.to_owned(),
+                path: path.display().to_string(),
+                total_bytes: space.map_or(0, |space| space.total_bytes),
+                free_bytes: space.map_or(0, |space| space.free_bytes),
+                error: error.map(|error| error.to_string()).unwrap_or_default(),
+            }
+        })
+        .collect()
+    }
+}

@@ -1,0 +1,246 @@
+//! Storage pools, and moving disks between pools, classes and nodes.
+
+use std::ops::Deref;
+
+use hearth_types::Name;
+use hearth_types::PageToken;
+use reqwest::Method;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use utoipa::ToSchema;
+
+use crate::types::{PageQuery, Volume, VolumeCreate};
+use crate::{ClientError, PlasmaClient};
+
+/// The agent has storage pools, moves disks and replicates them.
+pub const FEATURE: &str = "disk_moves";
+/// The pool in a node's data directory.
+pub const DEFAULT_POOL: &str = "default";
+
+/// The body of `POST /v1/projects/{project}/volumes`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "Map<String, Value>")]
+#[non_exhaustive]
+pub struct VolumeConfig {
+    /// The basic parameters.
+    #[serde(flatten)]
+    pub volume: VolumeCreate,
+    /// The storage pool of a local volume.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
+}
+
+impl From<VolumeCreate> for VolumeConfig {
+    fn from(volume: VolumeCreate) -> Self {
+        Self { volume, pool: None }
+    }
+}
+
+// Serde's `flatten` would let unknown fields pass.
+impl TryFrom<Map<String, Value>> for VolumeConfig {
+    type Error = serde_json::Error;
+
+    fn try_from(mut fields: Map<String, Value>) -> Result<Self, serde_json::Error> {
+        Ok(Self {
+            pool: serde_json::from_value(fields.remove("pool").unwrap_or_default())?,
+            volume: serde_json::from_value(Value::Object(fields))?,
+        })
+    }
+}
+
+impl Deref for VolumeConfig {
+    type Target = VolumeCreate;
+
+    fn deref(&self) -> &VolumeCreate {
+        &self.volume
+    }
+}
+
+/// A volume with all the fields that the API returns.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct VolumeDetails {
+    /// The basic fields.
+    #[serde(flatten)]
+    pub volume: Volume,
+    /// The storage pool of a local volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
+}
+
+impl From<Volume> for VolumeDetails {
+    fn from(volume: Volume) -> Self {
+        Self { volume, pool: None }
+    }
+}
+
+impl Deref for VolumeDetails {
+    type Target = Volume;
+
+    fn deref(&self) -> &Volume {
+        &self.volume
+    }
+}
+
+/// A page of volumes, in order of creation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumePage {
+    /// The volumes.
+    pub items: Vec<VolumeDetails>,
+    /// Absent on the last page.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_page_token: Option<PageToken>,
+}
+
+/// Where to move a disk. At least one field is required.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+#[serde(deny_unknown_fields)]
+pub struct DiskMove {
+    /// Storage class: `local`, `shared` or `rbd`. Default: `local`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub class: Option<String>,
+    /// Storage pool of a local disk. Default: its present one, or `default`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
+    /// Node of a detached local volume. Default: its present one, or the one with the most free space.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+}
+
+/// A directory in which a node keeps local disks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct StoragePool {
+    /// Its name; `default` is the node's data directory.
+    pub name: String,
+    /// The node.
+    pub node: String,
+    /// The size of its file system.
+    pub total_bytes: u64,
+    /// The sum of the sizes of its disks and replicas.
+    pub allocated_bytes: u64,
+    /// What is really used of its file system. Absent with `error`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub used_bytes: Option<u64>,
+    /// Its directory, if the node has responded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub path: Option<String>,
+    /// Why it cannot be used or measured.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+/// The storage pools of a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct StoragePoolList {
+    /// The default pool, then the others by name.
+    pub items: Vec<StoragePool>,
+}
+
+impl PlasmaClient {
+    /// [`Self::create_volume`] with a pool.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn create_volume_from(
+        &self,
+        project: &Name,
+        config: &VolumeConfig,
+    ) -> Result<VolumeDetails, ClientError> {
+        let path = format!("/v1/projects/{project}/volumes");
+        self.change(
+            "creating a volume",
+            self.rest.request(Method::POST, &path).json(config),
+        )
+        .await
+    }
+
+    /// [`Self::get_volume`] with its pool.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn get_volume_details(
+        &self,
+        project: &Name,
+        volume: &Name,
+    ) -> Result<VolumeDetails, ClientError> {
+        let path = format!("/v1/projects/{project}/volumes/{volume}");
+        self.call("reading a volume", self.rest.request(Method::GET, &path))
+            .await
+    }
+
+    /// Moves a volume to another pool, class or node.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn move_volume(
+        &self,
+        project: &Name,
+        volume: &Name,
+        to: &DiskMove,
+    ) -> Result<VolumeDetails, ClientError> {
+        let path = format!("/v1/projects/{project}/volumes/{volume}/move");
+        self.change("moving a volume", self.rest.request(Method::POST, &path).json(to))
+            .await
+    }
+
+    /// Moves a VM's root disk to another pool or class.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn move_root_disk(
+        &self,
+        project: &Name,
+        vm: &Name,
+        to: &DiskMove,
+    ) -> Result<crate::settings::VmDetails, ClientError> {
+        let path = format!("/v1/projects/{project}/vms/{vm}/move-disk");
+        self.change(
+            "moving a root disk",
+            self.rest.request(Method::POST, &path).json(to),
+        )
+        .await
+    }
+
+    /// The storage pools of a node.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn storage_pools(&self, node: &Name) -> Result<StoragePoolList, ClientError> {
+        let path = format!("/v1/nodes/{node}/pools");
+        self.call("listing storage pools", self.rest.request(Method::GET, &path))
+            .await
+    }
+
+    /// [`Self::all_volumes`] with their pools.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn all_volume_details(
+        &self,
+        project: &Name,
+        limit: usize,
+    ) -> Result<Vec<VolumeDetails>, ClientError> {
+        let (path, mut all) = (format!("/v1/projects/{project}/volumes"), Vec::new());
+        let mut query = PageQuery {
+            page_size: Some(500),
+            page_token: None,
+        };
+        loop {
+            let page: VolumePage = self
+                .call(
+                    "listing volumes",
+                    self.rest.request(Method::GET, &path).query(&query),
+                )
+                .await?;
+            all.extend(page.items);
+            query.page_token = page.next_page_token;
+            if query.page_token.is_none() || all.len() >= limit {
+                all.truncate(limit);
+                return Ok(all);
+            }
+        }
+    }
+}

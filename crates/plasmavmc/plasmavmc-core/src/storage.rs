@@ -1,0 +1,198 @@
+//! Where a volume is stored, and how it gets to another place.
+//!
+//! ```text
+//!   reserve an epoch ──a node makes a copy in it──> relocate: a later epoch; the old copy is discarded
+//!                              └──any failure────> the new copy is discarded
+//! ```
+//!
+//! An order to discard a copy names an epoch, and every later copy has a higher one. So a late order never hits the volume.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Holder, StorageClass, Volume};
+
+/// A copy that sends nothing for this long has stalled.
+const STALL_MS: u64 = 120_000;
+/// A copy whose remainder has not shrunk for this long will never end.
+const DIVERGENCE_MS: u64 = 30 * 60_000;
+
+/// Where a copy of a volume is.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Location {
+    /// The storage class.
+    pub class: StorageClass,
+    /// The node of a local volume.
+    pub node: Option<String>,
+    /// Its named pool there.
+    pub pool: Option<String>,
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.node {
+            Some(node) => write!(
+                f,
+                "pool `{}` of node {node}",
+                self.pool.as_deref().unwrap_or("default")
+            ),
+            None => write!(f, "`{}` storage", self.class.as_str()),
+        }
+    }
+}
+
+/// An unfinished move of one volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Move {
+    /// The id of its operation.
+    pub id: String,
+    /// Where the volume goes.
+    pub to: Location,
+    /// The epoch of the new copy.
+    pub epoch: u64,
+    /// The node that reads the volume.
+    pub sender: String,
+}
+
+impl Move {
+    /// The node that writes the new copy.
+    #[must_use]
+    pub fn receiver(&self) -> &str {
+        self.to.node.as_deref().unwrap_or(&self.sender)
+    }
+}
+
+impl Volume {
+    /// Where it is.
+    #[must_use]
+    pub fn location(&self) -> Location {
+        Location {
+            class: self.class,
+            node: self.node.clone(),
+            pool: self.pool.clone(),
+        }
+    }
+
+    /// The highest epoch of any of its copies.
+    #[must_use]
+    pub fn highest_epoch(&self) -> u64 {
+        self.epoch.max(self.copy_epoch.unwrap_or(0))
+    }
+
+    /// Reserves the epoch of a new copy.
+    pub fn reserve_copy(&mut self) -> u64 {
+        *self.copy_epoch.insert(self.highest_epoch() + 1)
+    }
+
+    /// The volume once its copy at `to` counts, held on `node`, and the epoch in which to discard the old copy.
+    #[must_use]
+    pub fn relocated(&self, to: Location, node: &str) -> (Self, u64) {
+        let (node, discard_epoch) = (node.to_owned(), self.highest_epoch() + 1);
+        let holder = match self.holder {
+            Holder::Vm {
+                vm, leaving, plugged, ..
+            } => Holder::Vm {
+                vm,
+                node,
+                leaving,
+                plugged,
+            },
+            Holder::Nobody | Holder::Keeper { .. } => Holder::Keeper { node },
+        };
+        let after = Self {
+            class: to.class,
+            node: to.node,
+            pool: to.pool,
+            epoch: discard_epoch + 1,
+            copy_epoch: None,
+            moving: None,
+            holder,
+            made: true,
+            trouble: None,
+            ..self.clone()
+        };
+        (after, discard_epoch)
+    }
+}
+
+/// Why a copy is given up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NoProgress {
+    /// Nothing is sent.
+    #[error("the copy has made no progress for {} minutes", STALL_MS / 60_000)]
+    Stalled,
+    /// The remainder does not shrink.
+    #[error("the guest has written faster than the copy for {} minutes; pause or stop it first", DIVERGENCE_MS / 60_000)]
+    Diverging,
+}
+
+/// Watches the copy of a running guest's disks or memory, which has no time limit while it makes progress.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Convergence {
+    /// The bytes sent, and since when.
+    sent: (u64, u64),
+    /// The remainder at the start of the current period, and when that was.
+    period: Option<(u64, u64)>,
+}
+
+impl Convergence {
+    /// Takes a sample, `now_ms` after the start of the copy.
+    ///
+    /// # Errors
+    /// [`NoProgress`].
+    pub fn observe(&mut self, now_ms: u64, sent_bytes: u64, left_bytes: u64) -> Result<(), NoProgress> {
+        if sent_bytes != self.sent.0 {
+            self.sent = (sent_bytes, now_ms);
+        } else if now_ms - self.sent.1 > STALL_MS {
+            return Err(NoProgress::Stalled);
+        }
+        // QEMU learns the amount only while it starts, so the first period cannot fail.
+        let (before, since_ms) = self.period.unwrap_or((u64::MAX, 0));
+        if now_ms - since_ms >= DIVERGENCE_MS {
+            if left_bytes >= before {
+                return Err(NoProgress::Diverging);
+            }
+            self.period = Some((left_bytes, now_ms));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_may_take_days_while_it_makes_progress() {
+        let run = |sample: fn(u64) -> (u64, u64)| {
+            let mut watch = Convergence::default();
+            (0..5000).find_map(|minute| {
+                let (sent, left) = sample(minute);
+                Some((minute, watch.observe(minute * 60_000, sent, left).err()?))
+            })
+        };
+        assert_eq!(
+            run(|minute| (minute, if minute == 0 { 0 } else { 5000 - minute })),
+            None
+        );
+        assert_eq!(run(|minute| (minute.min(10), 7)), Some((13, NoProgress::Stalled)));
+        assert_eq!(run(|minute| (minute, 7)), Some((60, NoProgress::Diverging)));
+    }
+
+    #[test]
+    fn no_discard_order_reaches_a_later_copy() {
+        let mut volume = Volume::new(StorageClass::Local, "a", 1 << 20);
+        let (aborted, retried) = (volume.reserve_copy(), volume.reserve_copy());
+        let (mut moved, discard) = volume.relocated(Volume::new(StorageClass::Local, "b", 0).location(), "b");
+        let epochs = [
+            volume.epoch,
+            aborted,
+            retried,
+            discard,
+            moved.epoch,
+            moved.reserve_copy(),
+        ];
+        assert!(epochs.is_sorted_by(|a, b| a < b), "{epochs:?}");
+    }
+}

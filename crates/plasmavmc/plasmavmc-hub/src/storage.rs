@@ -1,0 +1,76 @@
+//! Storage tasks, disk moves and replication in the agent protocol.
+
+use plasmavmc_client::agent::{self, storage_task::Kind};
+use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::storage::{Task, TaskRecord, VolumeCopy};
+
+pub(crate) fn copy(copy: &VolumeCopy) -> agent::VolumeCopy {
+    agent::VolumeCopy {
+        volume_id: copy.volume.to_string(),
+        class: copy.at.class.as_str().to_owned(),
+        pool: copy.at.pool.clone().unwrap_or_default(),
+        epoch: copy.epoch,
+        size_bytes: copy.size_bytes,
+    }
+}
+
+pub(crate) fn task(record: TaskRecord) -> agent::StorageTask {
+    let kind = match record.task {
+        Task::Discard {
+            copy: old,
+            trash_item,
+        } => Kind::Discard(agent::DiscardCopy {
+            copy: Some(copy(&old)),
+            trash_item: trash_item.map(|item| item.to_string()).unwrap_or_default(),
+        }),
+        Task::Move {
+            from,
+            to,
+            peer,
+            address,
+            ..
+        } => Kind::MoveVolume(agent::MoveVolume {
+            from: from.as_ref().map(copy),
+            to: to.as_ref().map(copy),
+            peer,
+            address,
+        }),
+        Task::KeepReplica { source, .. } => Kind::KeepReplica(agent::KeepReplica {
+            source: source.into(),
+        }),
+        Task::DeleteReplica => Kind::DeleteReplica(true),
+    };
+    agent::StorageTask {
+        id: record.id,
+        kind: Some(kind),
+    }
+}
+
+pub(crate) fn disk_plan(vm: &VmRecord) -> agent::DiskPlan {
+    let disks = &vm.disks;
+    // Disks that still wait for their data must not replace a replica.
+    let replication = disks
+        .replication
+        .as_ref()
+        .filter(|replication| vm.hold.is_none() && !replication.address.is_empty());
+    agent::DiskPlan {
+        moving: disks.moving.as_ref().map(|moving| agent::MoveDisk {
+            id: moving.id.clone(),
+            to: Some(copy(&moving.to)),
+        }),
+        moved: disks.moved.clone().unwrap_or_default(),
+        replication: replication.map(|replication| agent::ReplicationPlan {
+            id: replication.id.clone(),
+            node: replication.node.to_string(),
+            address: replication.address.clone(),
+            interval_s: replication.interval_s,
+            request: replication.request,
+        }),
+        promote: disks
+            .promoted
+            .as_ref()
+            .map(|promoted| promoted.replica.clone())
+            .unwrap_or_default(),
+        ..Default::default()
+    }
+}

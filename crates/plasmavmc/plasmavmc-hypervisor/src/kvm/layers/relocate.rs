@@ -1,0 +1,146 @@
+//! Moves a disk of a running guest to other storage of its host.
+//!
+//! ```text
+//!   mirror ──ready──> job-complete ──pending──> job-finalize: the guest uses the new copy
+//!                                       └─────> job-cancel:   it keeps the old one
+//! ```
+//!
+//! While the job is pending, both copies read the same and QEMU holds the guest's requests, so either may be chosen.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use super::live::{carry_bitmaps, disk_name};
+use super::{Chain, LayeredDisk, graph};
+use crate::folders::{remove_file, timed_out};
+use crate::kvm::jobs::POLL;
+use crate::kvm::machine::KvmMachine;
+use crate::kvm::mirror::Mirrors;
+use crate::{DiskId, HypervisorError, Machine, VolumeDisk};
+
+pub(in crate::kvm) const RELOCATE: &str = "relocate";
+const RECORD: &str = "relocate.json";
+/// How long the job may take to catch up with the guest a second time.
+const CATCH_UP_LIMIT: Duration = Duration::from_secs(120);
+
+#[derive(Serialize, Deserialize)]
+struct Relocation {
+    /// `None` for a root disk, which becomes the boot volume.
+    from: Option<DiskId>,
+    to: VolumeDisk,
+    source_node: String,
+    target_node: String,
+}
+
+impl KvmMachine {
+    pub(in crate::kvm) async fn start_relocation(
+        &mut self,
+        from: &LayeredDisk,
+        to: &VolumeDisk,
+    ) -> Result<(), HypervisorError> {
+        let (source_node, name) = (
+            self.active_name(from.volume.as_ref()).await?,
+            disk_name(Some(&to.id)),
+        );
+        let target_node = if from.volume.is_some() {
+            graph::next_name(&source_node, &name)?
+        } else {
+            name
+        };
+        // A volume has no image below it.
+        let chain = Chain::read(&from.active)?;
+        let sync = if chain.frozen.is_empty() && chain.image.is_some() {
+            "full"
+        } else {
+            "top"
+        };
+        let job = json!({
+            "job-id": RELOCATE, "device": source_node, "target": target_node, "sync": sync,
+            "auto-finalize": false, "auto-dismiss": false,
+        });
+        let target = graph::blockdev(&target_node, &to.path, None)?;
+        self.write_record(
+            RECORD,
+            &Relocation {
+                from: from.volume.clone(),
+                to: to.clone(),
+                source_node,
+                target_node,
+            },
+        )?;
+        self.ask("blockdev-add", target).await?;
+        self.ask("blockdev-mirror", job).await.map(drop)
+    }
+
+    pub(in crate::kvm) async fn hold_relocation(&mut self) -> Result<(), HypervisorError> {
+        let record: Relocation = self
+            .read_record(RECORD)?
+            .ok_or_else(|| HypervisorError::Invalid("no disk is being moved".to_owned()))?;
+        // From here on the mirrored writes keep the bitmaps current, so that the next backup stays incremental.
+        let source = self.node(&record.source_node).await?.unwrap_or_default();
+        self.ask(
+            "transaction",
+            json!({ "actions": carry_bitmaps(&source, &record.target_node) }),
+        )
+        .await?;
+        self.ask("job-complete", json!({ "id": RELOCATE })).await?;
+        let deadline = Instant::now() + CATCH_UP_LIMIT;
+        while self
+            .job(RELOCATE)
+            .await?
+            .is_none_or(|job| job["status"] != "pending")
+        {
+            self.progress().await?;
+            if Instant::now() > deadline {
+                return Err(timed_out("catching up with the guest's writes", CATCH_UP_LIMIT));
+            }
+            sleep(POLL).await;
+        }
+        Ok(())
+    }
+
+    pub(in crate::kvm) async fn end_relocation(&mut self, switch: bool) -> Result<(), HypervisorError> {
+        let Some(record) = self.read_record::<Relocation>(RECORD)? else {
+            return Ok(());
+        };
+        if switch {
+            self.switch_to_copy(record).await?;
+        } else {
+            self.clear_job(RELOCATE, &record.target_node).await?;
+        }
+        remove_file(&self.folder().join(RECORD))
+    }
+
+    async fn switch_to_copy(&mut self, record: Relocation) -> Result<(), HypervisorError> {
+        if self
+            .job(RELOCATE)
+            .await?
+            .is_some_and(|job| job["status"] == "pending")
+        {
+            self.ask("job-finalize", json!({ "id": RELOCATE })).await?;
+        }
+        if let Some(job) = self.job(RELOCATE).await? {
+            if let Some(why) = job["error"].as_str() {
+                // The guest would keep writing to a copy that is about to be discarded.
+                self.end().await?;
+                return Err(HypervisorError::Monitor(format!(
+                    "cannot switch to the moved disk: {why}"
+                )));
+            }
+            self.ask("job-dismiss", json!({ "id": RELOCATE })).await?;
+        }
+        for node in self.nodes_of(record.from.as_ref()).await? {
+            if node["node-name"] != record.target_node {
+                self.ask("blockdev-del", json!({ "node-name": node["node-name"] }))
+                    .await?;
+            }
+        }
+        if record.from.is_none() {
+            self.set_boot_volume(record.to)?;
+        }
+        Ok(())
+    }
+}

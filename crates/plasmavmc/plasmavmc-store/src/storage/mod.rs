@@ -1,0 +1,203 @@
+//! The storage tasks of nodes, and their claims on storage pools. A task is written in the transaction of its cause.
+
+pub mod moves;
+pub mod replication;
+
+use chainfire_client::{Compare, Op};
+use hearth_types::{Name, ProjectId, VmId, VolumeId};
+use plasmavmc_client::agent::StorageReport;
+use plasmavmc_core::storage::Location;
+use plasmavmc_core::{Alloc, Policy, StorageClass};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::node::NodeSnapshot;
+use crate::records::{AssignRecord, Record, VERSION, VmRecord, VmVolume};
+use crate::recovery::orphan::forgetting;
+use crate::{Store, StoreError, encode, keys, retry};
+
+const TASKS: &str = "/plasmavmc/v1/storagetasks/";
+const DOING: &str = "recording a storage task";
+
+pub fn tasks_of(node: &str) -> String {
+    format!("{TASKS}{node}/")
+}
+
+fn key(node: &str, id: &str) -> String {
+    format!("{TASKS}{node}/{id}")
+}
+
+/// See `VolumeCopy` in the agent protocol.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeCopy {
+    pub volume: VolumeId,
+    pub at: Location,
+    pub epoch: u64,
+    pub size_bytes: u64,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Task {
+    Discard {
+        copy: VolumeCopy,
+        trash_item: Option<Uuid>,
+    },
+    Move {
+        project: ProjectId,
+        volume: VolumeId,
+        from: Option<VolumeCopy>,
+        to: Option<VolumeCopy>,
+        peer: String,
+        address: String,
+    },
+    KeepReplica {
+        project: ProjectId,
+        vm: VmId,
+        source: Name,
+    },
+    DeleteReplica,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct TaskRecord {
+    version: u32,
+    pub id: String,
+    node: String,
+    pub task: Task,
+}
+
+impl Record for TaskRecord {
+    fn version(&self) -> u32 {
+        self.version
+    }
+}
+
+fn put(node: &str, id: &str, task: Task) -> Result<Op, StoreError> {
+    encode(
+        &key(node, id),
+        &TaskRecord {
+            version: VERSION,
+            id: id.to_owned(),
+            node: node.to_owned(),
+            task,
+        },
+    )
+}
+
+impl VolumeCopy {
+    /// Has `node` destroy it, or move it into a trash item.
+    pub(crate) fn discard(self, node: &str, trash_item: Option<Uuid>) -> Result<Op, StoreError> {
+        put(
+            node,
+            &Uuid::now_v7().to_string(),
+            Task::Discard {
+                copy: self,
+                trash_item,
+            },
+        )
+    }
+}
+
+impl VmRecord {
+    pub fn local_volumes(&self) -> impl Iterator<Item = &VmVolume> {
+        self.volumes
+            .iter()
+            .filter(|volume| volume.class == StorageClass::Local)
+    }
+}
+
+impl NodeSnapshot {
+    /// What may be claimed of a pool; `None` if the node lacks it.
+    pub fn pool_room(&self, policy: &Policy, pool: Option<&str>) -> Option<u64> {
+        let info = &self.info.value;
+        Some(policy.pool_room(*pool.map_or(Some(&info.capacity.disk_bytes), |pool| info.pools.get(pool))?))
+    }
+
+    /// Sets a claim in `alloc`, and returns whether it fits.
+    pub fn claim_disk(
+        &self,
+        policy: &Policy,
+        alloc: &mut Alloc,
+        (pool, id, bytes): (Option<&str>, VolumeId, u64),
+    ) -> bool {
+        let before = alloc.pool_bytes(pool);
+        alloc.set_volume(pool, id, bytes);
+        self.pool_room(policy, pool)
+            .is_some_and(|room| alloc.pool_bytes(pool) <= room.max(before))
+    }
+}
+
+impl Store {
+    /// Records a node's report, unless it is about work that the node no longer has.
+    #[hearth_service::boxed]
+    pub async fn storage_reported(&self, node: &Name, report: &StorageReport) -> Result<(), StoreError> {
+        retry(DOING, || async {
+            let is_done = match report.vm_id.parse() {
+                Ok(vm) => self.vm_storage_reported(node, vm, report).await?,
+                Err(_) => self.task_reported(node, report).await?,
+            };
+            Ok(is_done.then_some(()))
+        })
+        .await
+    }
+
+    async fn vm_storage_reported(
+        &self,
+        node: &Name,
+        vm: VmId,
+        report: &StorageReport,
+    ) -> Result<bool, StoreError> {
+        let Some(assign) = self.get::<AssignRecord>(&keys::assign(node, vm)).await? else {
+            return Ok(true);
+        };
+        let project = assign.value.project_id;
+        let vm = self.get::<VmRecord>(&keys::vm(project, vm)).await?;
+        let Some(vm) = vm.filter(|vm| vm.value.placed.node == *node) else {
+            return Ok(true);
+        };
+        match &vm.value.disks.moving {
+            Some(moving) if moving.id == report.id => {
+                self.move_reported(node, project, moving.to.volume, report).await
+            }
+            _ => self.replication_reported(node, &vm, report).await,
+        }
+    }
+
+    async fn task_reported(&self, node: &Name, report: &StorageReport) -> Result<bool, StoreError> {
+        let key = key(node.as_str(), &report.id);
+        let Some(stored) = self.get::<TaskRecord>(&key).await? else {
+            return Ok(true);
+        };
+        match stored.value.task {
+            Task::Move { project, volume, .. } => self.move_reported(node, project, volume, report).await,
+            Task::KeepReplica { project, vm, .. } => match self.get(&keys::vm(project, vm)).await? {
+                Some(vm) => self.replication_reported(node, &vm, report).await,
+                None => Ok(true),
+            },
+            Task::Discard { .. } | Task::DeleteReplica => {
+                Ok(!report.done || self.commit(DOING, forgetting(&key, stored.revision)).await?)
+            }
+        }
+    }
+
+    /// Deletes the tasks of removed nodes.
+    pub(crate) async fn sweep_storage_tasks(&self, leader: &Compare) -> Result<(), StoreError> {
+        let tasks = self.list_all::<TaskRecord>(TASKS).await?;
+        if tasks.is_empty() {
+            return Ok(());
+        }
+        let nodes = self.nodes().await?;
+        for task in tasks {
+            // A machine may join under the name of the lost one, and then gets the replica.
+            if !matches!(task.value.task, Task::KeepReplica { .. })
+                && nodes.iter().all(|node| node.name.as_str() != task.value.node)
+            {
+                let mut change = forgetting(&key(&task.value.node, &task.value.id), task.revision);
+                change.guards.push(leader.clone());
+                self.commit(DOING, change).await?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,228 @@
+//! The replication of a VM's local disks. Its node runs the schedule, and the replica's node reports what it has.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use chainfire_client::Op;
+use hearth_types::{Name, VolumeId};
+use plasmavmc_client::agent::{ReplicaState, StorageReport};
+use plasmavmc_client::trash::ROOT_FILE;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::{Task, key, put};
+use crate::disks::{DiskState, rewriting};
+use crate::records::VmRecord;
+use crate::requests::WriteSet;
+use crate::time::now_ms;
+use crate::{Store, StoreError, Stored, encode, keys, unchanged};
+
+/// A replica lags when it is older than two intervals and this.
+const LAG_MARGIN_MS: i64 = 60_000;
+/// Most disks and state files that are taken from a report.
+const MAX_REPORTED: usize = 16;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replication {
+    /// New for each replica.
+    pub id: String,
+    pub node: Name,
+    pub interval_s: u32,
+    /// Where that node listens; empty until it does.
+    pub address: String,
+    /// Counts the runs that were requested.
+    pub request: u64,
+    pub created_at_ms: i64,
+    pub error: Option<String>,
+    pub last: Option<Replica>,
+}
+
+/// See `ReplicaState` in the agent protocol.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replica {
+    pub taken_at_ms: i64,
+    generation: u64,
+    pub request: u64,
+    disks: BTreeMap<String, String>,
+    state_files: BTreeSet<String>,
+    pub sent_bytes: u64,
+    pub duration_ms: u64,
+}
+
+/// A failover to a replica.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Promotion {
+    pub replica: String,
+    pub from: Name,
+    pub at_ms: i64,
+    pub replica_age_s: u64,
+}
+
+impl From<&ReplicaState> for Replica {
+    fn from(state: &ReplicaState) -> Self {
+        Self {
+            taken_at_ms: state.taken_at_ms,
+            generation: state.generation,
+            request: state.request,
+            disks: state.disks.clone().into_iter().take(MAX_REPORTED).collect(),
+            state_files: state.state_files.iter().take(MAX_REPORTED).cloned().collect(),
+            sent_bytes: state.sent_bytes,
+            duration_ms: state.duration_ms,
+        }
+    }
+}
+
+impl Replication {
+    pub fn new(node: Name, interval_s: u32) -> Self {
+        Self {
+            id: Uuid::now_v7().to_string(),
+            node,
+            interval_s,
+            address: String::new(),
+            request: 0,
+            created_at_ms: now_ms(),
+            error: None,
+            last: None,
+        }
+    }
+
+    /// The replica's age, or for how long there has been none.
+    pub fn age_ms(&self, now_ms: i64) -> i64 {
+        now_ms
+            .saturating_sub(
+                self.last
+                    .as_ref()
+                    .map_or(self.created_at_ms, |last| last.taken_at_ms),
+            )
+            .max(0)
+    }
+
+    pub fn lags(&self, now_ms: i64) -> bool {
+        self.age_ms(now_ms) > 2000 * i64::from(self.interval_s) + LAG_MARGIN_MS
+    }
+
+    /// Has its node delete the replica.
+    pub fn delete(&self) -> Result<Op, StoreError> {
+        put(self.node.as_str(), &self.id, Task::DeleteReplica)
+    }
+
+    /// Has its node accept runs from the VM's node.
+    pub fn keep(&self, vm: &VmRecord) -> Result<Op, StoreError> {
+        put(
+            self.node.as_str(),
+            &self.id,
+            Task::KeepReplica {
+                project: vm.project_id,
+                vm: vm.id,
+                source: vm.placed.node.clone(),
+            },
+        )
+    }
+}
+
+impl VmRecord {
+    /// Its replication, if the replica has every local disk that the VM has now.
+    pub fn complete_replica(&self) -> Option<&Replication> {
+        let replication = self.disks.replication.as_deref()?;
+        let last = replication.last.as_ref()?;
+        // A volume that was attached again may have been changed elsewhere.
+        let has_volumes = self.local_volumes().all(|volume| {
+            volume.since <= last.generation
+                && last
+                    .disks
+                    .get(&volume.id.to_string())
+                    .is_some_and(|pool| pool == volume.pool.as_deref().unwrap_or_default())
+        });
+        (has_volumes && last.disks.contains_key(ROOT_FILE) == self.boot_volume().is_none())
+            .then_some(replication)
+    }
+
+    /// What a replica claims: pool, id and bytes. The root disk has the VM's id.
+    pub fn replica_claims(&self) -> impl Iterator<Item = (Option<&str>, VolumeId, u64)> {
+        let root = (
+            None,
+            VolumeId::from_uuid(*self.id.as_uuid()),
+            self.resources.disk_bytes,
+        );
+        self.local_volumes()
+            .map(|volume| (volume.pool.as_deref(), volume.id, volume.size_bytes))
+            .chain(Some(root).filter(|root| root.2 > 0))
+    }
+
+    /// After a migration from `from`. If the VM has come to its replica's node, the direction is reversed.
+    pub(crate) fn redirect_replication(&mut self, from: &Name) -> Result<Vec<Op>, StoreError> {
+        let Some(mut replication) = self.disks.replication.take() else {
+            return Ok(Vec::new());
+        };
+        let mut writes = Vec::new();
+        if replication.node == self.placed.node {
+            writes.push(replication.delete()?);
+            *replication = Replication::new(from.clone(), replication.interval_s);
+        }
+        writes.push(replication.keep(self)?);
+        self.disks.replication = Some(replication);
+        Ok(writes)
+    }
+
+    /// Makes the replica the VM's disks, and reverses the direction.
+    pub(crate) fn promote(&mut self, old: &Replication, from: &Name) -> Result<Vec<Op>, StoreError> {
+        let reversed = Replication::new(from.clone(), old.interval_s);
+        let writes = vec![Op::delete(key(old.node.as_str(), &old.id)), reversed.keep(self)?];
+        let root = self.boot_volume().is_none().then(|| ROOT_FILE.to_owned());
+        self.disks = DiskState {
+            files: Some(
+                old.last
+                    .iter()
+                    .flat_map(|last| last.state_files.clone())
+                    .chain(root)
+                    .collect(),
+            ),
+            replication: Some(Box::new(reversed)),
+            promoted: Some(Box::new(Promotion {
+                replica: old.id.clone(),
+                from: from.clone(),
+                at_ms: now_ms(),
+                replica_age_s: old.age_ms(now_ms()).unsigned_abs() / 1000,
+            })),
+            ..DiskState::default()
+        };
+        Ok(writes)
+    }
+}
+
+impl Store {
+    pub(super) async fn replication_reported(
+        &self,
+        node: &Name,
+        vm: &Stored<VmRecord>,
+        report: &StorageReport,
+    ) -> Result<bool, StoreError> {
+        let mut after = vm.value.clone();
+        let Some(replication) = after
+            .disks
+            .replication
+            .as_mut()
+            .filter(|replication| replication.id == report.id)
+        else {
+            return Ok(true);
+        };
+        let error = (!report.error.is_empty()).then(|| format!("{:.1000}", report.error));
+        let is_receiver = replication.node == *node;
+        let has_new_address = is_receiver && error.is_none() && replication.address != report.address;
+        if is_receiver && error.is_none() {
+            replication.address.clone_from(&report.address);
+            replication.last = report.replica.as_ref().map(Into::into);
+        } else if is_receiver || report.request == replication.request {
+            replication.error = error;
+        }
+        let key = keys::vm(after.project_id, after.id);
+        let change = if has_new_address {
+            rewriting(vm, &after)?
+        } else {
+            WriteSet {
+                guards: vec![unchanged(&key, vm.revision)],
+                writes: vec![encode(&key, &after)?],
+            }
+        };
+        Ok(after == vm.value || self.commit("recording a replica", change).await?)
+    }
+}

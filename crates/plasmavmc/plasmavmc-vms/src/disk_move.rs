@@ -1,0 +1,445 @@
+//! Moving a volume or a root disk to another pool, class or node: on request, or to the VM that it is being attached to.
+
+use std::time::Duration;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, VolumeId};
+use plasmavmc_client::storage::{DEFAULT_POOL, DiskMove};
+use plasmavmc_core::admission::{Activity, Verdict};
+use plasmavmc_core::storage::{Location, Move};
+use plasmavmc_core::{
+    Holder, Hypervisor, MAX_VOLUMES_OF_VM, OperationKind, StorageClass, Volume, VolumeGoal, VolumeRefused,
+    check_volume_size,
+};
+use plasmavmc_store::Stored;
+use plasmavmc_store::node::NodeSnapshot;
+use plasmavmc_store::records::{VERSION, VmRecord, VolumeRecord};
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::storage::moves;
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::vm::VmView;
+use plasmavmc_store::volume::{FAIL_POINTS, VolumeChange};
+use plasmavmc_store::volume_sweep::can_keep;
+use serde_json::json;
+use uuid::Uuid;
+
+use crate::change::admission::Admission;
+use crate::change::{Context, Planned, Subject, SubjectIds};
+use crate::jobs::{Job, precondition};
+use crate::vm::invalid;
+use crate::volume::{able, admitted, refused, shown, vm_with};
+use crate::{operation, pools};
+
+const POLL: Duration = Duration::from_millis(200);
+
+/// The disk that is to move.
+struct Disk<'a> {
+    /// `None` for a root disk in its VM's directory. `record` then describes it as a volume.
+    stored: Option<&'a Stored<VolumeRecord>>,
+    record: VolumeRecord,
+    vm: Option<&'a VmView>,
+}
+
+pub async fn plan_volume(
+    cx: &Context<'_>,
+    subject: &Subject,
+    request: &DiskMove,
+) -> Result<Planned, ApiError> {
+    let stored = subject.volume()?;
+    let planned = Disk {
+        stored: Some(stored),
+        record: stored.value.clone(),
+        vm: subject.vm.as_ref(),
+    }
+    .plan(cx, request)
+    .await?;
+    let mut record = planned.volume.clone().unwrap_or_else(|| stored.value.clone());
+    match record.volume.moving.take() {
+        Some(moving) => {
+            (record.volume.class, record.volume.node, record.volume.pool) =
+                (moving.to.class, moving.to.node, moving.to.pool)
+        }
+        // It is there already, so there is nothing to wait for.
+        None => record.operation = None,
+    }
+    Ok(Planned {
+        response: json!(shown(cx.scope, &record).await?),
+        ..planned
+    })
+}
+
+pub async fn plan_root(cx: &Context<'_>, view: &VmView, request: &DiskMove) -> Result<Planned, ApiError> {
+    let vm = &view.record.value;
+    let converting = vm
+        .disks
+        .moving
+        .as_ref()
+        .map(|moving| moving.to.volume)
+        .filter(|id| vm.volumes.iter().all(|held| held.id != *id));
+    let stored = match vm.boot_volume().map(|boot| boot.id).or(converting) {
+        Some(id) => cx.scope.store.volume(vm.project_id, id).await?,
+        None => None,
+    };
+    let record = match &stored {
+        Some(stored) => stored.value.clone(),
+        None => root_as_volume(cx, vm).await?,
+    };
+    let planned = Disk {
+        stored: stored.as_ref(),
+        record: record.clone(),
+        vm: Some(view),
+    }
+    .plan(cx, request)
+    .await?;
+    // The operation belongs to the volume, and only the response names it as the VM's.
+    let record = planned.volume.as_ref().unwrap_or(&record);
+    let operation = record.operation.filter(|_| record.volume.moving.is_some());
+    Ok(Planned {
+        response: cx.show(
+            view,
+            &VmRecord {
+                operation,
+                ..vm.clone()
+            },
+        ),
+        volume: None,
+        ..planned
+    })
+}
+
+async fn root_as_volume(cx: &Context<'_>, vm: &VmRecord) -> Result<VolumeRecord, ApiError> {
+    if let Some(caller) = cx.caller {
+        cx.app
+            .in_project(caller, "vmc.volume.create", cx.scope.project.name.as_str())?;
+    }
+    if vm.hypervisor != Hypervisor::KVM {
+        return Err(precondition(format!(
+            "a VM on {} cannot boot from a volume",
+            vm.hypervisor.as_str()
+        ))
+        .hint("use the hypervisor `kvm`"));
+    }
+    if vm.volumes.len() >= MAX_VOLUMES_OF_VM {
+        return Err(refused(&VolumeRefused::TooMany));
+    }
+    let (node, size_bytes) = (
+        vm.placed.node.as_str(),
+        vm.resources.disk_bytes.next_multiple_of(1 << 20),
+    );
+    check_volume_size(size_bytes).map_err(|why| refused(&why))?;
+    let name = match cx.scope.store.volume_by_name(vm.project_id, &vm.name).await? {
+        None => vm.name.clone(),
+        Some(_) => format!(
+            "{:.49}-root-{:08x}",
+            vm.name.as_str(),
+            cx.id.as_u128() & 0xffff_ffff
+        )
+        .parse()
+        .map_err(|error| ApiError::internal("naming a volume", error))?,
+    };
+    Ok(VolumeRecord {
+        version: VERSION,
+        id: VolumeId::from_uuid(cx.id),
+        project_id: vm.project_id,
+        project: vm.project.clone(),
+        name,
+        volume: Volume {
+            holder: Volume::born_with(vm.id, node, size_bytes).holder,
+            serial: vm.inherited.root_serial.clone(),
+            ..Volume::new(StorageClass::Local, node, size_bytes)
+        },
+        image: vm.image.clone(),
+        source: None,
+        created_at_ms: now_ms(),
+        operation: None,
+    })
+}
+
+fn ready_node<'a>(
+    nodes: &'a [NodeSnapshot],
+    name: &str,
+    class: StorageClass,
+) -> Result<&'a NodeSnapshot, ApiError> {
+    let why = match nodes.iter().find(|node| node.name.as_str() == name) {
+        Some(node) if can_keep(node, class) => return Ok(node),
+        Some(node) if node.alive => format!("node {name} has no `{}` storage", class.as_str()),
+        Some(_) => format!("node {name} is unreachable"),
+        None => format!("node `{name}` not found"),
+    };
+    Err(precondition(format!("cannot move the disk: {why}"))
+        .hint("check `hearth node list`; docs/guides/volumes.md describes the classes"))
+}
+
+impl Disk<'_> {
+    /// Where it goes, and the node that reads it.
+    fn route(
+        &self,
+        cx: &Context<'_>,
+        nodes: &[NodeSnapshot],
+        request: &DiskMove,
+    ) -> Result<(Location, String), ApiError> {
+        if *request == DiskMove::default() {
+            return Err(invalid("the move has no destination").hint("give a class, a pool or a node"));
+        }
+        let volume = &self.record.volume;
+        let class = request
+            .class
+            .as_deref()
+            .map_or(Ok(StorageClass::Local), str::parse)
+            .map_err(|why| refused(&why))?;
+        let pool = pools::parse(
+            request
+                .pool
+                .as_deref()
+                .or(volume.pool.as_deref().filter(|_| !class.is_shared())),
+            class,
+        )?;
+        let wanted = request
+            .node
+            .as_deref()
+            .map(str::parse::<Name>)
+            .transpose()
+            .map_err(|error| invalid(format!("invalid node name: {error}")))?
+            .map(String::from);
+        if wanted.is_some() && class.is_shared() {
+            return Err(invalid("a shared volume cannot be placed on a node")
+                .hint("omit the node, or use the class `local`"));
+        }
+        let own = self.vm.map(|vm| vm.record.value.placed.node.to_string());
+        if own.is_some() && wanted.is_some() && own != wanted {
+            return Err(precondition("a disk of a VM stays on that VM's node")
+                .hint("move both with `hearth vm migrate`, or detach the volume first"));
+        }
+        let emptiest = || {
+            able(cx.app, nodes.to_vec(), class, pool.as_deref())
+                .into_iter()
+                .find(|node| can_keep(node, volume.class))
+                .map(|node| node.name.to_string())
+        };
+        let sender = own
+            .or_else(|| volume.node.clone())
+            .or_else(|| wanted.clone())
+            .or_else(emptiest);
+        let sender = sender.ok_or_else(|| {
+            precondition("no reachable node has both the volume's storage and the requested one")
+                .hint("check `hearth node list` and `hearth node pools`")
+        })?;
+        let node = (!class.is_shared()).then(|| wanted.unwrap_or_else(|| sender.clone()));
+        Ok((Location { class, node, pool }, sender))
+    }
+
+    fn check_vm(&self, view: &VmView, to: &Location) -> Result<(), ApiError> {
+        let (vm, from) = (&view.record.value, self.record.volume.class);
+        view.check_disks_present()?;
+        if vm.ha && vm.disks.replication.is_none() && !to.class.is_shared() && from.is_shared() {
+            return Err(refused(&VolumeRefused::HoldsTheVm));
+        }
+        if ![from, to.class].contains(&StorageClass::Rbd) {
+            return Ok(());
+        }
+        if !view.is_off() {
+            return Err(
+                precondition("a disk moves to or from Ceph only while its VM is stopped")
+                    .hint(format!("run `hearth vm stop {} --wait` first", vm.name)),
+            );
+        }
+        let is_root = vm
+            .volumes
+            .iter()
+            .all(|held| held.id != self.record.id || held.boot);
+        match vm
+            .snapshots
+            .entries
+            .iter()
+            .find(|snapshot| is_root || snapshot.volumes.contains(&self.record.id))
+        {
+            Some(snapshot) => Err(precondition(format!(
+                "the snapshot `{}` cannot move to or from Ceph",
+                snapshot.name
+            ))
+            .hint("delete it first")),
+            None => Ok(()),
+        }
+    }
+
+    #[hearth_service::boxed]
+    async fn plan(self, cx: &Context<'_>, request: &DiskMove) -> Result<Planned, ApiError> {
+        let (nodes, before) = (cx.scope.store.nodes().await?, &self.record.volume);
+        let (to, sender) = self.route(cx, &nodes, request)?;
+        if before.deleting {
+            return Err(refused(&VolumeRefused::Deleting));
+        }
+        if to
+            == before
+                .moving
+                .as_ref()
+                .map_or_else(|| before.location(), |moving| moving.to.clone())
+        {
+            return Ok(Planned::nothing(json!(null)));
+        }
+        pools::check_upgraded(&nodes)?;
+        ready_node(&nodes, &sender, before.class)?;
+        let receiver = ready_node(&nodes, to.node.as_ref().unwrap_or(&sender), to.class)?;
+        self.vm.map_or(Ok(()), |view| self.check_vm(view, &to))?;
+        let (mut after, mut claims, mut quota) = (self.record.clone(), receiver.alloc.value.clone(), None);
+        if to.node.is_some() {
+            pools::claim(
+                cx.app,
+                receiver,
+                &mut claims.alloc,
+                (to.pool.as_deref(), after.id, before.size_bytes),
+            )?;
+        }
+        let volume = &mut after.volume;
+        if self.stored.is_none() {
+            (volume.class, volume.node, volume.pool) = (to.class, to.node.clone(), to.pool.clone());
+            quota = Some(admitted(cx.scope, 1, volume.size_bytes).await?);
+        } else if self.vm.is_none() {
+            // No two nodes open a shared volume in one epoch.
+            (volume.holder, volume.epoch) =
+                (Holder::Nobody, volume.epoch + u64::from(volume.class.is_shared()));
+        }
+        let moving = Move {
+            id: cx.id.to_string(),
+            epoch: volume.reserve_copy(),
+            to,
+            sender,
+        };
+        volume.moving = Some(Box::new(moving.clone()));
+        let of_vm = moves::DiskMove {
+            id: moving.id.clone(),
+            to: after.copy_at(moving.to.clone(), moving.epoch),
+        };
+        let vm = self
+            .vm
+            .map(|view| vm_with(&view.record.value, |vm| vm.disks.moving = Some(Box::new(of_vm))));
+        let mut write_set = WriteSet::default();
+        if vm.is_none() {
+            write_set
+                .writes
+                .push(after.move_task(&moving, moving.receiver(), "")?);
+        }
+        let begun = operation::begin_on_volume(
+            cx,
+            OperationKind::ResizeVolume,
+            &mut after,
+            VolumeGoal::Size(before.size_bytes),
+            vm.as_ref(),
+        );
+        let change = VolumeChange {
+            before: self.stored,
+            after: Some(&after),
+            vm: self.vm.map(|view| &view.record).zip(vm.as_ref()),
+            quota: quota.as_ref().map(|(quota, used)| (quota, *used)),
+            alloc: Some((&receiver.name, &receiver.alloc, &claims)),
+            write_set,
+        };
+        Ok(Planned {
+            activity: Activity::Move,
+            operation: Some(begun.shown_as(moves::KIND)),
+            write_set: change.into_write_set()?,
+            fail_points: FAIL_POINTS,
+            response: json!(null),
+            vm,
+            volume: Some(after),
+        })
+    }
+}
+
+/// The node of the subject's VM, if its volume is detached and local to another.
+pub(crate) fn needed_on(subject: &Subject) -> Option<&Name> {
+    let (volume, node) = (
+        &subject.volume.as_ref()?.value.volume,
+        &subject.vm.as_ref()?.record.value.placed.node,
+    );
+    (volume.vm().is_none() && volume.node.as_deref()? != node.as_str()).then_some(node)
+}
+
+/// The move of a detached volume to `node`: into the pool of the same name, or else the default one.
+pub(crate) async fn plan_to_node(
+    cx: &Context<'_>,
+    stored: &Stored<VolumeRecord>,
+    node: &Name,
+) -> Result<Planned, ApiError> {
+    let pools = cx
+        .scope
+        .store
+        .node(node)
+        .await?
+        .map(|node| node.info.value.pools)
+        .unwrap_or_default();
+    let pool = stored
+        .value
+        .volume
+        .pool
+        .as_deref()
+        .filter(|pool| pools.contains_key(*pool));
+    let mut request = DiskMove::default();
+    (request.node, request.pool) = (
+        Some(node.to_string()),
+        Some(pool.unwrap_or(DEFAULT_POOL).to_owned()),
+    );
+    Disk {
+        stored: Some(stored),
+        record: stored.value.clone(),
+        vm: None,
+    }
+    .plan(cx, &request)
+    .await
+}
+
+/// The first part of a queued attachment: moves the volume to the VM's node.
+#[hearth_service::boxed]
+pub(crate) async fn bring_to_vm(job: &Job, cx: &Context<'_>, ids: SubjectIds) -> Result<(), ApiError> {
+    let (store, project, mut awaited) = (job.store(), job.record.project_id, None);
+    loop {
+        let subject = Subject::read(store, project, ids, &[]).await?;
+        let Some(node) = needed_on(&subject) else {
+            return Ok(());
+        };
+        let stored = subject.volume()?;
+        if let Some(moving) = &stored.value.volume.moving {
+            awaited = moving.id.parse().ok();
+            job.step(
+                "moving the volume",
+                Some(format!("to node {node}, as operation {}", moving.id)),
+            )
+            .await?;
+        } else if let Some(id) = awaited.take()
+            && let Some(error) = store
+                .operation(project, id)
+                .await?
+                .and_then(|ended| ended.value.error)
+        {
+            return Err(precondition(format!(
+                "cannot move the volume to node {node}: {error}"
+            )));
+        } else {
+            let (id, alone) = (
+                Uuid::now_v7(),
+                Subject {
+                    vm: None,
+                    volume: Some(stored.clone()),
+                },
+            );
+            let admission = Admission::decide(store, &alone, &[], Activity::Move).await?;
+            admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
+            if admission.first(Verdict::Queue).is_none() {
+                let guards = [admission.guards, job.guards().await?].concat();
+                let planned = plan_to_node(&Context { id, ..*cx }, stored, node).await?;
+                awaited = planned
+                    .commit(
+                        store,
+                        &alone,
+                        WriteSet {
+                            guards,
+                            writes: Vec::new(),
+                        },
+                    )
+                    .await?
+                    .then_some(id);
+            }
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}

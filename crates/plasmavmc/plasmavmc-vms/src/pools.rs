@@ -1,0 +1,121 @@
+//! The storage pools of nodes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, VolumeId};
+use iam_client::OpContext;
+use plasmavmc_client::agent::guest_call::Request;
+use plasmavmc_client::storage::{DEFAULT_POOL, FEATURE, StoragePool, StoragePoolList};
+use plasmavmc_core::{Alloc, Placement, StorageClass};
+use plasmavmc_store::node::NodeSnapshot;
+
+use crate::jobs::precondition;
+use crate::vm::invalid;
+use crate::{App, node};
+
+const USAGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The pool of a request; `None` for the default one.
+pub(crate) fn parse(pool: Option<&str>, class: StorageClass) -> Result<Option<String>, ApiError> {
+    let Some(pool) = pool else { return Ok(None) };
+    if class.is_shared() {
+        return Err(
+            invalid(format!("the class `{}` has no storage pools", class.as_str()))
+                .hint("omit the pool, or use the class `local`"),
+        );
+    }
+    let name: Name = pool.parse().map_err(|error| {
+        invalid(format!("invalid pool name: {error}")).hint("`hearth node pools` lists the pools")
+    })?;
+    Ok((name.as_str() != DEFAULT_POOL).then(|| name.into()))
+}
+
+/// Refuses pools, moves and replication during a rolling upgrade: an older server would drop them from the records.
+pub(crate) fn check_upgraded(nodes: &[NodeSnapshot]) -> Result<(), ApiError> {
+    let old = nodes
+        .iter()
+        .find(|node| !node.info.value.features.contains(FEATURE));
+    old.map_or(Ok(()), |old| {
+        Err(precondition(format!(
+            "node {} is too old for storage pools, disk moves and replication",
+            old.name
+        ))
+        .hint("upgrade all nodes first"))
+    })
+}
+
+/// Asks the scheduler for room in a pool.
+pub(crate) fn require(wanted: &mut Placement, pool: Option<&str>, bytes: u64) {
+    match pool {
+        Some(pool) => *wanted.pools.entry(pool.to_owned()).or_default() += bytes,
+        None => wanted.resources.disk_bytes += bytes,
+    }
+}
+
+/// Adds a disk to `alloc`, the claims on `node`.
+pub(crate) fn claim(
+    app: &App,
+    node: &NodeSnapshot,
+    alloc: &mut Alloc,
+    disk: (Option<&str>, VolumeId, u64),
+) -> Result<(), ApiError> {
+    let name = &node.name;
+    let error = match disk.0 {
+        _ if node.claim_disk(&app.config().policy(), alloc, disk) => return Ok(()),
+        Some(pool) if !node.info.value.pools.contains_key(pool) => {
+            precondition(format!("node {name} has no storage pool `{pool}`"))
+        }
+        pool => ApiError::new(
+            ErrorKind::ResourceExhausted,
+            format!(
+                "node {name} does not have enough free disk space in the pool `{}`",
+                pool.unwrap_or(DEFAULT_POOL)
+            ),
+        ),
+    };
+    Err(error.hint("choose other storage, request less or delete unused resources; `hearth node pools` shows free capacity"))
+}
+
+/// Real use is measured now, so a node that is down shows only its allocation.
+pub async fn list(app: &App, ctx: &OpContext, name: &str) -> Result<StoragePoolList, ApiError> {
+    let node = node::find(app.in_cluster(ctx, "vmc.node.list")?, name).await?;
+    let (info, alloc) = (&node.info.value, &node.alloc.value.alloc);
+    let measured = async {
+        check_upgraded(std::slice::from_ref(&node))?;
+        app.hub()
+            .calls_to(&node.name)
+            .await?
+            .call(None, Request::Pools(true), USAGE_TIMEOUT)
+            .await
+    };
+    let (usage, unknown) = match measured.await {
+        Ok(reply) => (reply.pools, "it is no longer configured".to_owned()),
+        Err(error) => (Vec::new(), error.message),
+    };
+    let mut sizes: BTreeMap<_, _> = alloc.volumes().map(|(pool, ..)| (pool, 0)).collect();
+    sizes.insert(None, info.capacity.disk_bytes);
+    sizes.extend(info.pools.iter().map(|(name, size)| (Some(name.as_str()), *size)));
+    sizes.extend(usage.iter().map(|pool| {
+        (
+            Some(pool.name.as_str()).filter(|name| *name != DEFAULT_POOL),
+            pool.total_bytes,
+        )
+    }));
+    let mut list = StoragePoolList::default();
+    for (name, total_bytes) in sizes {
+        let mut pool = StoragePool::default();
+        (pool.name, pool.node) = (name.unwrap_or(DEFAULT_POOL).to_owned(), node.name.to_string());
+        (pool.total_bytes, pool.allocated_bytes) = (total_bytes, alloc.pool_bytes(name));
+        let found = usage.iter().find(|found| found.name == pool.name);
+        pool.path = found.map(|found| found.path.clone());
+        pool.error =
+            Some(found.map_or(&unknown, |found| &found.error).clone()).filter(|error| !error.is_empty());
+        pool.used_bytes = found
+            .filter(|_| pool.error.is_none())
+            .map(|found| total_bytes.saturating_sub(found.free_bytes));
+        list.items.push(pool);
+    }
+    Ok(list)
+}

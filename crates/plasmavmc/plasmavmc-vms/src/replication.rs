@@ -1,0 +1,286 @@
+//! Requests on the replication of a VM, and where a replicated VM fails over to.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use iam_client::OpContext;
+use plasmavmc_client::replication::{self as wire, ReplicationSettings};
+use plasmavmc_core::admission::Activity;
+use plasmavmc_core::{Desired, Hypervisor, OperationKind, Placement, Resources};
+use plasmavmc_hub::node_cache::NodeCache;
+use plasmavmc_store::node::NodeSnapshot;
+use plasmavmc_store::records::{AllocRecord, VmRecord};
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::storage::replication::Replication;
+use plasmavmc_store::time::{now_ms, rfc3339};
+use plasmavmc_store::vm::VmView;
+use serde::{Deserialize, Serialize};
+
+use crate::change::{Context, Planned};
+use crate::explain::placement_of;
+use crate::jobs::precondition;
+use crate::vm::invalid;
+use crate::{App, pools, vm};
+
+const DEFAULT_INTERVAL_S: u32 = 900;
+const INTERVALS_S: std::ops::RangeInclusive<u32> = 60..=7 * 86_400;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ReplicationAction {
+    Set(ReplicationSettings),
+    Run,
+    Delete,
+    Failover,
+}
+
+fn not_replicated(vm: &VmRecord) -> ApiError {
+    ApiError::new(ErrorKind::NotFound, format!("VM `{}` is not replicated", vm.name))
+        .hint("set that up with `hearth vm replication set`")
+}
+
+pub async fn get(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    name: &str,
+) -> Result<wire::Replication, ApiError> {
+    let vm = vm::find(&app.in_project(ctx, "vmc.vm.get", project)?, name)
+        .await?
+        .record
+        .value;
+    shown(&vm).ok_or_else(|| not_replicated(&vm))
+}
+
+pub(crate) fn shown(vm: &VmRecord) -> Option<wire::Replication> {
+    let (record, mut shown) = (vm.disks.replication.as_ref()?, wire::Replication::default());
+    (shown.node, shown.interval_s) = (record.node.to_string(), record.interval_s);
+    (shown.ready, shown.lagging) = (vm.complete_replica().is_some(), record.lags(now_ms()));
+    shown.pending = record
+        .last
+        .as_ref()
+        .is_none_or(|last| last.request < record.request);
+    shown.error.clone_from(&record.error);
+    if let Some(last) = &record.last {
+        let run = shown.last_run.get_or_insert_default();
+        (run.taken_at, run.transferred_bytes, run.duration_ms) =
+            (rfc3339(last.taken_at_ms), last.sent_bytes, last.duration_ms);
+    }
+    if let Some(promoted) = &vm.disks.promoted {
+        let failover = shown.last_failover.get_or_insert_default();
+        (failover.at, failover.from, failover.replica_age_s) = (
+            rfc3339(promoted.at_ms),
+            promoted.from.to_string(),
+            promoted.replica_age_s,
+        );
+    }
+    Some(shown)
+}
+
+pub async fn plan(
+    cx: &Context<'_>,
+    before: &VmView,
+    action: &ReplicationAction,
+) -> Result<Planned, ApiError> {
+    let (old, mut change) = (&before.record.value, WriteSet::default());
+    let mut after = old.clone();
+    let kind = match (action, &mut after.disks.replication) {
+        (ReplicationAction::Set(settings), _) => {
+            change = set(cx, before, &mut after, settings).await?;
+            "set_replication"
+        }
+        (_, None) => return Err(not_replicated(old)),
+        (ReplicationAction::Failover, _) => return fail_over(cx, before).await,
+        (ReplicationAction::Run, Some(replication)) => {
+            (replication.request, replication.error) = (replication.request + 1, None);
+            "request_replication"
+        }
+        (ReplicationAction::Delete, Some(replication)) => {
+            change.writes.push(replication.delete()?);
+            after.disks.replication = None;
+            "delete_replication"
+        }
+    };
+    let mut begun = cx
+        .begin(OperationKind::Start, &mut after)
+        .shown_as(kind)
+        .end(None, now_ms());
+    if before.is_off() {
+        begun.goal.desired = Desired::Stopped;
+    }
+    cx.rewrite(Activity::Metadata, begun, before, after, change)
+}
+
+/// What a node needs in order to run the VM from a replica, apart from disk space.
+fn placement(vm: &VmRecord) -> Placement {
+    Placement {
+        resources: Resources {
+            disk_bytes: 0,
+            ..vm.claim()
+        },
+        network_mode: Some(vm.placed.network_mode),
+        node: None,
+        ..placement_of(vm)
+    }
+}
+
+async fn set(
+    cx: &Context<'_>,
+    before: &VmView,
+    vm: &mut VmRecord,
+    settings: &ReplicationSettings,
+) -> Result<WriteSet, ApiError> {
+    let store = cx.scope.store;
+    let interval_s = settings
+        .interval_s
+        .or_else(|| vm.disks.replication.as_ref().map(|old| old.interval_s))
+        .unwrap_or(DEFAULT_INTERVAL_S);
+    if !INTERVALS_S.contains(&interval_s) {
+        return Err(
+            invalid(format!("invalid replication interval of {interval_s} seconds"))
+                .hint("use 1 minute to 7 days"),
+        );
+    }
+    let node = settings
+        .node
+        .as_deref()
+        .map(str::parse::<Name>)
+        .transpose()
+        .map_err(|error| invalid(format!("invalid node name: {error}")))?;
+    if let Some(same) = vm
+        .disks
+        .replication
+        .as_mut()
+        .filter(|old| node.as_ref().is_none_or(|node| *node == old.node))
+    {
+        same.interval_s = interval_s;
+        return Ok(WriteSet::default());
+    }
+    if node.as_ref() == Some(&vm.placed.node) {
+        return Err(
+            precondition(format!("the VM itself is on node {}", vm.placed.node))
+                .hint("choose another node for its replica"),
+        );
+    }
+    if vm.hypervisor != Hypervisor::KVM {
+        return Err(
+            precondition(format!("a VM on {} cannot be replicated", vm.hypervisor.as_str()))
+                .hint("use the hypervisor `kvm`"),
+        );
+    }
+    if vm.disks.replication.is_some() && !(before.node_alive && before.missing_disks().is_empty()) {
+        return Err(
+            precondition("the present replica may be the only copy of the VM's disks")
+                .hint("fail over first, or delete the replication to discard it"),
+        );
+    }
+    pools::check_upgraded(&store.nodes().await?)?;
+    // CPUs and memory are needed only at a failover.
+    let mut wanted = Placement {
+        resources: Resources::default(),
+        ..placement(vm)
+    };
+    vm.replica_claims()
+        .for_each(|(pool, _, bytes)| pools::require(&mut wanted, pool, bytes));
+    cx.app.nodes().refresh(store).await?;
+    let (_, target) = cx
+        .app
+        .nodes()
+        .decide_elsewhere(&wanted, &vm.placed.node, node.as_ref(), rand::random())
+        .map_err(|none| crate::migrate::no_other_node(&none, node.as_ref()))?;
+    let mut change = store
+        .claiming(&target.name, |alloc| {
+            vm.replica_claims()
+                .for_each(|(pool, id, bytes)| alloc.set_volume(pool, id, bytes))
+        })
+        .await?;
+    let replication = Replication::new(target.name, interval_s);
+    change.writes.push(replication.keep(vm)?);
+    change.writes.extend(
+        vm.disks
+            .replication
+            .replace(Box::new(replication))
+            .map(|old| old.delete())
+            .transpose()?,
+    );
+    Ok(change)
+}
+
+/// The replica's node, and its claims once it runs the VM.
+pub(crate) fn failover_target(
+    nodes: &NodeCache,
+    vm: &VmRecord,
+    replica: &Replication,
+) -> Result<(NodeSnapshot, AllocRecord), ApiError> {
+    let found = nodes.decide_elsewhere(&placement(vm), &vm.placed.node, Some(&replica.node), 0);
+    let (mut decision, node) =
+        found.map_err(|none| crate::migrate::no_other_node(&none, Some(&replica.node)))?;
+    let mut claims = node.alloc.value.clone();
+    for (pool, id, bytes) in vm.replica_claims() {
+        claims
+            .alloc
+            .set_volume(pool, id, if id.as_uuid() == vm.id.as_uuid() { 0 } else { bytes });
+    }
+    // The disks are there already.
+    decision.room.node.disk_bytes = u64::MAX;
+    claims.alloc.release(vm.id);
+    claims
+        .alloc
+        .claim(vm.id, vm.claim(), decision.room)
+        .map_err(|_| crate::jobs::contended())?;
+    Ok((node, claims))
+}
+
+/// Needs no fence: if the old guest still runs, it shares no disk with the new one.
+#[hearth_service::boxed]
+async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<Planned, ApiError> {
+    let (store, vm) = (cx.scope.store, &before.record.value);
+    if before.node_alive
+        || store
+            .guards()
+            .await?
+            .get(&vm.placed.node)
+            .is_some_and(|guard| guard.lease)
+    {
+        return Err(precondition(format!(
+            "node {} is up, and has newer data than the replica",
+            vm.placed.node
+        ))
+        .hint("use `hearth vm migrate`; if its storage is lost, switch the node off first"));
+    }
+    if let Some(shared) = vm
+        .volumes
+        .iter()
+        .find(|volume| volume.class.is_shared() && !before.stays_off())
+    {
+        return Err(precondition(format!(
+            "the guest may still be writing to the shared volume `{}`",
+            shared.name
+        ))
+        .hint("only HA, which fences the node, restarts such a VM"));
+    }
+    let replica = vm.complete_replica().ok_or_else(|| {
+        precondition("the VM's local disks have no complete replica")
+            .hint("wait for its node, or restore a backup")
+    })?;
+    cx.app.nodes().refresh(store).await?;
+    let (node, claims) = failover_target(cx.app.nodes(), vm, replica)?;
+    let mut last = vm.clone();
+    let mut begun = cx.begin(OperationKind::Start, &mut last).shown_as("failover");
+    begun.detail = Some(format!(
+        "from a replica on node {} that was {} s old",
+        node.name,
+        replica.age_ms(now_ms()) / 1000
+    ));
+    let (after, write_set) = store
+        .failing_over(&before.record, &node, &claims, last.operation)
+        .await?
+        .ok_or_else(crate::jobs::contended)?;
+    let response = cx.show(before, &after);
+    Ok(Planned {
+        activity: Activity::Start,
+        operation: Some(begun),
+        vm: Some(after),
+        write_set,
+        ..Planned::nothing(response)
+    })
+}
