@@ -247,14 +247,13 @@ fn with_its_own_disk(platform: &Platform) -> Result<String> {
         .hearth(&format!("volume create data --size 8MiB --node {node} --wait"))
         .ok()?;
     platform.hearth("volume attach data web --wait").ok()?;
-    let drain = || platform.hearth(&format!("node drain {node} --wait"));
-    drain()
-        .refused()?
-        .says(&["volume `data` is local to its node", "1 VMs cannot leave"])?;
-    platform.hearth(&format!("node uncordon {node}")).ok()?;
+    platform.hearth(&format!("node drain {node} --wait")).ok()?;
+    ensure!(
+        platform.json("volume show data")?["node"] != node,
+        "its volume has not left {node}"
+    );
     platform.hearth("volume detach data --wait").ok()?;
     platform.hearth("volume delete data --wait").ok()?;
-    drain().ok()?;
     ensure!(platform.vm("web")?["node"] != node, "it has not left {node}");
     platform.hearth(&format!("node uncordon {node}")).ok()?;
     platform.hearth("vm delete web --wait").ok()?;

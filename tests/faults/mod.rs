@@ -10,5 +10,6 @@ pub(crate) mod kill_nine;
 pub(crate) mod migration;
 mod rolling_restart;
 mod soak;
+mod storage;
 pub(crate) mod ticks;
 pub(crate) mod vm_data;

@@ -148,6 +148,7 @@ func (hearth) Resources(context.Context) []func() resource.Resource {
 	return []func() resource.Resource{
 		projects.resource, roleBindings.resource, quotas.resource,
 		images.resource, vms.resource, placementGroups.resource, volumes.resource, volumeAttachments.resource,
+		vmReplications.resource,
 		networks.resource, bridgedNetworks.resource, vmNics.resource, securityGroups.resource,
 		ipPools.resource, floatingIPs.resource, portForwards.resource, loadBalancers.resource,
 		dnsZones.resource, dnsRecords.resource, databases.resource,

@@ -23,7 +23,8 @@ var vms = &kind[vm, *vm]{
 		"vcpus":            number(chosen, "Virtual CPUs."),
 		"memory":           byteSize(chosen, "Memory."),
 		"disk_size":        byteSize(chosen, "Size of the root disk, which can only grow. Default: the image's."),
-		"volume_class":     oneOf(text(optional, "`shared` or `rbd` puts the root disk on a volume.", replacesUnlessImported), "shared", "rbd"),
+		"volume_class":     oneOf(text(optional, "`shared` or `rbd` puts the root disk on a volume. A change moves it."), "shared", "rbd"),
+		"pool":             conflicting(text(optional, "Storage pool of a local root disk. A change moves it."), "volume_class"),
 		"cdroms":           textList(optional, "Names of the ISO images in the CD-ROM drives."),
 		"network":          text(optional, "Its network. Default: the one shared by all projects.", replaces),
 		"security_groups":  allowList("Security groups.", "the project's `default` group"),
@@ -79,6 +80,7 @@ type vm struct {
 	Memory            *string           `tfsdk:"memory"`
 	DiskSize          *string           `tfsdk:"disk_size"`
 	VolumeClass       *string           `tfsdk:"volume_class"`
+	Pool              *string           `tfsdk:"pool"`
 	Cdroms            []string          `tfsdk:"cdroms"`
 	Network           *string           `tfsdk:"network"`
 	SecurityGroups    []string          `tfsdk:"security_groups"`
@@ -176,7 +178,7 @@ func (v *vm) create(ctx context.Context, s *session) error {
 		nics = []api.NicCreate{{Index: ptr[int64](0), Address: v.Address}}
 	}
 	created, err := s.CreateVM(ctx, project, api.VmCreate{
-		Name: v.Name, Image: image, BootVolume: v.BootVolume, VolumeClass: v.VolumeClass, Cdroms: v.Cdroms,
+		Name: v.Name, Image: image, BootVolume: v.BootVolume, VolumeClass: v.VolumeClass, Pool: v.Pool, Cdroms: v.Cdroms,
 		Vcpus: v.Vcpus, MemoryBytes: toBytes(v.Memory), DiskBytes: toBytes(v.DiskSize), Settings: v.settings(),
 		Network: v.Network, SecurityGroups: v.SecurityGroups, Groups: v.PlacementGroups, NodeSelector: v.NodeSelector,
 		Labels: v.Labels, SSHKeys: v.SSHKeys, UserData: v.UserData, UserDataBase64: v.UserDataBase64,
@@ -197,7 +199,7 @@ func (v *vm) read(ctx context.Context, s *session) error {
 	v.ID, v.Name, v.hardware = &found.ID, found.Name, hardwareOf(value(found.Settings))
 	// The API also reports a root disk with a `volume_class` as a boot volume. At an import only its name tells them apart.
 	hasOwnRoot := found.BootVolume == nil ||
-		(v.BootVolume == nil && (v.Image != nil || v.VolumeClass != nil || *found.BootVolume == found.Name))
+		(v.BootVolume == nil && (v.Image != nil || v.VolumeClass != nil || v.Pool != nil || v.DiskSize != nil || *found.BootVolume == found.Name))
 	v.Image, v.ImageID, v.BootVolume = nil, &found.ImageID, found.BootVolume
 	if hasOwnRoot {
 		v.Image, v.BootVolume = nonZero(found.Image), nil
@@ -205,6 +207,9 @@ func (v *vm) read(ctx context.Context, s *session) error {
 	v.Vcpus, v.Memory, v.DiskSize = &found.Vcpus, fromBytes(&found.MemoryBytes), fromBytes(&found.DiskBytes)
 	v.Network, v.SecurityGroups, v.PlacementGroups = found.Network, withoutDefault(found.SecurityGroups), nonEmpty(found.Groups)
 	v.Hypervisor, v.HA, v.RestartPolicy = found.Hypervisor, value(found.HA), ptr(cmp.Or(value(found.Restart), "on-failure"))
+	if v.Pool != nil {
+		v.Pool = ptr(cmp.Or(value(found.Pool), "default"))
+	}
 	v.Labels, v.Cdroms = nil, nil
 	if len(found.Labels) > 0 {
 		v.Labels = found.Labels

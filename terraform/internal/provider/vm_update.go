@@ -1,6 +1,7 @@
 package provider
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -27,6 +28,17 @@ func (v *vm) update(ctx context.Context, s *session, old *vm) error {
 		// This starts no operation.
 		_, err = s.SetVMSecurityGroups(ctx, project, now.Name, api.VmSecurityGroups{Groups: orEmpty(v.SecurityGroups)})
 	}
+	// HA must be off before the root disk becomes local.
+	step(old.HA && !v.HA && differs(v.VolumeClass, old.VolumeClass), func() (*api.Vm, error) {
+		return s.UpdateVM(ctx, project, now.Name, api.VmUpdate{HA: &v.HA})
+	})
+	step(differs(v.VolumeClass, old.VolumeClass) || differs(v.Pool, old.Pool), func() (*api.Vm, error) {
+		to := api.DiskMove{Class: v.VolumeClass}
+		if to.Class == nil {
+			to.Pool = cmp.Or(v.Pool, ptr("default"))
+		}
+		return s.MoveRootDisk(ctx, project, now.Name, to)
+	})
 	patch := v.patch(old)
 	step(differs(patch, api.VmUpdate{}), func() (*api.Vm, error) { return s.UpdateVM(ctx, project, now.Name, patch) })
 	for index := range max(len(v.Cdroms), len(old.Cdroms)) {

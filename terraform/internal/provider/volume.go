@@ -4,6 +4,8 @@ import (
 	"context"
 	"slices"
 
+	"github.com/hashicorp/terraform-plugin-framework/types"
+
 	"hearth/terraform/internal/api"
 )
 
@@ -13,8 +15,9 @@ var volumes = &kind[volume, *volume]{
 		"project":  projectAttribute,
 		"name":     nameAttribute,
 		"size":     byteSize(chosen, "Size, which can only grow. Default: that of the image or source."),
-		"class":    oneOf(text(chosen, "Storage class. Default: `local`.", replaces), "local", "shared", "rbd"),
-		"node":     text(chosen, "Node on which a local volume is created. Default: the one with the most free space.", onlyAtCreation),
+		"class":    oneOf(text(chosen, "Storage class. A change moves the data. Default: `local`."), "local", "shared", "rbd"),
+		"node":     text(chosen, "Node on which a local volume is created. Default: the one with the most free space.", onlyAtCreation, followsClass),
+		"pool":     text(chosen, "Storage pool of a local volume. A change moves the data. Default: `default`.", followsClass),
 		"image":    conflicting(text(chosen, "Name of an image to copy.", equivalent(imageLabel), replaces), "source"),
 		"source":   text(chosen, "Name of a volume or snapshot to copy.", replaces),
 		"snapshot": flag(false, "Make it a read-only snapshot of `source`.", replaces),
@@ -29,11 +32,19 @@ func onlyAtCreation(c *change) {
 	}
 }
 
+// followsClass makes an attribute of local volumes unknown when the class changes, unless it is configured.
+func followsClass(c *change) {
+	if c.configured.IsNull() && !c.config["class"].IsNull() && !c.config["class"].Equal(c.state["class"]) {
+		c.new = types.StringUnknown()
+	}
+}
+
 type volume struct {
 	inProject
 	Size     *string `tfsdk:"size"`
 	Class    *string `tfsdk:"class"`
 	Node     *string `tfsdk:"node"`
+	Pool     *string `tfsdk:"pool"`
 	Image    *string `tfsdk:"image"`
 	Source   *string `tfsdk:"source"`
 	Snapshot bool    `tfsdk:"snapshot"`
@@ -58,6 +69,7 @@ func (s *session) referencedVolume(ctx context.Context, project, reference strin
 func (v *volume) create(ctx context.Context, s *session) error {
 	created, err := s.CreateVolume(ctx, s.project(&v.Project), api.VolumeCreate{
 		Name: v.Name, SizeBytes: toBytes(v.Size), Class: v.Class, Node: v.Node, Image: v.Image, Source: v.Source, Snapshot: &v.Snapshot,
+		Pool: v.Pool,
 	})
 	if err != nil {
 		return err
@@ -76,10 +88,20 @@ func (v *volume) read(ctx context.Context, s *session) error {
 	}
 	v.ID, v.Size, v.Class, v.Node = &found.ID, fromBytes(&found.SizeBytes), &found.Class, found.Node
 	v.Image, v.Source, v.Snapshot, v.Serial = found.Image, found.Source, value(found.Snapshot), &found.Serial
+	v.Pool = found.Pool
 	return nil
 }
 
 func (v *volume) update(ctx context.Context, s *session, old *volume) error {
+	if changed(v.Class, old.Class) != nil || changed(v.Pool, old.Pool) != nil {
+		moved, err := s.MoveVolume(ctx, *v.Project, v.Name, api.DiskMove{Class: v.Class, Pool: v.Pool})
+		if err == nil {
+			err = s.await(ctx, *v.Project, moved.Operation)
+		}
+		if err != nil {
+			return err
+		}
+	}
 	if changed(v.Size, old.Size) == nil {
 		return nil
 	}

@@ -3,6 +3,7 @@
 mod ansible;
 mod lan;
 mod refusals;
+mod storage;
 pub(super) mod tofu;
 
 use std::collections::BTreeMap;
@@ -71,7 +72,11 @@ fn opentofu_applies_changes_repairs_imports_and_destroys() -> Result<()> {
             ("images.auto.tfvars.json", variables.as_str()),
         ];
         let first = Tofu::init(platform, &mirror, "first", &files)?;
-        is_documented(&first, &(configuration("lan/main.tf")? + &main)).context("documentation")?;
+        is_documented(
+            &first,
+            &(configuration("lan/main.tf")? + &configuration("storage/main.tf")? + &main),
+        )
+        .context("documentation")?;
         let schemas = api_baseline::terraform::describe(&first.json("providers schema -json")?);
         api_baseline::assert_compatible(&api_baseline::breaks("terraform", &schemas)?);
         create(platform, &first).context("creating")?;

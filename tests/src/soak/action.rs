@@ -47,6 +47,14 @@ pub(super) enum Action {
     CopyVolume,
     DeleteVolume,
     UndeleteVolume,
+    /// Move a volume between local and shared storage
+    MoveVolume,
+    /// The same for the root disk
+    MoveRoot,
+    /// Set up replication
+    Replicate,
+    RunReplication,
+    Unreplicate,
     /// Cancel the operation that it overlaps
     Cancel,
 }
@@ -58,7 +66,7 @@ impl Action {
     #[rustfmt::skip]
     pub(super) const MAIN: &[Action] = &[
         Start, Stop, Pause, Resume, Reboot, Migrate, Snapshot, DeleteSnapshot, Rollback, Clone, Backup, Overwrite, Image, Grow,
-        Delete, Attach, Detach, Resize, Upload, Download, CopyVolume, Cancel,
+        Delete, Attach, Detach, Resize, Upload, Download, CopyVolume, MoveVolume, Cancel,
     ];
 
     /// The method, and the path below the project as the OpenAPI document has it.
@@ -95,6 +103,11 @@ impl Action {
             Upload => ("PUT", "volumes/{volume}/contents"),
             Download => ("GET", "volumes/{volume}/contents"),
             DeleteVolume => ("DELETE", "volumes/{volume}"),
+            MoveVolume => ("POST", "volumes/{volume}/move"),
+            MoveRoot => ("POST", "vms/{vm}/move-disk"),
+            Replicate => ("PUT", "vms/{vm}/replication"),
+            RunReplication => ("POST", "vms/{vm}/replication/run"),
+            Unreplicate => ("DELETE", "vms/{vm}/replication"),
             Cancel => ("POST", "operations/{operation}/cancel"),
         }
     }
@@ -114,7 +127,10 @@ impl Action {
             (Detach | RemoveNic, Pause) => true,
             (Download | Image, _) => self.is_power(),
             (_, Rollback | Overwrite) => earlier.is_power(),
-            _ => (self.is_power() || self == Delete) && (earlier.is_power() || earlier == Migrate),
+            _ => {
+                (self.is_power() || self == Delete)
+                    && (earlier.is_power() || matches!(earlier, Migrate | MoveVolume | MoveRoot))
+            }
         }
     }
 
@@ -122,7 +138,19 @@ impl Action {
     pub(super) fn allows_writes(self) -> bool {
         matches!(
             self,
-            Migrate | DeleteSnapshot | CloneSnapshot | Grow | Resize | Attach | AddNic | Rename | Cancel
+            Migrate
+                | DeleteSnapshot
+                | MoveVolume
+                | MoveRoot
+                | Replicate
+                | RunReplication
+                | CloneSnapshot
+                | Grow
+                | Resize
+                | Attach
+                | AddNic
+                | Rename
+                | Cancel
         )
     }
 
@@ -132,6 +160,7 @@ impl Action {
             DeleteSnapshot | Rollback | CloneSnapshot => &[Snapshot],
             VerifyBackup | DeleteBackup | Restore | Overwrite => &[Backup],
             Unrescue => &[Rescue],
+            RunReplication | Unreplicate => &[Replicate],
             AddNic => &[RemoveNic],
             RemoveNic => &[AddNic],
             Undelete => &[Delete],
@@ -154,6 +183,7 @@ mod tests {
     #[rustfmt::skip]
     const EXEMPT: &[(&str, &str)] = &[
         ("POST vms", "every lane starts with it"),
+        ("POST vms/{vm}/replication/failover", "loses writes by design; `tests/faults/storage/replication.rs` checks which"),
         ("DELETE trash/{item}", "every lane ends with it"),
         ("POST backup-jobs/{operation}/cancel", "an older path of `cancel`"),
         ("POST vms/{vm}/exec", "needs a guest agent, and changes nothing outside the guest"),

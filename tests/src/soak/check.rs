@@ -93,7 +93,7 @@ impl Listing {
             let [name, state, vm] = ["name", "state", "vm"].map(|field| text(&volume[field]));
             // A boot volume is deleted after its VM.
             let is_root = self.vms.iter().any(|vm| vm["boot_volume"] == name)
-                || (model.storage == Storage::Shared && state == "deleting");
+                || ((model.storage == Storage::Shared || model.has_moved) && state == "deleting");
             if !is_root {
                 seen.insert(format!(
                     "volume {name} {state} {vm} with {} bytes",

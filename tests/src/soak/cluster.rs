@@ -244,9 +244,9 @@ impl<'a> Cluster<'a> {
     /// With every project emptied, nothing of a VM or volume may be left on any machine or in Chainfire.
     pub(super) fn check_leaks(&self) -> Result<()> {
         const FILES: &str = r#"ip -brief link | grep -E '^hv[0-9a-f]{8}' || true
-            find "$HEARTH_DATA_DIR"/agent-* "$STORAGE/shared" -regextype egrep -regex '.*/(vms|volumes|imports|shared|\.trash)/[0-9a-f]{8}-[^/]*'"#;
+            find "$HEARTH_DATA_DIR"/agent-* "$STORAGE/shared" -regextype egrep -regex '.*/(vms|volumes|imports|shared|\.replicas|\.trash)/[0-9a-f]{8}-[^/]*'"#;
         const KEYS: &str = "vms observed assign evicted addresses networkaddresses macs snapshots volumes volumework vmnames \
-            volumenames names trash orphans backups/jobs jobs jobowners images-by-project";
+            storagetasks volumenames names trash orphans backups/jobs jobs jobowners images-by-project";
         poll(LIMIT_S, || {
             let mut left = Vec::from_iter(self.machines.processes().into_iter().map(|(_, line)| line));
             left.retain(|line| line.contains("qemu-"));

@@ -10,7 +10,6 @@ use super::action::Action;
 use super::api::text;
 use super::check::{Listing, download, read_file};
 use super::cluster::{PLASMAVMC, PROXY, node_name, repository_options};
-use super::model::Storage;
 use super::runner::Runner;
 use super::script::Step;
 use super::{LIMIT_S, poll};
@@ -179,20 +178,27 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// What an operator must do before a drain: local volumes, the trash and VMs in rescue mode do not move.
+    /// What an operator must do before a drain: detached local volumes, replicas, the trash and VMs in rescue mode do not move.
     fn make_movable(&mut self) -> Result<()> {
         for project in self.projects.values_mut() {
-            if project.model.storage == Storage::Local {
-                project.finish()?;
-            } else {
-                project.run(&Step::Prune)?;
-                project.run_if_allowed(&[Action::UndeleteVolume, Action::Undelete, Action::Unrescue])?;
-                project.empty_trash()?;
-                project.model.vm.deleted_volume = None;
+            project.run(&Step::Prune)?;
+            project.run_if_allowed(&[
+                Action::UndeleteVolume,
+                Action::Undelete,
+                Action::Unrescue,
+                Action::Unreplicate,
+            ])?;
+            for (volume, choice) in project.model.vm.volumes.clone().iter().rev().zip(0..) {
+                if !volume.is_attached && project.listing.volume(&volume.name)["class"] == "local" {
+                    project.run(&Step::Group(vec![super::script::Item::Request(
+                        Action::MoveVolume,
+                        choice,
+                    )]))?;
+                }
             }
+            project.empty_trash()?;
+            project.model.vm.deleted_volume = None;
         }
-        self.projects
-            .retain(|_, project| project.model.storage != Storage::Local);
         Ok(())
     }
 

@@ -87,7 +87,8 @@ impl Project<'_> {
             let (action, shown) = (request.action, name(&request.action));
             let must_succeed = !crashed
                 && candidates.iter().all(|model| model.allows(request))
-                && (action != Action::Migrate || self.cluster.members().len() > 1);
+                && (!matches!(action, Action::Migrate | Action::Replicate)
+                    || self.cluster.members().len() > 1);
             let mut later = results[index + 1..]
                 .iter()
                 .filter(|(_, outcome)| !matches!(outcome, Outcome::Refused(_)));

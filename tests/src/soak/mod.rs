@@ -25,6 +25,7 @@ mod requests;
 mod runner;
 mod script;
 mod shorten;
+pub mod writer;
 
 use std::fs;
 use std::path::{Path, PathBuf};

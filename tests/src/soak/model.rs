@@ -50,6 +50,7 @@ pub(super) struct Vm {
     pub(super) is_deleted: bool,
     pub(super) is_rescue: bool,
     pub(super) has_second_nic: bool,
+    pub(super) is_replicated: bool,
     pub(super) is_port_open: bool,
     /// Whether the guest has booted since it was last checked; `None` if it may have.
     pub(super) has_booted: Option<bool>,
@@ -73,6 +74,8 @@ pub(super) struct Model {
     /// Clones and restored VMs.
     pub(super) copies: Vec<Vm>,
     pub(super) volume_copies: Vec<Volume>,
+    /// A disk may have left the storage that `storage` names.
+    pub(super) has_moved: bool,
 }
 
 /// An action with its arguments.
@@ -227,7 +230,7 @@ impl Model {
             Cancel => false,
             CreateVolume => true,
             VerifyBackup | DeleteBackup | Restore => has_backup,
-            Resize | Download | CopyVolume => volume.is_some(),
+            Resize | Download | CopyVolume | MoveVolume => volume.is_some(),
             Upload => is_detached || (volume.is_some() && vm.power == Power::Stopped),
             DeleteVolume => is_detached,
             UndeleteVolume => {
@@ -241,7 +244,8 @@ impl Model {
             Resume => vm.power == Power::Paused,
             Rescue => !vm.is_rescue,
             Unrescue => vm.is_rescue,
-            Migrate => !vm.is_rescue && self.storage != Storage::Local,
+            Migrate => !vm.is_rescue,
+            RunReplication | Unreplicate => vm.is_replicated,
             DeleteSnapshot | Rollback | CloneSnapshot => {
                 vm.snapshots.iter().any(|saved| saved.name == request.snapshot)
             }
@@ -253,7 +257,9 @@ impl Model {
                 vm.power != Power::Paused
                     && volume.is_some_and(|volume| volume.is_attached && !vm.is_in_snapshot(volume))
             }
-            Snapshot | Clone | Backup | Image | Grow | Rename | Secure | Delete => true,
+            Snapshot | Clone | Backup | Image | Grow | Rename | Secure | Delete | MoveRoot | Replicate => {
+                true
+            }
         }
     }
 
@@ -268,6 +274,7 @@ impl Model {
     /// Applies a request that is reported as done. `None`: it cannot have been done.
     pub(super) fn apply(&mut self, request: &Request) -> Option<()> {
         use Action::*;
+        self.has_moved |= matches!(request.action, MoveVolume | MoveRoot);
         let (vm, name) = (&mut self.vm, &request.new_name);
         let volume = vm.volumes.iter().position(|volume| volume.name == request.volume);
         let new_volume = |disk| Volume {
@@ -276,11 +283,16 @@ impl Model {
             disk,
             is_attached: false,
         };
-        if vm.is_deleted && matches!(request.action, Detach | Resize | Upload | DeleteVolume) {
+        if vm.is_deleted
+            && matches!(
+                request.action,
+                Detach | Resize | Upload | DeleteVolume | MoveVolume
+            )
+        {
             vm.changed_in_trash.push(request.volume.clone());
         }
         match request.action {
-            Cancel | VerifyBackup | Download | Image => {}
+            Cancel | VerifyBackup | Download | Image | MoveVolume => {}
             CreateVolume => vm.volumes.push(new_volume(Disk::zeros(request.size))),
             CopyVolume => self
                 .volume_copies
@@ -306,7 +318,7 @@ impl Model {
             _ if vm.is_deleted => return None,
             Delete => {
                 vm.power_off();
-                (vm.is_deleted, vm.is_rescue) = (true, false);
+                (vm.is_deleted, vm.is_rescue, vm.is_replicated) = (true, false, false);
                 vm.former_volumes = vm.attached().map(|volume| volume.name.clone()).collect();
                 vm.volumes
                     .iter_mut()
@@ -322,7 +334,8 @@ impl Model {
                 vm.is_rescue = request.action == Rescue;
                 vm.boot();
             }
-            Migrate => {}
+            Migrate | MoveRoot | RunReplication => {}
+            Replicate | Unreplicate => vm.is_replicated = request.action == Replicate,
             Snapshot => vm.snapshots.push(vm.save(name)),
             Backup => vm.backups.push(vm.save(name)),
             DeleteSnapshot => vm.snapshots.retain(|saved| saved.name != request.snapshot),

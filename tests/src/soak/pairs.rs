@@ -116,6 +116,7 @@ fn preparation(model: &Model, pair: Pair) -> Option<Vec<Action>> {
             vm.is_deleted,
             vm.is_rescue,
             vm.has_second_nic,
+            vm.is_replicated,
             vm.deleted_volume.is_some(),
         ];
         if !visited.insert((

@@ -45,9 +45,6 @@ pub(super) fn script(seed: u64, has_events: bool) -> Vec<Line> {
             _ if !has_events => {}
             (Some((event, machine)), _) => {
                 script.push(Line::Event(event, machine));
-                for model in &mut models {
-                    model.take_if(|model| event == Event::Remove && model.storage == Storage::Local);
-                }
             }
             (None, Some(model)) => script.push(Line::Lane(LANES[lane].0.to_owned(), generator.crash(model))),
             (None, None) => {}

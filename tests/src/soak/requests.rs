@@ -184,6 +184,12 @@ impl Project<'_> {
             .to_owned())
     }
 
+    fn other_storage(&self, volume: &str) -> Value {
+        // A deleted VM would not get back a volume that has gone to another node.
+        let is_local = self.listing.volume(volume)["class"] == "shared" && !self.model.vm.is_deleted;
+        json!({ "class": if is_local { "local" } else { "shared" }, "node": is_local.then(|| &self.listing.vm(&self.model.vm.name)["node"]).filter(|_| self.listing.volume(volume)["vm"].is_null()) })
+    }
+
     fn body(&self, request: &Request) -> Value {
         use Action::*;
         let Request {
@@ -206,13 +212,17 @@ impl Project<'_> {
             AddNic => json!({ "network": "back", "index": 1, "security_groups": ["closed"] }),
             Secure => json!({ "groups": [if request.opens_port { "open" } else { "closed" }] }),
             CreateVolume if self.model.storage == Storage::Local => {
-                json!({ "name": name, "size_bytes": size, "node": self.listing.vm(&self.model.vm.name)["node"] })
+                json!({ "name": name, "size_bytes": size })
             }
+            MoveVolume => self.other_storage(&request.volume),
+            MoveRoot => self.other_storage(text(&self.listing.vm(vm)["boot_volume"])),
+            Replicate => json!({ "interval_s": 60 }),
             CreateVolume => json!({ "name": name, "size_bytes": size, "class": "shared" }),
             CopyVolume => json!({ "name": name, "source": request.volume, "snapshot": true }),
             Resize => json!({ "size_bytes": size }),
             Start | Pause | Resume | Reset | Unrescue | DeleteSnapshot | Rollback | DeleteBackup
-            | RemoveNic | Delete | Detach | Upload | Download | DeleteVolume | Cancel => Value::Null,
+            | RemoveNic | Delete | Detach | Upload | Download | DeleteVolume | Cancel | RunReplication
+            | Unreplicate => Value::Null,
         }
     }
 }

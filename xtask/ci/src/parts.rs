@@ -53,7 +53,7 @@ pub(crate) static PARTS: &[Part] = &[
     tests("packages", TEST, "test(/^functional::(nixos|package|reboot|wrapper)::/)"),
     tests("release", TEST, "test(/^functional::release::/)"),
     tests("fencing", TEST, "test(/^faults::(fencing|cut_off)::/)"),
-    tests("migration", TEST, "test(/^faults::(migration|disk_copies)::/)"),
+    tests("migration", TEST, "test(/^faults::(migration|disk_copies|storage)::/)"),
     tests("soak-sequence", TEST, "test(=faults::soak::pairs_in_sequence)"),
     tests("soak-overlap", TEST, "test(=faults::soak::pairs_overlapping)"),
     tests("soak-random", TEST, "test(=faults::soak::new_seeds)"),

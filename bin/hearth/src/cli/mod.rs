@@ -27,6 +27,7 @@ pub(crate) mod node;
 pub(crate) mod notification;
 pub(crate) mod orphan;
 pub(crate) mod quota;
+pub(crate) mod storage;
 pub(crate) mod trash;
 pub(crate) mod values;
 pub(crate) mod vm;

@@ -14,6 +14,11 @@ pub(crate) enum Node {
     Show { name: Name },
     /// Show a node's CPU, memory, disk and network usage
     Metrics(super::UsageQuery),
+    /// List storage pools with their allocation and real use
+    Pools {
+        /// The node (default: all)
+        name: Option<Name>,
+    },
     /// Stop placing new VMs on a node
     Cordon { name: Name },
     /// Allow new VMs on a node again, and stop draining it

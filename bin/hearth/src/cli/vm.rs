@@ -62,7 +62,7 @@ pub(crate) enum Vm {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Move a VM to another node, live if it is running. The root disk is copied; attached volumes must be shared
+    /// Move a VM to another node, live if it is running. Its local disks and snapshots are copied
     Migrate {
         name: String,
         /// Target node (default: chosen by the scheduler)
@@ -71,6 +71,17 @@ pub(crate) enum Vm {
         #[command(flatten)]
         wait: Wait,
     },
+    /// Move a VM's root disk to another pool or class, live if it is running
+    MoveDisk {
+        name: String,
+        #[command(flatten)]
+        to: super::storage::Destination,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Replicate a VM's local disks to another node, for HA without shared storage
+    #[command(subcommand)]
+    Replication(super::storage::Replication),
     /// Pause a VM
     Pause {
         name: String,
@@ -206,6 +217,9 @@ pub(crate) struct VmCreate {
     /// Storage class of the root disk: shared or rbd (Ceph). Either survives an HA restart on another node
     #[arg(long)]
     pub(crate) volume_class: Option<String>,
+    /// Storage pool of its local disks (default: the node's data directory)
+    #[arg(long, conflicts_with_all = ["boot_volume", "volume_class"])]
+    pub(crate) pool: Option<String>,
     /// Virtual CPUs (default: what the image asks for, else 1)
     #[arg(long)]
     pub(crate) cpus: Option<u32>,

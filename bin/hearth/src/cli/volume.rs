@@ -24,7 +24,7 @@ pub(crate) enum Volume {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Attach a volume to a VM (hot-plug if it is running)
+    /// Attach a volume to a VM (hot-plug if it is running); a local volume moves to the VM's node
     Attach {
         name: String,
         /// The VM
@@ -44,6 +44,17 @@ pub(crate) enum Volume {
         /// The new size, such as 20GiB
         #[arg(value_parser = size)]
         size: u64,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Move a volume to another pool or class, attached or not, or a detached one to another node
+    Move {
+        name: String,
+        #[command(flatten)]
+        to: super::storage::Destination,
+        /// Node of a detached local volume (default: its present one)
+        #[arg(long)]
+        node: Option<String>,
         #[command(flatten)]
         wait: Wait,
     },
@@ -80,6 +91,9 @@ pub(crate) struct VolumeCreate {
     /// Node of a local volume (default: the one with the most free space)
     #[arg(long)]
     pub(crate) node: Option<String>,
+    /// Storage pool of a local volume (default: that of --from, or the node's data directory)
+    #[arg(long)]
+    pub(crate) pool: Option<String>,
     /// Image to copy
     #[arg(long)]
     pub(crate) image: Option<String>,

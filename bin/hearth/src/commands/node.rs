@@ -148,10 +148,10 @@ async fn remove(env: &Env, client: &PlasmaClient, name: &Name, force: bool) -> R
             return Err(fail(
                 ErrorKind::FailedPrecondition,
                 format!(
-                    "`{name}` has the only copy of {} of local volumes",
+                    "`{name}` has the only copy of {} of local volumes or replicas",
                     bytes(node.disk_bytes_claimed)
                 ),
-                "download and delete them; --force abandons the data on that node",
+                "move them with `hearth volume move --node` and `hearth vm replication set --to`; --force abandons the data on that node",
             ));
         }
         Ok(node) => Some(node),
@@ -282,6 +282,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             env.out.list(&nodes.collect::<Vec<_>>())
         }
         Command::Show { name } => show(env, client.get_node(&name).await?).await,
+        Command::Pools { name } => super::pools::list(env, &client, name).await,
         Command::Metrics(query) => super::usage::show(
             env,
             &client.node_metrics(&query.name, query.since).await?,

@@ -112,6 +112,18 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             let vm = client.migrate_vm(&project, &existing(&name)?, &how).await?;
             settle(env, &client, vm, &wait).await
         }
+        Command::MoveDisk { name, to, wait } => {
+            settle(
+                env,
+                &client,
+                client
+                    .move_root_disk(&project, &existing(&name)?, &to.on(None))
+                    .await?,
+                &wait,
+            )
+            .await
+        }
+        Command::Replication(command) => super::replication::run(env, &client, &project, command).await,
         Command::Pause { name, wait } => {
             let vm = client.pause_vm(&project, &existing(&name)?).await?;
             settle(env, &client, vm, &wait).await
@@ -249,6 +261,7 @@ async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: CreateAr
     args.settings.apply(&mut request.settings)?;
     request.boot_volume = args.boot_volume;
     request.volume_class = args.volume_class;
+    request.pool = args.pool;
     request.cdroms = args.cdrom;
     (request.default_vcpus, request.default_memory) = (args.cpus.is_none(), args.memory.is_none());
     request.vcpus = args.cpus.unwrap_or(request.vcpus);
@@ -478,6 +491,14 @@ fn show_with_guest(env: &Env, vm: &VmDetails, guest: Option<GuestInfo>) -> Resul
         ("rescue image", vm.rescue_image.clone().unwrap_or_default()),
         ("boot volume", vm.boot_volume.clone().unwrap_or_default()),
         ("volumes", vm.volumes.join(", ")),
+        ("pool", vm.pool.clone().unwrap_or_default()),
+        (
+            "replica",
+            vm.replication
+                .as_ref()
+                .map(|replica| replica.node.clone())
+                .unwrap_or_default(),
+        ),
         ("cpus", vm.vcpus.to_string()),
         ("memory", bytes(vm.memory_bytes)),
         ("disk", bytes(vm.disk_bytes)),

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::storage::{VolumeConfig, VolumeDetails};
 use plasmavmc_client::types::{Volume, VolumeCreate as Request};
 
 use super::{Env, op, volume_contents};
@@ -15,9 +16,10 @@ use crate::output::{Progress, Row, bytes, note};
 /// Most volumes that a listing shows.
 const LIST_LIMIT: usize = 100_000;
 
-impl Row for Volume {
-    const HEADER: &'static [&'static str] =
-        &["name", "kind", "state", "size", "class", "node", "vm", "reason"];
+impl Row for VolumeDetails {
+    const HEADER: &'static [&'static str] = &[
+        "name", "kind", "state", "size", "class", "node", "vm", "pool", "reason",
+    ];
 
     fn cells(&self) -> Vec<String> {
         let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
@@ -29,6 +31,7 @@ impl Row for Volume {
             self.class.clone(),
             or_dash(&self.node),
             or_dash(&self.vm),
+            or_dash(&self.pool),
             self.state_reason.clone().unwrap_or_default(),
         ]
     }
@@ -42,8 +45,13 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
     let project = env.context.project(env.global.project.as_ref())?;
     match command {
-        Command::List => env.out.list(&client.all_volumes(&project, LIST_LIMIT).await?),
-        Command::Show { name } => show(env, &client.get_volume(&project, &existing(&name)?).await?),
+        Command::List => env
+            .out
+            .list(&client.all_volume_details(&project, LIST_LIMIT).await?),
+        Command::Show { name } => show(
+            env,
+            &client.get_volume_details(&project, &existing(&name)?).await?,
+        ),
         Command::Create(args) => create(env, &client, &project, args).await,
         Command::Snapshot { name, snapshot, wait } => {
             let request = Request {
@@ -67,9 +75,22 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             let volume = client.resize_volume(&project, &existing(&name)?, size).await?;
             settle(env, &client, volume, &wait).await
         }
+        Command::Move { name, to, node, wait } => {
+            settle(
+                env,
+                &client,
+                client
+                    .move_volume(&project, &existing(&name)?, &to.on(node))
+                    .await?,
+                &wait,
+            )
+            .await
+        }
         Command::Upload(args) => show(
             env,
-            &volume_contents::upload(&client, &project, &existing(&args.name)?, &args).await?,
+            &volume_contents::upload(&client, &project, &existing(&args.name)?, &args)
+                .await?
+                .into(),
         ),
         Command::Download(args) => {
             volume_contents::download(env, &client, &project, &existing(&args.name)?, &args).await
@@ -102,7 +123,9 @@ async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: VolumeCr
         source: args.from,
         snapshot: false,
     };
-    let volume = client.create_volume(project, &request).await?;
+    let mut request = VolumeConfig::from(request);
+    request.pool = args.pool;
+    let volume = client.create_volume_from(project, &request).await?;
     settle(env, client, volume, &args.wait).await
 }
 
@@ -126,15 +149,24 @@ async fn waited(client: &PlasmaClient, volume: &Volume, wait: &Wait) -> Result<(
 }
 
 /// Waits when asked to, then shows the volume.
-async fn settle(env: &Env, client: &PlasmaClient, volume: Volume, wait: &Wait) -> Result<()> {
+async fn settle(
+    env: &Env,
+    client: &PlasmaClient,
+    volume: impl Into<VolumeDetails>,
+    wait: &Wait,
+) -> Result<()> {
+    let volume = volume.into();
     if !wait.wait {
         return show(env, &volume);
     }
     waited(client, &volume, wait).await?;
-    show(env, &client.get_volume(&volume.project, &volume.name).await?)
+    show(
+        env,
+        &client.get_volume_details(&volume.project, &volume.name).await?,
+    )
 }
 
-fn show(env: &Env, volume: &Volume) -> Result<()> {
+fn show(env: &Env, volume: &VolumeDetails) -> Result<()> {
     let people = [
         ("name", volume.name.to_string()),
         ("id", volume.id.to_string()),
@@ -145,6 +177,7 @@ fn show(env: &Env, volume: &Volume) -> Result<()> {
         ("size", bytes(volume.size_bytes)),
         ("class", volume.class.clone()),
         ("node", volume.node.clone().unwrap_or_default()),
+        ("pool", volume.pool.clone().unwrap_or_default()),
         ("vm", volume.vm.clone().unwrap_or_default()),
         ("source", volume.source.clone().unwrap_or_default()),
         ("image", volume.image.clone().unwrap_or_default()),

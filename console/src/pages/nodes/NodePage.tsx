@@ -15,12 +15,13 @@ import {
   useGo,
   useParam,
 } from '../../kit';
-import { plural } from '../../lib/format';
+import { formatBytes, plural } from '../../lib/format';
 import { Metrics } from '../metrics/Metrics';
 import { Chips, DetailPage, StateBadge, VmLink, machinesQuery } from '../shared';
 import { nodeActions } from './actions';
 import { nodeParams } from './forms';
 import { BytesMeter, CpuMeter, statusOf } from './Nodes';
+import { poolsQuery } from './queries';
 import { useIsStandalone } from './Standalone';
 
 const LIVE_MS = 3000;
@@ -56,7 +57,8 @@ export function NodePage() {
                 label: 'Metrics',
                 content: <Metrics queryKey={['node-metrics', name]} load={history} />,
               },
-              { id: 'host', label: 'Host', content: <Host node={node} /> },
+              { id: 'storage', label: 'Storage', content: <Pools node={name} /> },
+{ id: 'host', label: 'Host', content: <Host node={node} /> },
             ]}
           />
         </>
@@ -128,6 +130,16 @@ function Overview({ node }: { node: Vmc['Node'] }) {
       </Section>
     </>
   );
+}
+
+function Pools({ node }: { node: string }) {
+return (<Table label="storage pools" query={useQuery({ ...poolsQuery(node), refetchInterval: LIVE_MS })} searchable={false} rowKey={(pool) => pool.name} empty={{ title: 'No storage pools' }} columns={[
+{ header: 'Pool', value: (pool) => pool.name },
+{ header: 'Size', cell: (pool) => formatBytes(pool.total_bytes) },
+{ header: 'Allocated', cell: (pool) => formatBytes(pool.allocated_bytes) },
+{ header: 'Used', cell: (pool) => pool.error ? <Message text={pool.error} /> : formatBytes(pool.used_bytes ?? 0) },
+{ header: 'Directory', secondary: true, value: (pool) => pool.path },
+]} />);
 }
 
 function Host({ node }: { node: Vmc['Node'] }) {

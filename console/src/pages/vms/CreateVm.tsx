@@ -109,7 +109,7 @@ function CreateForm({
       name: '',
       image: image?.name ?? '',
       ...suggestedSize(image, ''),
-      volumeClass: '',
+      volumeClass: '', pool: '',
       network: '',
       securityGroups: ['default'],
       placementGroups: [],
@@ -245,6 +245,7 @@ function AdvancedFields({ project, form: { bind } }: { project: string; form: Fo
           ]}
           {...bind('volumeClass')}
         />
+{!bind('volumeClass').value && <TextField label="Storage pool" placeholder="Default" {...bind('pool')} />}
         <SelectField
           label="Firmware"
           placeholder="As the image needs"

@@ -1,5 +1,5 @@
 import { useQuery } from '@tanstack/react-query';
-import { Disc3, HardDrive, Maximize2, Plus, Unplug } from 'lucide-react';
+import { ArrowRightLeft, Disc3, HardDrive, Maximize2, Plus, Unplug } from 'lucide-react';
 import { useState } from 'react';
 import { vmc, type Vmc } from '../../api/client';
 import {
@@ -16,9 +16,12 @@ import {
 } from '../../kit';
 import { flag, terraform } from '../../lib/command';
 import { formatBytes } from '../../lib/format';
+import { CreateVolume } from '../volumes/forms';
+import { MoveDisk } from '../volumes/MoveDisk';
 import type { VmDialogProps } from './dialogs';
 import { EditDialog } from './EditDialog';
 import { imagesQuery, isIso, names, volumesQuery } from './queries';
+import { Replication } from './Replication';
 import { about, command, track, type Vm } from './vm';
 
 interface Disk {
@@ -44,13 +47,12 @@ export function Disks({ vm }: { vm: Vm }) {
       <Section
         title="Disks"
         actions={
-          <Button
-            icon={Plus}
-            permission="vmc.volume.attach"
+          <><Button icon={Plus} permission="vmc.volume.create" onClick={() => openDialog((close) => <CreateVolume project={vm.project} vm={vm} onClose={close} />)}>Add disk</Button>
+<Button icon={HardDrive} permission="vmc.volume.attach"
             onClick={() => openDialog((close) => <AttachDialog vm={vm} onClose={close} />)}
           >
             Attach volume
-          </Button>
+          </Button></>
         }
       >
         <Table
@@ -65,7 +67,7 @@ export function Disks({ vm }: { vm: Vm }) {
                 volume ? <Link to={`/projects/${vm.project}/volumes/${name}`}>{name}</Link> : name,
             },
             { header: 'Size', cell: (disk) => formatBytes(disk.bytes) },
-            { header: 'Storage', secondary: true, cell: (disk) => disk.volume?.class ?? 'local' },
+            { header: 'Storage', secondary: true, cell: ({ volume }) => volume?.pool && volume.pool !== 'default' ? `local (${volume.pool})` : (volume?.class ?? 'local') },
             {
               header: 'Serial',
               secondary: true,
@@ -73,7 +75,7 @@ export function Disks({ vm }: { vm: Vm }) {
             },
             { header: 'State', cell: (disk) => <Badge>{disk.isRoot ? 'boot' : disk.volume?.state}</Badge> },
           ]}
-          rowActions={({ name, isRoot }) => [
+          rowActions={({ name, isRoot, volume }) => [{ label: 'Move', icon: ArrowRightLeft, permission: volume ? 'vmc.volume.resize' : 'vmc.vm.update', run: () => openDialog((close) => <MoveDisk project={vm.project} vm={vm} volume={volume} onClose={close} />) },
             isRoot
               ? {
                   label: 'Resize',
@@ -91,7 +93,8 @@ export function Disks({ vm }: { vm: Vm }) {
           empty={{ icon: HardDrive, title: 'No disks' }}
         />
       </Section>
-      <Cdroms vm={vm} />
+      <Replication vm={vm} />
+<Cdroms vm={vm} />
     </>
   );
 }
@@ -126,7 +129,7 @@ function AttachDialog({ vm, onClose }: VmDialogProps) {
         placeholder={available?.length === 0 ? 'No volume is available' : 'Choose a volume'}
         hint={
           <>
-            Create one under <Link to={`/projects/${project}/volumes`}>Volumes</Link>. A local volume must be on{' '}
+            Create one under <Link to={`/projects/${project}/volumes`}>Volumes</Link>. A local volume is moved to{' '}
             {vm.node}.
           </>
         }

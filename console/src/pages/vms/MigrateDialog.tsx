@@ -15,8 +15,8 @@ export function MigrateDialog({ vm, onClose }: VmDialogProps) {
       title={`Migrate ${vm.name}`}
       description={
         vm.state === 'running'
-          ? 'The guest keeps running while its memory and root disk are copied.'
-          : 'Its root disk is copied to the other node.'
+          ? 'The guest keeps running while its memory and local disks are copied.'
+          : 'Its local disks are copied to the other node.'
       }
       submitLabel="Migrate"
       cli={command(vm, 'vm', 'migrate', vm.name, flag('to', to))}

@@ -104,7 +104,7 @@ export function VolumePage() {
                 ['Type', volume.snapshot ? 'Snapshot (read-only)' : 'Volume'],
                 ['Size', formatBytes(volume.size_bytes)],
                 ['Storage class', volume.class],
-                ['Node', volume.node],
+                ['Node', volume.node], ['Storage pool', volume.pool],
                 ['Attached to', <VmLink project={project} vm={volume.vm} />],
                 ['Serial number in the guest', <Copyable text={volume.serial} />],
                 ['Created from', volume.image ? `image ${volume.image}` : volume.source],

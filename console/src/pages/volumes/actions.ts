@@ -5,6 +5,7 @@ import { cli, flag } from '../../lib/command';
 import { formatBytes } from '../../lib/format';
 import { downloadFile, openConfirm, openForm, openPrompt } from '../shared';
 import { AttachVolume, CreateVolume, ResizeVolume, SnapshotVolume, UploadVolume } from './forms';
+import { MoveDisk } from './MoveDisk';
 
 export function volumeActions(volume: Vmc['Volume'], onDeleted?: () => void): Actions {
   const { project, name, vm, snapshot } = volume;
@@ -45,7 +46,8 @@ export function volumeActions(volume: Vmc['Volume'], onDeleted?: () => void): Ac
       permission: 'vmc.volume.create',
       run: () => openForm(SnapshotVolume, { volume }),
     },
-    { label: 'Clone', permission: 'vmc.volume.create', run: () => openForm(CreateVolume, { project, source: name }) },
+    { label: 'Move', permission: 'vmc.volume.resize', run: () => openForm(MoveDisk, { project, volume }) },
+{ label: 'Clone', permission: 'vmc.volume.create', run: () => openForm(CreateVolume, { project, source: name }) },
     {
       label: 'Download',
       permission: 'vmc.volume.download',

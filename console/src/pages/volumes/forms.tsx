@@ -10,11 +10,11 @@ import {
   FormDialog,
   NameField,
   RadioGroup,
-  SelectField,
-  toast,
+  SelectField, TextField, toast,
   useForm,
 } from '../../kit';
 import { cli, flag, terraform } from '../../lib/command';
+import { poolsQuery } from '../nodes/queries';
 import { GIB, formatBytes, sizeArgument } from '../../lib/format';
 import {
   NameSelect,
@@ -39,16 +39,27 @@ export const CLASSES = [
   { value: 'rbd', label: 'Ceph RBD' },
 ];
 
+/** Offers the pools of a node, if that is known and the user may list them. */
+export function PoolField({ node, ...field }: { node?: string | null; value: string; onChange: (value: string) => void }) {
+const pools = useQuery({ ...poolsQuery(node ?? ''), enabled: !!node });
+return node ? <NameSelect label="Storage pool" optional="Default" query={pools} {...field} /> : <TextField label="Storage pool" placeholder="Default" {...field} />;
+}
+
 async function create(project: string, body: Vmc['VolumeCreate']) {
   const { operation } = await unwrap(vmc.POST('/v1/projects/{project}/volumes', { params: inPath(project), body }));
   trackOperation(project, operation, `Create ${body.name}`);
 }
 
+async function attach(project: string, volume: string, vm: string) {
+const { operation } = await unwrap(vmc.POST('/v1/projects/{project}/volumes/{volume}/attach', { params: { path: { project, volume } }, body: { vm } }));
+trackOperation(project, operation, `Attach ${volume} to ${vm}`);
+}
+
 export function CreateVolume({
   project,
-  source: original = '',
+  source: original = '', vm,
   onClose,
-}: { project: string; source?: string } & Closable) {
+}: { project: string; source?: string; vm?: Vmc['Vm'] } & Closable) {
   const { values, bind } = useForm({
     name: '',
     from: original ? 'volume' : 'blank',
@@ -57,7 +68,7 @@ export function CreateVolume({
     blankSize: (10 * GIB) as number | undefined,
     copySize: undefined as number | undefined,
     storage: '',
-    node: '',
+    node: '', pool: '',
   });
   const { name, from } = values;
   const [images, volumes, nodes] = [
@@ -70,14 +81,13 @@ export function CreateVolume({
   const isLocal = values.storage === '' || values.storage === 'local';
   const options = {
     class: values.storage || undefined,
-    node: (isLocal && values.node) || undefined,
+    node: (isLocal && values.node) || undefined, pool: (isLocal && values.pool) || undefined,
     image: from === 'image' ? values.image : undefined,
     source: from === 'volume' ? values.source : undefined,
   };
   return (
     <FormDialog
-      title="Create volume"
-      submitLabel="Create volume"
+      title={vm ? `Add a disk to ${vm.name}` : 'Create volume'} submitLabel={vm ? 'Add disk' : 'Create volume'}
       onClose={onClose}
       cli={cli(
         'volume',
@@ -85,13 +95,13 @@ export function CreateVolume({
         name,
         flag('size', size),
         flag('class', options.class),
-        flag('node', options.node),
+        flag('node', options.node), flag('pool', options.pool),
         flag('image', options.image),
         flag('from', options.source),
         flag('project', project),
-      )}
-      terraform={terraform('hearth_volume', name, { project, name, size, ...options })}
-      onSubmit={() => create(project, { name, size_bytes: bytes, ...options })}
+      ) + (vm ? `\n${cli('volume', 'attach', name, vm.name, flag('project', project))}` : '')}
+      terraform={terraform('hearth_volume', name, { project, name, size, ...options }) + (vm ? `\n${terraform('hearth_volume_attachment', name, { project, volume: name, vm: vm.name })}` : '')}
+      onSubmit={async () => { await create(project, { name, size_bytes: bytes, ...options }); if (vm) await attach(project, name, vm.name); }}
     >
       <NameField {...bind('name')} />
       <RadioGroup
@@ -115,10 +125,11 @@ export function CreateVolume({
           label="Storage class"
           placeholder="Default"
           options={CLASSES}
-          hint="A VM with a local volume stays on that volume's node."
+          hint="A local volume follows its VM from node to node."
           {...bind('storage')}
         />
-        {isLocal && <NameSelect label="Node" optional="Automatic" query={nodes} {...bind('node')} />}
+        {isLocal && <PoolField node={values.node || vm?.node} {...bind('pool')} />}
+{isLocal && !vm && <NameSelect label="Node" optional="Automatic" query={nodes} {...bind('node')} />}
       </Advanced>
     </FormDialog>
   );
@@ -134,18 +145,12 @@ export function AttachVolume({ volume, onClose }: Props) {
       onClose={onClose}
       cli={cli('volume', 'attach', name, vm, flag('project', project))}
       terraform={terraform('hearth_volume_attachment', name, { project, volume: name, vm })}
-      onSubmit={async () => {
-        const { operation } = await unwrap(
-          vmc.POST('/v1/projects/{project}/volumes/{volume}/attach', { params: paramsOf(volume), body: { vm } }),
-        );
-        trackOperation(project, operation, `Attach ${name} to ${vm}`);
-      }}
-    >
+      onSubmit={() => attach(project, name, vm)}>
       <VmSelect
         project={project}
         value={vm}
         onChange={setVm}
-        hint={node && `This volume is local, so the VM must be on ${node}.`}
+        hint={node && `If the VM is not on ${node}, the volume is first moved to its node.`}
       />
     </FormDialog>
   );

@@ -84,6 +84,8 @@ checks! {
     DISK_MISSING "disk-missing" Critical;
     DISK_SUPERSEDED "disk-superseded" Warning;
     HA_WAITING "ha-waiting" Critical;
+    REPLICATION_LAG "replication-lag" Warning;
+    POOL_UNAVAILABLE "pool-unavailable" Warning;
     VM_FAILED "vm-failed" Warning;
     ORPHANS "orphans" Warning;
     STRANDED_RESOURCES "stranded-resources" Warning;

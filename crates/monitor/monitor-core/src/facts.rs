@@ -263,6 +263,8 @@ pub struct ComputeFacts {
     pub missing_disks: Vec<FailedVm>,
     /// The HA VMs of unreachable nodes that are not restarted elsewhere, because they would lose data.
     pub waiting_vms: Vec<FailedVm>,
+    /// The VMs whose replica is overdue.
+    pub lagging_replicas: Vec<FailedVm>,
     /// The trash items that HA restarts have left, named after their VMs.
     pub superseded_disks: Vec<VolumeFacts>,
     /// The enabled backup schedules.
@@ -361,6 +363,20 @@ pub struct FailedJob {
     pub error: String,
 }
 
+/// A named storage pool of a node.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PoolFacts {
+    /// Its name.
+    pub name: String,
+    /// The size of its file system.
+    pub total_bytes: u64,
+    /// What is free of it.
+    pub free_bytes: u64,
+    /// Why it cannot be used; empty if it can.
+    pub error: String,
+}
+
 /// A VM that was taken from a lost node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -375,6 +391,8 @@ pub struct HaRestart {
     pub from: String,
     /// Its new node.
     pub to: String,
+    /// The age of the replica that it was started from.
+    pub replica_age_s: Option<u64>,
     /// Whether a user has stopped or deleted it since.
     pub stopped: bool,
     /// Whether it runs now.
@@ -429,6 +447,8 @@ pub struct AgentFacts {
     pub shared_volatility: Option<String>,
     /// Why the layers of deleted snapshots cannot be merged, for each disk.
     pub blocked_merges: Vec<String>,
+    /// Its named storage pools.
+    pub pools: Vec<PoolFacts>,
     /// What on the host is in the way of guests' traffic.
     pub network: Vec<NetworkProblem>,
     /// Which other nodes it reaches in each network of its guests.

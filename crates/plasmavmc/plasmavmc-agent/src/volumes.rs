@@ -55,6 +55,8 @@ pub(crate) enum VolumeError {
     NoPool(String),
     #[error("the shared directory is {0}; set `agent.shared_dir` to a permanent directory")]
     Volatile(Volatility),
+    #[error("the pool's directory is {0}; use a permanent one")]
+    PoolVolatile(Volatility),
     #[error("`{0}` is missing; mount its file system, or restore it from a backup")]
     Missing(PathBuf),
     #[error("`{0}` has no valid qcow2 header; restore it from a backup")]

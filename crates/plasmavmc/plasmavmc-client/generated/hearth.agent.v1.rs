@@ -134,6 +134,159 @@ impl SnapshotStatus {
         }
     }
 }
+/// One copy of a volume.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeCopy {
+    #[prost(string, tag = "1")]
+    pub volume_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub class: ::prost::alloc::string::String,
+    /// empty: the default pool
+    #[prost(string, tag = "3")]
+    pub pool: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub epoch: u64,
+    #[prost(uint64, tag = "5")]
+    pub size_bytes: u64,
+}
+/// All tasks of a node. Sent before the FullSync, and after each change.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StoragePlan {
+    #[prost(message, repeated, tag = "1")]
+    pub tasks: ::prost::alloc::vec::Vec<StorageTask>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StorageTask {
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(oneof = "storage_task::Kind", tags = "2, 3, 4, 5")]
+    pub kind: ::core::option::Option<storage_task::Kind>,
+}
+/// Nested message and enum types in `StorageTask`.
+pub mod storage_task {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Kind {
+        #[prost(message, tag = "2")]
+        Discard(super::DiscardCopy),
+        #[prost(message, tag = "3")]
+        MoveVolume(super::MoveVolume),
+        #[prost(message, tag = "4")]
+        KeepReplica(super::KeepReplica),
+        #[prost(bool, tag = "5")]
+        DeleteReplica(bool),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiscardCopy {
+    #[prost(message, optional, tag = "1")]
+    pub copy: ::core::option::Option<VolumeCopy>,
+    /// of a superseded copy; empty: it is destroyed
+    #[prost(string, tag = "2")]
+    pub trash_item: ::prost::alloc::string::String,
+}
+/// Copies a detached volume. A node that is given only one side has the other one at `peer`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveVolume {
+    #[prost(message, optional, tag = "1")]
+    pub from: ::core::option::Option<VolumeCopy>,
+    #[prost(message, optional, tag = "2")]
+    pub to: ::core::option::Option<VolumeCopy>,
+    #[prost(string, tag = "3")]
+    pub peer: ::prost::alloc::string::String,
+    /// where the receiving peer listens
+    #[prost(string, tag = "4")]
+    pub address: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeepReplica {
+    #[prost(string, tag = "1")]
+    pub source: ::prost::alloc::string::String,
+}
+/// Moves a disk of a VM to other storage of the same node. Once the node reports `done`, the guest's requests to the disk are held
+/// until an assignment of a later generation lacks the move.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveDisk {
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// if the VM has no such volume, its root disk becomes it
+    #[prost(message, optional, tag = "2")]
+    pub to: ::core::option::Option<VolumeCopy>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplicationPlan {
+    /// of the replica
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub address: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "4")]
+    pub interval_s: u32,
+    /// raised to start a run now
+    #[prost(uint64, tag = "5")]
+    pub request: u64,
+}
+/// The state of a task, or with `vm_id` that of a MoveDisk or ReplicationPlan.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StorageReport {
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub vm_id: ::prost::alloc::string::String,
+    /// the node listens here
+    #[prost(string, tag = "3")]
+    pub address: ::prost::alloc::string::String,
+    #[prost(bool, tag = "4")]
+    pub done: bool,
+    #[prost(string, tag = "5")]
+    pub error: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "6")]
+    pub sent_bytes: u64,
+    #[prost(uint64, tag = "7")]
+    pub left_bytes: u64,
+    /// of KeepReplica: the last complete one
+    #[prost(message, optional, tag = "8")]
+    pub replica: ::core::option::Option<ReplicaState>,
+    /// of the ReplicationPlan
+    #[prost(uint64, tag = "9")]
+    pub request: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReplicaState {
+    #[prost(int64, tag = "1")]
+    pub taken_at_ms: i64,
+    /// of the VM
+    #[prost(uint64, tag = "2")]
+    pub generation: u64,
+    #[prost(uint64, tag = "3")]
+    pub request: u64,
+    /// pools by volume id or "root"
+    #[prost(map = "string, string", tag = "4")]
+    pub disks: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    #[prost(string, repeated, tag = "5")]
+    pub state_files: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(uint64, tag = "6")]
+    pub sent_bytes: u64,
+    #[prost(uint64, tag = "7")]
+    pub duration_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PoolUsage {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub path: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub total_bytes: u64,
+    #[prost(uint64, tag = "4")]
+    pub free_bytes: u64,
+    #[prost(string, tag = "5")]
+    pub error: ::prost::alloc::string::String,
+}
 /// The control plane's knowledge of a VM's directory.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DiskPlan {
@@ -148,6 +301,16 @@ pub struct DiskPlan {
     /// with `delete`: a migration has ended, and the other node has the disks
     #[prost(bool, tag = "4")]
     pub migrated: bool,
+    #[prost(message, optional, tag = "100")]
+    pub moving: ::core::option::Option<MoveDisk>,
+    /// id of the last MoveDisk that was committed
+    #[prost(string, tag = "101")]
+    pub moved: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "102")]
+    pub replication: ::core::option::Option<ReplicationPlan>,
+    /// while this node has the replica of this id, that is moved into the disks' place
+    #[prost(string, tag = "103")]
+    pub promote: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DiskReport {
@@ -766,7 +929,7 @@ pub struct GuestCall {
     pub vm_id: ::prost::alloc::string::String,
     #[prost(uint32, tag = "3")]
     pub timeout_ms: u32,
-    #[prost(oneof = "guest_call::Request", tags = "4, 5, 6, 7, 8, 9, 10")]
+    #[prost(oneof = "guest_call::Request", tags = "4, 5, 6, 7, 8, 9, 10, 100")]
     pub request: ::core::option::Option<guest_call::Request>,
 }
 /// Nested message and enum types in `GuestCall`.
@@ -793,6 +956,9 @@ pub mod guest_call {
         /// -> history
         #[prost(message, tag = "10")]
         History(super::HistoryRequest),
+        /// -> pools (feature "disk_moves")
+        #[prost(bool, tag = "100")]
+        Pools(bool),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -811,6 +977,8 @@ pub struct GuestReply {
     pub counters: ::prost::alloc::vec::Vec<UsageCounters>,
     #[prost(message, optional, tag = "7")]
     pub history: ::core::option::Option<UsageHistory>,
+    #[prost(message, repeated, tag = "100")]
+    pub pools: ::prost::alloc::vec::Vec<PoolUsage>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GuestFailure {
@@ -1732,7 +1900,7 @@ pub struct RunningConfig {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AgentMessage {
-    #[prost(oneof = "agent_message::Kind", tags = "1, 2, 3, 4, 5, 6, 70, 20")]
+    #[prost(oneof = "agent_message::Kind", tags = "1, 2, 3, 4, 5, 100, 6, 70, 20")]
     pub kind: ::core::option::Option<agent_message::Kind>,
 }
 /// Nested message and enum types in `AgentMessage`.
@@ -1752,6 +1920,8 @@ pub mod agent_message {
         Status(super::NodeStatus),
         #[prost(message, tag = "5")]
         ActionResult(super::ActionResult),
+        #[prost(message, tag = "100")]
+        StorageReport(super::StorageReport),
         /// highest assignment revision the agent has taken over durably
         #[prost(uint64, tag = "6")]
         AckRevision(u64),
@@ -1767,7 +1937,7 @@ pub mod agent_message {
 pub struct HubMessage {
     #[prost(
         oneof = "hub_message::Kind",
-        tags = "1, 2, 3, 4, 5, 20, 70, 150, 60, 61, 30, 130"
+        tags = "1, 2, 3, 4, 5, 100, 20, 70, 150, 60, 61, 30, 130"
     )]
     pub kind: ::core::option::Option<hub_message::Kind>,
 }
@@ -1786,6 +1956,9 @@ pub mod hub_message {
         Action(super::Action),
         #[prost(message, tag = "5")]
         OpenConsole(super::OpenConsole),
+        /// feature "disk_moves"
+        #[prost(message, tag = "100")]
+        StoragePlan(super::StoragePlan),
         /// only to agents with the feature "volumes"
         #[prost(message, tag = "20")]
         VolumeWork(super::VolumeWork),
@@ -1872,6 +2045,9 @@ pub struct NodeStatus {
     /// SHA-256 of images in its cache, at most 256
     #[prost(string, repeated, tag = "11")]
     pub images: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// sizes of the named storage pools that are mounted
+    #[prost(map = "string, uint64", tag = "100")]
+    pub pools: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
     /// where it can keep volumes: "local", "shared"
     #[prost(string, repeated, tag = "12")]
     pub storage_classes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
@@ -1965,7 +2141,7 @@ pub struct Assignment {
 ///    agents: target listens (Passage.address) <─── source connects, both proved by their nodes' certificates, and sends it
 ///    source: reports handed_over; the guest stands still on both nodes
 ///    control plane: one transaction gives the VM to the target in the new epoch, or gives the migration up (spent_epoch)
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MigrateOut {
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
@@ -1975,16 +2151,21 @@ pub struct MigrateOut {
     /// where that node listens; empty: not yet
     #[prost(string, tag = "3")]
     pub address: ::prost::alloc::string::String,
+    /// the copies to make of its local volumes (feature "disk_moves")
+    #[prost(message, repeated, tag = "101")]
+    pub volumes: ::prost::alloc::vec::Vec<VolumeCopy>,
     /// the VM is stopped, and its files are copied (feature "offline_migration")
     #[prost(bool, tag = "100")]
     pub offline: bool,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MigrateIn {
     #[prost(string, tag = "1")]
     pub node: ::prost::alloc::string::String,
     #[prost(bool, tag = "100")]
     pub offline: bool,
+    #[prost(message, repeated, tag = "101")]
+    pub volumes: ::prost::alloc::vec::Vec<VolumeCopy>,
 }
 /// How far a migration is, in the report of either node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2006,6 +2187,9 @@ pub struct Passage {
     pub stood_ms: u64,
     #[prost(uint64, tag = "6")]
     pub sent_bytes: u64,
+    /// with handed_over
+    #[prost(uint32, tag = "100")]
+    pub copied_volumes: u32,
     /// it has failed, and why; the guest is where it was
     #[prost(string, tag = "7")]
     pub trouble: ::prost::alloc::string::String,
@@ -2159,6 +2343,11 @@ pub struct Volume {
     /// the class of that one
     #[prost(string, tag = "7")]
     pub source_class: ::prost::alloc::string::String,
+    /// of a local volume; empty: the default pool (feature "disk_moves")
+    #[prost(string, tag = "100")]
+    pub pool: ::prost::alloc::string::String,
+    #[prost(string, tag = "101")]
+    pub source_pool: ::prost::alloc::string::String,
     /// it has been created, so a missing file or image is an error
     #[prost(bool, tag = "170")]
     pub exists: bool,
@@ -3472,6 +3661,8 @@ pub struct HeldVolume {
     /// the node that did
     #[prost(string, tag = "5")]
     pub opened_by: ::prost::alloc::string::String,
+    #[prost(string, tag = "100")]
+    pub pool: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HoldingsReply {
@@ -3809,6 +4000,9 @@ pub mod transfer_frame {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TransferRequest {
+    /// it gives way to all other work on the VM
+    #[prost(bool, tag = "100")]
+    pub background: bool,
     #[prost(string, tag = "1")]
     pub vm_id: ::prost::alloc::string::String,
     #[prost(uint64, tag = "2")]

@@ -135,7 +135,7 @@ pub struct StoragePool {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct StoragePoolList {
-    /// The default pool, then the others by name.
+    /// The pools, by name.
     pub items: Vec<StoragePool>,
 }
 

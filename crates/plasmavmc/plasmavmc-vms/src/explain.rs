@@ -5,7 +5,7 @@ use hearth_types::{Name, VmId};
 use iam_client::OpContext;
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_client::types::{Explanation, NodeExplanation, WeightShown};
-use plasmavmc_core::{NodeVerdict, OverQuota, Placement, StorageClass, Verdict};
+use plasmavmc_core::{NodeVerdict, OverQuota, Placement, Verdict};
 use plasmavmc_store::node::{BOOT_VOLUMES, volume_feature};
 use plasmavmc_store::port::Port;
 use plasmavmc_store::records::VmRecord;
@@ -102,13 +102,12 @@ pub(crate) fn placement_of(record: &VmRecord) -> Placement {
             .chain(wishes.features.iter().cloned())
             .collect(),
         image: record.image.as_ref().map(|image| image.sha256.clone()),
-        // Where its local volumes are, it is, too.
-        node: record
+        node: None,
+        pools: record
             .volumes
             .iter()
-            .any(|volume| volume.class == StorageClass::Local)
-            .then(|| record.placed.node.to_string()),
-        pools: Default::default(),
+            .filter_map(|volume| Some((volume.pool.clone()?, 0)))
+            .collect(),
         groups: Vec::new(),
         platform: crate::platform::to_boot(record),
     }

@@ -391,7 +391,7 @@ impl Migrator<'_> {
             groups: groups.collect(),
             network_mode: Some(record.placed.network_mode),
             architecture: Some(source.info.value.architecture.clone()),
-            node: None,
+
             ..placement_of(record)
         };
         for volume in record.local_volumes() {

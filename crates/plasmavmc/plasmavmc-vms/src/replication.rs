@@ -118,7 +118,7 @@ fn placement(vm: &VmRecord) -> Placement {
             ..vm.claim()
         },
         network_mode: Some(vm.placed.network_mode),
-        node: None,
+
         ..placement_of(vm)
     }
 }

@@ -359,10 +359,20 @@ pub fn node(node: &NodeSnapshot) -> Node {
         draining: info.draining,
         vcpus: info.capacity.vcpus,
         memory_bytes: info.capacity.memory_bytes,
-        disk_bytes: info.capacity.disk_bytes,
+        disk_bytes: info
+            .pools
+            .values()
+            .fold(info.capacity.disk_bytes, |sum, size| sum.saturating_add(*size)),
         vcpus_claimed: claimed.vcpus,
         memory_bytes_claimed: claimed.memory_bytes,
-        disk_bytes_claimed: claimed.disk_bytes,
+        disk_bytes_claimed: claimed.disk_bytes
+            + node
+                .alloc
+                .value
+                .alloc
+                .volumes()
+                .filter_map(|(pool, _, bytes)| pool.and(Some(bytes)))
+                .sum::<u64>(),
         vms: u32::try_from(node.alloc.value.alloc.len()).unwrap_or(u32::MAX),
         network_mode: info.network_mode.as_str().to_owned(),
         accelerator: info.accelerator.clone(),

@@ -20,7 +20,7 @@ const ADDRESSES: &[&str] = &[
     "sign_at",
 ];
 /// Storage that the original is still using during a drill.
-const IN_USE: &[&str] = &["backup_dir", "ceph", "service.data_dir", "shared_dir"];
+const IN_USE: &[&str] = &["backup_dir", "ceph", "pools", "service.data_dir", "shared_dir"];
 
 fn remove_key(settings: &mut Table, key: &str) -> Option<toml::Value> {
     match key.split_once('.') {

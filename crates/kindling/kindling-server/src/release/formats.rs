@@ -365,6 +365,37 @@ pub(super) static FORMATS: &[Format] = &[
         fix: "remove these options, delete the snapshots, and purge such VMs from the trash",
     },
     Format {
+        id: "storage-pools",
+        blocks: true,
+        since: Later,
+        prefixes: &["/plasmavmc/v1/volumes/"],
+        uses: Uses::When(|record| record["volume"]["pool"].is_string()),
+        what: "volumes in named storage pools",
+        fix: "run `hearth volume move NAME --pool default`, and unset `agent.pools`",
+    },
+    Format {
+        id: "replication",
+        blocks: true,
+        since: Later,
+        prefixes: &["/plasmavmc/v1/vms/"],
+        uses: Uses::When(|record| record["disks"]["replication"].is_object()),
+        what: "replicated VMs",
+        fix: "run `hearth vm replication delete NAME`",
+    },
+    Format {
+        id: "disk-moves",
+        blocks: true,
+        since: Later,
+        prefixes: &["/plasmavmc/v1/vms/", "/plasmavmc/v1/storagetasks/"],
+        uses: Uses::When(|record| {
+            record["disks"]["moving"].is_object()
+                || record["migration"]["volumes"].is_array()
+                || !record["task"].is_null()
+        }),
+        what: "disks that are being moved, replicas, and old copies that a node has yet to remove",
+        fix: "delete the replications, start all nodes and let them finish",
+    },
+    Format {
         id: "node-addresses",
         blocks: true,
         since: Later,

@@ -98,6 +98,10 @@ fn of_restart(restart: &HaRestart) -> Alert {
     } else {
         (Status::Firing, "is being restarted")
     };
+    let replica = restart
+        .replica_age_s
+        .map(|age_s| format!(", from a replica that was {age_s} s old"))
+        .unwrap_or_default();
     Alert {
         id: format!("{HA_RESTART}/{project}/{vm}"),
         status,
@@ -105,7 +109,7 @@ fn of_restart(restart: &HaRestart) -> Alert {
         severity: Severity::Critical,
         node: from.clone(),
         project: project.clone(),
-        cause: format!("{from} was lost, and the VM {project}/{vm} {state} on {to}"),
+        cause: format!("{from} was lost, and the VM {project}/{vm} {state} on {to}{replica}"),
         fix: format!("`hearth vm show {vm} --project {project}` shows its state"),
         started_ms: restart.at_ms,
     }

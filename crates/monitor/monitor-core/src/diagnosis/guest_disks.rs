@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::list;
 use crate::Finding;
-use crate::checks::{DISK_MISSING, DISK_SUPERSEDED, HA_WAITING, VOLUME_MISSING};
+use crate::checks::{DISK_MISSING, DISK_SUPERSEDED, HA_WAITING, REPLICATION_LAG, VOLUME_MISSING};
 use crate::facts::{ClusterFacts, ComputeFacts};
 
 pub(super) fn all(facts: &ClusterFacts, compute: &ComputeFacts, findings: &mut Vec<Finding>) {
@@ -18,8 +18,11 @@ pub(super) fn all(facts: &ClusterFacts, compute: &ComputeFacts, findings: &mut V
         findings.push(HA_WAITING.finding(
             &vm.node,
             format!("the HA VM {} waits for its node: {}", vm.name, vm.reason),
-            "start the node; if it is lost, restore the VM under another name with `hearth vm restore`",
+            "start the node; if it is lost, use its replica with `hearth vm replication failover`, or restore the VM under another name with `hearth vm restore`",
         ));
+    }
+    for vm in &compute.lagging_replicas {
+        findings.push(REPLICATION_LAG.finding(&vm.node, format!("the replication of the VM {} lags: {}", vm.name, vm.reason), "check both nodes and their free space, or choose another node or a longer interval with `hearth vm replication set`"));
     }
     for disk in &compute.superseded_disks {
         let (project, _) = disk.name.split_once('/').unwrap_or_default();

@@ -6,8 +6,8 @@ use crate::Finding;
 use crate::checks::{
     ADDRESS_LOST, CERTIFICATE_EXPIRED, CERTIFICATE_EXPIRING, CERTIFICATE_NOT_YET_VALID,
     CERTIFICATE_UNREADABLE, CONFIG_INVALID, DATA_MISSING, DISK_FULL, DISK_LOW, FORWARD_DROP, HOST_NETWORK,
-    INPUT_DROP, NETWORK_OVERLAP, PORT_IN_USE, PROCESS_DOWN, PROCESS_NOT_READY, RAID_DEGRADED,
-    SERVICES_STOPPED,
+    INPUT_DROP, NETWORK_OVERLAP, POOL_UNAVAILABLE, PORT_IN_USE, PROCESS_DOWN, PROCESS_NOT_READY,
+    RAID_DEGRADED, SERVICES_STOPPED,
 };
 use crate::facts::{
     CertificateFacts, CertificateKind, DegradedArray, DiskFacts, Machine, NodeFacts, ProcessFacts,
@@ -47,6 +47,9 @@ pub(super) fn host(machine: &Machine, facts: &NodeFacts, findings: &mut Vec<Find
         certificates(node, facts, kind, findings);
     }
     findings.extend(facts.disks.iter().filter_map(|one| disk(node, one)));
+    for agent in &facts.agents {
+        findings.extend(agent.pools.iter().filter_map(|one| pool(&agent.node, one)));
+    }
     findings.extend(facts.degraded_arrays.iter().map(|one| array(node, one)));
     for problem in facts.agents.iter().flat_map(|agent| &agent.network) {
         let mut known = [FORWARD_DROP, INPUT_DROP, NETWORK_OVERLAP]
@@ -130,6 +133,26 @@ fn certificates(node: &str, facts: &NodeFacts, kind: CertificateKind, findings: 
         };
         findings.push(CERTIFICATE_EXPIRING.finding(node, cause, fix));
     }
+}
+
+fn pool(node: &str, pool: &crate::facts::PoolFacts) -> Option<Finding> {
+    let path = format!("the storage pool {}", pool.name);
+    if !pool.error.is_empty() {
+        return Some(POOL_UNAVAILABLE.finding(
+            node,
+            format!("{path} cannot be used: {}", pool.error),
+            "repair it, or remove it from `agent.pools`",
+        ));
+    }
+    disk(
+        node,
+        &DiskFacts {
+            path,
+            size_bytes: pool.total_bytes,
+            available_bytes: pool.free_bytes,
+            ..DiskFacts::default()
+        },
+    )
 }
 
 fn disk(node: &str, disk: &DiskFacts) -> Option<Finding> {

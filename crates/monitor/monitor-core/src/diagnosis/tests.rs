@@ -90,6 +90,7 @@ fn healthy_node(name: &str) -> NodeFacts {
             rbd_volumes: None,
             shared_volatility: None,
             blocked_merges: vec![],
+            pools: vec![],
             network: vec![],
             network_probes: vec![NetworkProbe {
                 network: 0,
@@ -444,6 +445,21 @@ const FAULTS: &[(&str, &str, Plant)] = &[
     }),
     ("ha-waiting@b", "shop/web waits for its node: why", |c| {
         c.compute(|compute| compute.waiting_vms.push(web_on_b()))
+    }),
+    ("replication-lag@b", "shop/web lags: why", |c| {
+        c.compute(|compute| compute.lagging_replicas.push(web_on_b()))
+    }),
+    ("pool-unavailable@a", "cannot be used: why", |c| {
+        c.node(0).agents[0].pools = vec![PoolFacts {
+            error: "why".to_owned(),
+            ..PoolFacts::default()
+        }];
+    }),
+    ("disk-full@a", "the storage pool", |c| {
+        c.node(0).agents[0].pools = vec![PoolFacts {
+            total_bytes: 1 << 40,
+            ..PoolFacts::default()
+        }];
     }),
     ("disk-superseded@b", "shop/web was restarted", |c| {
         c.compute(|compute| compute.superseded_disks.push(disk_of_web()));

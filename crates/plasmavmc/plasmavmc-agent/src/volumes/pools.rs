@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 
+use hearth_service::volatile::Volatility;
 use plasmavmc_client::agent::PoolUsage;
 use plasmavmc_client::storage::DEFAULT_POOL;
 
@@ -22,6 +23,16 @@ impl Volumes {
         }
     }
 
+    /// Fails if a pool would lose new volumes at a reboot.
+    fn check_pool_lasts(&self, pool: &str) -> Result<(), VolumeError> {
+        let why = self
+            .pools
+            .get(pool)
+            .zip(self.local.parent())
+            .and_then(|(path, data)| Volatility::relative_to(path, data));
+        why.map_or(Ok(()), |why| Err(VolumeError::PoolVolatile(why)))
+    }
+
     /// The directories of all named pools, mounted or not.
     pub(crate) fn pool_directories(&self) -> impl Iterator<Item = PathBuf> {
         self.pools
@@ -31,10 +42,15 @@ impl Volumes {
 
     /// The default pool, then the named ones.
     pub(crate) fn pool_usage(&self) -> Vec<PoolUsage> {
-        let named = self
-            .pools
-            .iter()
-            .map(|(name, path)| (name.as_str(), path.as_path(), self.pool_root("local", name).err()));
+        let named = self.pools.iter().map(|(name, path)| {
+            (
+                name.as_str(),
+                path.as_path(),
+                self.pool_root("local", name)
+                    .and_then(|_| self.check_pool_lasts(name))
+                    .err(),
+            )
+        });
         let all = [(DEFAULT_POOL, self.local.parent().unwrap_or(&self.local), None)]
             .into_iter()
             .chain(named);

@@ -2,13 +2,13 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use hearth_api::{Json, Path, routes};
+use hearth_api::{Json, ListQuery, Pagination, Path, routes};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_backups::Backups;
 use plasmavmc_client::replication::{Replication, ReplicationSettings};
 use plasmavmc_client::settings::VmDetails;
-use plasmavmc_client::storage::{DiskMove, StoragePoolList, VolumeDetails};
+use plasmavmc_client::storage::{DiskMove, StoragePool, StoragePoolList, VolumeDetails};
 use plasmavmc_client::types::{Vm, Volume};
 use plasmavmc_vms::change::{self, Change};
 use plasmavmc_vms::idempotency::IdempotencyKey;
@@ -17,7 +17,7 @@ use plasmavmc_vms::{App, pools};
 use utoipa_axum::router::OpenApiRouter;
 
 use super::idempotency::KeyHeader;
-use super::response::{Tagged, etag};
+use super::response::{Page, Tagged, etag, page_of};
 
 pub(super) fn routes() -> OpenApiRouter<Backups> {
     OpenApiRouter::new()
@@ -41,8 +41,13 @@ async fn list_pools(
     ctx: OpContext,
     State(app): State<App>,
     Path(node): Path<String>,
-) -> Result<Json<StoragePoolList>, ApiError> {
-    pools::list(&app, &ctx, &node).await.map(Json)
+    ListQuery { page, .. }: ListQuery,
+) -> Result<Json<Page<StoragePool>>, ApiError> {
+    Ok(page_of(
+        &page,
+        pools::list(&app, &ctx, &node).await?.items,
+        |pool| pool.name.clone(),
+    ))
 }
 
 /// Get replication

@@ -63,6 +63,9 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         "upload_volume" => ("", Some("abc")),
         "attach_volume" => ("", Some(r#"{"vm": "ghost"}"#)),
         "resize_volume" => ("", Some(r#"{"size_bytes": 1048576}"#)),
+        "move_volume" | "move_root_disk" | "set_replication" => ("", Some("{}")),
+        "list_storage_pools" | "get_replication" | "delete_replication" | "run_replication"
+        | "fail_over_vm" => ("", None),
         "update_vm" | "set_quota" | "update_node" | "adopt_orphan" => ("", Some("{}")),
         "set_maintenance" => ("", Some(r#"{"enabled": false}"#)),
         "rescue_vm" | "insert_cdrom" => ("", Some(r#"{"image": "none"}"#)),

@@ -1,0 +1,166 @@
+//! `hearth vm replication`.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use hearth_types::{ErrorKind, Name};
+use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::replication::{Replication, ReplicationSettings};
+use serde::Serialize;
+
+use super::Env;
+use crate::cli::Wait;
+use crate::cli::storage::Replication as Command;
+use crate::failure::fail;
+use crate::output::{Progress, Row, bytes, note};
+use crate::vm_wait::POLL;
+
+/// Most VMs that a listing looks at.
+const LIST_LIMIT: usize = 100_000;
+
+#[derive(Serialize)]
+struct Replicated {
+    vm: Name,
+    #[serde(flatten)]
+    replication: Replication,
+}
+
+impl Row for Replicated {
+    const HEADER: &'static [&'static str] = &[
+        "vm",
+        "to",
+        "interval",
+        "state",
+        "last run",
+        "transferred",
+        "duration",
+        "error",
+    ];
+
+    fn cells(&self) -> Vec<String> {
+        let shown = &self.replication;
+        let state = match (shown.lagging, shown.ready) {
+            (true, _) => "lagging",
+            (false, true) => "ready",
+            (false, false) => "copying",
+        };
+        let [at, sent, took] = shown
+            .last_run
+            .as_ref()
+            .map(|run| {
+                [
+                    run.taken_at.clone(),
+                    bytes(run.transferred_bytes),
+                    format!("{} ms", run.duration_ms),
+                ]
+            })
+            .unwrap_or_default();
+        vec![
+            self.vm.to_string(),
+            shown.node.clone(),
+            format!("{} s", shown.interval_s),
+            state.to_owned(),
+            at,
+            sent,
+            took,
+            shown.error.clone().unwrap_or_default(),
+        ]
+    }
+}
+
+pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, command: Command) -> Result<()> {
+    let (mut vm, wait) = match command {
+        Command::List => {
+            let vms = client.all_vm_details(project, LIST_LIMIT).await?.into_iter();
+            return env.out.list(&Vec::from_iter(vms.filter_map(|vm| {
+                Some(Replicated {
+                    replication: vm.replication?,
+                    vm: vm.vm.name,
+                })
+            })));
+        }
+        Command::Failover { name, wait } => {
+            return super::vm::settle(env, client, client.fail_over(project, &name).await?, &wait).await;
+        }
+        Command::Delete { name } => {
+            client
+                .delete_replication(project, &name)
+                .await?
+                .warnings
+                .into_iter()
+                .for_each(note);
+            note(format!("`{name}` is no longer replicated"));
+            return Ok(());
+        }
+        Command::Show { name } => return show(env, client.get_replication(project, &name).await?, name),
+        Command::Run { name, wait } => (client.run_replication(project, &name).await?, wait),
+        Command::Set {
+            name,
+            to,
+            every,
+            wait,
+        } => {
+            let mut settings = ReplicationSettings::default();
+            (settings.node, settings.interval_s) =
+                (to, every.map(|seconds| seconds.try_into().unwrap_or(u32::MAX)));
+            (client.set_replication(project, &name, &settings).await?, wait)
+        }
+    };
+    if wait.wait {
+        if let Some(id) = &vm.operation {
+            super::op::wait(
+                client,
+                project,
+                id,
+                Duration::from_secs(wait.timeout),
+                &mut Progress::new(),
+            )
+            .await?;
+        }
+        wait_for_run(client, project, &vm.name, &wait).await?;
+        vm = client.get_vm_details(project, &vm.name).await?;
+    }
+    vm.warnings.into_iter().for_each(note);
+    show(env, vm.replication.unwrap_or_default(), vm.vm.name)
+}
+
+async fn wait_for_run(client: &PlasmaClient, project: &Name, vm: &Name, wait: &Wait) -> Result<()> {
+    let (started, mut progress) = (Instant::now(), Progress::new());
+    let hint = format!("its node keeps trying; `hearth vm replication show {vm}` shows the state");
+    while started.elapsed() < Duration::from_secs(wait.timeout) {
+        let now = client.get_replication(project, vm).await?;
+        if now.ready && !now.pending {
+            return Ok(());
+        }
+        if let Some(error) = now.error {
+            return Err(fail(
+                ErrorKind::FailedPrecondition,
+                format!("the replication of `{vm}` failed: {error}"),
+                hint,
+            ));
+        }
+        progress.show(format!("replicating `{vm}` to {}", now.node));
+        tokio::time::sleep(POLL).await;
+    }
+    Err(fail(
+        ErrorKind::DeadlineExceeded,
+        format!(
+            "the replication of `{vm}` did not finish within {} s",
+            wait.timeout
+        ),
+        hint,
+    ))
+}
+
+fn show(env: &Env, replication: Replication, vm: Name) -> Result<()> {
+    let failover = replication.last_failover.as_ref().map(|last| {
+        format!(
+            "{} from {}, with a replica that was {} s old",
+            last.at, last.from, last.replica_age_s
+        )
+    });
+    let row = Replicated { vm, replication };
+    let mut fields: Vec<_> = Replicated::HEADER.iter().copied().zip(row.cells()).collect();
+    fields.push(("last failover", failover.unwrap_or_default()));
+    env.out.one(&row, &fields)
+}

@@ -1,0 +1,137 @@
+//! Local disks migrate, move and are replicated under a writing guest, with crashes and full disks.
+
+mod moves;
+mod replication;
+
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::soak::writer::Writer;
+use hearth_tests::{Cmd, Platform, wait};
+
+use super::fail_points::folder;
+
+/// Two nodes with the pool `fast`, which has a file system of its own.
+struct Nodes<'a>(&'a Platform);
+
+impl<'a> Nodes<'a> {
+    /// Starts them with the VM `vm` on node01. It has the volume `data`, and `log` in the pool.
+    fn start(platform: &'a Platform) -> Result<(Self, Writer)> {
+        let nodes = Self(platform);
+        nodes.run(&["cluster init --nodes 2"])?;
+        for service in ["agent-node01", "agent-node02", "plasmavmc"] {
+            fs::create_dir_all(folder(platform, service))?;
+        }
+        platform.sandbox().mount_small(&nodes.pool(), 1 << 30)?;
+        fs::write(nodes.pool().join(".hearth-pool"), "")?;
+        platform
+            .hearth("config set agent.pools.fast")
+            .arg(nodes.pool())
+            .ok()?;
+        platform.up("--no-first-vm --nodes 2")?;
+        Writer::import_image(platform)?;
+        nodes.run(&[
+            "node cordon node02",
+            "vm create vm --image writer --memory 64MiB --wait-for running",
+            "node uncordon node02",
+            "volume create data --size 8MiB --node node02",
+            "volume attach data vm --wait",
+            "volume create log --size 8MiB --pool fast --wait",
+            "volume attach log vm --wait",
+        ])?;
+        let mut writer = Writer::connect(platform, "vm", &["data", "log"])?;
+        writer.fill(0..512, 7)?;
+        Ok((nodes, writer))
+    }
+
+    fn pool(&self) -> PathBuf {
+        self.0.data().join("fast")
+    }
+
+    fn run(&self, commands: &[&str]) -> Result<()> {
+        commands
+            .iter()
+            .try_for_each(|words| self.0.hearth(words).ok().map(drop))
+    }
+
+    fn refuses(&self, words: &str, why: &str) -> Result<()> {
+        self.0.hearth(words).refused()?.says(&[why]).map(drop)
+    }
+
+    /// The guest reads the same from the files.
+    fn restart(&self, writer: &mut Writer) -> Result<()> {
+        self.run(&["vm stop vm --force --wait", "vm start vm --wait-for running"])?;
+        writer.check()
+    }
+
+    /// Runs `work` while the pool has 1 MiB free.
+    fn with_full_pool(&self, work: impl FnOnce() -> Result<()>) -> Result<()> {
+        let used = Cmd::new("df")
+            .words("--output=used -k")
+            .arg(self.pool())
+            .ok()?
+            .stdout;
+        let used_kib: u64 = used.lines().last().context("no output")?.trim().parse()?;
+        let ballast = self.pool().join("ballast");
+        let resize = |kib: u64| {
+            Cmd::new("mount")
+                .words(&format!("-o remount,size={kib}k"))
+                .arg(self.pool())
+                .ok()
+        };
+        // Large enough for the allocations.
+        resize(used_kib + (65 << 10))?;
+        Cmd::new("fallocate").words("-l 64M").arg(&ballast).ok()?;
+        work()?;
+        fs::remove_file(ballast)?;
+        resize(1 << 20).map(drop)
+    }
+
+    /// Runs `work`, in which a service exits at a fail point. Returns when it is back and no operation is left.
+    fn crashing(&self, service: &str, point: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
+        let file = folder(self.0, service).join(point);
+        fs::write(&file, "")?;
+        work()?;
+        wait::until(point, 90, || Ok((!file.exists()).then_some(())))?;
+        wait::until_ok(point, 120, || {
+            let pools = self.0.json("node pools")?;
+            ensure!(
+                pools
+                    .as_array()
+                    .context("no list")?
+                    .iter()
+                    .all(|pool| pool["error"].is_null()),
+                "{pools}"
+            );
+            let operations = self.0.json("op list")?;
+            ensure!(
+                operations
+                    .as_array()
+                    .context("no list")?
+                    .iter()
+                    .all(|one| !one["ended_at"].is_null()),
+                "{operations}"
+            );
+            Ok(())
+        })
+    }
+
+    /// Waits until the active layers are in just these directories, with the ids left out.
+    fn has_disks(&self, expected: &[&str]) -> Result<()> {
+        wait::until_ok("the old copies are gone", 90, || {
+            let found = Cmd::new("find")
+                .arg(self.0.data())
+                .words("-name disk.qcow2 -printf %P\\n")
+                .ok()?
+                .stdout;
+            let mut found: Vec<_> = found
+                .lines()
+                .map(|path| Vec::from_iter(path.split('/').take_while(|part| part.len() < 36)).join("/"))
+                .collect();
+            found.sort();
+            ensure!(found == expected, "{found:?}");
+            Ok(())
+        })
+    }
+}

@@ -1,0 +1,159 @@
+use anyhow::{Context, Result, ensure};
+use hearth_tests::Platform;
+
+use super::Nodes;
+
+const ON_NODE01: [&str; 3] = ["agent-node01/vms", "agent-node01/volumes", "fast/node01/fast"];
+const ON_NODE02: [&str; 3] = ["agent-node02/vms", "agent-node02/volumes", "fast/node02/fast"];
+
+#[test]
+fn a_node_drains_while_its_guest_writes_to_local_volumes() -> Result<()> {
+    Platform::light_scenario(&[], |platform| {
+        let (nodes, mut writer) = Nodes::start(platform)?;
+        nodes.with_full_pool(|| nodes.refuses("vm migrate vm --wait", "failed"))?;
+        nodes.has_disks(&ON_NODE01)?;
+        nodes.run(&["vm snapshot create vm first --wait"])?;
+        let snapshot = writer.expected.clone();
+        writer.during(|| nodes.run(&["node drain node01 --wait", "node uncordon node01"]))?;
+        nodes.has_disks(&ON_NODE02)?;
+        let pools = platform.json("node pools node02")?;
+        ensure!(
+            pools[1]["allocated_bytes"] == 8 << 20 && pools[1]["used_bytes"].as_u64() > Some(8 << 20),
+            "{pools}"
+        );
+        ensure!(platform.json("node show node01")?["disk_bytes_claimed"] == 0);
+
+        nodes.run(&[
+            "vm stop vm --force --wait",
+            "vm migrate vm --wait",
+            "vm start vm --wait-for running",
+        ])?;
+        writer.check()?;
+        nodes.run(&["vm snapshot rollback vm first --wait"])?;
+        writer.expected = snapshot;
+        writer.check()?;
+        nodes.has_disks(&ON_NODE01)
+    })
+}
+
+#[test]
+fn disks_change_pool_and_class_in_place() -> Result<()> {
+    Platform::light_scenario(&[], |platform| {
+        let (nodes, mut writer) = Nodes::start(platform)?;
+        for (options, why) in [
+            ("", "no destination"),
+            ("--pool slow", "no storage pool `slow`"),
+            ("--pool ../x", "invalid pool name"),
+            ("--class shared --pool fast", "has no storage pools"),
+            ("--class rbd", "no `rbd` storage"),
+            ("--node node02", "hearth vm migrate"),
+        ] {
+            nodes.refuses(&format!("volume move data {options}"), why)?;
+        }
+        nodes.with_full_pool(|| nodes.refuses("volume move data --pool fast --wait", "space"))?;
+        nodes.has_disks(&ON_NODE01)?;
+        nodes.run(&["vm snapshot create vm first --wait"])?;
+        let snapshot = writer.expected.clone();
+        writer.during(|| {
+            nodes.run(&[
+                "volume move data --pool fast",
+                "volume move log --class shared --wait",
+            ])?;
+            nodes.crashing("agent-node01", "agent.move.held", || {
+                nodes.run(&["vm move-disk vm --pool fast"])
+            })?;
+            nodes.run(&[
+                "vm move-disk vm --pool fast --wait",
+                "vm snapshot create vm second --wait",
+                "vm snapshot delete vm second --wait",
+            ])?;
+            nodes.has_disks(&["fast/node01/fast", "fast/node01/fast", "shared/volumes"])?;
+            nodes.run(&["vm migrate vm --wait"])
+        })?;
+        nodes.run(&[
+            "vm stop vm --force --wait",
+            "vm move-disk vm --class shared --wait",
+            "volume move log --pool default --wait",
+            "vm start vm --wait-for running",
+        ])?;
+        writer.check()?;
+        nodes.run(&["vm snapshot rollback vm first --wait"])?;
+        writer.expected = snapshot;
+        writer.check()?;
+
+        nodes.run(&[
+            "vm snapshot delete vm first --wait",
+            "vm stop vm --force --wait",
+            "volume detach data --wait",
+            "volume move data --class shared --wait",
+            "volume move data --node node01 --wait",
+            "volume attach data vm",
+            "vm start vm --wait-for running",
+        ])?;
+        writer.check()?;
+        nodes.has_disks(&["agent-node02/volumes", "agent-node02/volumes", "shared/volumes"])?;
+        nodes.run(&[
+            "vm delete vm --purge --wait",
+            "node cordon node02",
+            "vm create new --image writer --memory 64MiB --pool fast --wait-for running",
+            "vm update new --disk 4MiB --wait",
+            "vm clone new twin --wait",
+            "vm delete new --wait",
+        ])?;
+        nodes.has_disks(&[
+            "agent-node02/volumes",
+            "agent-node02/volumes",
+            "fast/node01/fast",
+            "fast/node01/fast/.trash",
+        ])
+    })
+}
+
+#[test]
+fn a_crash_at_any_step_of_a_move_loses_nothing() -> Result<()> {
+    if test_env::requires_full("crashes at every step of a move") {
+        return Ok(());
+    }
+    Platform::light_scenario(&[], |platform| {
+        let (nodes, mut writer) = Nodes::start(platform)?;
+        let agent = ["mirrored", "copied", "held", "switched"]
+            .map(|point| ("agent-node01", format!("agent.move.{point}")));
+        let server = ["move.copied", "move.committed"].map(|point| ("plasmavmc", point.to_owned()));
+        for (service, point) in agent.into_iter().chain(server) {
+            writer
+                .during(|| {
+                    nodes.crashing(service, &point, || nodes.run(&["volume move data --pool fast"]))?;
+                    nodes.run(&["volume move data --pool default --wait"])
+                })
+                .context(point)?;
+        }
+        for (service, point) in [
+            ("agent-node01", "agent.migrate.files"),
+            ("agent-node01", "agent.migrate.sending"),
+            ("agent-node02", "agent.migrate.loaded"),
+            ("agent-node01", "agent.migrate.handed"),
+            ("agent-node02", "agent.migrate.claimed"),
+        ] {
+            writer
+                .during(|| {
+                    nodes.crashing(service, point, || nodes.run(&["vm migrate vm"]))?;
+                    if platform.vm("vm")?["node"] == "node02" {
+                        nodes.run(&["vm migrate vm --wait"])?;
+                    }
+                    Ok(())
+                })
+                .context(point)?;
+            nodes.has_disks(&ON_NODE01).context(point)?;
+        }
+        nodes.run(&["vm stop vm --force --wait", "volume detach data --wait"])?;
+        for point in ["agent.move.copied", "agent.move.held"] {
+            nodes.crashing("agent-node02", point, || {
+                nodes.run(&["volume move data --node node02"])
+            })?;
+            nodes.run(&["volume move data --node node01 --wait"])?;
+        }
+        nodes.run(&["volume attach data vm --wait"])?;
+        nodes.restart(&mut writer)?;
+        nodes.has_disks(&ON_NODE01)
+    })
+}

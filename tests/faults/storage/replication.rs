@@ -1,0 +1,178 @@
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Platform, send, wait};
+use nix::sys::signal::Signal;
+
+use super::Nodes;
+
+const MIB: u64 = 1 << 20;
+
+impl Nodes<'_> {
+    /// Returns the bytes that a run has sent.
+    fn replicate(&self) -> Result<u64> {
+        let run = &self.0.json("vm replication run vm --wait")?["last_run"];
+        println!("{run}");
+        ensure!(run["duration_ms"].is_u64());
+        run["transferred_bytes"].as_u64().context("no bytes")
+    }
+
+    /// Kills the agent, the guard and the guest of the VM's node, and keeps them down during `work`.
+    fn without_power(&self, node: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
+        let (platform, supervisor) = (self.0, self.0.pid("supervisor")?);
+        let pids = [
+            platform.pid(&format!("agent-{node}"))?,
+            platform.pid(&format!("guard-{node}"))?,
+        ];
+        send(supervisor, Signal::SIGSTOP);
+        pids.into_iter()
+            .chain(platform.guests().into_iter().map(|(pid, _)| pid))
+            .for_each(|pid| send(pid, Signal::SIGKILL));
+        let result = work();
+        send(supervisor, Signal::SIGCONT);
+        result
+    }
+}
+
+#[test]
+fn after_a_power_cut_a_vm_has_lost_only_what_followed_its_last_replica() -> Result<()> {
+    Platform::light_scenario(&[], |platform| {
+        let (nodes, mut writer) = Nodes::start(platform)?;
+        nodes.refuses("vm replication set vm --every 59s", "1 minute to 7 days")?;
+        nodes.refuses("vm replication set vm --to node01", "another node")?;
+        nodes.refuses("vm replication run vm", "not replicated")?;
+        let first = platform.json("vm replication set vm --every 1d --wait")?;
+        ensure!(
+            first["node"] == "node02" && first["last_run"]["transferred_bytes"] == 17 * MIB,
+            "{first}"
+        );
+        nodes.refuses("vm replication failover vm", "is up")?;
+        ensure!(nodes.replicate()? == 0);
+        for blocks in [4, 64] {
+            writer.fill(0..blocks, 8)?;
+            ensure!(nodes.replicate()? == 2 * blocks as u64 * (16 << 10));
+        }
+        // Without bitmaps, chunks of 4 MiB are compared: one of each volume has changed, and the other is now zero.
+        writer.fill(0..1, 9)?;
+        writer.fill(256..512, 0)?;
+        nodes.restart(&mut writer)?;
+        ensure!(nodes.replicate()? == 8 * MIB);
+        writer.during(|| {
+            nodes.run(&["vm replication run vm", "vm snapshot create vm first --wait"])?;
+            nodes.replicate().map(drop)
+        })?;
+        nodes.replicate()?;
+        let replica = writer.expected.clone();
+
+        // This run gets the root disk and `data` across, but not `log`, so none of it may count.
+        writer.write()?;
+        writer.fill(0..256, 10)?;
+        let latest = std::mem::replace(&mut writer.expected, replica);
+        nodes.with_full_pool(|| {
+            nodes.refuses("vm replication run vm --wait", "space")?;
+            nodes.run(&["vm update vm --ha true --wait"])?;
+            nodes.without_power("node01", || {
+                wait::until("the failover", 120, || {
+                    Ok((platform.vm("vm")?["node"] == "node02").then_some(()))
+                })?;
+                platform.settled("vm", "running", 90)?;
+                nodes.run(&["vm update vm --ha false --wait"])
+            })
+        })?;
+        writer.check()?;
+        let after = platform.json("vm replication show vm")?;
+        ensure!(
+            after["node"] == "node01" && after["last_failover"]["replica_age_s"].as_u64() >= Some(15),
+            "{after}"
+        );
+
+        // The returning node gets the new replica, and keeps the superseded disks.
+        wait::until("the new replica", 120, || {
+            Ok((platform.json("vm replication show vm")?["ready"] == true).then_some(()))
+        })?;
+        nodes.run(&[
+            "vm replication delete vm",
+            "vm stop vm --force --wait",
+            "vm migrate vm --wait",
+        ])?;
+        nodes.has_disks(&[
+            "agent-node01/vms",
+            "agent-node01/vms/.trash",
+            "agent-node01/volumes",
+            "agent-node01/volumes/.trash",
+            "fast/node01/fast",
+            "fast/node01/fast/.trash",
+        ])?;
+        wait::until("the trash is reported", 60, || {
+            Ok((platform.json("trash list")?[0]["used_bytes"].as_u64() > Some(16 * MIB)).then_some(()))
+        })?;
+        nodes.run(&["trash restore vm --overwrite", "vm start vm --wait-for running"])?;
+        writer.expected = latest;
+        writer.check()
+    })
+}
+
+#[test]
+fn replication_survives_crashes_and_follows_its_schedule() -> Result<()> {
+    if test_env::requires_full("crashes at every step of a replication, and its schedule") {
+        return Ok(());
+    }
+    Platform::light_scenario(&[], |platform| {
+        let (nodes, mut writer) = Nodes::start(platform)?;
+        let shown = || platform.json("vm replication show vm");
+        let caught_up = || {
+            wait::until(
+                "the run",
+                120,
+                || Ok((shown()?["pending"] == false).then_some(())),
+            )
+        };
+        nodes.run(&["vm replication set vm --every 1m --wait"])?;
+        for (node, point) in [
+            ("01", "sent"),
+            ("02", "staged"),
+            ("02", "committed"),
+            ("02", "applying"),
+        ] {
+            writer.write()?;
+            nodes.crashing(
+                &format!("agent-node{node}"),
+                &format!("agent.replica.{point}"),
+                || nodes.run(&["vm replication run vm"]),
+            )?;
+            caught_up()?;
+        }
+        writer.write()?;
+        nodes.run(&["volume resize data 9MiB --wait", "vm stop vm --force --wait"])?;
+        nodes.replicate()?;
+        let last = shown()?["last_run"]["taken_at"].take();
+        wait::until("the scheduled run", 120, || {
+            Ok((shown()?["last_run"]["taken_at"] != last).then_some(()))
+        })?;
+        ensure!(shown()?["last_run"]["transferred_bytes"] == 0);
+        nodes.crashing("agent-node02", "agent.replica.promoting", || {
+            nodes.without_power("node01", || {
+                wait::until_ok("the finding", 300, || {
+                    platform
+                        .hearth("-o json status")
+                        .run()?
+                        .says(&["replication-lag", "default/vm"])
+                        .map(drop)
+                })?;
+                nodes.run(&["vm replication failover vm"])
+            })
+        })?;
+        nodes.run(&["vm start vm --wait-for running"])?;
+        writer.check()?;
+        caught_up()?;
+        writer.during(|| nodes.run(&["vm migrate vm --wait"]))?;
+        caught_up()?;
+        ensure!(shown()?["node"] == "node02");
+        nodes.run(&["vm delete vm --purge --wait"])?;
+        nodes.has_disks(&[
+            "agent-node01/vms/.trash",
+            "agent-node01/volumes",
+            "agent-node01/volumes/.trash",
+            "fast/node01/fast",
+            "fast/node01/fast/.trash",
+        ])
+    })
+}

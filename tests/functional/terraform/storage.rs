@@ -1,0 +1,62 @@
+//! Volumes follow their VM and change their pool or class in place; a VM is replicated.
+
+use anyhow::{Result, ensure};
+use hearth_tests::Platform;
+use serde_json::json;
+
+use super::tofu::{self, Tofu};
+use super::{configuration, expect, import_blocks, shows_in};
+
+#[test]
+fn opentofu_moves_and_replicates_disks() -> Result<()> {
+    if test_env::requires_full("moving and replicating disks with OpenTofu") {
+        return Ok(());
+    }
+    let Some(mirror) = tofu::install("storage")? else {
+        return Ok(());
+    };
+    Platform::scenario(&[], |platform| {
+        platform.hearth("cluster init --nodes 2").ok()?;
+        let pool = platform.data().join("fast");
+        std::fs::create_dir(&pool)?;
+        std::fs::write(pool.join(".hearth-pool"), "")?;
+        platform.hearth("config set agent.pools.fast").arg(pool).ok()?;
+        platform.up("--nodes 2 --no-first-vm")?;
+        let tofu = Tofu::init(
+            platform,
+            &mirror,
+            "storage",
+            &[("main.tf", &configuration("storage/main.tf")?)],
+        )?;
+        tofu.converge()?;
+        tofu.write("changed.auto.tfvars", "changed = true")?;
+        expect(
+            &tofu.converge()?,
+            &[("update", "vm.db volume.data volume.log vm_replication.db")],
+        )?;
+
+        platform.hearth("vm replication delete db").ok()?;
+        platform.hearth("volume move data --pool default --wait").ok()?;
+        expect(
+            &tofu.converge()?,
+            &[("update", "volume.data"), ("create", "vm_replication.db")],
+        )?;
+        let checks = [
+            ("vm show db", "/pool", json!("fast")),
+            ("vm show db", "/replication/interval_s", json!(300)),
+            ("volume show data", "/pool", json!("fast")),
+            ("volume show log", "/class", json!("shared")),
+        ];
+        shows_in(platform, "default", &checks)?;
+
+        tofu.command("state rm hearth_vm_replication.db").ok()?;
+        tofu.write(
+            "imports.tf",
+            &import_blocks(&[("hearth_vm_replication.db", "default/db")])?,
+        )?;
+        expect(&tofu.converge()?, &[("import", "vm_replication.db")])?;
+        tofu.command("destroy -auto-approve").ok()?;
+        ensure!(platform.json("vm list")? == json!([]));
+        Ok(())
+    })
+}
