@@ -22,7 +22,8 @@ const WAIT_LIMIT_MS: i64 = 600_000;
 
 /// A snapshot would keep an HA VM with a disposable root disk from failing over.
 pub(crate) fn is_suitable(vm: &VmRecord) -> bool {
-    vm.hypervisor == Hypervisor::KVM && !(vm.ha && vm.boot_volume().is_none())
+    vm.hypervisor == Hypervisor::KVM
+        && !(vm.ha && vm.boot_volume().is_none() && vm.disks.replication.is_none())
 }
 
 pub(crate) fn has_no_target() -> ApiError {
