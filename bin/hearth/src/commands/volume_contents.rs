@@ -59,35 +59,38 @@ struct Downloaded<'a> {
 }
 
 /// A download in progress, which is removed unless it has been renamed.
-pub(super) struct Partial(PathBuf);
-
-pub(super) fn unwritable(path: &Path) -> String {
-    format!("cannot write `{}`", path.display())
+pub(super) struct Partial {
+    pub(super) path: PathBuf,
+    pub(super) file: File,
 }
 
 impl Partial {
-    pub(super) fn create(path: &Path, force: bool) -> Result<(Self, File)> {
-        check_target(path, force)?;
-        let partial = Self(path.with_file_name(format!(".hearth-download-{:016x}", rand::random::<u64>())));
+    pub(super) fn create(target: &Path, force: bool) -> Result<Self> {
+        check_target(target, force)?;
+        let path = target.with_file_name(format!(".hearth-download-{:016x}", rand::random::<u64>()));
         let file = File::options()
             .write(true)
             .create_new(true)
             .mode(0o600)
-            .open(&partial.0);
-        Ok((partial, file.with_context(|| unwritable(path))?))
+            .open(&path);
+        Ok(Self {
+            path,
+            file: file.with_context(|| format!("cannot write `{}`", target.display()))?,
+        })
     }
 
-    pub(super) fn keep(self, file: &File, path: &Path, force: bool) -> Result<()> {
-        file.sync_all().with_context(|| unwritable(path))?;
-        check_target(path, force)?;
-        fs::rename(&self.0, path).with_context(|| unwritable(path))
+    pub(super) fn keep(self, target: &Path, force: bool) -> Result<()> {
+        let unwritable = || format!("cannot write `{}`", target.display());
+        self.file.sync_all().with_context(unwritable)?;
+        check_target(target, force)?;
+        fs::rename(&self.path, target).with_context(unwritable)
     }
 }
 
 impl Drop for Partial {
     fn drop(&mut self) {
         // It is gone after a complete download.
-        let _ = fs::remove_file(&self.0);
+        let _ = fs::remove_file(&self.path);
     }
 }
 
@@ -119,14 +122,14 @@ pub(super) async fn download(
     args: &VolumeDownload,
 ) -> Result<()> {
     let path = &args.file;
-    let (partial, file) = Partial::create(path, args.force)?;
+    let partial = Partial::create(path, args.force)?;
     let (doing, mut progress) = (format!("downloading `{name}`"), Progress::new());
     let mut received = |done, total| show(&mut progress, &doing, done, total);
     let size_bytes = client
-        .download_volume(project, name, (&file, path), &mut received)
+        .download_volume(project, name, (&partial.file, path), &mut received)
         .await?;
     drop(progress);
-    partial.keep(&file, path, args.force)?;
+    partial.keep(path, args.force)?;
     let file = path.display().to_string();
     let people = [
         ("volume", name.to_string()),

@@ -25,6 +25,7 @@ pub mod edge;
 pub mod failover;
 pub mod hubs;
 pub mod identity;
+mod idle;
 pub mod image;
 pub mod incidents;
 pub mod jobs;
@@ -51,6 +52,7 @@ pub mod security;
 pub mod shutdown;
 pub mod snapshot;
 mod snapshot_plan;
+pub mod storage;
 pub mod sweep;
 pub mod time;
 pub mod trash;
@@ -170,6 +172,7 @@ pub struct Store {
     freeing: Arc<ProjectLocks>,
     counting: Arc<ProjectLocks>,
     fail_points: FailPoints,
+    release_stopped_vms: bool,
 }
 
 impl Store {
@@ -179,6 +182,7 @@ impl Store {
             client,
             freeing: Arc::new(ProjectLocks::default()),
             counting: Arc::default(),
+            release_stopped_vms: false,
             fail_points,
         }
     }

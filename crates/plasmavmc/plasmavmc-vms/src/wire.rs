@@ -7,6 +7,7 @@ use plasmavmc_client::hardware::Cdrom;
 use plasmavmc_client::networks::NetworkDetails;
 use plasmavmc_client::nics::{AllowedAddress, Nic};
 use plasmavmc_client::settings::VmDetails;
+use plasmavmc_client::storage::{DEFAULT_POOL, VolumeDetails};
 use plasmavmc_client::types::{
     Group, GroupMember, GroupRule, Image, MonthUsage, Network, Node, NodeState, Operation,
     OperationState as Progress, OperationStep, Power, SecurityGroup, SecurityRule, Vm, VmState, VmUsage,
@@ -39,6 +40,8 @@ pub fn vm(view: &VmView, domain: &str) -> VmDetails {
     let record = &view.record.value;
     details.nics = record.ports().iter().map(|port| nic(record, port)).collect();
     details.platform = crate::platform::of_vm(view);
+    details.pool = record.boot_volume().and_then(|volume| volume.pool.clone());
+    details.replication = crate::replication::shown(record);
     details.pending = crate::pending::changes(view);
     details.warnings.extend(record.ha_warning());
     let has_guest_data = !record.ssh_keys.is_empty() || !record.user_data.is_empty();
@@ -241,7 +244,14 @@ pub fn usage(record: &UsageRecord, now_ms: i64) -> Vec<VmUsage> {
     earlier.chain([(record.resources, months)]).map(entry).collect()
 }
 
-pub fn volume(record: &VolumeRecord, vms: &BTreeMap<VmId, Name>) -> Volume {
+pub fn volume(record: &VolumeRecord, vms: &BTreeMap<VmId, Name>) -> VolumeDetails {
+    let (volume, mut details) = (&record.volume, VolumeDetails::from(basic_volume(record, vms)));
+    details.pool =
+        (!volume.class.is_shared()).then(|| volume.pool.as_deref().unwrap_or(DEFAULT_POOL).to_owned());
+    details
+}
+
+fn basic_volume(record: &VolumeRecord, vms: &BTreeMap<VmId, Name>) -> Volume {
     let volume = &record.volume;
     let state = match &volume.holder {
         _ if volume.deleting => VolumeState::Deleting,
@@ -261,7 +271,12 @@ pub fn volume(record: &VolumeRecord, vms: &BTreeMap<VmId, Name>) -> Volume {
         size_bytes: volume.size_bytes,
         seen_bytes: volume.seen_bytes,
         state,
-        state_reason: volume.trouble.clone(),
+        state_reason: volume.trouble.clone().or_else(|| {
+            volume
+                .moving
+                .as_ref()
+                .map(|moving| format!("moving to {}", moving.to))
+        }),
         node: volume.node.clone(),
         vm: volume
             .vm()
@@ -350,10 +365,20 @@ pub fn node(node: &NodeSnapshot) -> Node {
         draining: info.draining,
         vcpus: info.capacity.vcpus,
         memory_bytes: info.capacity.memory_bytes,
-        disk_bytes: info.capacity.disk_bytes,
+        disk_bytes: info
+            .pools
+            .values()
+            .fold(info.capacity.disk_bytes, |sum, size| sum.saturating_add(*size)),
         vcpus_claimed: claimed.vcpus,
         memory_bytes_claimed: claimed.memory_bytes,
-        disk_bytes_claimed: claimed.disk_bytes,
+        disk_bytes_claimed: claimed.disk_bytes
+            + node
+                .alloc
+                .value
+                .alloc
+                .volumes()
+                .filter_map(|(pool, _, bytes)| pool.and(Some(bytes)))
+                .sum::<u64>(),
         vms: u32::try_from(node.alloc.value.alloc.len()).unwrap_or(u32::MAX),
         network_mode: info.network_mode.as_str().to_owned(),
         accelerator: info.accelerator.clone(),

@@ -127,6 +127,45 @@ pub(super) static FORMATS: &[Format] = &[
         fix: "delete the schedules, and let the jobs finish",
     },
     Format {
+        id: "snapshot-and-database-schedules",
+        blocks: true,
+        since: Later,
+        prefixes: &["/plasmavmc/v1/backups/otherschedules/"],
+        uses: Uses::Always,
+        what: "schedules of snapshots and database backups, which an older server does not run",
+        fix: "delete them",
+    },
+    Format {
+        id: "backup-limits",
+        blocks: false,
+        since: Later,
+        prefixes: &[
+            "/plasmavmc/v1/backups/schedules/",
+            "/plasmavmc/v1/backups/targets/",
+        ],
+        uses: Uses::When(|record| {
+            record["excluded_volumes"].is_array()
+                || ["upload_limit", "download_limit"]
+                    .iter()
+                    .any(|limit| record[limit].as_u64() > Some(0))
+        }),
+        what: "excluded volumes and bandwidth limits of backups, which an older server ignores and drops",
+        fix: "set them again after the next upgrade",
+    },
+    Format {
+        id: "released-claims",
+        blocks: false,
+        since: Later,
+        prefixes: &["/plasmavmc/v1/nodes/"],
+        uses: Uses::When(|record| {
+            record["alloc"]["claims"]
+                .as_object()
+                .is_some_and(|claims| claims.values().any(|claim| claim["idle"] == true))
+        }),
+        what: "stopped VMs that have released their memory, which an older server starts even on a full node",
+        fix: "unset `plasmavmc.release_stopped_vms`, and check `hearth node list`",
+    },
+    Format {
         id: "resized-usage",
         blocks: false,
         since: Second,
@@ -378,6 +417,37 @@ pub(super) static FORMATS: &[Format] = &[
         }),
         what: "bridged NICs with static addresses, IPv6, VLAN trunks or no filter",
         fix: "remove these options, delete the snapshots, and purge such VMs from the trash",
+    },
+    Format {
+        id: "storage-pools",
+        blocks: true,
+        since: Later,
+        prefixes: &["/plasmavmc/v1/volumes/"],
+        uses: Uses::When(|record| record["volume"]["pool"].is_string()),
+        what: "volumes in named storage pools",
+        fix: "run `hearth volume move NAME --pool default`, and unset `agent.pools`",
+    },
+    Format {
+        id: "replication",
+        blocks: true,
+        since: Later,
+        prefixes: &["/plasmavmc/v1/vms/"],
+        uses: Uses::When(|record| record["disks"]["replication"].is_object()),
+        what: "replicated VMs",
+        fix: "run `hearth vm replication delete NAME`",
+    },
+    Format {
+        id: "disk-moves",
+        blocks: true,
+        since: Later,
+        prefixes: &["/plasmavmc/v1/vms/", "/plasmavmc/v1/storagetasks/"],
+        uses: Uses::When(|record| {
+            record["disks"]["moving"].is_object()
+                || record["migration"]["volumes"].is_array()
+                || !record["task"].is_null()
+        }),
+        what: "disks that are being moved, replicas, and old copies that a node has yet to remove",
+        fix: "delete the replications, start all nodes and let them finish",
     },
     Format {
         id: "node-addresses",

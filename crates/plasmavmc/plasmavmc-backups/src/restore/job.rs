@@ -19,6 +19,7 @@ use plasmavmc_store::vm::VmView;
 use plasmavmc_vms::identity;
 use plasmavmc_vms::jobs::Success;
 use plasmavmc_vms::operation::begin;
+use plasmavmc_vms::power_actions::claim_for_start;
 use plasmavmc_vms::update::reconfigure;
 
 use super::{boot_test, in_place, volumes};
@@ -57,18 +58,42 @@ pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
         ));
     }
     let view = job.vm().await?;
+    let no_room = if task.start {
+        claim_room(job, task, &view, &backup).await?
+    } else {
+        None
+    };
     let (mut vm, mut change) = restored_record(job, task, &view, &backup).await?;
     vm.hold = None;
-    if task.start {
-        change = change.and(start(job, &mut vm)?);
-    }
+    let state = match no_room {
+        Some(why) => format!("stopped, because {why}"),
+        None if task.start => {
+            change = change.and(start(job, &mut vm)?);
+            "starting".to_owned()
+        }
+        None => "stopped".to_owned(),
+    };
     let size = size_text(backup.files.iter().map(|file| file.size_bytes).sum());
-    let state = if task.start { "starting" } else { "stopped" };
     let result = format!(
         "restored {size} from backup {}; VM `{}` is {state}",
         backup.id, vm.name
     );
     Ok((result, change.and(rewriting(&view.record, &vm)?)))
+}
+
+/// Takes back the vCPUs and memory of a VM that has released them, or says why its node has no room. This is a transaction of
+/// its own, because the new settings may write the node's claims too.
+async fn claim_room(
+    job: &Job,
+    task: &RestoreTask,
+    view: &VmView,
+    backup: &Manifest,
+) -> Result<Option<String>, ApiError> {
+    let (vm, _) = Box::pin(restored_record(job, task, view, backup)).await?;
+    match claim_for_start(&job.app, &vm).await {
+        Err(full) if full.kind == ErrorKind::ResourceExhausted => Ok(Some(full.message)),
+        claim => job.update(claim?, &|_, _| {}).await.map(|_| None),
+    }
 }
 
 /// The VM with the settings that it gets once its disks are restored.

@@ -21,7 +21,7 @@ mod launch;
 pub mod layers;
 mod machine;
 mod migration;
-mod mirror;
+pub mod mirror;
 mod nics;
 mod passthrough;
 mod ports;

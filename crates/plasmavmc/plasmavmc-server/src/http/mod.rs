@@ -25,6 +25,7 @@ mod projects;
 mod response;
 mod security;
 mod snapshots;
+mod storage;
 mod trace;
 mod trash;
 mod vm_create;
@@ -134,6 +135,7 @@ fn routes() -> OpenApiRouter<Backups> {
         .merge(trash::routes())
         .merge(devices::routes())
         .merge(vm_transfer::routes())
+        .merge(storage::routes())
         .merge(edge::routes())
         .merge(host_networks::routes())
         .merge(backups::routes())
@@ -152,6 +154,7 @@ const ESSENTIAL: &[&str] = &[
     "rescue_vm",
     "unrescue_vm",
     "migrate_vm",
+    "fail_over_vm",
     "update_vm",
     "insert_cdrom",
     "update_nic",
