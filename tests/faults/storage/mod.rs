@@ -12,7 +12,7 @@ use hearth_tests::{Cmd, Platform, wait};
 
 use super::fail_points::folder;
 
-/// Two nodes with the pool `fast`, which has a file system of its own.
+/// Two nodes with the pool `fast`, in which each has a small file system.
 struct Nodes<'a>(&'a Platform);
 
 impl<'a> Nodes<'a> {
@@ -23,7 +23,11 @@ impl<'a> Nodes<'a> {
         for service in ["agent-node01", "agent-node02", "plasmavmc"] {
             fs::create_dir_all(folder(platform, service))?;
         }
-        platform.sandbox().mount_small(&nodes.pool(), 1 << 30)?;
+        for node in ["node01", "node02"] {
+            platform
+                .sandbox()
+                .mount_small(&nodes.pool().join(node), 1 << 30)?;
+        }
         fs::write(nodes.pool().join(".hearth-pool"), "")?;
         platform
             .hearth("config set agent.pools.fast")
@@ -65,26 +69,20 @@ impl<'a> Nodes<'a> {
         writer.check()
     }
 
-    /// Runs `work` while the pool has 1 MiB free.
-    fn with_full_pool(&self, work: impl FnOnce() -> Result<()>) -> Result<()> {
-        let used = Cmd::new("df")
-            .words("--output=used -k")
-            .arg(self.pool())
-            .ok()?
-            .stdout;
+    /// Runs `work` while a node's pool has 1 MiB free.
+    fn with_full_pool(&self, node: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
+        let pool = self.pool().join(node);
+        let used = Cmd::new("df").words("--output=used -k").arg(&pool).ok()?.stdout;
         let used_kib: u64 = used.lines().last().context("no output")?.trim().parse()?;
-        let ballast = self.pool().join("ballast");
+
         let resize = |kib: u64| {
             Cmd::new("mount")
                 .words(&format!("-o remount,size={kib}k"))
-                .arg(self.pool())
+                .arg(&pool)
                 .ok()
         };
-        // Large enough for the allocations.
-        resize(used_kib + (65 << 10))?;
-        Cmd::new("fallocate").words("-l 64M").arg(&ballast).ok()?;
+        resize(used_kib + 1024)?;
         work()?;
-        fs::remove_file(ballast)?;
         resize(1 << 20).map(drop)
     }
 

@@ -10,7 +10,7 @@ const ON_NODE02: [&str; 3] = ["agent-node02/vms", "agent-node02/volumes", "fast/
 fn a_node_drains_while_its_guest_writes_to_local_volumes() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
         let (nodes, mut writer) = Nodes::start(platform)?;
-        nodes.with_full_pool(|| nodes.refuses("vm migrate vm --wait", "failed"))?;
+        nodes.with_full_pool("node02", || nodes.refuses("vm migrate vm --wait", "failed"))?;
         nodes.has_disks(&ON_NODE01)?;
         nodes.run(&["vm snapshot create vm first --wait"])?;
         let snapshot = writer.expected.clone();
@@ -50,7 +50,9 @@ fn disks_change_pool_and_class_in_place() -> Result<()> {
         ] {
             nodes.refuses(&format!("volume move data {options}"), why)?;
         }
-        nodes.with_full_pool(|| nodes.refuses("volume move data --pool fast --wait", "space"))?;
+        nodes.with_full_pool("node01", || {
+            nodes.refuses("volume move data --pool fast --wait", "space")
+        })?;
         nodes.has_disks(&ON_NODE01)?;
         nodes.run(&["vm snapshot create vm first --wait"])?;
         let snapshot = writer.expected.clone();

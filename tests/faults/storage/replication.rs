@@ -66,15 +66,14 @@ fn after_a_power_cut_a_vm_has_lost_only_what_followed_its_last_replica() -> Resu
         writer.write()?;
         writer.fill(0..256, 10)?;
         let latest = std::mem::replace(&mut writer.expected, replica);
-        nodes.with_full_pool(|| {
+        nodes.with_full_pool("node02", || {
             nodes.refuses("vm replication run vm --wait", "space")?;
             nodes.run(&["vm update vm --ha true --wait"])?;
             nodes.without_power("node01", || {
                 wait::until("the failover", 120, || {
                     Ok((platform.vm("vm")?["node"] == "node02").then_some(()))
                 })?;
-                platform.settled("vm", "running", 90)?;
-                nodes.run(&["vm update vm --ha false --wait"])
+                platform.settled("vm", "running", 90).map(drop)
             })
         })?;
         writer.check()?;
@@ -88,11 +87,11 @@ fn after_a_power_cut_a_vm_has_lost_only_what_followed_its_last_replica() -> Resu
         wait::until("the new replica", 120, || {
             Ok((platform.json("vm replication show vm")?["ready"] == true).then_some(()))
         })?;
-        nodes.run(&[
-            "vm replication delete vm",
-            "vm stop vm --force --wait",
-            "vm migrate vm --wait",
-        ])?;
+        platform
+            .hearth("vm replication delete vm")
+            .ok()?
+            .says(&["HA is off"])?;
+        nodes.run(&["vm stop vm --force --wait", "vm migrate vm --wait"])?;
         nodes.has_disks(&[
             "agent-node01/vms",
             "agent-node01/vms/.trash",
@@ -143,6 +142,15 @@ fn replication_survives_crashes_and_follows_its_schedule() -> Result<()> {
         writer.write()?;
         nodes.run(&["volume resize data 9MiB --wait", "vm stop vm --force --wait"])?;
         nodes.replicate()?;
+        // A damaged replica is replaced.
+        let replica = std::fs::read_dir(platform.data().join("agent-node02/vms/.replicas"))?
+            .flatten()
+            .find(|entry| entry.path().join("replica.json").exists())
+            .context("no replica")?;
+        ensure!(nodes.replicate()? == 0);
+        std::fs::write(replica.path().join("disk.qcow2"), "damaged")?;
+        nodes.replicate()?;
+        ensure!(nodes.replicate()? == 0);
         let last = shown()?["last_run"]["taken_at"].take();
         wait::until("the scheduled run", 120, || {
             Ok((shown()?["last_run"]["taken_at"] != last).then_some(()))
@@ -157,10 +165,11 @@ fn replication_survives_crashes_and_follows_its_schedule() -> Result<()> {
                         .says(&["replication-lag", "default/vm"])
                         .map(drop)
                 })?;
-                nodes.run(&["vm replication failover vm"])
+                nodes.refuses("vm replication delete vm", "only copy")?;
+                nodes.run(&["volume detach log", "vm replication failover vm"])
             })
         })?;
-        nodes.run(&["vm start vm --wait-for running"])?;
+        nodes.run(&["volume attach log vm --wait", "vm start vm --wait-for running"])?;
         writer.check()?;
         caught_up()?;
         writer.during(|| nodes.run(&["vm migrate vm --wait"]))?;

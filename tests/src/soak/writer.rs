@@ -13,6 +13,9 @@ use super::guest::{self, Guest};
 use super::{LIMIT_S, Rng, poll};
 use crate::Platform;
 
+/// The most that the guest writes at once.
+const BUFFER_BLOCKS: usize = 32;
+
 /// What a guest's disks must hold, by serial number.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Contents(BTreeMap<String, Disk>);
@@ -75,13 +78,15 @@ impl Writer {
 
     /// Fills blocks of 16 KiB of each volume with a word.
     pub fn fill(&mut self, blocks: std::ops::Range<usize>, word: u32) -> Result<()> {
-        let write = Write {
-            blocks,
-            fill: if word == 0 { Fill::Zero } else { Fill::Data(word) },
-        };
         for (serial, disk) in self.expected.0.iter_mut().skip(1) {
-            self.guest.write(serial, &write)?;
-            disk.apply(&write);
+            for first in blocks.clone().step_by(BUFFER_BLOCKS) {
+                let write = Write {
+                    blocks: first..blocks.end.min(first + BUFFER_BLOCKS),
+                    fill: if word == 0 { Fill::Zero } else { Fill::Data(word) },
+                };
+                self.guest.write(serial, &write)?;
+                disk.apply(&write);
+            }
         }
         Ok(())
     }

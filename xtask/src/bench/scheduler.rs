@@ -76,7 +76,7 @@ fn node(number: usize, random: &mut SmallRng) -> Result<NodeView> {
     let gib = [32, 64, 128].get(number % 3).copied().unwrap_or(32);
     let rack = BTreeMap::from([("rack".to_owned(), format!("rack{}", number % 4))]);
     Ok(NodeView {
-        pools: Default::default(),
+        pools: BTreeMap::new(),
         name: format!("node{number:05}"),
         alive: number % 20 != 7,
         schedulable: number % 20 != 13,
@@ -139,7 +139,7 @@ fn request(fancy: bool) -> Result<Placement> {
         hypervisor: Hypervisor::KVM,
         architecture: fancy.then(|| "x86_64".to_owned()),
         node: None,
-        pools: Default::default(),
+        pools: BTreeMap::new(),
         platform: plasmavmc_core::platform::Requirement::default(),
         features: if fancy {
             BTreeSet::from(["kvm".to_owned()])

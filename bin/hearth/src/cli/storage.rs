@@ -59,6 +59,6 @@ pub(crate) enum Replication {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Stop replicating a VM, and delete its replica
+    /// Stop replicating a VM, and delete its replica. With local disks this also turns HA off
     Delete { name: Name },
 }

@@ -83,13 +83,14 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             return super::vm::settle(env, client, client.fail_over(project, &name).await?, &wait).await;
         }
         Command::Delete { name } => {
-            client
-                .delete_replication(project, &name)
-                .await?
-                .warnings
-                .into_iter()
-                .for_each(note);
-            note(format!("`{name}` is no longer replicated"));
+            let had_ha = client.get_vm_details(project, &name).await?.ha;
+            let after = client.delete_replication(project, &name).await?;
+            let ha = if had_ha && !after.ha {
+                ", and HA is off"
+            } else {
+                ""
+            };
+            note(format!("`{name}` is no longer replicated{ha}"));
             return Ok(());
         }
         Command::Show { name } => return show(env, client.get_replication(project, &name).await?, name),

@@ -15,7 +15,7 @@ export function Replication({ vm }: { vm: Vm }) {
 const { replication, name } = vm;
 const failover = replication?.last_failover;
 const failOver = () => openConfirm({ title: `Fail ${name} over to ${replication?.node}`, submitLabel: 'Fail over', loses: [`What was written after the last run, which stays only on ${vm.node}. Switch that node off first`], typeToConfirm: name, cli: command(vm, 'vm', 'replication', 'failover', name), onSubmit: () => track(vm, `Fail ${name} over`, vmc.POST(`${PATH}/failover`, about(vm))) });
-const remove = () => openConfirm({ title: `Stop replicating ${name}`, submitLabel: 'Delete replica', loses: [`The replica on ${replication?.node}`], cli: command(vm, 'vm', 'replication', 'delete', name), onSubmit: () => track(vm, `Stop replicating ${name}`, vmc.DELETE(PATH, about(vm))) });
+const remove = () => openConfirm({ title: `Stop replicating ${name}`, submitLabel: 'Delete replica', loses: [`The replica on ${replication?.node}`, ...(vm.ha ? ['High availability, if the VM has local disks'] : [])], cli: command(vm, 'vm', 'replication', 'delete', name), onSubmit: () => track(vm, `Stop replicating ${name}`, vmc.DELETE(PATH, about(vm))) });
 return (<Section title="Replication" actions={<Button icon={Copy} permission={permission} onClick={() => openForm(ReplicationDialog, { vm })}>{replication ? 'Change replication' : 'Set up replication'}</Button>}>
 <Warnings items={[replication?.error]} />
 {failover && <Notice title={`Failed over from ${failover.from}`}><p><Time value={failover.at} />, to a replica that was {plural(failover.replica_age_s, 'second')} old.</p></Notice>}
@@ -27,9 +27,9 @@ columns={[
 { header: 'Last run', cell: ({ last_run }) => last_run && <Time value={last_run.taken_at} /> },
 { header: 'Transferred', secondary: true, cell: ({ last_run }) => last_run && `${formatBytes(last_run.transferred_bytes)} in ${(last_run.duration_ms / 1000).toFixed(1)} s` },
 ]}
-rowActions={({ ready }) => [
+rowActions={({ last_run }) => [
 { label: 'Run now', permission, run: () => track(vm, `Request a replication of ${name}`, vmc.POST(`${PATH}/run`, about(vm))) },
-{ label: 'Fail over', permission, disabled: !ready && 'The replica is not complete', danger: true, run: failOver },
+{ label: 'Fail over', permission, disabled: !last_run && 'The first run has not finished', danger: true, run: failOver },
 { label: 'Delete', permission, danger: true, run: remove },
 ]} />
 </Section>);

@@ -190,7 +190,7 @@ mod tests {
         let roots = volumes.roots();
         let found: Vec<_> = roots
             .iter()
-            .flat_map(|(class, root)| volumes_in(class, root))
+            .flat_map(|(class, _, root)| volumes_in(class, root))
             .collect();
         let expected = HeldVolume {
             volume_id: MADE.to_owned(),
@@ -198,6 +198,7 @@ mod tests {
             size_bytes: 3 << 20,
             epoch: 4,
             opened_by: "a".to_owned(),
+            pool: String::new(),
         };
         assert_eq!(found, [expected]);
     }

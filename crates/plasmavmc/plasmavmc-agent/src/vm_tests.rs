@@ -70,6 +70,7 @@ pub(crate) async fn start_node(dir: &std::path::Path, host: &FakeHost) -> (Arc<N
         shared_dir: None,
         ceph: None,
         migration_listen: None,
+        pools: BTreeMap::new(),
         node: "node01".parse().unwrap(),
         hubs: vec!["127.0.0.1:9".to_owned()],
         network: NetworkPreference::User,

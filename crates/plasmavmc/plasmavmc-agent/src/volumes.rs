@@ -7,7 +7,7 @@
 //!
 //! A directory is taken for the shared one only while it bears the mark [`MARK`]: an empty mount point does not.
 
-mod pools;
+pub(crate) mod pools;
 mod rbd;
 mod retire;
 

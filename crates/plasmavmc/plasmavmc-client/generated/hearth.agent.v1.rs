@@ -211,6 +211,9 @@ pub struct MoveDisk {
     /// if the VM has no such volume, its root disk becomes it
     #[prost(message, optional, tag = "2")]
     pub to: ::core::option::Option<VolumeCopy>,
+    /// echoes the report's, which shows that the control plane is there to decide
+    #[prost(uint64, tag = "3")]
+    pub request: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReplicationPlan {
@@ -248,7 +251,7 @@ pub struct StorageReport {
     /// of KeepReplica: the last complete one
     #[prost(message, optional, tag = "8")]
     pub replica: ::core::option::Option<ReplicaState>,
-    /// of the ReplicationPlan
+    /// of the ReplicationPlan; or of a MoveDisk, before it holds the guest's requests
     #[prost(uint64, tag = "9")]
     pub request: u64,
 }
@@ -288,7 +291,7 @@ pub struct PoolUsage {
     pub error: ::prost::alloc::string::String,
 }
 /// The control plane's knowledge of a VM's directory.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DiskPlan {
     /// "root" and firmware state files that were created, and are never created again
     #[prost(string, repeated, tag = "1")]
@@ -311,6 +314,8 @@ pub struct DiskPlan {
     /// while this node has the replica of this id, that is moved into the disks' place
     #[prost(string, tag = "103")]
     pub promote: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "104")]
+    pub promoted_volumes: ::prost::alloc::vec::Vec<VolumeCopy>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DiskReport {

@@ -57,6 +57,7 @@ pub(crate) fn disk_plan(vm: &VmRecord) -> agent::DiskPlan {
         moving: disks.moving.as_ref().map(|moving| agent::MoveDisk {
             id: moving.id.clone(),
             to: Some(copy(&moving.to)),
+            request: moving.request,
         }),
         moved: disks.moved.clone().unwrap_or_default(),
         replication: replication.map(|replication| agent::ReplicationPlan {
@@ -66,6 +67,12 @@ pub(crate) fn disk_plan(vm: &VmRecord) -> agent::DiskPlan {
             interval_s: replication.interval_s,
             request: replication.request,
         }),
+        promoted_volumes: disks
+            .promoted
+            .iter()
+            .flat_map(|promoted| &promoted.volumes)
+            .map(copy)
+            .collect(),
         promote: disks
             .promoted
             .as_ref()

@@ -17,6 +17,7 @@ use crate::node::NodeSnapshot;
 use crate::operation::OperationRef;
 use crate::records::{AllocRecord, AssignRecord, EvictedRecord, VERSION, VmRecord};
 use crate::requests::WriteSet;
+use crate::time::now_ms;
 use crate::trash::TrashRecord;
 use crate::vm::{VmView, alloc_op};
 use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, power, unchanged};
@@ -98,6 +99,7 @@ impl VmRecord {
         let loss = match self.waits_for_node(false) {
             _ if !self.ha && self.disks.replication.is_some() => return Some("this VM is replicated but not highly available, so only `hearth vm replication failover` starts it from its replica".to_owned()),
 _ if !self.ha => return None,
+None if self.disks.replication.is_some() && !self.snapshots.entries.is_empty() => "without its snapshots",
 why if self.disks.replication.is_some() => return why.map(|why| format!("HA cannot restart this VM on another node, because {why}")),
             Some(why) => {
                 return Some(format!(
@@ -256,12 +258,22 @@ impl Store {
         after.placed.epoch = before.next_epoch();
         after.disks = DiskState::new();
         after.operation = operation.or(before.operation);
-        let (mut promotion, mut copies) = (Vec::new(), Vec::new());
-        if let Some(replica) = before.complete_replica().filter(|replica| replica.node == *to) {
-            promotion = after.promote(replica, from)?;
-            copies.extend(before.local_volumes().map(|volume| volume.id));
+        let replica = before.bootable_replica().filter(|replica| replica.node == *to);
+        let (mut promotion, mut copies) = (WriteSet::default(), Vec::new());
+        if let Some(replica) = replica {
+            for volume in before.local_volumes() {
+                if replica.has(volume) {
+                    copies.push(volume.id);
+                } else if let Some(stored) = self.volume(before.project_id, volume.id).await? {
+                    // It stays on the lost node, detached.
+                    let mut freed = stored.value.clone();
+                    freed.volume = freed.volume.freed();
+                    after.volumes.retain(|held| held.id != volume.id);
+                    promotion = promotion.and(self.replacing_volume(&stored, &freed, now_ms()).await?);
+                }
+            }
         }
-        let superseded = TrashRecord::superseding(before, &self.volumes_of_vm(before).await?);
+        let superseded = TrashRecord::superseding(before, &self.volumes_of_vm(&after).await?);
         let trash_item = superseded.as_ref().map(|item| item.id);
         let alloc_key = keys::node_alloc(from);
         let alloc = self.get::<AllocRecord>(&alloc_key).await?;
@@ -270,6 +282,9 @@ impl Store {
         let Some(volumes) = self.volumes_moved(&mut after, &copies, trash_item).await? else {
             return Ok(None);
         };
+        if let Some(replica) = replica {
+            promotion.writes.extend(after.promote(replica, from)?);
+        }
         let vm_key = keys::vm(before.project_id, before.id);
         let to_alloc = keys::node_alloc(to);
         let mut guards = absent(from);
@@ -315,8 +330,11 @@ impl Store {
                 writes.push(encode(&key, &group)?);
             }
         }
-        writes.extend(promotion);
-        Ok(Some((after, WriteSet { guards, writes }.and(volumes))))
+
+        Ok(Some((
+            after,
+            WriteSet { guards, writes }.and(volumes).and(promotion),
+        )))
     }
 
     /// The incarnation that was taken away from a node, if its agent has not removed it yet.

@@ -373,7 +373,7 @@ impl Store {
     }
 
     /// A volume in the place of what was read, with its operation.
-    async fn replacing_volume(
+    pub(crate) async fn replacing_volume(
         &self,
         before: &Stored<VolumeRecord>,
         after: &VolumeRecord,

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use chainfire_client::{Compare, KeyValue, Op, Txn};
-use hearth_types::{Name, VolumeId};
+use hearth_types::VolumeId;
 use plasmavmc_core::StorageClass;
 
 use crate::node::NodeSnapshot;

@@ -262,7 +262,6 @@ impl Disk<'_> {
         }
     }
 
-    #[hearth_service::boxed]
     async fn plan(self, cx: &Context<'_>, request: &DiskMove) -> Result<Planned, ApiError> {
         let (nodes, before) = (cx.scope.store.nodes().await?, &self.record.volume);
         let (to, sender) = self.route(cx, &nodes, request)?;
@@ -280,7 +279,10 @@ impl Disk<'_> {
         pools::check_upgraded(&nodes)?;
         ready_node(&nodes, &sender, before.class)?;
         let receiver = ready_node(&nodes, to.node.as_ref().unwrap_or(&sender), to.class)?;
-        self.vm.map_or(Ok(()), |view| self.check_vm(view, &to))?;
+        if let Some(view) = self.vm {
+            self.check_vm(view, &to)?;
+            crate::replication::check_pool(cx.scope.store, &view.record.value, to.pool.as_deref()).await?;
+        }
         let (mut after, mut claims, mut quota) = (self.record.clone(), receiver.alloc.value.clone(), None);
         if to.node.is_some() {
             pools::claim(
@@ -307,6 +309,7 @@ impl Disk<'_> {
         };
         volume.moving = Some(Box::new(moving.clone()));
         let of_vm = moves::DiskMove {
+            request: 0,
             id: moving.id.clone(),
             to: after.copy_at(moving.to.clone(), moving.epoch),
         };

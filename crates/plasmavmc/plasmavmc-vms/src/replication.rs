@@ -96,7 +96,13 @@ pub async fn plan(
         }
         (ReplicationAction::Delete, Some(replication)) => {
             change.writes.push(replication.delete()?);
+            check_dispensable(before)?;
             after.disks.replication = None;
+            // HA would otherwise restart it from its image.
+            if old.ha && old.replica_claims().next().is_some() {
+                after =
+                    crate::volume::vm_with(&after, |vm| (vm.ha, vm.updates.ha_unconfirmed) = (false, false));
+            }
             "delete_replication"
         }
     };
@@ -104,10 +110,41 @@ pub async fn plan(
         .begin(OperationKind::Start, &mut after)
         .shown_as(kind)
         .end(None, now_ms());
+    begun.detail = (old.ha && !after.ha).then(|| "HA is now off, because the VM has local disks".to_owned());
     if before.is_off() {
         begun.goal.desired = Desired::Stopped;
     }
     cx.rewrite(Activity::Metadata, begun, before, after, change)
+}
+
+fn check_dispensable(view: &VmView) -> Result<(), ApiError> {
+    if view.record.value.bootable_replica().is_some() && !(view.node_alive && view.missing_disks().is_empty())
+    {
+        return Err(
+            precondition("the present replica may be the only copy of the VM's disks")
+                .hint("repair the VM's node, or run `hearth vm replication failover` first"),
+        );
+    }
+    Ok(())
+}
+
+/// Refuses a disk that would make every run of the VM's replication fail.
+pub(crate) async fn check_pool(
+    store: &plasmavmc_store::Store,
+    vm: &VmRecord,
+    pool: Option<&str>,
+) -> Result<(), ApiError> {
+    if let Some((replication, pool)) = vm.disks.replication.as_ref().zip(pool)
+        && let Some(node) = store.node(&replication.node).await?
+        && !node.info.value.pools.contains_key(pool)
+    {
+        return Err(precondition(format!(
+            "node {}, which keeps the VM's replica, has no storage pool `{pool}`",
+            node.name
+        ))
+        .hint("add the pool there, or choose another node with `hearth vm replication set --to`"));
+    }
+    Ok(())
 }
 
 /// What a node needs in order to run the VM from a replica, apart from disk space.
@@ -167,12 +204,7 @@ async fn set(
                 .hint("use the hypervisor `kvm`"),
         );
     }
-    if vm.disks.replication.is_some() && !(before.node_alive && before.missing_disks().is_empty()) {
-        return Err(
-            precondition("the present replica may be the only copy of the VM's disks")
-                .hint("fail over first, or delete the replication to discard it"),
-        );
-    }
+    check_dispensable(before)?;
     pools::check_upgraded(&store.nodes().await?)?;
     // CPUs and memory are needed only at a failover.
     let mut wanted = Placement {
@@ -258,18 +290,24 @@ async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<Planned, ApiErro
         ))
         .hint("only HA, which fences the node, restarts such a VM"));
     }
-    let replica = vm.complete_replica().ok_or_else(|| {
-        precondition("the VM's local disks have no complete replica")
+    let replica = vm.bootable_replica().ok_or_else(|| {
+        precondition("the VM's root disk has no complete replica")
             .hint("wait for its node, or restore a backup")
     })?;
     cx.app.nodes().refresh(store).await?;
     let (node, claims) = failover_target(cx.app.nodes(), vm, replica)?;
     let mut last = vm.clone();
     let mut begun = cx.begin(OperationKind::Start, &mut last).shown_as("failover");
+    let left: Vec<_> = vm
+        .local_volumes()
+        .filter(|volume| !replica.has(volume))
+        .map(|volume| format!("; it lacks the volume `{}`, which is now detached", volume.name))
+        .collect();
     begun.detail = Some(format!(
-        "from a replica on node {} that was {} s old",
+        "from a replica on node {} that was {} s old{}",
         node.name,
-        replica.age_ms(now_ms()) / 1000
+        replica.age_ms(now_ms()) / 1000,
+        left.concat()
     ));
     let (after, write_set) = store
         .failing_over(&before.record, &node, &claims, last.operation)

@@ -324,6 +324,12 @@ pub async fn takes_volumes(scope: &Scope<'_>, vm: &VmRecord, record: &VolumeReco
         let text = format!("the agent of node {} is too old for volumes", vm.placed.node);
         return Err(precondition(text).hint("upgrade the agent; its guests keep running"));
     };
+    let pool = record
+        .volume
+        .pool
+        .as_deref()
+        .filter(|pool| node.info.value.pools.contains_key(*pool));
+    crate::replication::check_pool(scope.store, vm, pool).await?;
     if !node.info.value.storage_classes.contains(&class) {
         let text = format!("node {} has no `{}` storage", vm.placed.node, class.as_str());
         return Err(precondition(text).hint(match class {

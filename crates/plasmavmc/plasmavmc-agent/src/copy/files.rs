@@ -191,8 +191,16 @@ impl Manifest {
             let (_, bytes) = read_extent(from, state_files::MAX_BYTES).await?;
             state_files::write(root.dir(), name, &bytes)?;
         }
-        // Each new entry, up to that of the VM's directory itself.
+        // Each new entry, up to those of a pool's first use.
         let mut directories: Vec<PathBuf> = vec![root.dir().join(".."), root.dir().to_owned()];
+        if root
+            .dir()
+            .join("../../..")
+            .join(crate::volumes::pools::MARK)
+            .exists()
+        {
+            directories.extend(["../..", "../../.."].map(|up| root.dir().join(up)));
+        }
         let parents = self.files.iter().flat_map(|name| name.ancestors().skip(1));
         directories.extend(parents.map(|parent| root.dir().join(parent)));
         directories.sort();

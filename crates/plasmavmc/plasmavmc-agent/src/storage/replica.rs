@@ -16,7 +16,7 @@ use std::{fs, io};
 
 use hearth_service::format::Format;
 use hearth_service::fs::{rename_durably, write_atomic};
-use plasmavmc_client::agent::{ReplicaState, VmSpec};
+use plasmavmc_client::agent::{ReplicaState, VolumeCopy};
 use plasmavmc_client::trash::ROOT_FILE;
 use plasmavmc_core::fence::Owner;
 use plasmavmc_hypervisor::kvm::layers::{LayerName, LayeredDisk};
@@ -25,10 +25,9 @@ use plasmavmc_hypervisor::{DiskId, MachineId};
 use serde::{Deserialize, Serialize};
 
 use super::copies;
-use super::replica_stream::Run;
+use super::replica_stream::{Mode, Run};
 use crate::error::VmError;
 use crate::node::Node;
-use crate::transfer::volumes_of;
 use crate::trash::{self, Disposal, GuestDisk};
 use crate::volumes::{DISK, NOTE, VolumeError, check_layers};
 
@@ -174,7 +173,10 @@ impl<'a> Replica<'a> {
                 let next = files.dir().join(NEXT);
                 if let Some(layer) = record.staged.as_ref().filter(|_| next.exists()) {
                     let below = files.dir().join(layer.as_str());
-                    if files.active.exists() && !below.exists() {
+                    if disk.mode == Mode::Full {
+                        // They may be damaged, which would fail every merge.
+                        trash::remove_moved_root(files.dir()).await?;
+                    } else if files.active.exists() && !below.exists() {
                         fs::hard_link(&files.active, &below)
                             .and_then(|()| fs::File::open(files.dir())?.sync_all())
                             .map_err(VolumeError::io("link", &below))?;
@@ -222,17 +224,12 @@ impl<'a> Replica<'a> {
     }
 
     /// Moves the disks into the VM's places. The record goes last, so an interrupted promotion is continued.
-    pub(crate) async fn promote(&self, spec: &VmSpec, vm_directory: &Path) -> Result<(), VmError> {
+    pub(crate) async fn promote(&self, volumes: &[VolumeCopy], vm_directory: &Path) -> Result<(), VmError> {
         let (node, Some(record)) = (self.node, self.settle().await?) else {
             return Ok(());
         };
-        for disk in record.run.disks.iter().filter(|disk| disk.name != ROOT_FILE) {
-            let files = self.disk(&disk.name, &disk.pool)?;
-            let Some(volume) =
-                volumes_of(spec).find(|volume| volume.volume_id == disk.name && volume.class == "local")
-            else {
-                continue;
-            };
+        for volume in &Vec::from_iter(volumes.iter().map(copies::volume)) {
+            let files = self.disk(&volume.volume_id, &volume.pool)?;
             if !files.active.exists() {
                 continue;
             }

@@ -176,12 +176,13 @@ async fn stage(
         }
     }
     let directory = files.dir().to_owned();
-    // Up to the pool's directory, all of which may be new.
+    // All of `NODE/POOL/.replicas/ID/VOLUME` may be new.
+    let depth = if disk.pool.is_empty() { 4 } else { 6 };
     let finished = blocking(move || {
         writer.finish()?;
         directory
             .ancestors()
-            .take(4)
+            .take(depth)
             .try_for_each(|path| File::open(path)?.sync_all())
     });
     Ok(finished.await.map(|()| received).map_err(failed())?)

@@ -28,6 +28,8 @@ const FIRST_BACK_OFF: Duration = Duration::from_secs(1);
 const MAX_BACK_OFF: Duration = Duration::from_secs(300);
 /// A failure is reported once it has happened so often in a row: the other node may only be restarting.
 const QUIET_FAILURES: u32 = 3;
+/// Once interruptions have cost this much, the next run makes snapshots and backups wait instead.
+const MAX_WASTED: Duration = Duration::from_secs(600);
 /// First copies that an agent sends at once. Incremental runs do not wait for them.
 static FIRST_COPIES: Semaphore = Semaphore::const_new(2);
 
@@ -67,7 +69,7 @@ impl From<MigrationError> for TransferError {
 
 /// Runs until the VM leaves this node.
 pub(crate) async fn replicate(node: &Node, mut desired: watch::Receiver<Assignment>) {
-    let (mut reporter, mut failures) = (None::<Reporter>, 0);
+    let (mut reporter, mut failures, mut wasted) = (None::<Reporter>, 0, Duration::ZERO);
     loop {
         let wanted = desired.borrow_and_update().clone();
         let (job, started) = (Job::of(&wanted), Instant::now());
@@ -83,11 +85,15 @@ pub(crate) async fn replicate(node: &Node, mut desired: watch::Receiver<Assignme
                 })
             };
             let interval = Duration::from_secs(job.plan.interval_s.into());
-            pause = match Box::pin(run(node, &wanted, job)).await {
+            pause = match Box::pin(run(node, &wanted, job, wasted < MAX_WASTED)).await {
                 Ok(()) => {
-                    failures = 0;
+                    (failures, wasted) = (0, Duration::ZERO);
                     report(String::new());
                     interval.saturating_sub(started.elapsed())
+                }
+                Err(TransferError::Cancelled) => {
+                    wasted += started.elapsed();
+                    FIRST_BACK_OFF
                 }
                 Err(error) if error.is_temporary() => FIRST_BACK_OFF,
                 Err(error) => {
@@ -112,7 +118,7 @@ pub(crate) async fn replicate(node: &Node, mut desired: watch::Receiver<Assignme
     }
 }
 
-async fn run(node: &Node, wanted: &Assignment, job: &Job) -> Result<(), TransferError> {
+async fn run(node: &Node, wanted: &Assignment, job: &Job, background: bool) -> Result<(), TransferError> {
     let plan = &job.plan;
     let mut stream = copy::dial(
         node,
@@ -151,7 +157,7 @@ async fn run(node: &Node, wanted: &Assignment, job: &Job) -> Result<(), Transfer
         epoch: wanted.epoch,
         generation: wanted.generation,
         items,
-        background: true,
+        background,
         ..Default::default()
     };
     let lease = Lease::acquire(node, &request, false).await?;

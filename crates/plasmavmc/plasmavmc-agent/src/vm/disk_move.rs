@@ -190,6 +190,7 @@ impl VmTask {
             .as_mut()
             .and_then(|machine| machine.mirrors())
             .filter(|_| original.is_open);
+        let mut desired = self.desired.clone();
         let work = Box::pin(async {
             let target = copies::begin(&node, to).await?;
             let copied = original
@@ -199,6 +200,17 @@ impl VmTask {
                 mirrors.start_move(&original.files, &target.disk).await?;
                 copy::mirrored(mirrors, &|sent, left| reporter.progress(copied + sent, left)).await?;
                 node.fail_points.reach("agent.move.mirrored").await;
+                // During an outage the guest keeps writing, and the mirror keeps up.
+                let request = uuid::Uuid::now_v7().as_u64_pair().1;
+                reporter.put(StorageReport {
+                    request,
+                    ..Default::default()
+                });
+                desired
+                    .wait_for(|wanted| moving(wanted).is_some_and(|plan| plan.request == request))
+                    .await
+                    .map(drop)
+                    .map_err(|_| MigrationError::Cancelled)?;
                 mirrors.hold_move().await?;
             }
             Ok(())

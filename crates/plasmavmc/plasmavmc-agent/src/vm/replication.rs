@@ -16,11 +16,10 @@ impl VmTask {
         wanted: &Assignment,
         hypervisor: &dyn Hypervisor,
     ) -> Result<(), VmError> {
-        let Some((plan, spec)) = wanted
+        let Some(plan) = wanted
             .disks
             .as_ref()
-            .zip(wanted.spec.as_ref())
-            .filter(|_| wanted.migrate_in.is_none())
+            .filter(|_| wanted.spec.is_some() && wanted.migrate_in.is_none())
         else {
             return Ok(());
         };
@@ -42,7 +41,7 @@ impl VmTask {
                     Disposal::Trash(uuid::Uuid::now_v7(), TrashReason::Superseded),
                 )
                 .await?;
-                replica.promote(spec, root.dir()).await?;
+                replica.promote(&plan.promoted_volumes, root.dir()).await?;
                 tracing::warn!(vm = %self.id, "the VM's disks are now those of its replica");
             }
         }

@@ -10,7 +10,7 @@ use plasmavmc_client::storage::DEFAULT_POOL;
 use super::{VolumeError, Volumes};
 
 /// Tells a pool from its empty mount point.
-pub(super) const MARK: &str = ".hearth-pool";
+pub(crate) const MARK: &str = ".hearth-pool";
 
 impl Volumes {
     /// The directory of the volumes of a class, or of one of its pools, if that is mounted.

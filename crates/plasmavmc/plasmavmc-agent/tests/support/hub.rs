@@ -228,7 +228,9 @@ impl State {
             agent_message::Kind::Status(status) => self.status = Some(status),
             agent_message::Kind::ActionResult(result) => self.results.push(result),
             agent_message::Kind::AckRevision(revision) => self.acked = revision,
-            agent_message::Kind::VolumeResult(_) | agent_message::Kind::EdgeStatus(_) => {}
+            agent_message::Kind::VolumeResult(_)
+            | agent_message::Kind::EdgeStatus(_)
+            | agent_message::Kind::StorageReport(_) => {}
         }
     }
 }

@@ -499,6 +499,7 @@ fn any_request() -> impl Strategy<Value = Placement> {
             let (label, network, architecture, firecracker, feature, one_cell) = wishes;
             Placement {
                 node,
+                pools: BTreeMap::new(),
                 platform: Requirement::to_boot(named_cpu.then_some("Nehalem"), None),
                 resources: Resources {
                     vcpus,

@@ -427,10 +427,11 @@ impl Talk {
             hub_message::Kind::HostNetworks(_) => "host networks",
             hub_message::Kind::EdgePlan(_) => "edge plan",
             hub_message::Kind::SyncTrash(_) => "sync trash",
+            hub_message::Kind::StoragePlan(_) => "storage plan",
         });
         match kind {
             hub_message::Kind::Welcome(_) | hub_message::Kind::SyncTrash(_) => {}
-            hub_message::Kind::EdgePlan(_) => {}
+            hub_message::Kind::EdgePlan(_) | hub_message::Kind::StoragePlan(_) => {}
             hub_message::Kind::HostNetworks(sent) => self.memory.lock().unwrap().host_networks = Some(sent),
             hub_message::Kind::FullSync(sync) => {
                 for assignment in sync.assignments {

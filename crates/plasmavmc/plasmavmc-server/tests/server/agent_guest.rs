@@ -27,6 +27,7 @@ pub(crate) fn respond(memory: &mut Memory, call: GuestCall) -> GuestReply {
             info.set_boot(guest_report::Boot::Started);
             reply.info = Some(info);
         }
+        Request::Pools(_) => {}
         // Process ids count up, so that a repeated start shows.
         Request::ExecStart(start) => {
             let pid = memory.guest_files.len() as u32;

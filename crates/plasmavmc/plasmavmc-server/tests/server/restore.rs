@@ -144,6 +144,7 @@ impl World {
             size_bytes: 8 << 20,
             epoch: 1,
             opened_by: "n1".to_owned(),
+            pool: String::new(),
         }
     }
 

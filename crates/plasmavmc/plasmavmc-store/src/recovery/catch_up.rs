@@ -6,6 +6,7 @@
 use chainfire_client::Op;
 use hearth_types::Name;
 use plasmavmc_client::agent::{Assignment, HeldVolume, Power};
+use plasmavmc_client::trash::ROOT_FILE;
 use plasmavmc_core::StorageClass;
 use plasmavmc_core::storage::Location;
 use plasmavmc_core::{Desired, Holder, Resources, Volume};
@@ -35,6 +36,14 @@ fn vm_after(record: &VmRecord, node: &Name, held: &Assignment) -> Option<VmRecor
     if let Some(plan) = &held.disks {
         after.disks.files = Some(plan.files.iter().cloned().collect());
         after.disks.moved = Some(plan.moved.clone()).filter(|id| !id.is_empty());
+    }
+    // Its root disk has moved into a volume since, and must not be created again.
+    if record.boot_volume().is_none() && held.spec.as_ref().is_some_and(|spec| spec.boot_volume.is_some()) {
+        after
+            .disks
+            .files
+            .get_or_insert_default()
+            .insert(ROOT_FILE.to_owned());
     }
     after.placed.node = node.clone();
     after.placed.epoch = held.epoch;

@@ -157,6 +157,14 @@ impl Store {
             return Ok(true);
         };
         match &vm.value.disks.moving {
+            Some(moving) if moving.id == report.id && report.request != 0 => {
+                let mut after = vm.value.clone();
+                after.disks.moving = Some(Box::new(moves::DiskMove {
+                    request: report.request,
+                    ..*moving.clone()
+                }));
+                self.commit(DOING, crate::disks::rewriting(&vm, &after)?).await
+            }
             Some(moving) if moving.id == report.id => {
                 self.move_reported(node, project, moving.to.volume, report).await
             }

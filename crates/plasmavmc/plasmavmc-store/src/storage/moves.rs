@@ -27,6 +27,8 @@ pub const KIND: &str = "move_disk";
 pub struct DiskMove {
     pub id: String,
     pub to: VolumeCopy,
+    /// See `MoveDisk` in the agent protocol.
+    pub request: u64,
 }
 
 impl VolumeRecord {

@@ -6,12 +6,15 @@ use chainfire_client::Op;
 use hearth_types::{Name, VolumeId};
 use plasmavmc_client::agent::{ReplicaState, StorageReport};
 use plasmavmc_client::trash::ROOT_FILE;
+use plasmavmc_core::storage::Location;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::VolumeCopy;
 use super::{Task, key, put};
 use crate::disks::{DiskState, rewriting};
 use crate::records::VmRecord;
+use crate::records::VmVolume;
 use crate::requests::WriteSet;
 use crate::time::now_ms;
 use crate::{Store, StoreError, Stored, encode, keys, unchanged};
@@ -52,6 +55,7 @@ pub struct Replica {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Promotion {
     pub replica: String,
+    pub volumes: Vec<VolumeCopy>,
     pub from: Name,
     pub at_ms: i64,
     pub replica_age_s: u64,
@@ -100,6 +104,18 @@ impl Replication {
         self.age_ms(now_ms) > 2000 * i64::from(self.interval_s) + LAG_MARGIN_MS
     }
 
+    /// Whether the replica has this volume.
+    pub fn has(&self, volume: &VmVolume) -> bool {
+        self.last.as_ref().is_some_and(|last| {
+            // One that was attached again may have been changed elsewhere.
+            (volume.leaving || volume.since <= last.generation)
+                && last
+                    .disks
+                    .get(&volume.id.to_string())
+                    .is_some_and(|pool| pool == volume.pool.as_deref().unwrap_or_default())
+        })
+    }
+
     /// Has its node delete the replica.
     pub fn delete(&self) -> Result<Op, StoreError> {
         put(self.node.as_str(), &self.id, Task::DeleteReplica)
@@ -120,20 +136,23 @@ impl Replication {
 }
 
 impl VmRecord {
-    /// Its replication, if the replica has every local disk that the VM has now.
-    pub fn complete_replica(&self) -> Option<&Replication> {
+    /// Its replication, if the VM can boot from the replica.
+    pub fn bootable_replica(&self) -> Option<&Replication> {
         let replication = self.disks.replication.as_deref()?;
-        let last = replication.last.as_ref()?;
-        // A volume that was attached again may have been changed elsewhere.
-        let has_volumes = self.local_volumes().all(|volume| {
-            volume.since <= last.generation
-                && last
-                    .disks
-                    .get(&volume.id.to_string())
-                    .is_some_and(|pool| pool == volume.pool.as_deref().unwrap_or_default())
-        });
-        (has_volumes && last.disks.contains_key(ROOT_FILE) == self.boot_volume().is_none())
-            .then_some(replication)
+        let has_root = replication.last.as_ref()?.disks.contains_key(ROOT_FILE);
+        (has_root == self.boot_volume().is_none()
+            && self
+                .local_volumes()
+                .all(|volume| !volume.boot || replication.has(volume)))
+        .then_some(replication)
+    }
+
+    /// Its replication, if the replica has every local disk that the VM is to keep.
+    pub fn complete_replica(&self) -> Option<&Replication> {
+        self.bootable_replica().filter(|replica| {
+            self.local_volumes()
+                .all(|volume| volume.leaving || replica.has(volume))
+        })
     }
 
     /// What a replica claims: pool, id and bytes. The root disk has the VM's id.
@@ -168,6 +187,19 @@ impl VmRecord {
         let reversed = Replication::new(from.clone(), old.interval_s);
         let writes = vec![Op::delete(key(old.node.as_str(), &old.id)), reversed.keep(self)?];
         let root = self.boot_volume().is_none().then(|| ROOT_FILE.to_owned());
+        let volumes = self
+            .local_volumes()
+            .map(|volume| VolumeCopy {
+                volume: volume.id,
+                at: Location {
+                    class: volume.class,
+                    node: Some(old.node.to_string()),
+                    pool: volume.pool.clone(),
+                },
+                epoch: volume.epoch,
+                size_bytes: volume.size_bytes,
+            })
+            .collect();
         self.disks = DiskState {
             files: Some(
                 old.last
@@ -179,6 +211,7 @@ impl VmRecord {
             replication: Some(Box::new(reversed)),
             promoted: Some(Box::new(Promotion {
                 replica: old.id.clone(),
+                volumes,
                 from: from.clone(),
                 at_ms: now_ms(),
                 replica_age_s: old.age_ms(now_ms()).unsigned_abs() / 1000,

@@ -79,7 +79,7 @@ pub async fn upload(
     transfer
         .end(Ok(format!("replaced the contents of volume `{name}`")))
         .await;
-    let answer = shown(&scope, &volume).await?;
+    let answer = shown(&scope, &volume).await?.volume;
     once.keep(&answer, Vec::new()).await?;
     Ok(answer)
 }
