@@ -10,11 +10,12 @@ const ON_NODE02: [&str; 3] = ["agent-node02/vms", "agent-node02/volumes", "fast/
 fn a_node_drains_while_its_guest_writes_to_local_volumes() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
         let (nodes, mut writer) = Nodes::start(platform)?;
-        nodes.with_full_pool("node02", || nodes.refuses("vm migrate vm --wait", "failed"))?;
-        nodes.has_disks(&ON_NODE01)?;
+
         nodes.run(&["vm snapshot create vm first --wait"])?;
         let snapshot = writer.expected.clone();
         writer.during(|| nodes.run(&["node drain node01 --wait", "node uncordon node01"]))?;
+        nodes.has_disks(&ON_NODE02)?;
+        nodes.with_full_pool("node01", || nodes.refuses("vm migrate vm --wait", "failed"))?;
         nodes.has_disks(&ON_NODE02)?;
         let pools = platform.json("node pools node02")?;
         ensure!(

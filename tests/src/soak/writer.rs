@@ -70,7 +70,10 @@ impl Writer {
         for (serial, disk) in &mut self.expected.0 {
             for write in disk.random_writes(&mut self.rng) {
                 self.guest.write(serial, &write)?;
-                disk.apply(&write);
+                // QEMU ignores a trim while it copies the disk. What the guest reads next must stay.
+                if !matches!(write.fill, Fill::Trim) || self.guest.read(serial)? != *disk {
+                    disk.apply(&write);
+                }
             }
         }
         Ok(())
