@@ -141,33 +141,33 @@ async function dayTwo(t) {
   });
 
   await t.step('add a disk and move it', async () => {
-await button(page, 'Add disk').click();
-await page.getByRole('dialog').getByLabel('Name', { exact: true }).fill('web-log');
-await page.getByRole('dialog').getByLabel('Size', { exact: true }).fill('1');
-await submit(page, 'Add disk', 'Attach web-log to web');
-await choose(page, 'Actions for web-log', 'Move');
-await page.getByLabel('Storage class').selectOption('shared');
-await submit(page, 'Move', 'Move web-log');
-const moved = await t.json('volume', 'show', 'web-log');
-assert.deepEqual([moved.class, moved.vm], ['shared', 'web']);
-await t.hearth('volume', 'detach', 'web-log', '--wait');
-await t.hearth('volume', 'delete', 'web-log', '--purge', '--wait');
-});
+    await button(page, 'Add disk').click();
+    await page.getByRole('dialog').getByLabel('Name', { exact: true }).fill('web-log');
+    await page.getByRole('dialog').getByLabel('Size', { exact: true }).fill('1');
+    await submit(page, 'Add disk', 'Attach web-log to web');
+    await choose(page, 'Actions for web-log', 'Move');
+    await page.getByLabel('Storage class').selectOption('shared');
+    await submit(page, 'Move', 'Move web-log');
+    const moved = await t.json('volume', 'show', 'web-log');
+    assert.deepEqual([moved.class, moved.vm], ['shared', 'web']);
+    await t.hearth('volume', 'detach', 'web-log', '--wait');
+    await t.hearth('volume', 'delete', 'web-log', '--purge', '--wait');
+  });
 
-await t.step('replicate the VM', async () => {
-await button(page, 'Set up replication').click();
-await submit(page, 'Save', 'Replicate web');
-await page.getByText(/iB in [\d.]+ s$/).waitFor();
-await t.screenshot('vm-replication');
-const { node } = (await show()).replication;
-await choose(page, `Actions for replica on ${node}`, 'Delete');
-await submit(page, 'Delete replica', 'Stop replicating web');
-assert.equal((await show()).replication, undefined);
-await t.open(`/nodes/${node}?tab=storage`);
-await page.getByText(`agent-${node}`).waitFor();
-});
+  await t.step('replicate the VM', async () => {
+    await button(page, 'Set up replication').click();
+    await submit(page, 'Save', 'Replicate web');
+    await page.getByText(/iB in [\d.]+ s$/).waitFor();
+    await t.screenshot('vm-replication');
+    const { node } = (await show()).replication;
+    await choose(page, `Actions for replica on ${node}`, 'Delete');
+    await submit(page, 'Delete replica', 'Stop replicating web');
+    assert.equal((await show()).replication, undefined);
+    await t.open(`/nodes/${node}?tab=storage`);
+    await page.getByText(`agent-${node}`).waitFor();
+  });
 
-await t.step('add, change and remove a NIC', async () => {
+  await t.step('add, change and remove a NIC', async () => {
     await t.hearth('network', 'create', 'web-back', '--subnet', '10.99.0.0/24');
     await t.open(`${WEB}?tab=nics`);
     await button(page, 'Add NIC').click();

@@ -6,6 +6,7 @@ use std::process::Child;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::{Console, answers_echo};
+use hearth_tests::soak::writer::Writer;
 use hearth_tests::{Cmd, Need, Platform, is_running, root, send, wait};
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -463,6 +464,35 @@ fn a_volume_is_uploaded_and_downloaded_and_a_vm_is_backed_up() -> Result<()> {
         ))?;
         ceph.assert_note("back", "saved")?;
         ensure!(ceph.field("volume show back", "class")? == "rbd");
+        Ok(())
+    })
+}
+
+#[test]
+fn the_disks_of_a_stopped_vm_move_to_ceph_and_back() -> Result<()> {
+    scenario(1, |ceph| {
+        Writer::import_image(ceph.platform)?;
+        ceph.hearth("vm create vm --image writer --memory 64MiB --wait-for running")?;
+        ceph.hearth("volume create data --size 8MiB --wait")?;
+        ceph.hearth("volume attach data vm --wait")?;
+        let mut writer = Writer::connect(ceph.platform, "vm", &["data"])?;
+        ceph.platform
+            .hearth("volume move data --class rbd")
+            .refused()?
+            .says(&["stopped"])?;
+        for (class, images) in [("rbd", 2), ("local", 0), ("rbd", 2), ("shared", 0)] {
+            writer.fill(0..64, 7 + images)?;
+            ceph.hearth("vm stop vm --force --wait")?;
+            ceph.hearth(&format!("vm move-disk vm --class {class} --wait"))?;
+            ceph.hearth(&format!("volume move data --class {class} --wait"))?;
+            ceph.hearth("vm start vm --wait-for running")?;
+            writer.check().context(class)?;
+            wait::until_ok("the old copies are gone", 90, || {
+                let listed = ceph.admin("rbd", &format!("ls {POOL}")).ok()?.stdout;
+                ensure!(listed.lines().count() == images as usize, "{listed}");
+                Ok(())
+            })?;
+        }
         Ok(())
     })
 }

@@ -235,6 +235,26 @@ func (c *Client) ResizeVolume(ctx context.Context, project string, volume string
 	return call[Volume](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "volumes", volume, "resize"}, body: body})
 }
 
+// MoveVolume calls POST /v1/projects/{project}/volumes/{volume}/move.
+func (c *Client) MoveVolume(ctx context.Context, project string, volume string, body DiskMove) (*Volume, error) {
+	return call[Volume](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "volumes", volume, "move"}, body: body})
+}
+
+// MoveRootDisk calls POST /v1/projects/{project}/vms/{vm}/move-disk.
+func (c *Client) MoveRootDisk(ctx context.Context, project string, vm string, body DiskMove) (*Vm, error) {
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "vms", vm, "move-disk"}, body: body})
+}
+
+// SetReplication calls PUT /v1/projects/{project}/vms/{vm}/replication.
+func (c *Client) SetReplication(ctx context.Context, project string, vm string, body ReplicationSettings) (*Vm, error) {
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "projects", project, "vms", vm, "replication"}, body: body})
+}
+
+// DeleteReplication calls DELETE /v1/projects/{project}/vms/{vm}/replication.
+func (c *Client) DeleteReplication(ctx context.Context, project string, vm string) (*Vm, error) {
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "vms", vm, "replication"}})
+}
+
 // DeleteVolume calls DELETE /v1/projects/{project}/volumes/{volume}.
 func (c *Client) DeleteVolume(ctx context.Context, project string, volume string) (*Volume, error) {
 	return call[Volume](ctx, c, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "volumes", volume}})
@@ -481,6 +501,11 @@ type Cdrom struct {
 
 type CdromInsert struct {
 	Image string `json:"image"`
+}
+
+type DiskMove struct {
+	Class *string `json:"class,omitzero"`
+	Pool  *string `json:"pool,omitzero"`
 }
 
 type FloatingIp struct {
@@ -732,6 +757,16 @@ type QuotaLimits struct {
 	VolumeBytes *int64 `json:"volume_bytes,omitzero"`
 }
 
+type Replication struct {
+	Node      string `json:"node"`
+	IntervalS int64  `json:"interval_s"`
+}
+
+type ReplicationSettings struct {
+	Node      *string `json:"node,omitzero"`
+	IntervalS *int64  `json:"interval_s,omitzero"`
+}
+
 type SecurityGroup struct {
 	Name  string         `json:"name"`
 	Rules []SecurityRule `json:"rules"`
@@ -780,6 +815,8 @@ type Vm struct {
 	Operation      *string           `json:"operation,omitzero"`
 	Pending        []PendingChange   `json:"pending,omitzero"`
 	Nics           []Nic             `json:"nics,omitzero"`
+	Pool           *string           `json:"pool,omitzero"`
+	Replication    *Replication      `json:"replication,omitzero"`
 }
 
 type VmCreate struct {
@@ -795,6 +832,7 @@ type VmCreate struct {
 	Groups         []string          `json:"groups,omitzero"`
 	Labels         map[string]string `json:"labels,omitzero"`
 	SSHKeys        []string          `json:"ssh_keys,omitzero"`
+	Pool           *string           `json:"pool,omitzero"`
 	UserData       *string           `json:"user_data,omitzero"`
 	UserDataBase64 *string           `json:"user_data_base64,omitzero"`
 	HA             *bool             `json:"ha,omitzero"`
@@ -867,6 +905,7 @@ type Volume struct {
 	State     string  `json:"state"`
 	VM        *string `json:"vm,omitzero"`
 	Operation *string `json:"operation,omitzero"`
+	Pool      *string `json:"pool,omitzero"`
 }
 
 type VolumeAttach struct {
@@ -881,6 +920,7 @@ type VolumeCreate struct {
 	Image     *string `json:"image,omitzero"`
 	Source    *string `json:"source,omitzero"`
 	Snapshot  *bool   `json:"snapshot,omitzero"`
+	Pool      *string `json:"pool,omitzero"`
 }
 
 type VolumeList struct {

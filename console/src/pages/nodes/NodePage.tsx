@@ -58,7 +58,7 @@ export function NodePage() {
                 content: <Metrics queryKey={['node-metrics', name]} load={history} />,
               },
               { id: 'storage', label: 'Storage', content: <Pools node={name} /> },
-{ id: 'host', label: 'Host', content: <Host node={node} /> },
+              { id: 'host', label: 'Host', content: <Host node={node} /> },
             ]}
           />
         </>
@@ -133,13 +133,25 @@ function Overview({ node }: { node: Vmc['Node'] }) {
 }
 
 function Pools({ node }: { node: string }) {
-return (<Table label="storage pools" query={useQuery({ ...poolsQuery(node), refetchInterval: LIVE_MS })} searchable={false} rowKey={(pool) => pool.name} empty={{ title: 'No storage pools' }} columns={[
-{ header: 'Pool', value: (pool) => pool.name },
-{ header: 'Size', cell: (pool) => formatBytes(pool.total_bytes) },
-{ header: 'Allocated', cell: (pool) => formatBytes(pool.allocated_bytes) },
-{ header: 'Used', cell: (pool) => pool.error ? <Message text={pool.error} /> : formatBytes(pool.used_bytes ?? 0) },
-{ header: 'Directory', secondary: true, value: (pool) => pool.path },
-]} />);
+  return (
+    <Table
+      label="storage pools"
+      query={useQuery({ ...poolsQuery(node), refetchInterval: LIVE_MS })}
+      searchable={false}
+      rowKey={(pool) => pool.name}
+      empty={{ title: 'No storage pools' }}
+      columns={[
+        { header: 'Pool', value: (pool) => pool.name },
+        { header: 'Size', cell: (pool) => formatBytes(pool.total_bytes) },
+        { header: 'Allocated', cell: (pool) => formatBytes(pool.allocated_bytes) },
+        {
+          header: 'Used',
+          cell: (pool) => (pool.error ? <Message text={pool.error} /> : formatBytes(pool.used_bytes ?? 0)),
+        },
+        { header: 'Directory', secondary: true, value: (pool) => pool.path },
+      ]}
+    />
+  );
 }
 
 function Host({ node }: { node: Vmc['Node'] }) {

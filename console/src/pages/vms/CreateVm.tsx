@@ -24,6 +24,7 @@ import {
   RadioGroup,
   SelectField,
   TextArea,
+  TextField,
   useForm,
   useGo,
   useProject,
@@ -109,7 +110,8 @@ function CreateForm({
       name: '',
       image: image?.name ?? '',
       ...suggestedSize(image, ''),
-      volumeClass: '', pool: '',
+      volumeClass: '',
+      pool: '',
       network: '',
       securityGroups: ['default'],
       placementGroups: [],
@@ -245,7 +247,7 @@ function AdvancedFields({ project, form: { bind } }: { project: string; form: Fo
           ]}
           {...bind('volumeClass')}
         />
-{!bind('volumeClass').value && <TextField label="Storage pool" placeholder="Default" {...bind('pool')} />}
+        {!bind('volumeClass').value && <TextField label="Storage pool" placeholder="Default" {...bind('pool')} />}
         <SelectField
           label="Firmware"
           placeholder="As the image needs"

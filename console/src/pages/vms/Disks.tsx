@@ -47,12 +47,22 @@ export function Disks({ vm }: { vm: Vm }) {
       <Section
         title="Disks"
         actions={
-          <><Button icon={Plus} permission="vmc.volume.create" onClick={() => openDialog((close) => <CreateVolume project={vm.project} vm={vm} onClose={close} />)}>Add disk</Button>
-<Button icon={HardDrive} permission="vmc.volume.attach"
-            onClick={() => openDialog((close) => <AttachDialog vm={vm} onClose={close} />)}
-          >
-            Attach volume
-          </Button></>
+          <>
+            <Button
+              icon={Plus}
+              permission="vmc.volume.create"
+              onClick={() => openDialog((close) => <CreateVolume project={vm.project} vm={vm} onClose={close} />)}
+            >
+              Add disk
+            </Button>
+            <Button
+              icon={HardDrive}
+              permission="vmc.volume.attach"
+              onClick={() => openDialog((close) => <AttachDialog vm={vm} onClose={close} />)}
+            >
+              Attach volume
+            </Button>
+          </>
         }
       >
         <Table
@@ -67,7 +77,12 @@ export function Disks({ vm }: { vm: Vm }) {
                 volume ? <Link to={`/projects/${vm.project}/volumes/${name}`}>{name}</Link> : name,
             },
             { header: 'Size', cell: (disk) => formatBytes(disk.bytes) },
-            { header: 'Storage', secondary: true, cell: ({ volume }) => volume?.pool && volume.pool !== 'default' ? `local (${volume.pool})` : (volume?.class ?? 'local') },
+            {
+              header: 'Storage',
+              secondary: true,
+              cell: ({ volume }) =>
+                volume?.pool && volume.pool !== 'default' ? `local (${volume.pool})` : (volume?.class ?? 'local'),
+            },
             {
               header: 'Serial',
               secondary: true,
@@ -75,7 +90,14 @@ export function Disks({ vm }: { vm: Vm }) {
             },
             { header: 'State', cell: (disk) => <Badge>{disk.isRoot ? 'boot' : disk.volume?.state}</Badge> },
           ]}
-          rowActions={({ name, isRoot, volume }) => [{ label: 'Move', icon: ArrowRightLeft, permission: volume ? 'vmc.volume.resize' : 'vmc.vm.update', run: () => openDialog((close) => <MoveDisk project={vm.project} vm={vm} volume={volume} onClose={close} />) },
+          rowActions={({ name, isRoot, volume }) => [
+            {
+              label: 'Move',
+              icon: ArrowRightLeft,
+              permission: volume ? 'vmc.volume.resize' : 'vmc.vm.update',
+              run: () =>
+                openDialog((close) => <MoveDisk project={vm.project} vm={vm} volume={volume} onClose={close} />),
+            },
             isRoot
               ? {
                   label: 'Resize',
@@ -94,7 +116,7 @@ export function Disks({ vm }: { vm: Vm }) {
         />
       </Section>
       <Replication vm={vm} />
-<Cdroms vm={vm} />
+      <Cdroms vm={vm} />
     </>
   );
 }

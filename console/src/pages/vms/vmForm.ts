@@ -25,7 +25,8 @@ export interface VmForm {
   memory?: number;
   /** In GiB. */
   disk?: number;
-  volumeClass: string; pool: string;
+  volumeClass: string;
+  pool: string;
   network: string;
   securityGroups: string[];
   placementGroups: string[];
@@ -59,7 +60,8 @@ export function createRequest(form: VmForm, image: Vmc['ProjectImage'] | undefin
     vcpus: form.vcpus,
     memory_bytes: form.memory && form.memory * MIB,
     disk_bytes: form.disk && wholeMib(form.disk * GIB),
-    volume_class: form.volumeClass || undefined, pool: (!form.volumeClass && form.pool) || undefined,
+    volume_class: form.volumeClass || undefined,
+    pool: (!form.volumeClass && form.pool) || undefined,
     network: form.network || undefined,
     security_groups: form.securityGroups.join() === 'default' ? [] : form.securityGroups,
     groups: form.placementGroups,
@@ -91,7 +93,8 @@ export function equivalents(project: string, vm: Vmc['VmCreate'], profileKeys: s
       flag('cpus', vm.vcpus),
       flag('memory', memory),
       flag('disk', disk),
-      flag('volume-class', vm.volume_class), flag('pool', vm.pool),
+      flag('volume-class', vm.volume_class),
+      flag('pool', vm.pool),
       flag('network', vm.network),
       flag('security-group', vm.security_groups),
       flag('group', vm.groups),
@@ -115,7 +118,8 @@ export function equivalents(project: string, vm: Vmc['VmCreate'], profileKeys: s
       vcpus: vm.vcpus,
       memory,
       disk_size: disk,
-      volume_class: vm.volume_class, pool: vm.pool,
+      volume_class: vm.volume_class,
+      pool: vm.pool,
       network: vm.network,
       security_groups: vm.security_groups,
       placement_groups: vm.groups,

@@ -47,7 +47,7 @@ export function volumeActions(volume: Vmc['Volume'], onDeleted?: () => void): Ac
       run: () => openForm(SnapshotVolume, { volume }),
     },
     { label: 'Move', permission: 'vmc.volume.resize', run: () => openForm(MoveDisk, { project, volume }) },
-{ label: 'Clone', permission: 'vmc.volume.create', run: () => openForm(CreateVolume, { project, source: name }) },
+    { label: 'Clone', permission: 'vmc.volume.create', run: () => openForm(CreateVolume, { project, source: name }) },
     {
       label: 'Download',
       permission: 'vmc.volume.download',

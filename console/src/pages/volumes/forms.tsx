@@ -10,7 +10,9 @@ import {
   FormDialog,
   NameField,
   RadioGroup,
-  SelectField, TextField, toast,
+  SelectField,
+  TextField,
+  toast,
   useForm,
 } from '../../kit';
 import { cli, flag, terraform } from '../../lib/command';
@@ -40,9 +42,20 @@ export const CLASSES = [
 ];
 
 /** Offers the pools of a node, if that is known and the user may list them. */
-export function PoolField({ node, ...field }: { node?: string | null; value: string; onChange: (value: string) => void }) {
-const pools = useQuery({ ...poolsQuery(node ?? ''), enabled: !!node });
-return node ? <NameSelect label="Storage pool" optional="Default" query={pools} {...field} /> : <TextField label="Storage pool" placeholder="Default" {...field} />;
+export function PoolField({
+  node,
+  ...field
+}: {
+  node?: string | null;
+  value: string;
+  onChange: (value: string) => void;
+}) {
+  const pools = useQuery({ ...poolsQuery(node ?? ''), enabled: !!node });
+  return node ? (
+    <NameSelect label="Storage pool" optional="Default" query={pools} {...field} />
+  ) : (
+    <TextField label="Storage pool" placeholder="Default" {...field} />
+  );
 }
 
 async function create(project: string, body: Vmc['VolumeCreate']) {
@@ -51,13 +64,16 @@ async function create(project: string, body: Vmc['VolumeCreate']) {
 }
 
 async function attach(project: string, volume: string, vm: string) {
-const { operation } = await unwrap(vmc.POST('/v1/projects/{project}/volumes/{volume}/attach', { params: { path: { project, volume } }, body: { vm } }));
-trackOperation(project, operation, `Attach ${volume} to ${vm}`);
+  const { operation } = await unwrap(
+    vmc.POST('/v1/projects/{project}/volumes/{volume}/attach', { params: { path: { project, volume } }, body: { vm } }),
+  );
+  trackOperation(project, operation, `Attach ${volume} to ${vm}`);
 }
 
 export function CreateVolume({
   project,
-  source: original = '', vm,
+  source: original = '',
+  vm,
   onClose,
 }: { project: string; source?: string; vm?: Vmc['Vm'] } & Closable) {
   const { values, bind } = useForm({
@@ -68,7 +84,8 @@ export function CreateVolume({
     blankSize: (10 * GIB) as number | undefined,
     copySize: undefined as number | undefined,
     storage: '',
-    node: '', pool: '',
+    node: '',
+    pool: '',
   });
   const { name, from } = values;
   const [images, volumes, nodes] = [
@@ -81,27 +98,38 @@ export function CreateVolume({
   const isLocal = values.storage === '' || values.storage === 'local';
   const options = {
     class: values.storage || undefined,
-    node: (isLocal && values.node) || undefined, pool: (isLocal && values.pool) || undefined,
+    node: (isLocal && values.node) || undefined,
+    pool: (isLocal && values.pool) || undefined,
     image: from === 'image' ? values.image : undefined,
     source: from === 'volume' ? values.source : undefined,
   };
   return (
     <FormDialog
-      title={vm ? `Add a disk to ${vm.name}` : 'Create volume'} submitLabel={vm ? 'Add disk' : 'Create volume'}
+      title={vm ? `Add a disk to ${vm.name}` : 'Create volume'}
+      submitLabel={vm ? 'Add disk' : 'Create volume'}
       onClose={onClose}
-      cli={cli(
-        'volume',
-        'create',
-        name,
-        flag('size', size),
-        flag('class', options.class),
-        flag('node', options.node), flag('pool', options.pool),
-        flag('image', options.image),
-        flag('from', options.source),
-        flag('project', project),
-      ) + (vm ? `\n${cli('volume', 'attach', name, vm.name, flag('project', project))}` : '')}
-      terraform={terraform('hearth_volume', name, { project, name, size, ...options }) + (vm ? `\n${terraform('hearth_volume_attachment', name, { project, volume: name, vm: vm.name })}` : '')}
-      onSubmit={async () => { await create(project, { name, size_bytes: bytes, ...options }); if (vm) await attach(project, name, vm.name); }}
+      cli={
+        cli(
+          'volume',
+          'create',
+          name,
+          flag('size', size),
+          flag('class', options.class),
+          flag('node', options.node),
+          flag('pool', options.pool),
+          flag('image', options.image),
+          flag('from', options.source),
+          flag('project', project),
+        ) + (vm ? `\n${cli('volume', 'attach', name, vm.name, flag('project', project))}` : '')
+      }
+      terraform={
+        terraform('hearth_volume', name, { project, name, size, ...options }) +
+        (vm ? `\n${terraform('hearth_volume_attachment', name, { project, volume: name, vm: vm.name })}` : '')
+      }
+      onSubmit={async () => {
+        await create(project, { name, size_bytes: bytes, ...options });
+        if (vm) await attach(project, name, vm.name);
+      }}
     >
       <NameField {...bind('name')} />
       <RadioGroup
@@ -129,7 +157,7 @@ export function CreateVolume({
           {...bind('storage')}
         />
         {isLocal && <PoolField node={values.node || vm?.node} {...bind('pool')} />}
-{isLocal && !vm && <NameSelect label="Node" optional="Automatic" query={nodes} {...bind('node')} />}
+        {isLocal && !vm && <NameSelect label="Node" optional="Automatic" query={nodes} {...bind('node')} />}
       </Advanced>
     </FormDialog>
   );
@@ -145,7 +173,8 @@ export function AttachVolume({ volume, onClose }: Props) {
       onClose={onClose}
       cli={cli('volume', 'attach', name, vm, flag('project', project))}
       terraform={terraform('hearth_volume_attachment', name, { project, volume: name, vm })}
-      onSubmit={() => attach(project, name, vm)}>
+      onSubmit={() => attach(project, name, vm)}
+    >
       <VmSelect
         project={project}
         value={vm}

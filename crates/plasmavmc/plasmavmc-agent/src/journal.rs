@@ -221,6 +221,8 @@ mod tests {
             guest_off: Some((4, 8)),
             gone: false,
             progress: Progress {
+                copied_volumes: None,
+                held_move: None,
                 running: None,
                 resets: 2,
                 pending_reset: Some((3, 4711)),

@@ -333,6 +333,11 @@ fn oracle(node: &NodeView, wanted: &Placement, policy: &Policy) -> usize {
                 .iter()
                 .enumerate()
                 .any(|(number, cell)| cell_fits(number, cell)),
+        wanted.pools.iter().any(|(pool, bytes)| {
+            node.pools
+                .get(pool)
+                .is_none_or(|(size, claimed)| claimed + bytes > *size)
+        }),
         wanted.network_mode.is_some_and(|mode| mode != node.network_mode),
         !node.hypervisors.contains(&wanted.hypervisor),
         wanted
@@ -472,6 +477,10 @@ fn any_node() -> impl Strategy<Value = NodeView> {
         } else {
             NetworkMode::User
         },
+        pools: (capacity.vcpus % 2 == 0)
+            .then(|| ("fast".to_owned(), (8 * GIB, u64::from(capacity.vcpus) * GIB)))
+            .into_iter()
+            .collect(),
         architecture: if has[2] { "x86_64" } else { "aarch64" }.to_owned(),
         hypervisors: [Hypervisor::KVM]
             .into_iter()
@@ -499,7 +508,10 @@ fn any_request() -> impl Strategy<Value = Placement> {
             let (label, network, architecture, firecracker, feature, one_cell) = wishes;
             Placement {
                 node,
-                pools: BTreeMap::new(),
+                pools: (disk == 0)
+                    .then(|| ("fast".to_owned(), (1 + memory) * GIB))
+                    .into_iter()
+                    .collect(),
                 platform: Requirement::to_boot(named_cpu.then_some("Nehalem"), None),
                 resources: Resources {
                     vcpus,
@@ -625,6 +637,16 @@ fn mutant(why: &WhyNot) -> Scheduler {
                 wanted.groups.retain(|group| group.rule != GroupRule::Together);
             })
         },
+        WhyNot::NoPool(_) => |c, w, r| {
+            blinded(c, w, r, |node| {
+                node.pools.entry("fast".to_owned()).or_insert((8 * GIB, 0));
+            })
+        },
+        WhyNot::Pool(..) => |c, w, r| {
+            blinded(c, w, r, |node| {
+                node.pools.values_mut().for_each(|pool| pool.1 = 0)
+            })
+        },
         WhyNot::Vcpus { .. } => |c, w, r| blinded(c, w, r, |node| node.claimed.vcpus = 0),
         WhyNot::Memory { .. } => |c, w, r| blinded(c, w, r, |node| node.claimed.memory_bytes = 0),
         WhyNot::Disk { .. } => |c, w, r| blinded(c, w, r, |node| node.claimed.disk_bytes = 0),
@@ -646,6 +668,8 @@ fn every_planted_mistake_is_found() {
         WhyNot::Feature(text()),
         WhyNot::Platform(Mismatch::Unknown),
         WhyNot::Volume(text()),
+        WhyNot::NoPool(text()),
+        WhyNot::Pool(text(), free),
         WhyNot::Apart(text()),
         WhyNot::Together(text()),
         WhyNot::Vcpus { free: 0, room: 0 },

@@ -322,6 +322,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         get_maintenance  401         401         403         403         403         403         404-node
         set_maintenance  401         401         403         403         403         403         404-node
         get_node_metrics 401         401         403         403         403         403         404-node
+        list_storage_pools 401         401         403         403         403         403         404-node
         list_node_vms    401         401         403         403         403         403         404-node
         list_cluster_operations 401         401         403         403         403         403         200
         get_cluster_operation 401         401         403         403         403         403         404-operation
@@ -419,6 +420,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         get_guest        401         401         404-vm      404-vm      404-vm      404-project 404-vm
         get_vm_metrics   401         401         404-vm      404-vm      404-vm      404-project 404-vm
         migrate_vm       401         401         403         404-vm      404-vm      404-project 404-vm
+        move_root_disk   401         401         403         404-vm      404-vm      404-project 404-vm
         list_nics        401         401         404-vm      404-vm      404-vm      404-project 404-vm
         add_nic          401         401         403         404-vm      404-vm      404-project 404-vm
         get_nic          401         401         404-vm      404-vm      404-vm      404-project 404-vm
@@ -426,6 +428,11 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         update_nic       401         401         403         404-vm      404-vm      404-project 404-vm
         pause_vm         401         401         403         404-vm      404-vm      404-project 404-vm
         reboot_vm        401         401         403         404-vm      404-vm      404-project 404-vm
+        get_replication  401         401         404-vm      404-vm      404-vm      404-project 404-vm
+        set_replication  401         401         403         404-vm      404-vm      404-project 404-vm
+        delete_replication 401         401         403         404-vm      404-vm      404-project 404-vm
+        fail_over_vm     401         401         403         404-vm      404-vm      404-project 404-vm
+        run_replication  401         401         403         404-vm      404-vm      404-project 404-vm
         rescue_vm        401         401         403         404-vm      404-vm      404-project 404-vm
         reset_vm         401         401         403         404-vm      404-vm      404-project 404-vm
         resume_vm        401         401         403         404-vm      404-vm      404-project 404-vm
@@ -447,6 +454,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         download_volume  401         401         403         404-volume  404-volume  404-project 404-volume
         upload_volume    401         401         403         404-volume  404-volume  404-project 404-volume
         detach_volume    401         401         403         404-volume  404-volume  404-project 404-volume
+        move_volume      401         401         403         404-volume  404-volume  404-project 404-volume
         resize_volume    401         401         403         404-volume  404-volume  404-project 404-volume
     "#]]
     .assert_eq(&(picture.trim_end().to_owned() + "\n"));
