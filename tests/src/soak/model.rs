@@ -257,9 +257,8 @@ impl Model {
                 vm.power != Power::Paused
                     && volume.is_some_and(|volume| volume.is_attached && !vm.is_in_snapshot(volume))
             }
-            Snapshot | Clone | Backup | Image | Export | Grow | Rename | Secure | Delete | MoveRoot | Replicate => {
-                true
-            }
+            Snapshot | Clone | Backup | Image | Export | Grow | Rename | Secure | Delete | MoveRoot
+            | Replicate => true,
         }
     }
 

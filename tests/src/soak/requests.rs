@@ -226,8 +226,8 @@ impl Project<'_> {
             CopyVolume => json!({ "name": name, "source": request.volume, "snapshot": true }),
             Resize => json!({ "size_bytes": size }),
             Start | Pause | Resume | Reset | Unrescue | DeleteSnapshot | Rollback | DeleteBackup
-            | RemoveNic | Delete | Detach | Upload | Download | Export | DeleteVolume | Cancel | RunReplication
-            | Unreplicate => Value::Null,
+            | RemoveNic | Delete | Detach | Upload | Download | Export | DeleteVolume | Cancel
+            | RunReplication | Unreplicate => Value::Null,
         }
     }
 }

@@ -17,7 +17,10 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     let unwritable = || format!("cannot write `{}`", path.display());
     let mut export = client.export_vm(project, &name).await?;
     let vm = Description::from_header(&export.next().await?.unwrap_or_default().1)?;
-    let (mut writer, mut progress) = (OvaWriter::new(partial.file.try_clone()?, vm.clone()), Progress::new());
+    let (mut writer, mut progress) = (
+        OvaWriter::new(partial.file.try_clone()?, vm.clone()),
+        Progress::new(),
+    );
     let (doing, total) = (format!("exporting `{name}`"), vm.stream_bytes());
     while let Some((offset, data)) = export.next().await? {
         show(&mut progress, &doing, offset, total);

@@ -230,7 +230,11 @@ impl Inventory {
         let own = known.map(|known| known.device_claims.clone()).unwrap_or_default();
         vm.device_claims = self.choose(&vm.settings.devices, node, &own)?;
         for mut claim in own {
-            if vm.device_claims.iter().all(|kept| kept.device != claim.device) {
+            if vm
+                .device_claims
+                .iter()
+                .all(|kept| !kept.device.overlaps(&claim.device))
+            {
                 if claim.device.node == *node {
                     claim.released_after.get_or_insert(vm.generation);
                 }

@@ -189,12 +189,23 @@ impl Watch {
         let mut wanted = wanted(record);
         self.nodes.refresh(&self.store).await?;
         if let Some(replica) = record.complete_replica() {
-            match crate::replication::failover_target(&self.nodes, record, replica) {
-                Ok((to, alloc)) => {
+            let (mut vm, inventory) = (
+                vm.clone(),
+                self.store.devices_for(&record.settings.devices).await?,
+            );
+            let target = crate::replication::failover_target(&self.nodes, record, replica);
+            match target.and_then(|target| {
+                Ok((
+                    target,
+                    crate::devices::claim(&inventory, &mut vm.value, &replica.node)?,
+                ))
+            }) {
+                Ok(((to, alloc), devices)) => {
                     if self
                         .store
                         .move_vm(&Move {
-                            vm,
+                            vm: &vm,
+                            devices,
                             fence,
                             to: &to,
                             alloc: &alloc,

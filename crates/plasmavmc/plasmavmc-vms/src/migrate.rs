@@ -325,7 +325,8 @@ impl Migrator<'_> {
             basis: &basis,
         }
         .write_set(&migration)?
-        .and(reserved).and(devices);
+        .and(reserved)
+        .and(devices);
         Ok(Planned {
             activity: Activity::Migrate,
             operation: Some(begun),
