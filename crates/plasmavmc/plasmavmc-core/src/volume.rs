@@ -268,6 +268,7 @@ pub struct Listed {
 
 /// What follows from a report.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "a return value that is never stored")]
 pub enum Outcome {
     /// Nothing.
     Same,
