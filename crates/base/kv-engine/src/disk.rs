@@ -4,6 +4,8 @@
 //! keyspace of ours is a fjall keyspace `NAME.GENERATION`, and a small keyspace says which generation is current.
 //! An import fills the next generation and then changes that one record.
 
+mod reclaim;
+
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -13,13 +15,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use bytes::Bytes;
 use fjall::{Database, KeyspaceCreateOptions, PersistMode, Readable};
 
-use crate::batch::{Batch, Resolved};
+use crate::batch::Batch;
 use crate::range::Range;
 use crate::unfinished;
 use crate::{EngineConfig, EngineError, Keyspace};
 
 /// fjall keyspace: our keyspace's name -> its current generation, u64 little-endian.
 const GENERATIONS: &str = "#generations";
+
+/// The size of one journal file, and the least that fjall accepts as their limit.
+const JOURNAL_BYTES: u64 = 64 << 20;
 
 type Handles = Arc<BTreeMap<Arc<str>, (u64, fjall::Keyspace)>>;
 
@@ -35,7 +40,19 @@ struct Inner {
     memtable_bytes: u64,
     handles: RwLock<Handles>,
     /// Held while a batch is resolved and written, and while generations change.
-    writer: Mutex<()>,
+    writer: Mutex<Writer>,
+    /// The state before the batch that is being written. A flush that ends meanwhile advances fjall's visible sequence number
+    /// past the batch, so a new snapshot would see a part of it.
+    before_write: Mutex<Option<Arc<fjall::Snapshot>>>,
+    /// Held during a pass.
+    reclaimed: Mutex<reclaim::History>,
+}
+
+#[derive(Default)]
+struct Writer {
+    written_bytes: u64,
+    /// `written_bytes` at the last sync.
+    synced_bytes: Option<u64>,
 }
 
 impl std::fmt::Debug for Disk {
@@ -51,6 +68,7 @@ impl Disk {
         unfinished::clear(path)?;
         let builder = Database::builder(path)
             .cache_size(config.cache_bytes)
+            .max_journaling_size(JOURNAL_BYTES)
             .worker_threads(config.workers);
         // fjall asserts on some kinds of damage; the caller wants a message, not a backtrace.
         let opened = catch_unwind(AssertUnwindSafe(|| builder.open()));
@@ -73,7 +91,9 @@ impl Disk {
             generations,
             memtable_bytes: config.memtable_bytes,
             handles: RwLock::default(),
-            writer: Mutex::new(()),
+            writer: Mutex::default(),
+            before_write: Mutex::default(),
+            reclaimed: Mutex::new(reclaim::History::new()),
         };
         Ok(Disk {
             inner: Arc::new(inner),
@@ -97,8 +117,15 @@ impl Disk {
     }
 
     /// One writer at a time. A writer that panicked left nothing half-done behind: fjall's batch is atomic.
-    fn writer(&self) -> MutexGuard<'_, ()> {
+    fn writer(&self) -> MutexGuard<'_, Writer> {
         self.inner.writer.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn before_write(&self) -> MutexGuard<'_, Option<Arc<fjall::Snapshot>>> {
+        self.inner
+            .before_write
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn set_handle(
@@ -156,28 +183,28 @@ impl Disk {
     }
 
     pub(crate) fn write(&self, batch: Batch) -> Result<(), EngineError> {
-        let _writer = self.writer();
+        let mut writer = self.writer();
         let handles = self.handles();
         let resolved = batch.resolve(|keyspace, bounds| {
             let handle = find(&handles, keyspace)?;
             let keys = handle.range::<&[u8], _>(bounds).map(|g| g.key().map(Bytes::from));
             keys.collect::<Result<_, _>>().map_err(|e| self.error(e))
         })?;
-        self.write_resolved(&handles, resolved)
-    }
-
-    fn write_resolved(&self, handles: &Handles, resolved: Resolved) -> Result<(), EngineError> {
         let mut batch = self.inner.db.batch();
         for (keyspace, keys) in resolved {
-            let handle = find(handles, &keyspace)?;
+            let handle = find(&handles, &keyspace)?;
             for (key, value) in keys {
+                writer.written_bytes += (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
                 match value {
                     Some(value) => batch.insert(&handle, key, value),
                     None => batch.remove(&handle, key),
                 }
             }
         }
-        batch.commit().map_err(|e| self.error(e))
+        *self.before_write() = Some(Arc::new(self.inner.db.snapshot()));
+        let committed = batch.commit();
+        *self.before_write() = None;
+        committed.map_err(|e| self.error(e))
     }
 
     pub(crate) fn get(&self, keyspace: &Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
@@ -188,15 +215,28 @@ impl Disk {
     pub(crate) fn snapshot(&self) -> Result<DiskSnapshot, EngineError> {
         // The lock keeps generations from changing between the two.
         let handles = self.inner.handles.read().unwrap_or_else(PoisonError::into_inner);
-        let snapshot = self.inner.db.snapshot();
+        let before_write = self.before_write();
+        let snapshot = before_write
+            .clone()
+            .unwrap_or_else(|| Arc::new(self.inner.db.snapshot()));
         Ok(DiskSnapshot {
             disk: self.clone(),
-            snapshot: Arc::new(snapshot),
+            snapshot,
             handles: handles.clone(),
         })
     }
 
+    /// Costs nothing without new writes: many Raft groups share an engine, and each asks.
     pub(crate) fn persist(&self) -> Result<(), EngineError> {
+        let mut writer = self.writer();
+        if writer.synced_bytes != Some(writer.written_bytes) {
+            self.sync()?;
+            writer.synced_bytes = Some(writer.written_bytes);
+        }
+        Ok(())
+    }
+
+    fn sync(&self) -> Result<(), EngineError> {
         self.inner
             .db
             .persist(PersistMode::SyncAll)
@@ -254,6 +294,7 @@ impl DiskReplace {
                 "it has a keyspace that is not being replaced",
             ));
         };
+        let _writer = self.disk.writer();
         let mut batch = self.disk.inner.db.batch();
         for (key, value) in pairs {
             batch.insert(handle, key, value);
@@ -271,7 +312,7 @@ impl DiskReplace {
         }
         // One journal holds all keyspaces in order: when the switch is durable, so is everything before it.
         batch.commit().map_err(|e| disk.error(e))?;
-        disk.persist()?;
+        disk.sync()?;
         for (name, (generation, handle)) in next {
             if let Some(old) = disk.set_handle(name, generation, handle) {
                 disk.inner.db.delete_keyspace(old).map_err(|e| disk.error(e))?;

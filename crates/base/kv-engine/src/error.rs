@@ -5,6 +5,16 @@ use std::path::PathBuf;
 /// An engine's error: what, why, what to do.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
+    /// Reclaiming space needs some first.
+    #[error(
+        "compacting `{path}` needs {needed} bytes of free disk space; delete other files, or enlarge the disk"
+    )]
+    NoSpace {
+        /// The engine's directory.
+        path: PathBuf,
+        /// What must be free.
+        needed: u64,
+    },
     /// Another process has the database open.
     #[error("the database in `{path}` is in use by another process; stop that process first")]
     Locked {

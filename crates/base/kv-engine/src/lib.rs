@@ -9,7 +9,7 @@
 //!
 //! # Entry points
 //! [`Engine::open`], [`Engine::keyspace`], [`Engine::write`] of a [`Batch`], [`Engine::snapshot`],
-//! [`Engine::persist`], [`Snapshot::export`] and [`Engine::import`] ([`ExportReader`] checks an export by itself).
+//! [`Engine::persist`], [`Engine::reclaim`], [`Snapshot::export`] and [`Engine::import`] ([`ExportReader`] checks an export by itself).
 //!
 //! # Invariants
 //! 1. A batch is seen whole or not at all, by readers and after a crash, across keyspaces.
@@ -59,6 +59,15 @@ impl Default for EngineConfig {
             workers: 2,
         }
     }
+}
+
+/// How much [`Engine::reclaim`] does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reclaim {
+    /// Compacts keyspaces of which a third is dead, unless that would hold up the present rate of writes.
+    Background,
+    /// Compacts all keyspaces.
+    Now,
 }
 
 /// A named part of an engine. Cheap to clone.
@@ -154,6 +163,30 @@ impl Engine {
         match &self.kind {
             Kind::Disk(disk) => disk.disk_bytes(),
             Kind::Memory(memory) => memory.disk_bytes(),
+        }
+    }
+
+    /// Bytes of stored keys and values, dead ones included, without the journals.
+    pub fn data_bytes(&self) -> Result<u64, EngineError> {
+        match &self.kind {
+            Kind::Disk(disk) => Ok(disk.data_bytes()),
+            Kind::Memory(memory) => memory.disk_bytes(),
+        }
+    }
+
+    /// Whether the disk has room for maintenance, which writes before it frees.
+    pub fn has_headroom(&self) -> bool {
+        match &self.kind {
+            Kind::Disk(disk) => disk.require_space(0).is_ok(),
+            Kind::Memory(_) => true,
+        }
+    }
+
+    /// Returns the disk space of deleted and overwritten data. It may take minutes; reads and writes continue meanwhile.
+    pub fn reclaim(&self, mode: Reclaim) -> Result<(), EngineError> {
+        match &self.kind {
+            Kind::Disk(disk) => disk.reclaim(mode),
+            Kind::Memory(_) => Ok(()),
         }
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use kv_engine::{Batch, Engine, EngineConfig, EngineError, Keyspace, MemoryDisk, Snapshot};
+use kv_engine::{Batch, Engine, EngineConfig, EngineError, Keyspace, MemoryDisk, Reclaim, Snapshot};
 use proptest::prelude::*;
 
 fn both(test: impl Fn(Engine)) {
@@ -356,4 +356,86 @@ proptest! {
             }
         }
     }
+}
+
+/// The sizes of the tables, and the number of journals.
+fn files(directory: &std::path::Path) -> (u64, usize) {
+    let paths = std::fs::read_dir(directory)
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    paths.fold((0, 0), |(bytes, journals), path| match path.extension() {
+        _ if path.is_dir() => (bytes + files(&path).0, journals),
+        Some(extension) if extension == "jnl" => (bytes, journals + 1),
+        _ => (bytes + path.metadata().map_or(0, |file| file.len()), journals),
+    })
+}
+
+#[test]
+fn deleted_data_frees_its_space_and_the_rest_survives() {
+    for mode in [Reclaim::Background, Reclaim::Now] {
+        let folder = tempfile::tempdir().unwrap();
+        let open = || {
+            let engine = Engine::open(folder.path(), &EngineConfig::default()).unwrap();
+            let keyspaces = ["large", "small"].map(|name| engine.keyspace(name).unwrap());
+            (engine, keyspaces)
+        };
+        let (engine, [large, small]) = open();
+        let kept = [("#flush", "1"), ("z", "2")];
+        put(&engine, &small, &kept);
+        put(&engine, &large, &kept);
+        // Below the size at which the journal compresses.
+        let value = Bytes::from(vec![7; 4000]);
+        for first in (0..20_000).step_by(100) {
+            let mut batch = Batch::new();
+            (first..first + 100).for_each(|n| batch.put(&large, format!("k{n:05}"), value.clone()));
+            engine.write(batch).unwrap();
+        }
+        let mut batch = Batch::new();
+        batch.delete_range(&large, (Bound::Included(b"k"), Bound::Excluded(b"l")));
+        engine.write(batch).unwrap();
+        // The deletion is found after a restart too.
+        drop(engine);
+        let (engine, _) = open();
+        assert!(files(folder.path()).0 > 16 << 20);
+        engine.reclaim(mode).unwrap();
+        assert!(engine.data_bytes().unwrap() < 1 << 20);
+        drop(engine);
+        let (bytes, journals) = files(folder.path());
+        assert!(
+            bytes < 1 << 20 && journals == 1,
+            "{mode:?}: {bytes} bytes, {journals} journals"
+        );
+        let (engine, keyspaces) = open();
+        for keyspace in keyspaces {
+            assert_eq!(all(&engine.snapshot().unwrap(), &keyspace), pairs(&kept));
+        }
+    }
+}
+
+#[test]
+fn snapshots_see_whole_batches_and_keep_them_through_compactions() {
+    let folder = tempfile::tempdir().unwrap();
+    let engine = Engine::open(folder.path(), &EngineConfig::default()).unwrap();
+    let [a, b] = ["a", "b"].map(|name| engine.keyspace(name).unwrap());
+    put(&engine, &b, &[("0", "first")]);
+    let first = engine.snapshot().unwrap();
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            for round in 0..20 {
+                let mut batch = Batch::new();
+                batch.put(&a, "0", round.to_string());
+                (0..10_000).for_each(|n| batch.put(&b, n.to_string(), round.to_string()));
+                engine.write(batch).unwrap();
+            }
+        });
+        scope.spawn(|| (0..5).for_each(|_| engine.reclaim(Reclaim::Now).unwrap()));
+        while !writer.is_finished() {
+            let snapshot = engine.snapshot().unwrap();
+            assert_eq!(
+                snapshot.get(&a, b"0").unwrap(),
+                snapshot.get(&b, b"9999").unwrap()
+            );
+        }
+    });
+    assert_eq!(all(&first, &b), pairs(&[("0", "first")]));
 }

@@ -73,6 +73,9 @@ pub enum Input {
         /// The node.
         node: NodeId,
     },
+    /// If the log is larger than [`crate::LogConfig::purge_bytes`], drop the entries that were applied before the previous
+    /// `TrimLog`, however few they are.
+    TrimLog,
     /// Stand in an election now, without waiting for the time-out: for a group that was just made.
     Campaign {
         /// The group.
@@ -90,6 +93,7 @@ impl Input {
             | Input::Transfer { id, .. } => Some(*id),
             Input::Tick
             | Input::Clock(_)
+            | Input::TrimLog
             | Input::Peer(_)
             | Input::Unreachable { .. }
             | Input::Campaign { .. } => None,
@@ -293,6 +297,7 @@ impl<F: FileSystem> Host<F> {
         let mut out = Output::default();
         self.clock = None;
         let ticked = inputs.iter().any(|input| matches!(input, Input::Tick));
+        let trims = inputs.iter().any(|input| matches!(input, Input::TrimLog));
         for input in inputs {
             self.take(input, &mut out)?;
         }
@@ -334,7 +339,26 @@ impl<F: FileSystem> Host<F> {
         if compacted {
             self.log.purge()?;
         }
+        if trims {
+            self.trim_log()?;
+        }
         Ok(out)
+    }
+
+    fn trim_log(&mut self) -> Result<(), Fatal> {
+        self.log.purge()?;
+        // The queue of rewritten records always counts as one file.
+        let used = self.log.used_bytes();
+        let is_large = used > self.config.log.purge_bytes + self.config.log.file_bytes;
+        let mut batch = self.log.batch();
+        for group in self.groups.values_mut().filter(|group| !group.has_ended()) {
+            let old = group.age_entries(used, self.now);
+            if is_large {
+                group.compact(&mut batch, old)?;
+            }
+        }
+        self.log.commit(batch)?;
+        self.log.purge()
     }
 
     /// A group that is asked for something.
@@ -364,6 +388,8 @@ impl<F: FileSystem> Host<F> {
                 self.touched.extend(&self.awake);
                 each_awake(&mut self.groups, &self.touched, |group| group.tick(self.now, out))?;
             }
+            // At the end of the round, when no group has work outstanding.
+            Input::TrimLog => {}
             Input::Clock(clock) => self.clock = Some(clock),
             Input::Unreachable { node } => {
                 each_awake(&mut self.groups, &self.awake, |group| {

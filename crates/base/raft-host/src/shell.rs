@@ -61,6 +61,7 @@ where
         next: next.clone(),
         watches: watches.clone(),
         failed,
+        after_round: Vec::new(),
         clock: leases.then(Instant::now),
     };
     for id in ids {
@@ -89,6 +90,7 @@ enum Request {
     Status(GroupId, oneshot::Sender<Option<Status>>),
     Add(Box<GroupConfig>, oneshot::Sender<Result<(), OpenError>>),
     Remove(GroupId, oneshot::Sender<bool>),
+    TrimLog(oneshot::Sender<()>),
     /// Readers wait for a barrier.
     Wake,
     Shutdown,
@@ -308,6 +310,14 @@ impl HostHandle {
         let _ = self.send(Request::Do(Input::Campaign { group }, None));
     }
 
+    /// Frees the disk space of old entries; see [`Input::TrimLog`]. The time between two calls is how long a member may be
+    /// down without needing a snapshot, once the log is large. Returns when it is done, or at once if the host is overloaded.
+    pub async fn trim_log(&self) {
+        let (tx, rx) = oneshot::channel();
+        let _ = self.send(Request::TrimLog(tx));
+        let _ = rx.await;
+    }
+
     /// Hands a peer's message to the host. Returns false when it was dropped (queue full or host stopped), which
     /// Raft treats like a message lost on the way.
     pub fn step(&self, message: PeerMessage) -> bool {
@@ -353,6 +363,8 @@ struct Owner<F: FileSystem, T> {
     next: Arc<AtomicU64>,
     watches: Watches,
     failed: watch::Sender<Option<Fatal>>,
+    /// Dropped when the round ends, which wakes their callers.
+    after_round: Vec<oneshot::Sender<()>>,
     /// Where the clock of leases begins, if there are any.
     clock: Option<Instant>,
 }
@@ -383,6 +395,7 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
                     return;
                 }
             }
+            self.after_round.clear();
             if ticked && !self.host.needs_ticks() {
                 next_tick = None;
             }
@@ -469,6 +482,10 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
                     drop(reply.send(self.add(*group)));
                 }
                 Request::Remove(group, reply) => drop(reply.send(self.remove(group))),
+                Request::TrimLog(done) => {
+                    self.after_round.push(done);
+                    inputs.push(Input::TrimLog);
+                }
                 Request::Wake => {}
                 Request::Shutdown => {
                     stop = true;

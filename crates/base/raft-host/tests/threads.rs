@@ -828,3 +828,30 @@ fn appends_leave_before_the_sync_unless_their_term_is_not_on_disk_yet() {
     round(&mut host, vec![Input::Peer(Box::new(message))]);
     assert!(round(&mut host, vec![propose(3)]).0);
 }
+
+#[tokio::test]
+async fn a_log_of_few_large_entries_is_trimmed() {
+    let (dir, routes, lines) = (tempfile::tempdir().unwrap(), Routes::default(), Lines::default());
+    let config = HostConfig {
+        keep_entries: 1_000,
+        ..config(1, dir.path())
+    };
+    let host = start_as(config.clone(), &[peer(1)], &lines, &routes);
+    let trimmed = async || {
+        host.trim_log().await;
+        host.status(1).await.unwrap()
+    };
+    propose(&host, "small".to_owned()).await;
+    let first_index = trimmed().await.first_index;
+    assert_eq!(trimmed().await.first_index, first_index, "a small log is kept");
+    let large = propose(&host, "x".repeat(7_000)).await.index;
+    for _ in 0..100 {
+        propose(&host, "x".repeat(7_000)).await;
+    }
+    assert_eq!(trimmed().await.first_index, large, "recent entries are kept");
+    let status = trimmed().await;
+    assert!(status.log_bytes <= config.log.purge_bytes, "{status:?}");
+    stop(host, &routes, 1).await;
+    let host = start_as(config, &[peer(1)], &lines, &routes);
+    assert_eq!(propose(&host, "after".to_owned()).await.response, "103");
+}

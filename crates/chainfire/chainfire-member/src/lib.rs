@@ -31,6 +31,7 @@ mod compaction;
 pub mod config;
 mod continuations;
 mod dashboards;
+pub mod disk_space;
 pub mod error;
 pub mod gateway;
 mod grpc;

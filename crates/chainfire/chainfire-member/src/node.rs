@@ -74,6 +74,7 @@ pub struct NodeInner {
     pub(crate) no_space: AtomicBool,
     /// Asks for an early compaction.
     pub(crate) needs_space: tokio::sync::Notify,
+    pub(crate) defragmenting: Arc<tokio::sync::Mutex<()>>,
     pub(crate) proposals: Proposals,
     pub(crate) continuations: Continuations,
 }

@@ -184,6 +184,7 @@ async fn open_node(
         tasks: tasks.clone(),
         no_space: false.into(),
         needs_space: tokio::sync::Notify::new(),
+        defragmenting: Arc::default(),
         proposals: Proposals::default(),
         continuations: Continuations::default(),
     });
@@ -407,6 +408,7 @@ fn supervise(tasks: &Tasks, node: &Node, health: &Health, reporter: &HealthRepor
         tokio::select! {
             () = stop.stopping() => {}
             () = compaction::run(&compactor) => {}
+            () = crate::disk_space::run(&compactor) => {}
         }
         Ok(())
     });

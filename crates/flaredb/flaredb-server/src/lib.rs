@@ -26,6 +26,7 @@ mod collect;
 mod config;
 mod content;
 mod convert;
+mod disk_space;
 mod early_commit;
 mod groups;
 mod handover;

@@ -208,6 +208,14 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         tasks.spawn("sweep", Kind::Critical, async move {
             Ok(sweep::run(sweeper, period, stop).await?)
         });
+        let (owner, stop) = (store.clone(), tasks.clone());
+        tasks.spawn("disk space", Kind::Critical, async move {
+            tokio::select! {
+                () = stop.stopping() => {}
+                () = crate::disk_space::run(&owner, period) => {}
+            }
+            Ok(())
+        });
         serve_in(&foundation, port, &config, identity, store, own, health).await;
         tracing::info!(
             store = file.store,

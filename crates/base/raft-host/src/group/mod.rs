@@ -12,7 +12,7 @@ use raft::{RawNode, StateRole};
 use raft_engine::env::FileSystem;
 
 use crate::host::{Output, Reply, RequestId};
-use crate::log::{GroupLog, Log, Snapshotted};
+use crate::log::{Batch, GroupLog, Log, Snapshotted};
 use crate::proposals::{Forwarded, Proposals};
 use crate::reads::Reads;
 use crate::snapshot::{Arrivals, Outgoing, Received};
@@ -46,6 +46,8 @@ pub(crate) struct Group<F: FileSystem> {
     node: RawNode<GroupLog<F>>,
     machine: Box<dyn StateMachine>,
     applied: u64,
+    /// `applied` at the last [`crate::Input::TrimLog`].
+    applied_at_trim: u64,
     leader: LeaderInfo,
     proposals: Proposals,
     forwarded: Forwarded,
@@ -132,6 +134,7 @@ impl<F: FileSystem> Group<F> {
             node,
             machine: group.machine,
             applied: machine_index,
+            applied_at_trim: 0,
             leader: LeaderInfo::default(),
             proposals: Proposals::default(),
             forwarded: Forwarded::default(),
@@ -263,16 +266,36 @@ impl<F: FileSystem> Group<F> {
         if unneeded.saturating_sub(truncated) < self.config.compact_entries {
             return Ok(false);
         }
-        let durable = self.persist_machine()?;
-        let to = durable.min(unneeded);
+        let mut batch = log.batch();
+        let compacted = self.compact(&mut batch, unneeded)?;
+        log.commit(batch)?;
+        Ok(compacted)
+    }
+
+    /// Drops the entries up to `index`, as far as the state machine makes them durable. Returns whether there were any.
+    pub(crate) fn compact(&mut self, batch: &mut Batch, index: u64) -> Result<bool, Fatal> {
+        let truncated = self.node.store().truncated();
+        if index <= truncated {
+            return Ok(false);
+        }
+        let to = self.persist_machine()?.min(index);
         if to <= truncated {
             return Ok(false);
         }
-        let mut batch = log.batch();
-        let compacted = self.node.mut_store().compact(&mut batch, to);
+        let compacted = self.node.mut_store().compact(batch, to);
         compacted.map_err(|e| self.fatal("compacting the log", &e))?;
-        log.commit(batch)?;
         Ok(true)
+    }
+
+    /// The last entry that was applied at the previous call, and that no running follower lacks.
+    pub(crate) fn age_entries(&mut self, log_bytes: u64, now: u64) -> u64 {
+        let old = std::mem::replace(&mut self.applied_at_trim, self.applied).min(self.held(log_bytes, now));
+        let running = self
+            .status(now)
+            .progress
+            .into_iter()
+            .filter(|follower| follower.active);
+        running.fold(old, |old, follower| old.min(follower.matched))
     }
 
     /// The entry after which everything is kept for members that are catching up. Without it a member to which a large

@@ -16,6 +16,9 @@ use super::options::Options;
 use super::rng::SimRng;
 use super::service::Service;
 
+/// Ticks between two trims of a node's log.
+const TRIM_TICKS: u64 = 20;
+
 /// Microseconds in a millisecond.
 pub const MS: u64 = 1_000;
 
@@ -213,6 +216,9 @@ impl<'a, S: Service> World<'a, S> {
                 // A paused process gets no ticks; it does not get the lost ones later either.
                 if self.now >= n.paused_until {
                     n.inbox.push(Input::Tick);
+                    if (self.now / every).is_multiple_of(TRIM_TICKS) {
+                        n.inbox.push(Input::TrimLog);
+                    }
                     self.wake(node);
                 }
                 self.at(self.now + every, Event::Tick { node, life });

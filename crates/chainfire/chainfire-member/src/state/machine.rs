@@ -142,7 +142,7 @@ impl SharedState {
     /// against the quota; the size is the larger of the two, because alerts compare it with the quota.
     pub fn sizes(&self) -> (u64, u64) {
         let in_use = self.live_bytes();
-        (self.tables.engine.disk_bytes().unwrap_or(0).max(in_use), in_use)
+        (self.tables.engine.data_bytes().unwrap_or(0).max(in_use), in_use)
     }
 
     pub(crate) fn has_no_space_alarm(&self) -> bool {

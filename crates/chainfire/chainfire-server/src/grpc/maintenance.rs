@@ -148,7 +148,8 @@ impl Maintenance for MaintenanceService {
         let credential = Credential::of(&request);
         let caller = self.node.caller(&credential).await.map_err(status)?;
         caller.administer().map_err(status)?;
-        // The engine gives space back by itself, without a stop: there is nothing to do. As in etcd, there is no header.
+        chainfire_member::disk_space::defragment(&self.node).await?;
+        // As in etcd, there is no header.
         Ok(Response::new(pb::DefragmentResponse::default()))
     }
 

@@ -1,0 +1,207 @@
+//! Returns the disk space of deleted and overwritten data.
+//!
+//! fjall does so only as a side effect of further writes. Three things hold space until then:
+//!
+//! | what | is freed by |
+//! |---|---|
+//! | a sealed journal | flushing every keyspace that it has writes of |
+//! | dead values in tables | compacting them together with their tombstones |
+//! | tables that a compaction replaced | the next memtable rotation after their last snapshot has ended |
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
+
+use fjall::{AbstractTree, KeyspaceCreateOptions, SeqNo};
+
+use super::{Disk, JOURNAL_BYTES};
+use crate::{EngineError, Reclaim};
+
+/// Dead bytes of a keyspace that are not worth a compaction.
+const SLACK_BYTES: u64 = 4 << 20;
+/// What an entry takes in a table besides its key and value.
+const ENTRY_BYTES: u64 = 16;
+/// A flush that finds the disk full stops the engine, so this much stays free.
+const HEADROOM_BYTES: u64 = 64 << 20;
+/// The pause after a scan, in multiples of its duration.
+const SCAN_PAUSE_FACTOR: u32 = 100;
+/// A compaction takes about this many times as long as a scan.
+const COMPACTION_FACTOR: f64 = 4.0;
+/// Flushed memtables pile up during a full compaction, and fjall slows writes down at 20.
+const MAX_PILED_MEMTABLES: u64 = 10;
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(300);
+const FLUSH_POLL: Duration = Duration::from_millis(10);
+/// Rewritten with the value that it has, usually none.
+const TOUCHED_KEY: &[u8] = b"#flush";
+
+/// What earlier passes found.
+pub(super) struct History {
+    /// The time of the last pass, and the bytes written until then.
+    last_pass: (Instant, u64),
+    scans: BTreeMap<Arc<str>, Scan>,
+}
+
+struct Scan {
+    newest_write: Option<SeqNo>,
+    started: Instant,
+    took: Duration,
+    /// The live bytes, if they are few enough for a compaction.
+    sparse: Option<u64>,
+}
+
+impl Scan {
+    /// A sparse keyspace is scanned again, since an open snapshot keeps dead values through a compaction.
+    fn is_outdated(&self, keyspace: &fjall::Keyspace) -> bool {
+        (self.sparse.is_some() || self.newest_write != keyspace.tree.get_highest_seqno())
+            && self.started.elapsed() >= self.took * SCAN_PAUSE_FACTOR
+    }
+}
+
+impl History {
+    pub(super) fn new() -> History {
+        History {
+            last_pass: (Instant::now(), 0),
+            scans: BTreeMap::new(),
+        }
+    }
+}
+
+impl Disk {
+    pub(crate) fn reclaim(&self, mode: Reclaim) -> Result<(), EngineError> {
+        let mut history = self
+            .inner
+            .reclaimed
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let written = self.writer().written_bytes;
+        let (since, before) = std::mem::replace(&mut history.last_pass, (Instant::now(), written));
+        let write_rate = (written - before) as f64 / since.elapsed().as_secs_f64();
+        self.evict_journals()?;
+        let (handles, mut outcome) = (self.handles(), Ok(()));
+        for (name, (_, keyspace)) in handles.iter() {
+            if mode == Reclaim::Now
+                || history
+                    .scans
+                    .get(name)
+                    .is_none_or(|scan| scan.is_outdated(keyspace))
+            {
+                let scan = self.scan(keyspace, mode)?;
+                let piled = write_rate * scan.took.as_secs_f64() * COMPACTION_FACTOR;
+                let is_busy = piled > (MAX_PILED_MEMTABLES * self.inner.memtable_bytes) as f64;
+                if let Some(live) = scan.sparse.filter(|_| mode == Reclaim::Now || !is_busy) {
+                    // After an error, a smaller keyspace may still fit on the disk.
+                    outcome = outcome.and(self.compact(keyspace, live));
+                }
+                history.scans.insert(name.clone(), scan);
+            }
+        }
+        if handles
+            .values()
+            .any(|(_, keyspace)| keyspace.tree.version_free_list_len() > 0)
+        {
+            self.flush(&self.inner.generations)?;
+        }
+        outcome
+    }
+
+    fn evict_journals(&self) -> Result<(), EngineError> {
+        let db = &self.inner.db;
+        if db.journal_disk_space().map_err(|e| self.error(e))? <= JOURNAL_BYTES {
+            return Ok(());
+        }
+        // Those of an import too. Under the lock none is deleted, which opening it would undo.
+        let writer = self.writer();
+        let open = |name: &str| db.keyspace(name, KeyspaceCreateOptions::default);
+        let all: Result<Vec<_>, _> = db.list_keyspace_names().iter().map(|name| open(name)).collect();
+        drop(writer);
+        let mut all = all.map_err(|e| self.error(e))?;
+        // The last flush frees the journal only after it is visible; one more rotation does so before this returns.
+        all.push(self.inner.generations.clone());
+        all.iter().try_for_each(|keyspace| self.flush(keyspace))
+    }
+
+    fn scan(&self, keyspace: &fjall::Keyspace, mode: Reclaim) -> Result<Scan, EngineError> {
+        let (started, newest_write) = (Instant::now(), keyspace.tree.get_highest_seqno());
+        let stored = stored_bytes(keyspace);
+        let sparse = match mode {
+            Reclaim::Now if stored > 0 => Some(self.live_bytes(keyspace, stored)?.unwrap_or(stored)),
+            Reclaim::Background if stored > SLACK_BYTES => {
+                self.live_bytes(keyspace, (stored - SLACK_BYTES) / 3 * 2)?
+            }
+            _ => None,
+        };
+        Ok(Scan {
+            newest_write,
+            started,
+            took: started.elapsed(),
+            sparse,
+        })
+    }
+
+    /// `None`: more than `limit`.
+    fn live_bytes(&self, keyspace: &fjall::Keyspace, limit: u64) -> Result<Option<u64>, EngineError> {
+        let mut live = 0;
+        for entry in keyspace.iter() {
+            let (key, value) = entry.into_inner().map_err(|e| self.error(e))?;
+            live += (key.len() + value.len()) as u64 + ENTRY_BYTES;
+            if live > limit {
+                return Ok(None);
+            }
+        }
+        Ok(Some(live))
+    }
+
+    fn compact(&self, keyspace: &fjall::Keyspace, live_bytes: u64) -> Result<(), EngineError> {
+        self.flush(keyspace)?;
+        self.require_space(live_bytes)?;
+        keyspace.major_compact().map_err(|e| self.error(e))
+    }
+
+    /// Writes the memtable to a table, with a new write in it: a journal stays until each of its keyspaces has a later write in
+    /// a table, and a compaction may have dropped the last one.
+    fn flush(&self, keyspace: &fjall::Keyspace) -> Result<(), EngineError> {
+        self.require_space(keyspace.tree.active_memtable().size())?;
+        let writer = self.writer();
+        let mut batch = self.inner.db.batch();
+        match keyspace.get(TOUCHED_KEY).map_err(|e| self.error(e))? {
+            Some(value) => batch.insert(keyspace, TOUCHED_KEY, value),
+            None => batch.remove(keyspace, TOUCHED_KEY),
+        }
+        batch.commit().map_err(|e| self.error(e))?;
+        drop(writer);
+        keyspace.rotate_memtable().map_err(|e| self.error(e))?;
+        let started = Instant::now();
+        while keyspace.sealed_memtable_count() > 0 {
+            if started.elapsed() > FLUSH_TIMEOUT {
+                return Err(self.error(std::io::Error::other("a flush did not finish").into()));
+            }
+            std::thread::sleep(FLUSH_POLL);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn require_space(&self, bytes: u64) -> Result<(), EngineError> {
+        let path = &self.inner.path;
+        let stat =
+            nix::sys::statvfs::statvfs(path).map_err(|e| self.error(std::io::Error::from(e).into()))?;
+        let needed = bytes + HEADROOM_BYTES;
+        if stat.blocks_available() * stat.fragment_size() < needed {
+            return Err(EngineError::NoSpace {
+                path: path.clone(),
+                needed,
+            });
+        }
+        Ok(())
+    }
+
+    pub(crate) fn data_bytes(&self) -> u64 {
+        self.handles()
+            .values()
+            .map(|(_, keyspace)| stored_bytes(keyspace))
+            .sum()
+    }
+}
+
+fn stored_bytes(keyspace: &fjall::Keyspace) -> u64 {
+    keyspace.disk_space() + keyspace.tree.active_memtable().size()
+}

@@ -1,0 +1,56 @@
+//! Returns the disk space of compacted history, in the Raft log and in the engine.
+
+use std::time::Duration;
+
+use chainfire_core::OpError;
+use hearth_service::clock::next_tick;
+use kv_engine::{EngineError, Reclaim};
+use tonic::Status;
+
+use crate::{
+    node::Node,
+    status::{status, storage_status},
+};
+
+const PERIOD: Duration = Duration::from_secs(60);
+
+/// Never returns.
+pub(crate) async fn run(node: &Node) {
+    loop {
+        next_tick(PERIOD).await;
+        let engine = node.shared.tables.engine.clone();
+        if !engine.has_headroom() {
+            continue;
+        }
+        node.raft.trim_log().await;
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || engine.reclaim(Reclaim::Background)).await
+        {
+            tracing::warn!(%error, "cannot reclaim disk space");
+        }
+    }
+}
+
+/// Frees all that it can now. The member keeps serving.
+#[hearth_service::boxed]
+pub async fn defragment(node: &Node) -> Result<(), Status> {
+    let shared = node.shared.clone();
+    // Held by the blocking thread, which outlives a caller that gives up.
+    let turn = node.defragmenting.clone().lock_owned().await;
+    let compacted = shared.store().compacted();
+    node.reclaimed(compacted).await.map_err(status)?;
+    if shared.tables.engine.has_headroom() {
+        // The second drops what was applied before the first.
+        node.raft.trim_log().await;
+        node.raft.trim_log().await;
+    }
+    let work = tokio::task::spawn_blocking(move || {
+        let (_turn, _timer) = (turn, shared.activity.defragmentation.start());
+        shared.tables.engine.reclaim(Reclaim::Now)
+    });
+    work.await
+        .map_err(|_| status(OpError::Stopped))?
+        .map_err(|error| match error {
+            EngineError::NoSpace { .. } => Status::resource_exhausted(error.to_string()),
+            error => storage_status(&error.into()),
+        })
+}
