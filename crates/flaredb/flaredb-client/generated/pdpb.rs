@@ -539,6 +539,87 @@ pub struct GetOperatorResponse {
     #[prost(bytes = "bytes", tag = "5")]
     pub kind: ::prost::bytes::Bytes,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyspaceScope {
+    #[prost(uint32, tag = "1")]
+    pub keyspace_id: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AdvanceTxnSafePointRequest {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<RequestHeader>,
+    #[prost(message, optional, tag = "2")]
+    pub keyspace_scope: ::core::option::Option<KeyspaceScope>,
+    #[prost(uint64, tag = "3")]
+    pub target: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AdvanceTxnSafePointResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    #[prost(uint64, tag = "2")]
+    pub old_txn_safe_point: u64,
+    #[prost(uint64, tag = "3")]
+    pub new_txn_safe_point: u64,
+    #[prost(string, tag = "4")]
+    pub blocker_description: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AdvanceGcSafePointRequest {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<RequestHeader>,
+    #[prost(message, optional, tag = "2")]
+    pub keyspace_scope: ::core::option::Option<KeyspaceScope>,
+    #[prost(uint64, tag = "3")]
+    pub target: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AdvanceGcSafePointResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    #[prost(uint64, tag = "2")]
+    pub old_gc_safe_point: u64,
+    #[prost(uint64, tag = "3")]
+    pub new_gc_safe_point: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetGcStateRequest {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<RequestHeader>,
+    #[prost(message, optional, tag = "2")]
+    pub keyspace_scope: ::core::option::Option<KeyspaceScope>,
+    #[prost(bool, tag = "3")]
+    pub exclude_gc_barriers: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetGcStateResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    #[prost(message, optional, tag = "2")]
+    pub gc_state: ::core::option::Option<GcState>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GcState {
+    #[prost(message, optional, tag = "1")]
+    pub keyspace_scope: ::core::option::Option<KeyspaceScope>,
+    #[prost(bool, tag = "2")]
+    pub is_keyspace_level_gc: bool,
+    #[prost(uint64, tag = "3")]
+    pub txn_safe_point: u64,
+    #[prost(uint64, tag = "4")]
+    pub gc_safe_point: u64,
+    #[prost(message, repeated, tag = "5")]
+    pub gc_barriers: ::prost::alloc::vec::Vec<GcBarrierInfo>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GcBarrierInfo {
+    #[prost(string, tag = "1")]
+    pub barrier_id: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub barrier_ts: u64,
+    #[prost(int64, tag = "3")]
+    pub ttl_seconds: i64,
+}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum ErrorType {
@@ -1075,6 +1156,75 @@ pub mod pd_client {
                 .insert(GrpcMethod::new("pdpb.PD", "UpdateServiceGCSafePoint"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn advance_txn_safe_point(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AdvanceTxnSafePointRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AdvanceTxnSafePointResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/pdpb.PD/AdvanceTxnSafePoint",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("pdpb.PD", "AdvanceTxnSafePoint"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn advance_gc_safe_point(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AdvanceGcSafePointRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AdvanceGcSafePointResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/pdpb.PD/AdvanceGCSafePoint",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("pdpb.PD", "AdvanceGCSafePoint"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn get_gc_state(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetGcStateRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetGcStateResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/pdpb.PD/GetGCState");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("pdpb.PD", "GetGCState"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn split_regions(
             &mut self,
             request: impl tonic::IntoRequest<super::SplitRegionsRequest>,
@@ -1256,6 +1406,27 @@ pub mod pd_server {
             request: tonic::Request<super::UpdateServiceGcSafePointRequest>,
         ) -> std::result::Result<
             tonic::Response<super::UpdateServiceGcSafePointResponse>,
+            tonic::Status,
+        >;
+        async fn advance_txn_safe_point(
+            &self,
+            request: tonic::Request<super::AdvanceTxnSafePointRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AdvanceTxnSafePointResponse>,
+            tonic::Status,
+        >;
+        async fn advance_gc_safe_point(
+            &self,
+            request: tonic::Request<super::AdvanceGcSafePointRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AdvanceGcSafePointResponse>,
+            tonic::Status,
+        >;
+        async fn get_gc_state(
+            &self,
+            request: tonic::Request<super::GetGcStateRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetGcStateResponse>,
             tonic::Status,
         >;
         async fn split_regions(
@@ -1996,6 +2167,139 @@ pub mod pd_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = UpdateServiceGCSafePointSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/pdpb.PD/AdvanceTxnSafePoint" => {
+                    #[allow(non_camel_case_types)]
+                    struct AdvanceTxnSafePointSvc<T: Pd>(pub Arc<T>);
+                    impl<
+                        T: Pd,
+                    > tonic::server::UnaryService<super::AdvanceTxnSafePointRequest>
+                    for AdvanceTxnSafePointSvc<T> {
+                        type Response = super::AdvanceTxnSafePointResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AdvanceTxnSafePointRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Pd>::advance_txn_safe_point(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AdvanceTxnSafePointSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/pdpb.PD/AdvanceGCSafePoint" => {
+                    #[allow(non_camel_case_types)]
+                    struct AdvanceGCSafePointSvc<T: Pd>(pub Arc<T>);
+                    impl<
+                        T: Pd,
+                    > tonic::server::UnaryService<super::AdvanceGcSafePointRequest>
+                    for AdvanceGCSafePointSvc<T> {
+                        type Response = super::AdvanceGcSafePointResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AdvanceGcSafePointRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Pd>::advance_gc_safe_point(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AdvanceGCSafePointSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/pdpb.PD/GetGCState" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetGCStateSvc<T: Pd>(pub Arc<T>);
+                    impl<T: Pd> tonic::server::UnaryService<super::GetGcStateRequest>
+                    for GetGCStateSvc<T> {
+                        type Response = super::GetGcStateResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetGcStateRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Pd>::get_gc_state(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetGCStateSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -70,8 +70,16 @@ impl Kv for EtcdService {
         Err(elsewhere())
     }
 
-    async fn put(&self, _request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        Err(elsewhere())
+    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+        let (_, caller, put) = request.into_parts();
+        if put.key != SAFE_POINT {
+            return Err(elsewhere());
+        }
+        let target = str::from_utf8(&put.value).ok().and_then(|text| text.parse().ok());
+        let target =
+            target.ok_or_else(|| Status::invalid_argument("the safe point must be a decimal timestamp"))?;
+        self.0.advance(&caller, None, target).await?;
+        Ok(Response::new(PutResponse::default()))
     }
 
     async fn delete_range(

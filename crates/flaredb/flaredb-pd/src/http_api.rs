@@ -7,16 +7,15 @@ use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use flaredb_core::access::Access;
-use flaredb_core::keys::KeyspaceId;
-use hearth_service::clock::now_ms;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
 use crate::cluster::{Cluster, Store};
-use crate::gc;
 use crate::leader::Term;
 use crate::members::Member;
 use crate::pd::{PdService, STORE_VERSION, scheme};
+use crate::version1::Api;
+use crate::{gc, gc_state};
 
 /// A failed request. The body is the message, as text.
 pub(crate) struct HttpError(Status);
@@ -57,6 +56,7 @@ pub(crate) fn router(regions: Router<PdService>, service: PdService) -> Router {
             service.clone(),
             redirect_to_leader,
         ))
+        .route("/config", get(store_config))
         .route("/pd/api/v1/leader", get(leader))
         .route("/pd/api/v1/health", get(health))
         .route("/pd/api/v1/ping", get(|| async {}))
@@ -88,6 +88,12 @@ async fn redirect_to_leader(State(service): State<PdService>, request: Request, 
 /// Tools choose features by the version, so it is that of the protocol.
 async fn version() -> Json<Value> {
     Json(json!({ "version": format!("v{STORE_VERSION}"), "hearth_version": hearth_service::version() }))
+}
+
+/// What tools read of a TiKV store's settings.
+async fn store_config(State(service): State<PdService>) -> Json<Value> {
+    let version = if matches!(service.api, Api::V1(_)) { 1 } else { 2 };
+    Json(json!({ "storage": { "api-version": version, "enable-ttl": true } }))
 }
 
 fn describe_member(service: &PdService, caller: &Extensions, member: &Member) -> Value {
@@ -220,13 +226,8 @@ async fn config(State(service): State<PdService>) -> Reply {
 async fn safe_point(State(service): State<PdService>, caller: Extensions) -> Reply {
     let (access, term) = (service.access(&caller)?, service.shared.term()?);
     let keyspaces = gc::reached(access.clone());
-    let (cluster, now_ms) = (term.cluster(), now_ms());
-    // The services of other tenants are not the caller's business.
-    let barriers = cluster.barriers.values().filter(|barrier| {
-        let own = |id: &u32| access.reaches(Some(KeyspaceId(*id)));
-        barrier.ends_at_ms > now_ms && (access == Access::All || barrier.keyspaces.iter().any(own))
-    });
-    let services = barriers.map(|barrier| {
+    let cluster = term.cluster();
+    let services = gc_state::barriers(&cluster, &access).map(|barrier| {
         json!({ "service_id": barrier.service, "expired_at": barrier.ends_at_ms / 1_000, "safe_point": barrier.ts })
     });
     Ok(Json(json!({

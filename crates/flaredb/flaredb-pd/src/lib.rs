@@ -33,6 +33,7 @@ mod databases;
 mod drain;
 mod etcd;
 mod gc;
+mod gc_state;
 mod health;
 mod http;
 mod http_api;

@@ -34,13 +34,18 @@ impl Member {
 
     /// Its URL for the clients of an API, if it serves them.
     pub(crate) fn url(&self, scheme: &str, api: Api) -> Option<String> {
+        Some(format!("{scheme}://{}", self.endpoint(api)?))
+    }
+
+    /// The same as `host:port`.
+    pub(crate) fn endpoint(&self, api: Api) -> Option<String> {
         let port = match api {
-            Api::V2 { .. } => return Some(format!("{scheme}://{}", self.address)),
+            Api::V2 { .. } => return Some(self.address.clone()),
             Api::V1(Mode::Txn) => self.v1_txn_port?,
             Api::V1(Mode::Raw) => self.v1_raw_port?,
         };
         let (host, _) = self.address.rsplit_once(':')?;
-        Some(format!("{scheme}://{host}:{port}"))
+        Some(format!("{host}:{port}"))
     }
 }
 

@@ -147,10 +147,12 @@ fn shown_keyspace(name: String, id: KeyspaceId) -> KeyspaceMeta {
     }
 }
 
-fn shown_store(store: &Store) -> metapb::Store {
+fn shown_store(service: &PdService, store: &Store) -> metapb::Store {
     metapb::Store {
         id: store.record.id,
         address: store.record.address.clone(),
+        // Tools read the API version from `/config` there, and that depends on the port that they use.
+        status_address: service.own.endpoint(service.api).unwrap_or_default(),
         state: metapb::StoreState::Up.into(),
         node_state: metapb::NodeState::Serving.into(),
         version: STORE_VERSION.to_owned(),
@@ -267,7 +269,13 @@ impl PdApi for PdService {
     async fn get_store(&self, request: Request<pb::GetStoreRequest>) -> Answer<pb::GetStoreResponse> {
         access(&self.shared, &self.grants, &request)?;
         let id = request.into_inner().store_id;
-        let store = self.shared.term()?.cluster().stores.get(&id).map(shown_store);
+        let store = self
+            .shared
+            .term()?
+            .cluster()
+            .stores
+            .get(&id)
+            .map(|store| shown_store(self, store));
         let header = match &store {
             Some(_) => self.header(),
             None => self.failed(pb::ErrorType::Unknown, format!("there is no store {id}")),
@@ -290,7 +298,7 @@ impl PdApi for PdService {
             .cluster()
             .stores
             .values()
-            .map(shown_store)
+            .map(|store| shown_store(self, store))
             .collect();
         Ok(Response::new(pb::GetAllStoresResponse {
             header: self.header(),
@@ -468,15 +476,56 @@ impl PdApi for PdService {
         &self,
         request: Request<pb::UpdateGcSafePointRequest>,
     ) -> Answer<pb::UpdateGcSafePointResponse> {
-        let wish = Wish {
-            of: gc::reached(self.access(request.extensions())?),
-            ts: request.into_inner().safe_point,
-            now: self.shared.timestamp().await?,
-        };
-        let new_safe_point = self.shared.ask(|reply| Event::GcSafePoint(wish, reply)).await?;
+        let (_, new_safe_point) = self
+            .advance(request.extensions(), None, request.get_ref().safe_point)
+            .await?;
         Ok(Response::new(pb::UpdateGcSafePointResponse {
             header: self.header(),
             new_safe_point,
+        }))
+    }
+
+    async fn advance_txn_safe_point(
+        &self,
+        request: Request<pb::AdvanceTxnSafePointRequest>,
+    ) -> Answer<pb::AdvanceTxnSafePointResponse> {
+        let (_, caller, request) = request.into_parts();
+        let (old, new) = self
+            .advance(&caller, request.keyspace_scope, request.target)
+            .await?;
+        let blocker = if new < request.target {
+            "a service safe point"
+        } else {
+            ""
+        };
+        Ok(Response::new(pb::AdvanceTxnSafePointResponse {
+            header: self.header(),
+            old_txn_safe_point: old,
+            new_txn_safe_point: new,
+            blocker_description: blocker.to_owned(),
+        }))
+    }
+
+    async fn advance_gc_safe_point(
+        &self,
+        request: Request<pb::AdvanceGcSafePointRequest>,
+    ) -> Answer<pb::AdvanceGcSafePointResponse> {
+        let (_, caller, request) = request.into_parts();
+        let (old, new) = self
+            .advance(&caller, request.keyspace_scope, request.target)
+            .await?;
+        Ok(Response::new(pb::AdvanceGcSafePointResponse {
+            header: self.header(),
+            old_gc_safe_point: old,
+            new_gc_safe_point: new,
+        }))
+    }
+
+    async fn get_gc_state(&self, request: Request<pb::GetGcStateRequest>) -> Answer<pb::GetGcStateResponse> {
+        let state = self.gc_state(request.extensions(), request.get_ref())?;
+        Ok(Response::new(pb::GetGcStateResponse {
+            header: self.header(),
+            gc_state: Some(state),
         }))
     }
 

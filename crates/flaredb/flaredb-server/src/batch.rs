@@ -60,10 +60,16 @@ pub(crate) fn serve(
         .ready_chunks(MAX_ANSWERS)
         .map(|ready| {
             let ready = ready.into_iter().collect::<Result<Vec<_>, Status>>()?;
+            // client-go takes the score from the batch, not from the response.
+            let health_feedback = ready.iter().find_map(|(_, answer)| match &answer.cmd {
+                Some(Answered::GetHealthFeedback(response)) => response.health_feedback,
+                _ => None,
+            });
             let (request_ids, responses) = ready.into_iter().unzip();
             Ok(BatchCommandsResponse {
                 responses,
                 request_ids,
+                health_feedback,
                 ..Default::default()
             })
         })
@@ -138,5 +144,8 @@ async fn answer(service: &Version1, caller: Extensions, asked: Asked) -> Result<
         CheckTxnStatus => kv_check_txn_status,
         TxnHeartBeat => kv_txn_heart_beat,
         CheckSecondaryLocks => kv_check_secondary_locks,
+        Flush => kv_flush,
+        BufferBatchGet => kv_buffer_batch_get,
+        GetHealthFeedback => get_health_feedback,
     ))
 }

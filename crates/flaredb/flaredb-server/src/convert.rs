@@ -42,6 +42,14 @@ pub(crate) fn epoch_not_match(current: &[Region]) -> errorpb::Error {
     }
 }
 
+pub(crate) fn stale_command() -> errorpb::Error {
+    errorpb::Error {
+        message: "the request is for an earlier Raft term".to_owned(),
+        stale_command: Some(errorpb::StaleCommand {}),
+        ..Default::default()
+    }
+}
+
 pub(crate) fn store_not_match(asked: u64, own: u64) -> errorpb::Error {
     errorpb::Error {
         message: format!("this is store {own}"),

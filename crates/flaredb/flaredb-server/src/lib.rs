@@ -28,6 +28,7 @@ mod content;
 mod convert;
 mod disk_space;
 mod early_commit;
+mod fields;
 mod groups;
 mod handover;
 mod heartbeat;

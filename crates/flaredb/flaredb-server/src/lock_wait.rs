@@ -12,7 +12,6 @@ use flaredb_core::txn::Reader;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use crate::mvcc::Mvcc;
 use crate::store::{Refusal, Store};
 use crate::txn_record::TxnAct;
 
@@ -98,7 +97,6 @@ pub(crate) async fn wait(store: &Store, errors: &[kv::KeyError], deadline: Insta
 }
 
 fn is_held(store: &Store, lock: &kv::LockInfo) -> Result<bool, Refusal> {
-    let snapshot = store.tables.engine.snapshot()?;
-    let current = Mvcc::new(&store.tables, &snapshot).lock(&lock.key)?;
+    let current = store.applied(|mvcc| mvcc.lock(&lock.key))?;
     Ok(current.is_some_and(|current| current.start_ts == lock.lock_version))
 }

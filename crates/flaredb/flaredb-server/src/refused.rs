@@ -39,7 +39,7 @@ refused!(error = |why| why; RawGetResponse RawPutResponse RawBatchPutResponse Ra
     RawDeleteRangeResponse RawGetKeyTtlResponse RawCasResponse RawChecksumResponse DeleteRangeResponse UnsafeDestroyRangeResponse);
 refused!(error = |why| Some(aborted(why)); GetResponse ScanResponse CommitResponse CleanupResponse BatchGetResponse
     BatchRollbackResponse ScanLockResponse ResolveLockResponse GcResponse CheckTxnStatusResponse TxnHeartBeatResponse
-    CheckSecondaryLocksResponse);
-refused!(errors = |why| vec![aborted(why)]; PrewriteResponse PessimisticLockResponse PessimisticRollbackResponse);
+    CheckSecondaryLocksResponse BufferBatchGetResponse);
+refused!(errors = |why| vec![aborted(why)]; PrewriteResponse PessimisticLockResponse PessimisticRollbackResponse FlushResponse);
 refused!(region_error = |why| Some(terminal(why)); RawBatchGetResponse RawScanResponse RawBatchScanResponse
-    SplitRegionResponse);
+    SplitRegionResponse GetHealthFeedbackResponse);

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
 use flaredb_core::access::Access;
-use hearth_service::clock::now_s;
+use hearth_service::clock::{now_ms, now_s};
 use tonic::{Request, Response, Status};
 
 use crate::raw;
@@ -342,7 +342,8 @@ impl TikvService {
         answer!(found, GetResponse, |found| match found {
             Ok(value) => kv::GetResponse {
                 not_found: value.is_none(),
-                value: value.unwrap_or_default(),
+                commit_ts: value.as_ref().map_or(0, |(_, commit_ts)| *commit_ts),
+                value: value.map(|(value, _)| value).unwrap_or_default(),
                 ..Default::default()
             },
             Err(error) => kv::GetResponse {
@@ -385,6 +386,23 @@ impl TikvService {
             locks,
             ..Default::default()
         })
+    }
+
+    /// The slow score goes from 1 to 100, with one point for each 10 ms that a log sync takes beyond 100 ms.
+    pub(crate) fn get_health_feedback(
+        &self,
+        request: &Request<kv::GetHealthFeedbackRequest>,
+    ) -> Answer<kv::GetHealthFeedbackResponse> {
+        self.access(request)?;
+        let score = self.store.raft.sync_latency().as_millis().saturating_sub(100) / 10;
+        Ok(Response::new(kv::GetHealthFeedbackResponse {
+            region_error: None,
+            health_feedback: Some(kv::HealthFeedback {
+                store_id: self.store.id,
+                feedback_seq_no: now_ms(),
+                slow_score: i32::try_from(score).unwrap_or(i32::MAX).clamp(1, 100),
+            }),
+        }))
     }
 
     pub(crate) async fn kv_gc(&self, request: Request<kv::GcRequest>) -> Answer<kv::GcResponse> {

@@ -138,6 +138,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         let rules = Rules::load(&dir, &config.flaredb.access).map_err(folder(dir.join("rules")))?;
         let store = Store::new(Inner {
             id: file.store,
+            cluster: file.cluster,
             tables: opened.tables,
             shared: opened.shared,
             raft: opened.raft,

@@ -20,6 +20,7 @@ use tonic::Status;
 use crate::convert;
 use crate::machine::Shared;
 use crate::metrics::Metrics;
+use crate::mvcc::Mvcc;
 use crate::record::{Act, Command, Outcome};
 use crate::rules::Rules;
 use crate::tables::{StorageError, Tables};
@@ -74,6 +75,7 @@ pub(crate) struct Store(SyncArc<Inner>);
 #[derive(Debug)]
 pub(crate) struct Inner {
     pub(crate) id: u64,
+    pub(crate) cluster: u64,
     pub(crate) tables: Tables,
     pub(crate) shared: Arc<Shared>,
     pub(crate) raft: HostHandle,
@@ -131,6 +133,13 @@ impl Store {
         mode: Mode,
     ) -> Result<Region, Refusal> {
         let context = context.ok_or_else(|| Status::invalid_argument("the request has no context"))?;
+        if ![0, self.cluster].contains(&context.cluster_id) {
+            let why = format!(
+                "the request is for cluster {}, but this store belongs to {}; restart the client",
+                context.cluster_id, self.cluster
+            );
+            return Err(Status::invalid_argument(why).into());
+        }
         let asked = context.peer.as_ref().map_or(0, |peer| peer.store_id);
         if asked != 0 && asked != self.id {
             return Err(convert::store_not_match(asked, self.id).into());
@@ -149,12 +158,16 @@ impl Store {
         if region.merging.is_some() {
             return Err(convert::busy("the region is being merged").into());
         }
-        if let Err(leader) = self.leads(id)
-            && !context.replica_read
-        {
-            return Err(convert::not_leader(id, leader).into());
+        match self.leads(id) {
+            // A stale read gets a current state, which has every older version too.
+            Err(leader) if !context.replica_read && !context.stale_read => {
+                Err(convert::not_leader(id, leader).into())
+            }
+            Ok(term) if (1..term.saturating_sub(1)).contains(&context.term) => {
+                Err(convert::stale_command().into())
+            }
+            _ => Ok(region),
         }
-        Ok(region)
     }
 
     /// The region and those that may have been split off it.
@@ -208,13 +221,26 @@ impl Store {
             Err(ReadError::NoGroup(_)) => return Err(convert::region_not_found(id).into()),
             Err(ReadError::Stopped) => return Err(Status::unavailable("the store is shutting down").into()),
         }
-        let picture = self.tables.engine.snapshot()?;
+        self.snapshot_of(&admitted)
+    }
+
+    /// The state as applied here, with the region still in the same borders.
+    pub(crate) fn snapshot_of(&self, admitted: &Region) -> Result<Reading, Refusal> {
+        let (id, picture) = (admitted.id, self.tables.engine.snapshot()?);
         let region = self.tables.region_in(&picture, id)?;
         match region {
             Some(region) if region.epoch.version == admitted.epoch.version => Ok(Reading { picture, region }),
             Some(region) => Err(self.stale(&region)),
             None => Err(convert::region_not_found(id).into()),
         }
+    }
+
+    /// Reads the transaction tables as applied here, which may be behind the log.
+    pub(crate) fn applied<T>(
+        &self,
+        read: impl FnOnce(&Mvcc<'_>) -> Result<T, StorageError>,
+    ) -> Result<T, Refusal> {
+        Ok(read(&Mvcc::new(&self.tables, &self.tables.engine.snapshot()?))?)
     }
 
     /// Puts a command through the region's log and waits until it is applied here.

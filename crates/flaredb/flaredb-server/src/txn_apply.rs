@@ -85,6 +85,10 @@ pub(crate) fn evaluate(
                 let values = claimed.values.into_iter().map(|value| OptionalValue { value });
                 let outcome = TxnOutcome {
                     values: values.collect(),
+                    number: match claimed.changes.first() {
+                        Some(Change::PutLock(_, lock)) => lock.for_update_ts,
+                        _ => 0,
+                    },
                     ..TxnOutcome::default()
                 };
                 (claimed.changes, outcome)
@@ -256,6 +260,7 @@ pub(crate) fn error_to_wire(error: &KeyError) -> kv::KeyError {
             let reason = match reason {
                 Reason::Optimistic => kv::write_conflict::Reason::Optimistic,
                 Reason::PessimisticRetry => kv::write_conflict::Reason::PessimisticRetry,
+                Reason::NewerThanRead => kv::write_conflict::Reason::RcCheckTs,
                 Reason::SelfRolledBack => kv::write_conflict::Reason::SelfRolledBack,
             };
             wire.conflict = Some(kv::WriteConflict {

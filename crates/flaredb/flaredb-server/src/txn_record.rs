@@ -124,7 +124,7 @@ pub(crate) struct HeartBeat {
 pub(crate) struct TxnOutcome {
     #[prost(message, repeated, tag = "1")]
     pub(crate) errors: Vec<kv::KeyError>,
-    /// A time to live, or a commit's timestamp.
+    /// A time to live, a commit's timestamp, or a lock's `for_update_ts`.
     #[prost(uint64, tag = "2")]
     pub(crate) number: u64,
     #[prost(message, repeated, tag = "3")]

@@ -65,6 +65,9 @@ pub(crate) async fn claim(
     let (values, existence) = (request.return_values, request.check_existence);
     let done = txn::claim(store, access, &request).await;
     let make = |outcome: TxnOutcome| {
+        if request.wake_up_mode() == kv::PessimisticLockWakeUpMode::WakeUpModeForceLock {
+            return forced_lock(&request, outcome);
+        }
         let told = outcome.errors.is_empty() && (values || existence);
         let found = outcome.values.iter().map(|v| v.value.clone());
         kv::PessimisticLockResponse {
@@ -83,6 +86,28 @@ pub(crate) async fn claim(
         }
     };
     answer(done, make, refused!(PessimisticLockResponse))
+}
+
+fn forced_lock(request: &kv::PessimisticLockRequest, outcome: TxnOutcome) -> kv::PessimisticLockResponse {
+    let value = outcome.values.into_iter().find_map(|found| found.value);
+    let mut result = kv::PessimisticLockKeyResult {
+        existence: value.is_some(),
+        ..Default::default()
+    };
+    if !outcome.errors.is_empty() {
+        result.set_type(kv::PessimisticLockKeyResultType::LockResultFailed);
+    } else if outcome.number > request.for_update_ts {
+        result.set_type(kv::PessimisticLockKeyResultType::LockResultLockedWithConflict);
+        result.locked_with_conflict_ts = outcome.number;
+    }
+    if request.return_values || result.locked_with_conflict_ts > 0 {
+        result.value = value.unwrap_or_default();
+    }
+    kv::PessimisticLockResponse {
+        results: vec![result],
+        errors: outcome.errors,
+        ..Default::default()
+    }
 }
 
 pub(crate) async fn unclaim(

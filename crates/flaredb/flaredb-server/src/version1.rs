@@ -18,6 +18,8 @@ use futures::Stream;
 use http::Extensions;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::fields::{Fields, unsupported};
+use crate::refused::Refused;
 use crate::service::TikvService;
 use crate::{batch, split_request};
 
@@ -332,6 +334,9 @@ macro_rules! calls {
             Self: 'async_trait,
         {
             Box::pin(async move {
+                if let Err(why) = request.get_ref().check() {
+                    return Ok(Response::new(Refused::refused(why)));
+                }
                 let view = self.view(Mode::$mode, request.get_ref().context.as_ref(), request.extensions())?;
                 if let Some(view) = view {
                     view.enter(request.get_mut());
@@ -365,7 +370,33 @@ impl Tikv for Version1 {
         &self,
         request: Request<kv::SplitRegionRequest>,
     ) -> Result<Response<kv::SplitRegionResponse>, Status> {
-        self.split(request).await
+        match request.get_ref().check() {
+            Ok(()) => self.split(request).await,
+            Err(why) => Ok(Response::new(Refused::refused(why))),
+        }
+    }
+
+    // Clients retry an unimplemented call for minutes.
+    async fn kv_flush(&self, _: Request<kv::FlushRequest>) -> Result<Response<kv::FlushResponse>, Status> {
+        Ok(Response::new(Refused::refused(unsupported(
+            "pipelined transactions",
+        ))))
+    }
+
+    async fn kv_buffer_batch_get(
+        &self,
+        _: Request<kv::BufferBatchGetRequest>,
+    ) -> Result<Response<kv::BufferBatchGetResponse>, Status> {
+        Ok(Response::new(Refused::refused(unsupported(
+            "pipelined transactions",
+        ))))
+    }
+
+    async fn get_health_feedback(
+        &self,
+        request: Request<kv::GetHealthFeedbackRequest>,
+    ) -> Result<Response<kv::GetHealthFeedbackResponse>, Status> {
+        self.0.get_health_feedback(&request)
     }
 
     calls! {

@@ -70,9 +70,11 @@ pub(crate) async fn judge(store: &Store, request: &kv::PessimisticLockRequest, o
     }
 }
 
-fn deadlock(wait: Waiting, circle: Vec<Waiting>) -> kv::KeyError {
+fn deadlock(wait: Waiting, mut circle: Vec<Waiting>) -> kv::KeyError {
     // The last one waits for a key that the asking transaction holds.
     let own_key = circle.last().map(|last| last.key.clone()).unwrap_or_default();
+    // TiKV lists the wait that closes the cycle last.
+    circle.rotate_left(1);
     let chain = circle.into_iter().map(|wait| WaitForEntry {
         txn: wait.waiter,
         wait_for_txn: wait.holder,

@@ -7,6 +7,8 @@ mod backup;
 mod client_go;
 mod common;
 mod databases;
+mod disk_space;
+mod fields;
 mod idle;
 mod import;
 mod juicefs;

@@ -2,9 +2,11 @@
 
 use bytes::Bytes;
 
-use super::{Change, Found, KeyError, Lock, LockKind, Reader, Write, WriteKind, find, note_rollback, undo};
+use super::{
+    Change, Found, KeyError, Lock, LockKind, Reader, Write, WriteKind, find, last_change, note_rollback, undo,
+};
 
-fn committed(lock: &Lock) -> Write {
+pub(super) fn committed(lock: &Lock) -> Write {
     let kind = match lock.kind() {
         LockKind::Put => WriteKind::Put,
         LockKind::Delete => WriteKind::Delete,
@@ -14,7 +16,7 @@ fn committed(lock: &Lock) -> Write {
         kind: kind.into(),
         start_ts: lock.start_ts,
         inline: lock.inline.clone(),
-        hides_rollback: false,
+        ..Write::default()
     }
 }
 
@@ -26,7 +28,19 @@ fn commit_lock<R: Reader>(
     out: &mut Vec<Change>,
 ) -> Result<(), R::Error> {
     let mut write = committed(lock);
-    if let Some((at, other)) = reader.write(key, commit_ts)?
+    if write.kind() == WriteKind::Lock {
+        let below = last_change(reader, key, commit_ts.saturating_sub(1))?;
+        write.last_change_ts = Some(below.map_or(0, |(at, _)| at));
+    }
+    // Clients choose the timestamp, so there may be newer records. None may lead readers past this one.
+    let mut next = reader.write(key, u64::MAX)?;
+    while let Some((at, mut newer)) = next.take_if(|(at, _)| *at > commit_ts) {
+        if newer.last_change_ts.take().is_some() {
+            out.push(Change::PutWrite(key.clone(), at, newer));
+        }
+        next = reader.write(key, at - 1)?;
+    }
+    if let Some((at, other)) = next
         && at == commit_ts
         && (other.kind() == WriteKind::Rollback || other.hides_rollback)
     {

@@ -36,8 +36,8 @@ use bytes::Bytes;
 pub use collect::{Collected, Survey, collect};
 pub use commit::{cleanup, commit, committed_at, resolve, rollback};
 pub use pessimistic::{Claimed, PessimisticLock, pessimistic_lock, pessimistic_rollback};
-pub use prewrite::{Mutation, Op, Prewrite, prewrite, seal};
-pub use read::{blocks, get};
+pub use prewrite::{Mutation, Op, Prewrite, changed_since, prewrite, seal};
+pub use read::{Isolation, ReadOptions, blocks, get, last_change, read};
 pub use status::{Action, CheckStatus, Secondaries, Status, check_secondaries, check_status, heart_beat};
 
 /// Values up to this length lie in the record itself, bytes.
@@ -124,6 +124,10 @@ pub struct Write {
     /// Another transaction, whose `start_ts` is this commit's timestamp, was rolled back.
     #[prost(bool, tag = "4")]
     pub hides_rollback: bool,
+    /// Of a `Lock` record: no value was put or deleted after this timestamp and before the record, so readers continue there.
+    /// Only a shortcut: replicas of older releases neither write nor use it.
+    #[prost(uint64, optional, tag = "5")]
+    pub last_change_ts: Option<u64>,
 }
 
 /// Reads what is stored, in the state before the command.
@@ -219,6 +223,8 @@ pub enum Reason {
     PessimisticRetry,
     /// The transaction itself was rolled back.
     SelfRolledBack,
+    /// A read with [`Isolation::CheckTimestamp`].
+    NewerThanRead,
 }
 
 /// A lock as others are told of it.
@@ -318,8 +324,7 @@ pub(crate) fn note_rollback<R: Reader>(
         _ => Write {
             kind: WriteKind::Rollback.into(),
             start_ts,
-            inline: None,
-            hides_rollback: false,
+            ..Write::default()
         },
     };
     out.push(Change::PutWrite(key.clone(), start_ts, write));

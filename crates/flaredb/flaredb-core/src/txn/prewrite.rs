@@ -225,7 +225,7 @@ fn unlocked<R: Reader>(
 }
 
 /// Whether anything was committed at or after `since`.
-pub(crate) fn changed_since<R: Reader>(reader: &R, key: &[u8], since: u64) -> Result<bool, R::Error> {
+pub fn changed_since<R: Reader>(reader: &R, key: &[u8], since: u64) -> Result<bool, R::Error> {
     let mut at = u64::MAX;
     while let Some((commit_ts, write)) = reader.write(key, at)? {
         if commit_ts < since {

@@ -19,6 +19,7 @@ struct Memory {
     values: BTreeMap<(Bytes, u64), Bytes>,
     /// Up to where each key's versions are collected, as if it were a region of its own.
     collected: BTreeMap<Bytes, u64>,
+    seeks: std::cell::Cell<usize>,
 }
 
 impl Reader for Memory {
@@ -29,6 +30,7 @@ impl Reader for Memory {
     }
 
     fn write(&self, key: &[u8], ts: u64) -> Result<Option<(u64, Write)>, Infallible> {
+        self.seeks.update(|seeks| seeks + 1);
         let from = (Bytes::copy_from_slice(key), std::cmp::Reverse(ts));
         let found = self.writes.range(from..).next();
         Ok(found
@@ -565,4 +567,24 @@ proptest! {
             prop_assert_eq!(sum(&mut db, ts), TOTAL, "at {}", ts);
         }
     }
+}
+
+#[test]
+fn a_read_skips_the_records_of_transactions_that_only_locked() {
+    let mut db = Memory::default();
+    db.prewrite("k", "old", 1).unwrap();
+    db.commit("k", 1, 2).unwrap();
+    for start_ts in (10..1_000).step_by(10) {
+        db.prewrite_all(&[("k", Op::Lock, "")], start_ts, false).unwrap();
+        db.commit("k", start_ts, start_ts + 1).unwrap();
+    }
+    db.seeks.set(0);
+    assert_eq!(db.get("k", 2_000), Ok(Some("old".to_owned())));
+    assert_eq!(db.seeks.get(), 2);
+
+    // A commit below those records is not skipped.
+    db.claim("k", 505, 2_000).unwrap();
+    db.prewrite_all(&[("k", Op::Put, "new")], 505, true).unwrap();
+    db.commit("k", 505, 506).unwrap();
+    assert_eq!(db.get("k", 2_000), Ok(Some("new".to_owned())));
 }

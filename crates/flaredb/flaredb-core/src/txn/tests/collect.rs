@@ -77,7 +77,7 @@ fn one_key(
             kind: (*kind).into(),
             start_ts: ts,
             inline: (*kind == WriteKind::Put && !long).then_some(text),
-            hides_rollback: false,
+            ..Write::default()
         };
         db.make(vec![Change::PutWrite(key.clone(), ts, write)]);
     }

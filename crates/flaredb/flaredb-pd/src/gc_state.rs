@@ -1,0 +1,97 @@
+//! Safe points as clients read and move them.
+//!
+//! PD has two: the transaction safe point, below which clients resolve locks, and then the GC safe point. Stores resolve locks
+//! themselves before they collect, so here both are one.
+
+use flaredb_client::wire::pdpb as pb;
+use flaredb_core::access::Access;
+use flaredb_core::keys::KeyspaceId;
+use hearth_service::clock::now_ms;
+use http::Extensions;
+use tonic::Status;
+
+use crate::cluster::{BarrierRecord, Cluster};
+use crate::gc::{self, Wish};
+use crate::leader::Event;
+use crate::pd::PdService;
+
+/// kvproto's scope of a client without a keyspace.
+const NULL_KEYSPACE: u32 = u32::MAX;
+
+/// The barriers that a caller may see, which excludes those of other tenants.
+pub(crate) fn barriers<'a>(
+    cluster: &'a Cluster,
+    access: &'a Access,
+) -> impl Iterator<Item = &'a BarrierRecord> {
+    let now_ms = now_ms();
+    cluster.barriers.values().filter(move |barrier| {
+        let own = |id: &u32| access.reaches(Some(KeyspaceId(*id)));
+        barrier.ends_at_ms > now_ms && (*access == Access::All || barrier.keyspaces.iter().any(own))
+    })
+}
+
+impl PdService {
+    /// The keyspace that a request names, or all that its caller reaches.
+    fn scoped(&self, caller: &Extensions, scope: Option<pb::KeyspaceScope>) -> Result<Access, Status> {
+        let access = self.access(caller)?;
+        let id = match scope.map(|scope| scope.keyspace_id) {
+            None | Some(NULL_KEYSPACE) => return Ok(access),
+            Some(id) => KeyspaceId(id),
+        };
+        let known = self.shared.term()?.cluster().keyspaces();
+        if !access.reaches(Some(id)) || !known.iter().any(|(_, known)| *known == id) {
+            return Err(Status::not_found(format!("there is no keyspace {}", id.0)));
+        }
+        Ok(Access::Some([id].into()))
+    }
+
+    /// Moves the safe point towards `target`. Returns the old and the new one.
+    pub(crate) async fn advance(
+        &self,
+        caller: &Extensions,
+        scope: Option<pb::KeyspaceScope>,
+        target: u64,
+    ) -> Result<(u64, u64), Status> {
+        let of = gc::reached(self.scoped(caller, scope)?);
+        let old = gc::safe_point(&self.shared.term()?.cluster(), of.as_deref());
+        let wish = Wish {
+            of,
+            ts: target,
+            now: self.shared.timestamp().await?,
+        };
+        Ok((
+            old,
+            self.shared.ask(|reply| Event::GcSafePoint(wish, reply)).await?,
+        ))
+    }
+
+    pub(crate) fn gc_state(
+        &self,
+        caller: &Extensions,
+        request: &pb::GetGcStateRequest,
+    ) -> Result<pb::GcState, Status> {
+        let (access, term) = (self.scoped(caller, request.keyspace_scope)?, self.shared.term()?);
+        let cluster = term.cluster();
+        let safe_point = gc::safe_point(&cluster, gc::reached(access.clone()).as_deref());
+        let keyspace_id = request
+            .keyspace_scope
+            .map_or(NULL_KEYSPACE, |scope| scope.keyspace_id);
+        let shown = barriers(&cluster, &access).filter(|_| !request.exclude_gc_barriers);
+        let shown = shown.map(|barrier| pb::GcBarrierInfo {
+            barrier_id: barrier.service.clone(),
+            barrier_ts: barrier.ts,
+            ttl_seconds: barrier
+                .ends_at_ms
+                .saturating_sub(now_ms())
+                .div_ceil(1_000)
+                .cast_signed(),
+        });
+        Ok(pb::GcState {
+            keyspace_scope: Some(pb::KeyspaceScope { keyspace_id }),
+            is_keyspace_level_gc: keyspace_id != NULL_KEYSPACE,
+            txn_safe_point: safe_point,
+            gc_safe_point: safe_point,
+            gc_barriers: shown.collect(),
+        })
+    }
+}

@@ -1,0 +1,118 @@
+//! `PessimisticLock` and `PessimisticRollback`.
+
+use bytes::Bytes;
+use flaredb_client::wire::kvrpcpb::{self as kv, write_conflict::Reason};
+use flaredb_core::access::Access;
+use flaredb_core::keys::Mode;
+use flaredb_core::region::Region;
+use flaredb_core::txn::{LockKind, PessimisticLock};
+
+use super::{admitted, decided_at_home, put_through};
+use crate::mvcc::Mvcc;
+use crate::store::{Refusal, Store};
+use crate::txn_record::{TxnAct, TxnOutcome, Unclaim};
+use crate::{lock_wait, waiters};
+
+/// Bytes of keys in one entry of a rollback that names none.
+const ROLLBACK_BYTES: usize = 256 << 10;
+/// Conflicts that a forced lock passes before it reports one.
+const MAX_CONFLICTS: usize = 8;
+
+/// The outcome's `number` is the lock's `for_update_ts`, which a forced lock raises to that of a conflict.
+pub(crate) async fn claim(
+    store: &Store,
+    access: &Access,
+    request: &kv::PessimisticLockRequest,
+) -> Result<TxnOutcome, Refusal> {
+    let keys: Vec<Bytes> = request.mutations.iter().map(|m| m.key.clone()).collect();
+    let region = admitted(store, access, request.context.as_ref(), &keys)?;
+    decided_at_home(&region, [&request.primary_lock])?;
+    let absent = request.mutations.iter().zip(0u32..);
+    let absent = absent.filter(|(m, _)| m.op() == kv::Op::Insert || m.assertion() == kv::Assertion::NotExist);
+    let claim = PessimisticLock {
+        absent: absent.map(|(_, place)| place).collect(),
+        keys,
+        primary: request.primary_lock.clone(),
+        start_ts: request.start_version,
+        ttl_ms: request.lock_ttl,
+        for_update_ts: request.for_update_ts,
+        min_commit_ts: request.min_commit_ts,
+        only_existing: request.lock_only_if_exists,
+    };
+    let deadline = lock_wait::deadline(request.wait_timeout);
+    loop {
+        let mut outcome = put_through(store, &region, TxnAct::Claim(claim.clone())).await?;
+        if request.wake_up_mode() == kv::PessimisticLockWakeUpMode::WakeUpModeForceLock {
+            outcome = force(store, &region, claim.clone(), outcome).await?;
+        }
+        waiters::judge(store, request, &mut outcome).await;
+        if !lock_wait::wait(store, &outcome.errors, deadline).await? {
+            return Ok(outcome);
+        }
+    }
+}
+
+/// Fair locking: takes the lock of one key in spite of newer versions.
+async fn force(
+    store: &Store,
+    region: &Region,
+    mut claim: PessimisticLock,
+    mut outcome: TxnOutcome,
+) -> Result<TxnOutcome, Refusal> {
+    for _ in 0..MAX_CONFLICTS {
+        let conflict = outcome.errors.first().and_then(|error| error.conflict.as_ref());
+        let Some(conflict) = conflict.filter(|conflict| conflict.reason() == Reason::PessimisticRetry) else {
+            break;
+        };
+        claim.for_update_ts = conflict.conflict_commit_ts;
+        let next = put_through(store, region, TxnAct::Claim(claim.clone())).await?;
+        // Whether the key exists is not known as of the client's timestamp, so the conflict stands.
+        let is_skipped = next.errors.is_empty() && next.number == 0;
+        if is_skipped || next.errors.iter().any(|error| error.already_exist.is_some()) {
+            break;
+        }
+        outcome = next;
+    }
+    Ok(outcome)
+}
+
+/// Without keys, releases all pessimistic locks of the transaction in the region.
+pub(crate) async fn unclaim(
+    store: &Store,
+    access: &Access,
+    request: kv::PessimisticRollbackRequest,
+) -> Result<TxnOutcome, Refusal> {
+    let (context, start_ts, for_update_ts) = (
+        request.context.as_ref(),
+        request.start_version,
+        request.for_update_ts,
+    );
+    let release = |keys| {
+        TxnAct::Unclaim(Unclaim {
+            keys,
+            start_ts,
+            for_update_ts,
+        })
+    };
+    if !request.keys.is_empty() {
+        let region = admitted(store, access, context, &request.keys)?;
+        return put_through(store, &region, release(request.keys)).await;
+    }
+    let reading = store.reading(context, access, Mode::Txn).await?;
+    let mut from = reading.region.start.to_vec();
+    loop {
+        let (mut keys, mut bytes) = (Vec::new(), 0);
+        Mvcc::new(&store.tables, &reading.picture).locks(&from, &reading.region.end, |key, lock| {
+            if lock.start_ts == start_ts && lock.kind() == LockKind::Pessimistic {
+                bytes += key.len();
+                keys.push(key);
+            }
+            bytes < ROLLBACK_BYTES
+        })?;
+        let Some(last) = keys.last() else {
+            return Ok(TxnOutcome::default());
+        };
+        from = [last, &[0][..]].concat();
+        put_through(store, &reading.region, release(keys)).await?;
+    }
+}

@@ -1,0 +1,260 @@
+//! `Prewrite`: writes the locks, checks the client's assertions under them, and perhaps commits.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use flaredb_client::wire::kvrpcpb::{
+    self as kv, prewrite_request::PessimisticAction, write_conflict::Reason,
+};
+use flaredb_core::access::Access;
+use flaredb_core::keys::Mode;
+use flaredb_core::region::Region;
+use flaredb_core::txn::{self, KeyError, Mutation, Op, PessimisticLock, Prewrite, Reader, WriteKind};
+use tonic::Status;
+
+use super::{decided_at_home, put_through};
+use crate::early_commit::EarlyCommit;
+use crate::mvcc::Mvcc;
+use crate::store::{Refusal, Store, check_write_size};
+use crate::tables::StorageError;
+use crate::txn_apply::error_to_wire;
+use crate::txn_record::{Rollback, TxnAct, TxnOutcome, Unclaim};
+
+/// Prewrites for one request, while others keep writing keys that it does not check.
+const MAX_ATTEMPTS: usize = 4;
+
+fn action(request: &kv::PrewriteRequest, place: usize) -> Option<PessimisticAction> {
+    (*request.pessimistic_actions.get(place)?).try_into().ok()
+}
+
+fn mutations(request: &kv::PrewriteRequest) -> Result<Vec<Mutation>, Status> {
+    let each = |(place, mutation): (usize, &kv::Mutation)| {
+        let op = match mutation.op() {
+            kv::Op::Put => Op::Put,
+            kv::Op::Del => Op::Delete,
+            kv::Op::Lock => Op::Lock,
+            kv::Op::Insert => Op::Insert,
+            kv::Op::CheckNotExists => Op::CheckAbsent,
+            other => {
+                let why = format!("a prewrite with the operation {other:?} is not supported");
+                return Err(Status::invalid_argument(why));
+            }
+        };
+        Ok(Mutation {
+            op: op.into(),
+            key: mutation.key.clone(),
+            value: mutation.value.clone(),
+            claimed: action(request, place) == Some(PessimisticAction::DoPessimisticCheck),
+        })
+    };
+    request.mutations.iter().enumerate().map(each).collect()
+}
+
+pub(crate) async fn prewrite(
+    store: &Store,
+    access: &Access,
+    request: kv::PrewriteRequest,
+) -> Result<TxnOutcome, Refusal> {
+    let region = store.admit(request.context.as_ref(), access, Mode::Txn)?;
+    decided_at_home(
+        &region,
+        std::iter::once(&request.primary_lock).chain(&request.secondaries),
+    )?;
+    let mutations = mutations(&request)?;
+    store.check(&region, mutations.iter().map(|m| &m.key))?;
+    check_write_size(&region, mutations.iter().map(|m| m.value.len()).sum())?;
+    if mutations.iter().any(|m| matches!(m.op(), Op::Put | Op::Insert)) {
+        store.rules.check_room(&region, access)?;
+    }
+    // Heartbeats and readers may have raised the values in the primary's pessimistic lock.
+    let held = match mutations
+        .iter()
+        .find(|m| m.claimed && m.key == request.primary_lock)
+    {
+        Some(primary) => store.applied(|mvcc| mvcc.lock(&primary.key))?,
+        None => None,
+    };
+    let held = held
+        .filter(|lock| lock.start_ts == request.start_version)
+        .unwrap_or_default();
+    let prewrite = Prewrite {
+        mutations,
+        primary: request.primary_lock.clone(),
+        start_ts: request.start_version,
+        ttl_ms: request.lock_ttl.max(held.ttl_ms),
+        for_update_ts: request.for_update_ts,
+        min_commit_ts: request.min_commit_ts.max(held.min_commit_ts),
+        txn_size: request.txn_size,
+        // What is committed at once needs no seals, and what cannot be is committed in two phases.
+        async_commit: request.use_async_commit && !request.try_one_pc,
+        secondaries: request.secondaries.clone(),
+    };
+    let early = EarlyCommit::of(&prewrite, request.try_one_pc, request.max_commit_ts);
+    let mut outcome = write_locks(store, &region, &request, prewrite).await?;
+    if outcome.errors.is_empty() {
+        outcome.errors.extend(verify(store, &region, &request).await?);
+    }
+    let Some(early) = early.filter(|_| outcome.errors.is_empty()) else {
+        return Ok(outcome);
+    };
+    let now_ts = store.pd.timestamp().await;
+    let now_ts = now_ts.map_err(|e| Status::unavailable(format!("no timestamp to commit with: {e}")))?;
+    match early.act(now_ts) {
+        Some(act) => Ok(early.outcome(now_ts, put_through(store, &region, act).await?)),
+        None => Ok(outcome),
+    }
+}
+
+/// The keys whose newer versions are no conflict. A pessimistic transaction guards them with its locks on other keys.
+fn unchecked_keys(request: &kv::PrewriteRequest) -> BTreeSet<&Bytes> {
+    let skips = |place| match request.for_update_ts {
+        0 => request.skip_constraint_check,
+        _ => action(request, place) == Some(PessimisticAction::SkipPessimisticCheck),
+    };
+    let all = request.mutations.iter().enumerate();
+    let unchecked = all.filter(|(place, mutation)| skips(*place) && mutation.op() != kv::Op::CheckNotExists);
+    unchecked.map(|(_, mutation)| &mutation.key).collect()
+}
+
+/// The log's prewrite checks every key that the transaction has not locked. So this locks the unchecked keys that conflict.
+async fn write_locks(
+    store: &Store,
+    region: &Region,
+    request: &kv::PrewriteRequest,
+    prewrite: Prewrite,
+) -> Result<TxnOutcome, Refusal> {
+    let unchecked = unchecked_keys(request);
+    if unchecked.is_empty() {
+        return put_through(store, region, TxnAct::Prewrite(prewrite)).await;
+    }
+    let passable = |error: &kv::KeyError| {
+        let conflict = error.conflict.as_ref()?;
+        (conflict.reason() == Reason::Optimistic && unchecked.contains(&conflict.key))
+            .then(|| conflict.key.clone())
+    };
+    // As in TiKV, a repeated request may be stale, and must not overwrite what came after the transaction's locks.
+    let is_retry = request
+        .context
+        .as_ref()
+        .is_some_and(|context| context.is_retry_request);
+    let for_update_ts = if is_retry && request.for_update_ts > 0 {
+        request.for_update_ts
+    } else {
+        u64::MAX
+    };
+    let (start_ts, mut locked, mut attempts) = (prewrite.start_ts, Vec::new(), 0);
+    let failure = loop {
+        let mut outcome = put_through(store, region, TxnAct::Prewrite(prewrite.clone())).await?;
+        attempts += 1;
+        let keys: Vec<Bytes> = outcome.errors.iter().filter_map(passable).collect();
+        if outcome.errors.is_empty() {
+            return Ok(outcome);
+        } else if keys.len() < outcome.errors.len() {
+            outcome.errors.retain(|error| passable(error).is_none());
+            break outcome;
+        } else if attempts == MAX_ATTEMPTS {
+            break outcome;
+        }
+        locked.extend_from_slice(&keys);
+        let claim = PessimisticLock {
+            keys,
+            primary: prewrite.primary.clone(),
+            start_ts,
+            ttl_ms: prewrite.ttl_ms,
+            for_update_ts,
+            ..PessimisticLock::default()
+        };
+        // If it fails, the next prewrite says why.
+        put_through(store, region, TxnAct::Claim(claim)).await?;
+    };
+    if !locked.is_empty() {
+        put_through(
+            store,
+            region,
+            TxnAct::Unclaim(Unclaim {
+                keys: locked,
+                start_ts,
+                for_update_ts,
+            }),
+        )
+        .await?;
+    }
+    Ok(failure)
+}
+
+/// The first assertion or `for_update_ts` constraint that does not hold. The keys are locked, so every attempt finds the same.
+fn violation(mvcc: &Mvcc<'_>, request: &kv::PrewriteRequest) -> Result<Option<kv::KeyError>, StorageError> {
+    let start_ts = request.start_version;
+    let asserts = request.assertion_level() != kv::AssertionLevel::Off;
+    let asserted = request
+        .mutations
+        .iter()
+        .filter(|m| asserts && m.assertion() != kv::Assertion::None && m.op() != kv::Op::CheckNotExists);
+    let constrained = request.for_update_ts_constraints.iter().filter_map(|constraint| {
+        Some((
+            request.mutations.get(constraint.index as usize)?,
+            Some(constraint.expected_for_update_ts),
+        ))
+    });
+    for (mutation, unchanged_after) in constrained.chain(asserted.map(|mutation| (mutation, None))) {
+        let key = mutation.key.clone();
+        if mvcc.lock(&key)?.is_none_or(|lock| lock.start_ts != start_ts) {
+            let is_committed = txn::committed_at(mvcc, &key, start_ts)?.is_some();
+            return Ok((!is_committed).then(|| error_to_wire(&KeyError::NoLock(key, start_ts))));
+        }
+        if let Some(ts) = unchanged_after {
+            if txn::changed_since(mvcc, &key, ts.saturating_add(1))? {
+                return Ok(Some(error_to_wire(&KeyError::PessimisticLockGone(key, start_ts))));
+            }
+            continue;
+        }
+        let last = txn::last_change(mvcc, &key, u64::MAX)?;
+        let exists = last
+            .as_ref()
+            .is_some_and(|(_, write)| write.kind() == WriteKind::Put);
+        if exists != (mutation.assertion() == kv::Assertion::Exist) {
+            let (existing_commit_ts, existing_start_ts) =
+                last.map_or((0, 0), |(at, write)| (at, write.start_ts));
+            let failed = kv::AssertionFailed {
+                start_ts,
+                key,
+                assertion: mutation.assertion,
+                existing_start_ts,
+                existing_commit_ts,
+            };
+            return Ok(Some(kv::KeyError {
+                assertion_failed: Some(failed),
+                ..Default::default()
+            }));
+        }
+    }
+    Ok(None)
+}
+
+/// Checks the request's conditions in the region's current state, and rolls its keys back if one does not hold.
+async fn verify(
+    store: &Store,
+    region: &Region,
+    request: &kv::PrewriteRequest,
+) -> Result<Option<kv::KeyError>, Refusal> {
+    if request.assertion_level() == kv::AssertionLevel::Off && request.for_update_ts_constraints.is_empty() {
+        return Ok(None);
+    }
+    let found = violation(
+        &Mvcc::new(&store.tables, &store.snapshot_of(region)?.picture),
+        request,
+    )?;
+    if found.is_some() {
+        let keys = request.mutations.iter().map(|m| m.key.clone()).collect();
+        put_through(
+            store,
+            region,
+            TxnAct::Rollback(Rollback {
+                keys,
+                start_ts: request.start_version,
+            }),
+        )
+        .await?;
+    }
+    Ok(found)
+}

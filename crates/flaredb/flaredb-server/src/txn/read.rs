@@ -1,0 +1,196 @@
+//! Reads at a timestamp, from a snapshot of the engine.
+
+use bytes::Bytes;
+use flaredb_client::wire::kvrpcpb as kv;
+use flaredb_core::access::Access;
+use flaredb_core::keys::Mode;
+use flaredb_core::txn::{self, Isolation, ReadOptions};
+
+use crate::mvcc::Mvcc;
+use crate::response_size::{self, ResponseSize};
+use crate::store::{Reading, Refusal, Store};
+use crate::txn_apply::{error_to_wire, lock_to_wire, too_old};
+
+/// Locks of one scan, at most; clients ask for the next ones.
+const MAX_LOCKS: u32 = 65_536;
+
+/// A value with its commit timestamp, which is 0 unless it was asked for.
+type Found = Result<Option<(Bytes, u64)>, kv::KeyError>;
+
+/// What a read at a timestamp goes by.
+struct At<'a> {
+    options: ReadOptions<'a>,
+    need_commit_ts: bool,
+    reading: &'a Reading,
+}
+
+impl<'a> At<'a> {
+    fn new(reading: &'a Reading, context: Option<&'a kv::Context>, ts: u64, need_commit_ts: bool) -> Self {
+        let mut options = ReadOptions {
+            ts,
+            ..ReadOptions::default()
+        };
+        if let Some(context) = context {
+            options.isolation = match context.isolation_level() {
+                kv::IsolationLevel::Si => Isolation::Snapshot,
+                kv::IsolationLevel::Rc => Isolation::ReadCommitted,
+                kv::IsolationLevel::RcCheckTs => Isolation::CheckTimestamp,
+            };
+            options.resolved = &context.resolved_locks;
+            // A lock has no commit timestamp, so such a reader waits until it is resolved.
+            if !need_commit_ts {
+                options.committed = &context.committed_locks;
+            }
+        }
+        At {
+            options,
+            need_commit_ts,
+            reading,
+        }
+    }
+
+    /// Why nothing can be read at this timestamp any more.
+    fn too_old(&self) -> Option<kv::KeyError> {
+        let region = &self.reading.region;
+        (self.options.ts < region.collected).then(|| error_to_wire(&too_old(region, self.options.ts)))
+    }
+
+    fn get(&self, store: &Store, key: &Bytes) -> Result<Found, Refusal> {
+        if let Some(error) = self.too_old() {
+            return Ok(Err(error));
+        }
+        let mvcc = Mvcc::new(&store.tables, &self.reading.picture);
+        let found = txn::read(&mvcc, key, &self.options)?;
+        let shown = |(value, commit_ts)| (value, if self.need_commit_ts { commit_ts } else { 0 });
+        Ok(found
+            .map(|found| found.map(shown))
+            .map_err(|error| error_to_wire(&error)))
+    }
+}
+
+pub(crate) async fn get(store: &Store, access: &Access, request: &kv::GetRequest) -> Result<Found, Refusal> {
+    let context = request.context.as_ref();
+    let reading = store.reading(context, access, Mode::Txn).await?;
+    store.check(&reading.region, [&request.key])?;
+    let at = At::new(&reading, context, request.version, request.need_commit_ts);
+    at.get(store, &request.key)
+}
+
+fn failed(error: kv::KeyError) -> kv::KvPair {
+    kv::KvPair {
+        key: error
+            .locked
+            .as_ref()
+            .map(|lock| lock.key.clone())
+            .unwrap_or_default(),
+        error: Some(error),
+        ..Default::default()
+    }
+}
+
+pub(crate) async fn batch_get(
+    store: &Store,
+    access: &Access,
+    request: &kv::BatchGetRequest,
+) -> Result<Vec<kv::KvPair>, Refusal> {
+    let context = request.context.as_ref();
+    let reading = store.reading(context, access, Mode::Txn).await?;
+    store.check(&reading.region, &request.keys)?;
+    let at = At::new(&reading, context, request.version, request.need_commit_ts);
+    let mut pairs = Vec::new();
+    let mut size = ResponseSize::default();
+    for key in &request.keys {
+        match at.get(store, key)? {
+            Ok(None) => {}
+            Ok(Some((value, commit_ts))) => {
+                if let Err(refusal) = size.add(key, &value) {
+                    return Err(response_size::split_if_exceeded(store, &reading.region, refusal).await);
+                }
+                pairs.push(kv::KvPair {
+                    key: key.clone(),
+                    value,
+                    commit_ts,
+                    ..Default::default()
+                });
+            }
+            Err(error) => pairs.push(failed(error)),
+        }
+    }
+    Ok(pairs)
+}
+
+/// Going backwards, the range is from `end_key` to before `start_key`, as kvproto has it.
+pub(crate) async fn scan(
+    store: &Store,
+    access: &Access,
+    request: kv::ScanRequest,
+) -> Result<Vec<kv::KvPair>, Refusal> {
+    let reading = store.reading(request.context.as_ref(), access, Mode::Txn).await?;
+    response_size::scan(store, reading, move |store, reading| {
+        scan_all(store, reading, &request)
+    })
+    .await
+}
+
+fn scan_all(store: &Store, reading: &Reading, request: &kv::ScanRequest) -> Result<Vec<kv::KvPair>, Refusal> {
+    let (low, high) = if request.reverse {
+        (&request.end_key, &request.start_key)
+    } else {
+        (&request.start_key, &request.end_key)
+    };
+    let (low, high) = reading.region.clip(low, high);
+    if !high.is_empty() && low >= high {
+        return Ok(Vec::new());
+    }
+    let at = At::new(reading, request.context.as_ref(), request.version, false);
+    if let Some(error) = at.too_old() {
+        return Ok(vec![failed(error)]);
+    }
+    let mut found = Mvcc::new(&store.tables, &reading.picture).keys(&low, &high, request.reverse)?;
+    let mut pairs = Vec::new();
+    let mut size = ResponseSize::default();
+    let mut to_skip = 0;
+    while pairs.len() < request.limit as usize {
+        let Some(key) = found.next()? else { break };
+        match at.get(store, &key)? {
+            Ok(None) => {}
+            Ok(Some(_)) if to_skip > 0 => to_skip -= 1,
+            Ok(Some((value, _))) => {
+                to_skip = request.sample_step.saturating_sub(1);
+                let value = if request.key_only { Bytes::new() } else { value };
+                size.add(&key, &value)?;
+                pairs.push(kv::KvPair {
+                    key,
+                    value,
+                    ..Default::default()
+                });
+            }
+            Err(error) => pairs.push(failed(error)),
+        }
+    }
+    Ok(pairs)
+}
+
+pub(crate) async fn scan_lock(
+    store: &Store,
+    access: &Access,
+    request: kv::ScanLockRequest,
+) -> Result<Vec<kv::LockInfo>, Refusal> {
+    let reading = store.reading(request.context.as_ref(), access, Mode::Txn).await?;
+    let (low, high) = reading.region.clip(&request.start_key, &request.end_key);
+    if !high.is_empty() && low >= high {
+        return Ok(Vec::new());
+    }
+    let limit = match request.limit {
+        0 => MAX_LOCKS,
+        limit => limit.min(MAX_LOCKS),
+    };
+    let mut locks = Vec::new();
+    Mvcc::new(&store.tables, &reading.picture).locks(&low, &high, |key, lock| {
+        if lock.start_ts <= request.max_version {
+            locks.push(lock_to_wire(&key, &lock.view()));
+        }
+        locks.len() < limit as usize
+    })?;
+    Ok(locks)
+}

@@ -1,0 +1,48 @@
+//! Deleted data frees its disk space without further writes.
+
+use std::process::Command;
+
+use crate::common::{Cluster, Options, answered, until};
+
+#[tokio::test]
+async fn stores_shrink_after_a_deletion() {
+    if test_env::requires_full("250 MiB in each of three stores") {
+        return;
+    }
+    let mut cluster = Cluster::start(&Options {
+        sweep_ms: 5_000,
+        ..Options::default()
+    });
+    let db = cluster.raw("tenant/a", "DEFAULT").await;
+    let directory = cluster.folder.path().to_owned();
+    let largest_mib = || {
+        let du = Command::new("du")
+            .args(["-sm", "store-1", "store-2", "store-3"])
+            .current_dir(&directory)
+            .output();
+        let text = String::from_utf8(du.unwrap().stdout).unwrap();
+        text.split_whitespace()
+            .filter_map(|word| word.parse::<u64>().ok())
+            .max()
+            .unwrap()
+    };
+    let value: Vec<u8> = rand::random_iter().take(1 << 19).collect();
+    let keys = Vec::from_iter((0..500u32).map(u32::to_be_bytes));
+    for key in &keys {
+        answered(|| db.put(key, &value, 0)).await.unwrap();
+    }
+    let full = largest_mib();
+    assert!(full > 250);
+    for key in &keys[1..] {
+        answered(|| db.delete(key)).await.unwrap();
+    }
+    until("the space is returned", async || largest_mib() <= 129).await;
+    println!(
+        "{full} MiB with the data, {} MiB after its deletion",
+        largest_mib()
+    );
+    cluster.stores.iter_mut().for_each(|store| store.kill());
+    cluster.stores.iter_mut().for_each(|store| store.start());
+    assert_eq!(answered(|| db.keys(b"", b"", 9)).await.unwrap().len(), 1);
+    assert!(answered(|| db.get(&keys[0])).await.unwrap().unwrap() == value);
+}

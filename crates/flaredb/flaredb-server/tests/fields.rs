@@ -1,0 +1,353 @@
+//! The optional fields of kvproto's requests: each has its effect, or is refused by name.
+
+use flaredb_client::wire::kvrpcpb as kv;
+use flaredb_client::wire::pdpb::{self, pd_client::PdClient};
+use hearth_service::client::{ChannelOptions, channel};
+
+use crate::common::txn::{Txn, delete, key, put};
+use crate::common::{Cluster, Options};
+
+/// Sends a request to the one region, with the fields of its context that the test has set. Each call has its own types.
+macro_rules! call {
+    ($db:ident.$method:ident($request:expr)) => {{
+        let request = &$request;
+        $db.call(&key(""), |mut stub, route| async move {
+            let mut request = request.clone();
+            let context = request.context.get_or_insert_default();
+            (context.region_id, context.region_epoch) = (route.region_id, route.region_epoch);
+            context.api_version = route.api_version;
+            let mut reply = stub.$method(request).await?.into_inner();
+            Ok((reply.region_error.take(), reply))
+        })
+        .await
+    }};
+}
+
+async fn start() -> (Cluster, Txn) {
+    let mut cluster = Cluster::start(&Options::default());
+    drop(cluster.raw("tenant/a", "DEFAULT").await);
+    let db = Txn::new(&cluster);
+    (cluster, db)
+}
+
+fn prewrite(start_version: u64, mutations: &[kv::Mutation]) -> kv::PrewriteRequest {
+    kv::PrewriteRequest {
+        primary_lock: mutations[0].key.clone(),
+        mutations: mutations.to_vec(),
+        start_version,
+        lock_ttl: 1,
+        ..Default::default()
+    }
+}
+
+async fn locks(db: &Txn, start_ts: u64) -> Vec<kv::LockInfo> {
+    let scan = kv::ScanLockRequest {
+        max_version: start_ts,
+        ..Default::default()
+    };
+    let mut locks = call!(db.kv_scan_lock(scan)).locks;
+    locks.retain(|lock| lock.lock_version == start_ts);
+    locks
+}
+
+#[tokio::test]
+async fn a_rollback_without_keys_releases_only_that_transactions_pessimistic_locks() {
+    let (_cluster, db) = start().await;
+    let (dead, other) = (db.now().await, db.now().await);
+    // More than one log entry takes.
+    for n in 0..12 {
+        assert_eq!(db.claim(&format!("{n:030000}"), "a", dead, -1).await, []);
+    }
+    assert_eq!(db.prewrite(&put("written", "v"), "a", dead, 1).await, []);
+    assert_eq!(db.claim("other", "other", other, -1).await, []);
+    for (for_update_ts, left) in [(dead - 1, 13), (u64::MAX, 1)] {
+        let rollback = kv::PessimisticRollbackRequest {
+            start_version: dead,
+            for_update_ts,
+            ..Default::default()
+        };
+        assert_eq!(call!(db.kv_pessimistic_rollback(rollback)).errors, []);
+        assert_eq!(locks(&db, dead).await.len(), left);
+    }
+    assert_eq!(locks(&db, other).await.len(), 1);
+}
+
+#[tokio::test]
+async fn a_prewrite_checks_the_keys_that_the_client_asks_for() {
+    use kv::prewrite_request::PessimisticAction::{
+        DoConstraintCheck, DoPessimisticCheck, SkipPessimisticCheck,
+    };
+    let (_cluster, db) = start().await;
+    let start = db.now().await;
+    db.write(put("index", "newer")).await;
+    assert_eq!(db.claim("row", "row", start, -1).await, []);
+    let mut request = prewrite(start, &[put("row", "v"), put("index", "v")]);
+    request.for_update_ts = start;
+    for (action, is_retry, conflicts) in [
+        (DoConstraintCheck, false, true),
+        (SkipPessimisticCheck, true, true),
+        (SkipPessimisticCheck, false, false),
+    ] {
+        request.pessimistic_actions = vec![DoPessimisticCheck.into(), action.into()];
+        request.context.get_or_insert_default().is_retry_request = is_retry;
+        let errors = call!(db.kv_prewrite(request)).errors;
+        assert_eq!(
+            errors.iter().any(|error| error.conflict.is_some()),
+            conflicts,
+            "{errors:?}"
+        );
+        assert_eq!(locks(&db, start).await.len(), if conflicts { 1 } else { 2 });
+    }
+    assert_eq!(
+        locks(&db, start).await[1].lock_ttl,
+        60_000,
+        "the pessimistic lock's TTL stays"
+    );
+    assert_eq!(db.commit("index", start, db.now().await).await, None);
+    assert_eq!(db.get("index", db.now().await).await, Ok(Some("v".into())));
+
+    let mut unchecked = prewrite(db.now().await, &[put("index", "blind")]);
+    db.write(put("index", "newer")).await;
+    unchecked.skip_constraint_check = true;
+    assert_eq!(call!(db.kv_prewrite(unchecked)).errors, []);
+}
+
+#[tokio::test]
+async fn a_false_assertion_commits_nothing() {
+    use kv::Assertion::{Exist, NotExist};
+    let (_cluster, db) = start().await;
+    let written = db.write(put("there", "old")).await;
+    for (name, assertion, failure) in [
+        ("there", NotExist, Some(written)),
+        ("absent", Exist, Some(0)),
+        ("there", Exist, None),
+        ("absent", NotExist, None),
+    ] {
+        let mut request = prewrite(db.now().await, &[put(name, "new")]);
+        request.mutations[0].set_assertion(assertion);
+        request.set_assertion_level(kv::AssertionLevel::Strict);
+        request.try_one_pc = true;
+        let failed = call!(db.kv_prewrite(request)).errors.pop();
+        assert_eq!(
+            failed.map(|error| error.assertion_failed.unwrap().existing_commit_ts),
+            failure
+        );
+        assert_eq!(
+            call!(db.kv_prewrite(request)).errors.is_empty(),
+            failure.is_none(),
+            "when repeated"
+        );
+        let value = db.get(name, db.now().await).await.unwrap();
+        assert_eq!(value.is_some_and(|value| value == "new"), failure.is_none());
+    }
+}
+
+#[tokio::test]
+async fn a_forced_lock_reports_its_conflict() {
+    let (_cluster, db) = start().await;
+    for (name, knows_conflict) in [("a", true), ("b", false)] {
+        let start = db.now().await;
+        let newer = db.write(put(name, "newer")).await;
+        let mut lock = kv::PessimisticLockRequest {
+            mutations: vec![put(name, "")],
+            primary_lock: key(name),
+            start_version: start,
+            for_update_ts: start,
+            wake_up_mode: kv::PessimisticLockWakeUpMode::WakeUpModeForceLock.into(),
+            ..Default::default()
+        };
+        lock.mutations[0].set_op(kv::Op::PessimisticLock);
+        for _ in 0..2 {
+            let result = call!(db.kv_pessimistic_lock(lock)).results.remove(0);
+            assert_eq!(
+                (result.locked_with_conflict_ts, result.value),
+                (newer, "newer".into())
+            );
+        }
+        let mut request = prewrite(start, &[put(name, "v")]);
+        (request.for_update_ts, request.pessimistic_actions) = (newer, vec![1]);
+        request.for_update_ts_constraints = vec![kv::prewrite_request::ForUpdateTsConstraint {
+            index: 0,
+            expected_for_update_ts: if knows_conflict { newer } else { start },
+        }];
+        assert_eq!(call!(db.kv_prewrite(request)).errors.is_empty(), knows_conflict);
+    }
+}
+
+#[tokio::test]
+async fn reads_follow_their_options() {
+    let (_cluster, db) = start().await;
+    let mut written = 0;
+    for name in ["c", "b", "a"] {
+        written = db.write(put(name, "old")).await;
+    }
+    let scan = kv::ScanRequest {
+        version: written,
+        limit: 9,
+        sample_step: 2,
+        ..Default::default()
+    };
+    let sampled = call!(db.kv_scan(scan)).pairs.into_iter().map(|pair| pair.key);
+    assert_eq!(Vec::from_iter(sampled), [key("a"), key("c")]);
+
+    let (start, long) = (db.now().await, "x".repeat(1_000));
+    assert_eq!(
+        call!(db.kv_prewrite(prewrite(start, &[put("a", &long), delete("b")]))).errors,
+        []
+    );
+    let version = db.now().await;
+    let get = async |name: &str, level: kv::IsolationLevel, need_commit_ts| {
+        let context = Some(kv::Context {
+            isolation_level: level.into(),
+            committed_locks: vec![start],
+            ..Default::default()
+        });
+        let request = kv::GetRequest {
+            context,
+            key: key(name),
+            version,
+            need_commit_ts,
+        };
+        call!(db.kv_get(request))
+    };
+    assert_eq!(get("a", kv::IsolationLevel::Si, false).await.value, long);
+    assert!(get("b", kv::IsolationLevel::Si, false).await.not_found);
+    assert!(
+        get("a", kv::IsolationLevel::Si, true)
+            .await
+            .error
+            .unwrap()
+            .locked
+            .is_some()
+    );
+    let passed = get("a", kv::IsolationLevel::Rc, true).await;
+    assert_eq!((passed.value, passed.commit_ts), ("old".into(), written));
+    assert_eq!(get("c", kv::IsolationLevel::RcCheckTs, false).await.value, "old");
+    db.write(put("c", "newer")).await;
+    for name in ["a", "c"] {
+        assert!(
+            get(name, kv::IsolationLevel::RcCheckTs, false)
+                .await
+                .error
+                .unwrap()
+                .conflict
+                .is_some()
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_primary_is_pushed_by_heartbeats_and_expires_when_forced() {
+    let (_cluster, db) = start().await;
+    let start = db.now().await;
+    let mut request = prewrite(start, &[put("a", "v")]);
+    request.min_commit_ts = start + 1;
+    assert_eq!(call!(db.kv_prewrite(request)).errors, []);
+    let beat = kv::TxnHeartBeatRequest {
+        primary_lock: key("a"),
+        start_version: start,
+        min_commit_ts: start + 9,
+        ..Default::default()
+    };
+    assert_eq!(call!(db.kv_txn_heart_beat(beat)).error, None);
+    assert_eq!(locks(&db, start).await[0].min_commit_ts, start + 9);
+
+    let lock_ts = db.now().await;
+    let mut request = prewrite(lock_ts, &[put("b", "v")]);
+    request.use_async_commit = true;
+    assert_eq!(call!(db.kv_prewrite(request)).errors, []);
+    for (force_sync_commit, current_ts, left) in
+        [(false, u64::MAX, 1), (true, lock_ts, 1), (true, u64::MAX, 0)]
+    {
+        let check = kv::CheckTxnStatusRequest {
+            primary_key: key("b"),
+            lock_ts,
+            current_ts,
+            force_sync_commit,
+            ..Default::default()
+        };
+        assert_eq!(call!(db.kv_check_txn_status(check)).error, None);
+        assert_eq!(locks(&db, lock_ts).await.len(), left);
+    }
+}
+
+#[tokio::test]
+async fn what_is_not_served_is_refused_by_name() {
+    type Edit = fn(&mut kv::PrewriteRequest);
+    let (_cluster, db) = start().await;
+    let start = db.now().await;
+    let cases: [(Edit, &str); 4] = [
+        (|request| request.mutations[0].op = 99, "`op` 99"),
+        (
+            |request| request.mutations[0].set_op(kv::Op::SharedLock),
+            "shared locks",
+        ),
+        (|request| request.txn_file_chunks = vec![1], "txn_file_chunks"),
+        (
+            |request| request.pessimistic_actions = vec![9],
+            "`pessimistic_actions` 9",
+        ),
+    ];
+    for (edit, name) in cases {
+        let mut request = prewrite(start, &[put("a", "v")]);
+        edit(&mut request);
+        let errors = call!(db.kv_prewrite(request)).errors;
+        assert!(
+            errors.iter().any(|error| error.abort.contains(name)),
+            "{name}: {errors:?}"
+        );
+    }
+    assert_eq!(locks(&db, start).await, []);
+    assert!(
+        call!(db.kv_flush(kv::FlushRequest::default())).errors[0]
+            .abort
+            .contains("pipelined")
+    );
+    let (mut stub, mut context) = db.way_to(&key("a")).await.unwrap();
+    context.cluster_id = 1;
+    let get = kv::GetRequest {
+        context: Some(context),
+        key: key("a"),
+        ..Default::default()
+    };
+    assert!(
+        stub.kv_get(get)
+            .await
+            .unwrap_err()
+            .message()
+            .contains("for cluster 1")
+    );
+}
+
+#[tokio::test]
+async fn a_client_advances_only_its_own_safe_point() {
+    let (cluster, db) = start().await;
+    let identity = cluster.identity("tenant/a");
+    let mut pd =
+        PdClient::new(channel(&cluster.pd_address, Some(&identity), &ChannelOptions::default()).unwrap());
+    let (barrier, target) = (db.now().await, db.now().await);
+    let hold = pdpb::UpdateServiceGcSafePointRequest {
+        service_id: "report".into(),
+        ttl: 600,
+        safe_point: barrier,
+        ..Default::default()
+    };
+    pd.update_service_gc_safe_point(hold).await.unwrap();
+    let advance = |keyspace_id| pdpb::AdvanceTxnSafePointRequest {
+        header: None,
+        keyspace_scope: Some(pdpb::KeyspaceScope { keyspace_id }),
+        target,
+    };
+    let foreign = pd
+        .advance_txn_safe_point(advance(flaredb_core::keys::IAM.0))
+        .await;
+    assert_eq!(foreign.unwrap_err().code(), tonic::Code::NotFound);
+    let own = pd.advance_txn_safe_point(advance(u32::MAX)).await.unwrap();
+    assert_eq!(own.get_ref().new_txn_safe_point, barrier);
+    let state = pd.get_gc_state(pdpb::GetGcStateRequest::default()).await.unwrap();
+    let state = state.into_inner().gc_state.unwrap();
+    assert_eq!(
+        (state.txn_safe_point, state.gc_barriers[0].barrier_id.as_str()),
+        (barrier, "report")
+    );
+}
