@@ -121,6 +121,7 @@ struct Overview {
     led: RwLock<BTreeMap<GroupId, u64>>,
     sleeping: AtomicUsize,
     ticks_stopped: AtomicBool,
+    late_ticks: AtomicU64,
 }
 
 impl Overview {
@@ -264,6 +265,11 @@ impl HostHandle {
     /// How many groups slept after the last round.
     pub fn sleeping(&self) -> usize {
         self.inner.overview.sleeping.load(Ordering::Relaxed)
+    }
+
+    /// Ticks that came a whole tick late while this node led a group, usually because of a slow disk.
+    pub fn late_ticks(&self) -> u64 {
+        self.inner.overview.late_ticks.load(Ordering::Relaxed)
     }
 
     /// Whether the host wakes for ticks. It does not while it is the idle only member of all its groups.
@@ -511,6 +517,10 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
         inputs.extend(clock);
         if let Some(due) = due_tick {
             inputs.push(Input::Tick);
+            let overview = &self.outside.overview;
+            if now > due + tick && overview.led.read().is_ok_and(|led| !led.is_empty()) {
+                overview.late_ticks.fetch_add(1, Ordering::Relaxed);
+            }
             // After a stall (a slow fsync, SIGSTOP) the lost ticks are not made up for: a burst of ticks would
             // call elections although every peer is well.
             *next_tick = Some((due + tick).max(now));

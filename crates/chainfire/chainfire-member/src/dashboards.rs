@@ -125,6 +125,7 @@ impl Drop for Proposal<'_> {
 fn register_others(registry: &mut Registry, node: &Node) {
     registry.register_collector(Box::new(ProcessMetrics::new()));
     registry.register_collector(Box::new(Sizes(Arc::downgrade(&node.shared))));
+    node.shared.activity.register(registry);
     node.peers.traffic().register(registry);
     let commits = node.shared.commit_times.clone();
     registry.register(
@@ -170,6 +171,7 @@ pub(crate) struct Dashboards {
     is_leader: Number,
     is_learner: Number,
     leader_changes: Counter<u64, AtomicU64>,
+    late_heartbeats: Counter,
     committed: Number,
     applied: Number,
     keys: Number,
@@ -204,6 +206,11 @@ impl Dashboards {
         gauge("proposals_applied_total", "Last log entry applied", &all.applied);
         let changes = all.leader_changes.clone();
         server.register("leader_changes_seen", "Changes of leader seen", changes);
+        server.register(
+            "heartbeat_send_failures",
+            "Heartbeats that the leader sent a whole interval late",
+            all.late_heartbeats.clone(),
+        );
         let debugging = registry.sub_registry_with_prefix("etcd_debugging_mvcc");
         debugging.register(
             "keys_total",
@@ -236,6 +243,8 @@ impl Dashboards {
         }
         let times = (raft.sync_classes.clone(), raft.sync_total);
         *self.syncs.0.lock().unwrap_or_else(PoisonError::into_inner) = times;
+        self.late_heartbeats
+            .inc_by(node.raft.late_ticks() - self.late_heartbeats.get());
         self.committed.set(number(raft.commit));
         self.applied.set(number(raft.applied));
         let store = node.shared.store();

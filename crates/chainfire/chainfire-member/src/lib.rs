@@ -26,6 +26,7 @@
     reason = "public only for chainfire-server"
 )]
 
+pub mod activity;
 pub mod auth;
 mod compaction;
 pub mod config;
@@ -52,5 +53,6 @@ pub mod simulation;
 pub mod start;
 pub mod state;
 pub mod status;
+pub mod tuning;
 pub mod version;
 mod watch;

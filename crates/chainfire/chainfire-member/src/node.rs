@@ -24,10 +24,12 @@ use tonic::{Status, metadata::MetadataMap};
 
 use crate::status::{status, storage_status};
 use crate::{
+    activity::SLOW_READ_INDEX,
     auth::{Caller, TokenProvider, record::CallerRecord},
     config::Chainfire,
     continuations::Continuations,
     dashboards::Proposals,
+    grpc::slow::Warnings,
     leaderless::Leaderless,
     peer::outbox::Peers,
     state::{
@@ -36,6 +38,7 @@ use crate::{
         record::{LogBody, LogRecord, ReplyBody, ReplyRecord},
         tables::Tables,
     },
+    tuning::Tuning,
 };
 
 /// Chainfire is one Raft group.
@@ -58,6 +61,8 @@ pub struct Node(SyncArc<NodeInner>);
 pub struct NodeInner {
     pub id: NodeId,
     pub config: Chainfire,
+    pub(crate) tuning: Tuning,
+    pub(crate) warnings: Warnings,
     pub data_dir: PathBuf,
     pub shared: Arc<SharedState>,
     pub tokens: TokenProvider,
@@ -74,6 +79,7 @@ pub struct NodeInner {
     pub(crate) no_space: AtomicBool,
     /// Asks for an early compaction.
     pub(crate) needs_space: tokio::sync::Notify,
+    pub(crate) updating_alarm: tokio::sync::Mutex<()>,
     pub(crate) defragmenting: Arc<tokio::sync::Mutex<()>>,
     pub(crate) proposals: Proposals,
     pub(crate) continuations: Continuations,
@@ -143,7 +149,15 @@ impl Node {
 
     /// After this, the local state holds everything that was acknowledged before the call.
     pub async fn read_barrier(&self) -> Result<(), OpError> {
-        match self.raft.read_barrier(GROUP).await {
+        let started = Instant::now();
+        let outcome = self.raft.read_barrier(GROUP).await;
+        if started.elapsed() > SLOW_READ_INDEX {
+            self.shared.activity.slow_read_indexes.inc();
+        }
+        if outcome.is_err() {
+            self.shared.activity.failed_read_indexes.inc();
+        }
+        match outcome {
             Ok(()) => Ok(()),
             Err(ReadError::TimedOut { leader: None }) => Err(OpError::NoLeader),
             Err(ReadError::TimedOut { leader: Some(_) }) => Err(OpError::Timeout),
@@ -154,6 +168,7 @@ impl Node {
 
     /// Answers a range from the local state.
     pub async fn read(&self, range: &Range) -> Result<RangeOutcome, Status> {
+        self.shared.activity.ranges.inc();
         let outcome = match self.continuations.take_count(range) {
             Some(count) => self.read_page(range, count).await?,
             None => self.read_and_count(range).await?,

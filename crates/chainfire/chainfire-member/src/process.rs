@@ -65,6 +65,8 @@ impl Collector for ProcessMetrics {
             ),
             ("process_virtual_memory_bytes", "Virtual memory", bytes("VmSize:")),
             ("process_open_fds", "Open file descriptors", open_files),
+            ("os_fd_used", "Open file descriptors", open_files),
+            ("os_fd_limit", "Limit on open file descriptors", max_files),
             ("process_max_fds", "Limit on open file descriptors", max_files),
             (
                 "process_start_time_seconds",

@@ -52,38 +52,44 @@ pub(crate) fn alarm_request(action: AlarmAction, alarm: Alarm) -> LogBody {
     })
 }
 
-/// Watches the count for ever.
-pub(crate) async fn run(node: &Node) {
+/// Raises or lowers the alarm. Returns whether it was off and stays so.
+pub(crate) async fn update(node: &Node) -> bool {
+    let _turn = node.updating_alarm.lock().await;
     let quota = node.config.quota_bytes;
     let alarm = Alarm {
         kind: AlarmKind::NoSpace,
         member: node.id,
     };
+    let stored = node.shared.live_bytes();
+    let raised = node.shared.store().alarms().is_on(alarm);
+    let action = match change(stored, quota, raised) {
+        None => None,
+        Some(Change::Raise) => Some(AlarmAction::Activate),
+        Some(Change::Lower) => Some(AlarmAction::Deactivate),
+    };
+    // An earlier release does not know the entry, and would stop.
+    if let Some(action) = action.filter(|_| node.shared.members().level() >= MEMBER_ENTRIES) {
+        match node.propose(alarm_request(action, alarm)).await {
+            Ok(_) if action == AlarmAction::Activate => {
+                tracing::error!(
+                    stored,
+                    quota,
+                    "quota exceeded: puts are refused until keys are deleted and history is compacted"
+                );
+            }
+            Ok(_) => tracing::info!(stored, quota, "below the quota again: puts are accepted"),
+            Err(error) => tracing::warn!(%error, "cannot update the quota alarm yet"),
+        }
+    }
+    !raised && action.is_none()
+}
+
+/// Watches the count for ever.
+pub(crate) async fn run(node: &Node) {
     let mut revisions = node.shared.revisions();
     loop {
         revisions.mark_unchanged();
-        let stored = node.shared.live_bytes();
-        let raised = node.shared.store().alarms().is_on(alarm);
-        let action = match change(stored, quota, raised) {
-            None => None,
-            Some(Change::Raise) => Some(AlarmAction::Activate),
-            Some(Change::Lower) => Some(AlarmAction::Deactivate),
-        };
-        // An earlier release does not know the entry, and would stop.
-        if let Some(action) = action.filter(|_| node.shared.members().level() >= MEMBER_ENTRIES) {
-            match node.propose(alarm_request(action, alarm)).await {
-                Ok(_) if action == AlarmAction::Activate => {
-                    tracing::error!(
-                        stored,
-                        quota,
-                        "quota exceeded: puts are refused until keys are deleted and history is compacted"
-                    );
-                }
-                Ok(_) => tracing::info!(stored, quota, "below the quota again: puts are accepted"),
-                Err(error) => tracing::warn!(%error, "cannot update the quota alarm yet"),
-            }
-        }
-        if !raised && action.is_none() {
+        if update(node).await {
             tokio::select! {
                 Ok(()) = revisions.changed() => {}
                 () = next_tick(IDLE_PERIOD) => continue,

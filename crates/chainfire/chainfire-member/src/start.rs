@@ -28,6 +28,7 @@ use crate::{
         kv::KvService,
         lease::LeaseService,
         oversize,
+        slow::Warnings,
     },
     incarnation,
     leaderless::{self, Leaderless},
@@ -56,6 +57,7 @@ use crate::{
         machine::{Machine, SharedState},
         members::LEVEL,
     },
+    tuning::Tuning,
     watch::{Hub, HubLimits, WatchService},
 };
 
@@ -95,6 +97,7 @@ pub struct Running {
 #[hearth_service::boxed]
 pub async fn start(
     config: Config,
+    tuning: Tuning,
     dialer: Dialer,
     storage: LogStorage,
     reporter: HealthReporter,
@@ -103,7 +106,7 @@ pub async fn start(
     let health = Health::new(&config.service.name);
     // Half of the time for a stop is the clients'.
     let drain = Duration::from_secs(config.service.shutdown_grace_s) / 2;
-    let (node, file) = open_node(config, dialer, tasks, storage).await?;
+    let (node, file) = open_node(config, tuning, dialer, tasks, storage).await?;
     let (lessor, renewals) = Lessor::new(node.clone());
     let changer = Changer::new(node.clone());
     let limits = HubLimits {
@@ -136,6 +139,7 @@ pub async fn start(
 /// Finds out who the member is, opens its state and starts Raft.
 async fn open_node(
     mut config: Config,
+    tuning: Tuning,
     dialer: Dialer,
     tasks: &Tasks,
     storage: LogStorage,
@@ -184,6 +188,9 @@ async fn open_node(
         tasks: tasks.clone(),
         no_space: false.into(),
         needs_space: tokio::sync::Notify::new(),
+        tuning,
+        warnings: Warnings::default(),
+        updating_alarm: tokio::sync::Mutex::default(),
         defragmenting: Arc::default(),
         proposals: Proposals::default(),
         continuations: Continuations::default(),

@@ -151,8 +151,10 @@ async fn health(State(node): State<Node>, RawQuery(query): RawQuery) -> Response
         serde_json::Value::from(reason)
     );
     if healthy {
+        node.shared.activity.health_successes.inc();
         text_answer(StatusCode::OK, text)
     } else {
+        node.shared.activity.health_failures.inc();
         text_answer(StatusCode::SERVICE_UNAVAILABLE, text + "\n")
     }
 }

@@ -20,6 +20,7 @@ use chainfire_member::{
     peer::{dialer::Dialer, wire::MEMBER_IDENTITY},
     process,
     start::{LogStorage, start, with_admission, with_metrics},
+    tuning::Tuning,
 };
 use hearth_service::{
     health,
@@ -71,7 +72,15 @@ async fn run_with(config: Config, tasks: Tasks, storage: LogStorage) -> Result<(
         .with_max_streams(config.chainfire.max_concurrent_streams);
     let peer_port = Listener::bind_with(config.chainfire.listen_peer, config.service.address).await?;
     let dialer = Dialer::hearth(identity.clone(), &config.chainfire);
-    let started = member(config, dialer, Policy::no_browsers(), &tasks, storage).await?;
+    let started = member(
+        config,
+        Tuning::default(),
+        dialer,
+        Policy::no_browsers(),
+        &tasks,
+        storage,
+    )
+    .await?;
 
     let client_auth = if started.node.config.client_cert_required {
         ClientAuth::Required
@@ -142,6 +151,7 @@ pub(crate) struct Started {
 /// Starts everything of a member but its ports.
 pub(crate) async fn member(
     config: Config,
+    tuning: Tuning,
     dialer: Dialer,
     policy: Policy,
     tasks: &Tasks,
@@ -149,7 +159,7 @@ pub(crate) async fn member(
 ) -> Result<Started, ServerError> {
     let max_clients = process::allow_connections(config.chainfire.max_connections);
     let (reporter, grpc_health) = tonic_health::server::health_reporter();
-    let running = start(config, dialer, storage, reporter, tasks).await?;
+    let running = start(config, tuning, dialer, storage, reporter, tasks).await?;
     let node = running.node;
     let source = node.clone();
     tasks.spawn("backups", Kind::Critical, async move {

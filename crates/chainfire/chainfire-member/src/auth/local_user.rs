@@ -80,11 +80,19 @@ impl Node {
     }
 
     /// [`Node::check_space`] before a write of `bytes`, with a lower limit for callers outside the reserve.
-    pub(crate) fn check_space_for(&self, credential: &Credential, bytes: usize) -> Result<(), OpError> {
+    pub(crate) async fn check_space_for(&self, credential: &Credential, bytes: usize) -> Result<(), OpError> {
         let is_service = matches!(credential.rights, Rights::Service { .. } | Rights::Node { .. });
         let (quota, after) = (self.config.quota_bytes, self.shared.live_bytes() + bytes as u64);
         if is_service && after > quota / 2 {
             self.needs_space.notify_one();
+        }
+        if self.shared.live_bytes() > quota && !self.shared.has_no_space_alarm() {
+            // A client that is refused finds the alarm raised. Boxed, to keep every write's future small.
+            let _ = Box::pin(tokio::time::timeout(
+                self.config.leader_patience(),
+                crate::quota::update(self),
+            ))
+            .await;
         }
         self.check_space(is_service, bytes)?;
         if (credential.rights == Rights::LocalUser || credential.is_outside_reserve)

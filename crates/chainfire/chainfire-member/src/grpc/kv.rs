@@ -10,7 +10,7 @@ use tonic::{Request, Response, Status};
 
 use crate::{
     auth::{Credential, local_user::leases_in},
-    grpc::range_stream,
+    grpc::{range_stream, slow::Timed},
     node::Node,
     state::{
         convert,
@@ -66,6 +66,7 @@ pub(super) async fn range(
     credential: Credential,
     message: pb::RangeRequest,
 ) -> Result<pb::RangeResponse, Status> {
+    let _timed = Timed::start(&node, "range", &message.key);
     let serializable = message.serializable;
     let range = convert::range(message).map_err(status)?;
     check::range(&range).map_err(status)?;
@@ -95,6 +96,7 @@ pub(super) async fn put(
     credential: Credential,
     message: pb::PutRequest,
 ) -> Result<pb::PutResponse, Status> {
+    let _timed = Timed::start(&node, "put", &message.key);
     check::put(&convert::put(message.clone())).map_err(status)?;
     let caller = node.caller(&credential).await.map_err(status)?;
     caller
@@ -104,6 +106,7 @@ pub(super) async fn put(
         .await
         .map_err(status)?;
     node.check_space_for(&credential, message.encoded_len())
+        .await
         .map_err(status)?;
     let command = LogBody::Put(message);
     let reply = node.propose_for(&caller, command).await.map_err(status)?;
@@ -119,6 +122,7 @@ pub(super) async fn delete_range(
     credential: Credential,
     message: pb::DeleteRangeRequest,
 ) -> Result<pb::DeleteRangeResponse, Status> {
+    let _timed = Timed::start(&node, "delete_range", &message.key);
     let delete = convert::delete(message.clone());
     check::delete(&delete).map_err(status)?;
     let caller = node.caller(&credential).await.map_err(status)?;
@@ -137,10 +141,13 @@ pub(super) async fn txn(
     credential: Credential,
     message: pb::TxnRequest,
 ) -> Result<pb::TxnResponse, Status> {
+    let compared = message.compare.first().map(|compare| compare.key.clone());
+    let _timed = Timed::start(&node, "txn", &compared.unwrap_or_default());
     let txn = convert::txn(message.clone()).map_err(status)?;
     check::txn_within(&txn, node.config.max_txn_ops).map_err(status)?;
     credential.rights().txn(&txn).map_err(status)?;
     let mut reply = if txn.is_read_only() {
+        node.shared.activity.txns.inc();
         if !is_serializable(&message) {
             node.read_barrier().await.map_err(status)?;
         }
@@ -165,6 +172,7 @@ pub(super) async fn txn(
                 .await
                 .map_err(status)?;
             node.check_space_for(&credential, message.encoded_len())
+                .await
                 .map_err(status)?;
         }
         let command = LogBody::Txn(message);

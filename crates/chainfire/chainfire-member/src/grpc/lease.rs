@@ -37,6 +37,7 @@ async fn ask(
     while let Ok(Some(ask)) = asks.message().await {
         // The revision from before the renewal, as etcd has it.
         let header = node.header_at(node.shared.revision());
+        node.shared.activity.leases_renewed.inc();
         let renewing = match may_renew(&node, &credential, ask.id).await {
             Ok(()) => lessor.renew(ask.id).await,
             Err(error) => PendingRenewal::refused(error),
@@ -102,7 +103,7 @@ impl Lease for LeaseService {
         let credential = Credential::of(&request);
         let caller = self.node.caller(&credential).await.map_err(status)?;
         caller.known().map_err(status)?;
-        self.node.check_space_for(&credential, 0).map_err(status)?;
+        self.node.check_space_for(&credential, 0).await.map_err(status)?;
         let mut message = request.into_inner();
         if message.ttl > chainfire_core::MAX_LEASE_TTL_S {
             return Err(status(OpError::LeaseTtlTooLarge));

@@ -113,6 +113,12 @@ impl Answer<'_> {
             self.header = counted.revision;
             return Ok((self.last(Vec::new(), false, counted.count), true));
         }
+        // A target without an order means ascending, which needs all pairs at once.
+        if self.range.sort_target != SortTarget::Key {
+            let all = self.node.read(&self.range).await?;
+            self.header = all.revision;
+            return Ok((self.last(all.kvs, all.more, all.count), true));
+        }
         let (kvs, more) = self.page().await?;
         let pairs = u64::try_from(kvs.len()).unwrap_or(u64::MAX);
         self.left = self.left.saturating_sub(pairs);

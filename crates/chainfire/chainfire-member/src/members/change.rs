@@ -10,7 +10,10 @@ use tokio::{
 };
 
 use crate::{
-    members::rules::{Seen, View},
+    members::{
+        publish,
+        rules::{Seen, View},
+    },
     state::members::MEMBER_ENTRIES,
 };
 use crate::{
@@ -100,6 +103,9 @@ impl Changer {
     pub(crate) async fn change_here(&self, change: &Change) -> Result<Changed, OpError> {
         let _turn = self.turn.lock().await;
         let end = Instant::now() + PATIENCE;
+        if let Change::Remove(id) = change {
+            self.stop_waiting_for(*id, end).await?;
+        }
         loop {
             // Proves that it leads, and that what it knows is the newest.
             self.node.read_barrier().await?;
@@ -133,6 +139,28 @@ impl Changer {
         }
     }
 
+    /// A new cluster has no feature level until all first members have answered. One that is being removed need not.
+    async fn stop_waiting_for(&self, id: NodeId, end: Instant) -> Result<(), OpError> {
+        let has_level = || self.node.shared.members().level() >= MEMBER_ENTRIES;
+        if has_level()
+            || !self
+                .view()
+                .await?
+                .members
+                .iter()
+                .any(|member| member.id == id && !member.active)
+        {
+            return Ok(());
+        }
+        let members = self.node.membership.borrow().clone();
+        publish::raise(&self.node, &members, Some(id)).await;
+        // The others now publish themselves, and then count as started.
+        while has_level() && self.view().await?.may_remove(id).is_err() && Instant::now() < end {
+            sleep(PAUSE).await;
+        }
+        Ok(())
+    }
+
     /// The members as this leader sees them.
     async fn view(&self) -> Result<View, OpError> {
         let raft = self.node.raft.status(GROUP).await.ok_or(OpError::Stopped)?;
@@ -160,6 +188,7 @@ impl Changer {
             leader: self.node.id,
             members: members.collect(),
             last: raft.last_index,
+            tuning: self.node.tuning,
         })
     }
 

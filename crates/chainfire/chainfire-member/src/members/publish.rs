@@ -59,7 +59,7 @@ async fn round(node: &Node) -> bool {
     };
     if level < LEVEL {
         if node.leads() {
-            raise(node, &members).await;
+            raise(node, &members, None).await;
         }
         return false;
     }
@@ -93,7 +93,7 @@ fn own_record(node: &Node) -> MemberRecord {
 }
 
 /// The leader asks who has not said yet what it understands, and raises the level when all do.
-async fn raise(node: &Node, members: &Membership) {
+pub(super) async fn raise(node: &Node, members: &Membership, leaving: Option<u64>) {
     let mut ids = Vec::new();
     for member in &members.members {
         let published = node
@@ -101,7 +101,11 @@ async fn raise(node: &Node, members: &Membership) {
             .members()
             .get(member.id)
             .map_or(0, |record| record.level);
-        if member.id != node.id && published < LEVEL && hello_level(node, member.id).await < LEVEL {
+        if member.id != node.id
+            && Some(member.id) != leaving
+            && published < LEVEL
+            && hello_level(node, member.id).await < LEVEL
+        {
             tracing::debug!(member = %format!("{:x}", member.id), "not all members understand level {LEVEL} yet");
             return;
         }

@@ -1,15 +1,13 @@
-//! Which change of the members is allowed: etcd's rules (its strict reconfiguration check, always on here), pure.
+//! Which change of the members is allowed: etcd's rules, pure.
 //!
 //! A voter that does not run counts against the majority: a change that leaves fewer running voters than the next
-//! majority needs would stop the cluster, and is refused.
+//! majority needs would stop the cluster, and the strict reconfiguration check refuses it.
 
 use chainfire_core::OpError;
 use raft_host::NodeId;
 
-use crate::members::urls;
+use crate::{members::urls, tuning::Tuning};
 
-/// Learners at one time.
-const MAX_LEARNERS: usize = 1;
 /// A learner may vote when it has this share of the leader's log, per cent.
 const READY_PERCENT: u64 = 90;
 
@@ -34,6 +32,7 @@ pub(crate) struct View {
     pub(crate) members: Vec<Seen>,
     /// The last entry of the leader's log.
     pub(crate) last: u64,
+    pub(crate) tuning: Tuning,
 }
 
 fn majority(voters: usize) -> usize {
@@ -61,11 +60,12 @@ impl View {
     pub(crate) fn may_add(&self, address: &str, learner: bool) -> Result<(), OpError> {
         let (voters, started) = (self.voters().count(), self.started());
         let alone = voters == 1 && started == 1;
-        if !learner && !alone && started < majority(voters + 1) {
+        let is_strict = self.tuning.strict_reconfig_check;
+        if is_strict && !learner && !alone && started < majority(voters + 1) {
             return Err(OpError::MemberNotEnoughStarted);
         }
         // The new one counts as not running yet.
-        if voters > 1 && self.active() < majority(voters + 1) {
+        if is_strict && voters > 1 && self.active() < majority(voters + 1) {
             return Err(OpError::Unhealthy);
         }
         if self
@@ -75,7 +75,8 @@ impl View {
         {
             return Err(OpError::PeerUrlExists);
         }
-        if learner && self.members.iter().filter(|member| member.learner).count() >= MAX_LEARNERS {
+        if learner && self.members.iter().filter(|member| member.learner).count() >= self.tuning.max_learners
+        {
             return Err(OpError::TooManyLearners);
         }
         Ok(())
@@ -84,7 +85,7 @@ impl View {
     /// May this member be removed?
     pub(crate) fn may_remove(&self, id: NodeId) -> Result<(), OpError> {
         let member = self.get(id).ok_or(OpError::MemberNotFound)?;
-        if member.learner {
+        if member.learner || (!self.tuning.strict_reconfig_check && self.voters().count() > 1) {
             return Ok(());
         }
         let rest = || self.voters().filter(|voter| voter.id != id);
@@ -121,7 +122,7 @@ impl View {
         if !member.active || !member.started || member.matched < ready {
             return Err(OpError::LearnerNotReady);
         }
-        if self.started() + 1 < majority(self.voters().count() + 1) {
+        if self.tuning.strict_reconfig_check && self.started() + 1 < majority(self.voters().count() + 1) {
             return Err(OpError::MemberNotEnoughStarted);
         }
         Ok(())
@@ -155,6 +156,7 @@ mod tests {
             leader: 1,
             members: picture.chars().enumerate().map(member).collect(),
             last: 100,
+            tuning: Tuning::default(),
         }
     }
 
@@ -179,6 +181,26 @@ mod tests {
             assert_eq!(found, expected, "{picture} {learner}");
         }
         assert_eq!(view("Lvv").may_add("http://m2:1", false), Err(E::PeerUrlExists));
+    }
+
+    #[test]
+    fn the_checks_can_be_relaxed() {
+        let tuning = Tuning {
+            max_learners: 2,
+            strict_reconfig_check: false,
+            ..Tuning::default()
+        };
+        let relaxed = |picture| View {
+            tuning,
+            ..view(picture)
+        };
+        assert_eq!(relaxed("Lvnl").may_add("https://new:1", true), Ok(()));
+        assert_eq!(
+            relaxed("Lll").may_add("https://new:1", true),
+            Err(OpError::TooManyLearners)
+        );
+        assert_eq!(relaxed("Lvd").may_remove(2), Ok(()));
+        assert!(relaxed("L").may_remove(1).is_err());
     }
 
     #[test]

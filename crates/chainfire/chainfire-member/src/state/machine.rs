@@ -27,6 +27,7 @@ use raft_host::{Committed, MachineError, Payload, SnapshotSink, SnapshotSource, 
 use tokio::sync::{Notify, watch};
 
 use crate::{
+    activity::Activity,
     auth::{AuthState, record::CallerRecord},
     state::{
         clock::Clock,
@@ -74,6 +75,7 @@ pub struct SharedState {
     /// The set of leases changed.
     pub(crate) leases_changed: Notify,
     pub auth: Arc<AuthState>,
+    pub activity: Activity,
     pub tables: Tables,
     pub(crate) reclaimer: Reclaimer,
     digests: Mutex<Digests>,
@@ -225,6 +227,7 @@ impl Machine {
         let auth = AuthState::new(loaded.store.auth().clone(), loaded.stamp.index);
         let shared = Arc::new(SharedState {
             auth: Arc::new(auth),
+            activity: Activity::default(),
             ring: RwLock::new(EventRing::new(revision, ring_bytes)),
             revision: watch::Sender::new(revision),
             stored_bytes: AtomicU64::new(loaded.store.storage().stored_bytes()),
@@ -524,6 +527,7 @@ impl StateMachine for Machine {
     }
 
     fn apply(&mut self, entries: &[Committed<'_>]) -> Result<Vec<Bytes>, MachineError> {
+        let _timer = self.shared.activity.apply.start();
         let mut replies = Vec::with_capacity(entries.len());
         let (mut changes, mut leases) = (Vec::new(), Vec::new());
         let mut compacted = false;
@@ -542,6 +546,7 @@ impl StateMachine for Machine {
                     if !applied.auth.is_empty() {
                         auth_changed = Some(entry.index);
                     }
+                    self.shared.activity.count(&applied);
                     compacted |= applied.compacted.is_some();
                     changes.extend(applied.changes);
                     leases.extend(applied.granted.map(LeaseChange::Granted));
@@ -600,6 +605,7 @@ impl StateMachine for Machine {
     }
 
     fn restore(&mut self, index: u64, sink: Box<dyn SnapshotSink>) -> Result<(), MachineError> {
+        let _timer = self.shared.activity.snapshot_restore.start();
         let sink: Box<dyn Any> = sink;
         let sink = sink
             .downcast::<Sink>()

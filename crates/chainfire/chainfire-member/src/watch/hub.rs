@@ -107,6 +107,16 @@ impl Hub {
         self.0.index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn count(&self, index: &Index) {
+        let activity = &self.0.shared.activity;
+        activity
+            .watch_streams
+            .set(index.streams.len().try_into().unwrap_or(i64::MAX));
+        activity
+            .watchers
+            .set(index.matcher.len().try_into().unwrap_or(i64::MAX));
+    }
+
     /// Watchers of all streams.
     pub(crate) fn watchers(&self) -> usize {
         self.index().matcher.len()
@@ -128,6 +138,7 @@ impl Hub {
         index.next_stream += 1;
         let stream = index.next_stream;
         index.streams.insert(stream, (slot.clone(), BTreeSet::new()));
+        self.count(&index);
         drop(index);
         Seat {
             hub: self.clone(),
@@ -221,6 +232,7 @@ impl Seat {
         if let Some((_, ids)) = index.streams.get_mut(&self.stream) {
             ids.insert(id);
         }
+        self.hub.count(&index);
         index.matched
     }
 
@@ -230,6 +242,7 @@ impl Seat {
         if let Some((_, ids)) = index.streams.get_mut(&self.stream) {
             ids.remove(&id);
         }
+        self.hub.count(&index);
     }
 
     /// Gives a stream what was marked for it, and up to where that is all.
@@ -271,5 +284,6 @@ impl Drop for Seat {
                 index.matcher.remove((self.stream, id));
             }
         }
+        self.hub.count(&index);
     }
 }

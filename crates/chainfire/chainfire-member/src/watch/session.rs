@@ -309,6 +309,11 @@ impl Session {
             return Err(Gone);
         };
         let response = Box::new(wire(&self.node, response));
+        self.node
+            .shared
+            .activity
+            .events
+            .inc_by(response.events.len() as u64);
         // Whoever holds a share finds a place: there are as many as the smallest shares.
         self.responses
             .try_send((Ok(response), Some(share)))
@@ -361,6 +366,15 @@ fn progress_period(progress_ms: u64) -> Duration {
     Duration::from_millis(progress_ms + jitter)
 }
 
+/// etcd gives this reason as Go prints a gRPC error. Hearth's clients compare the other reasons exactly.
+fn cancel_reason(node: &Node, reason: &str) -> String {
+    if node.config.is_standalone() && reason == OpError::PermissionDenied.text() {
+        format!("rpc error: code = PermissionDenied desc = {reason}")
+    } else {
+        reason.to_owned()
+    }
+}
+
 fn wire(node: &Node, response: Response) -> WatchResponse {
     let plain = WatchResponse {
         header: node.header_at(response.revision),
@@ -375,7 +389,7 @@ fn wire(node: &Node, response: Response) -> WatchResponse {
         Say::Refused { reason } => WatchResponse {
             created: true,
             canceled: true,
-            cancel_reason: reason.to_owned(),
+            cancel_reason: cancel_reason(node, reason),
             ..plain
         },
         Say::Canceled {
@@ -384,7 +398,7 @@ fn wire(node: &Node, response: Response) -> WatchResponse {
         } => WatchResponse {
             canceled: true,
             compact_revision,
-            cancel_reason: reason.to_owned(),
+            cancel_reason: cancel_reason(node, reason),
             ..plain
         },
         Say::Progress => plain,

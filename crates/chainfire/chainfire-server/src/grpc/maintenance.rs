@@ -161,6 +161,7 @@ impl Maintenance for MaintenanceService {
         let caller = self.node.caller(&credential).await.map_err(status)?;
         caller.administer().map_err(status)?;
         let wanted = request.into_inner().revision;
+        let _timer = self.node.shared.activity.hash_by_revision.start();
         let hashed = self.node.scan(move |tables| hash_kv(tables, wanted)).await?;
         let hashed = hashed.map_err(|none| match none {
             NoHash::Future => status(OpError::FutureRevision),
@@ -200,6 +201,7 @@ impl Maintenance for MaintenanceService {
         let credential = Credential::of(&request);
         let caller = self.node.caller(&credential).await.map_err(status)?;
         caller.administer().map_err(status)?;
+        let _timer = self.node.shared.activity.hash.start();
         let hashed = self.node.scan(hash_all).await?;
         Ok(Response::new(pb::HashResponse {
             header: self.node.header_at(hashed.revision),

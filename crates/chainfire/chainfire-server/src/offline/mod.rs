@@ -28,7 +28,7 @@ pub(crate) use backup::check_with;
 pub use backup::{BackupError, BackupInfo, Checksum, check_backup};
 pub use error::OfflineError;
 pub use etcd::export;
-pub(crate) use etcd::{Export, RestoredCluster, restored_cluster};
+pub(crate) use etcd::{Export, RestoredCluster, restored_cluster, stopped_cluster};
 pub use folder::FolderError;
 pub(crate) use folder::set_aside;
 pub(crate) use format::{Picture, WriteEnd};

@@ -58,11 +58,12 @@ pub(super) fn member_config(settings: &Settings, format: Format) -> Result<Confi
     check_owner(settings, format)?;
     let mut config = settings.config.clone();
     let has_data = has_data(&config)?;
-    let is_restored = etcd_data::inspect(settings, has_data)? == EtcdData::Restored;
+    let etcd = etcd_data::inspect(settings, has_data)?;
+    let is_restored = etcd == EtcdData::Restored;
     if !is_restored && let Some(path) = StoreKind::Chainfire.missing_part(&config.service.data_dir) {
         return Err(StandaloneError::Missing(path));
     }
-    if has_data || is_restored {
+    if has_data || is_restored || etcd == EtcdData::Used {
         config.chainfire.initial_cluster_state = InitialState::New;
     } else if config.chainfire.initial_cluster_state == InitialState::New && has_set_data_aside(settings) {
         return Err(StandaloneError::Missing(config.service.data_dir));
@@ -76,7 +77,7 @@ pub(super) fn member_config(settings: &Settings, format: Format) -> Result<Confi
     Ok(config)
 }
 
-/// Carries out what the user has prepared for this start: a restore, a rejoin, `--force-new-cluster` or a new cluster.
+/// Carries out what the user has prepared for this start: a migration, a restore, a rejoin, `--force-new-cluster` or a new cluster.
 pub(super) async fn prepare(
     settings: &Settings,
     config: &mut Config,
@@ -86,6 +87,7 @@ pub(super) async fn prepare(
     chainfire_member::reserve::release_for_start(directory);
     match etcd_data::inspect(settings, has_data(config)?)? {
         EtcdData::Restored => etcd_data::import(settings, config)?,
+        EtcdData::Used => etcd_data::migrate(settings, config)?,
         EtcdData::Superseded => {
             let path = settings.data_dir.join(MEMBER);
             tracing::warn!(path = %path.display(), "etcd's old data is not used or updated; remove it once you will not roll back");

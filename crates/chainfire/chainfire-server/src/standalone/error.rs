@@ -28,10 +28,11 @@ pub enum StandaloneError {
     },
     /// Starting empty beside etcd's data would look like its loss.
     #[error(
-        "`{0}` holds etcd's data, which Chainfire does not open in place: run `etcdctl snapshot save FILE` against etcd, \
-         stop it, and run `hearthd etcd restore FILE` with this member's flags; to start empty, use another --data-dir"
+        "`{0}` holds etcd's data, which cannot be imported: {1}. Stop etcd's clients, stop a running etcd with SIGTERM, and \
+         start again; or take a snapshot with `etcdctl snapshot save FILE` and run `hearthd etcd restore FILE` with this \
+         member's flags. To start empty, use another --data-dir"
     )]
-    EtcdData(PathBuf),
+    EtcdData(PathBuf, String),
     /// Either directory may hold the data that the user wants.
     #[error(
         "`{0}/member` holds etcd's data from after the migration, and `{0}/chainfire` holds Chainfire's; move the one that \

@@ -1,6 +1,7 @@
 //! etcd's own directory, `DATA-DIR/member`, at the start of a standalone member.
 //!
 //! ```text
+//!   of a stopped etcd, at the first start ──> imported, and left as it is
 //!   left from before the migration ──> ignored
 //!   written by a restore ──> renamed to `member.restored` ──> imported ──> renamed to `member.restored.before-import`
 //!   anything else ──> the member refuses to start
@@ -10,7 +11,7 @@
 use std::{
     fs::{self, File},
     io::{self, Read},
-    path::Path,
+    path::{Path, PathBuf},
     time::SystemTime,
 };
 
@@ -29,6 +30,8 @@ const PENDING: &str = "member.restored";
 const DATABASE: &str = "snap/db";
 /// In Chainfire's directory: the fingerprint of etcd's database at the last start. Earlier releases wrote none.
 const LAST_SEEN: &str = "etcd-member";
+/// The same beside Chainfire's directory. If that is lost, etcd's outdated data is not imported in its place.
+const MIGRATED: &str = "member.migrated";
 /// Covers bbolt's two meta pages, which every transaction changes.
 const FINGERPRINT_BYTES: u64 = 128 << 10;
 
@@ -40,6 +43,13 @@ pub(super) enum EtcdData {
     Superseded,
     /// It is to be imported.
     Restored,
+    /// etcd has run on it, and Chainfire never has. It is to be imported if it is complete.
+    Used,
+}
+
+fn wal_dir(settings: &Settings, directory: &Path) -> PathBuf {
+    let own = directory.join("wal");
+    settings.wal_dir.clone().filter(|_| !own.exists()).unwrap_or(own)
 }
 
 fn restored_cluster(
@@ -49,13 +59,8 @@ fn restored_cluster(
     if !directory.join(DATABASE).exists() {
         return Ok(None);
     }
-    let own = directory.join("wal");
-    let wal = settings
-        .wal_dir
-        .as_ref()
-        .filter(|_| !own.exists())
-        .unwrap_or(&own);
-    offline::restored_cluster(wal).map_err(failed(format!("read the WAL in `{}`", wal.display())))
+    let wal = wal_dir(settings, directory);
+    offline::restored_cluster(&wal).map_err(failed(format!("read the WAL in `{}`", wal.display())))
 }
 
 /// Empty if there is no database.
@@ -81,12 +86,14 @@ pub(super) fn inspect(settings: &Settings, has_data: bool) -> Result<EtcdData, S
     );
     // File times change in a copy, so they never decide for an import.
     let predates_migration = modified(&member.join(DATABASE)) <= modified(&own.join(incarnation::FILE));
+    let was_migrated = fs::read_to_string(settings.data_dir.join(MIGRATED)).is_ok_and(|seen| seen == found);
     match fs::read_to_string(own.join(LAST_SEEN)).ok() {
         _ if found.is_empty() && settings.data_dir.join(PENDING).exists() => Ok(EtcdData::Restored),
         _ if found.is_empty() && (has_data || !member.exists()) => Ok(EtcdData::Absent),
         // A start never leaves a restored directory in place, so this one is new.
         seen if is_restored && (seen.is_some() || !has_data) => Ok(EtcdData::Restored),
-        _ if !has_data => Err(StandaloneError::EtcdData(settings.data_dir.clone())),
+        _ if !has_data && was_migrated => Err(StandaloneError::Missing(own.clone())),
+        _ if !has_data => Ok(EtcdData::Used),
         Some(seen) if seen == found => Ok(EtcdData::Superseded),
         None if !is_restored || predates_migration => Ok(EtcdData::Superseded),
         _ => Err(StandaloneError::NewerEtcdData(settings.data_dir.clone())),
@@ -103,14 +110,33 @@ pub(super) fn remember(settings: &Settings) -> Result<(), StandaloneError> {
             "moved aside a restore from before the migration; to import it, rename it to `member` and restart"
         );
     }
-    let (found, path) = (
-        fingerprint(&member)?,
-        settings.config.service.data_dir.join(LAST_SEEN),
-    );
-    if fs::read_to_string(&path).is_ok_and(|seen| seen == found) {
-        return Ok(());
+    let found = fingerprint(&member)?;
+    let migrated = (!found.is_empty()).then(|| settings.data_dir.join(MIGRATED));
+    for path in migrated
+        .into_iter()
+        .chain([settings.config.service.data_dir.join(LAST_SEEN)])
+    {
+        if !fs::read_to_string(&path).is_ok_and(|seen| seen == found) {
+            write_atomic(&path, found.as_bytes(), 0o600)
+                .map_err(failed(format!("write `{}`", path.display())))?;
+        }
     }
-    write_atomic(&path, found.as_bytes(), 0o600).map_err(failed(format!("write `{}`", path.display())))
+    Ok(())
+}
+
+/// Imports the directory of a stopped etcd without changing it.
+pub(super) fn migrate(settings: &Settings, config: &Config) -> Result<(), StandaloneError> {
+    let member = settings.data_dir.join(MEMBER);
+    let database = member.join(DATABASE);
+    let (cluster, _lock) = offline::stopped_cluster(&database, &wal_dir(settings, &member))
+        .map_err(|error| StandaloneError::EtcdData(member.clone(), error.to_string()))?;
+    offline::replace_with_etcd_database(&database, &with_members(config, &cluster)?, cluster.id)?;
+    tracing::warn!(
+        path = %member.display(),
+        members = cluster.members.len(),
+        "imported etcd's data, which is no longer updated; only members that stopped with the same data form a cluster"
+    );
+    Ok(())
 }
 
 /// Replaces Chainfire's data with the restored directory. Both are kept.
@@ -126,8 +152,8 @@ pub(super) fn import(settings: &Settings, config: &Config) -> Result<(), Standal
         }
         rename_durably(&member, &pending).map_err(failed(format!("rename `{}`", member.display())))?;
     }
-    let cluster =
-        restored_cluster(settings, &pending)?.ok_or_else(|| StandaloneError::EtcdData(pending.clone()))?;
+    let cluster = restored_cluster(settings, &pending)?
+        .ok_or_else(|| StandaloneError::EtcdData(pending.clone(), "it is not a fresh restore".to_owned()))?;
     let config = with_members(config, &cluster)?;
     let previous = offline::replace_with_etcd_database(&pending.join(DATABASE), &config, cluster.id)?;
     let source = retire()?;

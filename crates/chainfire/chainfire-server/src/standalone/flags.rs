@@ -18,7 +18,8 @@ use Support::{NoEffect, Refused, Restore, Supported};
 const FLAGS: &[(Support, &str)] = &[
     (
         Supported,
-        "config-file name data-dir log-level debug? \
+        "config-file name data-dir log-level debug? logger log-format log-output log-outputs \
+         warning-apply-duration warning-unary-request-duration strict-reconfig-check? max-learners \
          listen-client-urls listen-client-http-urls listen-peer-urls listen-metrics-urls advertise-client-urls \
          initial-advertise-peer-urls initial-cluster initial-cluster-state initial-cluster-token force-new-cluster? \
          heartbeat-interval election-timeout snapshot-catchup-entries quota-backend-bytes max-txn-ops max-request-bytes \
@@ -46,8 +47,8 @@ const FLAGS: &[(Support, &str)] = &[
          enable-lease-checkpoint? enable-lease-checkpoint-persist?",
     ),
     (
-        NoEffect("the rules for elections and membership changes are fixed, with pre-vote and strict checks"),
-        "pre-vote? strict-reconfig-check? initial-election-tick-advance? max-learners downgrade-check-time",
+        NoEffect("the rules for elections are fixed, with pre-vote"),
+        "pre-vote? initial-election-tick-advance? downgrade-check-time",
     ),
     (
         NoEffect("socket options, keepalives and peer timeouts are not configurable"),
@@ -55,9 +56,8 @@ const FLAGS: &[(Support, &str)] = &[
          socket-reuse-address? socket-reuse-port?",
     ),
     (
-        NoEffect("logs go to standard error as text"),
-        "logger log-format log-output log-outputs log-package-levels enable-log-rotation? log-rotation-config-json \
-         warning-apply-duration warning-unary-request-duration",
+        NoEffect("there is one log level, and files are not rotated; use logrotate's copytruncate"),
+        "log-package-levels enable-log-rotation? log-rotation-config-json",
     ),
     (NoEffect("the gRPC histograms are always exported"), "metrics"),
     (

@@ -10,6 +10,7 @@ mod data_dir;
 mod error;
 mod etcd_data;
 mod flags;
+mod logging;
 mod options;
 mod serve;
 mod settings;

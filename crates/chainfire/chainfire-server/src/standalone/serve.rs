@@ -35,7 +35,7 @@ const MAX_SCRAPERS: usize = 64;
 
 pub(super) fn run(settings: Settings, format: Format) -> Result<(), StandaloneError> {
     let config = data_dir::member_config(&settings, format)?;
-    hearth_service::telemetry::init(&config.service);
+    settings.logging.init(&config.service.log_level)?;
     tracing::info!(
         member = config.chainfire.member,
         version = hearth_service::version(),
@@ -72,6 +72,7 @@ async fn start(settings: &Settings, mut config: Config, tasks: &Tasks) -> Result
     data_dir::prepare(settings, &mut config, &dialer).await?;
     let member = start::member(
         config,
+        settings.tuning,
         dialer,
         settings.gateway.clone(),
         tasks,

@@ -7,6 +7,7 @@ use chainfire_member::{
     gateway::Policy,
     listen::Port,
     members,
+    tuning::Tuning,
 };
 use hearth_service::{
     config::{ServiceConfig, TlsConfig},
@@ -15,6 +16,7 @@ use hearth_service::{
 
 use super::{
     StandaloneError,
+    logging::Logging,
     options::Options,
     tls::Tls,
     urls::{self, Url},
@@ -41,6 +43,8 @@ pub(super) struct Settings {
     pub(super) tls: Tls<TlsSettings>,
     /// Whether a client certificate's common name is a user name.
     pub(super) common_name_users: bool,
+    pub(super) logging: Logging,
+    pub(super) tuning: Tuning,
     pub(super) gateway: Policy,
     pub(super) warnings: Vec<String>,
 }
@@ -115,6 +119,8 @@ impl Settings {
             metrics_ports,
             tls,
             common_name_users: options.is_on("client-cert-auth")?,
+            logging: Logging::new(options)?,
+            tuning: tuning(options)?,
             gateway: gateway(options)?,
             warnings,
         })
@@ -134,6 +140,23 @@ fn log_level(options: &Options) -> Result<&str, StandaloneError> {
 
 /// Without the libraries, which log every HTTP/2 frame at this level.
 const DEBUG: &str = "info,chainfire=debug,hearth_service=debug,raft_host=debug";
+
+fn tuning(options: &Options) -> Result<Tuning, StandaloneError> {
+    let default = Tuning::default();
+    let threshold = |flag| {
+        options
+            .duration(flag)
+            .map(|given| given.filter(|given| !given.is_zero()))
+    };
+    Ok(Tuning {
+        slow_apply: threshold("warning-apply-duration")?.unwrap_or(default.slow_apply),
+        slow_request: threshold("warning-unary-request-duration")?.unwrap_or(default.slow_request),
+        max_learners: options.number("max-learners")?.unwrap_or(default.max_learners),
+        strict_reconfig_check: options
+            .boolean("strict-reconfig-check")?
+            .unwrap_or(default.strict_reconfig_check),
+    })
+}
 
 fn gateway(options: &Options) -> Result<Policy, StandaloneError> {
     let or_any = |list: Vec<String>| {

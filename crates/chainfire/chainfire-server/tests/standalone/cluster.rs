@@ -70,7 +70,7 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
         a.peer
     );
     assert!(site.try_run(&intruder).is_err());
-    first.logs("the common name \"server\" is not allowed");
+    first.logs(r#"the common name \"server\" is not allowed"#);
 
     let metrics = || site.run(&format!("curl -sSf {probes}/metrics"));
     until("round trips and syncs are measured", || {

@@ -2,6 +2,8 @@
 
 mod certificates;
 mod cluster;
+mod migration;
+mod observability;
 mod procedures;
 mod protocol;
 mod snapshots;
@@ -77,6 +79,16 @@ impl Member {
             self.client
         )
     }
+}
+
+/// The value of `--initial-cluster`.
+fn initial_cluster(members: &[Member]) -> String {
+    Vec::from_iter(
+        members
+            .iter()
+            .map(|member| format!("{}={}", member.name, member.peer)),
+    )
+    .join(",")
 }
 
 impl Site {
@@ -176,6 +188,12 @@ impl Server {
             assert!(found || !ended, "it ended without `{expected}`:\n{}", self.log());
             found
         });
+    }
+
+    fn terminate(mut self) {
+        let pid = nix::unistd::Pid::from_raw(self.child.id().cast_signed());
+        nix::sys::signal::kill(pid, nix::sys::signal::SIGTERM).unwrap();
+        self.child.wait().unwrap();
     }
 
     fn ready(&mut self) {

@@ -1,6 +1,6 @@
 //! An etcd operator's procedures on members and their data directories.
 
-use super::{Member, OURS, Site, until};
+use super::{Member, OURS, Site, initial_cluster, until};
 
 const ENABLE_AUTH: &str =
     "$C user add root:pw; $C user grant-role root root; $C user add guest:pw; $C auth enable";
@@ -113,10 +113,7 @@ fn restored_members_form_a_cluster_and_a_removed_one_is_added_again() {
     let source = site.start(&format!("{OURS} {} --data-dir source", a.flags()));
     site.run(&format!("{etcdctl} put k good; {etcdctl} snapshot save s.db"));
     drop(source);
-    let all = members
-        .each_ref()
-        .map(|member| format!("{}={}", member.name, member.peer))
-        .join(",");
+    let all = initial_cluster(&members);
     let mut servers = Vec::new();
     for member @ Member { name, peer, .. } in &members {
         site.run(&format!(
@@ -142,4 +139,42 @@ fn restored_members_form_a_cluster_and_a_removed_one_is_added_again() {
     ));
     assert_eq!(value(&site, c), "good");
     assert!(site.path("c.etcd/chainfire.before-rejoin/state").exists());
+}
+
+#[test]
+fn a_first_member_that_never_started_is_removed() {
+    let Some(site) = Site::new() else { return };
+    let members = ["a", "b", "c"].map(|name| Member::new(name, "http"));
+    let ([a, b, c], all) = (&members, initial_cluster(&members));
+    let mut servers =
+        [a, b].map(|member| site.spawn(&format!("{OURS} {} --initial-cluster {all}", member.flags())));
+    servers.iter_mut().for_each(super::Server::ready);
+    let left = site.run(&format!(
+        "C='{}'; $C member remove $($C member list | grep {} | cut -d , -f 1) >&2; $C member list | wc -l",
+        a.etcdctl(),
+        c.peer
+    ));
+    assert_eq!(left, "2");
+}
+
+#[test]
+fn a_full_member_raises_the_alarm_at_once_and_defragmentation_shrinks_it() {
+    let Some(site) = Site::new() else { return };
+    let a = Member::new("a", "http");
+    let server = site.start(&format!("{OURS} {} --quota-backend-bytes 6000000", a.flags()));
+    let run = |script: &str| site.run(&format!("C='{}'; {script}", a.etcdctl()));
+    let size = || {
+        run("$C endpoint status -w json | jq '.[0].Status.dbSize'")
+            .parse::<u64>()
+            .unwrap()
+    };
+    let alarms =
+        run("$C put k kept; while head -c 1000000 /dev/urandom | $C put large; do :; done; $C alarm list");
+    assert!(alarms.contains("NOSPACE") && size() > 6_000_000, "{alarms}");
+    run("$C compact $($C del large -w json | jq .header.revision); $C defrag");
+    assert!(size() < 100_000, "{}", size());
+    assert_eq!(run("find a.etcd/chainfire/state/keyspaces -size +500k"), "");
+    drop(server);
+    let _server = site.start(&format!("{OURS} {}", a.flags()));
+    assert_eq!(value(&site, &a), "kept");
 }

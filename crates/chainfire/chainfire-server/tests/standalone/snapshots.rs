@@ -37,9 +37,10 @@ fn data_moves_from_etcd_and_back() {
         assert!(original.contains(expected), "etcd did not show `{expected}`");
     }
     with_client("$C --user root:secret snapshot save etcd.db");
+    let beside = Member::new("one", "http").flags();
+    site.refuses(&format!("timeout 60 {OURS} {beside}"), "etcd is still running");
     drop(etcd);
 
-    site.refuses(&format!("{OURS} {flags}"), "holds etcd's data");
     let restore = format!("{OURS} restore etcd.db {flags}");
     assert!(
         site.run(&restore)

@@ -13,10 +13,12 @@ mod export;
 mod import;
 mod schema;
 mod snapshot;
+mod stopped;
 mod wal;
 
 pub(crate) use export::Export;
 pub use export::export;
 pub(super) use import::import;
 pub(super) use snapshot::{check, content_digest, is_snapshot};
+pub(crate) use stopped::stopped_cluster;
 pub(crate) use wal::{RestoredCluster, restored_cluster};

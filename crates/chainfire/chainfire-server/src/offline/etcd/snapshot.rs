@@ -20,6 +20,7 @@ use sha2::{Digest, Sha256};
 use super::{
     bolt_reader::{self, ReadError, Reader},
     schema,
+    wal::RestoredMember,
 };
 use crate::offline::{
     backup::{BackupError, BackupInfo, Checksum},
@@ -191,6 +192,17 @@ impl Snapshot {
         Ok(Auth::restore(enabled, revision, users, roles))
     }
 
+    pub(super) fn applied_index(&self) -> u64 {
+        number(&self.meta, schema::RAFT_INDEX)
+    }
+
+    pub(super) fn members(&self) -> Result<Vec<RestoredMember>, ReadError> {
+        let members = self.bucket(schema::MEMBERS)?.into_values();
+        members
+            .map(|member| serde_json::from_slice(&member).map_err(|_| malformed("a member")))
+            .collect()
+    }
+
     fn peer_urls(&self) -> Result<Vec<String>, ReadError> {
         let url = |member: Bytes| {
             let member: serde_json::Value = serde_json::from_slice(&member).ok()?;
@@ -225,7 +237,7 @@ fn describe(path: &Path, checksum: Checksum) -> Result<BackupInfo, ReadError> {
         member: String::new(),
         revision,
         compacted: snapshot.compacted()?,
-        raft_index: number(&snapshot.meta, schema::RAFT_INDEX),
+        raft_index: snapshot.applied_index(),
         raft_term: number(&snapshot.meta, schema::RAFT_TERM),
         members: snapshot.peer_urls()?,
         release: version.map_or_else(|| "etcd".to_owned(), |version| format!("etcd {version}")),

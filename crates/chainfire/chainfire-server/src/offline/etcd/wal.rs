@@ -1,18 +1,20 @@
-//! Recognizes the WAL that `etcdutl snapshot restore` writes: one file that adds the members and ends with a snapshot. Once
-//! etcd has run on it, it holds other entries, which `snap/db` may lack.
+//! Reads etcd's WAL. That of `etcdutl snapshot restore` is one file that adds the members and ends with a snapshot. Once etcd
+//! has run on it, it holds other entries, which `snap/db` may lack.
 
 use std::{
     fs::{self, File},
-    io::{self, Read},
-    path::Path,
+    io::{self, BufRead, BufReader, Read},
+    path::{Path, PathBuf},
 };
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use prost::Message;
 use serde::Deserialize;
 
 /// A restore writes a few KiB; the rest of the file is preallocated.
 const MAX_BYTES: u64 = 1 << 20;
+/// Twice the largest request that Chainfire accepts.
+const MAX_RECORD_BYTES: u64 = 256 << 20;
 /// Types of `walpb.Record`.
 const METADATA: i64 = 1;
 const ENTRY: i64 = 2;
@@ -40,6 +42,8 @@ struct Metadata {
 struct Entry {
     #[prost(int32, tag = "1")]
     kind: i32,
+    #[prost(uint64, tag = "3")]
+    index: u64,
     #[prost(bytes = "bytes", tag = "4")]
     data: Bytes,
 }
@@ -50,16 +54,25 @@ struct ConfChange {
     context: Bytes,
 }
 
-/// A member of the restore's `--initial-cluster`.
+#[derive(Message)]
+struct SnapshotMark {
+    #[prost(uint64, tag = "1")]
+    index: u64,
+}
+
+/// A member of etcd's cluster.
 #[derive(Debug, Deserialize)]
 pub(crate) struct RestoredMember {
     pub(crate) id: u64,
+    #[serde(default)]
     pub(crate) name: String,
+    #[serde(default, rename = "isLearner")]
+    pub(crate) is_learner: bool,
     #[serde(rename = "peerURLs")]
     pub(crate) peer_urls: Vec<String>,
 }
 
-/// The cluster that a directory was restored for.
+/// The cluster that a directory belongs to.
 #[derive(Debug, Default)]
 pub(crate) struct RestoredCluster {
     pub(crate) id: u64,
@@ -68,30 +81,49 @@ pub(crate) struct RestoredCluster {
     pub(crate) members: Vec<RestoredMember>,
 }
 
-/// Reads etcd's WAL directory. `None`: it is not that of a fresh restore.
-pub(crate) fn restored_cluster(wal_dir: &Path) -> io::Result<Option<RestoredCluster>> {
+/// The WAL's files, oldest first.
+fn files(wal_dir: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(wal_dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
     };
     let mut files = entries
         .map(|entry| Ok(entry?.path()))
         .collect::<io::Result<Vec<_>>>()?;
     files.retain(|path| path.extension().is_some_and(|extension| extension == "wal"));
+    files.sort();
+    Ok(files)
+}
+
+/// A frame starts with the record's length; the highest byte holds the length of its padding. Zeros follow the last frame.
+fn next_record(wal: &mut impl BufRead) -> io::Result<Option<Record>> {
+    let mut header = [0; 8];
+    if !wal.fill_buf()?.is_empty() {
+        wal.read_exact(&mut header)?;
+    }
+    let length = match u64::from_le_bytes(header) & (u64::MAX >> 8) {
+        0 => return Ok(None),
+        length @ ..MAX_RECORD_BYTES => usize::try_from(length).map_err(io::Error::other)?,
+        _ => return Err(io::Error::other("a record's length is corrupt")),
+    };
+    let mut frame = vec![0; length + usize::from(header[7] & 7)];
+    wal.read_exact(&mut frame)?;
+    frame.truncate(length);
+    Ok(Some(Record::decode(Bytes::from(frame))?))
+}
+
+/// Reads etcd's WAL directory. `None`: it is not that of a fresh restore.
+pub(crate) fn restored_cluster(wal_dir: &Path) -> io::Result<Option<RestoredCluster>> {
+    let files = files(wal_dir)?;
     let [file] = files.as_slice() else { return Ok(None) };
     let mut bytes = Vec::new();
     File::open(file)?.take(MAX_BYTES).read_to_end(&mut bytes)?;
-    Ok(parse(bytes.into()))
+    Ok(parse(&bytes))
 }
 
-fn parse(mut wal: Bytes) -> Option<RestoredCluster> {
+fn parse(mut wal: &[u8]) -> Option<RestoredCluster> {
     let (mut cluster, mut last_kind) = (RestoredCluster::default(), 0);
-    // A frame starts with the record's length; the highest byte holds the length of its padding.
-    while let Ok(header @ 1..) = wal.try_get_u64_le() {
-        let length = usize::try_from(header & (u64::MAX >> 8)).ok()?;
-        let padded = length + usize::try_from((header >> 56) & 7).ok()?;
-        let record = Record::decode(wal.get(..padded)?.get(..length)?).ok()?;
-        wal.advance(padded);
+    while let Some(record) = next_record(&mut wal).ok()? {
         last_kind = record.kind;
         match record.kind {
             METADATA => {
@@ -112,4 +144,74 @@ fn parse(mut wal: Bytes) -> Option<RestoredCluster> {
     }
     let lists_itself = cluster.members.iter().any(|member| member.id == cluster.own_id);
     (last_kind == SNAPSHOT && lists_itself).then_some(cluster)
+}
+
+/// Fails unless a database that has applied the entry `applied` holds every change in the WAL. Returns the cluster, without its
+/// members. Uncommitted entries count, since the commit index in the WAL may be old.
+pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<RestoredCluster> {
+    // A file is named SEQUENCE-INDEX.wal, after its first entry.
+    let first_index =
+        |path: &Path| u64::from_str_radix(path.file_stem()?.to_str()?.split_once('-')?.1, 16).ok();
+    let files = files(wal_dir)?;
+    let start = files
+        .iter()
+        .rposition(|path| first_index(path).is_some_and(|first| first <= applied));
+    let (mut cluster, mut last, mut unapplied) = (RestoredCluster::default(), 0, None);
+    for path in files.iter().skip(start.unwrap_or(0)) {
+        let mut wal = BufReader::new(File::open(path)?);
+        while let Some(record) = next_record(&mut wal)? {
+            match record.kind {
+                METADATA => {
+                    let metadata = Metadata::decode(record.data)?;
+                    (cluster.id, cluster.own_id) = (metadata.cluster, metadata.member);
+                }
+                ENTRY => {
+                    let entry = Entry::decode(record.data)?;
+                    // An entry replaces those from its index on.
+                    unapplied.take_if(|index| *index >= entry.index);
+                    if entry.index > applied && (entry.index - 1 > last.max(applied) || changes_data(&entry))
+                    {
+                        unapplied.get_or_insert(entry.index);
+                    }
+                    last = entry.index;
+                }
+                SNAPSHOT => {
+                    let index = SnapshotMark::decode(record.data)?.index;
+                    if index > applied.max(last) {
+                        unapplied.get_or_insert(index);
+                    }
+                    last = last.max(index);
+                }
+                _ => {}
+            }
+        }
+    }
+    match unapplied {
+        Some(index) => Err(io::Error::other(format!(
+            "its database may lack entry {index} of its WAL"
+        ))),
+        None if last < applied.max(1) => Err(io::Error::other(format!(
+            "its WAL in `{}` is missing or incomplete",
+            wal_dir.display()
+        ))),
+        None => Ok(cluster),
+    }
+}
+
+/// Whether an entry may change keys, leases, users or members. Unknown ones may.
+fn changes_data(entry: &Entry) -> bool {
+    use prost::encoding::{DecodeContext, decode_key, skip_field};
+    let mut data = entry.data.clone();
+    while entry.kind == 0 && !data.is_empty() {
+        // The fields of `InternalRaftRequest`.
+        match decode_key(&mut data) {
+            // The ID and the header.
+            Ok((tag @ (1 | 100), wire))
+                if skip_field(wire, tag, &mut data, DecodeContext::default()).is_ok() => {}
+            // v2 requests, reads, alarms, lease checkpoints, sign-ins, versions and members' attributes.
+            Ok((2 | 3 | 10 | 11 | 1012 | 1013 | 1102 | 1106 | 1107 | 1202 | 1300..=1302, _)) => return false,
+            _ => return true,
+        }
+    }
+    entry.kind != 0
 }

@@ -1,0 +1,71 @@
+//! Warns about slow key-value requests, with the messages that alerts on etcd's log look for.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use bytes::Bytes;
+use hearth_service::clock::now_s;
+
+use crate::node::Node;
+
+const SHOWN_KEY_BYTES: usize = 256;
+
+/// When each message was last logged. A slow disk delays every request, so each is logged once a second at most.
+#[derive(Default)]
+pub(crate) struct Warnings {
+    apply_s: AtomicU64,
+    request_s: AtomicU64,
+}
+
+/// Times a request until it is dropped, so one that its client gives up counts too.
+pub(super) struct Timed<'a> {
+    node: &'a Node,
+    request: &'static str,
+    key: Bytes,
+    started: Instant,
+}
+
+impl<'a> Timed<'a> {
+    pub(super) fn start(node: &'a Node, request: &'static str, key: &Bytes) -> Self {
+        Timed {
+            node,
+            request,
+            key: key.clone(),
+            started: Instant::now(),
+        }
+    }
+}
+
+impl Drop for Timed<'_> {
+    fn drop(&mut self) {
+        let (node, took) = (self.node, self.started.elapsed());
+        if took > node.tuning.slow_apply {
+            node.shared.activity.slow_applies.inc();
+        }
+        for (expected, last_s, message) in [
+            (
+                node.tuning.slow_apply,
+                &node.warnings.apply_s,
+                "apply request took too long",
+            ),
+            (
+                node.tuning.slow_request,
+                &node.warnings.request_s,
+                "request stats",
+            ),
+        ] {
+            // The keys of Hearth's services name tenants' resources, and its health checks report slow disks.
+            if took > expected
+                && node.config.is_standalone()
+                && last_s.swap(now_s(), Ordering::Relaxed) != now_s()
+            {
+                let key = self
+                    .key
+                    .get(..SHOWN_KEY_BYTES)
+                    .unwrap_or(&self.key)
+                    .escape_ascii();
+                tracing::warn!(?took, "expected-duration" = ?expected, request = self.request, %key, "{message}");
+            }
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! Checks that the database in a stopped etcd's data directory is complete, so that it can be imported like a snapshot.
+//!
+//! Each member imports its own. Only members with the same content form a cluster, and every acknowledged write is in the WAL of
+//! a majority, so no quorum can lack one.
+
+use std::{
+    fs::{File, TryLockError},
+    io,
+    path::Path,
+};
+
+use super::{
+    snapshot::{Snapshot, explain},
+    wal::{self, RestoredCluster},
+};
+
+/// The cluster of a stopped member, and a lock that keeps etcd from starting on its database.
+pub(crate) fn stopped_cluster(database: &Path, wal_dir: &Path) -> io::Result<(RestoredCluster, File)> {
+    let lock = File::open(database)?;
+    lock.try_lock_shared().map_err(|error| match error {
+        TryLockError::WouldBlock => io::Error::other("etcd is still running"),
+        TryLockError::Error(error) => error,
+    })?;
+    let unreadable = |error| io::Error::other(explain(database, error));
+    let snapshot = Snapshot::open(database).map_err(unreadable)?;
+    let mut cluster = wal::check_applied(wal_dir, snapshot.applied_index())?;
+    cluster.members = snapshot.members().map_err(unreadable)?;
+    if !cluster.members.iter().any(|member| member.id == cluster.own_id) {
+        return Err(io::Error::other("this member was removed from its cluster"));
+    }
+    if cluster
+        .members
+        .iter()
+        .any(|member| member.is_learner || member.name.is_empty())
+    {
+        return Err(io::Error::other(
+            "its cluster has a learner, or a member that never started",
+        ));
+    }
+    Ok((cluster, lock))
+}

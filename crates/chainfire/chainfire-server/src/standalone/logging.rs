@@ -1,0 +1,136 @@
+//! Logs as etcd does: JSON lines with zap's keys, or text, to the outputs of `--log-outputs`.
+
+use std::{fmt, fs::File, io, os::unix::fs::OpenOptionsExt, time::SystemTime};
+
+use serde_json::Value;
+use tracing::{
+    Event, Subscriber,
+    field::{Field, Visit},
+};
+use tracing_subscriber::{
+    EnvFilter,
+    fmt::{
+        FmtContext, FormatEvent, FormatFields,
+        format::Writer,
+        writer::{BoxMakeWriter, MakeWriterExt},
+    },
+    registry::LookupSpan,
+};
+
+use super::{StandaloneError, error::failed, options::Options};
+
+#[derive(Debug)]
+pub(super) struct Logging {
+    is_json: bool,
+    outputs: Vec<String>,
+}
+
+impl Logging {
+    pub(super) fn new(options: &Options) -> Result<Logging, StandaloneError> {
+        let is_json = match options.text("log-format") {
+            None => options.text("logger") != Some("capnslog"),
+            Some("json") => true,
+            Some("console") => false,
+            Some(_) => return Err(options.invalid("log-format", "expected json or console")),
+        };
+        if !matches!(options.text("logger"), None | Some("zap" | "capnslog")) {
+            return Err(options.invalid("logger", "expected zap or capnslog"));
+        }
+        let mut outputs = [options.list("log-outputs"), options.list("log-output")].concat();
+        for output in &mut outputs {
+            // systemd connects standard error to the journal.
+            if matches!(output.as_str(), "default" | "systemd/journal") {
+                "stderr".clone_into(output);
+            }
+        }
+        outputs.sort();
+        outputs.dedup();
+        Ok(Logging { is_json, outputs })
+    }
+
+    /// Opens the outputs. A second call in one process changes nothing.
+    pub(super) fn init(&self, filter: &str) -> Result<(), StandaloneError> {
+        let writers: Vec<_> = self
+            .outputs
+            .iter()
+            .map(|output| open(output))
+            .collect::<Result<_, _>>()?;
+        let all = writers
+            .into_iter()
+            .reduce(|all, next| BoxMakeWriter::new(all.and(next)));
+        let subscriber = tracing_subscriber::fmt()
+            .with_env_filter(EnvFilter::new(filter))
+            .with_writer(all.unwrap_or_else(|| BoxMakeWriter::new(io::stderr)))
+            .with_ansi(false)
+            // Reporting a failed write to the same full disk would panic.
+            .log_internal_errors(false);
+        let _installed = if self.is_json {
+            subscriber.event_format(Zap).try_init()
+        } else {
+            subscriber.try_init()
+        };
+        Ok(())
+    }
+}
+
+fn open(output: &str) -> Result<BoxMakeWriter, StandaloneError> {
+    Ok(match output {
+        "stderr" => BoxMakeWriter::new(io::stderr),
+        "stdout" => BoxMakeWriter::new(io::stdout),
+        path => {
+            let file = File::options().create(true).append(true).mode(0o640).open(path);
+            BoxMakeWriter::new(file.map_err(failed(format!("open `{path}` of --log-outputs")))?)
+        }
+    })
+}
+
+struct Zap;
+
+impl<S: Subscriber + for<'a> LookupSpan<'a>, N: for<'a> FormatFields<'a> + 'static> FormatEvent<S, N>
+    for Zap
+{
+    fn format_event(&self, _: &FmtContext<'_, S, N>, mut out: Writer<'_>, event: &Event<'_>) -> fmt::Result {
+        let (origin, mut fields) = (event.metadata(), Fields::default());
+        event.record(&mut fields);
+        let level = origin.level().as_str().to_lowercase();
+        let ts = humantime::format_rfc3339_micros(SystemTime::now().max(SystemTime::UNIX_EPOCH));
+        write!(
+            out,
+            r#"{{"level":"{level}","ts":"{ts}","caller":{}"#,
+            Value::from(origin.target())
+        )?;
+        for (name, value) in fields.0 {
+            match name {
+                "message" => write!(out, r#","msg":{value}"#)?,
+                "level" | "ts" | "caller" | "msg" => write!(out, r#","fields.{name}":{value}"#)?,
+                _ => write!(out, ",{}:{value}", Value::from(name))?,
+            }
+        }
+        writeln!(out, "}}")
+    }
+}
+
+#[derive(Default)]
+struct Fields(Vec<(&'static str, Value)>);
+
+impl Visit for Fields {
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        self.record_str(field, &format!("{value:?}"));
+    }
+
+    fn record_str(&mut self, field: &Field, value: &str) {
+        self.0.push((field.name(), value.into()));
+    }
+
+    fn record_i64(&mut self, field: &Field, value: i64) {
+        self.0.push((field.name(), value.into()));
+    }
+
+    fn record_u64(&mut self, field: &Field, value: u64) {
+        self.0.push((field.name(), value.into()));
+    }
+
+    fn record_bool(&mut self, field: &Field, value: bool) {
+        self.0.push((field.name(), value.into()));
+    }
+}
