@@ -10,6 +10,7 @@ pub(crate) mod chainfire;
 pub(crate) mod cloud_image;
 mod console;
 pub(crate) mod disasters;
+mod etcd_suites;
 mod etcd_tools;
 pub(crate) mod first_start;
 pub(crate) mod guest_agent;

@@ -52,6 +52,7 @@ pub(crate) static PARTS: &[Part] = &[
     tests("power-cuts", TEST, "test(/^faults::installation::/)"),
     tests("packages", TEST, "test(/^functional::(nixos|package|reboot|wrapper)::/)"),
     tests("release", TEST, "test(/^functional::release::/)"),
+    tests("etcd-suites", TEST, "test(/^functional::etcd_suites::/)"),
     tests("fencing", TEST, "test(/^faults::(fencing|cut_off)::/)"),
     tests("migration", TEST, "test(/^faults::(migration|disk_copies)::/)"),
     tests("soak-sequence", TEST, "test(=faults::soak::pairs_in_sequence)"),

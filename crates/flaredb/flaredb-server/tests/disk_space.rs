@@ -6,7 +6,7 @@ use crate::common::{Cluster, Options, answered, until};
 
 #[tokio::test]
 async fn stores_shrink_after_a_deletion() {
-    if test_env::requires_full("250 MiB in each of three stores") {
+    if test_env::requires_full("filling three stores") {
         return;
     }
     let mut cluster = Cluster::start(&Options {

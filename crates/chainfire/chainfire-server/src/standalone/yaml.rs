@@ -72,7 +72,9 @@ fn entry(key: String, flag: String, value: &Value) -> Result<Entry, String> {
         Value::Null => Ok(String::new()),
         Value::String(text) => Ok(text.clone()),
         // etcd's file gives durations in nanoseconds.
-        Value::Number(number) if flag.ends_with("watch-progress-notify-interval") => {
+        Value::Number(number)
+            if flag.ends_with("watch-progress-notify-interval") || flag.ends_with("-duration") =>
+        {
             Ok(format!("{number}ns"))
         }
         Value::Number(number) if number.is_f64() => Ok(number.as_f64().unwrap_or_default().to_string()),

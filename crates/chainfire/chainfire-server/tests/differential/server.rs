@@ -31,12 +31,31 @@ impl Drop for Etcd {
     }
 }
 
-/// Starts the etcd that `CHAINFIRE_FUZZ_ETCD` names, else the installed one; `None` when there is none.
+/// The installed etcd. `--full` builds the release that tests/compat/etcd pins, which takes minutes once.
+fn default_etcd() -> String {
+    if test_env::size(true, false) {
+        return "etcd".to_owned();
+    }
+    let module = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/compat/etcd");
+    let built = Command::new("go")
+        .args(["tool", "-n", "server"])
+        .current_dir(module)
+        .output()
+        .unwrap();
+    assert!(
+        built.status.success(),
+        "{}",
+        String::from_utf8_lossy(&built.stderr)
+    );
+    String::from_utf8(built.stdout).unwrap().trim().to_owned()
+}
+
+/// Starts the etcd that `CHAINFIRE_FUZZ_ETCD` names, else the default; `None` when there is none.
 pub fn start_etcd(dir: &Path) -> Option<(Etcd, String)> {
     let ports = free_ports(2);
     let client = format!("http://127.0.0.1:{}", ports[0]);
     let peer = format!("http://127.0.0.1:{}", ports[1]);
-    let program = std::env::var("CHAINFIRE_FUZZ_ETCD").unwrap_or_else(|_| "etcd".to_owned());
+    let program = std::env::var("CHAINFIRE_FUZZ_ETCD").unwrap_or_else(|_| default_etcd());
     let child = Command::new(program)
         .args(["--data-dir", dir.to_str().unwrap()])
         .args(["--name", "one", "--log-level", "error"])

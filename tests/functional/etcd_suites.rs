@@ -1,0 +1,24 @@
+//! etcd's own test suites against `hearthd etcd`; `tests/compat/etcd/differences.txt` lists the exceptions.
+
+use anyhow::Result;
+use hearth_tests::{Cmd, program, root};
+
+fn passes(suite: &str) -> Result<()> {
+    if test_env::requires_full("etcd's own test suite") {
+        return Ok(());
+    }
+    let runner = Cmd::new(root().join("tests/compat/etcd/suite.py"));
+    let output = runner.arg(suite).arg(program("hearthd")?).limit_s(3_600).ok()?;
+    println!("{}", output.stdout);
+    Ok(())
+}
+
+#[test]
+fn common() -> Result<()> {
+    passes("common")
+}
+
+#[test]
+fn e2e() -> Result<()> {
+    passes("e2e")
+}
