@@ -14,6 +14,7 @@ use crate::{Fatal, NodeId};
 impl<F: FileSystem> Group<F> {
     pub(crate) fn peer(&mut self, message: PeerMessage, now: u64, out: &mut Output) -> Result<(), Fatal> {
         let from = message.from;
+        self.held.awaits_leader = false;
         if self.membership().get(from).is_some() {
             self.heard.insert(from, now);
         }

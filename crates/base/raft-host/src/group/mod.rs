@@ -1,5 +1,6 @@
 //! One Raft group on this node: the library's state machine with everything around it.
 
+mod batching;
 mod lease;
 mod messages;
 mod ready;
@@ -50,6 +51,7 @@ pub(crate) struct Group<F: FileSystem> {
     applied_at_trim: u64,
     leader: LeaderInfo,
     proposals: Proposals,
+    held: batching::Held,
     forwarded: Forwarded,
     reads: Reads,
     conf_changes: BTreeMap<u64, (RequestId, u64)>,
@@ -137,6 +139,7 @@ impl<F: FileSystem> Group<F> {
             applied_at_trim: 0,
             leader: LeaderInfo::default(),
             proposals: Proposals::default(),
+            held: batching::Held::default(),
             forwarded: Forwarded::default(),
             reads: Reads::default(),
             conf_changes: BTreeMap::new(),
@@ -176,6 +179,8 @@ impl<F: FileSystem> Group<F> {
     }
 
     pub(crate) fn tick(&mut self, now: u64, out: &mut Output) -> Result<(), Fatal> {
+        // Before any is sent again below: one that is still held must be in no message.
+        self.submit(out);
         self.node.tick();
         self.fix_timeout();
         // Whoever may not stand for election would believe in its leader for ever: a learner, or a member that was removed.

@@ -49,6 +49,7 @@ impl<F: FileSystem> Group<F> {
         now: u64,
         out: &mut Output,
     ) -> Result<bool, Fatal> {
+        self.submit_if_idle(out);
         if !self.node.has_ready() {
             return Ok(false);
         }
@@ -262,7 +263,7 @@ impl<F: FileSystem> Group<F> {
         }
     }
 
-    fn is_own(&self, origin: Origin) -> bool {
+    pub(super) fn is_own(&self, origin: Origin) -> bool {
         origin.node == self.config.node && origin.incarnation == self.config.incarnation
     }
 }

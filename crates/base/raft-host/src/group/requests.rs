@@ -11,7 +11,7 @@ use super::Group;
 use crate::host::{Output, Reply, RequestId};
 use crate::proposals::{Origin, Verdict, refusal};
 use crate::wire::{Body, Forward, MemberRecord, MembershipRecord, PeerMessage, Refuse};
-use crate::{Applied, ConfChange, ConfChangeError, NodeId, Peer, ProposeError, TransferError};
+use crate::{ConfChange, ConfChangeError, NodeId, Peer, ProposeError, TransferError};
 
 impl<F: FileSystem> Group<F> {
     pub(crate) fn propose(&mut self, id: RequestId, data: Bytes, now: u64, out: &mut Output) {
@@ -37,16 +37,19 @@ impl<F: FileSystem> Group<F> {
         let seq = self
             .proposals
             .add(id, term, now + self.config.request_timeout_ticks);
-        if self.leads() {
-            self.propose_here(seq, data, out);
-        } else if let Some(to) = leader {
+        if !self.leads() {
             let pause = (self.config.election_ticks as u64).div_ceil(2);
             self.proposals.resend_after(seq, data.clone(), now, pause);
-            self.forward(to, seq, data, out);
         }
+        let origin = Origin {
+            node: self.config.node,
+            incarnation: self.config.incarnation,
+            seq,
+        };
+        self.hold(origin, data, out);
     }
 
-    fn forward(&self, to: NodeId, seq: u64, data: Bytes, out: &mut Output) {
+    pub(super) fn forward(&self, to: NodeId, seq: u64, data: Bytes, out: &mut Output) {
         let body = Body::Forward(Forward {
             term: self.node.raft.term,
             incarnation: self.config.incarnation,
@@ -66,31 +69,6 @@ impl<F: FileSystem> Group<F> {
         }
     }
 
-    /// Proposes one of this node's own commands; this node leads.
-    fn propose_here(&mut self, seq: u64, data: Bytes, out: &mut Output) {
-        let origin = Origin {
-            node: self.config.node,
-            incarnation: self.config.incarnation,
-            seq,
-        };
-        if self.node.propose(origin.encode(), data.to_vec()).is_err() {
-            if let Some(id) = self.proposals.take(seq) {
-                out.replies.push(Reply::Proposed(id, Err(ProposeError::Dropped)));
-            }
-            return;
-        }
-        if self.acknowledges_early()
-            && let Some(id) = self.proposals.take(seq)
-        {
-            let applied = Applied {
-                index: self.node.raft.raft_log.last_index(),
-                term: self.node.raft.term,
-                response: Bytes::new(),
-            };
-            out.replies.push(Reply::Proposed(id, Ok(applied)));
-        }
-    }
-
     /// A follower's proposal arrives.
     pub(super) fn forwarded(&mut self, from: NodeId, forward: Forward, out: &mut Output) {
         let origin = Origin {
@@ -99,26 +77,30 @@ impl<F: FileSystem> Group<F> {
             seq: forward.seq,
         };
         let leading = self.leads().then_some(self.node.raft.term);
-        let mut refuse = false;
-        let mut busy = false;
         match self.forwarded.judge(origin, forward.term, leading) {
             Verdict::Ignore => {}
-            Verdict::Refuse => refuse = true,
-            // A leader transfer is no overload: the follower proposes again, to the next leader.
-            Verdict::Take if self.node.raft.lead_transferee.is_some() => refuse = true,
-            Verdict::Take => {
-                busy = forward.data.len() > self.config.max_proposal_bytes
-                    || self.node.propose(origin.encode(), forward.data.to_vec()).is_err();
+            Verdict::Refuse => self.refuse(origin, false, out),
+            Verdict::Take if forward.data.len() > self.config.max_proposal_bytes => {
+                self.refuse(origin, true, out)
             }
+            Verdict::Take => self.hold(origin, forward.data, out),
         }
-        if refuse || busy {
-            let body = Body::Refuse(Refuse {
-                incarnation: forward.incarnation,
-                seq: forward.seq,
+    }
+
+    pub(super) fn refuse(&self, origin: Origin, busy: bool, out: &mut Output) {
+        let Origin {
+            node,
+            incarnation,
+            seq,
+        } = origin;
+        out.messages.push(self.message(
+            node,
+            Body::Refuse(Refuse {
+                incarnation,
+                seq,
                 busy,
-            });
-            out.messages.push(self.message(from, body));
-        }
+            }),
+        ));
     }
 
     /// The leader did not take a proposal of this node.
@@ -172,6 +154,7 @@ impl<F: FileSystem> Group<F> {
                 .push(Reply::Transferred(id, error.map_or(Ok(()), Err)));
             return;
         }
+        self.submit(out);
         self.node.transfer_leader(to);
         // The library gives up after one election time-out.
         self.transfers
@@ -179,6 +162,7 @@ impl<F: FileSystem> Group<F> {
     }
 
     pub(crate) fn conf_change(&mut self, id: RequestId, change: &ConfChange, now: u64, out: &mut Output) {
+        self.submit(out);
         let deadline = now + self.config.request_timeout_ticks;
         if let Err(error) = self.try_conf_change(id, change, deadline) {
             out.replies.push(Reply::ConfChanged(id, Err(error)));

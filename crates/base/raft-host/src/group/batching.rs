@@ -1,0 +1,118 @@
+//! Collects proposals while earlier ones are on their way: a sync and a message cost the same for one entry as for fifty.
+//!
+//! A leader holds them until its last append is committed, and a follower until it hears from the leader again. A lone writer
+//! never waits, and nothing is held beyond the next tick or [`crate::HostConfig::max_append_bytes`].
+
+use bytes::Bytes;
+use raft::eraftpb::{Entry, Message, MessageType};
+use raft_engine::env::FileSystem;
+
+use super::Group;
+use crate::host::{Output, Reply};
+use crate::proposals::Origin;
+use crate::{Applied, ProposeError};
+
+/// Proposals that are in no log and no message yet.
+#[derive(Default)]
+pub(super) struct Held {
+    proposals: Vec<(Origin, Bytes)>,
+    bytes: u64,
+    /// The only term in which they may be appended.
+    term: u64,
+    /// This follower has forwarded some, and has not heard from a peer since.
+    pub(super) awaits_leader: bool,
+}
+
+impl<F: FileSystem> Group<F> {
+    pub(super) fn hold(&mut self, origin: Origin, data: Bytes, out: &mut Output) {
+        let (term, bytes) = (self.node.raft.term, data.len() as u64);
+        if self.held.term != term || self.held.bytes + bytes > self.config.max_append_bytes {
+            self.submit(out);
+        }
+        self.held.term = term;
+        self.held.bytes += bytes;
+        self.held.proposals.push((origin, data));
+    }
+
+    pub(super) fn submit_if_idle(&mut self, out: &mut Output) {
+        let log = &self.node.raft.raft_log;
+        let is_busy = if self.leads() {
+            log.committed < log.last_index()
+        } else {
+            self.held.awaits_leader
+        };
+        if !is_busy {
+            self.submit(out);
+        }
+    }
+
+    /// Appends, forwards or rejects everything that is held.
+    pub(super) fn submit(&mut self, out: &mut Output) {
+        if self.held.proposals.is_empty() {
+            return;
+        }
+        let Held { proposals, term, .. } = std::mem::take(&mut self.held);
+        let raft = &self.node.raft;
+        // After a leader transfer, the proposers try the next leader.
+        match self
+            .known_leader()
+            .filter(|_| raft.term == term && raft.lead_transferee.is_none())
+        {
+            Some(_) if self.leads() => self.append(&proposals, out),
+            Some(leader) => {
+                // A term has one leader, so this node took none from others.
+                self.held.awaits_leader = true;
+                for (origin, data) in proposals {
+                    self.forward(leader, origin.seq, data, out);
+                }
+            }
+            None => proposals
+                .iter()
+                .for_each(|(origin, _)| self.reject(*origin, false, out)),
+        }
+    }
+
+    fn append(&mut self, proposals: &[(Origin, Bytes)], out: &mut Output) {
+        let entries = proposals.iter().map(|(origin, data)| Entry {
+            context: origin.encode().into(),
+            // A forwarded one is a slice of a whole frame, which the entry cache must not keep alive.
+            data: if self.is_own(*origin) {
+                data.clone()
+            } else {
+                Bytes::copy_from_slice(data)
+            },
+            ..Entry::default()
+        });
+        let message = Message {
+            msg_type: MessageType::MsgPropose,
+            from: self.config.node,
+            entries: entries.collect(),
+            ..Message::default()
+        };
+        let first = self.node.raft.raft_log.last_index() + 1;
+        let is_dropped = self.node.raft.step(message).is_err();
+        for ((origin, _), index) in proposals.iter().zip(first..) {
+            if is_dropped {
+                self.reject(*origin, true, out);
+            } else if self.acknowledges_early()
+                && self.is_own(*origin)
+                && let Some(id) = self.proposals.take(origin.seq)
+            {
+                let applied = Applied {
+                    index,
+                    term: self.node.raft.term,
+                    response: Bytes::new(),
+                };
+                out.replies.push(Reply::Proposed(id, Ok(applied)));
+            }
+        }
+    }
+
+    fn reject(&mut self, origin: Origin, busy: bool, out: &mut Output) {
+        if !self.is_own(origin) {
+            self.refuse(origin, busy, out);
+        } else if let Some(id) = self.proposals.take(origin.seq) {
+            out.replies.push(Reply::Proposed(id, Err(ProposeError::Dropped)));
+        }
+    }
+}
