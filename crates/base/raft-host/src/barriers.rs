@@ -3,7 +3,7 @@
 //! One read index is in flight at a time. Readers that arrive meanwhile share the next, which is requested when that one is
 //! answered or at the next tick. A reader never joins a request that was made before it arrived.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
@@ -17,14 +17,15 @@ struct Group {
     /// Readers for the next request.
     waiting: Vec<Reader>,
     in_flight: usize,
-    /// This node is the only member and has confirmed a read as its leader, so it applies every entry before anybody learns of
-    /// it. Then its state machine is always current.
-    alone: bool,
 }
 
 #[derive(Default)]
 struct State {
+    /// Only those with readers, so that a round's cost does not grow with idle groups.
     groups: BTreeMap<GroupId, Group>,
+    /// Groups of which this node is the only member and has confirmed a read as the leader, so it applies every entry before
+    /// anybody learns of it. Their state machines are always current.
+    alone: BTreeSet<GroupId>,
     stopped: bool,
 }
 
@@ -61,10 +62,10 @@ impl Barriers {
         if state.stopped {
             return Admission::Done(Err(ReadError::Stopped));
         }
-        let group = state.groups.entry(group).or_default();
-        if group.alone {
+        if state.alone.contains(&group) {
             return Admission::Done(Ok(()));
         }
+        let group = state.groups.entry(group).or_default();
         if group.waiting.len() >= self.max_waiting {
             return Admission::Done(Err(ReadError::Busy));
         }
@@ -94,10 +95,19 @@ impl Barriers {
     }
 
     /// A request was answered. `alone`: successfully, by the group's only member.
-    pub(crate) fn answered(&self, group: GroupId, alone: bool) {
-        if let Some(group) = self.state().groups.get_mut(&group) {
-            group.in_flight -= 1;
-            group.alone = alone;
+    pub(crate) fn answered(&self, id: GroupId, alone: bool) {
+        let mut state = self.state();
+        let Some(group) = state.groups.get_mut(&id) else {
+            return;
+        };
+        group.in_flight -= 1;
+        if group.in_flight == 0 && group.waiting.is_empty() {
+            state.groups.remove(&id);
+        }
+        if alone {
+            state.alone.insert(id);
+        } else {
+            state.alone.remove(&id);
         }
     }
 
@@ -105,9 +115,7 @@ impl Barriers {
     pub(crate) fn not_alone(&self, groups: impl Iterator<Item = GroupId>) {
         let mut state = self.state();
         for id in groups {
-            if let Some(group) = state.groups.get_mut(&id) {
-                group.alone = false;
-            }
+            state.alone.remove(&id);
         }
     }
 

@@ -212,8 +212,8 @@ impl Store {
     ) -> Result<Reading, Refusal> {
         let admitted = self.admit(context, access, mode)?;
         let id = admitted.id;
-        match self.raft.read_index(id).await {
-            Ok(_) => {}
+        match self.raft.read_barrier(id).await {
+            Ok(()) => {}
             Err(ReadError::TimedOut { leader }) => {
                 return Err(convert::not_leader(id, leader.filter(|l| *l != self.id)).into());
             }
