@@ -358,9 +358,9 @@ fn supervise(tasks: &Tasks, store: &Store, health: &Health) {
 }
 
 fn work(tasks: &Tasks, router: Router, groups: Groups, heart: Heart, ends: Ends) {
-    let Ends { messages, unknown } = ends;
+    let Ends { queues, unknown } = ends;
     tasks.foundation().spawn("router", Kind::Critical, async move {
-        router.run(messages).await;
+        router.run(queues).await;
         Ok(())
     });
     let stop = tasks.clone();
