@@ -47,7 +47,8 @@ pub struct EngineConfig {
     pub cache_bytes: u64,
     /// Writes of one keyspace held in memory before they are sorted into a file, bytes.
     pub memtable_bytes: u64,
-    /// Threads that flush and compact. With two or more, flushes never wait for a compaction to end.
+    /// Threads that flush and compact. The first only flushes, and spins while compaction requests wait for the others: two
+    /// would double the cost of every compaction.
     pub workers: usize,
 }
 
@@ -56,7 +57,7 @@ impl Default for EngineConfig {
         EngineConfig {
             cache_bytes: 32 << 20,
             memtable_bytes: 16 << 20,
-            workers: 2,
+            workers: 3,
         }
     }
 }

@@ -49,7 +49,7 @@ pub const RING_BYTES: usize = 8 << 20;
 pub const ENGINE: EngineConfig = EngineConfig {
     cache_bytes: 8 << 20,
     memtable_bytes: 4 << 20,
-    workers: 2,
+    workers: 3,
 };
 
 /// Lease timers run on the leader only.
