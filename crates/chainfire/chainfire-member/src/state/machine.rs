@@ -68,6 +68,8 @@ pub(crate) struct LeaderLeases {
 pub struct SharedState {
     store: RwLock<Store<EngineStore>>,
     ring: RwLock<EventRing>,
+    /// No watch stream is open, so the ring stays empty. Whoever misses a change there reads storage.
+    pub(crate) is_unwatched: AtomicBool,
     /// The newest revision whose changes are in the ring.
     revision: watch::Sender<i64>,
     leading: Mutex<Option<LeaderLeases>>,
@@ -184,8 +186,12 @@ impl SharedState {
             return;
         }
         let mut ring = self.ring_mut();
-        for (revision, events) in changes {
-            ring.push(revision, events);
+        if self.is_unwatched.load(Ordering::Relaxed) {
+            ring.clear(revision);
+        } else {
+            for (revision, events) in changes {
+                ring.push(revision, events);
+            }
         }
         drop(ring);
         self.revision.send_replace(revision);
@@ -231,6 +237,7 @@ impl Machine {
             ring: RwLock::new(EventRing::new(revision, ring_bytes)),
             revision: watch::Sender::new(revision),
             stored_bytes: AtomicU64::new(loaded.store.storage().stored_bytes()),
+            is_unwatched: AtomicBool::new(false),
             no_space_alarm: AtomicBool::new(false),
             store: RwLock::new(loaded.store),
             leading: Mutex::new(None),

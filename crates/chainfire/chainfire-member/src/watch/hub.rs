@@ -5,7 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering},
 };
 
 use chainfire_core::{
@@ -91,6 +91,7 @@ pub(crate) struct Hub(Arc<NodeInner>);
 impl Hub {
     pub(crate) fn new(shared: Arc<SharedState>, limits: HubLimits) -> Hub {
         let now = *shared.revisions().borrow();
+        shared.is_unwatched.store(true, Ordering::Relaxed);
         Hub(Arc::new(NodeInner {
             index: Mutex::new(Index {
                 matched: now,
@@ -108,6 +109,10 @@ impl Hub {
     }
 
     fn count(&self, index: &Index) {
+        self.0
+            .shared
+            .is_unwatched
+            .store(index.streams.is_empty(), Ordering::Relaxed);
         let activity = &self.0.shared.activity;
         activity
             .watch_streams
@@ -161,6 +166,7 @@ impl Hub {
                 }
                 let page = match reader.recent(from, newest) {
                     Some(page) => Some(page),
+                    None if self.0.shared.is_unwatched.load(Ordering::Relaxed) => None,
                     None => {
                         let reader = reader.clone();
                         let read = tokio::task::spawn_blocking(move || reader.stored(from, newest));
