@@ -51,6 +51,6 @@ pub async fn defragment(node: &Node) -> Result<(), Status> {
         .map_err(|_| status(OpError::Stopped))?
         .map_err(|error| match error {
             EngineError::NoSpace { .. } => Status::resource_exhausted(error.to_string()),
-            error => storage_status(&error.into()),
+            error => storage_status(&error),
         })
 }

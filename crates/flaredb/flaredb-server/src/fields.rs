@@ -53,7 +53,7 @@ fields! {
         hints [sync_log applied_index keyspace keyspace_name priority not_fill_cache record_time_stat record_scan_stat
             max_execution_duration_ms task_id resource_group_tag disk_full_opt request_source txn_source busy_threshold_ms
             request_origin buckets_version trace_id trace_control_flags]
-        and api_version;
+        and served_version;
     Mutation { key value } enums [op: Op assertion: Assertion] and exclusive;
     TxnInfo { txn status } refused [is_txn_file];
 
@@ -100,7 +100,7 @@ fields! {
     SplitRegionRequest { split_key split_keys } parts [context] hints [is_raw_kv];
 }
 
-fn api_version(context: &kv::Context) -> Result<(), String> {
+fn served_version(context: &kv::Context) -> Result<(), String> {
     match context.api_version() {
         kv::ApiVersion::V3 => Err(unsupported("API V3")),
         _ => Ok(()),
