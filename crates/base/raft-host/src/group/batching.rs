@@ -37,7 +37,7 @@ impl<F: FileSystem> Group<F> {
     pub(super) fn submit_if_idle(&mut self, out: &mut Output) {
         let log = &self.node.raft.raft_log;
         let is_busy = if self.leads() {
-            log.committed < log.last_index()
+            log.committed < log.persisted
         } else {
             self.held.awaits_leader
         };
