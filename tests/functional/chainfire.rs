@@ -120,7 +120,7 @@ fn leadership_history_space(platform: &Platform) -> Result<()> {
     )?;
     chainfire(platform, "compact")?.says(&["compacted the history"])?;
     refused(platform, "compact 1", WRONG_STATE, &["compacted"])?;
-    chainfire(platform, "defrag")?.says(&["nothing to do"])?;
+    chainfire(platform, "defrag")?.says(&["defragmented"])?;
     chainfire(platform, "alarm disarm")?.says(&["none is active"])?;
     // What needs stopped members says so.
     refused(platform, "recover", WRONG_STATE, &["hearth down"])?;

@@ -80,7 +80,7 @@ pub(crate) enum Command {
         /// The oldest revision to keep (default: the current one)
         revision: Option<i64>,
     },
-    /// Do nothing: Chainfire reclaims space by itself
+    /// Free the disk space of compacted history now, instead of within minutes
     Defrag,
     /// Compare all members' state hashes at one revision
     Hash,

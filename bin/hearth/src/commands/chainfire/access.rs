@@ -116,7 +116,7 @@ impl Access {
 
     /// One member, for what makes it read its whole state.
     pub(super) fn patient(&self, endpoint: &str) -> Result<Client> {
-        Ok(self.one(endpoint)?.with_deadline(LONG))
+        Ok(self.one(endpoint)?.with_deadline(LONG).with_attempt_timeout(LONG))
     }
 
     fn client(&self, endpoints: Vec<String>) -> Result<Client> {

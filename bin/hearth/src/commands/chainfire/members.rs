@@ -209,9 +209,9 @@ pub(super) async fn compact(access: &Access, revision: Option<i64>) -> Result<()
 
 pub(super) async fn defragment(access: &Access) -> Result<()> {
     for endpoint in &access.endpoints {
-        explained(access.one(endpoint)?.defragment().await)?;
+        explained(access.patient(endpoint)?.defragment().await)?;
+        note(format!("defragmented {endpoint}"));
     }
-    note("nothing to do: Chainfire reclaims space automatically while it runs");
     Ok(())
 }
 
