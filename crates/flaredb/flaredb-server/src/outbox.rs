@@ -157,7 +157,6 @@ pub(crate) struct NewQueue {
 pub(crate) struct Router {
     pub(crate) own: Sender,
     pub(crate) identity: Identity,
-    pub(crate) addresses: Addresses,
     pub(crate) raft: HostHandle,
     pub(crate) tasks: Tasks,
 }

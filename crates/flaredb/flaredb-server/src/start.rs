@@ -161,7 +161,6 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         let router = Router {
             own,
             identity: identity.clone(),
-            addresses: addresses.clone(),
             raft: store.raft.clone(),
             tasks: foundation.clone(),
         };
