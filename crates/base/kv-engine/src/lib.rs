@@ -67,7 +67,7 @@ impl Default for EngineConfig {
 pub enum Reclaim {
     /// Compacts keyspaces of which a third is dead, unless that would hold up the present rate of writes.
     Background,
-    /// Compacts all keyspaces.
+    /// Compacts all keyspaces, except those that were written after an open snapshot was taken.
     Now,
 }
 

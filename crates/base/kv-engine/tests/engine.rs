@@ -413,7 +413,7 @@ fn deleted_data_frees_its_space_and_the_rest_survives() {
 }
 
 #[test]
-fn snapshots_see_whole_batches_and_keep_them_through_compactions() {
+fn snapshots_see_whole_batches_while_memtables_are_flushed() {
     let folder = tempfile::tempdir().unwrap();
     let engine = Engine::open(folder.path(), &EngineConfig::default()).unwrap();
     let [a, b] = ["a", "b"].map(|name| engine.keyspace(name).unwrap());
@@ -438,4 +438,21 @@ fn snapshots_see_whole_batches_and_keep_them_through_compactions() {
         }
     });
     assert_eq!(all(&first, &b), pairs(&[("0", "first")]));
+}
+
+#[test]
+fn an_open_snapshot_puts_compactions_off() {
+    let folder = tempfile::tempdir().unwrap();
+    let engine = Engine::open(folder.path(), &EngineConfig::default()).unwrap();
+    let a = engine.keyspace("a").unwrap();
+    put(&engine, &a, &[("k", "first")]);
+    let snapshot = engine.snapshot().unwrap();
+    put(&engine, &a, &[("k", &"x".repeat(1 << 20))]);
+    put(&engine, &a, &[("k", "last")]);
+    engine.reclaim(Reclaim::Now).unwrap();
+    // A compaction would have compressed it.
+    assert!(engine.data_bytes().unwrap() > 1 << 20);
+    drop(snapshot);
+    engine.reclaim(Reclaim::Now).unwrap();
+    assert!(engine.data_bytes().unwrap() < 1 << 16);
 }

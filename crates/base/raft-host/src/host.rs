@@ -346,7 +346,6 @@ impl<F: FileSystem> Host<F> {
     }
 
     fn trim_log(&mut self) -> Result<(), Fatal> {
-        self.log.purge()?;
         // The queue of rewritten records always counts as one file.
         let used = self.log.used_bytes();
         let is_large = used > self.config.log.purge_bytes + self.config.log.file_bytes;
@@ -358,7 +357,7 @@ impl<F: FileSystem> Host<F> {
             }
         }
         self.log.commit(batch)?;
-        self.log.purge()
+        if is_large { self.log.purge() } else { Ok(()) }
     }
 
     /// A group that is asked for something.

@@ -316,8 +316,7 @@ impl HostHandle {
         let _ = self.send(Request::Do(Input::Campaign { group }, None));
     }
 
-    /// Frees the disk space of old entries; see [`Input::TrimLog`]. The time between two calls is how long a member may be
-    /// down without needing a snapshot, once the log is large. Returns when it is done, or at once if the host is overloaded.
+    /// Frees the disk space of old entries; see [`Input::TrimLog`]. Returns when it is done, or at once if the host is overloaded.
     pub async fn trim_log(&self) {
         let (tx, rx) = oneshot::channel();
         let _ = self.send(Request::TrimLog(tx));

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use chainfire_core::OpError;
-use hearth_service::clock::next_tick;
 use kv_engine::{EngineError, Reclaim};
+use tokio::time::sleep;
 use tonic::Status;
 
 use crate::{
@@ -17,9 +17,11 @@ const PERIOD: Duration = Duration::from_secs(60);
 /// Never returns.
 pub(crate) async fn run(node: &Node) {
     loop {
-        next_tick(PERIOD).await;
+        // Replicas delete at the same moment, but should not all compact at once.
+        sleep(PERIOD.mul_f64(rand::random_range(0.75..1.25))).await;
         let engine = node.shared.tables.engine.clone();
         if !engine.has_headroom() {
+            tracing::warn!("the disk is too full to reclaim the space of deleted data; free 64 MiB on it");
             continue;
         }
         node.raft.trim_log().await;

@@ -2,17 +2,19 @@
 
 use std::time::Duration;
 
-use hearth_service::clock::next_tick;
 use kv_engine::Reclaim;
+use tokio::time::sleep;
 
 use crate::store::Store;
 
 /// Never returns.
 pub(crate) async fn run(store: &Store, period: Duration) {
     loop {
-        next_tick(period).await;
+        // Replicas delete at the same moment, but should not all compact at once.
+        sleep(period.mul_f64(rand::random_range(0.75..1.25))).await;
         let engine = store.tables.engine.clone();
         if !engine.has_headroom() {
+            tracing::warn!("the disk is too full to reclaim the space of deleted data; free 64 MiB on it");
             continue;
         }
         store.raft.trim_log().await;

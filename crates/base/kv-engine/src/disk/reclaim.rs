@@ -50,7 +50,7 @@ struct Scan {
 }
 
 impl Scan {
-    /// A sparse keyspace is scanned again, since an open snapshot keeps dead values through a compaction.
+    /// A sparse keyspace is scanned again, since its compaction may have been put off.
     fn is_outdated(&self, keyspace: &fjall::Keyspace) -> bool {
         (self.sparse.is_some() || self.newest_write != keyspace.tree.get_highest_seqno())
             && self.started.elapsed() >= self.took * SCAN_PAUSE_FACTOR
@@ -90,7 +90,7 @@ impl Disk {
                 let is_busy = piled > (MAX_PILED_MEMTABLES * self.inner.memtable_bytes) as f64;
                 if let Some(live) = scan.sparse.filter(|_| mode == Reclaim::Now || !is_busy) {
                     // After an error, a smaller keyspace may still fit on the disk.
-                    outcome = outcome.and(self.compact(keyspace, live));
+                    outcome = outcome.and(self.compact(keyspace, live, scan.newest_write));
                 }
                 history.scans.insert(name.clone(), scan);
             }
@@ -151,8 +151,17 @@ impl Disk {
         Ok(Some(live))
     }
 
-    fn compact(&self, keyspace: &fjall::Keyspace, live_bytes: u64) -> Result<(), EngineError> {
+    fn compact(
+        &self,
+        keyspace: &fjall::Keyspace,
+        live_bytes: u64,
+        scanned: Option<SeqNo>,
+    ) -> Result<(), EngineError> {
         self.flush(keyspace)?;
+        // An older snapshot would keep the dead values, and the replaced tables beside the new ones.
+        if Some(self.inner.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc()) < scanned {
+            return Ok(());
+        }
         self.require_space(live_bytes)?;
         keyspace.major_compact().map_err(|e| self.error(e))
     }

@@ -29,6 +29,8 @@ const MAX_INFLIGHT_MESSAGES: usize = 128;
 const MAX_UNCOMMITTED_BYTES: u64 = 256 << 20;
 /// Ticks without progress after which nothing more is kept for a member that got a snapshot.
 const CATCH_UP_TICKS: u64 = 600;
+/// Trims of the log that spare what a silent follower lacks: enough for a reboot.
+const SPARING_TRIMS: u32 = 6;
 /// Bytes of committed entries applied in one pass.
 const MAX_APPLY_BYTES: u64 = 16 << 20;
 
@@ -49,6 +51,8 @@ pub(crate) struct Group<F: FileSystem> {
     applied: u64,
     /// `applied` at the last [`crate::Input::TrimLog`].
     applied_at_trim: u64,
+    /// Consecutive trims at which a follower lacked old entries.
+    lagging_trims: u32,
     leader: LeaderInfo,
     proposals: Proposals,
     held: batching::Held,
@@ -137,6 +141,7 @@ impl<F: FileSystem> Group<F> {
             machine: group.machine,
             applied: machine_index,
             applied_at_trim: 0,
+            lagging_trims: 0,
             leader: LeaderInfo::default(),
             proposals: Proposals::default(),
             held: batching::Held::default(),
@@ -292,15 +297,19 @@ impl<F: FileSystem> Group<F> {
         Ok(true)
     }
 
-    /// The last entry that was applied at the previous call, and that no running follower lacks.
+    /// The last entry that was applied at the previous call, and that no follower lacks that runs or did lately.
     pub(crate) fn age_entries(&mut self, log_bytes: u64, now: u64) -> u64 {
         let old = std::mem::replace(&mut self.applied_at_trim, self.applied).min(self.held(log_bytes, now));
-        let running = self
-            .status(now)
-            .progress
-            .into_iter()
-            .filter(|follower| follower.active);
-        running.fold(old, |old, follower| old.min(follower.matched))
+        let mut lagging = self.status(now).progress;
+        lagging.retain(|follower| follower.matched < old);
+        self.lagging_trims = if lagging.is_empty() {
+            0
+        } else {
+            self.lagging_trims.saturating_add(1)
+        };
+        let spares = self.lagging_trims <= SPARING_TRIMS && log_bytes <= self.config.hold_log_bytes;
+        let awaited = lagging.iter().filter(|follower| follower.active || spares);
+        awaited.fold(old, |old, follower| old.min(follower.matched))
     }
 
     /// The entry after which everything is kept for members that are catching up. Without it a member to which a large

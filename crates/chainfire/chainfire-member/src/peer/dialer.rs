@@ -9,7 +9,11 @@ use hearth_service::{
 };
 use tonic::transport::Channel;
 
-use crate::{config::Chainfire, members::urls, peer::wire::MEMBER_IDENTITY};
+use crate::{
+    config::Chainfire,
+    members::urls,
+    peer::wire::{HelloRequest, MEMBER_IDENTITY, peer_client::PeerClient},
+};
 
 #[derive(Debug, Clone)]
 enum Security {
@@ -48,6 +52,23 @@ impl Dialer {
     fn new(security: Security, config: &Chainfire) -> Dialer {
         let patience = config.election_timeout().max(Duration::from_secs(1));
         Dialer { security, patience }
+    }
+
+    /// Whether something listens at an address and rejects the peer protocol. A member that is starting only stays silent.
+    pub async fn finds_other_server(&self, address: &str) -> bool {
+        let probe = async {
+            tokio::net::TcpStream::connect(urls::endpoints(address).next()?)
+                .await
+                .ok()?;
+            let mut peer = PeerClient::new(self.connect(address).ok()?);
+            peer.hello(HelloRequest {}).await.err()
+        };
+        // Before the channel's own timeout, which would look like a rejection.
+        tokio::select! {
+            biased;
+            () = tokio::time::sleep(self.patience / 2) => false,
+            rejection = probe => rejection.is_some(),
+        }
     }
 
     /// A channel to the first URL of a member's address.

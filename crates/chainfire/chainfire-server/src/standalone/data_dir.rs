@@ -63,7 +63,9 @@ pub(super) fn member_config(settings: &Settings, format: Format) -> Result<Confi
     if !is_restored && let Some(path) = StoreKind::Chainfire.missing_part(&config.service.data_dir) {
         return Err(StandaloneError::Missing(path));
     }
-    if has_data || is_restored || etcd == EtcdData::Used {
+    if etcd == EtcdData::Used && has_set_data_aside(settings) {
+        return Err(StandaloneError::Missing(config.service.data_dir));
+    } else if has_data || is_restored || etcd == EtcdData::Used {
         config.chainfire.initial_cluster_state = InitialState::New;
     } else if config.chainfire.initial_cluster_state == InitialState::New && has_set_data_aside(settings) {
         return Err(StandaloneError::Missing(config.service.data_dir));
@@ -87,7 +89,7 @@ pub(super) async fn prepare(
     chainfire_member::reserve::release_for_start(directory);
     match etcd_data::inspect(settings, has_data(config)?)? {
         EtcdData::Restored => etcd_data::import(settings, config)?,
-        EtcdData::Used => etcd_data::migrate(settings, config)?,
+        EtcdData::Used => etcd_data::migrate(settings, config, dialer).await?,
         EtcdData::Superseded => {
             let path = settings.data_dir.join(MEMBER);
             tracing::warn!(path = %path.display(), "etcd's old data is not used or updated; remove it once you will not roll back");

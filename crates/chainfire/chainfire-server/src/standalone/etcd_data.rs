@@ -19,6 +19,7 @@ use chainfire_member::{
     config::{Config, Member},
     incarnation,
     members::urls,
+    peer::dialer::Dialer,
 };
 use hearth_service::fs::{rename_durably, write_atomic};
 use sha2::{Digest, Sha256};
@@ -125,16 +126,31 @@ pub(super) fn remember(settings: &Settings) -> Result<(), StandaloneError> {
 }
 
 /// Imports the directory of a stopped etcd without changing it.
-pub(super) fn migrate(settings: &Settings, config: &Config) -> Result<(), StandaloneError> {
+pub(super) async fn migrate(
+    settings: &Settings,
+    config: &Config,
+    dialer: &Dialer,
+) -> Result<(), StandaloneError> {
     let member = settings.data_dir.join(MEMBER);
     let database = member.join(DATABASE);
     let (cluster, _lock) = offline::stopped_cluster(&database, &wal_dir(settings, &member))
         .map_err(|error| StandaloneError::EtcdData(member.clone(), error.to_string()))?;
-    offline::replace_with_etcd_database(&database, &with_members(config, &cluster)?, cluster.id)?;
+    let config = with_members(config, &cluster)?;
+    // A rolling replacement stops here, while etcd still has its quorum.
+    for other in &config.chainfire.members {
+        if other.name != config.chainfire.member && dialer.finds_other_server(&other.peer).await {
+            let reason = format!(
+                "the member `{}` still runs etcd, and all must stop before the first is replaced",
+                other.name
+            );
+            return Err(StandaloneError::EtcdData(member, reason));
+        }
+    }
+    offline::replace_with_etcd_database(&database, &config, cluster.id)?;
     tracing::warn!(
         path = %member.display(),
         members = cluster.members.len(),
-        "imported etcd's data, which is no longer updated; only members that stopped with the same data form a cluster"
+        "imported etcd's data, which is no longer updated; only members that stopped with the same data form a cluster, so if none forms, restore one snapshot on all"
     );
     Ok(())
 }

@@ -102,6 +102,8 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>, N: for<'a> FormatFields<'a> + 'stat
         for (name, value) in fields.0 {
             match name {
                 "message" => write!(out, r#","msg":{value}"#)?,
+                // Where a library logged it.
+                _ if name.starts_with("log.") => {}
                 "level" | "ts" | "caller" | "msg" => write!(out, r#","fields.{name}":{value}"#)?,
                 _ => write!(out, ",{}:{value}", Value::from(name))?,
             }

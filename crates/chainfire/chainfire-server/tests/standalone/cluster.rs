@@ -80,7 +80,9 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
     });
     let before = metrics();
     for name in NOT_ZERO.split_whitespace() {
-        assert!(sample(&before, name) > 0.0, "{name}");
+        // Peers come in any order, and a follower sends nothing to another follower.
+        let mut samples = before.lines().filter(|line| line.starts_with(name));
+        assert!(samples.any(|line| sample(line, name) > 0.0), "{name}");
     }
     // Without this bucket, `histogram_quantile` has no result.
     for line in before

@@ -28,6 +28,7 @@ fn a_directory_is_imported_once_and_only_if_it_is_complete() {
     site.start(&format!("etcd {flags}")).terminate();
     for (damage, reason) in [
         ("cp ../../old.db snap/db", "may lack entry"),
+        ("sed -i s/peerURLs/peerURLz/ wal/*.wal", "is corrupt"),
         ("rm -r wal", "missing or incomplete"),
         ("truncate -s 301 wal/*.wal", "cannot be imported"),
     ] {
@@ -68,7 +69,16 @@ fn the_members_of_a_stopped_cluster_form_a_new_one() {
     );
     site.run(&format!("{} put k v", members[0].etcdctl()));
     let expected = members.each_ref().map(|member| dump(&site, member));
-    etcd.into_iter().for_each(Server::terminate);
+    let [first, others @ ..] = etcd;
+    first.terminate();
+    site.refuses(
+        &format!(
+            "timeout 60 {OURS} {} --election-timeout 50000",
+            members[0].flags()
+        ),
+        "still runs etcd",
+    );
+    others.into_iter().for_each(Server::terminate);
     // The members come from the data, not from the flags.
     let _ours = start(OURS, "");
     assert_eq!(members.each_ref().map(|member| dump(&site, member)), expected);

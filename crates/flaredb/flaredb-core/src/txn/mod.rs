@@ -125,7 +125,7 @@ pub struct Write {
     #[prost(bool, tag = "4")]
     pub hides_rollback: bool,
     /// Of a `Lock` record: no value was put or deleted after this timestamp and before the record, so readers continue there.
-    /// Only a shortcut: replicas of older releases neither write nor use it.
+    /// Older releases neither write nor clear it. That is safe while commit timestamps are issued after the key was locked.
     #[prost(uint64, optional, tag = "5")]
     pub last_change_ts: Option<u64>,
 }

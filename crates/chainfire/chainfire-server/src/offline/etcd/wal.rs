@@ -18,6 +18,8 @@ const MAX_RECORD_BYTES: u64 = 256 << 20;
 /// Types of `walpb.Record`.
 const METADATA: i64 = 1;
 const ENTRY: i64 = 2;
+const STATE: i64 = 3;
+const CHECKSUM: i64 = 4;
 const SNAPSHOT: i64 = 5;
 /// `raftpb.EntryConfChange`.
 const CONF_CHANGE: i32 = 1;
@@ -26,6 +28,9 @@ const CONF_CHANGE: i32 = 1;
 struct Record {
     #[prost(int64, tag = "1")]
     kind: i64,
+    /// CRC-32C of the data of all records so far.
+    #[prost(uint32, tag = "2")]
+    crc: u32,
     #[prost(bytes = "bytes", tag = "3")]
     data: Bytes,
 }
@@ -158,9 +163,17 @@ pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<Restored
         .rposition(|path| first_index(path).is_some_and(|first| first <= applied));
     let (mut cluster, mut last, mut unapplied) = (RestoredCluster::default(), 0, None);
     for path in files.iter().skip(start.unwrap_or(0)) {
+        let corrupt = || io::Error::other(format!("`{}` is corrupt", path.display()));
+        let (castagnoli, mut previous) = (crc::Crc::<u32>::new(&crc::CRC_32_ISCSI), 0u32);
         let mut wal = BufReader::new(File::open(path)?);
         while let Some(record) = next_record(&mut wal)? {
+            let mut digest = castagnoli.digest_with_initial((!previous).reverse_bits());
+            digest.update(&record.data);
+            previous = record.crc;
             match record.kind {
+                // A file starts with the checksum of those before it.
+                CHECKSUM if record.data.is_empty() => {}
+                _ if digest.finalize() != record.crc => return Err(corrupt()),
                 METADATA => {
                     let metadata = Metadata::decode(record.data)?;
                     (cluster.id, cluster.own_id) = (metadata.cluster, metadata.member);
@@ -182,7 +195,8 @@ pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<Restored
                     }
                     last = last.max(index);
                 }
-                _ => {}
+                STATE => {}
+                _ => return Err(corrupt()),
             }
         }
     }
