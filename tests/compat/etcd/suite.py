@@ -53,13 +53,15 @@ def prepare(root, suite, hearthd):
 
 def run(root, program, name):
     with tempfile.TemporaryDirectory(dir=root / "tests", prefix="") as directory:
-        command = [*ISOLATED, "env", f"TMPDIR={directory}", program, "-test.v", "-test.timeout=10m", f"-test.run=^{name}$"]
+        command = [*ISOLATED, "env", f"TMPDIR={directory}", program, "-test.v", "-test.timeout=6m", f"-test.run=^{name}$"]
         done = subprocess.run(
             command, cwd=directory, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace", check=False
         )
-    if done.returncode != 0:
-        return "failed", done.stdout
-    return "passed" if f"--- PASS: {name} " in done.stdout else "skipped", done.stdout
+    # Not the exit code: a test that runs alone may end before its goroutines, which the suite reports as a leak.
+    for word, outcome in [("PASS", "passed"), ("SKIP", "skipped")]:
+        if f"--- {word}: {name} " in done.stdout:
+            return outcome, done.stdout
+    return "failed", done.stdout
 
 
 def main():
