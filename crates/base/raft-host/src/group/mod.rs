@@ -1,5 +1,6 @@
 //! One Raft group on this node: the library's state machine with everything around it.
 
+mod batching;
 mod lease;
 mod messages;
 mod ready;
@@ -12,7 +13,7 @@ use raft::{RawNode, StateRole};
 use raft_engine::env::FileSystem;
 
 use crate::host::{Output, Reply, RequestId};
-use crate::log::{GroupLog, Log, Snapshotted};
+use crate::log::{Batch, GroupLog, Log, Snapshotted};
 use crate::proposals::{Forwarded, Proposals};
 use crate::reads::Reads;
 use crate::snapshot::{Arrivals, Outgoing, Received};
@@ -28,6 +29,8 @@ const MAX_INFLIGHT_MESSAGES: usize = 128;
 const MAX_UNCOMMITTED_BYTES: u64 = 256 << 20;
 /// Ticks without progress after which nothing more is kept for a member that got a snapshot.
 const CATCH_UP_TICKS: u64 = 600;
+/// Trims of the log that spare what a silent follower lacks: enough for a reboot.
+const SPARING_TRIMS: u32 = 6;
 /// Bytes of committed entries applied in one pass.
 const MAX_APPLY_BYTES: u64 = 16 << 20;
 
@@ -46,8 +49,13 @@ pub(crate) struct Group<F: FileSystem> {
     node: RawNode<GroupLog<F>>,
     machine: Box<dyn StateMachine>,
     applied: u64,
+    /// `applied` at the last [`crate::Input::TrimLog`].
+    applied_at_trim: u64,
+    /// Consecutive trims at which a follower lacked old entries.
+    lagging_trims: u32,
     leader: LeaderInfo,
     proposals: Proposals,
+    held: batching::Held,
     forwarded: Forwarded,
     reads: Reads,
     conf_changes: BTreeMap<u64, (RequestId, u64)>,
@@ -132,8 +140,11 @@ impl<F: FileSystem> Group<F> {
             node,
             machine: group.machine,
             applied: machine_index,
+            applied_at_trim: 0,
+            lagging_trims: 0,
             leader: LeaderInfo::default(),
             proposals: Proposals::default(),
+            held: batching::Held::default(),
             forwarded: Forwarded::default(),
             reads: Reads::default(),
             conf_changes: BTreeMap::new(),
@@ -173,6 +184,8 @@ impl<F: FileSystem> Group<F> {
     }
 
     pub(crate) fn tick(&mut self, now: u64, out: &mut Output) -> Result<(), Fatal> {
+        // Before any is sent again below: one that is still held must be in no message.
+        self.submit(out);
         self.node.tick();
         self.fix_timeout();
         // Whoever may not stand for election would believe in its leader for ever: a learner, or a member that was removed.
@@ -263,16 +276,40 @@ impl<F: FileSystem> Group<F> {
         if unneeded.saturating_sub(truncated) < self.config.compact_entries {
             return Ok(false);
         }
-        let durable = self.persist_machine()?;
-        let to = durable.min(unneeded);
+        let mut batch = log.batch();
+        let compacted = self.compact(&mut batch, unneeded)?;
+        log.commit(batch)?;
+        Ok(compacted)
+    }
+
+    /// Drops the entries up to `index`, as far as the state machine makes them durable. Returns whether there were any.
+    pub(crate) fn compact(&mut self, batch: &mut Batch, index: u64) -> Result<bool, Fatal> {
+        let truncated = self.node.store().truncated();
+        if index <= truncated {
+            return Ok(false);
+        }
+        let to = self.persist_machine()?.min(index);
         if to <= truncated {
             return Ok(false);
         }
-        let mut batch = log.batch();
-        let compacted = self.node.mut_store().compact(&mut batch, to);
+        let compacted = self.node.mut_store().compact(batch, to);
         compacted.map_err(|e| self.fatal("compacting the log", &e))?;
-        log.commit(batch)?;
         Ok(true)
+    }
+
+    /// The last entry that was applied at the previous call, and that no follower lacks that runs or did lately.
+    pub(crate) fn age_entries(&mut self, log_bytes: u64, now: u64) -> u64 {
+        let old = std::mem::replace(&mut self.applied_at_trim, self.applied).min(self.held(log_bytes, now));
+        let mut lagging = self.status(now).progress;
+        lagging.retain(|follower| follower.matched < old);
+        self.lagging_trims = if lagging.is_empty() {
+            0
+        } else {
+            self.lagging_trims.saturating_add(1)
+        };
+        let spares = self.lagging_trims <= SPARING_TRIMS && log_bytes <= self.config.hold_log_bytes;
+        let awaited = lagging.iter().filter(|follower| follower.active || spares);
+        awaited.fold(old, |old, follower| old.min(follower.matched))
     }
 
     /// The entry after which everything is kept for members that are catching up. Without it a member to which a large

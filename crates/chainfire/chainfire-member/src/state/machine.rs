@@ -27,6 +27,7 @@ use raft_host::{Committed, MachineError, Payload, SnapshotSink, SnapshotSource, 
 use tokio::sync::{Notify, watch};
 
 use crate::{
+    activity::Activity,
     auth::{AuthState, record::CallerRecord},
     state::{
         clock::Clock,
@@ -48,7 +49,7 @@ pub const RING_BYTES: usize = 8 << 20;
 pub const ENGINE: EngineConfig = EngineConfig {
     cache_bytes: 8 << 20,
     memtable_bytes: 4 << 20,
-    workers: 2,
+    workers: 3,
 };
 
 /// Lease timers run on the leader only.
@@ -67,6 +68,8 @@ pub(crate) struct LeaderLeases {
 pub struct SharedState {
     store: RwLock<Store<EngineStore>>,
     ring: RwLock<EventRing>,
+    /// No watch stream is open, so the ring stays empty. Whoever misses a change there reads storage.
+    pub(crate) is_unwatched: AtomicBool,
     /// The newest revision whose changes are in the ring.
     revision: watch::Sender<i64>,
     leading: Mutex<Option<LeaderLeases>>,
@@ -74,6 +77,7 @@ pub struct SharedState {
     /// The set of leases changed.
     pub(crate) leases_changed: Notify,
     pub auth: Arc<AuthState>,
+    pub activity: Activity,
     pub tables: Tables,
     pub(crate) reclaimer: Reclaimer,
     digests: Mutex<Digests>,
@@ -142,7 +146,7 @@ impl SharedState {
     /// against the quota; the size is the larger of the two, because alerts compare it with the quota.
     pub fn sizes(&self) -> (u64, u64) {
         let in_use = self.live_bytes();
-        (self.tables.engine.disk_bytes().unwrap_or(0).max(in_use), in_use)
+        (self.tables.engine.data_bytes().unwrap_or(0).max(in_use), in_use)
     }
 
     pub(crate) fn has_no_space_alarm(&self) -> bool {
@@ -182,8 +186,12 @@ impl SharedState {
             return;
         }
         let mut ring = self.ring_mut();
-        for (revision, events) in changes {
-            ring.push(revision, events);
+        if self.is_unwatched.load(Ordering::Relaxed) {
+            ring.clear(revision);
+        } else {
+            for (revision, events) in changes {
+                ring.push(revision, events);
+            }
         }
         drop(ring);
         self.revision.send_replace(revision);
@@ -225,9 +233,11 @@ impl Machine {
         let auth = AuthState::new(loaded.store.auth().clone(), loaded.stamp.index);
         let shared = Arc::new(SharedState {
             auth: Arc::new(auth),
+            activity: Activity::default(),
             ring: RwLock::new(EventRing::new(revision, ring_bytes)),
             revision: watch::Sender::new(revision),
             stored_bytes: AtomicU64::new(loaded.store.storage().stored_bytes()),
+            is_unwatched: AtomicBool::new(false),
             no_space_alarm: AtomicBool::new(false),
             store: RwLock::new(loaded.store),
             leading: Mutex::new(None),
@@ -524,6 +534,7 @@ impl StateMachine for Machine {
     }
 
     fn apply(&mut self, entries: &[Committed<'_>]) -> Result<Vec<Bytes>, MachineError> {
+        let _timer = self.shared.activity.apply.start();
         let mut replies = Vec::with_capacity(entries.len());
         let (mut changes, mut leases) = (Vec::new(), Vec::new());
         let mut compacted = false;
@@ -542,6 +553,7 @@ impl StateMachine for Machine {
                     if !applied.auth.is_empty() {
                         auth_changed = Some(entry.index);
                     }
+                    self.shared.activity.count(&applied);
                     compacted |= applied.compacted.is_some();
                     changes.extend(applied.changes);
                     leases.extend(applied.granted.map(LeaseChange::Granted));
@@ -600,6 +612,7 @@ impl StateMachine for Machine {
     }
 
     fn restore(&mut self, index: u64, sink: Box<dyn SnapshotSink>) -> Result<(), MachineError> {
+        let _timer = self.shared.activity.snapshot_restore.start();
         let sink: Box<dyn Any> = sink;
         let sink = sink
             .downcast::<Sink>()

@@ -1,0 +1,26 @@
+//! Returns the disk space of deleted data, in the Raft log and in the engine.
+
+use std::time::Duration;
+
+use kv_engine::Reclaim;
+use tokio::time::sleep;
+
+use crate::store::Store;
+
+/// Never returns.
+pub(crate) async fn run(store: &Store, period: Duration) {
+    loop {
+        // Replicas delete at the same moment, but should not all compact at once.
+        sleep(period.mul_f64(rand::random_range(0.75..1.25))).await;
+        let engine = store.tables.engine.clone();
+        if !engine.has_headroom() {
+            tracing::warn!("the disk is too full to reclaim the space of deleted data; free 64 MiB on it");
+            continue;
+        }
+        store.raft.trim_log().await;
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || engine.reclaim(Reclaim::Background)).await
+        {
+            tracing::warn!(%error, "cannot reclaim disk space");
+        }
+    }
+}
