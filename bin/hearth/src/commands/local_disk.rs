@@ -52,7 +52,7 @@ pub(super) async fn flattened(file: &Path, compact: bool) -> Result<Option<(Path
 
 /// Treats SIGTERM and a closed terminal like Ctrl-C, so that `work` removes its temporary files.
 #[cfg(target_os = "linux")]
-pub(super) async fn until_terminated(work: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+pub(super) async fn until_terminated(work: impl Future<Output = Result<()>>) -> Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     // Under `nohup`, SIGHUP (the lowest bit) is ignored, and must stay so.
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
@@ -72,6 +72,6 @@ pub(super) async fn until_terminated(work: impl Future<Output = anyhow::Result<(
 }
 
 #[cfg(not(target_os = "linux"))]
-pub(super) async fn until_terminated(work: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+pub(super) async fn until_terminated(work: impl Future<Output = Result<()>>) -> Result<()> {
     work.await
 }

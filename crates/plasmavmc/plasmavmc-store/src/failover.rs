@@ -43,7 +43,7 @@ pub struct Move<'a> {
     /// The node's claims with this VM's in them.
     pub alloc: &'a AllocRecord,
     /// What claims its passthrough devices there.
-    pub devices: crate::requests::WriteSet,
+    pub devices: WriteSet,
     pub leader: &'a Compare,
 }
 
