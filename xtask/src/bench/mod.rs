@@ -114,7 +114,7 @@ enum What {
     /// Decisions of PlasmaVMC's scheduler; only --seconds counts.
     Scheduler,
     /// A VM's start, disk and network beside bare QEMU, its snapshots, and its backups beside restic, on the cluster that
-    /// runs here. Needs root and 22 GiB of disk; only --rounds, --hearth, --dir, --parts and --gib count.
+    /// runs here. Needs root and 28 GiB of disk; only --rounds, --hearth, --dir, --parts and --gib count.
     Vm,
 }
 

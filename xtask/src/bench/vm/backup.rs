@@ -161,12 +161,22 @@ fn round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Figures> {
     // Opens the repository, which stretches the passphrase once per server start.
     list()?;
     peak_memory(hearth)?;
+    let replicate = |verb: &str| seconds(command(format!("vm replication {verb} {NAME} --wait")));
     let back_up = || seconds(command(format!("backup create {NAME} --target {NAME} --wait")));
     let backup = back_up()?;
     for (index, mib) in (1..).zip(CHANGES_MIB) {
         change(hearth, mib)?;
         figures.push((format!("incremental backup of {mib} MiB, s"), back_up()?));
         ensure!(list()?[index]["incremental"] == true, "the backup was full");
+    }
+    if hearth.json("node list")?[1].is_null() {
+        println!("SKIPPED: replication needs a second node");
+    } else {
+        figures.push(("first replication, s".to_owned(), replicate("set --every 24h")?));
+        for mib in CHANGES_MIB {
+            change(hearth, mib)?;
+            figures.push((format!("replication of {mib} MiB, s"), replicate("run")?));
+        }
     }
     drop((vm, volume));
     evict(directory)?;
