@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::active_commit::ActiveCommit;
-use super::header::Backing;
+use super::header::{Backing, Header};
 use super::live::expect_alias;
 use super::plan::{Direction, Plan};
 use super::{Chain, LayerName, LayeredDisk, MAX_DEPTH, Step};
@@ -49,6 +49,14 @@ impl KvmMachine {
             return Ok(false);
         }
         expect_alias(&self.active_node(disk.volume.as_ref()).await?.unwrap_or_default())?;
+        let before = Chain::read(&disk.active)?;
+        if let (Step::Flatten, Some(parent)) = (step, before.frozen.first())
+            && Header::read(&disk.path(parent))?.size_bytes < before.size_bytes
+        {
+            // A stream needs a parent of the disk's full size; see `plan`.
+            self.freeze_below(std::slice::from_ref(disk), MAX_DEPTH + 1)
+                .await?;
+        }
         let active = self.active_name(disk.volume.as_ref()).await?;
         let (chain, nodes) = (Chain::read(&disk.active)?, self.chain_nodes(&active).await?);
         if nodes.len() != chain.files() {

@@ -90,14 +90,20 @@ impl LayeredDisk {
             (false, Backing::None) => up_bytes * REBASE_SLOWDOWN + size_bytes / HOLE_SPEEDUP,
             (false, _) => up_bytes * REBASE_SLOWDOWN,
         };
-        let mut stream = stream_cost < down_bytes;
+        // While QEMU streams, a read beyond the end of a shorter parent succeeds without filling the guest's buffer.
+        let can_stream = !live || size_bytes >= Header::read(&upper)?.size_bytes;
+        let mut stream = can_stream && stream_cost < down_bytes;
         if reserve.check(if stream { up_bytes } else { down_bytes }).is_err() {
             // What both layers have takes no new space, and such a merge is the one that frees most.
             let growth = tokio::task::spawn_blocking(move || clusters::growth(&lower, &upper)).await;
             let growth = growth.map_err(std::io::Error::other).flatten();
             let growth = growth.map_err(HypervisorError::io("read the layers in", self.dir()))?;
-            stream = growth.child_bytes < growth.parent_bytes;
-            reserve.check(growth.child_bytes.min(growth.parent_bytes))?;
+            stream = can_stream && growth.child_bytes < growth.parent_bytes;
+            reserve.check(if stream {
+                growth.child_bytes
+            } else {
+                growth.parent_bytes
+            })?;
         }
         let direction = if stream {
             Direction::Stream(backing)
@@ -109,5 +115,32 @@ impl LayeredDisk {
             direction,
             reserve,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+    use crate::kvm::volume_file;
+
+    #[tokio::test]
+    async fn a_running_guest_never_streams_from_a_shorter_parent() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = LayeredDisk {
+            volume: None,
+            active: dir.path().join("disk.qcow2"),
+        };
+        let parent = LayerName::parse("layer-0000000000000001.qcow2").unwrap();
+        volume_file::empty(&disk.path(&parent), 1 << 20).await.unwrap();
+        for (size_bytes, streams) in [(1 << 20, true), (8 << 20, false)] {
+            disk.create_active(&parent, size_bytes).await.unwrap();
+            // Makes the parent the cheaper one to copy.
+            let mut active = fs::File::options().append(true).open(&disk.active).unwrap();
+            active.write_all(&vec![1; 1 << 20]).unwrap();
+            let plan = disk.plan(&Step::MergeActive(parent.clone()), true).await.unwrap();
+            assert_eq!(matches!(plan.direction, Direction::Stream(_)), streams);
+        }
     }
 }
