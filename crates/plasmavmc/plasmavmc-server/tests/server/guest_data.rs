@@ -46,7 +46,7 @@ async fn keys_and_user_data_are_checked_and_reach_the_agent_clean() {
         (json!({ "user_data_base64": "#cloud-config" }), "not valid Base64"),
         (json!({ "user_data_base64": &GZIP[..20] }), "truncated"),
         (
-            json!({ "user_data_base64": STANDARD.encode("#".repeat(40_000)) }),
+            json!({ "user_data_base64": STANDARD.encode("#".repeat(70_000)) }),
             "too long",
         ),
         (
