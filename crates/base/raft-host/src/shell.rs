@@ -61,6 +61,7 @@ where
         next: next.clone(),
         watches: watches.clone(),
         failed,
+        after_round: Vec::new(),
         clock: leases.then(Instant::now),
     };
     for id in ids {
@@ -89,6 +90,7 @@ enum Request {
     Status(GroupId, oneshot::Sender<Option<Status>>),
     Add(Box<GroupConfig>, oneshot::Sender<Result<(), OpenError>>),
     Remove(GroupId, oneshot::Sender<bool>),
+    TrimLog(oneshot::Sender<()>),
     /// Readers wait for a barrier.
     Wake,
     Shutdown,
@@ -119,6 +121,7 @@ struct Overview {
     led: RwLock<BTreeMap<GroupId, u64>>,
     sleeping: AtomicUsize,
     ticks_stopped: AtomicBool,
+    late_ticks: AtomicU64,
 }
 
 impl Overview {
@@ -264,6 +267,11 @@ impl HostHandle {
         self.inner.overview.sleeping.load(Ordering::Relaxed)
     }
 
+    /// Ticks that came a whole tick late while this node led a group, usually because of a slow disk.
+    pub fn late_ticks(&self) -> u64 {
+        self.inner.overview.late_ticks.load(Ordering::Relaxed)
+    }
+
     /// Whether the host wakes for ticks. It does not while it is the idle only member of all its groups.
     pub fn is_ticking(&self) -> bool {
         !self.inner.overview.ticks_stopped.load(Ordering::Relaxed)
@@ -306,6 +314,13 @@ impl HostHandle {
     /// Lets this node stand in an election of the group now. Lost when the queue is full: the time-out comes anyway.
     pub fn campaign(&self, group: GroupId) {
         let _ = self.send(Request::Do(Input::Campaign { group }, None));
+    }
+
+    /// Frees the disk space of old entries; see [`Input::TrimLog`]. Returns when it is done, or at once if the host is overloaded.
+    pub async fn trim_log(&self) {
+        let (tx, rx) = oneshot::channel();
+        let _ = self.send(Request::TrimLog(tx));
+        let _ = rx.await;
     }
 
     /// Hands a peer's message to the host. Returns false when it was dropped (queue full or host stopped), which
@@ -353,6 +368,8 @@ struct Owner<F: FileSystem, T> {
     next: Arc<AtomicU64>,
     watches: Watches,
     failed: watch::Sender<Option<Fatal>>,
+    /// Dropped when the round ends, which wakes their callers.
+    after_round: Vec<oneshot::Sender<()>>,
     /// Where the clock of leases begins, if there are any.
     clock: Option<Instant>,
 }
@@ -383,6 +400,7 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
                     return;
                 }
             }
+            self.after_round.clear();
             if ticked && !self.host.needs_ticks() {
                 next_tick = None;
             }
@@ -469,6 +487,10 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
                     drop(reply.send(self.add(*group)));
                 }
                 Request::Remove(group, reply) => drop(reply.send(self.remove(group))),
+                Request::TrimLog(done) => {
+                    self.after_round.push(done);
+                    inputs.push(Input::TrimLog);
+                }
                 Request::Wake => {}
                 Request::Shutdown => {
                     stop = true;
@@ -494,6 +516,10 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
         inputs.extend(clock);
         if let Some(due) = due_tick {
             inputs.push(Input::Tick);
+            let overview = &self.outside.overview;
+            if now > due + tick && overview.led.read().is_ok_and(|led| !led.is_empty()) {
+                overview.late_ticks.fetch_add(1, Ordering::Relaxed);
+            }
             // After a stall (a slow fsync, SIGSTOP) the lost ticks are not made up for: a burst of ticks would
             // call elections although every peer is well.
             *next_tick = Some((due + tick).max(now));

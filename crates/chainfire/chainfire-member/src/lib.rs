@@ -26,11 +26,13 @@
     reason = "public only for chainfire-server"
 )]
 
+pub mod activity;
 pub mod auth;
 mod compaction;
 pub mod config;
 mod continuations;
 mod dashboards;
+pub mod disk_space;
 pub mod error;
 pub mod gateway;
 mod grpc;
@@ -51,5 +53,6 @@ pub mod simulation;
 pub mod start;
 pub mod state;
 pub mod status;
+pub mod tuning;
 pub mod version;
 mod watch;

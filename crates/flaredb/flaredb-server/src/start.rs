@@ -138,6 +138,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         let rules = Rules::load(&dir, &config.flaredb.access).map_err(folder(dir.join("rules")))?;
         let store = Store::new(Inner {
             id: file.store,
+            cluster: file.cluster,
             tables: opened.tables,
             shared: opened.shared,
             raft: opened.raft,
@@ -160,7 +161,6 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         let router = Router {
             own,
             identity: identity.clone(),
-            addresses: addresses.clone(),
             raft: store.raft.clone(),
             tasks: foundation.clone(),
         };
@@ -207,6 +207,14 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         let period = Duration::from_millis(config.flaredb.sweep_ms.max(1_000));
         tasks.spawn("sweep", Kind::Critical, async move {
             Ok(sweep::run(sweeper, period, stop).await?)
+        });
+        let (owner, stop) = (store.clone(), tasks.clone());
+        tasks.spawn("disk space", Kind::Critical, async move {
+            tokio::select! {
+                () = stop.stopping() => {}
+                () = crate::disk_space::run(&owner, period) => {}
+            }
+            Ok(())
         });
         serve_in(&foundation, port, &config, identity, store, own, health).await;
         tracing::info!(
@@ -349,9 +357,9 @@ fn supervise(tasks: &Tasks, store: &Store, health: &Health) {
 }
 
 fn work(tasks: &Tasks, router: Router, groups: Groups, heart: Heart, ends: Ends) {
-    let Ends { messages, unknown } = ends;
+    let Ends { queues, unknown } = ends;
     tasks.foundation().spawn("router", Kind::Critical, async move {
-        router.run(messages).await;
+        router.run(queues).await;
         Ok(())
     });
     let stop = tasks.clone();

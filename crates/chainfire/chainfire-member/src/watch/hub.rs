@@ -5,7 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering},
 };
 
 use chainfire_core::{
@@ -91,6 +91,7 @@ pub(crate) struct Hub(Arc<NodeInner>);
 impl Hub {
     pub(crate) fn new(shared: Arc<SharedState>, limits: HubLimits) -> Hub {
         let now = *shared.revisions().borrow();
+        shared.is_unwatched.store(true, Ordering::Relaxed);
         Hub(Arc::new(NodeInner {
             index: Mutex::new(Index {
                 matched: now,
@@ -105,6 +106,20 @@ impl Hub {
 
     fn index(&self) -> MutexGuard<'_, Index> {
         self.0.index.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn count(&self, index: &Index) {
+        self.0
+            .shared
+            .is_unwatched
+            .store(index.streams.is_empty(), Ordering::Relaxed);
+        let activity = &self.0.shared.activity;
+        activity
+            .watch_streams
+            .set(index.streams.len().try_into().unwrap_or(i64::MAX));
+        activity
+            .watchers
+            .set(index.matcher.len().try_into().unwrap_or(i64::MAX));
     }
 
     /// Watchers of all streams.
@@ -128,6 +143,7 @@ impl Hub {
         index.next_stream += 1;
         let stream = index.next_stream;
         index.streams.insert(stream, (slot.clone(), BTreeSet::new()));
+        self.count(&index);
         drop(index);
         Seat {
             hub: self.clone(),
@@ -150,6 +166,7 @@ impl Hub {
                 }
                 let page = match reader.recent(from, newest) {
                     Some(page) => Some(page),
+                    None if self.0.shared.is_unwatched.load(Ordering::Relaxed) => None,
                     None => {
                         let reader = reader.clone();
                         let read = tokio::task::spawn_blocking(move || reader.stored(from, newest));
@@ -221,6 +238,7 @@ impl Seat {
         if let Some((_, ids)) = index.streams.get_mut(&self.stream) {
             ids.insert(id);
         }
+        self.hub.count(&index);
         index.matched
     }
 
@@ -230,6 +248,7 @@ impl Seat {
         if let Some((_, ids)) = index.streams.get_mut(&self.stream) {
             ids.remove(&id);
         }
+        self.hub.count(&index);
     }
 
     /// Gives a stream what was marked for it, and up to where that is all.
@@ -271,5 +290,6 @@ impl Drop for Seat {
                 index.matcher.remove((self.stream, id));
             }
         }
+        self.hub.count(&index);
     }
 }
