@@ -54,7 +54,9 @@ ln -s /proc/self/fd/0 /new/dev/stdin
 cp /run-program /bin/busybox /new/run/
 mkdir -p /new/usr/lib/modules/$version
 mount --bind /new$modules /new/usr/lib/modules/$version
-[ -e /new/usr/sbin/modprobe ] || cp /bin/busybox /new/usr/sbin/modprobe
+# kmod's modprobe cannot read the index that busybox's depmod writes.
+rm -f /new/usr/sbin/modprobe
+cp /bin/busybox /new/usr/sbin/modprobe
 exec switch_root /new /bin/bash /run/run-program
 INIT
 echo "PATH=/usr/sbin:/usr/bin:/sbin:/bin TMPDIR=/run/disk HEARTH_TEST_GUEST=1 ${*@Q}; /run/busybox reboot -f" >"$root/run-program"
