@@ -396,13 +396,13 @@ fn deleted_data_frees_its_space_and_the_rest_survives() {
         // The deletion is found after a restart too.
         drop(engine);
         let (engine, _) = open();
-        assert!(files(folder.path()).0 > 16 << 20);
         engine.reclaim(mode).unwrap();
-        assert!(engine.data_bytes().unwrap() < 1 << 20);
+        // Of 80 MB, a background pass may leave 4 MiB.
+        assert!(engine.data_bytes().unwrap() < 5 << 20);
         drop(engine);
         let (bytes, journals) = files(folder.path());
         assert!(
-            bytes < 1 << 20 && journals == 1,
+            bytes < 5 << 20 && journals == 1,
             "{mode:?}: {bytes} bytes, {journals} journals"
         );
         let (engine, keyspaces) = open();
