@@ -1,6 +1,8 @@
 //! Features, used as the documentation describes them.
 
 pub(crate) mod address;
+pub(crate) mod backup_files;
+pub(crate) mod backup_options;
 pub(crate) mod backups;
 pub(crate) mod bad_input;
 pub(crate) mod baseline;
@@ -29,6 +31,7 @@ pub(crate) mod nixos;
 pub(crate) mod old_data;
 pub(crate) mod openapi;
 mod os_update;
+pub(crate) mod overcommit;
 pub(crate) mod package;
 pub(crate) mod rack;
 mod reboot;
@@ -44,7 +47,8 @@ mod suspend;
 mod terraform;
 pub(crate) mod tunnels;
 pub(crate) mod upgrade;
-pub(crate) mod vm_update;
+pub(crate) mod vm_import;
+mod vm_update;
 mod volume_contents;
 pub(crate) mod volumes;
 mod wrapper;

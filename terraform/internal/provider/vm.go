@@ -23,7 +23,8 @@ var vms = &kind[vm, *vm]{
 		"vcpus":            number(chosen, "Virtual CPUs."),
 		"memory":           byteSize(chosen, "Memory."),
 		"disk_size":        byteSize(chosen, "Size of the root disk, which can only grow. Default: the image's."),
-		"volume_class":     oneOf(text(optional, "`shared` or `rbd` puts the root disk on a volume.", replacesUnlessImported), "shared", "rbd"),
+		"volume_class":     oneOf(text(optional, "`shared` or `rbd` puts the root disk on a volume. A change moves it."), "shared", "rbd"),
+		"pool":             conflicting(text(optional, "Storage pool of a local root disk. A change moves it."), "volume_class"),
 		"cdroms":           textList(optional, "Names of the ISO images in the CD-ROM drives."),
 		"network":          text(optional, "Its network. Default: the one shared by all projects.", replaces),
 		"security_groups":  allowList("Security groups.", "the project's `default` group"),
@@ -44,8 +45,11 @@ var vms = &kind[vm, *vm]{
 		"secure_boot":         boolean(chosen, "UEFI Secure Boot."),
 		"tpm":                 boolean(chosen, "An emulated TPM 2.0."),
 		"os":                  oneOf(text(chosen, "The guest's operating system."), "linux", "windows", "other"),
-		"disk_bus":            oneOf(text(chosen, "Bus of the root disk."), "virtio", "sata"),
-		"nic_model":           oneOf(text(chosen, "Model of the network card."), "virtio", "e1000"),
+		"disk_bus":            oneOf(text(chosen, "Bus of the root disk."), "virtio", "sata", "scsi", "pvscsi"),
+		"nic_model":           oneOf(text(chosen, "Model of the network card."), "virtio", "e1000", "e1000e", "vmxnet3"),
+		"volume_buses":        textList(chosen, "Buses of the volumes, in the order of attachment; the last applies to all further ones."),
+		"cloud_init":          boolean(chosen, "Whether the guest gets a cloud-init drive."),
+		"devices":             textList(optional, "Names of device mappings; it gets one device for each."),
 		"boot_order":          textList(chosen, "`disk` and `cdrom`, in order."),
 		"cpu_model":           text(chosen, "CPU model."),
 		"machine_type":        text(chosen, "QEMU's machine type."),
@@ -79,6 +83,7 @@ type vm struct {
 	Memory            *string           `tfsdk:"memory"`
 	DiskSize          *string           `tfsdk:"disk_size"`
 	VolumeClass       *string           `tfsdk:"volume_class"`
+	Pool              *string           `tfsdk:"pool"`
 	Cdroms            []string          `tfsdk:"cdroms"`
 	Network           *string           `tfsdk:"network"`
 	SecurityGroups    []string          `tfsdk:"security_groups"`
@@ -111,6 +116,9 @@ type hardware struct {
 	OS                 *string  `tfsdk:"os"`
 	DiskBus            *string  `tfsdk:"disk_bus"`
 	NICModel           *string  `tfsdk:"nic_model"`
+	VolumeBuses        []string `tfsdk:"volume_buses"`
+	CloudInit          *bool    `tfsdk:"cloud_init"`
+	Devices            []string `tfsdk:"devices"`
 	BootOrder          []string `tfsdk:"boot_order"`
 	CPUModel           *string  `tfsdk:"cpu_model"`
 	MachineType        *string  `tfsdk:"machine_type"`
@@ -123,6 +131,7 @@ type hardware struct {
 
 func (h *hardware) settings() *api.VmSettings {
 	return &api.VmSettings{
+		VolumeBuses: h.VolumeBuses, Devices: nonEmpty(h.Devices), NoCloudInit: nonZero(h.CloudInit != nil && !*h.CloudInit),
 		DeletionProtection: &h.DeletionProtection, Firmware: h.Firmware, SecureBoot: h.SecureBoot, TPM: h.TPM, OS: h.OS,
 		DiskBus: h.DiskBus, NICModel: h.NICModel, BootOrder: h.BootOrder, CPUModel: h.CPUModel, MachineType: h.MachineType,
 		MaxVcpus: h.MaxVcpus, MaxMemoryBytes: toBytes(h.MaxMemory),
@@ -132,6 +141,7 @@ func (h *hardware) settings() *api.VmSettings {
 
 func hardwareOf(s api.VmSettings) hardware {
 	return hardware{
+		VolumeBuses: s.VolumeBuses, Devices: s.Devices, CloudInit: ptr(!value(s.NoCloudInit)),
 		DeletionProtection: value(s.DeletionProtection), Firmware: s.Firmware, SecureBoot: s.SecureBoot, TPM: s.TPM, OS: s.OS,
 		DiskBus: s.DiskBus, NICModel: s.NICModel, BootOrder: s.BootOrder, CPUModel: s.CPUModel, MachineType: s.MachineType,
 		MaxVcpus: s.MaxVcpus, MaxMemory: fromBytes(s.MaxMemoryBytes),
@@ -176,7 +186,7 @@ func (v *vm) create(ctx context.Context, s *session) error {
 		nics = []api.NicCreate{{Index: ptr[int64](0), Address: v.Address}}
 	}
 	created, err := s.CreateVM(ctx, project, api.VmCreate{
-		Name: v.Name, Image: image, BootVolume: v.BootVolume, VolumeClass: v.VolumeClass, Cdroms: v.Cdroms,
+		Name: v.Name, Image: image, BootVolume: v.BootVolume, VolumeClass: v.VolumeClass, Pool: v.Pool, Cdroms: v.Cdroms,
 		Vcpus: v.Vcpus, MemoryBytes: toBytes(v.Memory), DiskBytes: toBytes(v.DiskSize), Settings: v.settings(),
 		Network: v.Network, SecurityGroups: v.SecurityGroups, Groups: v.PlacementGroups, NodeSelector: v.NodeSelector,
 		Labels: v.Labels, SSHKeys: v.SSHKeys, UserData: v.UserData, UserDataBase64: v.UserDataBase64,
@@ -197,7 +207,7 @@ func (v *vm) read(ctx context.Context, s *session) error {
 	v.ID, v.Name, v.hardware = &found.ID, found.Name, hardwareOf(value(found.Settings))
 	// The API also reports a root disk with a `volume_class` as a boot volume. At an import only its name tells them apart.
 	hasOwnRoot := found.BootVolume == nil ||
-		(v.BootVolume == nil && (v.Image != nil || v.VolumeClass != nil || *found.BootVolume == found.Name))
+		(v.BootVolume == nil && (v.Image != nil || v.VolumeClass != nil || v.Pool != nil || v.DiskSize != nil || *found.BootVolume == found.Name))
 	v.Image, v.ImageID, v.BootVolume = nil, &found.ImageID, found.BootVolume
 	if hasOwnRoot {
 		v.Image, v.BootVolume = nonZero(found.Image), nil
@@ -205,6 +215,9 @@ func (v *vm) read(ctx context.Context, s *session) error {
 	v.Vcpus, v.Memory, v.DiskSize = &found.Vcpus, fromBytes(&found.MemoryBytes), fromBytes(&found.DiskBytes)
 	v.Network, v.SecurityGroups, v.PlacementGroups = found.Network, withoutDefault(found.SecurityGroups), nonEmpty(found.Groups)
 	v.Hypervisor, v.HA, v.RestartPolicy = found.Hypervisor, value(found.HA), ptr(cmp.Or(value(found.Restart), "on-failure"))
+	if v.Pool != nil {
+		v.Pool = ptr(cmp.Or(value(found.Pool), "default"))
+	}
 	v.Labels, v.Cdroms = nil, nil
 	if len(found.Labels) > 0 {
 		v.Labels = found.Labels

@@ -27,16 +27,19 @@ SHOP = "/v1/projects/shop"
 VM = f"{SHOP}/vms/web"
 ZONE = "/v1/zones/shop.hearth.internal"
 NODE = ok("GET", "/v1/nodes")["items"][0]["name"]
+BACKUP = ok("GET", f"{SHOP}/backups")["items"][0]["id"]
 POLICY_VIOLATION = (1008).to_bytes(2, "big")
 
 WEBSOCKETS = {"open_console": f"{VM}/console", "open_vnc": f"{VM}/vnc", "back_up_vm": f"{VM}/backup?volume=noise&name=USER"}
 DOWNLOADS = {
     "follow_events": f"{SHOP}/events",
     "download_volume": f"{SHOP}/volumes/down/contents",
+    "download_backup": f"{SHOP}/backups/{BACKUP}/contents",
     "read_guest_file": f"{VM}/file?path=/dev/zero",
 }
 UPLOADS = {
     "upload_volume": f"PUT {SHOP}/volumes/up/contents",
+    "import_vm": f"POST {SHOP}/vm-imports",
     "write_guest_file": f"PUT {VM}/file?path=/tmp/upload",
     "import_project_image": f"PUT {SHOP}/images/USER",
     "import_image": "PUT /v1/images/public-USER",
@@ -63,7 +66,7 @@ def check_completeness():
             assert operation.get("x-stream") or name in DATABASE_VALUES, f"{name} is not declared as a stream"
         if operation.get("x-stream"):
             declared.add(name)
-    tested = {*WEBSOCKETS, *DOWNLOADS, *UPLOADS, *IN_MEMORY, "start_exec", "get_exec"}
+    tested = {*WEBSOCKETS, *DOWNLOADS, *UPLOADS, *IN_MEMORY, "start_exec", "get_exec", "export_vm"}
     assert declared == tested, declared ^ tested
 
 
@@ -128,6 +131,8 @@ def check(user, token, revoke, prefix="/"):
             waiting[name] = begin(method, path, token, b" ", {"Content-Length": 100_000})
     streams = [websocket(path.replace("USER", user), token) for path in WEBSOCKETS.values()]
     streams += [download(path, token) for path in DOWNLOADS.values()]
+    # It waits for the backup.
+    waiting["export_vm"] = begin("GET", f"{VM}/export", token)
     waiting["get_exec"] = begin("GET", f"{VM}/exec/{pid}?wait_s=20", token)
     until("the transfers run", lambda: len(transfers()) >= 3)
     for name, connection in waiting.items():
@@ -149,7 +154,7 @@ def check(user, token, revoke, prefix="/"):
     print(f"{user}: all streams ended in {elapsed:.1f} s")
     assert elapsed < LIMIT_S
     recorded = {record.get("operation") for record in records(f"actor={user}&result=success")}
-    assert recorded >= {*WEBSOCKETS, "start_exec", "download_volume", "read_guest_file"}, recorded
+    assert recorded >= {*WEBSOCKETS, "start_exec", "download_volume", "download_backup", "read_guest_file"}, recorded
 
 
 def revocation(kind):

@@ -11,6 +11,7 @@ mod check;
 mod cluster;
 mod disk;
 mod events;
+mod export;
 mod group;
 mod guest;
 mod host_events;
@@ -25,6 +26,7 @@ mod requests;
 mod runner;
 mod script;
 mod shorten;
+pub mod writer;
 
 use std::fs;
 use std::path::{Path, PathBuf};

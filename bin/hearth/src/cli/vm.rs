@@ -14,6 +14,10 @@ use super::vm_update::VmUpdateArgs;
 pub(crate) enum Vm {
     /// Create and start a VM
     Create(Box<VmCreate>),
+    /// Import a whole VM from Proxmox, libvirt, VMware or an OVA. It is stopped afterwards
+    Import(Box<super::vm_transfer::VmImport>),
+    /// Write a running or stopped VM with its volumes to an OVA file
+    Export(super::vm_transfer::VmExport),
     /// List the project's VMs
     List,
     /// Show a VM
@@ -62,7 +66,7 @@ pub(crate) enum Vm {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Move a VM to another node, live if it is running. The root disk is copied; attached volumes must be shared
+    /// Move a VM to another node, live if it is running. Its local disks and snapshots are copied
     Migrate {
         name: String,
         /// Target node (default: chosen by the scheduler)
@@ -71,6 +75,17 @@ pub(crate) enum Vm {
         #[command(flatten)]
         wait: Wait,
     },
+    /// Move a VM's root disk to another pool or class, live if it is running
+    MoveDisk {
+        name: String,
+        #[command(flatten)]
+        to: super::storage::Destination,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Replicate a VM's local disks to another node, for HA without shared storage
+    #[command(subcommand)]
+    Replication(super::storage::Replication),
     /// Pause a VM
     Pause {
         name: String,
@@ -206,6 +221,9 @@ pub(crate) struct VmCreate {
     /// Storage class of the root disk: shared or rbd (Ceph). Either survives an HA restart on another node
     #[arg(long)]
     pub(crate) volume_class: Option<String>,
+    /// Storage pool of its local disks (default: the node's data directory)
+    #[arg(long, conflicts_with_all = ["boot_volume", "volume_class"])]
+    pub(crate) pool: Option<String>,
     /// Virtual CPUs (default: what the image asks for, else 1)
     #[arg(long)]
     pub(crate) cpus: Option<u32>,
@@ -221,7 +239,7 @@ pub(crate) struct VmCreate {
     /// Do not install the SSH keys of your profile
     #[arg(long, conflicts_with = "ssh_key")]
     pub(crate) no_ssh_keys: bool,
-    /// File with cloud-init user data, plain or compressed with gzip
+    /// File with user data for cloud-init, Ignition or Talos, plain or compressed with gzip
     #[arg(long)]
     pub(crate) user_data: Option<PathBuf>,
     /// Label (repeatable)

@@ -24,6 +24,7 @@ import {
   RadioGroup,
   SelectField,
   TextArea,
+  TextField,
   useForm,
   useGo,
   useProject,
@@ -33,7 +34,15 @@ import {
 } from '../../kit';
 import { formatBytes, MIB } from '../../lib/format';
 import { Placement } from './Placement';
-import { imagesQuery, isIso, names, networksQuery, placementGroupsQuery, useSecurityGroups } from './queries';
+import {
+  deviceMappingsQuery,
+  imagesQuery,
+  isIso,
+  names,
+  networksQuery,
+  placementGroupsQuery,
+  useSecurityGroups,
+} from './queries';
 import { track, vmPage } from './vm';
 import {
   createRequest,
@@ -110,9 +119,11 @@ function CreateForm({
       image: image?.name ?? '',
       ...suggestedSize(image, ''),
       volumeClass: '',
+      pool: '',
       network: '',
       securityGroups: ['default'],
       placementGroups: [],
+      devices: [],
       sshKeys: profileKeys,
       userData: '',
       labels: [],
@@ -226,6 +237,7 @@ function CreateForm({
 }
 
 function AdvancedFields({ project, form: { bind } }: { project: string; form: FormState<VmForm> }) {
+  const devices = names(useQuery(deviceMappingsQuery(project)).data);
   const groups = names(useQuery(placementGroupsQuery(project)).data);
   return (
     <Advanced>
@@ -245,6 +257,7 @@ function AdvancedFields({ project, form: { bind } }: { project: string; form: Fo
           ]}
           {...bind('volumeClass')}
         />
+        {!bind('volumeClass').value && <TextField label="Storage pool" placeholder="Default" {...bind('pool')} />}
         <SelectField
           label="Firmware"
           placeholder="As the image needs"
@@ -256,6 +269,7 @@ function AdvancedFields({ project, form: { bind } }: { project: string; form: Fo
         />
         <SelectField label="Restart policy" options={RESTART_POLICIES} {...bind('restart')} />
       </FieldRow>
+      {devices.length > 0 && <CheckboxGroup label="Passthrough devices" options={devices} {...bind('devices')} />}
       {groups.length > 0 && <CheckboxGroup label="Placement groups" options={groups} {...bind('placementGroups')} />}
       <Checkbox label="High availability" hint={HA_HINT} {...bind('ha')} />
       <Checkbox label="Deletion protection" {...bind('protect')} />

@@ -26,9 +26,11 @@ export interface VmForm {
   /** In GiB. */
   disk?: number;
   volumeClass: string;
+  pool: string;
   network: string;
   securityGroups: string[];
   placementGroups: string[];
+  devices: string[];
   sshKeys: string;
   userData: string;
   labels: [string, string][];
@@ -60,6 +62,7 @@ export function createRequest(form: VmForm, image: Vmc['ProjectImage'] | undefin
     memory_bytes: form.memory && form.memory * MIB,
     disk_bytes: form.disk && wholeMib(form.disk * GIB),
     volume_class: form.volumeClass || undefined,
+    pool: (!form.volumeClass && form.pool) || undefined,
     network: form.network || undefined,
     security_groups: form.securityGroups.join() === 'default' ? [] : form.securityGroups,
     groups: form.placementGroups,
@@ -70,6 +73,7 @@ export function createRequest(form: VmForm, image: Vmc['ProjectImage'] | undefin
     ha: form.ha || undefined,
     start: true,
     settings: {
+      devices: form.devices.length > 0 ? form.devices : undefined,
       os: form.os || undefined,
       firmware: form.firmware || undefined,
       deletion_protection: form.protect || undefined,
@@ -81,7 +85,7 @@ export function createRequest(form: VmForm, image: Vmc['ProjectImage'] | undefin
 export function equivalents(project: string, vm: Vmc['VmCreate'], profileKeys: string) {
   const [memory, disk] = [vm.memory_bytes, vm.disk_bytes].map((bytes) => (bytes ? sizeArgument(bytes) : undefined));
   const keys = vm.ssh_keys?.join('\n');
-  const { os, firmware, deletion_protection } = vm.settings ?? {};
+  const { os, firmware, devices, deletion_protection } = vm.settings ?? {};
   return {
     cli: command(
       { project },
@@ -92,6 +96,7 @@ export function equivalents(project: string, vm: Vmc['VmCreate'], profileKeys: s
       flag('memory', memory),
       flag('disk', disk),
       flag('volume-class', vm.volume_class),
+      flag('pool', vm.pool),
       flag('network', vm.network),
       flag('security-group', vm.security_groups),
       flag('group', vm.groups),
@@ -102,6 +107,7 @@ export function equivalents(project: string, vm: Vmc['VmCreate'], profileKeys: s
         Object.entries(vm.labels ?? {}).map((pair) => pair.join('=')),
       ),
       flag('os', os),
+      flag('device', devices),
       flag('firmware', firmware),
       flag('restart', vm.restart),
       flag('ha', vm.ha),
@@ -116,6 +122,7 @@ export function equivalents(project: string, vm: Vmc['VmCreate'], profileKeys: s
       memory,
       disk_size: disk,
       volume_class: vm.volume_class,
+      pool: vm.pool,
       network: vm.network,
       security_groups: vm.security_groups,
       placement_groups: vm.groups,
@@ -124,6 +131,7 @@ export function equivalents(project: string, vm: Vmc['VmCreate'], profileKeys: s
       labels: vm.labels,
       os,
       firmware,
+      devices,
       restart_policy: vm.restart,
       ha: vm.ha,
       deletion_protection,

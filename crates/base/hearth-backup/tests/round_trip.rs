@@ -38,6 +38,25 @@ pub(crate) async fn random_history(repository: &Repository, seed: u64, rounds: u
         }
         file.finish().await.unwrap();
         base = Some(backup.commit(json!(round)).await.unwrap());
+        for (start, length) in [
+            (0, 0),
+            (70_001, CHUNK_BYTES),
+            (CHUNK_BYTES - 1, 2),
+            (disk.len() - 9, MIB),
+        ] {
+            let range = repository.read_range(
+                base.as_ref().unwrap(),
+                "disk",
+                start as u64..(start + length) as u64,
+            );
+            let parts: Vec<_> = futures::TryStreamExt::try_collect(range.await.unwrap())
+                .await
+                .unwrap();
+            assert!(
+                parts.concat() == disk[start..disk.len().min(start + length)],
+                "seed {seed}, round {round}: at {start}"
+            );
+        }
         if kept.len() > 1 {
             let (id, _) = kept.remove(rng.random_range(0..kept.len()));
             repository.delete(PROJECT, &id).await.unwrap();
@@ -164,4 +183,19 @@ fn a_sealed_secret_opens_only_with_its_key_and_name() {
     );
     assert_eq!(Sealer::new(Keyring::new([7; 32])).open("other", &sealed), None);
     assert_eq!(Sealer::new(Keyring::new([8; 32])).open("target", &sealed), None);
+}
+
+/// A slow machine only adds to the waits.
+#[tokio::test]
+async fn parallel_chunks_share_the_bandwidth_limits() {
+    let (_directory, repository) = in_directory().await;
+    // Each chunk compresses to just over 64 KiB.
+    let disk = [1, 2, 3].map(|seed| noise(seed, CHUNK_BYTES)).concat();
+    repository.limit_bandwidth(96 << 10, 96 << 10);
+    let start = tokio::time::Instant::now();
+    back_up(&repository, "one", &disk).await;
+    assert!(start.elapsed().as_secs() >= 2);
+    let start = tokio::time::Instant::now();
+    assert!(restore(&repository, "one").await == disk);
+    assert!(start.elapsed().as_secs() >= 2);
 }

@@ -19,7 +19,7 @@ use plasmavmc_hypervisor::MachineId;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use progress::{Incoming, Progress, TransferStats};
+pub(crate) use progress::{HeldMove, Incoming, Progress, TransferStats};
 pub(crate) use running::Running;
 
 /// Version of the files' format; newer ones are refused.
@@ -221,6 +221,8 @@ mod tests {
             guest_off: Some((4, 8)),
             gone: false,
             progress: Progress {
+                copied_volumes: None,
+                held_move: None,
                 running: None,
                 resets: 2,
                 pending_reset: Some((3, 4711)),

@@ -134,8 +134,164 @@ impl SnapshotStatus {
         }
     }
 }
-/// The control plane's knowledge of a VM's directory.
+/// One copy of a volume.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeCopy {
+    #[prost(string, tag = "1")]
+    pub volume_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub class: ::prost::alloc::string::String,
+    /// empty: the default pool
+    #[prost(string, tag = "3")]
+    pub pool: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub epoch: u64,
+    #[prost(uint64, tag = "5")]
+    pub size_bytes: u64,
+}
+/// All tasks of a node. Sent before the FullSync, and after each change.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StoragePlan {
+    #[prost(message, repeated, tag = "1")]
+    pub tasks: ::prost::alloc::vec::Vec<StorageTask>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StorageTask {
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(oneof = "storage_task::Kind", tags = "2, 3, 4, 5")]
+    pub kind: ::core::option::Option<storage_task::Kind>,
+}
+/// Nested message and enum types in `StorageTask`.
+pub mod storage_task {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Kind {
+        #[prost(message, tag = "2")]
+        Discard(super::DiscardCopy),
+        #[prost(message, tag = "3")]
+        MoveVolume(super::MoveVolume),
+        #[prost(message, tag = "4")]
+        KeepReplica(super::KeepReplica),
+        #[prost(bool, tag = "5")]
+        DeleteReplica(bool),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiscardCopy {
+    #[prost(message, optional, tag = "1")]
+    pub copy: ::core::option::Option<VolumeCopy>,
+    /// of a superseded copy; empty: it is destroyed
+    #[prost(string, tag = "2")]
+    pub trash_item: ::prost::alloc::string::String,
+}
+/// Copies a detached volume. A node that is given only one side has the other one at `peer`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveVolume {
+    #[prost(message, optional, tag = "1")]
+    pub from: ::core::option::Option<VolumeCopy>,
+    #[prost(message, optional, tag = "2")]
+    pub to: ::core::option::Option<VolumeCopy>,
+    #[prost(string, tag = "3")]
+    pub peer: ::prost::alloc::string::String,
+    /// where the receiving peer listens
+    #[prost(string, tag = "4")]
+    pub address: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeepReplica {
+    #[prost(string, tag = "1")]
+    pub source: ::prost::alloc::string::String,
+}
+/// Moves a disk of a VM to other storage of the same node. Once the node reports `done`, the guest's requests to the disk are held
+/// until an assignment of a later generation lacks the move.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveDisk {
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// if the VM has no such volume, its root disk becomes it
+    #[prost(message, optional, tag = "2")]
+    pub to: ::core::option::Option<VolumeCopy>,
+    /// echoes the report's, which shows that the control plane is there to decide
+    #[prost(uint64, tag = "3")]
+    pub request: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplicationPlan {
+    /// of the replica
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub address: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "4")]
+    pub interval_s: u32,
+    /// raised to start a run now
+    #[prost(uint64, tag = "5")]
+    pub request: u64,
+}
+/// The state of a task, or with `vm_id` that of a MoveDisk or ReplicationPlan.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StorageReport {
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub vm_id: ::prost::alloc::string::String,
+    /// the node listens here
+    #[prost(string, tag = "3")]
+    pub address: ::prost::alloc::string::String,
+    #[prost(bool, tag = "4")]
+    pub done: bool,
+    #[prost(string, tag = "5")]
+    pub error: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "6")]
+    pub sent_bytes: u64,
+    #[prost(uint64, tag = "7")]
+    pub left_bytes: u64,
+    /// of KeepReplica: the last complete one
+    #[prost(message, optional, tag = "8")]
+    pub replica: ::core::option::Option<ReplicaState>,
+    /// of the ReplicationPlan; or of a MoveDisk, before it holds the guest's requests
+    #[prost(uint64, tag = "9")]
+    pub request: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReplicaState {
+    #[prost(int64, tag = "1")]
+    pub taken_at_ms: i64,
+    /// of the VM
+    #[prost(uint64, tag = "2")]
+    pub generation: u64,
+    #[prost(uint64, tag = "3")]
+    pub request: u64,
+    /// pools by volume id or "root"
+    #[prost(map = "string, string", tag = "4")]
+    pub disks: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    #[prost(string, repeated, tag = "5")]
+    pub state_files: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(uint64, tag = "6")]
+    pub sent_bytes: u64,
+    #[prost(uint64, tag = "7")]
+    pub duration_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PoolUsage {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub path: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub total_bytes: u64,
+    #[prost(uint64, tag = "4")]
+    pub free_bytes: u64,
+    #[prost(string, tag = "5")]
+    pub error: ::prost::alloc::string::String,
+}
+/// The control plane's knowledge of a VM's directory.
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DiskPlan {
     /// "root" and firmware state files that were created, and are never created again
     #[prost(string, repeated, tag = "1")]
@@ -148,6 +304,18 @@ pub struct DiskPlan {
     /// with `delete`: a migration has ended, and the other node has the disks
     #[prost(bool, tag = "4")]
     pub migrated: bool,
+    #[prost(message, optional, tag = "100")]
+    pub moving: ::core::option::Option<MoveDisk>,
+    /// id of the last MoveDisk that was committed
+    #[prost(string, tag = "101")]
+    pub moved: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "102")]
+    pub replication: ::core::option::Option<ReplicationPlan>,
+    /// while this node has the replica of this id, that is moved into the disks' place
+    #[prost(string, tag = "103")]
+    pub promote: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "104")]
+    pub promoted_volumes: ::prost::alloc::vec::Vec<VolumeCopy>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DiskReport {
@@ -766,7 +934,7 @@ pub struct GuestCall {
     pub vm_id: ::prost::alloc::string::String,
     #[prost(uint32, tag = "3")]
     pub timeout_ms: u32,
-    #[prost(oneof = "guest_call::Request", tags = "4, 5, 6, 7, 8, 9, 10")]
+    #[prost(oneof = "guest_call::Request", tags = "4, 5, 6, 7, 8, 9, 10, 100")]
     pub request: ::core::option::Option<guest_call::Request>,
 }
 /// Nested message and enum types in `GuestCall`.
@@ -793,6 +961,9 @@ pub mod guest_call {
         /// -> history
         #[prost(message, tag = "10")]
         History(super::HistoryRequest),
+        /// -> pools (feature "disk_moves")
+        #[prost(bool, tag = "100")]
+        Pools(bool),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -811,6 +982,8 @@ pub struct GuestReply {
     pub counters: ::prost::alloc::vec::Vec<UsageCounters>,
     #[prost(message, optional, tag = "7")]
     pub history: ::core::option::Option<UsageHistory>,
+    #[prost(message, repeated, tag = "100")]
+    pub pools: ::prost::alloc::vec::Vec<PoolUsage>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GuestFailure {
@@ -1541,6 +1714,43 @@ pub struct HostInfo {
     /// the most physical address bits that a guest can use
     #[prost(uint32, optional, tag = "7")]
     pub address_bits: ::core::option::Option<u32>,
+    #[prost(message, repeated, tag = "120")]
+    pub devices: ::prost::alloc::vec::Vec<HostDevice>,
+}
+/// A PCI function or a USB device.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HostDevice {
+    /// "0000:01:00.0", or the USB port "1-2.3"
+    #[prost(string, tag = "1")]
+    pub address: ::prost::alloc::string::String,
+    /// vendor and product, "10de:2684"
+    #[prost(string, tag = "2")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub description: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub driver: ::prost::alloc::string::String,
+    #[prost(uint32, optional, tag = "5")]
+    pub iommu_group: ::core::option::Option<u32>,
+    /// why it cannot be passed through
+    #[prost(string, optional, tag = "6")]
+    pub unavailable: ::core::option::Option<::prost::alloc::string::String>,
+    /// of a USB device
+    #[prost(string, optional, tag = "7")]
+    pub controller: ::core::option::Option<::prost::alloc::string::String>,
+}
+/// A device that a VM has claimed on this node.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PassthroughDevice {
+    /// of its mapping
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// the id that each address must have
+    #[prost(map = "string, string", tag = "2")]
+    pub functions: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HostFeature {
@@ -1732,7 +1942,7 @@ pub struct RunningConfig {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AgentMessage {
-    #[prost(oneof = "agent_message::Kind", tags = "1, 2, 3, 4, 5, 6, 70, 20")]
+    #[prost(oneof = "agent_message::Kind", tags = "1, 2, 3, 4, 5, 100, 6, 70, 20")]
     pub kind: ::core::option::Option<agent_message::Kind>,
 }
 /// Nested message and enum types in `AgentMessage`.
@@ -1752,6 +1962,8 @@ pub mod agent_message {
         Status(super::NodeStatus),
         #[prost(message, tag = "5")]
         ActionResult(super::ActionResult),
+        #[prost(message, tag = "100")]
+        StorageReport(super::StorageReport),
         /// highest assignment revision the agent has taken over durably
         #[prost(uint64, tag = "6")]
         AckRevision(u64),
@@ -1767,7 +1979,7 @@ pub mod agent_message {
 pub struct HubMessage {
     #[prost(
         oneof = "hub_message::Kind",
-        tags = "1, 2, 3, 4, 5, 20, 70, 150, 60, 61, 30, 130"
+        tags = "1, 2, 3, 4, 5, 100, 20, 70, 150, 60, 61, 30, 130"
     )]
     pub kind: ::core::option::Option<hub_message::Kind>,
 }
@@ -1786,6 +1998,9 @@ pub mod hub_message {
         Action(super::Action),
         #[prost(message, tag = "5")]
         OpenConsole(super::OpenConsole),
+        /// feature "disk_moves"
+        #[prost(message, tag = "100")]
+        StoragePlan(super::StoragePlan),
         /// only to agents with the feature "volumes"
         #[prost(message, tag = "20")]
         VolumeWork(super::VolumeWork),
@@ -1872,6 +2087,9 @@ pub struct NodeStatus {
     /// SHA-256 of images in its cache, at most 256
     #[prost(string, repeated, tag = "11")]
     pub images: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// sizes of the named storage pools that are mounted
+    #[prost(map = "string, uint64", tag = "100")]
+    pub pools: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
     /// where it can keep volumes: "local", "shared"
     #[prost(string, repeated, tag = "12")]
     pub storage_classes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
@@ -1965,7 +2183,7 @@ pub struct Assignment {
 ///    agents: target listens (Passage.address) <─── source connects, both proved by their nodes' certificates, and sends it
 ///    source: reports handed_over; the guest stands still on both nodes
 ///    control plane: one transaction gives the VM to the target in the new epoch, or gives the migration up (spent_epoch)
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MigrateOut {
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
@@ -1975,16 +2193,21 @@ pub struct MigrateOut {
     /// where that node listens; empty: not yet
     #[prost(string, tag = "3")]
     pub address: ::prost::alloc::string::String,
+    /// the copies to make of its local volumes (feature "disk_moves")
+    #[prost(message, repeated, tag = "101")]
+    pub volumes: ::prost::alloc::vec::Vec<VolumeCopy>,
     /// the VM is stopped, and its files are copied (feature "offline_migration")
     #[prost(bool, tag = "100")]
     pub offline: bool,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MigrateIn {
     #[prost(string, tag = "1")]
     pub node: ::prost::alloc::string::String,
     #[prost(bool, tag = "100")]
     pub offline: bool,
+    #[prost(message, repeated, tag = "101")]
+    pub volumes: ::prost::alloc::vec::Vec<VolumeCopy>,
 }
 /// How far a migration is, in the report of either node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2006,6 +2229,9 @@ pub struct Passage {
     pub stood_ms: u64,
     #[prost(uint64, tag = "6")]
     pub sent_bytes: u64,
+    /// with handed_over
+    #[prost(uint32, tag = "100")]
+    pub copied_volumes: u32,
     /// it has failed, and why; the guest is where it was
     #[prost(string, tag = "7")]
     pub trouble: ::prost::alloc::string::String,
@@ -2071,6 +2297,9 @@ pub struct VmSpec {
     /// changes of ssh_keys and user_data; above 0 it is part of the instance id (feature "vm_update")
     #[prost(uint32, tag = "101")]
     pub guest_data_revision: u32,
+    /// feature "passthrough"
+    #[prost(message, repeated, tag = "120")]
+    pub devices: ::prost::alloc::vec::Vec<PassthroughDevice>,
     /// replaces the VM's id as SMBIOS UUID and in the instance id (feature "guest_identity")
     #[prost(string, optional, tag = "70")]
     pub guest_uuid: ::core::option::Option<::prost::alloc::string::String>,
@@ -2159,6 +2388,11 @@ pub struct Volume {
     /// the class of that one
     #[prost(string, tag = "7")]
     pub source_class: ::prost::alloc::string::String,
+    /// of a local volume; empty: the default pool (feature "disk_moves")
+    #[prost(string, tag = "100")]
+    pub pool: ::prost::alloc::string::String,
+    #[prost(string, tag = "101")]
+    pub source_pool: ::prost::alloc::string::String,
     /// it has been created, so a missing file or image is an error
     #[prost(bool, tag = "170")]
     pub exists: bool,
@@ -3472,6 +3706,8 @@ pub struct HeldVolume {
     /// the node that did
     #[prost(string, tag = "5")]
     pub opened_by: ::prost::alloc::string::String,
+    #[prost(string, tag = "100")]
+    pub pool: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HoldingsReply {
@@ -3809,6 +4045,9 @@ pub mod transfer_frame {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TransferRequest {
+    /// it gives way to all other work on the VM
+    #[prost(bool, tag = "100")]
+    pub background: bool,
     #[prost(string, tag = "1")]
     pub vm_id: ::prost::alloc::string::String,
     #[prost(uint64, tag = "2")]
@@ -3824,6 +4063,9 @@ pub struct TransferRequest {
     pub items: ::prost::alloc::vec::Vec<TransferItem>,
     #[prost(message, optional, tag = "6")]
     pub checkpoint: ::core::option::Option<TransferCheckpoint>,
+    /// left out of "all"; an older agent sends them nevertheless
+    #[prost(string, repeated, tag = "140")]
+    pub excluded_volume_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Starts change tracking at the export's point in time, under `name`. Other checkpoints of the series but `since` are dropped.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -1,6 +1,7 @@
 //! The configuration file of `hearthd plasmavmc`.
 
 use std::net::SocketAddr;
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 
 use hearth_service::config::{ServiceConfig, TlsConfig};
@@ -46,6 +47,12 @@ pub struct PlasmaConfig {
     /// CPU overcommit: the vCPUs that can be allocated, as a percentage of a node's CPUs.
     #[serde(default = "default_vcpu_percent")]
     pub vcpu_percent: u32,
+    /// Memory overcommit: the memory that can be allocated, as a percentage of a node's. Above 100, the node needs swap.
+    #[serde(default = "default_memory_percent")]
+    pub memory_percent: NonZeroU32,
+    /// Whether stopped VMs release their vCPUs and memory to other VMs. A start then fails if the VM's node is full.
+    #[serde(default)]
+    pub release_stopped_vms: bool,
     /// Disk overcommit: the space that can be allocated, as a percentage of a node's. Disks are sparse.
     #[serde(default = "default_disk_percent")]
     pub disk_percent: u32,
@@ -55,7 +62,7 @@ pub struct PlasmaConfig {
     /// CPU model of new VMs that name none, such as `baseline`. Default: `host`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_cpu_model: Option<String>,
-    /// Largest image file, in bytes: as uploaded, after unpacking, and after conversion.
+    /// Largest image file, in bytes: as uploaded, and without its holes after unpacking and after conversion.
     #[serde(default = "default_max_image_bytes")]
     pub max_image_bytes: u64,
     /// Largest disk of an image, in bytes.
@@ -64,6 +71,13 @@ pub struct PlasmaConfig {
     /// Most bytes that the private images of one project may take together, unless a quota sets `image_bytes`.
     #[serde(default = "default_max_project_image_bytes")]
     pub max_project_image_bytes: u64,
+    /// Most user data of a VM, in bytes: 32 to 256 KiB. Default: 64 KiB.
+    #[serde(
+        default,
+        deserialize_with = "user_data_limit",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub max_user_data_bytes: Option<usize>,
     /// Seconds between two sweeps of the background reconciler, at least 1.
     #[serde(default = "default_sweep_s")]
     pub sweep_s: u64,
@@ -85,12 +99,25 @@ pub struct PlasmaConfig {
     pub seal_key_file: Option<PathBuf>,
 }
 
+fn user_data_limit<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<usize>, D::Error> {
+    match Option::deserialize(deserializer)? {
+        Some(bytes) if !(32 << 10..=plasmavmc_core::MAX_USER_DATA_LIMIT).contains(&bytes) => {
+            Err(serde::de::Error::custom("use 32768 to 262144 bytes"))
+        }
+        limit => Ok(limit),
+    }
+}
+
 fn default_resolver() -> SocketAddr {
     ([127, 0, 0, 1], 5300).into()
 }
 
 fn default_vcpu_percent() -> u32 {
     Policy::default().vcpu_percent
+}
+
+fn default_memory_percent() -> NonZeroU32 {
+    NonZeroU32::new(Policy::default().memory_percent).unwrap_or(NonZeroU32::MIN)
 }
 
 fn default_disk_percent() -> u32 {
@@ -133,6 +160,7 @@ impl PlasmaConfig {
     pub fn policy(&self) -> Policy {
         Policy {
             vcpu_percent: self.vcpu_percent,
+            memory_percent: self.memory_percent.get(),
             disk_percent: self.disk_percent,
             weigher: self.placement,
             ..Policy::default()
@@ -149,7 +177,11 @@ impl PlasmaConfig {
     }
 
     pub fn limits(&self) -> Limits {
-        Limits::default()
+        let default = Limits::default();
+        Limits {
+            max_user_data_bytes: self.max_user_data_bytes.unwrap_or(default.max_user_data_bytes),
+            ..default
+        }
     }
 
     pub const fn image_limits(&self) -> ImageLimits {

@@ -104,13 +104,16 @@ pub enum TransferKind {
     DownloadVolume,
     /// `hearth vm backup`.
     DownloadDisk,
+    ImportVm,
+    ExportVm,
 }
 
 impl Task {
     /// The kind of its operation, if older servers know this task.
     pub const fn backup_kind(&self) -> Option<OperationKind> {
         match self {
-            Self::Backup(_) => Some(OperationKind::Backup),
+            Self::Restore(RestoreTask { from_vm: Some(_), .. }) => None,
+            Self::Backup(BackupTask { database: None, .. }) => Some(OperationKind::Backup),
             Self::Verify
             | Self::Restore(RestoreTask {
                 purpose: Purpose::BootTest { .. },
@@ -145,6 +148,7 @@ impl JobRecord {
     /// The kind of operation that users see, and the permission that starts and cancels it.
     pub fn kind_and_permission(&self) -> (&str, &str) {
         match &self.task {
+            Task::Backup(task) if task.database.is_some() => ("backup_database", "vmc.vm.backup"),
             Task::Backup(_) => (OperationKind::Backup.as_str(), "vmc.vm.backup"),
             Task::Verify
             | Task::Restore(RestoreTask {
@@ -161,6 +165,8 @@ impl JobRecord {
             Task::Transfer(TransferKind::UploadImage) => ("upload_image", "vmc.projectimage.import"),
             Task::Transfer(TransferKind::UploadVolume) => ("upload_volume", "vmc.volume.upload"),
             Task::Transfer(TransferKind::DownloadVolume) => ("download_volume", "vmc.volume.download"),
+            Task::Transfer(TransferKind::ImportVm) => ("import_vm", "vmc.vm.create"),
+            Task::Transfer(TransferKind::ExportVm) => ("export_vm", "vmc.vm.backup"),
             Task::Transfer(TransferKind::DownloadDisk) => ("download_disk", "vmc.vm.backup"),
             Task::Drain { .. } => ("drain", "vmc.node.update"),
             Task::ClusterBackup { verify_only: false } => ("cluster_backup", "cluster.backup.create"),
@@ -206,6 +212,10 @@ impl JobRecord {
             Task::Transfer(TransferKind::UploadVolume) => (
                 "the volume is unchanged",
                 "the volume has either its old contents or the whole upload",
+            ),
+            Task::Transfer(TransferKind::ImportVm) => (
+                "no VM was imported",
+                "the VM was imported whole or not at all; see `hearth vm list`",
             ),
             Task::Transfer(_) => return Some("the download is incomplete; the disk is unchanged"),
             Task::Request { .. } => return Some("nothing was changed"),

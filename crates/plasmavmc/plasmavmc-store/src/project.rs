@@ -14,13 +14,14 @@ use crate::trash::State;
 use crate::{Store, StoreError, backups, bridge, edge, encode, keys, pairs, retry, snapshot, unchanged};
 
 /// The resources that block a project's deletion. The project's ID follows each of these prefixes.
-const RESOURCES: [&str; 6] = [
+const RESOURCES: [&str; 7] = [
     keys::VMS,
     keys::VOLUMES,
     keys::PROJECT_IMAGES,
     keys::NETWORKS,
     edge::PROJECTS,
     backups::SCHEDULES,
+    backups::OTHER_SCHEDULES,
 ];
 /// The same for what an empty project may still have.
 const REMAINS: [&str; 11] = [
@@ -133,6 +134,15 @@ impl Store {
         );
         let counts = [
             (Kind::Images, images.len()),
+            (
+                Kind::Devices,
+                self.vms_of(project)
+                    .await?
+                    .1
+                    .iter()
+                    .map(|vm| vm.settings.devices.len())
+                    .sum(),
+            ),
             (Kind::PortForwards, ips.values().map(|ip| ip.forwards.len()).sum()),
             (Kind::Networks, self.networks(project).await?.value.networks.len()),
             (

@@ -61,6 +61,8 @@ async fn describe(
     config.settings.deletion_protection = false;
     // It starts on its source's node, which anti-affinity would forbid.
     config.groups.clear();
+    // Its source has them.
+    config.settings.devices.clear();
     // Stored keys and user data are not checked again, because older servers accepted more.
     let mut raw = raw_request(&config, 0);
     (raw.ssh_keys, raw.user_data) = Default::default();
@@ -136,6 +138,7 @@ async fn cloned_volume(
         name,
         volume: Volume {
             class: original.class,
+            pool: original.pool.clone(),
             node: (original.class == StorageClass::Local).then(|| node.to_owned()),
             ..Volume::born_with(clone.id, node, original.size_bytes)
         },
@@ -185,7 +188,7 @@ async fn place(
         .decide(&wanted, Pick::Best, rand::random())
         .map_err(|none| no_room(none.to_string()))?;
     let mut alloc = node.alloc.value.clone();
-    let room = app.config().policy().room(node.info.value.capacity);
+
     let mut local = volumes
         .iter()
         .filter(|record| record.volume.class == StorageClass::Local);
@@ -194,9 +197,11 @@ async fn place(
         .claim(clone.id, clone.resources, decision.room)
         .is_err()
         || !local.all(|record| {
-            alloc
-                .alloc
-                .claim_volume(record.id, record.volume.size_bytes, room)
+            node.claim_disk(
+                &app.config().policy(),
+                &mut alloc.alloc,
+                (record.volume.pool.as_deref(), record.id, record.volume.size_bytes),
+            )
         })
     {
         return Err(no_room("it does not have enough free disk space".to_owned()));

@@ -5,7 +5,7 @@ use hearth_types::{Name, VmId};
 use iam_client::OpContext;
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_client::types::{Explanation, NodeExplanation, WeightShown};
-use plasmavmc_core::{NodeVerdict, OverQuota, Placement, StorageClass, Verdict};
+use plasmavmc_core::{NodeVerdict, OverQuota, Placement, Verdict};
 use plasmavmc_store::node::{BOOT_VOLUMES, volume_feature};
 use plasmavmc_store::port::Port;
 use plasmavmc_store::records::VmRecord;
@@ -35,6 +35,8 @@ pub async fn creation(
     let wanted = root.placement(wishes(&scope, request, &valid, root.image.as_ref(), &basis)?);
     let mut wanted = Media::find(app, &scope, request, &valid).await?.placement(wanted);
     wanted.features.extend(nics.features());
+    let names = &request.settings.devices;
+    wanted.excluded = crate::devices::admit(&scope, &[], names).await?.excluded(names);
     let quota = basis.quota.value;
     let over = basis.limits.admit(quota.used, valid.resources).err();
     explain(app, &scope, &wanted, over.as_ref(), None).await
@@ -54,7 +56,10 @@ pub async fn vm(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<E
         .groups
         .iter()
         .filter_map(|(_, group)| Some(group.as_ref()?.value.seen()));
+    let mut inventory = scope.store.devices_for(&record.settings.devices).await?;
+    inventory.vms.retain(|other| other.id != record.id);
     let wanted = Placement {
+        excluded: inventory.excluded(&record.settings.devices),
         groups: groups.collect(),
         ..placement_of(&record)
     };
@@ -75,6 +80,7 @@ pub(crate) fn placement_of(record: &VmRecord) -> Placement {
     Placement {
         resources: record.claim(),
         one_cell: wishes.one_cell,
+        excluded: Default::default(),
         node_selector: wishes.node_selector.clone(),
         network_mode: wishes.network_mode,
         hypervisor: record.hypervisor.clone(),
@@ -102,12 +108,12 @@ pub(crate) fn placement_of(record: &VmRecord) -> Placement {
             .chain(wishes.features.iter().cloned())
             .collect(),
         image: record.image.as_ref().map(|image| image.sha256.clone()),
-        // Where its local volumes are, it is, too.
-        node: record
+        node: None,
+        pools: record
             .volumes
             .iter()
-            .any(|volume| volume.class == StorageClass::Local)
-            .then(|| record.placed.node.to_string()),
+            .filter_map(|volume| Some((volume.pool.clone()?, 0)))
+            .collect(),
         groups: Vec::new(),
         platform: crate::platform::to_boot(record),
     }

@@ -45,6 +45,15 @@ pub async fn request(
     let found = Catalog::new(app, ctx, &scope).find(id, at).await?;
     jobs::check_queue(&scope).await?;
     let request = Request::new(app, ctx, &scope, &once, &found)?;
+    let owner = &request.metadata.project;
+    if at.from_vm.is_some() && *owner != scope.project.name && options.name.is_none() {
+        return Err(precondition(format!(
+            "the VM was in project `{owner}`, but would be restored into `{project}`"
+        ))
+        .hint(format!(
+            "add --project {owner}, or confirm the other project by giving --name"
+        )));
+    }
     let name = options
         .name
         .as_deref()
@@ -79,6 +88,7 @@ pub struct Request<'a> {
     metadata: Metadata,
     config: VmConfig,
     root_bytes: u64,
+    from_vm: Option<String>,
 }
 
 /// What the job will do, and what the caller should know about it.
@@ -99,6 +109,13 @@ impl<'a> Request<'a> {
         found: &'a Found,
     ) -> Result<Self, ApiError> {
         let (backup, metadata) = found.read()?;
+        if let Some(database) = &metadata.database {
+            return Err(precondition(format!(
+                "`{}` is a backup of database `{}`, not of a VM",
+                backup.id, database.name
+            ))
+            .hint("fetch it with `hearth backup download`, and restore that file with `hearth db restore`"));
+        }
         let root = backup
             .file(ROOT_FILE)
             .ok_or_else(|| precondition("the backup has no root disk"))?;
@@ -113,6 +130,7 @@ impl<'a> Request<'a> {
             metadata,
             config,
             root_bytes,
+            from_vm: found.from_vm.clone(),
         })
     }
 
@@ -131,12 +149,13 @@ impl<'a> Request<'a> {
             identity: plan.identity.clone().map(Box::new),
             volumes: plan.volumes.clone(),
             stage: Stage::Importing,
+            from_vm: self.from_vm.clone(),
         };
         let job = jobs::new_job(
             self.scope,
             self.target,
             Some(self.backup),
-            vm.id,
+            Some(vm.id),
             Task::Restore(task),
         );
         let mut answer = jobs::accepted(&job, name);

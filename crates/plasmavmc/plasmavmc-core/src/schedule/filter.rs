@@ -37,9 +37,18 @@ pub enum WhyNot {
     /// Its QEMU or CPU does not fit.
     #[error(transparent)]
     Platform(Mismatch),
+    /// It lacks a passthrough device.
+    #[error("{0}")]
+    Device(String),
     /// A volume is elsewhere.
     #[error("one of the VM's volumes is local to node {0}")]
     Volume(String),
+    /// It lacks a storage pool.
+    #[error("it has no storage pool `{0}`")]
+    NoPool(String),
+    /// A storage pool has only so many bytes left.
+    #[error("its storage pool `{}` has {} free", .0, size_text(*.1))]
+    Pool(String, u64),
     /// Another member of a strict group must be elsewhere.
     #[error("it already runs a VM of anti-affinity group {0}")]
     Apart(String),
@@ -161,6 +170,13 @@ fn has_room(slot: &Slot, wanted: &Placement, listener: &mut impl Listener) -> Co
             room: room.disk_bytes,
         })?;
     }
+    for (pool, bytes) in &wanted.pools {
+        match slot.pools.get(pool) {
+            None => listener.against(|| WhyNot::NoPool(pool.clone()))?,
+            Some(free) if free < bytes => listener.against(|| WhyNot::Pool(pool.clone(), *free))?,
+            Some(_) => {}
+        }
+    }
     if wanted.one_cell && slot.cell_for(wanted).is_none() {
         listener.against(|| WhyNot::Cell)?;
     }
@@ -192,6 +208,9 @@ fn is_suitable(slot: &Slot, wanted: &Placement, listener: &mut impl Listener) ->
     }
     for mismatch in wanted.platform.mismatches(node.host.as_deref()) {
         listener.against(|| WhyNot::Platform(mismatch))?;
+    }
+    if let Some(why) = wanted.excluded.get(&node.name) {
+        listener.against(|| WhyNot::Device(why.clone()))?;
     }
     for feature in &wanted.features {
         if !node.features.contains(feature) {

@@ -9,7 +9,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::machine::KvmMachine;
-use super::{layers, ports};
+use super::{buses, layers, ports};
 use crate::rbd::EraseKey;
 use crate::{DiskId, HypervisorError, PluggedDisk, VolumeDisk};
 
@@ -18,6 +18,8 @@ const NAME_CHARS: usize = 27;
 const BASE_32: &[u8; 32] = b"0123456789abcdefghijklmnopqrstuv";
 /// QEMU's words for a device that the guest has been asked for and has not let go of.
 pub(super) const ASKED_ALREADY: &str = "already in the process of unplug";
+/// For a SATA disk, which stays like one that the guest does not release.
+const NO_HOTPLUG: &str = "does not support hotplugging";
 /// And for a node whose device has gone from the guest a moment ago.
 const STILL_HELD: &str = "is in use";
 
@@ -61,10 +63,11 @@ pub(super) fn blockdev(volume: &VolumeDisk, folder: &Path) -> Result<Value, Hype
 
 pub(super) fn device(disk: &VolumeDisk, port: &str) -> Value {
     let id = &disk.id;
-    json!({
-        "driver": "virtio-blk-pci", "id": device_name(id), "drive": node_name(id), "bus": port,
-        "serial": disk.serial.as_deref().unwrap_or_else(|| id.serial()),
-    })
+    let serial = disk.serial.as_deref().unwrap_or_else(|| id.serial());
+    buses::connect(
+        json!({ "id": device_name(id), "drive": node_name(id), "serial": serial }),
+        port,
+    )
 }
 
 /// What the monitor says of volumes.
@@ -95,11 +98,20 @@ impl KvmMachine {
         nodes.dedup_by(|later, first| later.0 == first.0);
         let nodes = nodes.into_iter().map(|(id, _, size)| (id, size)).collect();
         let devices = self.device_ids().await?;
-        let devices = devices.iter().filter_map(|device| volume_of(device, 'd'));
-        Ok(Seen {
-            nodes,
-            devices: devices.collect(),
-        })
+        let mut devices: Vec<_> = devices
+            .iter()
+            .filter_map(|device| volume_of(device, 'd'))
+            .collect();
+        // The device of a root disk that has become a volume is not named after it.
+        if let Some(boot) = self
+            .spec()
+            .boot_volume
+            .as_ref()
+            .filter(|boot| !devices.contains(&boot.id))
+        {
+            devices.push(boot.id.clone());
+        }
+        Ok(Seen { nodes, devices })
     }
 
     pub(super) async fn open_disks(&mut self) -> Result<Vec<PluggedDisk>, HypervisorError> {
@@ -112,8 +124,11 @@ impl KvmMachine {
         Ok(disks.collect())
     }
 
-    /// A root port that nothing is plugged into.
-    async fn free_port(&mut self) -> Result<String, HypervisorError> {
+    /// A port that nothing is plugged into.
+    async fn free_port(&mut self, plugged: &[DiskId]) -> Result<String, HypervisorError> {
+        if let Some(port) = self.free_scsi_port(plugged).await? {
+            return Ok(port);
+        }
         let free = self.first_free_port(ports::all().collect()).await?;
         free.ok_or_else(|| HypervisorError::Monitor("the guest has no free port for another disk".to_owned()))
     }
@@ -135,7 +150,7 @@ impl KvmMachine {
         if !seen.nodes.iter().any(|(id, _)| *id == disk.id) {
             self.add_node(disk).await?;
         }
-        let plugged = match self.free_port().await {
+        let plugged = match self.free_port(&seen.devices).await {
             Ok(port) => self.ask("device_add", device(disk, &port)).await.map(drop),
             Err(error) => Err(error),
         };
@@ -149,8 +164,15 @@ impl KvmMachine {
     pub(super) async fn unplug_disk(&mut self, id: &DiskId) -> Result<(), HypervisorError> {
         let seen = self.seen().await?;
         if seen.devices.contains(id) {
+            if self.must_keep_scsi_disk(id).await? {
+                return Ok(());
+            }
             return match self.ask("device_del", json!({ "id": device_name(id) })).await {
-                Err(HypervisorError::Monitor(why)) if why.contains(ASKED_ALREADY) => Ok(()),
+                Err(HypervisorError::Monitor(why))
+                    if why.contains(ASKED_ALREADY) || why.contains(NO_HOTPLUG) =>
+                {
+                    Ok(())
+                }
                 asked => asked.map(drop),
             };
         }

@@ -71,7 +71,7 @@ fn constraints() -> Vec<(&'static str, &'static str, Value)> {
     let user_data = json!({
         "type": "string",
         "description": "A user data file in Base64, instead of `user_data`. It may be UTF-8 or UTF-16, and may be \
-            compressed with gzip: at most 32 KiB as given and 1 MiB decompressed.",
+            compressed with gzip: by default at most 64 KiB as given and 1 MiB decompressed.",
     });
     let cdroms = json!({
         "type": "array", "items": {"type": "string"}, "maxItems": MAX_CDROM_DRIVES,
@@ -85,8 +85,20 @@ fn constraints() -> Vec<(&'static str, &'static str, Value)> {
         "type": "array", "items": {"$ref": "#/components/schemas/NicCreate"}, "maxItems": MAX_NICS,
         "description": "Further NICs. An entry with index 0 configures the primary NIC.",
     });
+    let pool = |description: &str| json!({"type": ["string", "null"], "pattern": NAME_PATTERN, "description": description});
     vec![
         ("VmCreate", "name", name()),
+        (
+            "VmCreate",
+            "pool",
+            pool("Storage pool of its local disks. Default: `default`."),
+        ),
+        (
+            "VolumeCreate",
+            "pool",
+            pool("Storage pool of a local volume. Default: that of its source, or `default`."),
+        ),
+        ("Volume", "pool", pool("The storage pool of a local volume.")),
         ("VmCreate", "vcpus", range(1, limits.max_vcpus.into())),
         (
             "VmCreate",

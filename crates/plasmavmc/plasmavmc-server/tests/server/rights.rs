@@ -34,6 +34,9 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         "create_bridged_network" => ("", Some(r#"{"name": "X", "config": {}}"#)),
         "update_bridged_network" | "update_overlay" => ("", Some("{}")),
         id if id.contains("_bridged_network") || id == "get_overlay" => ("", None),
+        "create_device_mapping" => ("", Some(r#"{"name": "X", "config": {}}"#)),
+        "update_device_mapping" | "import_vm" => ("", Some("{}")),
+        id if id.contains("_device_mapping") || id == "export_vm" => ("", None),
         "create_ip_pool" => ("", Some(r#"{"name": "X", "ranges": []}"#)),
         "create_floating_ip" => ("", Some(r#"{"name": "X"}"#)),
         "attach_floating_ip" => ("", Some(r#"{"vm": "ghost"}"#)),
@@ -63,6 +66,9 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         "upload_volume" => ("", Some("abc")),
         "attach_volume" => ("", Some(r#"{"vm": "ghost"}"#)),
         "resize_volume" => ("", Some(r#"{"size_bytes": 1048576}"#)),
+        "move_volume" | "move_root_disk" | "set_replication" => ("", Some("{}")),
+        "list_storage_pools" | "get_replication" | "delete_replication" | "run_replication"
+        | "fail_over_vm" => ("", None),
         "update_vm" | "set_quota" | "update_node" | "adopt_orphan" => ("", Some("{}")),
         "set_maintenance" => ("", Some(r#"{"enabled": false}"#)),
         "rescue_vm" | "insert_cdrom" => ("", Some(r#"{"image": "none"}"#)),
@@ -96,6 +102,7 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         | "run_backup_schedule"
         | "list_backups"
         | "get_backup"
+        | "download_backup"
         | "delete_backup"
         | "cancel_backup_job"
         | "get_vm"
@@ -249,6 +256,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
                     .replace("{volume}", "ghost")
                     .replace("{network}", "ghost")
                     .replace("{index}", "1")
+                    .replace("{mapping}", "ghost")
                     .replace("{pool}", "ghost")
                     .replace("{address}", "192.0.2.1")
                     .replace("{floating_ip}", "ghost")
@@ -319,6 +327,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         get_maintenance  401         401         403         403         403         403         404-node
         set_maintenance  401         401         403         403         403         403         404-node
         get_node_metrics 401         401         403         403         403         403         404-node
+        list_storage_pools 401         401         403         403         403         403         404-node
         list_node_vms    401         401         403         403         403         403         404-node
         list_cluster_operations 401         401         403         403         403         403         200
         get_cluster_operation 401         401         403         403         403         403         404-operation
@@ -416,6 +425,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         get_guest        401         401         404-vm      404-vm      404-vm      404-project 404-vm
         get_vm_metrics   401         401         404-vm      404-vm      404-vm      404-project 404-vm
         migrate_vm       401         401         403         404-vm      404-vm      404-project 404-vm
+        move_root_disk   401         401         403         404-vm      404-vm      404-project 404-vm
         list_nics        401         401         404-vm      404-vm      404-vm      404-project 404-vm
         add_nic          401         401         403         404-vm      404-vm      404-project 404-vm
         get_nic          401         401         404-vm      404-vm      404-vm      404-project 404-vm
@@ -423,6 +433,11 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         update_nic       401         401         403         404-vm      404-vm      404-project 404-vm
         pause_vm         401         401         403         404-vm      404-vm      404-project 404-vm
         reboot_vm        401         401         403         404-vm      404-vm      404-project 404-vm
+        get_replication  401         401         404-vm      404-vm      404-vm      404-project 404-vm
+        set_replication  401         401         403         404-vm      404-vm      404-project 404-vm
+        delete_replication 401         401         403         404-vm      404-vm      404-project 404-vm
+        fail_over_vm     401         401         403         404-vm      404-vm      404-project 404-vm
+        run_replication  401         401         403         404-vm      404-vm      404-project 404-vm
         rescue_vm        401         401         403         404-vm      404-vm      404-project 404-vm
         reset_vm         401         401         403         404-vm      404-vm      404-project 404-vm
         resume_vm        401         401         403         404-vm      404-vm      404-project 404-vm
@@ -444,6 +459,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         download_volume  401         401         403         404-volume  404-volume  404-project 404-volume
         upload_volume    401         401         403         404-volume  404-volume  404-project 404-volume
         detach_volume    401         401         403         404-volume  404-volume  404-project 404-volume
+        move_volume      401         401         403         404-volume  404-volume  404-project 404-volume
         resize_volume    401         401         403         404-volume  404-volume  404-project 404-volume
     "#]]
     .assert_eq(&(picture.trim_end().to_owned() + "\n"));

@@ -135,6 +135,7 @@ pub fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
             ..UpdateState::default()
         },
         settings: spec.settings().ok()?,
+        device_claims: crate::devices::claims_of(spec, node),
     })
 }
 
@@ -175,6 +176,7 @@ fn volume(held: &Volume, boot: bool) -> Option<VmVolume> {
         serial: held.serial.clone(),
         since: 0,
         class: held.class.parse().ok()?,
+        pool: Some(held.pool.clone()).filter(|pool| !pool.is_empty()),
         size_bytes: held.size_bytes,
         image: None,
         source: None,

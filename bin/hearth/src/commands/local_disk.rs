@@ -1,0 +1,77 @@
+//! Preparing the user's disk files for an upload.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use hearth_types::ErrorKind;
+use plasmavmc_image::ImportError;
+use tempfile::TempDir;
+
+use crate::failure::fail;
+
+/// A private directory for files as large as disks. `/tmp` is often in memory.
+pub(super) fn work_dir(parent: Option<&Path>) -> Result<TempDir> {
+    let large =
+        Some(Path::new("/var/tmp")).filter(|path| path.is_dir() && std::env::var_os("TMPDIR").is_none());
+    let parent = parent.or(large).map_or_else(std::env::temp_dir, Path::to_owned);
+    let mut builder = tempfile::Builder::new();
+    #[cfg(unix)]
+    builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
+    builder
+        .prefix("hearth-import-")
+        .tempdir_in(&parent)
+        .with_context(|| format!("cannot create a directory in `{}`", parent.display()))
+}
+
+pub(super) fn refused(file: &Path, error: &ImportError) -> anyhow::Error {
+    let (kind, why, hint) = match error {
+        ImportError::Io(cause) => (
+            ErrorKind::FailedPrecondition,
+            cause.to_string(),
+            "if the temporary directory is full, choose another with TMPDIR",
+        ),
+        _ => (ErrorKind::InvalidArgument, error.to_string(), error.hint()),
+    };
+    fail(kind, format!("cannot import `{}`: {why}", file.display()), hint)
+}
+
+/// One temporary file for a disk that is split or, with `compact`, very large and mostly holes.
+pub(super) async fn flattened(file: &Path, compact: bool) -> Result<Option<(PathBuf, TempDir)>> {
+    if !plasmavmc_image::needs_flattening(file, compact) {
+        return Ok(None);
+    }
+    let directory = work_dir(None)?;
+    let (source, target) = (file.to_owned(), directory.path().join("disk.qcow2"));
+    let written =
+        tokio::task::spawn_blocking(move || plasmavmc_image::flatten(&source, &target).map(|()| target));
+    Ok(Some((
+        written.await?.map_err(|error| refused(file, &error))?,
+        directory,
+    )))
+}
+
+/// Treats SIGTERM and a closed terminal like Ctrl-C, so that `work` removes its temporary files.
+#[cfg(target_os = "linux")]
+pub(super) async fn until_terminated(work: impl Future<Output = Result<()>>) -> Result<()> {
+    use tokio::signal::unix::{SignalKind, signal};
+    // Under `nohup`, SIGHUP (the lowest bit) is ignored, and must stay so.
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let ignored = status
+        .lines()
+        .find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    let mut hangup = ignored
+        .filter(|mask| mask & 1 == 0)
+        .map(|_| signal(SignalKind::hangup()))
+        .transpose()?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    tokio::select! {
+        outcome = work => outcome,
+        _ = terminate.recv() => Err(crate::failure::interrupted()),
+        Some(()) = async { hangup.as_mut()?.recv().await } => Err(crate::failure::interrupted()),
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) async fn until_terminated(work: impl Future<Output = Result<()>>) -> Result<()> {
+    work.await
+}

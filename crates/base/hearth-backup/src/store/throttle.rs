@@ -1,0 +1,28 @@
+//! A bandwidth limit that concurrent transfers share.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+
+#[derive(Debug, Default)]
+pub(crate) struct Throttle {
+    /// 0: unlimited.
+    bytes_per_s: AtomicU64,
+    queue: Mutex<()>,
+}
+
+impl Throttle {
+    pub(crate) fn set(&self, bytes_per_s: u64) {
+        self.bytes_per_s.store(bytes_per_s, Ordering::Relaxed);
+    }
+
+    /// Waits for the time that a chunk takes at the limit.
+    pub(crate) async fn admit(&self, bytes: usize) {
+        let _turn = self.queue.lock().await;
+        if let Some(micros) = (bytes as u64 * 1_000_000).checked_div(self.bytes_per_s.load(Ordering::Relaxed))
+        {
+            tokio::time::sleep(Duration::from_micros(micros)).await;
+        }
+    }
+}
