@@ -128,6 +128,7 @@ fn request(fancy: bool) -> Result<Placement> {
         BTreeMap::new()
     };
     Ok(Placement {
+        excluded: Default::default(),
         resources: Resources {
             vcpus: 1,
             memory_bytes: GIB,

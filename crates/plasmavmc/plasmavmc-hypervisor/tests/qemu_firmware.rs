@@ -84,7 +84,7 @@ async fn secure_boot_refuses_an_unsigned_loader_that_plain_uefi_starts() {
         windows: true,
         boot_order: Vec::new(),
         cdroms: vec![Some(cd.clone()), None],
-        nics: Vec::new(),
+        ..Hardware::default()
     };
     let vm_directory = backend.folder(&spec.id);
 

@@ -508,6 +508,7 @@ fn any_request() -> impl Strategy<Value = Placement> {
         |((vcpus, memory, disk), wishes, (apart, together, strict), node, named_cpu)| {
             let (label, network, architecture, firecracker, feature, one_cell) = wishes;
             Placement {
+                excluded: BTreeMap::new(),
                 node,
                 pools: (disk == 0)
                     .then(|| ("fast".to_owned(), (1 + memory) * GIB))
@@ -627,6 +628,7 @@ fn mutant(why: &WhyNot) -> Scheduler {
         WhyNot::Architecture(_) => |c, w, r| deafened(c, w, r, |wanted| wanted.architecture = None),
         WhyNot::Feature(_) => |c, w, r| deafened(c, w, r, |wanted| wanted.features.clear()),
         WhyNot::Platform(_) => |c, w, r| deafened(c, w, r, |wanted| wanted.platform = Requirement::default()),
+        WhyNot::Device(_) => |c, w, r| deafened(c, w, r, |wanted| wanted.excluded.clear()),
         WhyNot::Volume(_) => |c, w, r| deafened(c, w, r, |wanted| wanted.node = None),
         WhyNot::Apart(_) => |c, w, r| {
             deafened(c, w, r, |wanted| {

@@ -65,6 +65,6 @@ fn only_whole_groups_that_the_host_does_not_use_are_passed_through() {
         assert!(found.contains(expected), "{addresses}: {found}");
     }
     assert!(outcome("1-2", "1234:0002").contains("is now 1234:0001"));
-    let usb = super::discovery::devices(root.path(), &[]).pop().unwrap();
+    let usb = discovery::devices(root.path(), &[]).pop().unwrap();
     assert_eq!(usb.controller.as_deref(), Some("0000:08:00.0"));
 }
