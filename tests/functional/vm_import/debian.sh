@@ -12,9 +12,9 @@ mkdir data
 echo kept >data/file
 mke2fs -q -t ext4 -d data data.raw 16M
 
-# OVMF's shell writes the entry, in the short form that efibootmgr writes too.
+# OVMF's shell writes the entry, in the short form that efibootmgr writes too. Its `-opt` rejects position 0.
 printf '%s\0' 'initrd=\initrd root=LABEL=root ro console=ttyS0' | iconv -t UTF-16LE >options
-printf '%s\r\n' 'fs0:' 'bcfg boot addp 0 fs0:\kernel debian' 'bcfg boot -opt 0 fs0:\options' 'reset -s' >startup.nsh
+printf '%s\r\n' 'fs0:' 'bcfg boot addp 1 fs0:\kernel debian' 'bcfg boot -opt 1 fs0:\options' 'reset -s' >startup.nsh
 printf 'disk' | dd of=root.raw bs=1 seek=440 conv=notrunc
 mcopy -i root.raw@@1M options startup.nsh ::
 cp /usr/share/OVMF/OVMF_VARS_4M.fd vars.fd
