@@ -45,7 +45,7 @@ enum Command {
     /// Pairs of VM operations, and random ones between faults, on a real cluster and against a model.
     Soak(hearth_tests::soak::Args),
     /// Chainfire beside Debian's etcd, FlareDB beside etcd and PostgreSQL, or the scheduler's decisions a second.
-    Bench(bench::BenchArgs),
+    Bench(Box<bench::BenchArgs>),
     /// Bugs planted in FlashDNS's answers, each of which the comparison with NSD, Knot and BIND must find.
     Mutants,
     /// Aegis's defences taken out one by one: the attack that each is for must succeed then.

@@ -115,6 +115,26 @@ func (c *Client) GetOperation(ctx context.Context, project string, operation str
 	return call[Operation](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "operations", operation}})
 }
 
+// CreateBackupSchedule calls POST /v1/projects/{project}/backup-schedules.
+func (c *Client) CreateBackupSchedule(ctx context.Context, project string, body BackupScheduleCreate) (*BackupSchedule, error) {
+	return call[BackupSchedule](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "backup-schedules"}, body: body})
+}
+
+// GetBackupSchedule calls GET /v1/projects/{project}/backup-schedules/{schedule}.
+func (c *Client) GetBackupSchedule(ctx context.Context, project string, schedule string) (*BackupSchedule, error) {
+	return call[BackupSchedule](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "backup-schedules", schedule}})
+}
+
+// UpdateBackupSchedule calls PATCH /v1/projects/{project}/backup-schedules/{schedule}.
+func (c *Client) UpdateBackupSchedule(ctx context.Context, project string, schedule string, body BackupScheduleUpdate) (*BackupSchedule, error) {
+	return call[BackupSchedule](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "backup-schedules", schedule}, body: body})
+}
+
+// DeleteBackupSchedule calls DELETE /v1/projects/{project}/backup-schedules/{schedule}.
+func (c *Client) DeleteBackupSchedule(ctx context.Context, project string, schedule string) error {
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "backup-schedules", schedule}}, nil)
+}
+
 // ListProjectImages calls GET /v1/projects/{project}/images.
 func (c *Client) ListProjectImages(ctx context.Context, project string, pageToken string) (*ProjectImageList, error) {
 	return call[ProjectImageList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "images"}, query: map[string]string{"page_token": pageToken}})
@@ -310,6 +330,26 @@ func (c *Client) DeleteBridgedNetwork(ctx context.Context, network string) error
 	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "bridged-networks", network}}, nil)
 }
 
+// CreateDeviceMapping calls POST /v1/device-mappings.
+func (c *Client) CreateDeviceMapping(ctx context.Context, body DeviceMappingCreate) (*DeviceMapping, error) {
+	return call[DeviceMapping](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "device-mappings"}, body: body})
+}
+
+// GetDeviceMapping calls GET /v1/device-mappings/{mapping}.
+func (c *Client) GetDeviceMapping(ctx context.Context, mapping string) (*DeviceMapping, error) {
+	return call[DeviceMapping](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "device-mappings", mapping}})
+}
+
+// UpdateDeviceMapping calls PUT /v1/device-mappings/{mapping}.
+func (c *Client) UpdateDeviceMapping(ctx context.Context, mapping string, body DeviceMappingConfig) (*DeviceMapping, error) {
+	return call[DeviceMapping](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "device-mappings", mapping}, body: body})
+}
+
+// DeleteDeviceMapping calls DELETE /v1/device-mappings/{mapping}.
+func (c *Client) DeleteDeviceMapping(ctx context.Context, mapping string) error {
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "device-mappings", mapping}}, nil)
+}
+
 // CreateIPPool calls POST /v1/ip-pools.
 func (c *Client) CreateIPPool(ctx context.Context, body IpPoolCreate) (*IpPool, error) {
 	return call[IpPool](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "ip-pools"}, body: body})
@@ -450,6 +490,54 @@ type AllowedAddress struct {
 	MAC     *string `json:"mac,omitzero"`
 }
 
+type BackupRetention struct {
+	KeepLast    *int64 `json:"keep_last,omitzero"`
+	KeepHourly  *int64 `json:"keep_hourly,omitzero"`
+	KeepDaily   *int64 `json:"keep_daily,omitzero"`
+	KeepWeekly  *int64 `json:"keep_weekly,omitzero"`
+	KeepMonthly *int64 `json:"keep_monthly,omitzero"`
+	KeepYearly  *int64 `json:"keep_yearly,omitzero"`
+}
+
+type BackupSchedule struct {
+	Schedule       string          `json:"schedule"`
+	Target         string          `json:"target"`
+	Snapshot       *bool           `json:"snapshot,omitzero"`
+	Selection      BackupSelection `json:"selection"`
+	ExcludeVolumes []string        `json:"exclude_volumes,omitzero"`
+	Verify         bool            `json:"verify"`
+	Enabled        bool            `json:"enabled"`
+	Retention      BackupRetention `json:"retention"`
+}
+
+type BackupScheduleCreate struct {
+	Name           string           `json:"name"`
+	Schedule       string           `json:"schedule"`
+	Target         *string          `json:"target,omitzero"`
+	Snapshot       *bool            `json:"snapshot,omitzero"`
+	Selection      BackupSelection  `json:"selection"`
+	ExcludeVolumes []string         `json:"exclude_volumes,omitzero"`
+	Verify         *bool            `json:"verify,omitzero"`
+	Retention      *BackupRetention `json:"retention,omitzero"`
+}
+
+type BackupScheduleUpdate struct {
+	Schedule       *string          `json:"schedule,omitzero"`
+	Target         *string          `json:"target,omitzero"`
+	Selection      *BackupSelection `json:"selection,omitzero"`
+	ExcludeVolumes []string         `json:"exclude_volumes,omitzero"`
+	Verify         *bool            `json:"verify,omitzero"`
+	Enabled        *bool            `json:"enabled,omitzero"`
+	Retention      *BackupRetention `json:"retention,omitzero"`
+}
+
+type BackupSelection struct {
+	All       *bool             `json:"all,omitzero"`
+	Vms       []string          `json:"vms,omitzero"`
+	Labels    map[string]string `json:"labels,omitzero"`
+	Databases []string          `json:"databases,omitzero"`
+}
+
 type BridgedAddresses struct {
 	Subnet     string   `json:"subnet"`
 	Range      string   `json:"range"`
@@ -501,6 +589,22 @@ type Cdrom struct {
 
 type CdromInsert struct {
 	Image string `json:"image"`
+}
+
+type DeviceMapping struct {
+	Name   string              `json:"name"`
+	Config DeviceMappingConfig `json:"config"`
+}
+
+type DeviceMappingConfig struct {
+	Devices     []MappedDevice `json:"devices,omitzero"`
+	Projects    []string       `json:"projects,omitzero"`
+	AllProjects *bool          `json:"all_projects,omitzero"`
+}
+
+type DeviceMappingCreate struct {
+	Name   string              `json:"name"`
+	Config DeviceMappingConfig `json:"config"`
 }
 
 type DiskMove struct {
@@ -624,6 +728,11 @@ type LoadBalancerUpdate struct {
 	Listeners      []LoadBalancerListener   `json:"listeners,omitzero"`
 	HealthCheck    *LoadBalancerHealthCheck `json:"health_check,omitzero"`
 	AllowedSources []string                 `json:"allowed_sources,omitzero"`
+}
+
+type MappedDevice struct {
+	Node      string   `json:"node"`
+	Addresses []string `json:"addresses"`
 }
 
 type Network struct {
@@ -869,6 +978,9 @@ type VmSettings struct {
 	MachineType        *string  `json:"machine_type,omitzero"`
 	MaxVcpus           *int64   `json:"max_vcpus,omitzero"`
 	MaxMemoryBytes     *int64   `json:"max_memory_bytes,omitzero"`
+	VolumeBuses        []string `json:"volume_buses,omitzero"`
+	Devices            []string `json:"devices,omitzero"`
+	NoCloudInit        *bool    `json:"no_cloud_init,omitzero"`
 	DeletionProtection *bool    `json:"deletion_protection,omitzero"`
 	StartOrder         *int64   `json:"start_order,omitzero"`
 	StartDelayS        *int64   `json:"start_delay_s,omitzero"`

@@ -22,37 +22,37 @@ var backupSchedules = &kind[backupSchedule, *backupSchedule]{
 		"exclude_volumes": textSet(optional, "Data volumes to leave out."),
 		"verify":          flag(false, "Verify each backup before older ones are deleted."),
 		"enabled":         flag(true, "Whether it runs."),
-		"keep_last": number(optional, "Keep the newest N."),
-		"keep_hourly": number(optional, "Then keep one for each of N hours."),
-		"keep_daily": number(optional, "Then keep one for each of N days."),
-		"keep_weekly": number(optional, "Then keep one for each of N weeks."),
-		"keep_monthly": number(optional, "Then keep one for each of N months."),
-		"keep_yearly": number(optional, "Then keep one for each of N years."),
+		"keep_last":       number(optional, "Keep the newest N."),
+		"keep_hourly":     number(optional, "Then keep one for each of N hours."),
+		"keep_daily":      number(optional, "Then keep one for each of N days."),
+		"keep_weekly":     number(optional, "Then keep one for each of N weeks."),
+		"keep_monthly":    number(optional, "Then keep one for each of N months."),
+		"keep_yearly":     number(optional, "Then keep one for each of N years."),
 	},
 }
 
 type backupSchedule struct {
 	inProject
-	Schedule string `tfsdk:"schedule"`
-	Target *string `tfsdk:"target"`
-	Snapshot bool `tfsdk:"snapshot"`
-	AllVMs bool `tfsdk:"all_vms"`
-	VMs []string `tfsdk:"vms"`
-	Labels map[string]string `tfsdk:"labels"`
-	Databases []string `tfsdk:"databases"`
-	ExcludeVolumes []string `tfsdk:"exclude_volumes"`
-	Verify bool `tfsdk:"verify"`
-	Enabled bool `tfsdk:"enabled"`
-	KeepLast *int64 `tfsdk:"keep_last"`
-	KeepHourly *int64 `tfsdk:"keep_hourly"`
-	KeepDaily *int64 `tfsdk:"keep_daily"`
-	KeepWeekly *int64 `tfsdk:"keep_weekly"`
-	KeepMonthly *int64 `tfsdk:"keep_monthly"`
-	KeepYearly *int64 `tfsdk:"keep_yearly"`
+	Schedule       string            `tfsdk:"schedule"`
+	Target         *string           `tfsdk:"target"`
+	Snapshot       bool              `tfsdk:"snapshot"`
+	AllVMs         bool              `tfsdk:"all_vms"`
+	VMs            []string          `tfsdk:"vms"`
+	Labels         map[string]string `tfsdk:"labels"`
+	Databases      []string          `tfsdk:"databases"`
+	ExcludeVolumes []string          `tfsdk:"exclude_volumes"`
+	Verify         bool              `tfsdk:"verify"`
+	Enabled        bool              `tfsdk:"enabled"`
+	KeepLast       *int64            `tfsdk:"keep_last"`
+	KeepHourly     *int64            `tfsdk:"keep_hourly"`
+	KeepDaily      *int64            `tfsdk:"keep_daily"`
+	KeepWeekly     *int64            `tfsdk:"keep_weekly"`
+	KeepMonthly    *int64            `tfsdk:"keep_monthly"`
+	KeepYearly     *int64            `tfsdk:"keep_yearly"`
 }
 
 func (b *backupSchedule) selection() api.BackupSelection {
-	return api.BackupSelection{All: &b.AllVMs, VMs: b.VMs, Labels: b.Labels, Databases: b.Databases}
+	return api.BackupSelection{All: &b.AllVMs, Vms: b.VMs, Labels: b.Labels, Databases: b.Databases}
 }
 
 // A zero removes an option.
@@ -89,7 +89,7 @@ func (b *backupSchedule) read(ctx context.Context, s *session) error {
 	}
 	selection, keep := found.Selection, found.Retention
 	b.Target, b.Snapshot, b.Verify, b.Enabled = nonZero(found.Target), value(found.Snapshot), found.Verify, found.Enabled
-	b.AllVMs, b.VMs, b.Labels, b.Databases = value(selection.All), selection.VMs, selection.Labels, selection.Databases
+	b.AllVMs, b.VMs, b.Labels, b.Databases = value(selection.All), selection.Vms, selection.Labels, selection.Databases
 	b.ExcludeVolumes = found.ExcludeVolumes
 	b.KeepLast, b.KeepHourly, b.KeepDaily = keep.KeepLast, keep.KeepHourly, keep.KeepDaily
 	b.KeepWeekly, b.KeepMonthly, b.KeepYearly = keep.KeepWeekly, keep.KeepMonthly, keep.KeepYearly

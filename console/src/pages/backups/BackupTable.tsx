@@ -121,7 +121,11 @@ function backupActions(project: string, backup: Backup): Actions {
       onSubmit: () => vmc.DELETE('/v1/projects/{project}/backups/{backup}', { params: backupParams(project, backup) }),
     });
   return [
-    !backup.database && { label: 'Restore', permission: 'vmc.backup.restore', run: () => openForm(RestoreBackup, { project, backup }) },
+    !backup.database && {
+      label: 'Restore',
+      permission: 'vmc.backup.restore',
+      run: () => openForm(RestoreBackup, { project, backup }),
+    },
     { label: 'Download', permission: 'vmc.backup.restore', run: () => openForm(DownloadBackup, { project, backup }) },
     { label: 'Verify', permission: 'vmc.backup.verify', run: () => openForm(VerifyBackup, { project, backup }) },
     { label: 'Delete', permission: 'vmc.backup.delete', danger: true, separated: true, run: remove },

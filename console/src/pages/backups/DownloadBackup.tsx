@@ -16,8 +16,20 @@ export function DownloadBackup({ project, backup, onClose }: { project: string; 
       title={`Download backup of ${subjectOf(backup)}`}
       submitLabel="Download"
       onClose={onClose}
-      cli={cli('backup', 'download', id, file, flag('target', target), flag('volume', volume), flag('project', project))}
-      onSubmit={() => Promise.resolve(downloadFile(serviceUrl('plasmavmc', `/v1/projects/${project}/backups/${id}/contents?${query}`), file))}
+      cli={cli(
+        'backup',
+        'download',
+        id,
+        file,
+        flag('target', target),
+        flag('volume', volume),
+        flag('project', project),
+      )}
+      onSubmit={() =>
+        Promise.resolve(
+          downloadFile(serviceUrl('plasmavmc', `/v1/projects/${project}/backups/${id}/contents?${query}`), file),
+        )
+      }
     >
       {database ? (
         <p className="muted">
@@ -27,7 +39,8 @@ export function DownloadBackup({ project, backup, onClose }: { project: string; 
         <>
           <SelectField label="Disk" placeholder="Root disk" options={volumes} value={volume} onChange={setVolume} />
           <p className="muted">
-            For a single file, run <code>{cli('backup', 'download', id, 'FILE', flag('path', '/PATH'), flag('project', project))}</code>.
+            For a single file, run{' '}
+            <code>{cli('backup', 'download', id, 'FILE', flag('path', '/PATH'), flag('project', project))}</code>.
           </p>
         </>
       )}

@@ -86,7 +86,10 @@ export function ScheduleForm({
         params: { path: { project, schedule: name } },
         body,
       });
-    await vmc.POST('/v1/projects/{project}/backup-schedules', { params: inPath(project), body: { name, snapshot, ...body } });
+    await vmc.POST('/v1/projects/{project}/backup-schedules', {
+      params: inPath(project),
+      body: { name, snapshot, ...body },
+    });
     go(`${projectPath(project, 'backups')}?tab=schedules`);
   }
   return (
@@ -103,7 +106,15 @@ export function ScheduleForm({
         <WhenField {...bind('schedule')} />
         {!snapshot && <TargetSelect project={project} {...bind('target')} />}
       </FieldRow>
-      {databases ? <CheckboxGroup label="Databases" options={[...new Set([...knownDatabases, ...databases])]} {...bind('databases')} /> : <RadioGroup label="VMs" options={SELECTIONS} {...bind('by')} />}
+      {databases ? (
+        <CheckboxGroup
+          label="Databases"
+          options={[...new Set([...knownDatabases, ...databases])]}
+          {...bind('databases')}
+        />
+      ) : (
+        <RadioGroup label="VMs" options={SELECTIONS} {...bind('by')} />
+      )}
       {by === 'labels' && <LabelsField label="With all of these labels" {...bind('labels')} />}
       {by === 'vms' && (
         <CheckboxGroup

@@ -37,13 +37,19 @@ export function Schedules({ project }: { project: string }) {
             cell: ({ selection }) =>
               selection.all ? (
                 'All'
-              ) : selection.databases ? (<Chips items={selection.databases.map((name) => `database ${name}`)} />) : selection.vms?.length ? (
+              ) : selection.databases ? (
+                <Chips items={selection.databases.map((name) => `database ${name}`)} />
+              ) : selection.vms?.length ? (
                 <Chips items={selection.vms} />
               ) : (
                 <Labels labels={selection.labels} />
               ),
           },
-          { header: 'Target', secondary: true, value: (schedule) => schedule.snapshot ? '(snapshots)' : schedule.target },
+          {
+            header: 'Target',
+            secondary: true,
+            value: (schedule) => (schedule.snapshot ? '(snapshots)' : schedule.target),
+          },
           { header: 'Keeps', secondary: true, cell: (schedule) => describeRetention(schedule.retention) },
           {
             header: 'Last run',

@@ -16,7 +16,16 @@ import {
   useForm,
 } from '../../kit';
 import { cli, flag } from '../../lib/command';
-import { NameSelect, VmSelect, databasesQuery, inPath, networksQuery, targetsQuery, volumesQuery, type Closable } from '../shared';
+import {
+  NameSelect,
+  VmSelect,
+  databasesQuery,
+  inPath,
+  networksQuery,
+  targetsQuery,
+  volumesQuery,
+  type Closable,
+} from '../shared';
 import { CLASSES } from '../volumes/forms';
 
 /** With `from_vm`, it is one VM of a cluster backup. */
@@ -31,8 +40,19 @@ export function useDatabases(project: string) {
 }
 
 /** The data volumes to leave out: those of one VM, or of the project. */
-export function ExcludedVolumes({ project, vm, ...field }: { project: string; vm?: string; value: string[]; onChange: (names: string[]) => void }) {
-  const volumes = useQuery(volumesQuery(project)).data?.filter((volume) => !volume.boot && (vm === undefined || volume.vm === vm));
+export function ExcludedVolumes({
+  project,
+  vm,
+  ...field
+}: {
+  project: string;
+  vm?: string;
+  value: string[];
+  onChange: (names: string[]) => void;
+}) {
+  const volumes = useQuery(volumesQuery(project)).data?.filter(
+    (volume) => !volume.snapshot && (vm === undefined || volume.vm === vm),
+  );
   const options = [...new Set([...(volumes ?? []).map((volume) => volume.name), ...field.value])];
   return options.length > 0 && <CheckboxGroup label="Exclude volumes" options={options} {...field} />;
 }
@@ -64,7 +84,13 @@ export function TargetSelect({
 }
 
 export function BackUpDialog({ project, vm: given = '', onClose }: { project: string; vm?: string } & Closable) {
-  const { values, bind } = useForm({ vm: given, target: '', description: '', full: false, exclude_volumes: [] as string[] });
+  const { values, bind } = useForm({
+    vm: given,
+    target: '',
+    description: '',
+    full: false,
+    exclude_volumes: [] as string[],
+  });
   const { vm, target, description, full } = values;
   return (
     <FormDialog
@@ -130,7 +156,14 @@ export function VerifyBackup({ project, backup, onClose }: Props) {
         trackOperation(project, job.operation, `Verify backup of ${subjectOf(backup)}`);
       }}
     >
-      {!backup.database && <Checkbox label="Also boot it" hint="In a temporary VM without network access." value={boot} onChange={setBoot} />}
+      {!backup.database && (
+        <Checkbox
+          label="Also boot it"
+          hint="In a temporary VM without network access."
+          value={boot}
+          onChange={setBoot}
+        />
+      )}
     </FormDialog>
   );
 }

@@ -1,5 +1,15 @@
 import { vmc, type Vmc } from '../../api/client';
-import { Advanced, FieldRow, FormDialog, NameField, NumberField, RadioGroup, TextArea, TextField, useForm } from '../../kit';
+import {
+  Advanced,
+  FieldRow,
+  FormDialog,
+  NameField,
+  NumberField,
+  RadioGroup,
+  TextArea,
+  TextField,
+  useForm,
+} from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { NewPasswordFields, ProjectsField, type Closable } from '../shared';
 

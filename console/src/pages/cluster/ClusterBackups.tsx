@@ -215,11 +215,19 @@ function ChooseVm({ id, vms, onClose }: { id: string; vms: string[] } & Closable
   const [project = ''] = values.vm.split('/');
   const query = { from_vm: values.vm };
   async function next() {
-    const backup = await unwrap(vmc.GET('/v1/projects/{project}/backups/{backup}', { params: { path: { project, backup: id }, query } }));
+    const backup = await unwrap(
+      vmc.GET('/v1/projects/{project}/backups/{backup}', { params: { path: { project, backup: id }, query } }),
+    );
     openForm(RestoreBackup, { project, backup: { ...backup, ...query } });
   }
   return (
-    <FormDialog title="Restore one VM" submitLabel="Continue" onClose={onClose} cli={cli('backup', 'show', id, flag('from-vm', values.vm))} onSubmit={next}>
+    <FormDialog
+      title="Restore one VM"
+      submitLabel="Continue"
+      onClose={onClose}
+      cli={cli('backup', 'show', id, flag('from-vm', values.vm))}
+      onSubmit={next}
+    >
       <SelectField label="VM" required options={vms} {...bind('vm')} />
     </FormDialog>
   );

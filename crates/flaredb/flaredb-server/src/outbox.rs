@@ -1,8 +1,7 @@
 //! The way to the other stores: one channel and one long stream of Raft's messages of all regions for each.
 //!
 //! ```text
-//!   Raft's thread --Outbox::send--> queue of the store --deliver--> Deliver stream
-//!                        '--a new queue--> Router, which starts its delivery
+//!   Raft's thread --Outbox::send--> one queue --Router--> queue of the store --deliver--> Deliver stream
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,8 +23,8 @@ use tonic::transport::Channel;
 
 /// The identity of stores.
 pub(crate) const STORE_IDENTITY: &str = "service/flaredb";
-/// New queues on their way to the router.
-const NEW_QUEUES: usize = 1_024;
+/// Messages on their way to the router; more are dropped, as on a lossy network.
+const OUT_QUEUE: usize = 16_384;
 /// Messages that wait for one store.
 const STORE_QUEUE: usize = 8_192;
 /// Largest frame accepted, bytes: the largest entry and an append around it.
@@ -67,67 +66,34 @@ impl Addresses {
 
 /// Raft's way out.
 pub(crate) struct Outbox {
-    routes: BTreeMap<NodeId, Route>,
-    opened: mpsc::Sender<NewQueue>,
+    queue: mpsc::Sender<PeerMessage>,
     unknown: mpsc::Sender<(GroupId, NodeId)>,
     addresses: Addresses,
 }
 
 /// The other ends of an [`Outbox`].
 pub(crate) struct Ends {
-    pub(crate) queues: mpsc::Receiver<NewQueue>,
+    pub(crate) messages: mpsc::Receiver<PeerMessage>,
     pub(crate) unknown: mpsc::Receiver<(GroupId, NodeId)>,
 }
 
 impl Outbox {
     pub(crate) fn new(addresses: Addresses) -> (Outbox, Ends) {
-        let (opened, queues) = mpsc::channel(NEW_QUEUES);
+        let (queue, messages) = mpsc::channel(OUT_QUEUE);
         let (say, unknown) = mpsc::channel(UNKNOWN_QUEUE);
         let outbox = Outbox {
-            routes: BTreeMap::new(),
-            opened,
+            queue,
             unknown: say,
             addresses,
         };
-        (outbox, Ends { queues, unknown })
+        (outbox, Ends { messages, unknown })
     }
 }
 
 impl Transport for Outbox {
     fn send(&mut self, message: PeerMessage) {
-        let store = message.to;
-        let addresses = self.addresses.lock();
-        let Some(address) = addresses.get(&store) else {
-            return;
-        };
-        if self
-            .routes
-            .get(&store)
-            .is_none_or(|route| route.address != *address)
-        {
-            let (queue, messages) = mpsc::channel(STORE_QUEUE);
-            if self
-                .opened
-                .try_send(NewQueue {
-                    store,
-                    address: address.clone(),
-                    messages,
-                })
-                .is_ok()
-            {
-                self.routes.insert(
-                    store,
-                    Route {
-                        address: address.clone(),
-                        queue,
-                    },
-                );
-            }
-        }
-        if let Some(route) = self.routes.get(&store) {
-            // A full queue is a slow store: Raft sends again.
-            let _ = route.queue.try_send(message);
-        }
+        // A full queue is a slow network: Raft sends again.
+        let _ = self.queue.try_send(message);
     }
 
     fn peer_changed(&mut self, node: NodeId, address: Option<&str>) {
@@ -147,60 +113,64 @@ struct Route {
     queue: mpsc::Sender<PeerMessage>,
 }
 
-pub(crate) struct NewQueue {
-    store: NodeId,
-    address: String,
-    messages: mpsc::Receiver<PeerMessage>,
-}
-
-/// Starts a delivery for each queue.
+/// Sorts messages by store.
 pub(crate) struct Router {
     pub(crate) own: Sender,
     pub(crate) identity: Identity,
+    pub(crate) addresses: Addresses,
     pub(crate) raft: HostHandle,
     pub(crate) tasks: Tasks,
 }
 
 impl Router {
-    pub(crate) async fn run(self, mut queues: mpsc::Receiver<NewQueue>) {
+    pub(crate) async fn run(self, mut messages: mpsc::Receiver<PeerMessage>) {
+        let mut routes: BTreeMap<u64, Route> = BTreeMap::new();
         loop {
-            tokio::select! {
+            let message = tokio::select! {
                 () = self.tasks.stopping() => return,
-                queue = queues.recv() => match queue {
-                    Some(queue) => self.start(queue),
+                message = messages.recv() => match message {
+                    Some(message) => message,
                     None => return,
                 },
+            };
+            let to = message.to;
+            let Some(address) = self.addresses.get(to) else {
+                continue;
+            };
+            if routes.get(&to).is_none_or(|route| route.address != address) {
+                let Some(route) = self.route(to, &address) else {
+                    continue;
+                };
+                routes.insert(to, route);
+            }
+            if let Some(route) = routes.get(&to) {
+                // A full queue is a slow store: Raft sends again.
+                let _ = route.queue.try_send(message);
             }
         }
     }
 
-    fn start(
-        &self,
-        NewQueue {
-            store,
-            address,
-            messages,
-        }: NewQueue,
-    ) {
+    fn route(&self, store: u64, address: &str) -> Option<Route> {
         let options = ChannelOptions {
             connect_timeout: Duration::from_secs(1),
             timeout: None,
             keep_alive: Duration::from_secs(5),
             expect: Some(STORE_IDENTITY),
         };
-        let channel = match channel(&address, Some(&self.identity), &options) {
+        let channel = match channel(address, Some(&self.identity), &options) {
             Ok(channel) => channel,
             Err(error) => {
                 tracing::error!(store, %error, "a store cannot be reached; correct its `advertise`");
-                return;
+                return None;
             }
         };
+        let (queue, waiting) = mpsc::channel(STORE_QUEUE);
         let link = Link {
             store,
             client: PeerClient::new(channel),
             own: self.own,
         };
-        let delivery = deliver(link, messages, self.raft.clone());
+        let delivery = deliver(link, waiting, self.raft.clone());
         let stop = self.tasks.clone();
         self.tasks.spawn("store delivery", Kind::Background, async move {
             tokio::select! {
@@ -209,6 +179,10 @@ impl Router {
             }
             Ok(())
         });
+        Some(Route {
+            address: address.to_owned(),
+            queue,
+        })
     }
 }
 

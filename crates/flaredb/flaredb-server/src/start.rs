@@ -161,6 +161,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         let router = Router {
             own,
             identity: identity.clone(),
+            addresses: addresses.clone(),
             raft: store.raft.clone(),
             tasks: foundation.clone(),
         };
@@ -357,9 +358,9 @@ fn supervise(tasks: &Tasks, store: &Store, health: &Health) {
 }
 
 fn work(tasks: &Tasks, router: Router, groups: Groups, heart: Heart, ends: Ends) {
-    let Ends { queues, unknown } = ends;
+    let Ends { messages, unknown } = ends;
     tasks.foundation().spawn("router", Kind::Critical, async move {
-        router.run(queues).await;
+        router.run(messages).await;
         Ok(())
     });
     let stop = tasks.clone();

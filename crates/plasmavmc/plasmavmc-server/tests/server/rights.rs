@@ -307,6 +307,11 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         delete_cluster_backup 401         401         403         403         403         403         404-it
         verify_cluster_backup 401         401         403         403         403         403         404-it
         get_cluster_restore 401         401         403         403         403         403         404-it
+        list_device_mappings 401         401         403         403         403         403         200
+        create_device_mapping 401         401         403         403         403         403         400
+        get_device_mapping 401         401         403         403         403         403         404-it
+        update_device_mapping 401         401         403         403         403         403         404-it
+        delete_device_mapping 401         401         403         403         403         403         404-it
         list_catalog_images 401         401         200         200         200         200         200
         list_images      401         401         200         200         200         200         200
         get_image        401         401         404-image   404-image   404-image   404-image   404-image
@@ -349,9 +354,11 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         create_backup    401         401         403         404-vm      404-vm      404-project 404-vm
         get_backup       401         401         404-it      404-it      404-it      404-project 404-it
         delete_backup    401         401         403         404-it      404-it      404-project 404-it
+        download_backup  401         401         403         404-it      404-it      404-project 404-it
         restore_backup   401         401         403         404-it      404-it      404-project 404-it
         verify_backup    401         401         403         404-it      404-it      404-project 404-it
         list_project_bridged_networks 401         401         200         200         200         404-project 200
+        list_project_device_mappings 401         401         200         200         200         404-project 200
         follow_events    401         401         400         400         400         404-project 400
         explain_creation 401         401         403         400         400         404-project 400
         list_floating_ips 401         401         200         200         200         404-project 200
@@ -406,6 +413,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         purge_trash_item 401         401         403         404-it      404-it      404-project 404-it
         restore_trash_item 401         401         403         404-it      404-it      404-project 404-it
         list_usage       401         401         200         200         200         404-project 200
+        import_vm        401         401         403         400         400         404-project 400
         list_vms         401         401         200         200         200         404-project 200
         create_vm        401         401         403         400         400         404-project 400
         get_vm           401         401         404-vm      404-vm      404-vm      404-project 404-vm
@@ -420,6 +428,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         get_exec         401         401         403         404-vm      404-vm      404-project 404-vm
         kill_exec        401         401         403         404-vm      404-vm      404-project 404-vm
         explain_vm       401         401         403         404-vm      404-vm      404-project 404-vm
+        export_vm        401         401         403         404-vm      404-vm      404-project 404-vm
         read_guest_file  401         401         403         404-vm      404-vm      404-project 404-vm
         write_guest_file 401         401         403         404-vm      404-vm      404-project 404-vm
         get_guest        401         401         404-vm      404-vm      404-vm      404-project 404-vm

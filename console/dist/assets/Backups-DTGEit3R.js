@@ -1,1 +1,0 @@
-export{t as Backups}from"./Backups-GPNMFdZ2.js";

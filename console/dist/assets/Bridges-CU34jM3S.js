@@ -1,1 +1,0 @@
-export{t as BridgePage}from"./Bridges-C8jZ_yG1.js";

@@ -1,1 +1,0 @@
-export{r as Nodes}from"./Nodes-CC_2_AuG.js";
