@@ -132,7 +132,7 @@ pub(crate) fn report(error: &anyhow::Error) -> ExitCode {
         return ExitCode::from(*status);
     }
     if error.downcast_ref::<Interrupted>().is_some() {
-        eprintln!("\n{error}");
+        to_stderr!("\n{error}\n");
         return ExitCode::from(130);
     }
     let (hint, request_id) = details(error);
@@ -142,25 +142,25 @@ pub(crate) fn report(error: &anyhow::Error) -> ExitCode {
     } else {
         escape_lines
     };
-    eprintln!("error: {}", escaped(&format!("{error:#}")));
+    to_stderr!("error: {}\n", escaped(&format!("{error:#}")));
     let kind = kind(error);
     match (hint, kind) {
-        (Some(hint), _) => eprintln!("hint: {}", escaped(&hint)),
-        (None, Some(ErrorKind::Unauthenticated)) => eprintln!("hint: sign in with `hearth login`"),
+        (Some(hint), _) => to_stderr!("hint: {}\n", escaped(&hint)),
+        (None, Some(ErrorKind::Unauthenticated)) => to_stderr!("hint: sign in with `hearth login`\n"),
         (None, _) if format!("{error:#}").contains("UnknownIssuer") => {
-            eprintln!(
-                "hint: give the cluster's CA certificate with `hearth login --url URL --ca FILE` or HEARTH_CA_FILE"
+            to_stderr!(
+                "hint: give the cluster's CA certificate with `hearth login --url URL --ca FILE` or HEARTH_CA_FILE\n"
             );
         }
         (None, Some(ErrorKind::Unavailable)) => {
-            eprintln!(
-                "hint: on a cluster node, `hearth status` shows the services and `hearth up` starts the stopped ones"
+            to_stderr!(
+                "hint: on a cluster node, `hearth status` shows the services and `hearth up` starts the stopped ones\n"
             );
         }
         _ => {}
     }
     if let Some(id) = request_id {
-        eprintln!("request id: {}", escape(&id));
+        to_stderr!("request id: {}\n", escape(&id));
     }
     ExitCode::from(kind.map_or(1, exit_code))
 }

@@ -16,6 +16,13 @@ use std::process::ExitCode;
 
 use clap::FromArgMatches;
 
+/// As `eprint!`, which would abort when standard error is a closed pipe.
+macro_rules! to_stderr {
+    ($($argument:tt)*) => {
+        drop(std::io::Write::write_fmt(&mut std::io::stderr(), format_args!($($argument)*)))
+    };
+}
+
 mod cli;
 mod cluster;
 mod commands;
@@ -33,7 +40,7 @@ fn main() -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            eprintln!("error: cannot start: {error}");
+            to_stderr!("error: cannot start: {error}\n");
             return ExitCode::FAILURE;
         }
     };

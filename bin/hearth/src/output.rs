@@ -140,7 +140,7 @@ pub(crate) fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) ->
 
 /// A message for people, on one line.
 pub(crate) fn note(text: impl AsRef<str>) {
-    eprintln!("{}", escape(text.as_ref()));
+    to_stderr!("{}\n", escape(text.as_ref()));
 }
 
 /// Shows what is being waited for: a spinner on a terminal, a line per change elsewhere.

@@ -26,6 +26,7 @@ enum Layer {
 /// A new crate is entered here, which makes its place a decision. A role that only `hearthd` links needs no row.
 const TABLE: &[(&str, Layer, &str)] = &[
     ("hearth-types", Layer::Types, ""),
+    ("hearth-text", Layer::Types, ""),
     ("chainfire-core", Layer::Core, "chainfire"),
     ("iam-authn", Layer::Core, "aegis"),
     ("iam-authz", Layer::Core, "aegis"),

@@ -26,6 +26,10 @@ pub(crate) enum Dns {
     ///
     /// The whole file is validated first. If it has an error, nothing changes.
     Import(ImportArgs),
+    /// Import all zones and keys of a BIND or PowerDNS server
+    ///
+    /// The old server is only read. Each zone is reported with the settings that were not imported.
+    ImportServer(ImportServerArgs),
     /// Manage TSIG keys
     #[command(subcommand)]
     Key(DnsKey),
@@ -141,6 +145,9 @@ pub(crate) enum DnsKey {
         /// Allow zone transfers
         #[arg(long)]
         transfer: bool,
+        /// Grant nothing until a zone lists the key in --transfer-keys or --update-keys
+        #[arg(long)]
+        listed_only: bool,
         /// Limit the key to the zones of the project
         #[arg(long)]
         project_only: bool,

@@ -85,7 +85,7 @@ fn confirm(layout: &Layout) -> Result<()> {
             "add --yes, or run the command in a terminal",
         ));
     }
-    eprint!("{loss}\nType the node's name ({name}) to continue: ");
+    to_stderr!("{loss}\nType the node's name ({name}) to continue: ");
     let mut typed = String::new();
     io::stdin().read_line(&mut typed)?;
     if typed.trim() == name {

@@ -139,7 +139,7 @@ fn ask() -> Result<bool> {
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
         return Ok(false);
     }
-    eprint!("Install systemd units, so that Hearth starts at boot and guests shut down cleanly? [Y/n] ");
+    to_stderr!("Install systemd units, so that Hearth starts at boot and guests shut down cleanly? [Y/n] ");
     let mut answer = String::new();
     Ok(io::stdin().read_line(&mut answer)? > 0 && matches!(answer.trim(), "" | "y" | "Y" | "yes"))
 }

@@ -148,9 +148,9 @@ pub(crate) async fn run(env: &Env, command: Audit) -> Result<()> {
     match command {
         Audit::List(filters) => list(env, *filters).await,
         Audit::Verify { file, key, since } => {
-            let earlier = since.iter().map(|path| {
-                fs::read_to_string(path).with_context(|| format!("cannot read `{}`", path.display()))
-            });
+            let earlier = since
+                .iter()
+                .map(|path| crate::commands::text_file::read("checkpoint file", path));
             let earlier = earlier.collect::<Result<Vec<_>>>()?;
             match file {
                 Some(file) => verify_file(env, &file, key, &earlier),

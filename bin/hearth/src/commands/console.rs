@@ -55,7 +55,7 @@ async fn follow(console: &mut Console, terminal: bool) -> Result<()> {
             }
             received = console.recv() => {
                 let Some(bytes) = received? else {
-                    eprint!("\r\n");
+                    to_stderr!("\r\n");
                     note("the console was closed");
                     return Ok(());
                 };

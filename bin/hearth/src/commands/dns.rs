@@ -26,6 +26,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Key(command) => key::run(env, &client, command).await,
         Command::Export(args) => import::export(env, args).await,
         Command::Import(args) => import::import(env, args, false).await,
+        Command::ImportServer(args) => import::server::run(env, &args).await,
         Command::History { zone, limit, before } => {
             let history = client.history(&zone, limit, before.as_deref()).await?;
             env.out.list(&history.changes)
@@ -123,9 +124,7 @@ fn show_ds(signed: &SignedZone) -> Result<()> {
         note("DNSSEC is being disabled: the parent zone should have no DS record for this zone");
     } else if signed.ds.is_empty() {
         let ready = signed.keys.iter().filter_map(|key| key.ready_s).min();
-        let when = ready.map_or_else(String::new, |ready_s| {
-            format!(" before {ready_s} (Unix time: `date -d @{ready_s}`)")
-        });
+        let when = ready.map_or_else(String::new, |ready_s| format!(" before {}", timestamp(ready_s)));
         note(format!(
             "no KSK is ready: the parent zone should have no DS record{when}"
         ));
@@ -140,6 +139,14 @@ fn show_ds(signed: &SignedZone) -> Result<()> {
         }
     }
     Ok(())
+}
+
+fn timestamp(unix_s: u64) -> String {
+    let time = i64::try_from(unix_s)
+        .ok()
+        .and_then(|seconds| time::OffsetDateTime::from_unix_timestamp(seconds).ok());
+    time.and_then(|time| time.format(&time::format_description::well_known::Rfc3339).ok())
+        .unwrap_or_default()
 }
 
 impl Row for ZoneChange {
@@ -167,7 +174,7 @@ impl Row for ZoneChange {
         };
         vec![
             self.id.clone(),
-            self.when_s.to_string(),
+            timestamp(self.when_s),
             self.actor.clone(),
             what,
             lines.join("; "),
@@ -193,7 +200,7 @@ impl Row for SigningKey {
             self.tag.to_string(),
             role.to_owned(),
             phase.to_owned(),
-            self.since_s.to_string(),
+            timestamp(self.since_s),
             self.dnskey.clone(),
         ]
     }

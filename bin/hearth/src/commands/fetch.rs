@@ -117,15 +117,20 @@ pub(super) async fn fetch_small(url: &str, max_bytes: usize) -> Result<Vec<u8>> 
 }
 
 fn client(https_only: bool) -> Result<reqwest::Client> {
+    // A redirection must not lead to where nobody knows who answers.
+    client_builder()
+        .https_only(https_only)
+        .build()
+        .context("cannot set up the HTTP client")
+}
+
+/// For servers outside the cluster.
+pub(super) fn client_builder() -> reqwest::ClientBuilder {
     // Fails when there is one already, which is as good.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     reqwest::Client::builder()
-        // A redirection must not lead to where nobody knows who answers.
-        .https_only(https_only)
         .connect_timeout(CONNECT_LIMIT)
         .read_timeout(SILENCE)
-        .build()
-        .context("cannot set up the HTTP client")
 }
 
 /// A weak tag says that two versions mean the same, not that their bytes are.

@@ -1,11 +1,9 @@
 //! The files of `vm create --ssh-key` and `--user-data`.
 
 use std::fmt::Display;
-use std::fs::File;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use hearth_types::ErrorKind;
 use plasmavmc_core::{Limits, UserData, decode_text, parse_ssh_keys};
 
@@ -66,18 +64,7 @@ pub(super) fn user_data(file: &Path) -> Result<String> {
 }
 
 pub(super) fn read(what: &str, file: &Path) -> Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    File::open(file)
-        .and_then(|opened| opened.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
-        .with_context(|| format!("cannot read `{}`", file.display()))?;
-    if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(refused(
-            what,
-            file,
-            "it is larger than 2 MiB; check that it is the right file",
-        ));
-    }
-    Ok(bytes)
+    super::text_file::bytes(what, file, MAX_FILE_BYTES)
 }
 
 /// The text after the semicolon of `why` is the hint.

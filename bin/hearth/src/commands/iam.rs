@@ -199,9 +199,7 @@ async fn project(env: &Env, command: Project) -> Result<()> {
 }
 
 fn public_keys(files: &[PathBuf]) -> Result<PublicKeys> {
-    let read = |path: &PathBuf| {
-        std::fs::read_to_string(path).with_context(|| format!("cannot read `{}`", path.display()))
-    };
+    let read = |path: &PathBuf| crate::commands::text_file::read("public key file", path);
     let keys = files.iter().map(read).collect::<Result<_>>()?;
     Ok(PublicKeys { keys })
 }

@@ -47,6 +47,7 @@ mod rights;
 mod rotate_keys;
 mod security;
 mod session;
+mod text_file;
 mod trash;
 mod trust;
 mod tunnels;
@@ -288,10 +289,6 @@ fn data_dir(global: &Global) -> PathBuf {
 
 /// A secret from standard input, without its line end.
 pub(crate) fn secret_from_stdin() -> Result<String> {
-    let mut text = String::new();
-    std::io::stdin()
-        .take(4096)
-        .read_to_string(&mut text)
-        .context("cannot read the password from standard input")?;
+    let text = text_file::read_up_to("secret on standard input", "-".as_ref(), 8 << 10)?;
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }

@@ -266,15 +266,7 @@ pub(crate) async fn run(env: &Env, command: Iam) -> Result<()> {
 }
 
 async fn simulate(env: &Env, file: &Path) -> Result<()> {
-    use std::io::Read as _;
-    let mut text = String::new();
-    let read = if file == Path::new("-") {
-        std::io::stdin().take(MAX_FILE).read_to_string(&mut text)
-    } else {
-        let file = std::fs::File::open(file).with_context(|| format!("cannot open `{}`", file.display()))?;
-        file.take(MAX_FILE).read_to_string(&mut text)
-    };
-    read.with_context(|| format!("cannot read `{}`", file.display()))?;
+    let text = super::text_file::read_up_to("list of changes", file, MAX_FILE)?;
     let request: Simulate = serde_json::from_str(&text).map_err(|error| {
         wrong(
             format!("invalid list of changes: {error}"),

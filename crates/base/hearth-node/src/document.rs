@@ -25,8 +25,8 @@ pub(crate) fn read(path: &Path) -> Result<Option<String>, NodeError> {
         }
         Ok(_) => {}
     }
-    match String::from_utf8(bytes) {
-        Ok(text) if !text.contains('\0') => Ok(Some(text.trim_start_matches('\u{feff}').to_owned())),
+    match hearth_text::decode_text(&bytes) {
+        Ok(text) if !text.contains('\0') => Ok(Some(text)),
         _ => Err(NodeError::parse(
             path,
             "it is not UTF-8 text; save it with the encoding UTF-8",

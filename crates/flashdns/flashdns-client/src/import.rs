@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use hearth_service::rest::{RestError, segment};
+use hearth_service::rest::RestError;
 use hearth_types::Name;
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
@@ -90,7 +90,7 @@ impl DnsClient {
     /// # Errors
     /// [`RestError`]; one that concerns a file names it, with line and column.
     pub async fn import_zone_with(&self, zone: &str, import: &ImportZone) -> Result<ImportReport, RestError> {
-        let path = format!("/v1/zones/{}/import", segment(zone));
+        let path = format!("/v1/zones/{}/import", crate::zone_segment(zone));
         let request = self.rest.request(Method::POST, &path).timeout(IMPORT_TIMEOUT);
         self.rest.json(request.json(import)).await
     }

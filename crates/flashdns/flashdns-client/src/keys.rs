@@ -60,6 +60,9 @@ pub struct CreateKey {
     /// cluster's own zones.
     #[serde(default)]
     pub transfer: bool,
+    /// The key grants nothing until a zone lists it in `transfer_keys` or `update_keys`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub listed_only: bool,
     /// Limit the key to the zones of this project.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
@@ -86,6 +89,7 @@ impl Default for CreateKey {
             algorithm: default_algorithm(),
             secret: None,
             transfer: false,
+            listed_only: false,
             project: None,
             zones: Vec::new(),
             names: Vec::new(),

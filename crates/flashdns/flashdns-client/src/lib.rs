@@ -15,3 +15,8 @@ pub mod types;
 pub mod zones;
 
 pub use rest::DnsClient;
+
+/// A zone as one segment of a path. URLs drop the segment `.`, so the root is spelled as in PowerDNS's API.
+fn zone_segment(zone: &str) -> String {
+    hearth_service::rest::segment(if zone == "." { "=2E" } else { zone })
+}

@@ -70,7 +70,7 @@ impl DnsClient {
     /// # Errors
     /// [`RestError`].
     pub async fn delete_zone(&self, zone: &str) -> Result<(), RestError> {
-        let path = format!("/v1/zones/{}", segment(zone));
+        let path = format!("/v1/zones/{}", crate::zone_segment(zone));
         self.rest
             .body(self.rest.request(Method::DELETE, &path))
             .await
@@ -82,7 +82,7 @@ impl DnsClient {
     /// # Errors
     /// [`RestError`].
     pub async fn export_zone(&self, zone: &str) -> Result<String, RestError> {
-        let path = format!("/v1/zones/{}/file", segment(zone));
+        let path = format!("/v1/zones/{}/file", crate::zone_segment(zone));
         self.rest.text(self.rest.request(Method::GET, &path)).await
     }
 
@@ -126,7 +126,7 @@ impl DnsClient {
         limit: u32,
         before: Option<&str>,
     ) -> Result<ChangeList, RestError> {
-        let path = format!("/v1/zones/{}/history", segment(zone));
+        let path = format!("/v1/zones/{}/history", crate::zone_segment(zone));
         let request = self.rest.request(Method::GET, &path).query(&[("limit", limit)]);
         self.rest
             .json(match before {
@@ -141,7 +141,11 @@ impl DnsClient {
     /// # Errors
     /// [`RestError`].
     pub async fn undo(&self, zone: &str, id: &str) -> Result<Undone, RestError> {
-        let path = format!("/v1/zones/{}/history/{}/undo", segment(zone), segment(id));
+        let path = format!(
+            "/v1/zones/{}/history/{}/undo",
+            crate::zone_segment(zone),
+            segment(id)
+        );
         self.rest.json(self.rest.request(Method::POST, &path)).await
     }
 
@@ -209,7 +213,7 @@ impl DnsClient {
         file: String,
         dry_run: bool,
     ) -> Result<ZoneImport, RestError> {
-        let path = format!("/v1/zones/{}/file", segment(zone));
+        let path = format!("/v1/zones/{}/file", crate::zone_segment(zone));
         let request = self
             .rest
             .request(Method::PUT, &path)
@@ -221,5 +225,5 @@ impl DnsClient {
 }
 
 fn signing(zone: &str) -> String {
-    format!("/v1/zones/{}/dnssec", segment(zone))
+    format!("/v1/zones/{}/dnssec", crate::zone_segment(zone))
 }

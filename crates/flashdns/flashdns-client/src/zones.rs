@@ -1,6 +1,6 @@
 //! Primary and secondary zones: their wire types and calls.
 
-use hearth_service::rest::{RestError, segment};
+use hearth_service::rest::RestError;
 use hearth_types::Name;
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
@@ -82,6 +82,12 @@ pub struct PrimaryDetails {
     pub visibility: Visibility,
     /// Whether clients that use FlashDNS as their resolver, other than guests, get answers from a public zone.
     pub approved: bool,
+    /// The `listed_only` TSIG keys that may update the zone.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub update_keys: Vec<String>,
+    /// Networks that dynamic updates must come from. Default: any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allow_update: Vec<String>,
     /// Number of names.
     pub names: usize,
     /// Networks that may transfer the zone without a key.
@@ -122,6 +128,12 @@ pub struct ZoneUpdate {
     /// Name of the TSIG key that signs NOTIFY messages. An empty string removes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notify_key: Option<String>,
+    /// Names of `listed_only` TSIG keys that may update the zone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub update_keys: Option<Vec<String>>,
+    /// Networks that dynamic updates must come from; they need a key as well. An empty list allows any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allow_update: Option<Vec<String>>,
     /// Raise the serial to this value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(format = Int64, maximum = 4294967295_u32)]
@@ -205,7 +217,7 @@ struct Zones {
 }
 
 pub(crate) fn path(zone: &str) -> String {
-    format!("/v1/zones/{}", segment(zone))
+    format!("/v1/zones/{}", crate::zone_segment(zone))
 }
 
 impl DnsClient {

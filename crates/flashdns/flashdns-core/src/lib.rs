@@ -48,6 +48,7 @@ pub mod text;
 pub mod transfer;
 mod tree;
 pub mod tsig;
+pub mod typed;
 pub mod update;
 mod wire;
 pub mod zonefile;

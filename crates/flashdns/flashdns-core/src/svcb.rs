@@ -27,6 +27,8 @@ const V4_HINT: u16 = 4;
 const ECH: u16 = 5;
 const V6_HINT: u16 = 6;
 const OHTTP: u16 = 8;
+/// Read by name, and written as `key9`, which every server knows.
+const TLS_GROUPS: (&str, u16) = ("tls-supported-groups", 9);
 /// Reserved: never a key (RFC 9460, 14.3.2).
 const INVALID_KEY: u16 = u16::MAX;
 
@@ -47,7 +49,12 @@ pub(crate) fn parse(tokens: &[Token<'_>]) -> Result<Vec<u8>, (usize, String)> {
             .ok()
             .and_then(key)
             .ok_or_else(|| wrong("invalid key; write one such as `alpn` or `key667`"))?;
-        let value = value(key, text).ok_or_else(|| wrong(hint(key)))?;
+        let value = if name == TLS_GROUPS.0.as_bytes() {
+            tls_groups(text)
+        } else {
+            value(key, text)
+        };
+        let value = value.ok_or_else(|| wrong(hint(key)))?;
         if value.len() > usize::from(u16::MAX) {
             return Err(wrong("a value has at most 65535 bytes"));
         }
@@ -88,7 +95,27 @@ fn key(name: &str) -> Option<u16> {
             digits.bytes().all(|digit| digit.is_ascii_digit()) && (digits == "0" || !digits.starts_with('0'));
         digits.parse().ok().filter(|key| is_plain && *key != INVALID_KEY)
     };
-    named.or_else(number)
+    named
+        .or((name == TLS_GROUPS.0).then_some(TLS_GROUPS.1))
+        .or_else(number)
+}
+
+fn tls_groups(text: Option<&[u8]>) -> Option<Vec<u8>> {
+    // Each is a number of 16 bits, as a port is.
+    let groups = text?
+        .split(|byte| *byte == b',')
+        .map(|group| value(PORT, Some(group)));
+    Some(groups.collect::<Option<Vec<_>>>()?.concat())
+}
+
+/// Shown data with `key8` for `ohttp`, which BIND 9.18 does not know.
+pub(crate) fn portable(data: &str) -> String {
+    let words = crate::text::tokens(data).unwrap_or_default();
+    let word = |word: &Token<'_>| match word.raw {
+        raw if raw == "ohttp" || raw.starts_with("mandatory=") => raw.replace("ohttp", "key8"),
+        raw => raw.to_owned(),
+    };
+    Vec::from_iter(words.iter().map(word)).join(" ")
 }
 
 fn show_key(key: u16) -> String {

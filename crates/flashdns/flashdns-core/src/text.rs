@@ -168,7 +168,7 @@ fn data_error(rtype: Rtype, data: &str, reason: String) -> TextError {
     }
 }
 
-fn parse_with(rtype: Rtype, data: &str, names: Names<'_>) -> Result<Box<[u8]>, TextError> {
+pub(crate) fn parse_with(rtype: Rtype, data: &str, names: Names<'_>) -> Result<Box<[u8]>, TextError> {
     if data.len() > MAX_RDATA_TEXT {
         return Err(TextError::Long);
     }

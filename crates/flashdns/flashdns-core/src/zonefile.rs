@@ -19,7 +19,8 @@ use crate::{
     lexer::Lexer,
     name::DnsName,
     rr::{RrSet, RrSetError, Rtype},
-    text,
+    svcb, text,
+    typed::readable,
 };
 pub use encoding::decode;
 pub use notes::{Note, NoteKind};
@@ -135,7 +136,7 @@ impl ZoneFile {
     /// The zone as a file: SOA first, names in order, one record a line, all names whole.
     #[must_use]
     pub fn write(&self) -> String {
-        let mut text = format!("$ORIGIN {}\n", self.apex);
+        let mut text = format!("$ORIGIN {}\n", readable(&self.apex.to_string()));
         let apex = self.names.get_key_value(&self.apex);
         let others = self.names.iter().filter(|(name, _)| **name != self.apex);
         write_set(&mut text, &self.apex, &self.soa);
@@ -149,9 +150,13 @@ impl ZoneFile {
 }
 
 fn write_set(text: &mut String, name: &DnsName, set: &RrSet) {
-    let rtype = text::show_type(set.rtype());
+    let (name, rtype) = (readable(&name.to_string()), text::show_type(set.rtype()));
     for rdata in set.rdatas() {
         let data = text::show_rdata(set.rtype(), rdata);
+        let data = match set.rtype() {
+            Rtype::SVCB | Rtype::HTTPS => svcb::portable(&data),
+            _ => readable(&data),
+        };
         // Writing to a String cannot fail.
         let _ = writeln!(text, "{name} {} IN {rtype} {data}", set.ttl_s());
     }

@@ -300,7 +300,7 @@ fn service_parameters_and_locations() {
             a.example. 60 IN HTTPS 0 other.example.
             b.example. 60 IN HTTPS 1 . mandatory=alpn,port alpn="h2,h3" no-default-alpn port=443 ipv6hint=2001:db8::1,::2
             c.example. 60 IN SVCB 16 x.example. alpn="f\\\\oo\\,bar,h2" dohpath="/q{?dns}" key667="hel\210qoo" key1000=""
-            d.example. 60 IN SVCB 1 . ipv4hint=192.0.2.1 ech=AEX+DQ== ohttp
+            d.example. 60 IN SVCB 1 . ipv4hint=192.0.2.1 ech=AEX+DQ== key8
             l.example. 60 IN LOC 42 21 54.000 N 71 6 18.000 W -24.00m 30.00m 10000.00m 10.00m
             m.example. 60 IN LOC 90 0 0.000 S 180 0 0.000 E 0.00m 0.00m 90000000.00m 0.00m
         "#]],

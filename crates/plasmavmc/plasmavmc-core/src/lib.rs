@@ -34,7 +34,6 @@ mod schedule;
 mod ssh_keys;
 pub mod storage;
 mod subnet6;
-mod text;
 pub mod trace;
 mod user_data;
 mod volume;
@@ -46,6 +45,7 @@ pub use firewall::{
     DEFAULT_GROUP, Direction, InvalidRule, MAX_RULES, MAX_SECURITY_GROUPS, Peer, SecurityRule, Traffic,
     default_rules, free_egress, is_reserved,
 };
+pub use hearth_text::{EncodingError, decode_text};
 pub use lifecycle::{
     Desired, Effects, IllegalTransition, Phase, Publication, Refused, Report, Shown, Step, Tracked, accept,
     next_step, shown_state,
@@ -60,7 +60,6 @@ pub use schedule::{
 };
 pub use ssh_keys::{AuthorizedKey, KeyProblem, SshKeyError, parse_ssh_keys};
 pub use subnet6::{Subnet6, Subnet6Error};
-pub use text::{EncodingError, decode_text};
 pub use user_data::{MAX_USER_DATA_LIMIT, is_ignition};
 pub use user_data::{UserData, UserDataError, for_guest as user_data_for_guest};
 pub use volume::{

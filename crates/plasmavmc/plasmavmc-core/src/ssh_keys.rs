@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use ssh_key::public::{KeyData, RsaPublicKey};
 use ssh_key::{Algorithm, Certificate, PublicKey};
 
-use crate::text::BOM;
+use hearth_text::BOM;
 
 const RFC4716_BEGIN: &str = "---- BEGIN SSH2 PUBLIC KEY ----";
 const RFC4716_END: &str = "---- END SSH2 PUBLIC KEY ----";

@@ -14,7 +14,7 @@ use flate2::read::MultiGzDecoder;
 use flate2::write::GzEncoder;
 use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
-use crate::text::{BOM, EncodingError, decode_text};
+use hearth_text::{BOM, EncodingError, decode_text};
 
 /// The highest limit on user data that a server can be given.
 pub const MAX_USER_DATA_LIMIT: usize = 256 << 10;

@@ -194,7 +194,26 @@ impl Qcow2Writer {
         let at = self.end;
         self.file.write_all_at(bytes, at)?;
         self.end += (bytes.len() as u64).next_multiple_of(CLUSTER);
+        #[cfg(target_os = "linux")]
+        write_behind(&self.file, at, self.end);
         Ok(at)
+    }
+}
+
+/// Starts writing back new data and drops older data from the page cache, so that the disk works during the transfer rather
+/// than in the final sync.
+#[cfg(target_os = "linux")]
+fn write_behind(file: &File, old_end: u64, end: u64) {
+    use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+    const STEP: u64 = 8 << 20;
+    if old_end / STEP != end / STEP {
+        // Only advice; the sync reports write errors.
+        let _ = posix_fadvise(
+            file,
+            end.saturating_sub(8 * STEP).cast_signed(),
+            0,
+            PosixFadviseAdvice::POSIX_FADV_DONTNEED,
+        );
     }
 }
 

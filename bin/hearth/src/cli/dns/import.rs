@@ -33,3 +33,39 @@ pub(crate) struct ExportArgs {
     #[arg(long)]
     pub(crate) file: Option<PathBuf>,
 }
+
+#[derive(Args)]
+pub(crate) struct ImportServerArgs {
+    /// BIND's configuration, such as /etc/bind/named.conf
+    #[arg(
+        long,
+        value_name = "FILE",
+        required_unless_present = "powerdns",
+        conflicts_with = "powerdns"
+    )]
+    pub(crate) named_conf: Option<PathBuf>,
+    /// Look up BIND's absolute paths below this directory: its chroot, or a copy of the server's files
+    #[arg(long, value_name = "DIRECTORY", conflicts_with = "powerdns")]
+    pub(crate) root: Option<PathBuf>,
+    /// The view to import, if BIND has several
+    #[arg(long, value_name = "NAME", conflicts_with = "powerdns")]
+    pub(crate) view: Option<String>,
+    /// Also import zones that BIND serves only to some clients; everyone who reaches FlashDNS can query them
+    #[arg(long, conflicts_with = "powerdns")]
+    pub(crate) publish_restricted: bool,
+    /// PowerDNS's API, such as `http://127.0.0.1:8081`
+    #[arg(long, value_name = "URL", requires = "api_key_file")]
+    pub(crate) powerdns: Option<reqwest::Url>,
+    /// File with PowerDNS's API key; - reads standard input
+    #[arg(long, value_name = "FILE", conflicts_with = "named_conf")]
+    pub(crate) api_key_file: Option<PathBuf>,
+    /// Only these zones, separated by commas
+    #[arg(long, value_delimiter = ',', value_name = "ZONE", value_parser = flashdns_core::typed::zone)]
+    pub(crate) zones: Vec<flashdns_core::DnsName>,
+    /// Replace the records and options of zones that exist and differ
+    #[arg(long)]
+    pub(crate) replace: bool,
+    /// Show what would be imported
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+}

@@ -23,8 +23,8 @@ pub(crate) enum DnsRecord {
         /// One argument for each record, such as 192.0.2.1 or '10 mail.example.com.'
         #[arg(required = true)]
         data: Vec<String>,
-        /// TTL of the record set, in seconds [default: unchanged, or 300]
-        #[arg(long, value_name = "SECONDS")]
+        /// TTL of the record set, in seconds or such as 1h [default: unchanged, or 300]
+        #[arg(long, value_name = "SECONDS", value_parser = flashdns_core::typed::ttl)]
         ttl: Option<u32>,
     },
     /// Replace all records of a name and type
@@ -40,8 +40,8 @@ pub(crate) enum DnsRecord {
         /// Keep the name's address equal to that of this floating IP in the zone's project
         #[arg(long, value_name = "NAME", conflicts_with = "vm")]
         floating_ip: Option<Name>,
-        /// TTL of the record set, in seconds [default: unchanged, or 300; 30 with --vm or --floating-ip]
-        #[arg(long, value_name = "SECONDS")]
+        /// TTL of the record set, in seconds or such as 1h [default: unchanged, or 300; 30 with --vm or --floating-ip]
+        #[arg(long, value_name = "SECONDS", value_parser = flashdns_core::typed::ttl)]
         ttl: Option<u32>,
     },
     /// Delete records

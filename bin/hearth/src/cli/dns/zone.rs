@@ -22,7 +22,7 @@ pub(crate) enum DnsZone {
     Export(super::ExportArgs),
     /// Create a primary zone in the project, or with --primaries a secondary zone
     Create {
-        /// Such as example.com or 2.0.192.in-addr.arpa
+        /// Such as example.com, or 192.0.2.0/24 for its reverse zone
         name: String,
         /// Host names for the NS records, separated by commas [default: the cluster's name server]
         #[arg(
@@ -100,6 +100,12 @@ pub(crate) struct ZoneOptions {
     /// TSIG key that signs NOTIFY messages
     #[arg(long, value_name = "NAME")]
     pub(crate) notify_key: Option<String>,
+    /// TSIG keys created with --listed-only that may update the zone, separated by commas
+    #[arg(long, value_delimiter = ',', value_name = "NAME")]
+    pub(crate) update_keys: Option<Vec<String>>,
+    /// Networks that signed dynamic updates must come from, separated by commas [default: any]
+    #[arg(long, value_delimiter = ',', value_name = "NETWORK")]
+    pub(crate) allow_update: Option<Vec<String>>,
     /// Raise the serial to this value
     #[arg(long)]
     pub(crate) serial: Option<u32>,

@@ -151,9 +151,6 @@ impl Access {
 }
 
 fn read_password(path: &Path) -> Result<String> {
-    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read `{}`", path.display()))?;
-    Ok(text
-        .trim_start_matches('\u{feff}')
-        .trim_end_matches(['\r', '\n'])
-        .to_owned())
+    let text = crate::commands::text_file::read("password file", path)?;
+    Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }

@@ -419,7 +419,7 @@ fn confirmed() -> Result<bool> {
             "add --yes, or run the command in a terminal",
         ));
     }
-    eprint!(
+    to_stderr!(
         "This creates a NEW cluster from the data above. Members that are not listed must never be started again with\ntheir old data. Continue? [y/N] "
     );
     let mut answer = String::new();

@@ -33,6 +33,25 @@ impl Row for KeyDetails {
     }
 }
 
+pub(super) async fn create(
+    env: &Env,
+    client: &DnsClient,
+    key: &CreateKey,
+) -> Result<flashdns_client::types::MadeKey> {
+    match client.create_key_with(key).await {
+        Err(error) if error.kind() == Some(ErrorKind::Unauthenticated) => {
+            let token = credentials_token(env, iam_client::DNS_KEYS_AUDIENCE).await?;
+            Ok(env
+                .context
+                .flashdns_with_token(&token)
+                .await?
+                .create_key_with(key)
+                .await?)
+        }
+        made => Ok(made?),
+    }
+}
+
 pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsKey) -> Result<()> {
     match command {
         DnsKey::List => env.out.list(&client.list_key_details().await?),
@@ -46,6 +65,7 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsKey) -> Resul
             algorithm,
             secret_stdin,
             transfer,
+            listed_only,
             project_only,
             zones,
             names,
@@ -58,17 +78,8 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsKey) -> Resul
             key.project = project_only
                 .then(|| env.context.project(env.global.project.as_ref()))
                 .transpose()?;
-            let made = match client.create_key_with(&key).await {
-                Err(error) if error.kind() == Some(ErrorKind::Unauthenticated) => {
-                    let token = credentials_token(env, iam_client::DNS_KEYS_AUDIENCE).await?;
-                    env.context
-                        .flashdns_with_token(&token)
-                        .await?
-                        .create_key_with(&key)
-                        .await?
-                }
-                made => made?,
-            };
+            key.listed_only = listed_only;
+            let made = create(env, client, &key).await?;
             let fields = [
                 ("name", made.name.clone()),
                 ("algorithm", made.algorithm.clone()),

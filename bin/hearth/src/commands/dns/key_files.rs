@@ -1,38 +1,19 @@
 //! Reads DNSSEC key files for an import. The server interprets them.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use flashdns_client::dnssec::ImportedKey;
 use flashdns_client::types::KeyRole;
-use hearth_types::ErrorKind;
 
-use crate::failure::fail;
+use crate::commands::text_file;
 
 /// Twice the size of the largest RSA key's file.
 const MAX_FILE_BYTES: u64 = 14 << 10;
 
 fn text(path: &Path) -> Result<String> {
-    let mut bytes = Vec::new();
-    File::open(path)
-        .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
-        .with_context(|| format!("cannot read `{}`", path.display()))?;
-    if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(fail(
-            ErrorKind::InvalidArgument,
-            format!("`{}` is too large for a DNSSEC key file", path.display()),
-            "name BIND's `.private` files or Knot's `.pem` files",
-        ));
-    }
-    // Keys are ASCII, so this also reads UTF-16, with or without a byte order mark, and comments in any encoding.
-    Ok(bytes
-        .into_iter()
-        .filter(|byte| (1..128).contains(byte))
-        .map(char::from)
-        .collect())
+    text_file::read_lossy("DNSSEC key file", path, MAX_FILE_BYTES)
 }
 
 /// Reads each key once. BIND keeps a key in `.private`, `.key` and `.state` files of one name; any of them stands for the key.

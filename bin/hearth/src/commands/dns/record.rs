@@ -1,10 +1,12 @@
 //! `hearth dns record`.
 
 use std::fmt::Write as _;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use anyhow::Result;
 use flashdns_client::DnsClient;
 use flashdns_client::records::{Record, RecordAction, RecordChange, Source};
+use flashdns_core::typed;
 use hearth_types::Name;
 
 use crate::cli::{DnsRecord, RecordSetName};
@@ -25,10 +27,10 @@ impl Row for Record {
             _ => "stored".to_owned(),
         };
         vec![
-            self.name.clone(),
+            typed::readable(&self.name),
             self.ttl_s.to_string(),
             self.rtype.clone(),
-            self.data.clone(),
+            typed::readable(&self.data),
             source,
         ]
     }
@@ -37,13 +39,21 @@ impl Row for Record {
 /// The fully qualified form of a name as people type it. `zone` may have `@PROJECT` at its end.
 fn qualify(name: &str, zone: &str) -> String {
     let apex = zone.rsplit_once('@').map_or(zone, |(apex, _)| apex);
-    let apex = apex.trim_end_matches('.').to_ascii_lowercase();
-    let lower = name.to_ascii_lowercase();
+    let zone = typed::zone(apex).ok();
+    let apex = zone.as_ref().map_or_else(
+        || format!("{}.", apex.trim_end_matches('.')),
+        |zone| typed::readable(&zone.to_string()),
+    );
+    let is_address = apex.ends_with(".in-addr.arpa.") && name.parse::<Ipv4Addr>().is_ok()
+        || name.parse::<Ipv6Addr>().is_ok();
+    let is_inside = zone
+        .zip(typed::name(name).ok().or_else(|| name.parse().ok()))
+        .is_some_and(|(zone, name)| name.is_within(&zone));
     match name {
-        "@" => format!("{apex}."),
-        _ if name.ends_with('.') => name.to_owned(),
-        _ if lower == apex || lower.ends_with(&format!(".{apex}")) => format!("{name}."),
-        _ => format!("{name}.{apex}."),
+        "@" => apex,
+        _ if name.ends_with('.') || is_address => name.to_owned(),
+        _ if is_inside => format!("{name}."),
+        _ => format!("{name}.{apex}"),
     }
 }
 

@@ -48,7 +48,7 @@ impl Row for ZoneDetails {
             }
         });
         vec![
-            self.name.clone(),
+            flashdns_core::typed::readable(&self.name),
             kind(self).to_owned(),
             self.project.as_ref().map(ToString::to_string).unwrap_or_default(),
             self.serial.to_string(),
@@ -69,6 +69,8 @@ fn show(env: &Env, zone: &ZoneDetails) -> Result<()> {
     if let Some(primary) = &zone.primary {
         fields.extend([
             ("names", primary.names.to_string()),
+            ("update keys", primary.update_keys.join(", ")),
+            ("allow update", primary.allow_update.join(", ")),
             ("allow transfer", primary.allow_transfer.join(", ")),
             ("transfer keys", primary.transfer_keys.join(", ")),
             ("notify", primary.notify.join(", ")),
@@ -102,6 +104,7 @@ fn update(options: ZoneOptions) -> ZoneUpdate {
     update.transfer_keys = list(options.transfer_keys);
     update.notify = list(options.notify);
     update.notify_key = options.notify_key;
+    (update.update_keys, update.allow_update) = (list(options.update_keys), list(options.allow_update));
     update.serial = options.serial;
     update
 }

@@ -12,7 +12,7 @@ pub(crate) fn has_terminal() -> bool {
 }
 
 fn read_line(prompt: &str) -> Result<String> {
-    eprint!("{prompt}");
+    to_stderr!("{prompt}");
     let mut line = String::new();
     stdin()
         .read_line(&mut line)
@@ -27,7 +27,7 @@ pub(crate) fn password(prompt: &str) -> Result<String> {
     }
     let _silent = terminal::enter(Mode::NoEcho)?;
     let line = read_line(&format!("{prompt}: "));
-    eprintln!();
+    to_stderr!("\n");
     line
 }
 

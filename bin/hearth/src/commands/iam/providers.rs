@@ -70,9 +70,7 @@ pub(super) async fn run(env: &Env, command: Provider) -> Result<()> {
             create_users,
             settings: args,
         } => {
-            let ca = ca.map(|path| {
-                std::fs::read_to_string(&path).with_context(|| format!("cannot read `{}`", path.display()))
-            });
+            let ca = ca.map(|path| crate::commands::text_file::read("CA file", &path));
             let client = client_id.map(|id| {
                 secret_from_stdin().map(|secret| ProviderClient {
                     id,

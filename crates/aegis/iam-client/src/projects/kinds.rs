@@ -182,7 +182,7 @@ impl ResourceKind {
             Self::BackupSchedules => row(Compute, "backup_schedules", "backup schedules", 64).blocking(),
             Self::TrashItems => row(Compute, "trash_items", "trash items", 10_000),
             Self::Devices => row(Compute, "devices", "passthrough devices", 1000),
-            Self::DnsZones => row(Dns, "dns_zones", "DNS zones", 2000).blocking(),
+            Self::DnsZones => row(Dns, "dns_zones", "DNS zones", 20_000).blocking(),
             Self::DnsNames => row(Dns, "dns_names", "DNS names", 2_000_000).blocking(),
             Self::DnsBytes => row(Dns, "dns_bytes", "DNS storage", 256 << 20),
             // A key belongs to a user, and each user has a limit.

@@ -22,11 +22,13 @@ pub(super) fn read(path: &Path) -> Result<Vec<Entry>, StandaloneError> {
     let bytes = std::fs::read(path).map_err(failed(format!("read the configuration file `{shown}`")))?;
     let invalid =
         |reason: String| StandaloneError::Invalid(format!("the configuration file `{shown}` {reason}"));
-    let text = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
+    let text = hearth_text::decode_text(&bytes)
+        .ok()
+        .filter(|text| !text.contains('\0'));
     let text = text.ok_or_else(|| invalid("is not UTF-8 text; save it as UTF-8".to_owned()))?;
     // Keeps a member named `no` or `01` from becoming a boolean or a number.
     let options = serde_saphyr::options! { strict_booleans: true, leading_zero_numbers_as_strings: true };
-    let document = serde_saphyr::from_str_with_options(text.trim_start_matches('\u{feff}'), options)
+    let document = serde_saphyr::from_str_with_options(&text, options)
         .map_err(|error| invalid(format!("is not valid YAML: {error}")))?;
     let Value::Object(keys) = document else {
         return Err(invalid("has no `key: value` settings".to_owned()));

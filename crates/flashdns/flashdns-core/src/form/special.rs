@@ -72,7 +72,13 @@ const PROTOCOLS: &str = "icmp=1 tcp=6 udp=17";
 const SERVICES: &str = "echo=7 discard=9 systat=11 daytime=13 netstat=15 qotd=17 chargen=19 ftp-data=20 ftp=21 ssh=22 \
     telnet=23 smtp=25 time=37 whois=43 domain=53 bootps=67 bootpc=68 tftp=69 gopher=70 finger=79 http=80 www=80 \
     kerberos=88 pop3=110 sunrpc=111 auth=113 nntp=119 ntp=123 imap=143 snmp=161 ldap=389 https=443 submission=587 \
-    imaps=993 pop3s=995";
+    imaps=993 pop3s=995 tcpmux=1 rje=5 users=11 quote=17 mail=25 rlp=39 nameserver=42 name=42 nicname=43 tacacs=49 \
+    link=87 supdup=95 hostname=101 hostnames=101 iso-tsap=102 x400=103 csnet-ns=105 rtelnet=107 pop2=109 pop-2=109 \
+    pop-3=110 portmapper=111 ident=113 sftp=115 uucp-path=117 pwdgen=129 epmap=135 netbios-ns=137 netbios-dgm=138 \
+    netbios-ssn=139 imap2=143 snmp-trap=162 snmptrap=162 xdmcp=177 bgp=179 irc=194 z3950=210 microsoft-ds=445 kpasswd=464 \
+    smtps=465 submissions=465 isakmp=500 exec=512 biff=512 login=513 who=513 shell=514 syslog=514 printer=515 talk=517 \
+    ntalk=518 route=520 timed=525 uucp=540 klogin=543 kshell=544 rtsp=554 nntps=563 ipp=631 ldaps=636 domain-s=853 \
+    rsync=873 ftps=990 telnets=992 socks=1080 nfs=2049";
 const BASE32_HEX: u32 = 32;
 const TIME: &[BorrowedFormatItem<'_>] = format_description!("[year][month][day][hour][minute][second]");
 

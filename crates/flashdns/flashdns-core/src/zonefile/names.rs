@@ -5,11 +5,13 @@ use std::{borrow::Cow, cell::Cell};
 use crate::{
     form::Token,
     name::{self, DnsName},
+    typed::{address, is_service, to_ascii},
 };
 
 const TRAILING_AT: &str = "a name ends in `.@`, which was read as the origin";
 const INTERNATIONAL: &str = "an internationalized name was converted to its ASCII form (`xn--`)";
 const NOT_ASCII: &str = "a name has bytes that are not ASCII; browsers query the `xn--` form instead";
+const NOT_A_HOST: &str = "an address or a URL stands where a host name belongs, and will not resolve";
 const MISSING_DOT: &str = "a name lacks its trailing dot, and was read as fully qualified";
 const DOUBLED: &str =
     "a name without a trailing dot ends in the zone's name, so the origin was appended to it";
@@ -78,6 +80,9 @@ impl NameReader<'_> {
                 token.raw
             ));
         }
+        if address(token.raw).is_some() || token.raw.contains("://") {
+            self.warning.set(Some(NOT_A_HOST));
+        }
         self.wire(token)
     }
 
@@ -86,16 +91,6 @@ impl NameReader<'_> {
             return Ok(text.into());
         }
         self.warning.set(Some(INTERNATIONAL));
-        let ascii = idna::domain_to_ascii(text).ok().filter(|_| !text.contains('\\'));
-        ascii.map(Cow::Owned).ok_or_else(|| {
-            "this is not a valid internationalized name; write its `xn--` form, or each byte as `\\` and three digits".to_owned()
-        })
+        to_ascii(text).map(Cow::Owned)
     }
-}
-
-/// Instance names of DNS-SD are UTF-8 on the wire (RFC 6763, 4.1.1).
-fn is_service(text: &str) -> bool {
-    let mut labels = text.split('.');
-    let instance = labels.next().unwrap_or_default();
-    !instance.starts_with('_') && labels.any(|label| label == "_tcp" || label == "_udp")
 }

@@ -56,8 +56,7 @@ fn shown(ctx: &OpContext, name: &DnsName, known: &KnownKey) -> KeyDetails {
 
 /// Reads a name, or a pattern with one `*` label.
 fn parse_pattern(text: &str) -> Result<DnsName, ApiError> {
-    let pattern: DnsName = text
-        .parse()
+    let pattern = flashdns_core::typed::name(text)
         .map_err(|error| invalid(format!("invalid name `{text}`: {error}")))?;
     let stars: Vec<&[u8]> = pattern.labels().filter(|label| label.contains(&b'*')).collect();
     if !matches!(stars[..], [] | [b"*"]) {
@@ -134,7 +133,13 @@ impl App {
                     .0,
             );
         }
-        Ok(scope)
+        match new.listed_only {
+            false => Ok(scope),
+            true if scope.is_unlimited() && !new.transfer => Ok(KeyScope::of_listing_zones()),
+            true => Err(invalid(
+                "`listed_only` cannot be combined with `transfer` or with other limits",
+            )),
+        }
     }
 
     pub(super) fn list_keys(&self, ctx: &OpContext) -> Vec<KeyDetails> {

@@ -19,6 +19,7 @@ mod promote;
 pub(crate) mod quota;
 mod records;
 mod secondary;
+mod update_access;
 mod wire;
 mod zone_ref;
 mod zone_routes;

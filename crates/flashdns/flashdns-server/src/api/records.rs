@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use flashdns_client::records::{ChangeResult, DEFAULT_TTL_S, RecordAction, RecordChange};
-use flashdns_core::{DnsName, RrSet, Rtype, rr::same_record, serial, text};
+use flashdns_core::{DnsName, RrSet, Rtype, rr::same_record, serial, text, typed};
 use flashdns_nameserver::{
     model::{Follow, NameData, Names},
     store::state::Listed,
@@ -51,7 +51,16 @@ fn parse_type(rtype: &str) -> Result<Rtype, ApiError> {
 }
 
 fn parse_rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, ApiError> {
-    text::parse_rdata(rtype, data).map_err(|error| invalid(error.to_string()))
+    typed::rdata(rtype, data).map_err(|error| invalid(error.to_string()))
+}
+
+/// Data that selects a record, which a zone file or an older release may have stored as it was typed.
+fn parse_stored_rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, ApiError> {
+    parse_rdata(rtype, data).or_else(|error| text::parse_rdata(rtype, data).map_err(|_| error))
+}
+
+fn check_owner(zone: &ZoneRef, name: &str) -> Result<(), ApiError> {
+    typed::check_owner(name, zone.name()).map_err(|error| invalid(format!("invalid record name: {error}")))
 }
 
 fn is_address(rtype: Rtype) -> bool {
@@ -273,6 +282,7 @@ impl App {
         let zone = self.open_zone(ctx, CREATE, zone)?;
         let (name, rtype) = (self.name_in(&zone, &new.name)?, parse_type(&new.rtype)?);
         self.refuse_record(&zone, &name, rtype).map_err(invalid)?;
+        check_owner(&zone, &new.name)?;
         let rdata = parse_rdata(rtype, &new.data)?;
         let created = record(&name, rtype, new.ttl_s, text::show_rdata(rtype, &rdata));
         let change = SetChange {
@@ -296,7 +306,7 @@ impl App {
     ) -> Result<(), ApiError> {
         let zone = self.open_zone(ctx, DELETE, zone)?;
         let (name, rtype) = (self.name_in(&zone, name)?, parse_type(rtype)?);
-        let rdata = data.map(|data| parse_rdata(rtype, data)).transpose()?;
+        let rdata = data.map(|data| parse_stored_rdata(rtype, data)).transpose()?;
         let change = SetChange {
             name,
             rtype,
@@ -335,11 +345,12 @@ impl App {
 
     async fn read_change(&self, zone: &ZoneRef, change: &RecordChange) -> Result<SetChange, ApiError> {
         let (name, rtype) = (self.name_in(zone, &change.name)?, parse_type(&change.rtype)?);
-        if !change.name.is_ascii() && change.action != RecordAction::Delete {
-            return Err(
-                invalid("the name is not ASCII").hint("give an internationalized name in its `xn--` form")
-            );
-        }
+        let parse_rdata = if change.action == RecordAction::Delete {
+            parse_stored_rdata
+        } else {
+            check_owner(zone, &change.name)?;
+            parse_rdata
+        };
         if change.ttl_s.is_some_and(|ttl_s| i32::try_from(ttl_s).is_err()) {
             return Err(invalid(flashdns_core::rr::RrSetError::Ttl.to_string()));
         }
@@ -394,11 +405,22 @@ impl App {
         }
         let edit = |names: &mut Names| {
             for (name, data) in names {
+                let needs_ns =
+                    zone.primary().is_some() && name == zone.name() && data.set(Rtype::NS).is_some();
                 by_name
                     .get(name)
                     .into_iter()
                     .flatten()
                     .try_for_each(|change| change.apply(zone, data))?;
+                if needs_ns && data.set(Rtype::NS).is_none() {
+                    return Err(ApiError::new(
+                        ErrorKind::FailedPrecondition,
+                        format!(
+                            "cannot delete the last NS record of `{name}`: secondaries would reject the zone"
+                        ),
+                    )
+                    .hint("add the new name servers first"));
+                }
             }
             Ok(())
         };

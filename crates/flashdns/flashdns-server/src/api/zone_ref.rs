@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use flashdns_core::{DnsName, Rtype};
+use flashdns_core::{DnsName, Rtype, typed};
 use flashdns_nameserver::store::{keys::KnownKey, primary::PrimaryZone};
 use hearth_service::error::ApiError;
 use hearth_types::{Name, ProjectId};
@@ -54,8 +54,12 @@ impl ZoneRef {
 }
 
 pub(super) fn parse_zone(name: &str) -> Result<DnsName, ApiError> {
-    name.parse()
-        .map_err(|error| invalid(format!("invalid zone name `{name}`: {error}")))
+    typed::zone(name).map_err(|error| invalid(format!("invalid zone name `{name}`: {error}")))
+}
+
+/// Also reads a name that only older releases gave to a zone.
+fn parse_existing(name: &str) -> Result<DnsName, ApiError> {
+    parse_zone(name).or_else(|error| name.parse().map_err(|_| error))
 }
 
 /// Splits `NAME` or `NAME@PROJECT`.
@@ -64,8 +68,8 @@ fn parse_reference(text: &str) -> Result<(DnsName, Option<Name>), ApiError> {
         .rsplit_once('@')
         .and_then(|(name, project)| Some((name, project.parse().ok()?)));
     match qualified {
-        Some((name, project)) => Ok((parse_zone(name)?, Some(project))),
-        None => Ok((parse_zone(text)?, None)),
+        Some((name, project)) => Ok((parse_existing(name)?, Some(project))),
+        None => Ok((parse_existing(text)?, None)),
     }
 }
 
@@ -180,8 +184,8 @@ impl App {
 
     /// Reads a fully qualified name of a zone.
     pub(super) fn name_in(&self, zone: &ZoneRef, name: &str) -> Result<DnsName, ApiError> {
-        let parsed: DnsName = name
-            .parse()
+        let parsed = typed::owner(name, zone.name())
+            .or_else(|_| name.parse())
             .map_err(|error| invalid(format!("`{name}`: {error}")))?;
         self.check_name(zone, &parsed)?;
         Ok(parsed)

@@ -81,6 +81,7 @@ pub(super) fn apply_update(update: &ZoneUpdate, options: &mut ZoneOptions) -> Re
             .map(|text| address(text))
             .collect::<Result<_, _>>()?;
     }
+    super::update_access::apply(update, options)?;
     if let Some(name) = &update.notify_key {
         options.notify_key = Some(name).filter(|name| !name.is_empty()).map(key).transpose()?;
     }
@@ -117,6 +118,7 @@ impl App {
         let (options, mut shown) = (primary.options(), PrimaryDetails::default());
         shown.visibility = options.visibility;
         shown.approved = options.approved;
+        (shown.update_keys, shown.allow_update) = super::update_access::show(options);
         shown.names = primary.name_count();
         shown.allow_transfer = texts(&options.allow_transfer);
         shown.transfer_keys = texts(&options.transfer_keys);
@@ -210,7 +212,7 @@ impl App {
         let mut options = ZoneOptions::default();
         apply_update(&update, &mut options)?;
         let host = |text: &String| {
-            text.parse()
+            flashdns_core::typed::name(text.trim())
                 .map_err(|error| invalid(format!("invalid name server `{text}`: {error}")))
         };
         let servers = new.nameservers.iter().map(host).collect::<Result<_, _>>()?;

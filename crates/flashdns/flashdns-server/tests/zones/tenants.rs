@@ -119,7 +119,7 @@ async fn a_zone_cannot_be_placed_over_names_of_others() {
         ("q-admin", "com", 403),
         ("q-admin", ".", 400),
         ("q-admin", "*.example.net", 400),
-        ("q-admin", "bücher.example", 400),
+        ("q-admin", "b\\195\\188cher.example", 400),
         ("q-admin", "hearth.internal", 409),
         ("q-admin", "p.hearth.internal", 409),
         ("q-admin", "www.hearth.internal", 403),

@@ -27,7 +27,7 @@ const REPLY_NONE: u16 = 0;
 const REPLY_DATA: u16 = 1;
 const REPLY_HOLE: u16 = 2;
 const REPLY_BLOCK_STATUS: u16 = 5;
-/// The largest payload that is accepted: a read of one chunk, or a million status descriptors.
+/// The largest payload that is accepted: a million status descriptors.
 const MAX_PAYLOAD: u32 = 9 << 20;
 
 /// The length of a range and its flags in one metadata context.
@@ -149,39 +149,40 @@ impl Client {
         self.stream.write_all(&request.concat()).await
     }
 
-    /// The next chunk of a reply: its type, its payload, and whether it is the last.
-    async fn reply(&mut self) -> io::Result<(u16, Vec<u8>, bool)> {
+    /// The header of the next chunk of a reply: its type, and whether it is the last. Its payload follows.
+    async fn reply(&mut self) -> io::Result<(u16, bool)> {
         if self.stream.read_u32().await? != STRUCTURED_REPLY_MAGIC {
             return Err(violation("not a structured reply"));
         }
         let (flags, kind) = (self.stream.read_u16().await?, self.stream.read_u16().await?);
         self.stream.read_u64().await?;
-        let payload = self.payload().await?;
         if kind & 1 << 15 != 0 {
-            let code = i32::from_be_bytes(take(&mut payload.as_slice())?);
+            let code = i32::from_be_bytes(take(&mut self.payload().await?.as_slice())?);
             return Err(io::Error::from_raw_os_error(code));
         }
-        Ok((kind, payload, flags & REPLY_FLAG_DONE != 0))
+        Ok((kind, flags & REPLY_FLAG_DONE != 0))
     }
 
     pub(super) async fn read(&mut self, offset: u64, length: u32) -> io::Result<Vec<u8>> {
         self.request(CMD_READ, offset, length).await?;
         let (mut data, mut covered) = (vec![0; length as usize], 0);
+        let misfit = || violation("a reply does not fit the read");
         loop {
-            let (kind, payload, done) = self.reply().await?;
-            let mut payload = payload.as_slice();
-            if kind != REPLY_NONE {
-                let at = u64::from_be_bytes(take(&mut payload)?).checked_sub(offset);
-                let rest = at.and_then(|at| data.get_mut(usize::try_from(at).ok()?..));
-                covered += match (kind, rest.and_then(|rest| rest.get_mut(..payload.len()))) {
-                    (REPLY_DATA, Some(target)) => {
-                        target.copy_from_slice(payload);
-                        payload.len()
-                    }
-                    (REPLY_HOLE, _) => u32::from_be_bytes(take(&mut payload)?) as usize,
-                    _ => return Err(violation("a reply does not fit the read")),
-                };
-            }
+            let (kind, done) = self.reply().await?;
+            covered += match (kind, self.stream.read_u32().await? as usize) {
+                (REPLY_NONE, 0) => 0,
+                (REPLY_DATA, length @ 8..) => {
+                    let at = self.stream.read_u64().await?.checked_sub(offset);
+                    let target =
+                        at.and_then(|at| data.get_mut(usize::try_from(at).ok()?..)?.get_mut(..length - 8));
+                    self.stream.read_exact(target.ok_or_else(misfit)?).await?
+                }
+                (REPLY_HOLE, 12) => {
+                    self.stream.read_u64().await?;
+                    self.stream.read_u32().await? as usize
+                }
+                _ => return Err(misfit()),
+            };
             match (done, covered == data.len()) {
                 (true, true) => return Ok(data),
                 (true, false) => return Err(violation("a read was answered incompletely")),
@@ -195,7 +196,7 @@ impl Client {
         self.request(CMD_BLOCK_STATUS, offset, length).await?;
         let mut all = vec![Vec::new(); self.contexts.len()];
         loop {
-            let (kind, payload, done) = self.reply().await?;
+            let ((kind, done), payload) = (self.reply().await?, self.payload().await?);
             if kind == REPLY_BLOCK_STATUS {
                 let mut payload = payload.as_slice();
                 let id = u32::from_be_bytes(take(&mut payload)?);

@@ -13,6 +13,22 @@ use crate::output::note;
 
 /// The main file's text, and that of each included file by the name that `$INCLUDE` gives it.
 pub(super) fn read(main: &Path, directory: Option<&Path>) -> Result<(String, BTreeMap<String, String>)> {
+    read_below(None, main, directory)
+}
+
+/// Resolves `name` against `base`, or if it is absolute, against `root`.
+pub(super) fn resolve(root: Option<&Path>, base: &Path, name: &str) -> PathBuf {
+    match root.filter(|_| name.starts_with('/')) {
+        Some(root) => root.join(name.trim_start_matches('/')),
+        None => base.join(name),
+    }
+}
+
+pub(super) fn read_below(
+    root: Option<&Path>,
+    main: &Path,
+    directory: Option<&Path>,
+) -> Result<(String, BTreeMap<String, String>)> {
     let mut budget = MAX_IMPORT_BYTES;
     let text = read_text(main, &mut budget)?;
     let (mut paths, mut includes) = (BTreeMap::<String, PathBuf>::new(), BTreeMap::new());
@@ -39,7 +55,7 @@ pub(super) fn read(main: &Path, directory: Option<&Path>) -> Result<(String, BTr
             };
             let found = bases
                 .iter()
-                .filter_map(|base| base.join(&name).canonicalize().ok());
+                .filter_map(|base| resolve(root, base, &name).canonicalize().ok());
             let mut found: BTreeSet<PathBuf> = found.filter(|path| path.is_file()).collect();
             found.extend(paths.get(&name).cloned());
             let path = found

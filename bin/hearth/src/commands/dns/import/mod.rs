@@ -2,7 +2,9 @@
 
 mod axfr;
 mod files;
+mod journal;
 mod key_file;
+pub(super) mod server;
 
 use anyhow::{Context as _, Result};
 use flashdns_client::import::{ImportNote, ImportReport, ImportZone};
@@ -35,6 +37,12 @@ pub(super) async fn import(env: &Env, args: ImportArgs, create: bool) -> Result<
     let mut import = ImportZone::default();
     if let Some(path) = &args.file {
         (import.file, import.includes) = files::read(path, args.include_dir.as_deref())?;
+        let apex = flashdns_core::typed::zone(args.zone.split('@').next().unwrap_or_default());
+        if let Ok(apex) = apex
+            && let Err(error) = journal::check(&journal::beside(path, ".jnl"), &apex, &import)
+        {
+            note(format!("warning: {error:#}"));
+        }
     } else if let Some(server) = &args.axfr {
         let key = args.key_file.as_deref().map(key_file::read).transpose()?;
         import.file = axfr::transfer(&args.zone, server, key).await?;

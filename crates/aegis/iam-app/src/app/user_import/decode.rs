@@ -1,6 +1,6 @@
 //! From the bytes of a file, as spreadsheets save it, to text with Unix line ends.
 
-use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE, WINDOWS_1252};
+use encoding_rs::{Encoding, WINDOWS_1252};
 use hearth_service::error::ApiError;
 
 use crate::app::invalid;
@@ -35,15 +35,14 @@ pub(super) fn decode(
         };
         Encoding::for_label(label.as_bytes()).ok_or_else(unknown)
     });
-    let encoding = match (named.transpose()?, Encoding::for_bom(bytes), bytes) {
-        (_, Some((encoding, _)), _) | (Some(encoding), ..) => encoding,
-        (.., [1..=0x7f, 0, 1..=0x7f, 0, ..]) => UTF_16LE,
-        (.., [0, 1..=0x7f, 0, 1..=0x7f, ..]) => UTF_16BE,
-        _ if str::from_utf8(bytes).is_ok() => UTF_8,
-        _ => WINDOWS_1252,
+    // Only spreadsheets still save in code pages.
+    let (text, is_malformed, is_guess) = match (named.transpose()?, hearth_text::decode_text(bytes)) {
+        (None, Ok(text)) => (text.into(), false, false),
+        (named, _) => {
+            let (text, used, is_malformed) = named.unwrap_or(WINDOWS_1252).decode(bytes);
+            (text, is_malformed, named.is_none() && used == WINDOWS_1252)
+        }
     };
-    let (text, _, is_malformed) = encoding.decode(bytes);
-    let is_guess = label.is_none() && encoding == WINDOWS_1252;
     // Some lines in UTF-8 mean a file that was put together from two.
     let is_mixed = || {
         bytes

@@ -1,0 +1,80 @@
+//! The serials in the files that BIND keeps beside a zone file.
+
+use std::fs::File;
+use std::io::{ErrorKind, Read};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, ensure};
+use flashdns_client::import::ImportZone;
+use flashdns_core::zonefile::{Admission, ZoneContents};
+use flashdns_core::{DnsName, serial};
+
+/// Where a journal's header has the serial after its last change.
+const JOURNAL_END_SERIAL: usize = 24;
+/// Where the first RRset of a zone in raw format begins: its total length, class and type.
+const RAW_HEADER_BYTES: usize = 24;
+const IN_SOA: u32 = 0x0001_0006;
+/// The serial and the four timers, which end an SOA.
+const SOA_NUMBERS_BYTES: usize = 20;
+
+pub(super) fn beside(file: &Path, suffix: &str) -> PathBuf {
+    let mut path = file.as_os_str().to_owned();
+    path.push(suffix);
+    path.into()
+}
+
+/// Empty if the file does not exist.
+fn head(path: &Path) -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    match File::open(path).and_then(|file| file.take(1024).read_to_end(&mut bytes)) {
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(error).with_context(|| format!("cannot read `{}`", path.display()))
+        }
+        _ => Ok(bytes),
+    }
+}
+
+fn number(bytes: &[u8], at: usize) -> Option<u32> {
+    Some(u32::from_be_bytes(*bytes.get(at..)?.first_chunk()?))
+}
+
+fn end_serial(journal: &[u8]) -> Option<u32> {
+    number(journal, JOURNAL_END_SERIAL).filter(|_| journal.starts_with(b";BIND LOG V9"))
+}
+
+/// The records at the apex.
+pub(super) fn read_apex(apex: &DnsName, zone: &ImportZone) -> Result<ZoneContents> {
+    let mut rule = |name: &DnsName, _| {
+        if name == apex {
+            Admission::Keep
+        } else {
+            Admission::Skip("")
+        }
+    };
+    Ok(ZoneContents::read(&zone.file, apex, &zone.includes, &mut rule)?)
+}
+
+/// Fails if the journal may have changes that the zone file lacks.
+pub(super) fn check(journal: &Path, apex: &DnsName, zone: &ImportZone) -> Result<()> {
+    if !journal.try_exists()? {
+        return Ok(());
+    }
+    let serials =
+        end_serial(&head(journal)?).zip(read_apex(apex, zone)?.soa.as_ref().and_then(serial::of_soa));
+    ensure!(
+        serials.is_some_and(|(journal, file)| !serial::is_newer(journal, file)),
+        "the journal `{}` has changes that are not in the zone file; run `rndc sync -clean` first, or use `hearth dns zone import --axfr`",
+        journal.display()
+    );
+    Ok(())
+}
+
+/// The serial that secondaries have of a zone with inline signing, which is ahead of the zone file's.
+pub(super) fn signed_serial(file: &Path) -> Result<Option<u32>> {
+    let raw = head(&beside(file, ".signed"))?;
+    let is_soa = number(&raw, 0) == Some(2) && number(&raw, RAW_HEADER_BYTES + 4) == Some(IN_SOA);
+    let length = number(&raw, RAW_HEADER_BYTES).filter(|_| is_soa);
+    let dumped =
+        length.and_then(|length| number(&raw, RAW_HEADER_BYTES + length as usize - SOA_NUMBERS_BYTES));
+    Ok(end_serial(&head(&beside(file, ".signed.jnl"))?).max(dumped))
+}

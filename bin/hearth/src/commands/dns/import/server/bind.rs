@@ -1,0 +1,339 @@
+//! The zones of a BIND configuration.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use flashdns_client::dnssec::{Denial, DenialMode};
+use flashdns_client::import::ImportZone;
+use flashdns_client::zones::{CreateZone, ZoneUpdate};
+use flashdns_core::{DnsName, Rtype, typed};
+
+use super::bind_access::{Acl, servers};
+use super::named_conf::{self, Paths, Statement};
+use super::{Contents, Zone, bind_keys, key_name, key_names, tsig_key};
+use crate::cli::ImportServerArgs;
+use crate::commands::dns::import::{files, journal};
+use crate::output::note;
+
+/// Statements that are imported, or that mean nothing outside BIND.
+const HANDLED: &str = "acl key server primaries masters remote-servers controls logging directory pid-file type file journal \
+    allow-query allow-query-on match-clients match-destinations allow-transfer also-notify notify allow-update update-policy \
+    dnssec-policy auto-dnssec inline-signing key-directory catalog-zones masterfile-format";
+/// Zones that distributions configure for BIND's resolver (RFC 6303).
+const LOCAL_ZONES: &str = "localhost. localhost.localdomain. 0.in-addr.arpa. 127.in-addr.arpa. 0.0.127.in-addr.arpa. \
+    1.0.0.127.in-addr.arpa. 255.in-addr.arpa. 1.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.ip6.arpa.";
+
+pub(super) struct Bind {
+    pub(super) zones: BTreeMap<DnsName, Statement>,
+    /// The statements of the view, then those of `options`.
+    defaults: Statement,
+    /// Keys, ACLs and other named things; the view's come first.
+    definitions: Statement,
+    paths: Paths,
+    publish_restricted: bool,
+}
+
+fn unhandled<'a>(statements: impl Iterator<Item = &'a Statement>) -> Option<String> {
+    let names = BTreeSet::from_iter(
+        statements
+            .filter(|statement| !statement.is(HANDLED))
+            .map(|statement| statement.word(0)),
+    );
+    (!names.is_empty()).then(|| format!("not imported: {}", Vec::from_iter(names).join(", ")))
+}
+
+impl Bind {
+    pub(super) fn open(args: &ImportServerArgs) -> Result<Self> {
+        let file = args
+            .named_conf
+            .as_ref()
+            .context("give --named-conf or --powerdns")?;
+        let (config, paths) = named_conf::read(file, args.root.clone())?;
+        let is_internet =
+            |statement: &&Statement| ["", "in"].contains(&statement.word(2).to_lowercase().as_str());
+        let views = Vec::from_iter(config.all("view").filter(is_internet));
+        let names = Vec::from_iter(views.iter().map(|view| view.word(1))).join(", ");
+        let view = match (&args.view, &views[..]) {
+            (None, [] | [_]) => views.first().copied(),
+            (None, _) => bail!("the configuration has several views; choose one with --view: {names}"),
+            (Some(name), _) => Some(
+                config
+                    .named("view", name)
+                    .with_context(|| format!("there is no view `{name}`; the views are: {names}"))?,
+            ),
+        };
+        let mut zones = BTreeMap::new();
+        for mut zone in view
+            .into_iter()
+            .chain([&config])
+            .flat_map(|parent| parent.all("zone"))
+        {
+            let text = zone.word(1);
+            if !is_internet(&zone) {
+                note(format!("skipped `{text}`: only the class IN is supported"));
+                continue;
+            }
+            if let Some(other) = zone.get("in-view") {
+                let shared = config
+                    .named("view", other.word(1))
+                    .and_then(|view| view.named("zone", text));
+                zone =
+                    shared.with_context(|| format!("the view `{}` has no zone `{text}`", other.word(1)))?;
+            }
+            let name = typed::name(text)
+                .map_err(anyhow::Error::msg)
+                .with_context(|| format!("invalid zone name `{text}`"))?;
+            ensure!(
+                zones.insert(name, zone.clone()).is_none() || text == ".",
+                "the zone `{text}` is defined twice"
+            );
+        }
+        ensure!(
+            !zones.is_empty(),
+            "`{}` defines no zones; give BIND's main configuration file",
+            file.display()
+        );
+        let with_view = |outer: Option<&Statement>| {
+            let statements = view.into_iter().chain(outer).flat_map(|parent| &parent.block);
+            Statement {
+                words: Vec::new(),
+                block: statements
+                    .filter(|statement| !statement.is("zone view options"))
+                    .cloned()
+                    .collect(),
+            }
+        };
+        let (defaults, definitions) = (with_view(config.get("options")), with_view(Some(&config)));
+        if let Some(text) = unhandled(defaults.block.iter().chain(&definitions.block)) {
+            note(format!("server settings {text}"));
+        }
+        Ok(Self {
+            zones,
+            defaults,
+            definitions,
+            paths,
+            publish_restricted: args.publish_restricted,
+        })
+    }
+
+    fn setting<'a>(&'a self, zone: &'a Statement, name: &'static str) -> Option<&'a Statement> {
+        zone.get(name).or_else(|| self.defaults.get(name))
+    }
+
+    fn is_enabled(&self, zone: &Statement, name: &'static str) -> Option<bool> {
+        let value = self.setting(zone, name)?.word(1).to_lowercase();
+        Some(!["no", "false", "0", "off", "none"].contains(&value.as_str()))
+    }
+
+    /// `None`: the zone is skipped, and `notes` says why.
+    pub(super) fn zone(&self, name: &DnsName, notes: &mut Vec<String>) -> Result<Option<Zone>> {
+        let zone = self.zones.get(name).context("the zone is not defined")?;
+        let kind = zone
+            .get("type")
+            .context("it has no `type`")?
+            .word(1)
+            .to_lowercase();
+        let listed_in = |list| self.defaults.get(list)?.named("zone", zone.word(1));
+        let is_empty = zone.get("file").is_some_and(|file| {
+            ["db.empty", "named.empty"]
+                .iter()
+                .any(|end| file.word(1).ends_with(end))
+        });
+        if [
+            "hint",
+            "forward",
+            "stub",
+            "static-stub",
+            "mirror",
+            "redirect",
+            "delegation-only",
+        ]
+        .contains(&kind.as_str())
+            || LOCAL_ZONES.split(' ').any(|local| local == name.to_string())
+            || listed_in("response-policy").is_some()
+            || is_empty
+        {
+            notes.push("skipped: it configures BIND's resolver".to_owned());
+            return Ok(None);
+        }
+        for rule in [
+            "allow-query",
+            "allow-query-on",
+            "match-clients",
+            "match-destinations",
+        ] {
+            let is_open = |list| Acl::read(&self.definitions, list).is_ok_and(|acl| acl.admits_all());
+            ensure!(
+                self.publish_restricted || self.setting(zone, rule).is_none_or(is_open),
+                "`{rule}` limits its clients, but FlashDNS answers all that reach it; accept that with --publish-restricted"
+            );
+        }
+        notes.extend(unhandled(zone.block.iter()));
+        let mut options = self.transfers(zone, notes);
+        let contents = match kind.as_str() {
+            "primary" | "master" => {
+                options.update_keys = Some(self.update_keys(zone, name, notes)?);
+                self.primary(zone, name, notes)?
+            }
+            "secondary" | "slave" => {
+                ensure!(
+                    self.is_enabled(zone, "inline-signing") != Some(true),
+                    "FlashDNS does not sign secondary zones"
+                );
+                let list = zone.get("primaries masters").context("it has no `primaries`")?;
+                let (primaries, key) =
+                    servers(&self.definitions, list).context("cannot import `primaries`")?;
+                let mut new = CreateZone::primary(name.to_string(), None);
+                (new.primaries, new.key, new.catalog) =
+                    (Some(primaries), key, listed_in("catalog-zones").is_some());
+                notes.extend(
+                    new.catalog
+                        .then(|| "its members are transferred from the catalog's own primaries".to_owned()),
+                );
+                Contents::Secondary(Box::new(new))
+            }
+            other => bail!("unknown zone type `{other}`"),
+        };
+        let key = |name: &str| {
+            let key = self.definitions.named("key", name)?;
+            Some(tsig_key(
+                name,
+                key.get("algorithm")?.word(1),
+                key.get("secret")?.word(1),
+            ))
+        };
+        let names = key_names(&contents, &options);
+        let keys = names
+            .iter()
+            .map(|name| key(name).with_context(|| format!("the key `{name}` is not defined")));
+        Ok(Some(Zone {
+            tsig_keys: keys.collect::<Result<_>>()?,
+            contents,
+            options,
+        }))
+    }
+
+    /// An ACL that cannot be expressed admits nobody.
+    fn acl(&self, zone: &Statement, rule: &'static str, notes: &mut Vec<String>) -> Option<Acl> {
+        let acl = Acl::read(&self.definitions, self.setting(zone, rule)?);
+        let acl = acl
+            .inspect_err(|why| notes.push(format!("not imported: {rule}, because {why}")))
+            .unwrap_or_default();
+        notes.extend(
+            acl.has_local
+                .then(|| format!("not imported: localhost and localnets in {rule}")),
+        );
+        Some(acl)
+    }
+
+    fn transfers(&self, zone: &Statement, notes: &mut Vec<String>) -> ZoneUpdate {
+        let acl = self.acl(zone, "allow-transfer", notes).unwrap_or_else(|| {
+            notes.push(
+                "it has no allow-transfer; list its secondaries with `hearth dns zone update`".to_owned(),
+            );
+            Acl::default()
+        });
+        let list = self
+            .setting(zone, "also-notify")
+            .filter(|_| self.is_enabled(zone, "notify") != Some(false));
+        let read = |list| {
+            servers(&self.definitions, list)
+                .inspect_err(|why| notes.push(format!("not imported: also-notify, because {why}")))
+                .ok()
+        };
+        let (notify, key) = list.and_then(read).unwrap_or_default();
+        let mut options = ZoneUpdate::default();
+        (options.allow_transfer, options.transfer_keys) = (Some(acl.networks), Some(acl.keys));
+        (options.notify, options.notify_key) = (Some(notify), key);
+        options
+    }
+
+    fn update_keys(&self, zone: &Statement, name: &DnsName, notes: &mut Vec<String>) -> Result<Vec<String>> {
+        let Some(policy) = zone.get("update-policy") else {
+            let acl = self.acl(zone, "allow-update", notes).unwrap_or_default();
+            notes.extend((!acl.networks.is_empty()).then(|| {
+                "not imported: the addresses in allow-update, because updates need a key".to_owned()
+            }));
+            return Ok(acl.keys);
+        };
+        let (mut keys, denies) = (Vec::new(), policy.get("deny").is_some());
+        for rule in policy
+            .block
+            .iter()
+            .chain(policy.block.is_empty().then_some(policy))
+        {
+            let text = rule.words.join(" ").to_lowercase();
+            let covers_zone = match Vec::from_iter(text.split(' '))[..] {
+                ["grant", _, "zonesub", "any"] => true,
+                ["grant", _, "subdomain", top, "any"] => top.parse().as_ref() == Ok(name),
+                _ => false,
+            };
+            if covers_zone && !denies && self.definitions.named("key", rule.word(1)).is_some() {
+                keys.push(key_name(rule.word(1))?);
+            } else {
+                notes.push(format!(
+                    "not imported: `{text}`; `hearth dns key create` limits a key to names and types"
+                ));
+            }
+        }
+        Ok(keys)
+    }
+
+    fn primary(&self, zone: &Statement, name: &DnsName, notes: &mut Vec<String>) -> Result<Contents> {
+        let path = |statement: &Statement| self.paths.resolve(statement.word(1));
+        let (file, mut records) = (
+            path(zone.get("file").context("it has no `file`")?),
+            ImportZone::default(),
+        );
+        (records.file, records.includes) =
+            files::read_below(self.paths.root.as_deref(), &file, Some(&self.paths.directory))?;
+        let apex = journal::read_apex(name, &records).with_context(|| format!("`{}`", file.display()))?;
+        ensure!(apex.soa.is_some(), "`{}` has no SOA record", file.display());
+        journal::check(
+            &zone
+                .get("journal")
+                .map_or_else(|| journal::beside(&file, ".jnl"), path),
+            name,
+            &records,
+        )?;
+        let set = |rtype| apex.names.get(name)?.iter().find(|set| set.rtype() == rtype);
+        let is_managed = ["dnssec-policy", "auto-dnssec"]
+            .into_iter()
+            .any(|rule| self.is_enabled(zone, rule) == Some(true));
+        let served_serial = journal::signed_serial(&file)?;
+        if !is_managed && set(Rtype::DNSKEY).is_none() {
+            return Ok(Contents::Primary {
+                records,
+                signing: None,
+                served_serial,
+            });
+        }
+        let mut directories = vec![
+            self.setting(zone, "key-directory")
+                .map_or_else(|| self.paths.directory.clone(), path),
+        ];
+        directories.extend(file.parent().map(Into::into));
+        directories.dedup();
+        let keys = bind_keys::find(&directories, name, set(Rtype::DNSKEY))?;
+        let policy = self.setting(zone, "dnssec-policy").and_then(|used| {
+            self.definitions
+                .all("dnssec-policy")
+                .find(|policy| policy.words == used.words && !policy.block.is_empty())
+        });
+        // With `auto-dnssec`, NSEC3 may have been chosen with rndc, which leaves no trace in the zone file.
+        let hides_names = set(Rtype::NSEC3PARAM).is_some()
+            || policy.is_some_and(|policy| policy.get("nsec3param").is_some())
+            || self.is_enabled(zone, "auto-dnssec") == Some(true);
+        notes.extend(policy.map(|_| "not imported: the key lifetimes of its dnssec-policy".to_owned()));
+        let denial = Denial::new(if hides_names {
+            DenialMode::Nsec3
+        } else {
+            DenialMode::Nsec
+        });
+        Ok(Contents::Primary {
+            records,
+            signing: Some((keys, denial)),
+            served_serial,
+        })
+    }
+}

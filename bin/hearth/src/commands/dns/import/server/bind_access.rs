@@ -1,0 +1,158 @@
+//! BIND's address match lists and lists of servers.
+
+use std::net::{IpAddr, SocketAddr};
+
+use anyhow::{Context as _, Result, bail, ensure};
+
+use super::named_conf::Statement;
+use super::{key_name, network};
+
+/// Bounds the expansion of lists that refer to each other.
+const MAX_ELEMENTS: usize = 4096;
+const ANY: [&str; 2] = ["0.0.0.0/0", "::/0"];
+
+/// Admits a client that has one of the addresses, or one of the keys.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Acl {
+    pub(super) networks: Vec<String>,
+    pub(super) keys: Vec<String>,
+    /// It also has `localhost` or `localnets`, which mean something else on another host.
+    pub(super) has_local: bool,
+}
+
+impl Acl {
+    /// Fails for a list that is more than a union of networks and keys.
+    pub(super) fn read(config: &Statement, list: &Statement) -> Result<Self> {
+        ensure!(list.words.len() == 1, "it is limited to a port or transport");
+        let (mut acl, mut pending) = (Self::default(), Vec::from_iter(list.block.iter().rev()));
+        for _ in 0..MAX_ELEMENTS {
+            let Some(element) = pending.pop() else {
+                return Ok(acl);
+            };
+            match (element.word(0).to_lowercase().as_str(), element.words.len()) {
+                (_, 0) => pending.extend(element.block.iter().rev()),
+                ("!", _) => bail!("it has a negation"),
+                ("key", 2) => acl.keys.push(key_name(element.word(1))?),
+                ("any", 1) => acl.networks.extend(ANY.map(str::to_owned)),
+                // BIND reads it as `!any`, which hides what follows.
+                ("none", 1) => ensure!(pending.is_empty(), "it has elements after `none`"),
+                ("localhost" | "localnets", 1) => acl.has_local = true,
+                (word, 1) => match network(word) {
+                    Some(network) => acl.networks.push(network),
+                    None => pending.extend(
+                        config
+                            .named("acl", word)
+                            .with_context(|| format!("the ACL `{word}` is not defined"))?
+                            .block
+                            .iter()
+                            .rev(),
+                    ),
+                },
+                (word, _) => bail!("`{word}` is not supported"),
+            }
+        }
+        bail!("it has more than {MAX_ELEMENTS} elements")
+    }
+
+    pub(super) fn admits_all(&self) -> bool {
+        self.networks.iter().any(|network| network == ANY[0])
+    }
+}
+
+/// The addresses in `primaries` or `also-notify`, and the key that all of them use.
+pub(super) fn servers(config: &Statement, list: &Statement) -> Result<(Vec<String>, Option<String>)> {
+    let (mut found, mut pending) = (Vec::<(String, Option<String>)>::new(), vec![(list, "53", None)]);
+    for _ in 0..MAX_ELEMENTS {
+        let Some((element, port, key)) = pending.pop() else {
+            let (addresses, mut keys): (Vec<_>, Vec<_>) = found.into_iter().unzip();
+            keys.dedup();
+            ensure!(keys.len() < 2, "its servers have different keys");
+            return Ok((addresses, keys.pop().flatten()));
+        };
+        ensure!(
+            element.after("tls").is_none(),
+            "transfers over TLS are not supported"
+        );
+        let (port, key, word) = (
+            element.after("port").unwrap_or(port),
+            element.after("key").or(key),
+            element.word(0),
+        );
+        if let Ok(address) = word.parse::<IpAddr>() {
+            let key = key
+                .or_else(|| server_key(config, address))
+                .map(key_name)
+                .transpose()?;
+            let server = (
+                SocketAddr::new(address, port.parse().context("invalid port")?).to_string(),
+                key,
+            );
+            found.extend(Some(server).filter(|server| !found.contains(server)));
+        } else if element.block.is_empty() && !std::ptr::eq(element, list) {
+            let named = config.named("primaries masters remote-servers", word);
+            pending.push((
+                named.with_context(|| format!("the list `{word}` is not defined"))?,
+                port,
+                key,
+            ));
+        } else {
+            pending.extend(element.block.iter().rev().map(|element| (element, port, key)));
+        }
+    }
+    bail!("it has more than {MAX_ELEMENTS} elements")
+}
+
+/// The key of the `server` statement for an address.
+fn server_key(config: &Statement, address: IpAddr) -> Option<&str> {
+    let matches = config.all("server").filter_map(|server| {
+        let network: ipnet::IpNet = network(server.word(1))?.parse().ok()?;
+        network
+            .contains(&address)
+            .then_some((std::cmp::Reverse(network.prefix_len()), server))
+    });
+    let keys = matches.min_by_key(|(length, _)| *length)?.1.get("keys")?;
+    Some(keys.block.first().map_or(keys.word(1), |key| key.word(0)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::named_conf::tests::parse;
+    use super::*;
+
+    const LISTS: &str = "acl lan { 10/8; 2001:db8::1; }; acl loop { loop; }; acl most { !10.0.0.1; any; }; \
+        masters up port 5300 { 192.0.2.1; 192.0.2.2 port 54; }; server 192.0.2.0/24 { keys { K; }; };";
+
+    #[test]
+    fn access_is_never_widened() {
+        let read = |list: &str| {
+            let config = parse(&format!("allow-transfer {list}; {LISTS}")).unwrap();
+            Acl::read(&config, &config.block[0]).map(|acl| [acl.networks, acl.keys].concat())
+        };
+        assert_eq!(
+            read("{ LAN; { key k; }; localnets; none; }").unwrap(),
+            ["10.0.0.0/8", "2001:db8::1/128", "k."]
+        );
+        for list in [
+            "{ most; }",
+            "{ !{ !lan; any; }; key k; }",
+            "{ none; any; }",
+            "{ loop; }",
+            "{ typo; }",
+            "port 853 transport tls { any; }",
+        ] {
+            assert!(read(list).is_err(), "{list}");
+        }
+    }
+
+    #[test]
+    fn servers_inherit_ports_and_keys() {
+        let read = |list: &str| {
+            let config = parse(&format!("also-notify {list}; {LISTS}")).unwrap();
+            servers(&config, &config.block[0])
+        };
+        let (addresses, key) = read("{ up; ::1 key k; }").unwrap();
+        assert_eq!(addresses, ["192.0.2.1:5300", "192.0.2.2:54", "[::1]:53"]);
+        assert_eq!(key.unwrap(), "k.");
+        assert!(read("{ up; ::1; }").is_err());
+    }
+}

@@ -1,0 +1,100 @@
+//! Finds the DNSSEC keys that BIND publishes for a zone.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, ensure};
+use flashdns_client::dnssec::ImportedKey;
+use flashdns_core::{DnsName, RrSet, Rtype, dnssec::keys, text};
+
+use crate::commands::dns::key_files;
+use crate::commands::text_file;
+
+/// The zone's `K*.key` files, with their key tags.
+fn key_files_in(directory: &Path, zone: &DnsName) -> Result<Vec<(u16, PathBuf)>> {
+    let prefix = format!("K{}+", zone.to_string().replace("\\047", "%2F"));
+    let mut found = Vec::new();
+    for entry in directory
+        .read_dir()
+        .with_context(|| format!("cannot list `{}`", directory.display()))?
+    {
+        let path = entry?.path();
+        let tag = || {
+            path.file_name()?
+                .to_str()?
+                .strip_prefix(&prefix)?
+                .strip_suffix(".key")?
+                .split_once('+')?
+                .1
+                .parse()
+                .ok()
+        };
+        found.extend(tag().map(|tag| (tag, path)));
+    }
+    found.sort();
+    Ok(found)
+}
+
+/// BIND keeps the files of keys that it has removed from the zone, or not yet added.
+fn is_published(public: &Path) -> Result<bool> {
+    let state = public.with_extension("state");
+    let text = text_file::read(
+        "DNSSEC key file",
+        if state.try_exists()? { &state } else { public },
+    )?;
+    let field = |name| text.split_whitespace().skip_while(|word| *word != name).nth(1);
+    let mut now = humantime::format_rfc3339_seconds(
+        std::time::UNIX_EPOCH + std::time::Duration::from_secs(hearth_service::clock::now_s()),
+    )
+    .to_string();
+    now.retain(|c| c.is_ascii_digit());
+    Ok(match field("DNSKEYState:") {
+        Some(state) => matches!(state, "rumoured" | "omnipresent"),
+        None => {
+            field("Publish:").is_none_or(|time| *time <= *now)
+                && field("Delete:").is_none_or(|time| *time > *now)
+        }
+    })
+}
+
+/// `dnskeys` is the set in the zone file, if that is signed.
+pub(super) fn find(
+    directories: &[PathBuf],
+    zone: &DnsName,
+    dnskeys: Option<&RrSet>,
+) -> Result<Vec<ImportedKey>> {
+    let (mut missing, mut paths) = (
+        dnskeys.map_or_else(Vec::new, |set| set.rdatas().to_vec()),
+        Vec::new(),
+    );
+    for directory in directories {
+        for (tag, path) in key_files_in(directory, zone)? {
+            let in_file = missing
+                .iter()
+                .position(|dnskey| keys::tag(dnskey) == tag)
+                .map(|at| missing.remove(at));
+            if in_file.is_some() || dnskeys.is_none() && is_published(&path)? {
+                paths.push(path);
+            }
+        }
+        if !paths.is_empty() {
+            break;
+        }
+    }
+    let mut found = key_files::read(&paths, None)?;
+    let searched = Vec::from_iter(
+        directories
+            .iter()
+            .map(|directory| format!("`{}`", directory.display())),
+    );
+    ensure!(
+        found.iter().any(|key| key.private_key.is_some()),
+        "the zone is signed, but its private keys are not in {}; copy them there, or import it unsigned with `hearth dns zone import`",
+        searched.join(" or ")
+    );
+    for dnskey in missing {
+        let mut key = ImportedKey::default();
+        key.dnskey = Some(text::show_rdata(Rtype::DNSKEY, &dnskey));
+        found.push(key);
+    }
+    Ok(found)
+}

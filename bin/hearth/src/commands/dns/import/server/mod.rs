@@ -1,0 +1,199 @@
+//! `hearth dns import-server`: reads another server's zones one at a time, and reports on each.
+//!
+//! An access rule that FlashDNS cannot express is left out and named, never widened.
+
+mod bind;
+mod bind_access;
+mod bind_keys;
+mod named_conf;
+mod powerdns;
+mod target;
+
+use anyhow::{Context as _, Result};
+use flashdns_client::dnssec::{Denial, ImportedKey};
+use flashdns_client::import::ImportZone;
+use flashdns_client::keys::CreateKey;
+use flashdns_client::zones::{CreateZone, ZoneUpdate};
+use flashdns_core::{DnsName, typed};
+use hearth_types::ErrorKind;
+use ipnet::IpNet;
+use serde::Serialize;
+
+use crate::cli::ImportServerArgs;
+use crate::commands::Env;
+use crate::failure::{fail, kind};
+use crate::output::{Format, Row, note};
+use target::Target;
+
+/// A zone of the old server.
+struct Zone {
+    contents: Contents,
+    options: ZoneUpdate,
+    /// The keys that the other fields name.
+    tsig_keys: Vec<CreateKey>,
+}
+
+enum Contents {
+    Primary {
+        records: ImportZone,
+        signing: Option<(Vec<ImportedKey>, Denial)>,
+        /// The serial that secondaries have, if that is not the one in `records`.
+        served_serial: Option<u32>,
+    },
+    Secondary(Box<CreateZone>),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Outcome {
+    Created,
+    Replaced,
+    Unchanged,
+    Skipped,
+    Failed,
+}
+
+#[derive(Serialize)]
+struct Report {
+    zone: String,
+    kind: &'static str,
+    result: Outcome,
+    dry_run: bool,
+    notes: Vec<String>,
+}
+
+impl Row for Report {
+    const HEADER: &'static [&'static str] = &["zone", "kind", "result"];
+
+    fn cells(&self) -> Vec<String> {
+        let is_planned = self.dry_run && matches!(self.result, Outcome::Created | Outcome::Replaced);
+        let result = format!("{}{:?}", if is_planned { "would be " } else { "" }, self.result);
+        vec![self.zone.clone(), self.kind.to_owned(), result.to_lowercase()]
+    }
+}
+
+enum Source {
+    Bind(bind::Bind),
+    PowerDns(powerdns::PowerDns),
+}
+
+/// An address or a network, as FlashDNS shows it. `10/8` is short for `10.0.0.0/8`.
+fn network(text: &str) -> Option<String> {
+    let Some((address, prefix)) = text.split_once('/') else {
+        return Some(IpNet::from(text.parse::<std::net::IpAddr>().ok()?).to_string());
+    };
+    let mut spellings = (0..4).map(|missing| format!("{address}{}/{prefix}", ".0".repeat(missing)));
+    Some(
+        spellings
+            .find_map(|text| text.parse::<IpNet>().ok())?
+            .trunc()
+            .to_string(),
+    )
+}
+
+fn key_name(text: &str) -> Result<String> {
+    Ok(text
+        .parse::<DnsName>()
+        .with_context(|| format!("invalid key name `{text}`"))?
+        .to_string())
+}
+
+fn tsig_key(name: &str, algorithm: &str, secret: &str) -> CreateKey {
+    let mut key = CreateKey::default();
+    (key.name, key.algorithm, key.listed_only) = (name.to_owned(), algorithm.to_lowercase(), true);
+    key.secret = Some(secret.split_whitespace().collect());
+    key
+}
+
+fn key_names(contents: &Contents, options: &ZoneUpdate) -> std::collections::BTreeSet<String> {
+    let inbound = match contents {
+        Contents::Secondary(zone) => zone.key.as_ref(),
+        Contents::Primary { .. } => None,
+    };
+    let listed = options.transfer_keys.iter().chain(&options.update_keys).flatten();
+    listed
+        .chain(&options.notify_key)
+        .chain(inbound)
+        .cloned()
+        .collect()
+}
+
+pub(crate) async fn run(env: &Env, args: &ImportServerArgs) -> Result<()> {
+    let (source, mut names) =
+        if let Some((url, key_file)) = args.powerdns.as_ref().zip(args.api_key_file.as_ref()) {
+            let server = powerdns::PowerDns::open(url, key_file).await?;
+            let names = Vec::from_iter(server.zones.keys().cloned());
+            (Source::PowerDns(server), names)
+        } else {
+            let server = bind::Bind::open(args).map_err(|error| super::invalid(format!("{error:#}"), ""))?;
+            let names = Vec::from_iter(server.zones.keys().cloned());
+            (Source::Bind(server), names)
+        };
+    if let Some(missing) = args.zones.iter().find(|zone| !names.contains(zone)) {
+        return Err(fail(
+            ErrorKind::NotFound,
+            format!("the old server has no zone `{missing}`"),
+            "--dry-run without --zones lists its zones",
+        ));
+    }
+    names.retain(|name| args.zones.is_empty() || args.zones.contains(name));
+    // Parents come before their children.
+    names.sort_by_cached_key(|name| (name.labels().count(), name.to_string()));
+    let (mut target, mut reports) = (Target::open(env, args).await?, Vec::new());
+    for name in &names {
+        let (zone, mut notes) = (typed::readable(&name.to_string()), Vec::new());
+        let read = match &source {
+            Source::Bind(server) => server.zone(name, &mut notes),
+            Source::PowerDns(server) => server.zone(name, &mut notes).await,
+        };
+        let zone_kind = match read.as_ref().ok().and_then(|zone| Some(&zone.as_ref()?.contents)) {
+            Some(Contents::Primary { signing: None, .. }) => "primary",
+            Some(Contents::Primary { .. }) => "signed primary",
+            Some(Contents::Secondary(_)) => "secondary",
+            None => "",
+        };
+        let imported = match read {
+            Ok(Some(read)) => target.import(&name.to_string(), read, &mut notes).await,
+            other => other.map(|_| Outcome::Skipped),
+        };
+        let result = match imported {
+            Ok(result) => result,
+            Err(error)
+                if matches!(
+                    kind(&error),
+                    Some(ErrorKind::Unavailable | ErrorKind::Unauthenticated)
+                ) =>
+            {
+                env.out.list(&reports)?;
+                return Err(error.context(format!("the import stopped at `{zone}`")));
+            }
+            Err(error) => {
+                notes.push(format!("failed: {error:#}"));
+                Outcome::Failed
+            }
+        };
+        if env.out.format == Format::Table {
+            notes.iter().for_each(|text| note(format!("{zone}: {text}")));
+        }
+        reports.push(Report {
+            zone,
+            kind: zone_kind,
+            result,
+            dry_run: args.dry_run,
+            notes,
+        });
+    }
+    env.out.list(&reports)?;
+    match reports
+        .iter()
+        .filter(|report| report.result == Outcome::Failed)
+        .count()
+    {
+        0 => Ok(()),
+        failed => Err(fail(
+            ErrorKind::FailedPrecondition,
+            format!("{failed} of {} zones cannot be imported", reports.len()),
+            "correct them and run the command again; imported zones stay as they are",
+        )),
+    }
+}

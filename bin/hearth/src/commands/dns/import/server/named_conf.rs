@@ -1,0 +1,288 @@
+//! The syntax of named.conf, with its `include` statements expanded. Errors never quote the file, which holds secrets.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, bail, ensure};
+
+use crate::commands::dns::import::files::resolve;
+use crate::commands::text_file;
+
+/// The total of all files. Each counts as at least `MIN_FILE_BYTES`, which bounds their number too.
+const MAX_BYTES: usize = 32 << 20;
+const MIN_FILE_BYTES: usize = 512;
+/// Of blocks and included files together.
+const MAX_DEPTH: usize = 32;
+
+/// Words, and the statements between its braces.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Statement {
+    pub(super) words: Vec<String>,
+    pub(super) block: Vec<Statement>,
+}
+
+impl Statement {
+    pub(super) fn word(&self, index: usize) -> &str {
+        self.words.get(index).map_or("", String::as_str)
+    }
+
+    /// Whether the first word is one of the keywords, which are separated by spaces.
+    pub(super) fn is(&self, keywords: &str) -> bool {
+        keywords
+            .split(' ')
+            .any(|keyword| keyword.eq_ignore_ascii_case(self.word(0)))
+    }
+
+    /// The word after a keyword.
+    pub(super) fn after(&self, keyword: &str) -> Option<&str> {
+        Some(
+            self.word(
+                1 + self
+                    .words
+                    .iter()
+                    .position(|word| word.eq_ignore_ascii_case(keyword))?,
+            ),
+        )
+    }
+
+    pub(super) fn all(&self, keywords: &'static str) -> impl Iterator<Item = &Self> {
+        self.block.iter().filter(move |statement| statement.is(keywords))
+    }
+
+    pub(super) fn get(&self, keywords: &'static str) -> Option<&Self> {
+        self.all(keywords).next()
+    }
+
+    pub(super) fn named(&self, keywords: &'static str, name: &str) -> Option<&Self> {
+        self.all(keywords).find(|found| {
+            found
+                .word(1)
+                .trim_end_matches('.')
+                .eq_ignore_ascii_case(name.trim_end_matches('.'))
+        })
+    }
+}
+
+enum Token<'t> {
+    Word(&'t str),
+    Mark(char),
+}
+
+fn token<'t>(rest: &mut &'t str) -> Result<Option<Token<'t>>> {
+    loop {
+        *rest = rest.trim_start_matches(|c: char| c.is_whitespace() || c == hearth_text::BOM || c == '\x1a');
+        if rest.starts_with('#') || rest.starts_with("//") {
+            *rest = rest.trim_start_matches(|c| c != '\n');
+        } else if let Some(comment) = rest.strip_prefix("/*") {
+            *rest = comment.split_once("*/").context("a comment is not closed")?.1;
+        } else {
+            break;
+        }
+    }
+    let text = *rest;
+    let (token, length) = match text.chars().next() {
+        None => return Ok(None),
+        Some(mark @ ('{' | '}' | ';')) => (Token::Mark(mark), 1),
+        Some('!') => (Token::Word("!"), 1),
+        Some('"') => {
+            let mut is_escaped = false;
+            let end = text[1..].find(|c| {
+                let was_escaped = is_escaped;
+                is_escaped = c == '\\' && !was_escaped;
+                c == '"' && !was_escaped
+            });
+            let end = 1 + end.context("a quote is not closed")?;
+            (Token::Word(&text[1..end]), end + 1)
+        }
+        Some(_) => {
+            let ends = |&(at, c): &(usize, char)| {
+                c.is_whitespace()
+                    || "{};\"#!".contains(c)
+                    || matches!(text.get(at..at + 2), Some("//" | "/*"))
+            };
+            let word = &text[..text.char_indices().find(ends).map_or(text.len(), |(at, _)| at)];
+            ensure!(
+                word.is_ascii(),
+                "a word has a typographic quote or another character that is not ASCII; type it again"
+            );
+            (Token::Word(word), word.len())
+        }
+    };
+    *rest = &text[length..];
+    Ok(Some(token))
+}
+
+/// Where BIND finds its files.
+pub(super) struct Paths {
+    pub(super) root: Option<PathBuf>,
+    pub(super) directory: PathBuf,
+}
+
+impl Paths {
+    pub(super) fn resolve(&self, name: &str) -> PathBuf {
+        resolve(self.root.as_deref(), &self.directory, name)
+    }
+}
+
+struct Reader {
+    paths: Paths,
+    budget: usize,
+}
+
+pub(super) fn read(file: &Path, root: Option<PathBuf>) -> Result<(Statement, Paths)> {
+    let directory = file
+        .parent()
+        .map_or_else(|| ".".into(), |parent| Path::new(".").join(parent));
+    let mut reader = Reader {
+        paths: Paths { root, directory },
+        budget: MAX_BYTES,
+    };
+    let block = reader.file(file, 0, "")?;
+    Ok((
+        Statement {
+            words: Vec::new(),
+            block,
+        },
+        reader.paths,
+    ))
+}
+
+impl Reader {
+    fn file(&mut self, path: &Path, depth: usize, parent: &str) -> Result<Vec<Statement>> {
+        let text = text_file::read_lossy("configuration file", path, MAX_BYTES as u64)?;
+        let text = text.replace("\r\n", "\n").replace('\r', "\n");
+        let left = self.budget.checked_sub(text.len().max(MIN_FILE_BYTES));
+        self.budget =
+            left.with_context(|| format!("the configuration is larger than {} MiB", MAX_BYTES >> 20))?;
+        let mut rest = text.as_str();
+        self.block(&mut rest, depth, parent, false).with_context(|| {
+            format!(
+                "`{}`, line {}",
+                path.display(),
+                1 + text[..text.len() - rest.len()].matches('\n').count()
+            )
+        })
+    }
+
+    fn include(&mut self, name: &str, depth: usize, parent: &str) -> Result<Vec<Statement>> {
+        let path = self.paths.resolve(name);
+        let files: Vec<_> = if name.contains(['*', '?', '[']) {
+            glob::glob(&path.to_string_lossy())?.collect::<Result<_, _>>()?
+        } else {
+            Vec::from_iter(path.try_exists()?.then(|| path.clone()))
+        };
+        ensure!(
+            !files.is_empty(),
+            "`{}` does not exist; for a chroot or a copy of the server's files, give --root",
+            path.display()
+        );
+        Ok(files
+            .iter()
+            .map(|file| self.file(file, depth, parent))
+            .collect::<Result<Vec<_>>>()?
+            .concat())
+    }
+
+    fn block(
+        &mut self,
+        rest: &mut &str,
+        depth: usize,
+        parent: &str,
+        in_braces: bool,
+    ) -> Result<Vec<Statement>> {
+        ensure!(
+            depth < MAX_DEPTH,
+            "blocks and includes are nested more than {MAX_DEPTH} deep"
+        );
+        let (mut block, mut open, mut has_block) = (Vec::new(), Statement::default(), false);
+        loop {
+            match token(rest)? {
+                // Without this check, a missing semicolon would merge two zones or two access rules.
+                Some(Token::Word(_))
+                    if has_block
+                        && (parent.is_empty()
+                            || parent.eq_ignore_ascii_case("zone")
+                            || open.is("zone key") && parent.eq_ignore_ascii_case("view")
+                            || open.word(0).starts_with("allow-")) =>
+                {
+                    bail!("`;` is missing")
+                }
+                Some(Token::Word(word)) => open.words.push(word.to_owned()),
+                Some(Token::Mark('{')) => {
+                    let inner = self.block(
+                        rest,
+                        depth + 1,
+                        open.words.first().map_or("list", String::as_str),
+                        true,
+                    )?;
+                    open.block.extend(inner);
+                    has_block = true;
+                }
+                Some(Token::Mark(';')) => {
+                    let statement = std::mem::take(&mut open);
+                    let takes_one_word = statement.is("include directory")
+                        || statement.is("type file") && parent.eq_ignore_ascii_case("zone");
+                    ensure!(
+                        !takes_one_word || statement.words.len() == 2 && !has_block,
+                        "`;` or a value is missing"
+                    );
+                    if statement.is("directory") && parent.eq_ignore_ascii_case("options") {
+                        self.paths.directory = self.paths.resolve(statement.word(1));
+                    }
+                    if statement.is("include") {
+                        block.extend(self.include(statement.word(1), depth + 1, parent)?);
+                    } else if statement != Statement::default() {
+                        block.push(statement);
+                    }
+                    has_block = false;
+                }
+                _ if open != Statement::default() => bail!("`;` is missing"),
+                None if in_braces => bail!("`}}` is missing; the file may be incomplete"),
+                Some(_) if !in_braces => bail!("unexpected `}}`"),
+                _ => return Ok(block),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    pub(in super::super) fn parse(text: &str) -> Result<Statement> {
+        let root = tempfile::tempdir()?;
+        std::fs::create_dir(root.path().join("d"))?;
+        std::fs::write(root.path().join("d/a.conf"), "zone a { };")?;
+        std::fs::write(root.path().join("main"), text)?;
+        Ok(read(&root.path().join("main"), Some(root.path().to_owned()))?.0)
+    }
+
+    #[test]
+    fn comments_and_includes_are_resolved() {
+        let plain = parse("options { directory /d; }; zone a {};").unwrap();
+        for text in [
+            "\u{feff}# x;\roptions{/* }; */directory\"/d\";};// \"\r\ninclude \"a.conf\";",
+            "options { directory /d// x\n; }; include \"/d/*.conf\";",
+        ] {
+            assert_eq!(parse(text).unwrap(), plain);
+        }
+    }
+
+    #[test]
+    fn damage_is_refused_with_its_line() {
+        for (text, expected) in [
+            ("zone a { }\nzone b { };", "line 2: `;` is missing"),
+            (
+                "zone a { file f\nallow-query { none; }; };",
+                "line 2: `;` or a value",
+            ),
+            ("zone a {\ntype master;", "line 2: `}` is missing"),
+            ("zone \"a {};", "a quote is not closed"),
+            ("zone “a” {};", "typographic"),
+            ("include \"main\";", "nested more than"),
+            ("include \"/none\";", "give --root"),
+        ] {
+            let error = format!("{:#}", parse(text).unwrap_err());
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}

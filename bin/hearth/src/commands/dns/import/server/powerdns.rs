@@ -1,0 +1,403 @@
+//! The zones of a PowerDNS server, from its HTTP API.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::net::SocketAddr;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use flashdns_client::dnssec::{Denial, DenialMode, ImportedKey};
+use flashdns_client::import::{ImportZone, MAX_IMPORT_BYTES};
+use flashdns_client::zones::{CreateZone, ZoneUpdate};
+use flashdns_core::DnsName;
+use hearth_service::rest::segment;
+use hearth_types::ErrorKind;
+use reqwest::{StatusCode, Url, redirect::Policy};
+use serde::{Deserialize, de::DeserializeOwned};
+
+use super::{Contents, Zone, key_name, key_names, network, tsig_key};
+use crate::commands::{backup::secret_file, fetch};
+use crate::failure::fail;
+
+const MAX_RESPONSE_BYTES: usize = 4 * MAX_IMPORT_BYTES;
+/// Kinds of metadata that describe what FlashDNS does by itself.
+const AUTOMATIC: [&str; 8] = [
+    "SOA-EDIT",
+    "SOA-EDIT-API",
+    "SOA-EDIT-DNSUPDATE",
+    "API-RECTIFY",
+    "NSEC3PARAM",
+    "NSEC3NARROW",
+    "PRESIGNED",
+    "NOTIFY-DNSUPDATE",
+];
+
+type Metadata = BTreeMap<String, Vec<String>>;
+
+#[derive(Deserialize)]
+struct Listed {
+    id: String,
+    name: String,
+}
+
+#[derive(Deserialize)]
+struct Setting {
+    name: String,
+    value: String,
+}
+
+#[derive(Deserialize)]
+struct Details {
+    kind: String,
+    dnssec: bool,
+    masters: Vec<String>,
+    rrsets: Vec<RrSet>,
+    serial: u32,
+    edited_serial: Option<u32>,
+    catalog: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct RrSet {
+    name: String,
+    r#type: String,
+    ttl: u32,
+    records: Vec<Record>,
+    #[serde(default)]
+    comments: Vec<serde::de::IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+struct Record {
+    content: String,
+    disabled: bool,
+}
+
+#[derive(Deserialize)]
+struct MetadataEntry {
+    kind: String,
+    metadata: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct Cryptokey {
+    id: u64,
+    active: bool,
+    published: Option<bool>,
+    dnskey: String,
+    privatekey: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct TsigKey {
+    algorithm: String,
+    key: String,
+}
+
+pub(super) struct PowerDns {
+    /// The ID of each zone.
+    pub(super) zones: BTreeMap<DnsName, String>,
+    settings: Vec<Setting>,
+    http: reqwest::Client,
+    url: Url,
+    api_key: String,
+}
+
+fn server(text: &str) -> Result<String> {
+    let with_port = text
+        .parse::<SocketAddr>()
+        .or_else(|_| text.parse().map(|address| SocketAddr::new(address, 53)));
+    Ok(with_port
+        .with_context(|| format!("`{text}` is not the address of a server"))?
+        .to_string())
+}
+
+impl PowerDns {
+    pub(super) async fn open(url: &Url, key_file: &Path) -> Result<Self> {
+        let prefix = url
+            .path()
+            .split("/api/v1")
+            .next()
+            .unwrap_or_default()
+            .trim_end_matches('/');
+        let mut server = Self {
+            zones: BTreeMap::new(),
+            settings: Vec::new(),
+            // A redirect would take the API key to another host.
+            http: fetch::client_builder().redirect(Policy::none()).build()?,
+            url: url
+                .join(&format!("{prefix}/api/v1/servers/localhost/"))
+                .context("--powerdns must begin with http:// or https://")?,
+            api_key: secret_file::load_text("API key file", key_file)?,
+        };
+        for zone in server.get::<Vec<Listed>>("zones?dnssec=false").await? {
+            let name = zone
+                .name
+                .parse()
+                .with_context(|| format!("invalid zone name `{}`", zone.name))?;
+            server.zones.insert(name, zone.id);
+        }
+        server.settings = server.get("config").await?;
+        Ok(server)
+    }
+
+    async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        let unreachable = |error| {
+            let message = format!("cannot reach PowerDNS: {:#}", anyhow::Error::from(error));
+            fail(
+                ErrorKind::Unavailable,
+                message,
+                "check `api`, `webserver-address` and `webserver-allow-from` in pdns.conf",
+            )
+        };
+        let request = self
+            .http
+            .get(self.url.join(path)?)
+            .header("X-API-Key", &self.api_key);
+        let (mut response, mut body) = (request.send().await.map_err(unreachable)?, Vec::new());
+        match response.status() {
+            StatusCode::OK => {}
+            StatusCode::UNAUTHORIZED => {
+                return Err(fail(
+                    ErrorKind::Unauthenticated,
+                    "PowerDNS refused the API key",
+                    "use `api-key` from pdns.conf",
+                ));
+            }
+            status => bail!("PowerDNS answered the request for `{path}` with {status}"),
+        }
+        while let Some(chunk) = response.chunk().await.map_err(unreachable)? {
+            body.extend_from_slice(&chunk);
+            ensure!(
+                body.len() <= MAX_RESPONSE_BYTES,
+                "`{path}` is larger than {} MiB",
+                MAX_RESPONSE_BYTES >> 20
+            );
+        }
+        serde_json::from_slice(&body)
+            .with_context(|| format!("the response for `{path}` is not that of PowerDNS's API"))
+    }
+
+    fn setting(&self, name: &str) -> Vec<String> {
+        let values = self
+            .settings
+            .iter()
+            .filter(|setting| setting.name == name)
+            .flat_map(|setting| setting.value.split([',', ' ', '\t']));
+        values
+            .filter(|value| !value.is_empty())
+            .map(str::to_owned)
+            .collect()
+    }
+
+    /// A switch without a value is on.
+    fn is_on(&self, name: &str) -> bool {
+        self.settings
+            .iter()
+            .any(|setting| setting.name == name && !["no", "off"].contains(&setting.value.as_str()))
+    }
+
+    /// `None`: the zone is skipped, and `notes` says why.
+    pub(super) async fn zone(&self, name: &DnsName, notes: &mut Vec<String>) -> Result<Option<Zone>> {
+        let path = format!(
+            "zones/{}",
+            segment(self.zones.get(name).context("the zone is not listed")?)
+        );
+        let details: Details = self.get(&path).await?;
+        let entries: Vec<MetadataEntry> = self.get(&format!("{path}/metadata")).await?;
+        let mut metadata: Metadata = entries
+            .into_iter()
+            .map(|entry| (entry.kind, entry.metadata))
+            .collect();
+        let (kind, catalog) = (
+            details.kind.to_lowercase(),
+            details.catalog.as_ref().filter(|name| !name.is_empty()),
+        );
+        let contents = match (kind.as_str(), catalog) {
+            ("producer", _) => {
+                notes.push(
+                    "skipped: PowerDNS generates this catalog; create one with `hearth dns zone create`"
+                        .to_owned(),
+                );
+                return Ok(None);
+            }
+            ("slave" | "secondary", Some(catalog)) => {
+                notes.push(format!("skipped: it comes with the catalog `{catalog}`"));
+                return Ok(None);
+            }
+            ("slave" | "secondary" | "consumer", _) => {
+                let mut new = CreateZone::primary(name.to_string(), None);
+                new.primaries = Some(
+                    details
+                        .masters
+                        .iter()
+                        .map(|text| server(text))
+                        .collect::<Result<_>>()?,
+                );
+                new.key = metadata
+                    .remove("AXFR-MASTER-TSIG")
+                    .unwrap_or_default()
+                    .first()
+                    .map(|name| key_name(name))
+                    .transpose()?;
+                new.catalog = kind == "consumer";
+                Contents::Secondary(Box::new(new))
+            }
+            ("native" | "master" | "primary", _) => {
+                notes.extend(
+                    catalog.map(|catalog| format!("not imported: its membership in the catalog `{catalog}`")),
+                );
+                let mode = if metadata.contains_key("NSEC3PARAM") {
+                    DenialMode::Nsec3
+                } else {
+                    DenialMode::Nsec
+                };
+                let keys = if details.dnssec {
+                    Some(self.signing_keys(&path).await?)
+                } else {
+                    None
+                };
+                Contents::Primary {
+                    records: zone_file(&details.rrsets, notes)?,
+                    signing: keys.map(|keys| (keys, Denial::new(mode))),
+                    served_serial: details.edited_serial.filter(|edited| *edited != details.serial),
+                }
+            }
+            (other, _) => bail!("unknown zone kind `{other}`"),
+        };
+        let options = self.options(metadata, matches!(contents, Contents::Primary { .. }), notes)?;
+        let mut tsig_keys = Vec::new();
+        for name in key_names(&contents, &options) {
+            let key: TsigKey = self.get(&format!("tsigkeys/{}", segment(&name))).await?;
+            tsig_keys.push(tsig_key(&name, &key.algorithm, &key.key));
+        }
+        Ok(Some(Zone {
+            contents,
+            options,
+            tsig_keys,
+        }))
+    }
+
+    async fn signing_keys(&self, zone: &str) -> Result<Vec<ImportedKey>> {
+        let mut keys = Vec::new();
+        for listed in self.get::<Vec<Cryptokey>>(&format!("{zone}/cryptokeys")).await? {
+            let mut key = ImportedKey::default();
+            if listed.active {
+                key.private_key = self
+                    .get::<Cryptokey>(&format!("{zone}/cryptokeys/{}", listed.id))
+                    .await?
+                    .privatekey;
+            }
+            key.dnskey = Some(listed.dnskey);
+            keys.extend((listed.published != Some(false)).then_some(key));
+        }
+        ensure!(
+            keys.iter().any(|key| key.private_key.is_some()),
+            "the zone is signed, but PowerDNS has no private key for it; use `hearth dns zone import --axfr` and `hearth dns sign --key-file`"
+        );
+        Ok(keys)
+    }
+
+    fn options(
+        &self,
+        mut metadata: Metadata,
+        is_primary: bool,
+        notes: &mut Vec<String>,
+    ) -> Result<ZoneUpdate> {
+        let mut take =
+            |kind, setting| [metadata.remove(kind).unwrap_or_default(), self.setting(setting)].concat();
+        let keys = |names: Vec<String>| {
+            names
+                .iter()
+                .map(|name| key_name(name))
+                .collect::<Result<Vec<_>>>()
+        };
+        let (mut sources, mut transfer_keys) = (
+            take("ALLOW-AXFR-FROM", "allow-axfr-ips"),
+            keys(take("TSIG-ALLOW-AXFR", ""))?,
+        );
+        // PowerDNS's default, which is about its own host.
+        sources.retain(|source| !["127.0.0.0/8", "::1"].contains(&source.as_str()));
+        if self.is_on("disable-axfr") {
+            (sources, transfer_keys) = Default::default();
+        }
+        let has_negation = sources.iter().any(|source| source.starts_with('!'));
+        let (kept, lost): (Vec<_>, Vec<_>) = sources
+            .into_iter()
+            .partition(|source| !has_negation && network(source).is_some());
+        notes.extend((!lost.is_empty()).then(|| format!("not imported: transfers to {}", lost.join(", "))));
+        let mut options = ZoneUpdate::default();
+        options.allow_transfer = Some(kept.iter().filter_map(|source| network(source)).collect());
+        options.notify = Some(
+            take("ALSO-NOTIFY", "also-notify")
+                .iter()
+                .map(|text| server(text))
+                .collect::<Result<_>>()?,
+        );
+        options.notify_key = transfer_keys
+            .first()
+            .filter(|_| self.is_on("send-signed-notify"))
+            .cloned();
+        options.transfer_keys = Some(transfer_keys);
+        options.update_keys = is_primary.then(Vec::new);
+        if is_primary && self.is_on("dnsupdate") {
+            let (sources, names) = (
+                take("ALLOW-DNSUPDATE-FROM", "allow-dnsupdate-from"),
+                take("TSIG-ALLOW-DNSUPDATE", ""),
+            );
+            match (sources.is_empty(), names.is_empty()) {
+                (false, false) => {
+                    (options.allow_update, options.update_keys) = (Some(sources), Some(keys(names)?))
+                }
+                (false, true) => notes.push("not imported: dynamic updates without a key".to_owned()),
+                (true, _) => {}
+            }
+        }
+        let rest = Vec::from_iter(
+            metadata
+                .into_keys()
+                .filter(|kind| !AUTOMATIC.contains(&kind.as_str())),
+        );
+        notes.extend((!rest.is_empty()).then(|| format!("not imported: {}", rest.join(", "))));
+        Ok(options)
+    }
+}
+
+fn zone_file(rrsets: &[RrSet], notes: &mut Vec<String>) -> Result<ImportZone> {
+    let (mut import, mut disabled, mut comments) = (ImportZone::default(), 0, 0);
+    let is_served = |set: &RrSet| set.r#type == "SOA" && set.records.iter().any(|record| !record.disabled);
+    ensure!(
+        rrsets.iter().any(is_served),
+        "PowerDNS does not serve it, because its SOA is missing or disabled"
+    );
+    for set in rrsets {
+        comments += set.comments.len();
+        disabled += set.records.iter().filter(|record| record.disabled).count();
+        for record in set.records.iter().filter(|record| !record.disabled) {
+            // Written again from its parsed form, so that no name or data is read as zone file syntax.
+            let line = || -> Result<_> {
+                let rtype = flashdns_core::text::parse_type(&set.r#type)?;
+                let data = flashdns_core::text::show_rdata(
+                    rtype,
+                    &flashdns_core::text::parse_rdata(rtype, &record.content)?,
+                );
+                Ok(format!(
+                    "{} {} {} {data}",
+                    set.name.parse::<DnsName>()?,
+                    set.ttl,
+                    set.r#type
+                ))
+            };
+            writeln!(
+                import.file,
+                "{}",
+                line().with_context(|| format!("`{}`", set.name))?
+            )?;
+        }
+    }
+    notes.extend(
+        (disabled + comments > 0)
+            .then(|| format!("not imported: {disabled} disabled records and {comments} comments")),
+    );
+    Ok(import)
+}

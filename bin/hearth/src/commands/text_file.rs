@@ -1,0 +1,48 @@
+//! Text that users supply in a file or on standard input.
+
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+
+use super::guest_data::refused;
+
+/// More than any key, certificate or password has, even in UTF-16.
+const SMALL_BYTES: u64 = 2 << 20;
+
+/// `-` is standard input.
+pub(crate) fn bytes(what: &str, file: &Path, max_bytes: u64) -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let mut read = |source: &mut dyn Read| source.take(max_bytes + 1).read_to_end(&mut bytes);
+    let length = if file == Path::new("-") {
+        read(&mut std::io::stdin())
+    } else {
+        File::open(file).and_then(|mut opened| read(&mut opened))
+    };
+    if length.with_context(|| format!("cannot read `{}`", file.display()))? as u64 > max_bytes {
+        let limit = match max_bytes >> 20 {
+            0 => format!("{} KiB", max_bytes >> 10),
+            mib => format!("{mib} MiB"),
+        };
+        return Err(refused(
+            what,
+            file,
+            format!("it is larger than {limit}; check that it is the right file"),
+        ));
+    }
+    Ok(bytes)
+}
+
+pub(crate) fn read_up_to(what: &str, file: &Path, max_bytes: u64) -> Result<String> {
+    hearth_text::decode_text(&bytes(what, file, max_bytes)?).map_err(|error| refused(what, file, error))
+}
+
+pub(crate) fn read(what: &str, file: &Path) -> Result<String> {
+    read_up_to(what, file, SMALL_BYTES)
+}
+
+/// For formats that are ASCII apart from their comments, which may have any encoding.
+pub(crate) fn read_lossy(what: &str, file: &Path, max_bytes: u64) -> Result<String> {
+    hearth_text::decode_lossy(&bytes(what, file, max_bytes)?).map_err(|error| refused(what, file, error))
+}

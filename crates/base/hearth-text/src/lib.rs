@@ -1,0 +1,148 @@
+//! Text files as editors and shells save them: UTF-8 with or without a byte order mark, or UTF-16.
+//!
+//! What it does not know: files, size limits, line endings, or what a text means.
+//!
+//! Entry points: [`decode_text`]; [`decode_with`] for formats that allow other bytes.
+//!
+//! Invariants: every reader of users' text decodes it here, and no byte is dropped or replaced unless the caller asks for it.
+
+/// The byte order mark, once decoded.
+pub const BOM: char = '\u{feff}';
+
+/// Why bytes are not text.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum EncodingError {
+    /// Another character set, or binary data.
+    #[error("line {line} is not valid UTF-8; save the file as UTF-8")]
+    NotUtf8 {
+        /// The first such line, from 1.
+        line: usize,
+    },
+    /// UTF-16 that is cut or mixed with something else.
+    #[error("it is damaged UTF-16; save the file as UTF-8")]
+    Utf16 {
+        /// The line of the first invalid unit, from 1.
+        line: usize,
+    },
+    /// A format that is recognised and not read.
+    #[error("it is {0}, not plain text; save its content as a UTF-8 text file")]
+    Format(&'static str),
+}
+
+const OTHER_FORMATS: [(&[u8], &str); 8] = [
+    (b"\xff\xfe\0\0", "UTF-32"),
+    (b"\0\0\xfe\xff", "UTF-32"),
+    (b"\x1f\x8b", "gzip data"),
+    (b"\xfd7zXZ\0", "xz data"),
+    (b"\x28\xb5\x2f\xfd", "zstd data"),
+    (b"BZh9", "bzip2 data"),
+    (b"PK\x03\x04", "a zip archive"),
+    (b"{\\rtf", "rich text (RTF)"),
+];
+
+/// Decodes a text file. The result has no byte order mark.
+///
+/// # Errors
+/// When it is neither UTF-8 nor UTF-16.
+pub fn decode_text(bytes: &[u8]) -> Result<String, EncodingError> {
+    decode_with(bytes, |text, _| {
+        Err(EncodingError::NotUtf8 {
+            line: last_line(text),
+        })
+    })
+}
+
+/// As [`decode_text`], but `other` is called with the text so far for each byte that is not UTF-8.
+///
+/// # Errors
+/// For damaged UTF-16 and formats that are not text, and when `other` fails.
+pub fn decode_with(
+    bytes: &[u8],
+    other: fn(&mut String, u8) -> Result<(), EncodingError>,
+) -> Result<String, EncodingError> {
+    if let Some((_, format)) = OTHER_FORMATS.iter().find(|(magic, _)| bytes.starts_with(magic)) {
+        return Err(EncodingError::Format(format));
+    }
+    // Without a byte order mark, UTF-16 shows in the zero half of its first character.
+    let mut text = match bytes {
+        [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
+        [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => utf16(bytes, u16::from_be_bytes)?,
+        _ => {
+            let mut text = String::with_capacity(bytes.len());
+            for chunk in bytes.utf8_chunks() {
+                text.push_str(chunk.valid());
+                chunk
+                    .invalid()
+                    .iter()
+                    .try_for_each(|byte| other(&mut text, *byte))?;
+            }
+            text
+        }
+    };
+    text.drain(..text.len() - text.trim_start_matches(BOM).len());
+    Ok(text)
+}
+
+/// As [`decode_text`], but bytes that are not UTF-8 become U+FFFD. For formats in which they can only be in comments.
+///
+/// # Errors
+/// For damaged UTF-16 and formats that are not text.
+pub fn decode_lossy(bytes: &[u8]) -> Result<String, EncodingError> {
+    decode_with(bytes, |text, _| {
+        text.push(char::REPLACEMENT_CHARACTER);
+        Ok(())
+    })
+}
+
+fn last_line(text: &str) -> usize {
+    1 + text.matches('\n').count()
+}
+
+fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, EncodingError> {
+    let (pairs, odd) = bytes.as_chunks();
+    let mut text = String::with_capacity(pairs.len());
+    let characters = char::decode_utf16(pairs.iter().copied().map(unit)).map(Result::ok);
+    for character in characters.chain(odd.iter().map(|_| None)) {
+        text.push(character.ok_or_else(|| EncodingError::Utf16 {
+            line: last_line(&text),
+        })?);
+    }
+    Ok(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_unicode_form_gives_the_same_text() {
+        let text = "# grüß 🔑\n";
+        for marked in [text.to_owned(), format!("{BOM}{text}")] {
+            let little: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            let big: Vec<u8> = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();
+            for bytes in [marked.as_bytes(), &little, &big] {
+                assert_eq!(decode_text(bytes).unwrap(), text);
+            }
+        }
+    }
+
+    #[test]
+    fn other_bytes_are_refused_by_name() {
+        assert_eq!(
+            decode_text(b"a\ngr\xfc\xdf"),
+            Err(EncodingError::NotUtf8 { line: 2 })
+        );
+        assert_eq!(
+            decode_text(b"\xff\xfea\0b"),
+            Err(EncodingError::Utf16 { line: 1 })
+        );
+        assert_eq!(
+            decode_text(b"\xff\xfe\0\0a\0\0\0"),
+            Err(EncodingError::Format("UTF-32"))
+        );
+        assert_eq!(
+            decode_text(b"\xfd7zXZ\0\0"),
+            Err(EncodingError::Format("xz data"))
+        );
+    }
+}

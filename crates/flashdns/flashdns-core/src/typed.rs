@@ -1,0 +1,261 @@
+//! Names and values as people type them. Each is converted or refused, so that no address, URL or Unicode text is stored as
+//! a name that nobody queries. A character that is escaped with `\` is always taken literally.
+
+use std::net::IpAddr;
+
+use crate::{
+    DnsName, Rtype,
+    form::{self, Names, Token},
+    reverse::{ReverseNetwork, pointer_name},
+    text::{self, TextError},
+};
+
+const IN_ADDR: &str = ".in-addr.arpa";
+
+pub(crate) fn address(text: &str) -> Option<IpAddr> {
+    text.trim_end_matches('.').trim_matches(['[', ']']).parse().ok()
+}
+
+/// Instance names of DNS-SD are free UTF-8 text (RFC 6763, 4.1.1).
+pub(crate) fn is_service(text: &str) -> bool {
+    let mut labels = text.split('.');
+    let instance = labels.next().unwrap_or_default();
+    !instance.starts_with('_') && labels.any(|label| label == "_tcp" || label == "_udp")
+}
+
+pub(crate) fn to_ascii(text: &str) -> Result<String, String> {
+    let ascii = idna::domain_to_ascii(text).ok().filter(|_| !text.contains('\\'));
+    ascii.ok_or_else(|| {
+        "this is not a valid internationalized name; write its `xn--` form, or each byte as `\\` and three digits".to_owned()
+    })
+}
+
+/// The first unescaped character that belongs to a URL, a list or a sentence rather than to a name.
+fn stray_character(text: &str) -> Option<char> {
+    let (mut characters, mut previous) = (text.chars().peekable(), '.');
+    while let Some(character) = characters.next() {
+        match character {
+            '\\' => drop(characters.next()),
+            // Classless reverse zones (RFC 2317).
+            '/' if previous.is_ascii_digit() && characters.peek().is_some_and(char::is_ascii_digit) => {}
+            _ if character <= ' ' || "/:@,;?\"'<>[]{}".contains(character) => return Some(character),
+            _ => {}
+        }
+        previous = character;
+    }
+    None
+}
+
+/// Reads a fully qualified name. An internationalized one becomes its `xn--` form.
+///
+/// # Errors
+/// What is wrong, and what to write instead.
+pub fn name(text: &str) -> Result<DnsName, String> {
+    if text.contains("://") {
+        return Err("it is a URL; write only the host name".to_owned());
+    }
+    if address(text).is_some() {
+        return Err("it is an IP address; write a name, and give that name an A or AAAA record".to_owned());
+    }
+    let free = text
+        .find('.')
+        .filter(|_| is_service(text))
+        .map_or(0, |dot| dot + 1);
+    let (instance, rest) = text.split_at(free);
+    if rest.contains(['“', '”', '‘', '’', '„', '–', '—']) {
+        return Err("it has a typographic quote or dash; type the name again".to_owned());
+    }
+    let rest = if rest.is_ascii() {
+        rest.to_owned()
+    } else {
+        to_ascii(rest)?
+    };
+    match stray_character(&rest) {
+        Some('@') => Err(
+            "it contains `@`; write the zone's name in full, and a mailbox as `hostmaster.example.com`"
+                .to_owned(),
+        ),
+        Some(stray) => Err(format!(
+            "it contains {stray:?}; remove that, or write it as `\\{:03}`",
+            u32::from(stray)
+        )),
+        None => format!("{instance}{rest}")
+            .parse::<DnsName>()
+            .map_err(|error| error.to_string()),
+    }
+}
+
+/// Reads the name of a zone. A network stands for its reverse zone, and `=2E` for the root, which a URL's path cannot name.
+///
+/// # Errors
+/// As [`name`], and for a network without a zone of its own.
+pub fn zone(text: &str) -> Result<DnsName, String> {
+    if text == "=2E" {
+        return Ok(DnsName::root());
+    }
+    if text.starts_with("*.") {
+        return Err("a zone cannot be a wildcard; leave out `*.`, and add a record named `*`".to_owned());
+    }
+    let (head, prefix) = text.trim_end_matches('.').split_once('/').unwrap_or((text, ""));
+    let is_numeric =
+        |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    if address(head).is_none() && !(is_numeric(head) && is_numeric(prefix)) {
+        return name(text);
+    }
+    let network = text
+        .trim_end_matches('.')
+        .parse::<ReverseNetwork>()
+        .map_err(|error| error.to_string())?;
+    network.zone().map_err(|error| error.to_string())
+}
+
+/// Reads the fully qualified owner of a record. In a reverse zone, an address stands for the name of its PTR record.
+///
+/// # Errors
+/// As [`name`].
+pub fn owner(text: &str, apex: &DnsName) -> Result<DnsName, String> {
+    let Some(address) = address(text).filter(|_| apex.is_reverse()) else {
+        return name(text);
+    };
+    let pointer = pointer_name(address).map_err(|error| error.to_string())?;
+    match address {
+        // A classless zone, such as `0/26.2.0.192.in-addr.arpa`.
+        IpAddr::V4(v4)
+            if pointer.parent() == apex.parent()
+                && apex
+                    .labels()
+                    .next()
+                    .is_some_and(|label| !label.iter().all(u8::is_ascii_digit)) =>
+        {
+            apex.child(&v4.octets()[3].to_string())
+                .map_err(|error| error.to_string())
+        }
+        _ => Ok(pointer),
+    }
+}
+
+/// Checks the owner of a new record, to which a client may have appended the zone's name.
+///
+/// # Errors
+/// As [`owner`], and for an address in front of a reverse zone's name.
+pub fn check_owner(text: &str, apex: &DnsName) -> Result<(), String> {
+    let full = owner(text, apex)?.to_string();
+    let relative = full.strip_suffix(&apex.to_string()).and_then(address);
+    match relative.filter(|_| apex.to_string().contains(IN_ADDR) && !text.contains('\\')) {
+        Some(address) => Err(format!(
+            "the record of the address {address} is named `{}`",
+            owner(&address.to_string(), apex)?
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Reads one record's data, with the rules of [`name`] for the names in it.
+///
+/// # Errors
+/// [`TextError`].
+pub fn rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, TextError> {
+    let read = |token: &Token<'_>| Ok(name(token.raw)?.wire().to_vec());
+    text::parse_with(rtype, data, Names::With(&read))
+}
+
+/// Reads a TTL in seconds, or with units as in a zone file.
+///
+/// # Errors
+/// What to write instead.
+pub fn ttl(text: &str) -> Result<u32, &'static str> {
+    form::period(text.trim_start_matches('+')).ok_or("use seconds, or a duration such as 5m, 1h30m or 2d")
+}
+
+/// A name, or data that ends in one, with the slash of a classless reverse zone unescaped.
+#[must_use]
+pub fn readable(shown: &str) -> String {
+    if shown.trim_end_matches('.').ends_with(IN_ADDR) && !shown.contains('"') {
+        return shown.replace("\\047", "/");
+    }
+    shown.to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shown(read: Result<DnsName, String>) -> String {
+        read.map_or_else(|error| error, |name| readable(&name.to_string()))
+    }
+
+    #[test]
+    fn zones_are_converted_or_refused() {
+        for (text, expected) in [
+            ("Bücher.example", "xn--bcher-kva.example."),
+            ("198.51.100.0/24", "100.51.198.in-addr.arpa."),
+            ("2001:db8::/32", "8.b.d.0.1.0.0.2.ip6.arpa."),
+            ("0/26.2.0.192.in-addr.arpa", "0/26.2.0.192.in-addr.arpa."),
+            ("198.51.100.0\\04724", "198.51.100.0\\04724."),
+            ("=2E", "."),
+            ("198.51.100.0/26", "`198.51.100.0/26` has no reverse zone"),
+            ("198.51.100.0", "`198.51.100.0` is not a network"),
+            ("10/8", "`10/8` is not a network"),
+            ("https://example.com", "it is a URL"),
+            ("example.com/", "it contains '/'"),
+            ("example.com\u{a0}", "it contains ' '"),
+            ("a.example,b.example", "it contains ','"),
+            ("*.example.com", "a zone cannot be a wildcard"),
+        ] {
+            assert!(
+                shown(zone(text)).starts_with(expected),
+                "{text}: {:?}",
+                zone(text)
+            );
+        }
+    }
+
+    #[test]
+    fn an_address_names_its_pointer_record() {
+        for (apex, expected) in [
+            ("192.0.0.0/16", "5.2.0.192.in-addr.arpa."),
+            ("0/26.2.0.192.in-addr.arpa", "5.0/26.2.0.192.in-addr.arpa."),
+        ] {
+            let apex = zone(apex).unwrap();
+            assert_eq!(shown(owner("192.0.2.5", &apex)), expected);
+            assert!(check_owner(&readable(&format!("192.0.2.5.{apex}")), &apex).is_err());
+        }
+        // Blocklists have such names, and four nibbles only look like an address.
+        for apex in ["list.example", "8.b.d.0.1.0.0.2.ip6.arpa"] {
+            check_owner(&format!("2.0.0.1.{apex}"), &zone(apex).unwrap()).unwrap();
+        }
+    }
+
+    #[test]
+    fn names_in_data_are_converted_or_refused() {
+        for (rtype, data, expected) in [
+            ("CNAME", "_a.bücher.example.", "_a.xn--bcher-kva.example."),
+            (
+                "HTTPS",
+                "1 bücher.example tls-supported-groups=29,23",
+                r#"1 xn--bcher-kva.example. key9="\000\029\000\023""#,
+            ),
+            (
+                "PTR",
+                "Büro._ipp._tcp.example",
+                "b\\195\\188ro._ipp._tcp.example.",
+            ),
+            ("MX", "0 .", "0 ."),
+            ("WKS", "192.0.2.1 tcp rje login", "192.0.2.1 6 5 513"),
+            ("CNAME", "https://host/x", "it is a URL"),
+            ("CNAME", "host.example:8080", "it contains ':'"),
+            ("MX", "10 192.0.2.25", "it is an IP address"),
+            ("SRV", "0 0 53 2001:db8::1", "it is an IP address"),
+            ("SOA", "ns.example root@example.com 1 2 3 4 5", "it contains `@`"),
+        ] {
+            let rtype = text::parse_type(rtype).unwrap();
+            match rdata(rtype, data) {
+                Ok(wire) => assert_eq!(text::show_rdata(rtype, &wire), expected),
+                Err(error) => assert!(
+                    expected.starts_with("it ") && error.to_string().contains(expected),
+                    "{error}"
+                ),
+            }
+        }
+    }
+}

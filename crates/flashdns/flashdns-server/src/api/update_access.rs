@@ -1,0 +1,40 @@
+//! The zone options that govern dynamic updates. They are stored as the metadata that the PowerDNS API edits.
+
+use flashdns_client::zones::ZoneUpdate;
+use flashdns_core::DnsName;
+use flashdns_nameserver::{
+    model::ZoneOptions,
+    store::key_scope::UPDATE_KEYS,
+    update_sources::{self, UPDATE_SOURCES},
+};
+use hearth_service::error::ApiError;
+
+use super::app::invalid;
+
+pub(super) fn apply(update: &ZoneUpdate, options: &mut ZoneOptions) -> Result<(), ApiError> {
+    for key in update.update_keys.iter().flatten() {
+        key.parse::<DnsName>()
+            .map_err(|error| invalid(format!("invalid key name `{key}`: {error}")))?;
+    }
+    for network in update.allow_update.iter().flatten() {
+        update_sources::parse(network).map_err(|error| invalid(error.to_string()))?;
+    }
+    for (kind, values) in [
+        (UPDATE_KEYS, &update.update_keys),
+        (UPDATE_SOURCES, &update.allow_update),
+    ] {
+        match values {
+            Some(values) if values.is_empty() => drop(options.metadata.remove(kind)),
+            Some(values) => drop(options.metadata.insert(kind.to_owned(), values.clone())),
+            None => {}
+        }
+    }
+    Ok(())
+}
+
+/// The keys and the networks.
+pub(super) fn show(options: &ZoneOptions) -> (Vec<String>, Vec<String>) {
+    [UPDATE_KEYS, UPDATE_SOURCES]
+        .map(|kind| options.metadata.get(kind).cloned().unwrap_or_default())
+        .into()
+}
