@@ -30,6 +30,7 @@ const TABLE: &[(&str, Layer, &str)] = &[
     ("iam-authn", Layer::Core, "aegis"),
     ("iam-authz", Layer::Core, "aegis"),
     ("flashdns-core", Layer::Core, "flashdns"),
+    ("flashdns-ecdsa", Layer::Core, "flashdns"),
     ("flaredb-core", Layer::Core, "flaredb"),
     ("monitor-core", Layer::Core, "monitor"),
     ("plasmavmc-core", Layer::Core, "plasmavmc"),

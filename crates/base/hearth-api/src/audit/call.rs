@@ -75,13 +75,9 @@ pub async fn admit() -> Result<(), ApiError> {
 pub fn in_transaction(operation: &str, status: StatusCode) -> Option<PendingRecord> {
     let call =
         current().filter(|call| call.0.origin.operation == operation && call.0.created.get().is_some())?;
-    let tenant = call.0.access.tenant()?;
+    let record = call.pending(status)?;
     call.mark_recorded();
-    Some(PendingRecord {
-        outbox: call.0.outbox.clone(),
-        tenant,
-        event: call.event(Some(status)),
-    })
+    Some(record)
 }
 
 /// A record that a handler commits with its change.
@@ -143,6 +139,16 @@ impl AuditedCall {
     #[must_use]
     pub fn deletes(&self) -> bool {
         self.0.origin.deletes
+    }
+
+    /// The record of a success, for the handler to commit with its change. It then calls [`Self::mark_recorded`].
+    #[must_use]
+    pub fn pending(&self, status: StatusCode) -> Option<PendingRecord> {
+        Some(PendingRecord {
+            outbox: self.0.outbox.clone(),
+            tenant: self.0.access.tenant()?,
+            event: self.event(Some(status)),
+        })
     }
 
     /// Says that the handler has recorded its change itself.
