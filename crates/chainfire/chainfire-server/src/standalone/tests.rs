@@ -182,7 +182,7 @@ fn what_cannot_work_is_refused_by_name() {
         ),
         (b"name: a\nname: b", "is not valid YAML"),
         (b"ETCD_NAME=a", "has no `key: value` settings"),
-        (b"\xff\xfen\0", "is not UTF-8"),
+        (b"name: gr\xfcn", "is not UTF-8"),
     ] {
         let error = read_yaml(text, "").unwrap_err();
         assert!(error.contains(expected), "{error}");
