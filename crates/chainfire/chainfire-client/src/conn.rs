@@ -232,6 +232,10 @@ impl Client {
                     detail: "no answer to the sign-in within the deadline".into(),
                 }),
             };
+            // Also when this call ends here: the next one should not wait for the same silent member.
+            if !matches!(failed, Attempt::Final(_)) {
+                self.rotate(index);
+            }
             let error = match (failed, kind) {
                 (Attempt::Final(error), _) => return Err(error),
                 (Attempt::NotApplied(error), _) => error,
@@ -241,7 +245,6 @@ impl Client {
                 }
                 (Attempt::Unknown(detail), _) => Error::Unavailable { detail },
             };
-            self.rotate(index);
             failures += 1;
             if failures % self.shared.endpoints.len() == 0 {
                 let wake = Instant::now() + pause;
@@ -299,4 +302,26 @@ pub(crate) fn cluster_stub(channel: Link) -> ClusterClient<Link> {
 
 pub(crate) fn maintenance_stub(channel: Link) -> MaintenanceClient<Link> {
     MaintenanceClient::new(channel)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_call_after_a_timeout_goes_to_the_next_member() {
+        for kind in [CallKind::Write, CallKind::Slow, CallKind::Idempotent] {
+            // Never dialled.
+            let config = ClientConfig::new(["127.0.0.1:1", "127.0.0.1:2"]);
+            let client = Client::connect(&config, None)
+                .unwrap()
+                .with_deadline(Duration::from_millis(1));
+            let outcome: Result<()> = client.call(kind, |_| std::future::pending()).await;
+            assert!(
+                matches!(outcome, Err(Error::Timeout | Error::UnknownOutcome { .. })),
+                "{outcome:?}"
+            );
+            assert_eq!(client.current().0, 1, "{kind:?}");
+        }
+    }
 }

@@ -138,10 +138,11 @@ impl Client {
         Ok(reply.alarms.into_iter().map(alarm).collect())
     }
 
-    /// Asks the answering member to give space back; Chainfire does so by itself and answers at once.
+    /// Makes the answering member rewrite its tables, and waits for that: a large store needs [`Client::with_deadline`].
+    /// The member keeps serving.
     #[hearth_service::boxed]
     pub async fn defragment(&self) -> Result<()> {
-        self.call(CallKind::Idempotent, |channel| async move {
+        self.call(CallKind::Slow, |channel| async move {
             let mut stub = maintenance_stub(channel);
             stub.defragment(pb::DefragmentRequest {}).await.map(drop)
         })
