@@ -17,7 +17,7 @@ use tracing_subscriber::{
     registry::LookupSpan,
 };
 
-use super::{StandaloneError, error::failed, options::Options};
+use super::{StandaloneError, options::Options};
 
 #[derive(Debug)]
 pub(super) struct Logging {
@@ -48,13 +48,16 @@ impl Logging {
         Ok(Logging { is_json, outputs })
     }
 
-    /// Opens the outputs. A second call in one process changes nothing.
-    pub(super) fn init(&self, filter: &str) -> Result<(), StandaloneError> {
-        let writers: Vec<_> = self
-            .outputs
-            .iter()
-            .map(|output| open(output))
-            .collect::<Result<_, _>>()?;
+    /// Opens the outputs. One that cannot be opened is only reported: earlier releases ignored the flag, and their members must
+    /// still start. A second call in one process changes nothing.
+    pub(super) fn init(&self, filter: &str) {
+        let (mut writers, mut failures) = (Vec::new(), Vec::new());
+        for output in &self.outputs {
+            match open(output) {
+                Ok(writer) => writers.push(writer),
+                Err(error) => failures.push((output, error)),
+            }
+        }
         let all = writers
             .into_iter()
             .reduce(|all, next| BoxMakeWriter::new(all.and(next)));
@@ -69,17 +72,19 @@ impl Logging {
         } else {
             subscriber.try_init()
         };
-        Ok(())
+        for (path, error) in failures {
+            tracing::error!(path, %error, "cannot open a file of --log-outputs; correct it and restart");
+        }
     }
 }
 
-fn open(output: &str) -> Result<BoxMakeWriter, StandaloneError> {
+fn open(output: &str) -> io::Result<BoxMakeWriter> {
     Ok(match output {
         "stderr" => BoxMakeWriter::new(io::stderr),
         "stdout" => BoxMakeWriter::new(io::stdout),
         path => {
             let file = File::options().create(true).append(true).mode(0o640).open(path);
-            BoxMakeWriter::new(file.map_err(failed(format!("open `{path}` of --log-outputs")))?)
+            BoxMakeWriter::new(file?)
         }
     })
 }

@@ -35,7 +35,7 @@ const MAX_SCRAPERS: usize = 64;
 
 pub(super) fn run(settings: Settings, format: Format) -> Result<(), StandaloneError> {
     let config = data_dir::member_config(&settings, format)?;
-    settings.logging.init(&config.service.log_level)?;
+    settings.logging.init(&config.service.log_level);
     tracing::info!(
         member = config.chainfire.member,
         version = hearth_service::version(),

@@ -37,8 +37,6 @@ fn logs_are_json_and_slow_requests_are_reported() {
         &format!("timeout 60 {start} --log-format xml"),
         "expected json or console",
     );
-    site.refuses(
-        &format!("timeout 60 {start} --log-outputs missing/log"),
-        "of --log-outputs",
-    );
+    let server = site.start(&format!("{start} --log-outputs missing/log"));
+    assert!(server.log().contains("cannot open a file of --log-outputs"));
 }
