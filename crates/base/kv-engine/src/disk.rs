@@ -5,6 +5,7 @@
 //! An import fills the next generation and then changes that one record.
 
 mod reclaim;
+mod rewrite;
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -69,6 +70,7 @@ impl Disk {
         let builder = Database::builder(path)
             .cache_size(config.cache_bytes)
             .max_journaling_size(JOURNAL_BYTES)
+            .with_compaction_filter_factories(Arc::new(|_| Some(rewrite::filters())))
             .worker_threads(config.workers);
         // fjall asserts on some kinds of damage; the caller wants a message, not a backtrace.
         let opened = catch_unwind(AssertUnwindSafe(|| builder.open()));

@@ -15,6 +15,12 @@ pub enum EngineError {
         /// What must be free.
         needed: u64,
     },
+    /// A compaction was given up, because it would have stalled writers.
+    #[error("compacting `{path}` would stall the present writes; try again when there are fewer")]
+    Busy {
+        /// The engine's directory.
+        path: PathBuf,
+    },
     /// Another process has the database open.
     #[error("the database in `{path}` is in use by another process; stop that process first")]
     Locked {

@@ -65,7 +65,7 @@ impl Default for EngineConfig {
 /// How much [`Engine::reclaim`] does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reclaim {
-    /// Compacts keyspaces of which a third is dead, unless that would hold up the present rate of writes.
+    /// Compacts keyspaces of which a third is dead.
     Background,
     /// Compacts all keyspaces, except those that were written after an open snapshot was taken.
     Now,
@@ -184,6 +184,7 @@ impl Engine {
     }
 
     /// Returns the disk space of deleted and overwritten data. It may take minutes; reads and writes continue meanwhile.
+    /// It gives up rather than stall writers or fill the disk.
     pub fn reclaim(&self, mode: Reclaim) -> Result<(), EngineError> {
         match &self.kind {
             Kind::Disk(disk) => disk.reclaim(mode),

@@ -456,3 +456,46 @@ fn an_open_snapshot_puts_compactions_off() {
     engine.reclaim(Reclaim::Now).unwrap();
     assert!(engine.data_bytes().unwrap() < 1 << 16);
 }
+
+#[test]
+fn a_nearly_full_disk_gets_its_space_back() {
+    use nix::mount::{MntFlags, MsFlags, mount, umount2};
+    use nix::sched::{CloneFlags, unshare};
+
+    if unshare(CloneFlags::CLONE_NEWNS).is_err() {
+        test_env::unsupported("only root may mount the small disk of this test");
+        return;
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let (disk, none, tmpfs) = (folder.path(), None::<&str>, Some("tmpfs"));
+    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
+    mount(tmpfs, disk, tmpfs, MsFlags::empty(), Some("size=80m")).unwrap();
+    let free = || {
+        let stat = nix::sys::statvfs::statvfs(disk).unwrap();
+        stat.blocks_available() * stat.fragment_size()
+    };
+    let engine = Engine::open(&disk.join("state"), &EngineConfig::default()).unwrap();
+    let a = engine.keyspace("a").unwrap();
+    // An open snapshot makes this pass flush without compressing.
+    put(&engine, &a, &[("kept", "v")]);
+    let snapshot = engine.snapshot().unwrap();
+    put(&engine, &a, &[("large", &"x".repeat(15 << 20))]);
+    engine.reclaim(Reclaim::Now).unwrap();
+    drop(snapshot);
+    put(&engine, &a, &[("large", "")]);
+    std::fs::write(
+        disk.join("filler"),
+        vec![1; usize::try_from(free() - (8 << 20)).unwrap()],
+    )
+    .unwrap();
+
+    assert!(engine.has_headroom());
+    engine.reclaim(Reclaim::Now).unwrap();
+    assert_eq!(
+        all(&engine.snapshot().unwrap(), &a),
+        pairs(&[("kept", "v"), ("large", "")])
+    );
+    drop(engine);
+    assert!(free() > 20 << 20, "{} bytes are free", free());
+    umount2(disk, MntFlags::MNT_DETACH).unwrap();
+}

@@ -21,7 +21,9 @@ pub(crate) async fn run(node: &Node) {
         sleep(PERIOD.mul_f64(rand::random_range(0.75..1.25))).await;
         let engine = node.shared.tables.engine.clone();
         if !engine.has_headroom() {
-            tracing::warn!("the disk is too full to reclaim the space of deleted data; free 64 MiB on it");
+            tracing::warn!(
+                "the disk is too full to reclaim the space of deleted data; delete other files, or enlarge it"
+            );
             continue;
         }
         node.raft.trim_log().await;
@@ -52,7 +54,9 @@ pub async fn defragment(node: &Node) -> Result<(), Status> {
     work.await
         .map_err(|_| status(OpError::Stopped))?
         .map_err(|error| match error {
-            EngineError::NoSpace { .. } => Status::resource_exhausted(error.to_string()),
+            EngineError::NoSpace { .. } | EngineError::Busy { .. } => {
+                Status::resource_exhausted(error.to_string())
+            }
             error => storage_status(&error),
         })
 }

@@ -14,7 +14,9 @@ pub(crate) async fn run(store: &Store, period: Duration) {
         sleep(period.mul_f64(rand::random_range(0.75..1.25))).await;
         let engine = store.tables.engine.clone();
         if !engine.has_headroom() {
-            tracing::warn!("the disk is too full to reclaim the space of deleted data; free 64 MiB on it");
+            tracing::warn!(
+                "the disk is too full to reclaim the space of deleted data; delete other files, or enlarge it"
+            );
             continue;
         }
         store.raft.trim_log().await;

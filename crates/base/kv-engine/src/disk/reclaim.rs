@@ -21,14 +21,19 @@ use crate::{EngineError, Reclaim};
 const SLACK_BYTES: u64 = 4 << 20;
 /// What an entry takes in a table besides its key and value.
 const ENTRY_BYTES: u64 = 16;
-/// A flush that finds the disk full stops the engine, so this much stays free.
-const HEADROOM_BYTES: u64 = 64 << 20;
+/// A flush that finds the disk full stops the engine, so this much stays free besides room for the memtables. It is less than
+/// Chainfire's reserve releases on a full disk.
+const HEADROOM_BYTES: u64 = 6 << 20;
+/// With this many flushed tables, fjall merges them into the next level, and stops if that does not fit on the disk.
+const MERGED_TABLES: usize = 4;
+/// The most that such a merge writes, about.
+const MERGE_BYTES: u64 = 384 << 20;
 /// The pause after a scan, in multiples of its duration.
 const SCAN_PAUSE_FACTOR: u32 = 100;
 /// A compaction takes about this many times as long as a scan.
 const COMPACTION_FACTOR: f64 = 4.0;
 /// Flushed memtables pile up during a full compaction, and fjall slows writes down at 20.
-const MAX_PILED_MEMTABLES: u64 = 10;
+const MAX_PILED_MEMTABLES: u64 = 16;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(300);
 const FLUSH_POLL: Duration = Duration::from_millis(10);
 /// Rewritten with the value that it has, usually none.
@@ -75,8 +80,12 @@ impl Disk {
             .unwrap_or_else(PoisonError::into_inner);
         let written = self.writer().written_bytes;
         let (since, before) = std::mem::replace(&mut history.last_pass, (Instant::now(), written));
-        let write_rate = (written - before) as f64 / since.elapsed().as_secs_f64();
-        self.evict_journals()?;
+        let write_rate = match mode {
+            Reclaim::Background => (written - before) as f64 / since.elapsed().as_secs_f64(),
+            // The operator may just have stopped the writers.
+            Reclaim::Now => 0.0,
+        };
+        let evicted = self.evict_journals();
         let (handles, mut outcome) = (self.handles(), Ok(()));
         for (name, (_, keyspace)) in handles.iter() {
             if mode == Reclaim::Now
@@ -85,13 +94,17 @@ impl Disk {
                     .get(name)
                     .is_none_or(|scan| scan.is_outdated(keyspace))
             {
+                let before = self.writer().written_bytes;
                 let scan = self.scan(keyspace, mode)?;
-                let piled = write_rate * scan.took.as_secs_f64() * COMPACTION_FACTOR;
+                let during_scan = (self.writer().written_bytes - before) as f64;
+                let piled = during_scan.max(write_rate * scan.took.as_secs_f64()) * COMPACTION_FACTOR;
                 let is_busy = piled > (MAX_PILED_MEMTABLES * self.inner.memtable_bytes) as f64;
-                if let Some(live) = scan.sparse.filter(|_| mode == Reclaim::Now || !is_busy) {
-                    // After an error, a smaller keyspace may still fit on the disk.
-                    outcome = outcome.and(self.compact(keyspace, live, scan.newest_write));
-                }
+                // After an error, a smaller keyspace may still fit on the disk.
+                outcome = outcome.and(match scan.sparse {
+                    Some(live) if !is_busy => self.compact(keyspace, live, scan.newest_write),
+                    Some(_) if mode == Reclaim::Now => Err(self.busy()),
+                    _ => Ok(()),
+                });
                 history.scans.insert(name.clone(), scan);
             }
         }
@@ -99,9 +112,29 @@ impl Disk {
             .values()
             .any(|(_, keyspace)| keyspace.tree.version_free_list_len() > 0)
         {
-            self.flush(&self.inner.generations)?;
+            self.flush(&self.inner.generations, MERGE_BYTES)?;
         }
-        outcome
+        outcome.and(evicted.or_else(|_| self.evict_journals()))
+    }
+
+    fn busy(&self) -> EngineError {
+        EngineError::Busy {
+            path: self.inner.path.clone(),
+        }
+    }
+
+    /// Whether a full compaction can go on without harm to writers.
+    pub(super) fn may_rewrite(&self) -> Result<(), EngineError> {
+        let mut unflushed = 0;
+        for (_, keyspace) in self.handles().values() {
+            let tree = &keyspace.tree;
+            if tree.l0_run_count() as u64 >= MAX_PILED_MEMTABLES {
+                return Err(self.busy());
+            }
+            unflushed += tree.active_memtable().size()
+                + tree.sealed_memtable_count() as u64 * self.inner.memtable_bytes;
+        }
+        self.require_space(unflushed)
     }
 
     fn evict_journals(&self) -> Result<(), EngineError> {
@@ -117,7 +150,8 @@ impl Disk {
         let mut all = all.map_err(|e| self.error(e))?;
         // The last flush frees the journal only after it is visible; one more rotation does so before this returns.
         all.push(self.inner.generations.clone());
-        all.iter().try_for_each(|keyspace| self.flush(keyspace))
+        all.iter()
+            .try_for_each(|keyspace| self.flush(keyspace, MERGE_BYTES))
     }
 
     fn scan(&self, keyspace: &fjall::Keyspace, mode: Reclaim) -> Result<Scan, EngineError> {
@@ -157,19 +191,27 @@ impl Disk {
         live_bytes: u64,
         scanned: Option<SeqNo>,
     ) -> Result<(), EngineError> {
-        self.flush(keyspace)?;
+        self.flush(keyspace, live_bytes.min(MERGE_BYTES))?;
         // An older snapshot would keep the dead values, and the replaced tables beside the new ones.
         if Some(self.inner.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc()) < scanned {
             return Ok(());
         }
         self.require_space(live_bytes)?;
-        keyspace.major_compact().map_err(|e| self.error(e))
+        let disk = self.clone();
+        self.rewrite(keyspace, move || disk.may_rewrite())
     }
 
     /// Writes the memtable to a table, with a new write in it: a journal stays until each of its keyspaces has a later write in
     /// a table, and a compaction may have dropped the last one.
-    fn flush(&self, keyspace: &fjall::Keyspace) -> Result<(), EngineError> {
-        self.require_space(keyspace.tree.active_memtable().size())?;
+    /// `merge_bytes` bounds the output of a merge that the new table may start.
+    fn flush(&self, keyspace: &fjall::Keyspace, merge_bytes: u64) -> Result<(), EngineError> {
+        let merges = keyspace.l0_table_count() + 1 >= MERGED_TABLES;
+        let merged = if merges {
+            stored_bytes(keyspace).min(merge_bytes)
+        } else {
+            0
+        };
+        self.require_space(keyspace.tree.active_memtable().size() + merged)?;
         let writer = self.writer();
         let mut batch = self.inner.db.batch();
         match keyspace.get(TOUCHED_KEY).map_err(|e| self.error(e))? {

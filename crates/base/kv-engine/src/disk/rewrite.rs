@@ -1,0 +1,153 @@
+//! A full compaction that can be cancelled.
+//!
+//! While one runs, fjall compacts nothing else, and it halts all writers once enough flushed memtables have piled up. Its only
+//! hook into a running compaction is a filter, which sees each live entry and may fail.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::sync::{Arc, mpsc};
+use std::{fs, io};
+
+use fjall::AbstractTree;
+use fjall::compaction::filter::{
+    CompactionFilter, CompactionFilterResult, Context, Factory, ItemAccessor, Verdict,
+};
+
+use super::Disk;
+use crate::EngineError;
+
+/// What is copied between two checks.
+const STEP_BYTES: usize = 256 << 10;
+
+thread_local! {
+    /// For the compaction that this thread is about to run. fjall's own threads never have one.
+    static NEXT: RefCell<Option<Guard>> = const { RefCell::new(None) };
+}
+
+struct Guard {
+    keyspace: fjall::Keyspace,
+    check: Box<dyn FnMut() -> Result<(), EngineError> + Send>,
+    cancelled: mpsc::SyncSender<EngineError>,
+    /// No output table has a lower ID.
+    first_table: u64,
+    unchecked_bytes: usize,
+}
+
+impl Guard {
+    /// fjall would keep the output of a failed compaction until the next start. Other new tables can only come from flushes,
+    /// and with the flush lock held, all of those are in the current version.
+    fn remove_output(&self) -> io::Result<()> {
+        let tree = &self.keyspace.tree;
+        let _no_flush = tree.get_flush_lock();
+        let used: BTreeSet<u64> = tree
+            .current_version()
+            .iter_tables()
+            .map(|table| table.id())
+            .collect();
+        (self.first_table..tree.next_table_id())
+            .filter(|id| !used.contains(id))
+            .try_for_each(|id| fs::remove_file(self.keyspace.path().join(format!("tables/{id}"))))
+    }
+}
+
+struct Filter(Option<Guard>);
+
+impl CompactionFilter for Filter {
+    fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> CompactionFilterResult {
+        let Some(guard) = &mut self.0 else {
+            return Ok(Verdict::Keep);
+        };
+        guard.unchecked_bytes += item.key().len() + item.value()?.len();
+        if guard.unchecked_bytes >= STEP_BYTES {
+            guard.unchecked_bytes = 0;
+            if let Err(reason) = (guard.check)() {
+                let error = io::Error::other(reason.to_string());
+                guard.remove_output()?;
+                let _ = guard.cancelled.try_send(reason);
+                return Err(error.into());
+            }
+        }
+        Ok(Verdict::Keep)
+    }
+}
+
+struct Filters;
+
+impl Factory for Filters {
+    fn name(&self) -> &'static str {
+        "cancellation"
+    }
+
+    /// Called when the keyspace's other compactions have ended, before the first output table is created.
+    fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
+        Box::new(Filter(NEXT.take().map(|guard| Guard {
+            first_table: guard.keyspace.tree.next_table_id(),
+            ..guard
+        })))
+    }
+}
+
+pub(super) fn filters() -> Arc<dyn Factory> {
+    Arc::new(Filters)
+}
+
+impl Disk {
+    /// Compacts all of a keyspace's tables, or leaves them as they are if `check` fails meanwhile.
+    pub(super) fn rewrite(
+        &self,
+        keyspace: &fjall::Keyspace,
+        check: impl FnMut() -> Result<(), EngineError> + Send + 'static,
+    ) -> Result<(), EngineError> {
+        let (cancelled, reason) = mpsc::sync_channel(1);
+        NEXT.set(Some(Guard {
+            keyspace: keyspace.clone(),
+            check: Box::new(check),
+            cancelled,
+            first_table: u64::MAX,
+            unchecked_bytes: 0,
+        }));
+        let outcome = keyspace.major_compact();
+        NEXT.set(None);
+        outcome.map_err(|error| reason.try_recv().unwrap_or_else(|_| self.error(error)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::EngineConfig;
+
+    #[test]
+    fn a_rewrite_yields_before_writers_stall_and_removes_only_its_output() {
+        let folder = tempfile::tempdir().unwrap();
+        let open = || {
+            let disk = Disk::open(folder.path(), &EngineConfig::default()).unwrap();
+            disk.create("a").unwrap();
+            let keyspace = disk.handles()["a"].1.clone();
+            (disk, keyspace)
+        };
+        let (disk, keyspace) = open();
+        for key in 0..25 {
+            keyspace.insert([key], vec![key; STEP_BYTES]).unwrap();
+        }
+        keyspace.rotate_memtable_and_wait().unwrap();
+        let output = keyspace
+            .path()
+            .join(format!("tables/{}", keyspace.tree.next_table_id()));
+        let (writer, written, partial) = (disk.clone(), keyspace.clone(), output.clone());
+        let outcome = disk.rewrite(&keyspace, move || {
+            assert!(partial.exists());
+            assert!(written.tree.l0_run_count() < 20, "fjall slows writers down");
+            written.insert("hot", "new").unwrap();
+            written.rotate_memtable_and_wait().unwrap();
+            writer.may_rewrite()
+        });
+        assert!(matches!(outcome, Err(EngineError::Busy { .. })), "{outcome:?}");
+        assert!(!output.exists());
+        drop((disk, keyspace));
+
+        let (disk, keyspace) = open();
+        disk.rewrite(&keyspace, || Ok(())).unwrap();
+        assert_eq!((keyspace.table_count(), keyspace.len().unwrap()), (1, 26));
+    }
+}
