@@ -2,6 +2,8 @@
 
 mod dns_import;
 mod dns_proxy;
+mod dns_server_import;
+mod dns_typed;
 
 use std::fs;
 
@@ -39,6 +41,8 @@ fn a_dns_only_node_serves_a_zone_and_is_reconfigured_live() -> Result<()> {
             dns_import::a_zone_moves_in(platform).context("importing a zone")?;
 
             dns_proxy::clients_keep_their_own_access(platform).context("behind dnsdist")?;
+
+            dns_typed::input_is_converted_or_refused(platform).context("typed input")?;
 
             let aegis = platform.pid("aegis")?;
             own_zone(platform).context("a primary zone")?;

@@ -11,7 +11,7 @@ pub(super) mod users;
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use hearth_service::clock::now_ms;
 use iam_client::AegisClient;
 use iam_client::wire::{

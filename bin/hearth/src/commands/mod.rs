@@ -63,7 +63,6 @@ mod volume;
 mod volume_contents;
 
 use std::ffi::OsString;
-use std::io::Read;
 #[cfg(target_os = "linux")]
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use hearth_types::ErrorKind;
 use iam_client::wire::{
     Boundary as WireBoundary, CheckRequest, DenyView, Difference, FolderMove, FolderView, Found, Given,

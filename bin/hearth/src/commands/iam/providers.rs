@@ -1,6 +1,6 @@
 //! `hearth iam provider`.
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use hearth_types::ErrorKind;
 use iam_client::wire::{
     IdentityProvider, IdentityProviderSpec, NewProvider, ProviderClient, ProviderSettings, ProviderView,

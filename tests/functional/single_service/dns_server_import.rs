@@ -1,0 +1,232 @@
+//! `hearth dns import-server`, from a running BIND and a running PowerDNS.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::{Child, Stdio};
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Cmd, Need, Platform, wait};
+
+const SECRET: &str = "MDEyMzQ1Njc4OWFiY2RlZg==";
+const ZONE: &str = "$TTL 60\n@ SOA ns h 7 7200 900 1209600 300\n@ NS ns\nns A 127.0.0.1\nwww TXT \"a; b\"\n";
+const NAMED_CONF: &str = r#"include "keys";
+acl peers { key xfr; 192.0.2/24; };
+options {
+    listen-on port 5454 { 127.0.0.1; }; listen-on-v6 { none; }; recursion no; notify no; dnssec-validation no;
+    pid-file none; session-keyfile none; allow-transfer { peers; };
+};
+controls { };
+zone "localhost" { type master; file "zone"; };
+zone "plain.test" IN { type master; file "zone"; };
+zone "office.test" { type master; file "zone"; allow-query { 10/8; }; };
+zone "dynamic.test" { type primary; file "dynamic"; allow-update { key dhcp; }; };
+zone "signed.test" { type primary; file "signed"; dnssec-policy default; inline-signing yes; };
+zone "copy.test" { type slave; masters port 5455 { 127.0.0.1 key xfr; }; };
+"#;
+const PDNS_CONF: &str = "launch=gsqlite3 gsqlite3-dnssec=yes gsqlite3-database=pdns.db gsqlite3-pragma-synchronous=0 \
+    local-address=127.0.0.1 local-port=5455 api=yes api-key=key webserver-port=5456 security-poll-suffix= \
+    disable-syslog=yes socket-dir=. dnsupdate=yes";
+const FLASHDNS: u16 = 5300;
+const BIND: u16 = 5454;
+const POWERDNS: u16 = 5455;
+
+struct Daemon(Child);
+
+impl Drop for Daemon {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+struct Test<'a> {
+    platform: &'a Platform,
+    directory: PathBuf,
+}
+
+impl Test<'_> {
+    fn command(&self, program: &str, words: &str) -> Cmd {
+        Cmd::new(program).words(words).dir(&self.directory)
+    }
+
+    fn start(&self, program: &str, words: &str) -> Result<Daemon> {
+        Ok(Daemon(
+            self.command(program, words)
+                .into_command()
+                .stdout(Stdio::null())
+                .stderr(Stdio::null())
+                .spawn()?,
+        ))
+    }
+
+    /// The result for each zone, on one line.
+    fn import(&self, words: &str) -> Result<String> {
+        let output = self
+            .platform
+            .hearth("-o json dns import-server")
+            .words(words)
+            .dir(&self.directory)
+            .run()?;
+        println!("{output}");
+        let report = output.json()?;
+        let zones = report.as_array().context("no list")?.iter();
+        let results = Vec::from_iter(zones.map(|zone| format!("{}{}", zone["zone"], zone["result"])));
+        Ok(results.join(" ").replace('"', "").replace(".test", ""))
+    }
+}
+
+fn dig(port: u16, query: &str) -> Result<String> {
+    Ok(Cmd::new("dig")
+        .words(&format!("@127.0.0.1 -p {port} +short +norecurse {query}"))
+        .ok()?
+        .stdout)
+}
+
+fn wait_for(port: u16, query: &str) -> Result<String> {
+    wait::until(query, 60, || {
+        Ok(Some(dig(port, query)?).filter(|answer| !answer.is_empty()))
+    })
+}
+
+fn update(port: u16, key: &str, zone: &str, name: &str) -> Cmd {
+    let script = format!("server 127.0.0.1 {port}\nzone {zone}\nadd {name}.{zone} 60 A 192.0.2.9\nsend\n");
+    Cmd::new("nsupdate")
+        .words(&format!("-v -y hmac-sha256:{key}:{SECRET}"))
+        .stdin(script)
+}
+
+fn transfers(key: &str, zone: &str) -> Result<bool> {
+    Ok(dig(FLASHDNS, &format!("-y hmac-sha256:{key}:{SECRET} {zone} AXFR"))?.contains("\"a; b\""))
+}
+
+fn serial(port: u16, zone: &str) -> Result<u32> {
+    Ok(dig(port, &format!("{zone} SOA"))?
+        .split(' ')
+        .nth(2)
+        .context("no SOA")?
+        .parse()?)
+}
+
+/// A resolver that trusts the old server's key validates the new server's answers.
+fn validates(test: &Test<'_>, zone: &str, dnskey: &str) -> Result<()> {
+    let key = dnskey
+        .trim()
+        .strip_prefix("257 3 13 ")
+        .context("no combined signing key")?;
+    fs::write(
+        test.directory.join("anchor"),
+        format!("trust-anchors {{ {zone} static-key 257 3 13 \"{key}\"; }};"),
+    )?;
+    let query = format!("@127.0.0.1 -p {FLASHDNS} -a anchor +root={zone} www.{zone} TXT");
+    test.command("delv", &query)
+        .ok()?
+        .says(&["; fully validated", "a; b"])
+        .map(drop)
+}
+
+#[test]
+fn bind_and_powerdns_move_in_with_their_keys_and_access_rules() -> Result<()> {
+    let needs = [
+        Need::Program("delv", "bind9-dnsutils"),
+        Need::Program("named", "bind9"),
+        Need::Program("pdns_server", "pdns-server"),
+    ];
+    Platform::scenario(&needs, |platform| {
+        platform.up_command("--only dns").ok()?;
+        let test = Test {
+            platform,
+            directory: platform.data().with_file_name("old"),
+        };
+        let keys = ["xfr", "dhcp"]
+            .map(|name| format!("key {name} {{ algorithm hmac-sha256; secret \"{SECRET}\"; }};\n"));
+        fs::create_dir(&test.directory)?;
+        for (name, text) in [
+            ("zone", ZONE),
+            ("dynamic", ZONE),
+            ("signed", ZONE),
+            ("keys", &keys.concat()),
+            ("named.conf", NAMED_CONF),
+            ("pdns.conf", &PDNS_CONF.replace(' ', "\n")),
+            ("api-key", "key\r\n"),
+        ] {
+            fs::write(test.directory.join(name), text)?;
+        }
+        let _powerdns = from_powerdns(&test).context("PowerDNS")?;
+        from_bind(&test).context("BIND")
+    })
+}
+
+fn from_powerdns(test: &Test<'_>) -> Result<Daemon> {
+    let schema = fs::read("/usr/share/pdns-backend-sqlite3/schema/schema.sqlite3.sql")?;
+    test.command("sqlite3", "pdns.db").stdin(schema).ok()?;
+    for command in [
+        "load-zone copy.test zone",
+        "load-zone shop.test zone",
+        "secure-zone shop.test",
+        &format!("import-tsig-key xfr hmac-sha256 {SECRET}"),
+        &format!("import-tsig-key acme hmac-sha256 {SECRET}"),
+        "set-meta copy.test TSIG-ALLOW-AXFR xfr",
+        "set-meta shop.test TSIG-ALLOW-AXFR xfr",
+        "set-meta shop.test TSIG-ALLOW-DNSUPDATE acme",
+        "set-meta shop.test SOA-EDIT INCREMENT-WEEKS",
+    ] {
+        test.command("pdnsutil", "--config-dir=.").words(command).ok()?;
+    }
+    let daemon = test.start("/usr/sbin/pdns_server", "--config-dir=.")?;
+    let dnskey = wait_for(POWERDNS, "shop.test DNSKEY")?;
+    let served = serial(POWERDNS, "shop.test")?;
+    let import = |words| {
+        test.import(&format!(
+            "--powerdns http://127.0.0.1:5456 --api-key-file api-key {words}"
+        ))
+    };
+    ensure!(import("--dry-run")? == "copy.created shop.created");
+    test.platform.hearth("dns zone show shop.test").refused()?;
+    test.platform.hearth("dns key show xfr").refused()?;
+    ensure!(import("--zones shop.test")? == "shop.created");
+    ensure!(import("--zones shop.test")? == "shop.unchanged");
+    validates(test, "shop.test", &dnskey)?;
+    ensure!(served > 1000 && serial(FLASHDNS, "shop.test")? > served);
+    ensure!(transfers("xfr", "shop.test")? && !transfers("acme", "shop.test")?);
+    update(FLASHDNS, "xfr", "shop.test", "new").refused()?;
+    update(FLASHDNS, "acme", "shop.test", "new").ok()?;
+
+    ensure!(import("--zones shop.test")? == "shop.failed");
+    ensure!(dig(FLASHDNS, "new.shop.test")? == "192.0.2.9\n");
+    ensure!(import("--zones shop.test --replace")? == "shop.replaced");
+    ensure!(dig(FLASHDNS, "new.shop.test")?.is_empty());
+    Ok(daemon)
+}
+
+fn from_bind(test: &Test<'_>) -> Result<()> {
+    let mut named = test.start("/usr/sbin/named", "-g -n 1 -c named.conf")?;
+    let dnskey = wait_for(BIND, "signed.test DNSKEY")?;
+    wait_for(BIND, "dynamic.test SOA")?;
+    update(BIND, "dhcp", "dynamic.test", "laptop").ok()?;
+    let served = serial(BIND, "signed.test")?;
+    let import = |words| test.import(&format!("--named-conf named.conf {words}"));
+    ensure!(
+        import("")?
+            == "localhost.skipped copy.created dynamic.failed office.failed plain.created signed.created"
+    );
+    let alone = test
+        .platform
+        .hearth("dns zone import dynamic.test dynamic --dry-run");
+    alone.dir(&test.directory).ok()?.says(&["rndc sync"])?;
+    validates(test, "signed.test", &dnskey)?;
+    ensure!(serial(FLASHDNS, "signed.test")? > served);
+    wait_for(FLASHDNS, "www.copy.test TXT")?;
+    ensure!(transfers("xfr", "plain.test")? && transfers("xfr", "copy.test")?);
+
+    // BIND writes its zone files when it stops, and keeps the journals.
+    Cmd::new("kill").arg(named.0.id().to_string()).ok()?;
+    named.0.wait()?;
+    let expected =
+        "localhost.skipped copy.unchanged dynamic.created office.created plain.unchanged signed.unchanged";
+    ensure!(import("--publish-restricted")? == expected);
+    ensure!(dig(FLASHDNS, "laptop.dynamic.test")? == "192.0.2.9\n");
+    update(FLASHDNS, "dhcp", "dynamic.test", "phone").ok()?;
+    update(FLASHDNS, "dhcp", "plain.test", "phone").refused()?;
+    ensure!(!transfers("dhcp", "dynamic.test")?);
+    Ok(())
+}

@@ -1,0 +1,72 @@
+//! Names, values and files as people type and save them.
+
+use anyhow::{Result, ensure};
+use hearth_tests::Platform;
+
+pub(super) fn input_is_converted_or_refused(platform: &Platform) -> Result<()> {
+    for (command, shown) in [
+        ("zone create bücher.test", "xn--bcher-kva.test."),
+        (
+            "record add bücher.test tür CNAME bücher.example.",
+            "xn--bcher-kva.example.",
+        ),
+        (
+            "record list bücher.test tür.bücher.test",
+            "xn--tr-xka.xn--bcher-kva.test.",
+        ),
+        ("record add bücher.test a A 192.0.2.1 --ttl 1h30m", "5400"),
+        ("record set bücher.test @ NS ns.example.net", "ns.example.net."),
+        ("zone create 198.51.100.0/24", "100.51.198.in-addr.arpa."),
+        (
+            "record add 198.51.100.0/24 198.51.100.5 PTR a.test",
+            "\n5.100.51.198.in-addr.arpa.",
+        ),
+        ("zone create 0/26.2.0.192.in-addr.arpa", "\n0/26.2.0.192"),
+        (
+            "record add 0/26.2.0.192.in-addr.arpa 192.0.2.5 PTR a.test",
+            "\n5.0/26.2.0.192",
+        ),
+        ("history bücher.test", "Z "),
+    ] {
+        platform.hearth("dns").words(command).ok()?.says(&[shown])?;
+    }
+    for (command, reason) in [
+        ("record add bücher.test b CNAME https://host/x", "URL"),
+        ("record add bücher.test b NS 192.0.2.25", "IP address"),
+        ("record add bücher.test https://b A 192.0.2.1", "URL"),
+        (
+            "record add 198.51.100.0/24 192.0.2.5 PTR a.test",
+            "not in the zone",
+        ),
+        ("record delete bücher.test @ NS", "last NS"),
+        ("zone create 198.51.100.0/26", "no reverse zone"),
+        ("zone create a.test --nameservers 192.0.2.1", "IP address"),
+        ("zone create https://a.test --primaries 127.0.0.1:1", "URL"),
+    ] {
+        platform.hearth("dns").words(command).refused()?.says(&[reason])?;
+    }
+    let root = platform.hearth("dns record add . a A 192.0.2.1").refused()?;
+    ensure!(!root.stderr.contains("POST"), "{root}");
+
+    let (reader, writer) = std::io::pipe()?;
+    drop(reader);
+    let status = platform
+        .hearth("dns zone show none.test")
+        .into_command()
+        .stderr(writer)
+        .status()?;
+    ensure!(status.code() == Some(4), "with a closed pipe: {status}");
+
+    let secret = "MDEyMzQ1Njc4OWFiY2RlZg==";
+    let saved = format!("\u{feff}{secret}\r\n");
+    let utf16 = Vec::from_iter(saved.encode_utf16().flat_map(u16::to_le_bytes));
+    for (name, bytes) in [("bom", saved.into_bytes()), ("utf16", utf16)] {
+        platform
+            .hearth("dns key create --secret-stdin")
+            .arg(name)
+            .stdin(bytes)
+            .ok()?
+            .says(&[secret])?;
+    }
+    Ok(())
+}
