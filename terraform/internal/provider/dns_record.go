@@ -156,9 +156,5 @@ func (r *dnsRecord) update(ctx context.Context, s *session, _ *dnsRecord) error 
 }
 
 func (r *dnsRecord) delete(ctx context.Context, s *session) error {
-	// A zone keeps its name servers until it is deleted.
-	if strings.EqualFold(r.Type, "NS") && qualify(r.Name, r.Zone) == qualify("@", r.Zone) {
-		return nil
-	}
 	return r.change(ctx, s, api.RecordChange{Action: "delete"})
 }

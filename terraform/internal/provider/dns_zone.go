@@ -4,7 +4,9 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"net/netip"
 	"strings"
+	"unicode/utf8"
 
 	"github.com/hashicorp/terraform-plugin-framework-validators/setvalidator"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
@@ -89,6 +91,10 @@ func (z *dnsZone) options() api.ZoneUpdate {
 }
 
 func (z *dnsZone) create(ctx context.Context, s *session) error {
+	// The server would convert these, and the name in the state would differ from the configured one.
+	if _, err := netip.ParsePrefix(z.Name); err == nil || utf8.RuneCountInString(z.Name) != len(z.Name) {
+		return fmt.Errorf("write %q as DNS spells it, such as 2.0.192.in-addr.arpa or xn--bcher-kva.example", z.Name)
+	}
 	options := z.options()
 	options.Visibility = &z.Visibility
 	created, err := s.CreateZone(ctx, api.NewZone{

@@ -221,9 +221,33 @@ fn from_bind(test: &Test<'_>) -> Result<()> {
     // BIND writes its zone files when it stops, and keeps the journals.
     Cmd::new("kill").arg(named.0.id().to_string()).ok()?;
     named.0.wait()?;
+    // As `rndc sync -clean` does.
+    fs::remove_file(test.directory.join("signed.signed.jnl"))?;
+    let dump = test
+        .command("named-compilezone", "-q -f raw -o - signed.test signed.signed")
+        .ok()?
+        .stdout;
+    let soa = dump
+        .split_whitespace()
+        .skip_while(|word| *word != "SOA")
+        .nth(3)
+        .context("no SOA")?;
+    fs::write(
+        test.directory.join("ahead"),
+        dump.replacen(&format!(" {soa} "), " 5000 ", 1),
+    )?;
+    test.command(
+        "named-compilezone",
+        "-q -F raw -o signed.signed signed.test ahead",
+    )
+    .ok()?;
+    test.platform.hearth("dns key create dhcp --listed-only").ok()?;
+    ensure!(import("--zones dynamic.test")? == "dynamic.failed");
+    test.platform.hearth("dns key delete dhcp").ok()?;
     let expected =
         "localhost.skipped copy.unchanged dynamic.created office.created plain.unchanged signed.unchanged";
     ensure!(import("--publish-restricted")? == expected);
+    ensure!(serial(FLASHDNS, "signed.test")? > 5000);
     ensure!(dig(FLASHDNS, "laptop.dynamic.test")? == "192.0.2.9\n");
     update(FLASHDNS, "dhcp", "dynamic.test", "phone").ok()?;
     update(FLASHDNS, "dhcp", "plain.test", "phone").refused()?;

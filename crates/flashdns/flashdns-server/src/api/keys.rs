@@ -23,6 +23,8 @@ use super::{
 
 /// Keys of one principal.
 const MAX_KEYS_PER_OWNER: usize = 32;
+/// For those who may edit the cluster's zones, and import servers with a key for each zone.
+const MAX_KEYS_PER_IMPORTER: usize = 4096;
 /// Shortest secret that may be brought along, in bytes (RFC 8945, 6.1: 128 bits and more).
 const MIN_SECRET: usize = 16;
 const MAX_SECRET: usize = 128;
@@ -241,10 +243,44 @@ impl App {
         })?;
         let subject = ctx.actor().subject();
         let ring = self.keys.load();
-        if ring.values().filter(|known| known.owner == *subject).count() >= MAX_KEYS_PER_OWNER {
+        if let Some((known, secret)) = ring
+            .get(&name)
+            .zip(new.secret.as_ref())
+            .filter(|_| new.listed_only)
+        {
+            let is_same = known.owner == *subject
+                && *known.scope == scope
+                && known.key.algorithm() == algorithm
+                && known.is_secret(secret);
+            if !is_same || known.actor(&self.authorizer).is_err() {
+                let message =
+                    format!("the key `{name}` exists with another owner, secret or limits, or is revoked");
+                return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+                    .hint("delete it, or choose another name"));
+            }
+            return Ok(MadeKey {
+                name: name.to_string(),
+                algorithm: algorithm.name().to_owned(),
+                secret: secret.clone(),
+                transfer: false,
+            });
+        }
+        let imports = Self::minds_all_keys(ctx);
+        let is_apart = |scope: &KeyScope| imports && *scope == KeyScope::of_listing_zones();
+        let limit = if is_apart(&scope) {
+            MAX_KEYS_PER_IMPORTER
+        } else {
+            MAX_KEYS_PER_OWNER
+        };
+        if ring
+            .values()
+            .filter(|known| known.owner == *subject && is_apart(&known.scope) == is_apart(&scope))
+            .count()
+            >= limit
+        {
             return Err(ApiError::new(
                 ErrorKind::ResourceExhausted,
-                format!("you have reached the limit of {MAX_KEYS_PER_OWNER} TSIG keys"),
+                format!("you have reached the limit of {limit} TSIG keys"),
             )
             .hint("delete unused keys"));
         }

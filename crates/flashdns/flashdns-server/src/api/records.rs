@@ -24,6 +24,7 @@ use super::{
 
 /// Names on a page of records.
 const DEFAULT_PAGE: u32 = 500;
+pub(super) const LAST_NS: &str = "cannot delete the last NS record";
 /// Changes in one request.
 const MAX_CHANGES: usize = 100_000;
 
@@ -415,9 +416,7 @@ impl App {
                 if needs_ns && data.set(Rtype::NS).is_none() {
                     return Err(ApiError::new(
                         ErrorKind::FailedPrecondition,
-                        format!(
-                            "cannot delete the last NS record of `{name}`: secondaries would reject the zone"
-                        ),
+                        format!("{LAST_NS} of `{name}`: secondaries would reject the zone"),
                     )
                     .hint("add the new name servers first"));
                 }

@@ -104,6 +104,15 @@ impl App {
         let (name, project) = parse_reference(text)?;
         let check = |zone: &PrimaryZone| ctx.check(action, &self.resource(Some(zone.head.project)));
         let primaries = self.primaries.load();
+        // Older releases took a network for the zone's literal name; such a zone must not be mistaken for the reverse zone.
+        let literal = text.split('@').next().and_then(|text| text.parse().ok());
+        let is_visible = |literal: &DnsName| {
+            *literal != name
+                && primaries
+                    .named(literal)
+                    .any(|zone| check(zone) != Err(Denied::Invisible))
+        };
+        let name = literal.filter(is_visible).unwrap_or(name);
         let mut visible: Vec<&Arc<PrimaryZone>> = primaries
             .named(&name)
             .filter(|zone| {

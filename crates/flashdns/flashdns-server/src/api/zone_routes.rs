@@ -72,15 +72,25 @@ async fn change_records(
     ctx: OpContext,
     State(app): State<App>,
     PathParams(zone): PathParams<String>,
+    headers: axum::http::HeaderMap,
     Json(changes): Json<RecordChanges>,
 ) -> Result<Json<ChangeResult>, ApiError> {
     let only_deletes = changes
         .changes
         .iter()
         .all(|change| change.action == RecordAction::Delete);
-    chainfire_client::with_reserve(only_deletes, app.change_records(&ctx, &zone, changes.changes))
-        .await
-        .map(Json)
+    // `terraform destroy` deletes a zone's NS records before the zone, and released providers would stop at the refusal.
+    let is_destroy = changes.changes.len() == 1
+        && headers
+            .get("user-agent")
+            .is_some_and(|agent| agent == "terraform-provider-hearth");
+    match chainfire_client::with_reserve(only_deletes, app.change_records(&ctx, &zone, changes.changes)).await
+    {
+        Err(error) if is_destroy && error.message.starts_with(super::records::LAST_NS) => {
+            Ok(Json(ChangeResult::default()))
+        }
+        result => result.map(Json),
+    }
 }
 
 /// Import DNSSEC keys

@@ -26,7 +26,7 @@ pub(super) fn beside(file: &Path, suffix: &str) -> PathBuf {
 /// Empty if the file does not exist.
 fn head(path: &Path) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    match File::open(path).and_then(|file| file.take(1024).read_to_end(&mut bytes)) {
+    match File::open(path).and_then(|file| file.take(64 << 10).read_to_end(&mut bytes)) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             Err(error).with_context(|| format!("cannot read `{}`", path.display()))
         }
@@ -72,9 +72,17 @@ pub(super) fn check(journal: &Path, apex: &DnsName, zone: &ImportZone) -> Result
 /// The serial that secondaries have of a zone with inline signing, which is ahead of the zone file's.
 pub(super) fn signed_serial(file: &Path) -> Result<Option<u32>> {
     let raw = head(&beside(file, ".signed"))?;
-    let is_soa = number(&raw, 0) == Some(2) && number(&raw, RAW_HEADER_BYTES + 4) == Some(IN_SOA);
-    let length = number(&raw, RAW_HEADER_BYTES).filter(|_| is_soa);
-    let dumped =
-        length.and_then(|length| number(&raw, RAW_HEADER_BYTES + length as usize - SOA_NUMBERS_BYTES));
-    Ok(end_serial(&head(&beside(file, ".signed.jnl"))?).max(dumped))
+    let (mut at, mut dumped) = (RAW_HEADER_BYTES, None);
+    // The apex comes first, with the SOA after its signature.
+    while let Some(length) =
+        number(&raw, at).filter(|length| *length > 0 && number(&raw, 0) == Some(2) && dumped.is_none())
+    {
+        let is_soa = number(&raw, at + 4) == Some(IN_SOA);
+        at += length as usize;
+        dumped = number(&raw, at - SOA_NUMBERS_BYTES).filter(|_| is_soa);
+    }
+    let serials = end_serial(&head(&beside(file, ".signed.jnl"))?)
+        .into_iter()
+        .chain(dumped);
+    Ok(serials.reduce(|a, b| if serial::is_newer(a, b) { a } else { b }))
 }

@@ -21,7 +21,7 @@ const HANDLED: &str = "acl key server primaries masters remote-servers controls 
     dnssec-policy auto-dnssec inline-signing key-directory catalog-zones masterfile-format";
 /// Zones that distributions configure for BIND's resolver (RFC 6303).
 const LOCAL_ZONES: &str = "localhost. localhost.localdomain. 0.in-addr.arpa. 127.in-addr.arpa. 0.0.127.in-addr.arpa. \
-    1.0.0.127.in-addr.arpa. 255.in-addr.arpa. 1.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.ip6.arpa.";
+    1.0.0.127.in-addr.arpa. 255.in-addr.arpa. 0.ip6.arpa. 1.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.ip6.arpa.";
 
 pub(super) struct Bind {
     pub(super) zones: BTreeMap<DnsName, Statement>,
@@ -104,6 +104,14 @@ impl Bind {
             }
         };
         let (defaults, definitions) = (with_view(config.get("options")), with_view(Some(&config)));
+        let allows_new = defaults
+            .get("allow-new-zones")
+            .is_some_and(|allow| allow.word(1) != "no");
+        if allows_new || definitions.get("dlz dyndb").is_some() {
+            note(
+                "warning: zones from `rndc addzone`, `dlz` and `dyndb` are not imported; `include` the .nzf file (see `named-nzd2nzf`) in a copy of named.conf, or use `hearth dns zone import --axfr`",
+            );
+        }
         if let Some(text) = unhandled(defaults.block.iter().chain(&definitions.block)) {
             note(format!("server settings {text}"));
         }
@@ -135,7 +143,7 @@ impl Bind {
             .to_lowercase();
         let listed_in = |list| self.defaults.get(list)?.named("zone", zone.word(1));
         let is_empty = zone.get("file").is_some_and(|file| {
-            ["db.empty", "named.empty"]
+            ["db.empty", "empty.db", "named.empty"]
                 .iter()
                 .any(|end| file.word(1).ends_with(end))
         });
@@ -172,7 +180,8 @@ impl Bind {
         let mut options = self.transfers(zone, notes);
         let contents = match kind.as_str() {
             "primary" | "master" => {
-                options.update_keys = Some(self.update_keys(zone, name, notes)?);
+                options.update_keys =
+                    Some(self.update_keys(zone, name, notes)?).filter(|keys| !keys.is_empty());
                 self.primary(zone, name, notes)?
             }
             "secondary" | "slave" => {
@@ -213,12 +222,12 @@ impl Bind {
         }))
     }
 
-    /// An ACL that cannot be expressed admits nobody.
+    /// `None` if the rule is absent or cannot be expressed. A new zone then admits nobody, and an existing one keeps its options.
     fn acl(&self, zone: &Statement, rule: &'static str, notes: &mut Vec<String>) -> Option<Acl> {
         let acl = Acl::read(&self.definitions, self.setting(zone, rule)?);
         let acl = acl
             .inspect_err(|why| notes.push(format!("not imported: {rule}, because {why}")))
-            .unwrap_or_default();
+            .ok()?;
         notes.extend(
             acl.has_local
                 .then(|| format!("not imported: localhost and localnets in {rule}")),
@@ -227,12 +236,10 @@ impl Bind {
     }
 
     fn transfers(&self, zone: &Statement, notes: &mut Vec<String>) -> ZoneUpdate {
-        let acl = self.acl(zone, "allow-transfer", notes).unwrap_or_else(|| {
-            notes.push(
-                "it has no allow-transfer; list its secondaries with `hearth dns zone update`".to_owned(),
-            );
-            Acl::default()
-        });
+        let acl = self.acl(zone, "allow-transfer", notes);
+        notes.extend(acl.is_none().then(|| {
+            "nobody may transfer it until you list its secondaries with `hearth dns zone update`".to_owned()
+        }));
         let list = self
             .setting(zone, "also-notify")
             .filter(|_| self.is_enabled(zone, "notify") != Some(false));
@@ -241,10 +248,21 @@ impl Bind {
                 .inspect_err(|why| notes.push(format!("not imported: also-notify, because {why}")))
                 .ok()
         };
-        let (notify, key) = list.and_then(read).unwrap_or_default();
         let mut options = ZoneUpdate::default();
-        (options.allow_transfer, options.transfer_keys) = (Some(acl.networks), Some(acl.keys));
-        (options.notify, options.notify_key) = (Some(notify), key);
+        if let Some((notify, key)) = list.and_then(read) {
+            (options.notify, options.notify_key) = (Some(notify), key);
+        }
+        (options.allow_transfer, options.transfer_keys) = acl.map(|acl| (acl.networks, acl.keys)).unzip();
+        options.notify_nameservers = Some(
+            match self
+                .setting(zone, "notify")
+                .map(|notify| notify.word(1).to_lowercase())
+                .as_deref()
+            {
+                Some("primary-only" | "master-only") => zone.get("primaries masters").is_none(),
+                other => matches!(other, None | Some("yes" | "true" | "1")),
+            },
+        );
         options
     }
 
@@ -300,8 +318,18 @@ impl Bind {
         let is_managed = ["dnssec-policy", "auto-dnssec"]
             .into_iter()
             .any(|rule| self.is_enabled(zone, rule) == Some(true));
-        let served_serial = journal::signed_serial(&file)?;
-        if !is_managed && set(Rtype::DNSKEY).is_none() {
+        let served_serial = journal::signed_serial(&file)?.or(apex
+            .soa
+            .as_ref()
+            .and_then(flashdns_core::serial::of_soa)
+            .filter(|_| set(Rtype::DNSKEY).is_some()));
+        let is_leaving = self
+            .setting(zone, "dnssec-policy")
+            .is_some_and(|policy| policy.word(1) == "insecure");
+        notes.extend(
+            is_leaving.then(|| "BIND is unsigning it; check that the parent zone has no DS".to_owned()),
+        );
+        if (is_leaving || !is_managed) && set(Rtype::DNSKEY).is_none() {
             return Ok(Contents::Primary {
                 records,
                 signing: None,
@@ -314,7 +342,7 @@ impl Bind {
         ];
         directories.extend(file.parent().map(Into::into));
         directories.dedup();
-        let keys = bind_keys::find(&directories, name, set(Rtype::DNSKEY))?;
+        let keys = bind_keys::find(&directories, name, set(Rtype::DNSKEY), is_managed)?;
         let policy = self.setting(zone, "dnssec-policy").and_then(|used| {
             self.definitions
                 .all("dnssec-policy")

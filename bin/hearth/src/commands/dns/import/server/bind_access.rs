@@ -20,33 +20,39 @@ pub(super) struct Acl {
     pub(super) has_local: bool,
 }
 
+/// The elements of a list, last first. BIND reads `none` as `!any`, which hides the rest of that list.
+fn elements(list: &Statement) -> Vec<&Statement> {
+    list.block
+        .split(|element| element.is("none"))
+        .next()
+        .into_iter()
+        .flatten()
+        .rev()
+        .collect()
+}
+
 impl Acl {
     /// Fails for a list that is more than a union of networks and keys.
     pub(super) fn read(config: &Statement, list: &Statement) -> Result<Self> {
         ensure!(list.words.len() == 1, "it is limited to a port or transport");
-        let (mut acl, mut pending) = (Self::default(), Vec::from_iter(list.block.iter().rev()));
+        let (mut acl, mut pending) = (Self::default(), elements(list));
         for _ in 0..MAX_ELEMENTS {
             let Some(element) = pending.pop() else {
                 return Ok(acl);
             };
             match (element.word(0).to_lowercase().as_str(), element.words.len()) {
-                (_, 0) => pending.extend(element.block.iter().rev()),
+                (_, 0) => pending.extend(elements(element)),
                 ("!", _) => bail!("it has a negation"),
                 ("key", 2) => acl.keys.push(key_name(element.word(1))?),
                 ("any", 1) => acl.networks.extend(ANY.map(str::to_owned)),
-                // BIND reads it as `!any`, which hides what follows.
-                ("none", 1) => ensure!(pending.is_empty(), "it has elements after `none`"),
                 ("localhost" | "localnets", 1) => acl.has_local = true,
                 (word, 1) => match network(word) {
                     Some(network) => acl.networks.push(network),
-                    None => pending.extend(
+                    None => pending.extend(elements(
                         config
                             .named("acl", word)
-                            .with_context(|| format!("the ACL `{word}` is not defined"))?
-                            .block
-                            .iter()
-                            .rev(),
-                    ),
+                            .with_context(|| format!("the ACL `{word}` is not defined"))?,
+                    )),
                 },
                 (word, _) => bail!("`{word}` is not supported"),
             }
@@ -129,13 +135,12 @@ mod tests {
             Acl::read(&config, &config.block[0]).map(|acl| [acl.networks, acl.keys].concat())
         };
         assert_eq!(
-            read("{ LAN; { key k; }; localnets; none; }").unwrap(),
+            read("{ LAN; { none; }; { key k; }; localnets; none; any; }").unwrap(),
             ["10.0.0.0/8", "2001:db8::1/128", "k."]
         );
         for list in [
             "{ most; }",
             "{ !{ !lan; any; }; key k; }",
-            "{ none; any; }",
             "{ loop; }",
             "{ typo; }",
             "port 853 transport tls { any; }",

@@ -61,18 +61,19 @@ pub(super) fn find(
     directories: &[PathBuf],
     zone: &DnsName,
     dnskeys: Option<&RrSet>,
+    is_managed: bool,
 ) -> Result<Vec<ImportedKey>> {
     let (mut missing, mut paths) = (
         dnskeys.map_or_else(Vec::new, |set| set.rdatas().to_vec()),
         Vec::new(),
     );
-    for directory in directories {
+    for directory in directories.iter().filter(|directory| directory.exists()) {
         for (tag, path) in key_files_in(directory, zone)? {
             let in_file = missing
                 .iter()
                 .position(|dnskey| keys::tag(dnskey) == tag)
                 .map(|at| missing.remove(at));
-            if in_file.is_some() || dnskeys.is_none() && is_published(&path)? {
+            if in_file.is_some() || is_managed && is_published(&path)? {
                 paths.push(path);
             }
         }

@@ -216,7 +216,7 @@ impl PowerDns {
         let contents = match (kind.as_str(), catalog) {
             ("producer", _) => {
                 notes.push(
-                    "skipped: PowerDNS generates this catalog; create one with `hearth dns zone create`"
+                    "skipped: PowerDNS generates this catalog; create one with `hearth dns zone create --producer`"
                         .to_owned(),
                 );
                 return Ok(None);
@@ -265,7 +265,10 @@ impl PowerDns {
             }
             (other, _) => bail!("unknown zone kind `{other}`"),
         };
-        let options = self.options(metadata, matches!(contents, Contents::Primary { .. }), notes)?;
+        let mut options = self.options(metadata, matches!(contents, Contents::Primary { .. }), notes)?;
+        let notifies =
+            (self.is_on("primary") || self.is_on("master")) && !self.setting("only-notify").is_empty();
+        options.notify_nameservers = Some(notifies && matches!(kind.as_str(), "master" | "primary"));
         let mut tsig_keys = Vec::new();
         for name in key_names(&contents, &options) {
             let key: TsigKey = self.get(&format!("tsigkeys/{}", segment(&name))).await?;
@@ -391,7 +394,10 @@ fn zone_file(rrsets: &[RrSet], notes: &mut Vec<String>) -> Result<ImportZone> {
             writeln!(
                 import.file,
                 "{}",
-                line().with_context(|| format!("`{}`", set.name))?
+                line().with_context(|| format!(
+                    "cannot read `{}`; `hearth dns zone import --axfr` takes generated values",
+                    set.name
+                ))?
             )?;
         }
     }

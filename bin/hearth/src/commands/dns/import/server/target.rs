@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use flashdns_client::DnsClient;
-use flashdns_client::dnssec::ImportKeys;
+use flashdns_client::dnssec::{Denial, DnssecStatus, ImportKeys, ImportedKey};
 use flashdns_client::import::ImportZone;
 use flashdns_client::keys::CreateKey;
 use flashdns_client::zones::{ZoneDetails, ZoneUpdate};
 use flashdns_core::{serial, tsig::Algorithm};
-use hearth_types::{ErrorKind, Name};
+use hearth_types::Name;
 use serde_json::{Value, json};
 
 use super::{Contents, Outcome, Zone};
@@ -45,6 +45,23 @@ fn has_options(zone: &ZoneDetails, options: &ZoneUpdate) -> bool {
     })
 }
 
+/// Whether a zone has the old server's KSKs, which the DS refers to. Each server rolls its own ZSKs.
+fn signs_alike(status: &DnssecStatus, keys: &[ImportedKey], denial: &Denial) -> bool {
+    let compact = |text: &str| String::from_iter(text.split_whitespace());
+    let signing = keys
+        .iter()
+        .filter(|key| key.private_key.is_some())
+        .filter_map(|key| key.dnskey.as_deref());
+    let mut ksks = signing.filter(|text| text.contains("257 3 "));
+    status.denial.mode == denial.mode
+        && ksks.all(|text| {
+            status
+                .keys
+                .iter()
+                .any(|key| compact(text).contains(&compact(&key.dnskey)))
+        })
+}
+
 impl<'a> Target<'a> {
     pub(super) async fn open(env: &'a Env, args: &'a ImportServerArgs) -> Result<Self> {
         let client = env.context.flashdns().await?;
@@ -74,6 +91,7 @@ impl<'a> Target<'a> {
         let existing = self.existing.remove(name);
         if let Some(existing) = &existing {
             let Some(what) = self.difference(existing, &mut zone).await? else {
+                self.raise_serial(name, &zone.contents).await?;
                 return Ok(Outcome::Unchanged);
             };
             ensure!(
@@ -94,8 +112,7 @@ impl<'a> Target<'a> {
             Contents::Secondary(_) => {}
         }
         if !self.args.dry_run {
-            let is_signed = existing.as_ref().is_some_and(|zone| zone.signed);
-            self.configure(name, zone, is_signed)
+            self.configure(name, &zone)
                 .await
                 .context("the zone lacks DNSSEC keys or options; complete it with --replace")?;
         }
@@ -123,7 +140,10 @@ impl<'a> Target<'a> {
                 if report.added + report.changed + report.removed > 0 {
                     return Ok(Some("records"));
                 }
-                if signing.is_some() && !existing.signed {
+                if let Some((keys, denial)) = signing
+                    && !(existing.signed
+                        && signs_alike(&self.client.dnssec_status(&existing.id).await?, keys, denial))
+                {
                     return Ok(Some("DNSSEC keys"));
                 }
             }
@@ -147,17 +167,17 @@ impl<'a> Target<'a> {
             (16..=128).contains(&secret.len()),
             "its secret is not 16 to 128 bytes in base64; replace it with `tsig-keygen`"
         );
-        match self.client.get_key(&key.name).await {
-            Ok(_) => note(format!(
-                "warning: the TSIG key `{}` exists and keeps its secret, which cannot be compared",
+        if self.args.dry_run {
+            let exists = self.client.get_key(&key.name).await.is_ok();
+            note(format!(
+                "would {} the TSIG key `{}`",
+                if exists { "compare" } else { "import" },
                 key.name
-            )),
-            Err(error) if error.kind() != Some(ErrorKind::NotFound) => return Err(error.into()),
-            Err(_) if self.args.dry_run => note(format!("would import the TSIG key `{}`", key.name)),
-            Err(_) => {
-                key::create(self.env, &self.client, key).await?;
-                note(format!("imported the TSIG key `{}`", key.name));
-            }
+            ));
+        } else {
+            // This succeeds again for the same key of the same owner.
+            key::create(self.env, &self.client, key).await?;
+            note(format!("imported the TSIG key `{}`", key.name));
         }
         self.handled_keys.insert(key.name.clone());
         Ok(())
@@ -178,25 +198,35 @@ impl<'a> Target<'a> {
     }
 
     /// Signs the zone before secondaries can transfer it.
-    async fn configure(&self, name: &str, mut zone: Zone, is_signed: bool) -> Result<()> {
+    async fn configure(&self, name: &str, zone: &Zone) -> Result<()> {
         if let Contents::Primary {
-            signing,
-            served_serial,
+            signing: Some((keys, denial)),
             ..
-        } = zone.contents
+        } = &zone.contents
         {
-            // Keys may have been rolled since an earlier import.
-            if let Some((keys, denial)) = signing.filter(|_| !is_signed) {
-                self.client.import_keys(name, &ImportKeys::new(keys)).await?;
-                self.client.set_denial(name, &denial).await?;
-            }
-            if let Some(served) = served_serial
-                && !serial::is_newer(self.client.get_zone(name).await?.serial, served)
-            {
-                zone.options.serial = Some(served.wrapping_add(1));
-            }
+            self.client
+                .import_keys(name, &ImportKeys::new(keys.clone()))
+                .await?;
+            self.client.set_denial(name, denial).await?;
         }
+        self.raise_serial(name, &zone.contents).await?;
         self.client.update_zone(name, &zone.options).await?;
+        Ok(())
+    }
+
+    /// A signer raises its serial without a change of records, and secondaries follow only a higher one.
+    async fn raise_serial(&self, name: &str, contents: &Contents) -> Result<()> {
+        if let Contents::Primary {
+            served_serial: Some(served),
+            ..
+        } = *contents
+            && !self.args.dry_run
+            && !serial::is_newer(self.client.get_zone(name).await?.serial, served)
+        {
+            let mut update = ZoneUpdate::default();
+            update.serial = Some(served.wrapping_add(1));
+            self.client.update_zone(name, &update).await?;
+        }
         Ok(())
     }
 }
