@@ -24,6 +24,7 @@ const RESOURCES: &[(&str, &str)] = &[
     ("hearth_database.orders", "orders"),
     ("hearth_device_mapping.gpu", "gpu"),
     ("hearth_dns_record.mail", "shop.example/@/MX"),
+    ("hearth_dns_record.servers", "shop.example/@/NS"),
     ("hearth_dns_record.text", "shop.example/note.shop.example/TXT"),
     ("hearth_dns_record.www", "shop.example/www/A"),
     ("hearth_dns_zone.shop", "shop.example"),
