@@ -69,7 +69,8 @@ fn files_come_back_from_ext4_xfs_on_lvm_and_ntfs() -> Result<()> {
         backup_target::directory(platform, "nas")?;
         for words in [
             "image import root.raw --name system",
-            "vm create web --image system --no-start --wait",
+            "vm create web --image system --wait",
+            "vm stop web --force --wait",
             "volume create data --size 400MiB --wait",
             "volume upload data data.raw --raw",
             "volume attach data web --wait",

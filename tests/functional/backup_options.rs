@@ -248,7 +248,10 @@ fn parts_of_backups_come_back_to_their_owners() -> Result<()> {
         );
         run(
             platform,
-            &["vm create web --image tiny --memory 96MiB --no-start --wait"],
+            &[
+                "vm create web --image tiny --memory 96MiB --wait",
+                "vm stop web --force --wait",
+            ],
         )?;
         for (volume, letter) in [("data", b'd'), ("cache", b'c')] {
             run(

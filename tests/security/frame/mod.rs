@@ -69,7 +69,8 @@ fn every_stream_ends_at_every_revocation() -> Result<()> {
         for words in [
             "project create shop",
             "vm create web --image tiny --cpus 1 --memory 128MiB --wait-for guest",
-            "vm create blank --disk 1GiB --no-start --wait",
+            "vm create blank --disk 1GiB --wait",
+            "vm stop blank --force --wait",
             "backup create blank --wait",
             "volume create down --size 1GiB --wait",
             "volume create up --size 8MiB --wait",
