@@ -14,8 +14,8 @@ fn stopped_vms_release_their_node_and_start_only_where_they_fit() -> Result<()> 
             until("the node has that allocation", 60, || {
                 let node = &platform.json("node list")?[0];
                 Ok((node["state"] == "ready"
-                    && node["capacity"]["memory_bytes"] == 128 << 20
-                    && node["allocated"]["memory_bytes"] == mib << 20)
+                    && node["memory_bytes"] == 128 << 20
+                    && node["memory_bytes_claimed"] == mib << 20)
                     .then_some(()))
             })
         };

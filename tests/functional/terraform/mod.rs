@@ -21,6 +21,7 @@ use self::tofu::Tofu;
 
 /// Every resource of main.tf, with its ID for an import. That of the binding is looked up.
 const RESOURCES: &[(&str, &str)] = &[
+    ("hearth_backup_schedule.snapshots", "shop/snapshots"),
     ("hearth_database.orders", "orders"),
     ("hearth_device_mapping.gpu", "gpu"),
     ("hearth_dns_record.mail", "shop.example/@/MX"),
@@ -33,7 +34,6 @@ const RESOURCES: &[(&str, &str)] = &[
     ("hearth_ip_pool.public", "public"),
     ("hearth_load_balancer.web", "shop/balancer"),
     ("hearth_network.backend", "shop/backend"),
-    ("hearth_backup_schedule.snapshots", "shop/snapshots"),
     ("hearth_placement_group.spread", "shop/spread"),
     ("hearth_project.shop", "shop"),
     ("hearth_quota.shop", "shop"),

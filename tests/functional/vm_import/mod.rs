@@ -142,6 +142,8 @@ fn is_exported(test: &Test<'_>) -> Result<()> {
     test.hearth("volume download copy-disk2 copy.raw").ok()?;
     test.sh("[ $(head -n 1 copy.raw) = written ]")?;
     test.hearth("vm stop copy --force --wait").ok()?;
+    test.hearth("vm update copy --volume-bus pvscsi,sata --wait")
+        .ok()?;
     test.hearth("volume detach copy-disk2 --wait").ok()?;
     let buses = &test.0.json("vm show copy")?["settings"]["volume_buses"];
     ensure!(*buses == json!(["sata"]), "the other volume has moved: {buses}");
